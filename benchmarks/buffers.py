@@ -1,6 +1,6 @@
 """Buffers that the main statements touch in a large table; they repeat where seconds do not.
 
-As a program (`python -m benchmarks.buffers WHAT`) it runs on the database of DATABASE_URL and prints JSON. The
+As a program (`python -m benchmarks.buffers WHAT`) it runs on the database of PGQUEUE_DATABASE_URL and prints JSON. The
 statements are those that the package sends: caught on their way, undone, and sent again under EXPLAIN.
 """
 
@@ -44,7 +44,7 @@ def note(bench: Bench, url: str, what: str) -> None:
 
 
 def _child(url: str, *arguments: str) -> Any:
-    settings = {"DATABASE_URL": url, "DJANGO_SETTINGS_MODULE": "benchmarks.adapters.pgqueue"}
+    settings = {"PGQUEUE_DATABASE_URL": url, "DJANGO_SETTINGS_MODULE": "benchmarks.adapters.pgqueue"}
     done = subprocess.run(
         [sys.executable, "-m", "benchmarks.buffers", *arguments],
         cwd=ROOT,

@@ -59,7 +59,7 @@ class Project:
         kept = {key: value for key, value in os.environ.items() if not key.startswith("DJANGO_")}
         if self.adapter in ("pgqueue", "django_tasks_db", "django_ox"):
             kept["DJANGO_SETTINGS_MODULE"] = f"benchmarks.adapters.{self.adapter}"
-        return {**kept, "DATABASE_URL": self.url, "BENCHMARK_STAMPS": str(STAMPS)}
+        return {**kept, "PGQUEUE_DATABASE_URL": self.url, "BENCHMARK_STAMPS": str(STAMPS)}
 
     @contextmanager
     def working(self, arguments: Sequence[str], count: int = 1) -> Iterator[list[Process]]:

@@ -55,7 +55,7 @@ def in_batches(session, given):
 def main(batch):
     """Work until nothing is ready."""
     given = {"limit": batch, "worker": f"raw-{os.getpid()}-0123456789abcdef"}
-    with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as session:
+    with psycopg.connect(os.environ["PGQUEUE_DATABASE_URL"], autocommit=True) as session:
         (one_by_one if batch == 1 else in_batches)(session, given)
         signal.pause()  # until told to stop: what its server process has used is read before
 

@@ -99,7 +99,7 @@ def exchange(session, rows, keys, given):
 def main():
     """Work until nothing is blocked or ready."""
     given = {"limit": BATCH, "worker": f"raw-{os.getpid()}-0123456789abcdef"}
-    with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as session:
+    with psycopg.connect(os.environ["PGQUEUE_DATABASE_URL"], autocommit=True) as session:
         session.execute(
             "SET enable_seqscan = off"
         )  # the rules are too new for the planner to know of their number

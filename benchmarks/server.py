@@ -25,7 +25,7 @@ SETTINGS = {
 def server_url() -> str:
     """Return the address of a database on the server, which is started if it is the embedded one."""
     WORK.mkdir(exist_ok=True)
-    given = os.environ.get("DATABASE_URL", "")
+    given = os.environ.get("PGQUEUE_DATABASE_URL", "")
     if given:
         return given
     folder = WORK / "server"

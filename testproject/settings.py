@@ -1,4 +1,4 @@
-"""Settings of the test project, on the database of DATABASE_URL; without it, on an embedded PostgreSQL."""
+"""Settings of the test project, on the database of PGQUEUE_DATABASE_URL; without it, on an embedded PostgreSQL."""
 
 import os
 from datetime import timedelta
@@ -22,12 +22,14 @@ SECRET_KEY = env("SECRET_KEY", default="only-for-the-test-project")
 ALLOWED_HOSTS = env.list("ALLOWED_HOSTS", default=["localhost", "127.0.0.1", "[::1]", "testserver"])
 
 # Child processes read the address from here, so that all of them use one database.
-os.environ["DATABASE_URL"] = embedded.database_url(BASE_DIR / ".pgdata", env("DATABASE_URL", default=""))
+os.environ["PGQUEUE_DATABASE_URL"] = embedded.database_url(
+    BASE_DIR / ".pgdata", env("PGQUEUE_DATABASE_URL", default="")
+)
 
 
 def database(name: str | None = None) -> dict[str, object]:
-    """Return the settings of a database on the server of DATABASE_URL."""
-    config = env.db_url("DATABASE_URL")
+    """Return the settings of a database on the server of PGQUEUE_DATABASE_URL."""
+    config = env.db_url("PGQUEUE_DATABASE_URL")
     options = config.setdefault("OPTIONS", {})
     # A socket's folder stands in the query of the address; dbshell and others look for it in HOST.
     config["HOST"] = options.pop("host", config["HOST"])

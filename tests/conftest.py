@@ -103,7 +103,7 @@ def worker_process(database_url: str, tmp_path: Path) -> Iterator[Callable[..., 
 
         def start(*flags: str, env: dict[str, str] | None = None) -> WorkerProcess:
             log = tmp_path / f"worker-{next(numbers)}.log"
-            files = {"DATABASE_URL": database_url, "SHOP_FILES": str(tmp_path / "shop")}
+            files = {"PGQUEUE_DATABASE_URL": database_url, "SHOP_FILES": str(tmp_path / "shop")}
             env = {**os.environ, **files, **(env or {})}
             return children.enter_context(WorkerProcess(*flags, log=log, env=env, manage=MANAGE))
 

@@ -13,8 +13,8 @@ ADVISORY_LOCKS = 0x70677175  # "pgqu": the first of two numbers that name a lock
 
 
 def address_of(name: str) -> str:
-    """Return the address of another database on the server of DATABASE_URL."""
-    url = urlsplit(os.environ["DATABASE_URL"])
+    """Return the address of another database on the server of PGQUEUE_DATABASE_URL."""
+    url = urlsplit(os.environ["PGQUEUE_DATABASE_URL"])
     return url._replace(path=f"{url.path.rpartition('/')[0]}/{name}").geturl()
 
 

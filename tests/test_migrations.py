@@ -111,7 +111,7 @@ class Project:
             [sys.executable, "-c", f"{before}\n{prelude}django.setup()\n{code}"],
             env={
                 **os.environ,
-                "DATABASE_URL": url or self.url,
+                "PGQUEUE_DATABASE_URL": url or self.url,
                 "PYTHONPATH": f"{self.folder}{os.pathsep}{ROOT}",
                 "DJANGO_SETTINGS_MODULE": "own_settings",
             },
@@ -167,7 +167,7 @@ def project(server: Server, tmp_path: Path) -> Project:
         server.execute(
             "DROP SCHEMA IF EXISTS public, app_queue CASCADE", "CREATE SCHEMA public", database=name
         )
-    return Project(tmp_path, url_with(os.environ["DATABASE_URL"], database=server.name))
+    return Project(tmp_path, url_with(os.environ["PGQUEUE_DATABASE_URL"], database=server.name))
 
 
 SHOW = """

@@ -4,7 +4,7 @@ import os
 
 from psycopg.conninfo import conninfo_to_dict
 
-_given = conninfo_to_dict(os.environ["DATABASE_URL"])
+_given = conninfo_to_dict(os.environ["PGQUEUE_DATABASE_URL"])
 
 SECRET_KEY = "only-for-benchmarks"
 DEBUG = False

@@ -30,7 +30,7 @@ _runner = asyncio.Runner()
 
 async def work(**options):
     """Be a worker."""
-    queue = PgQueuer(AsyncpgDriver(await asyncpg.connect(os.environ["DATABASE_URL"])))
+    queue = PgQueuer(AsyncpgDriver(await asyncpg.connect(os.environ["PGQUEUE_DATABASE_URL"])))
 
     @queue.entrypoint("noop")
     async def noop(job):
@@ -45,7 +45,7 @@ async def work(**options):
 
 def _queries():
     if not hasattr(_queries, "made"):
-        session = _runner.run(asyncpg.connect(os.environ["DATABASE_URL"]))
+        session = _runner.run(asyncpg.connect(os.environ["PGQUEUE_DATABASE_URL"]))
         _queries.made = Queries(AsyncpgDriver(session))
     return _queries.made
 

@@ -8,7 +8,7 @@ from benchmarks.stamps import note
 
 from . import TEXT, limit_of
 
-app = procrastinate.App(connector=procrastinate.PsycopgConnector(conninfo=os.environ["DATABASE_URL"]))
+app = procrastinate.App(connector=procrastinate.PsycopgConnector(conninfo=os.environ["PGQUEUE_DATABASE_URL"]))
 
 TABLES = ["procrastinate_jobs", "procrastinate_events"]
 LEFT = "SELECT EXISTS (SELECT FROM procrastinate_jobs WHERE status IN ('todo', 'doing'))"

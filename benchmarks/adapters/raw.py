@@ -28,7 +28,7 @@ def fill(count, kind):
             ("blocked", limit.most),
         )
     with (
-        psycopg.connect(os.environ["DATABASE_URL"]) as session,
+        psycopg.connect(os.environ["PGQUEUE_DATABASE_URL"]) as session,
         session.cursor().copy(f"COPY django_pgqueue_job ({columns}) FROM STDIN") as copy,
     ):
         for number in range(count):
@@ -38,7 +38,7 @@ def fill(count, kind):
 def enqueue(text):
     """INSERT and COMMIT."""
     if not _session:
-        _session.append(psycopg.connect(os.environ["DATABASE_URL"], autocommit=True))
+        _session.append(psycopg.connect(os.environ["PGQUEUE_DATABASE_URL"], autocommit=True))
     payload = json.dumps({"args": [text], "kwargs": {}})
     _session[0].execute(
         "INSERT INTO django_pgqueue_job (task, payload) VALUES (%s, %s) RETURNING id", (TASK, payload)

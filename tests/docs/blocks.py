@@ -141,7 +141,7 @@ class Page:
                 **os.environ,
                 "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
                 "PYTHONPATH": str(MANAGE.parent),
-                "DATABASE_URL": address_of(connection.settings_dict["NAME"]),
+                "PGQUEUE_DATABASE_URL": address_of(connection.settings_dict["NAME"]),
             },
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

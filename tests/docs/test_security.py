@@ -302,7 +302,7 @@ def test_the_owner_of_the_tables_migrates_and_a_worker_works(
     stage = Stage(scratch, tmp_path)
 
     def migrate(role: str) -> str:
-        with stage.child("migrate", DATABASE_URL=roles.address(role, scratch)) as child:
+        with stage.child("migrate", PGQUEUE_DATABASE_URL=roles.address(role, scratch)) as child:
             said, _ = child.communicate()
             return said.decode() if child.returncode else ""
 
@@ -312,7 +312,7 @@ def test_the_owner_of_the_tables_migrates_and_a_worker_works(
         assert migrate("migrate") == ""
         stage.sql(roles.named(GRANTED), url=roles.address("migrate", scratch))
         job = stage.enqueue("report_traces", url=roles.address("web", scratch))
-        worker = stage.worker(env={"DATABASE_URL": roles.address("worker", scratch)})
+        worker = stage.worker(env={"PGQUEUE_DATABASE_URL": roles.address("worker", scratch)})
         assert stage.wait_state(job, "done")["result"]["role"] == roles.name("worker")
         worker.stop()
         assert worker.wait() == 0

@@ -14,7 +14,7 @@ from tests.lab.runs import Run, lab_command
 @pytest.fixture(scope="session")
 def server_url() -> str:
     """Give the address of the server that the settings name."""
-    return os.environ["DATABASE_URL"]
+    return os.environ["PGQUEUE_DATABASE_URL"]
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ def lab(tmp_path: Path, server_url: str) -> Callable[..., Run]:
         path.unlink(missing_ok=True)
         done = subprocess.run(
             lab_command(*flags, "--evidence", str(path)),
-            env={**os.environ, "DATABASE_URL": url},
+            env={**os.environ, "PGQUEUE_DATABASE_URL": url},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

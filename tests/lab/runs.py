@@ -29,7 +29,7 @@ def lab_command(*flags: str) -> list[str]:
 
 
 def dsn(url: str, name: str | None = None) -> str:
-    """Return the libpq form of a DATABASE_URL, perhaps of another database on its server."""
+    """Return the libpq form of a PGQUEUE_DATABASE_URL, perhaps of another database on its server."""
     parts = urlsplit(url)
     return parts._replace(scheme="postgresql", path=f"/{name}" if name else parts.path).geturl()
 

@@ -78,7 +78,7 @@ def test_a_reader_who_stops_reading_ends_a_command_quietly(is_buffered: bool) ->
     os.close(reader)
     environment = {
         **os.environ,
-        "DATABASE_URL": "postgres:///",
+        "PGQUEUE_DATABASE_URL": "postgres:///",
         "PYTHONUNBUFFERED": "" if is_buffered else "1",
     }
     command = [sys.executable, str(MANAGE), "pgqueue_lab", "--list"]

@@ -308,7 +308,7 @@ TASKS = {OLD!r}
     ids = {enqueue_there(echo, str(number)) for number in range(1000)}
     environment = {
         **os.environ,
-        "DATABASE_URL": address_of(connection.settings_dict["NAME"]),
+        "PGQUEUE_DATABASE_URL": address_of(connection.settings_dict["NAME"]),
         "DJANGO_SETTINGS_MODULE": "yesterday",
         "PYTHONPATH": str(tmp_path),
     }

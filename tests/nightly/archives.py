@@ -59,7 +59,7 @@ def build(folder: Path) -> Path:
 def run_a_job(wheel: Path, folder: Path) -> None:
     """Install the wheel alone, and let a worker of a new project do a job. Raises AssertionError if it has not."""
     programs = environment(folder / "venv", str(wheel))
-    server = embedded.database_url(ROOT / ".pgdata", os.environ.get("DATABASE_URL", ""))
+    server = embedded.database_url(ROOT / ".pgdata", os.environ.get("PGQUEUE_DATABASE_URL", ""))
     with disposable(Target(params=conninfo_to_dict(server))) as database:
         env = {**bare(), "SITE_DATABASE": json.dumps(database.settings())}
 
@@ -99,7 +99,7 @@ def environment(folder: Path, *wanted: str) -> Path:
 
 def bare() -> dict[str, str]:
     """Return the environment without what would lead back to this checkout."""
-    own = ("PYTHON", "DJANGO_", "DATABASE_URL")
+    own = ("PYTHON", "DJANGO_", "PGQUEUE_DATABASE_URL")
     return {name: value for name, value in os.environ.items() if not name.startswith(own)}
 
 

@@ -40,7 +40,7 @@ LOOK = """
 
 def main() -> None:
     """Run it in a database of its own, which is dropped at last."""
-    server = embedded.database_url(ROOT / ".pgdata", os.environ.get("DATABASE_URL", ""))
+    server = embedded.database_url(ROOT / ".pgdata", os.environ.get("PGQUEUE_DATABASE_URL", ""))
     with (
         TemporaryDirectory(prefix="limits-") as folder,
         disposable(Target(params=conninfo_to_dict(server))) as database,

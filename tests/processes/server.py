@@ -35,7 +35,7 @@ def throwaway_server(*, tcp: bool = False) -> Iterator[Server]:
 
 
 def _migrate(server: Server) -> None:
-    settings = {"DATABASE_URL": server.url, "DJANGO_SETTINGS_MODULE": "tests.processes.settings"}
+    settings = {"PGQUEUE_DATABASE_URL": server.url, "DJANGO_SETTINGS_MODULE": "tests.processes.settings"}
     subprocess.run(
         [sys.executable, str(MANAGE), "migrate", "-v0"], env={**os.environ, **settings}, check=True
     )

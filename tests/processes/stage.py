@@ -47,7 +47,7 @@ class Stage:
         """The variables of a child process."""
         return {
             **os.environ,
-            "DATABASE_URL": self.url,
+            "PGQUEUE_DATABASE_URL": self.url,
             "DJANGO_SETTINGS_MODULE": "tests.processes.settings",
             "PROCESS_FILES": str(self.folder),
         }

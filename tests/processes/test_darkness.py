@@ -23,7 +23,7 @@ def behind(stage: Stage, proxy: Proxy, *flags: str, **given: object) -> Worker:
     """Start a worker that reaches the server only through the proxy, by TCP."""
     params = proxy.target.params
     url = f"postgres://{params['user']}@127.0.0.1:{params['port']}/{params['dbname']}?sslmode=disable&gssencmode=disable"
-    return stage.worker(*flags, env={"DATABASE_URL": url}, **given)
+    return stage.worker(*flags, env={"PGQUEUE_DATABASE_URL": url}, **given)
 
 
 @contextmanager

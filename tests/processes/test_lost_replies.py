@@ -35,7 +35,7 @@ def worker_behind(stage: Stage, proxy: Proxy, *flags: str) -> Worker:
     name = url.path.rpartition("/")[2]
     port = proxy.target.params["port"]
     through = f"postgres://{user}{password}@127.0.0.1:{port}/{name}?sslmode=disable&gssencmode=disable"
-    return stage.worker(*LONG, *flags, env={"DATABASE_URL": through})
+    return stage.worker(*LONG, *flags, env={"PGQUEUE_DATABASE_URL": through})
 
 
 def caught(trap: Trap) -> None:

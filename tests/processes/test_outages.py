@@ -183,7 +183,7 @@ def test_a_worker_started_before_migrate_ends_with_one_clear_line(lonely: Stage,
     """Report 59."""
     lonely.sql("DROP DATABASE IF EXISTS fresh")
     lonely.sql("CREATE DATABASE fresh")
-    worker = lonely.worker(wait=False, env={"DATABASE_URL": server.url.replace("/shop?", "/fresh?")})
+    worker = lonely.worker(wait=False, env={"PGQUEUE_DATABASE_URL": server.url.replace("/shop?", "/fresh?")})
     assert worker.wait() == 1
     greeting, complaint = worker.output.splitlines()
     assert greeting.startswith("Worker ")

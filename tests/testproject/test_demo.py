@@ -31,7 +31,7 @@ def manage(scratch: str, tmp_path: Path) -> Iterator[Callable[..., subprocess.Po
                 [sys.executable, str(MANAGE), *arguments],
                 env={
                     **os.environ,
-                    "DATABASE_URL": scratch,
+                    "PGQUEUE_DATABASE_URL": scratch,
                     "SHOP_FILES": str(tmp_path),
                     "PYTHONUNBUFFERED": "1",
                 },
@@ -64,7 +64,7 @@ def processes_of(url: str) -> list[int]:
     found = []
     for environment in Path("/proc").glob("[0-9]*/environ"):
         with suppress(OSError):  # it has ended meanwhile
-            if f"DATABASE_URL={url}".encode() in environment.read_bytes().split(b"\0"):
+            if f"PGQUEUE_DATABASE_URL={url}".encode() in environment.read_bytes().split(b"\0"):
                 found.append(int(environment.parent.name))
     return found
 

@@ -37,7 +37,7 @@ SHARES = "SELECT left(worker_ids[cardinality(worker_ids)], 3), count(*) FROM dja
 
 def main() -> None:
     """Work in a temporary folder and a database of its own; nothing of either is left."""
-    server = embedded.database_url(ROOT / ".pgdata", os.environ.get("DATABASE_URL", ""))
+    server = embedded.database_url(ROOT / ".pgdata", os.environ.get("PGQUEUE_DATABASE_URL", ""))
     with (
         TemporaryDirectory(prefix="last-release-") as name,
         disposable(Target(params=conninfo_to_dict(server))) as database,

@@ -28,7 +28,7 @@ ROOT = HERE.parents[2]
 
 def main() -> None:
     """Make the site in a temporary folder and a database of its own; nothing of either is left."""
-    server = embedded.database_url(ROOT / ".pgdata", os.environ.get("DATABASE_URL", ""))
+    server = embedded.database_url(ROOT / ".pgdata", os.environ.get("PGQUEUE_DATABASE_URL", ""))
     with (
         TemporaryDirectory(prefix="wagtail-") as folder,
         disposable(Target(params=conninfo_to_dict(server))) as database,

@@ -42,7 +42,7 @@ MISSING = {
 @pytest.mark.parametrize("right", MISSING)
 @pytest.mark.slow
 def test_a_missing_right_ends_a_worker_at_once_with_the_grant_that_mends_it(poor: Stage, right: str) -> None:
-    env = {"DATABASE_URL": url_of_role(poor)}
+    env = {"PGQUEUE_DATABASE_URL": url_of_role(poor)}
     poor.sql(f"REVOKE {right} FROM {QUOTED}")
     worker = poor.worker(wait=False, env=env)
     assert worker.wait() == 1
