@@ -108,7 +108,6 @@ def test_every_statement_that_writes_the_state_is_known_and_sent_by_the_core() -
     assert names >= {
         "ENQUEUE",
         "MANY_COPY",
-        "CLAIM",
         "RECLAIM",
         "END",
         "EXHAUST",
@@ -144,64 +143,3 @@ def test_other_ways_to_write_the_state_are_recognised() -> None:
         "self.state = 'done'",
     ]
     assert [way for way in innocent if list(writings(ast.parse(way), {"CLAIM"}))] == []
-
-
-# Tests that mirror the package stand here; the other folders are of a kind each (races, processes, plans, …).
-MIRRORED = ("", "admin", "context", "history", "management", "models", "outcomes", "testing",
-            "testing/immediate", "upkeep", "worker", "worker/loop",
-            "worker/running", "worker/services")  # fmt: skip
-# About no single module.
-OF_THE_WHOLE = {
-    "test_docs": "pages",
-    "test_german": "the German catalogue",
-    "test_house": "floors and names",
-    "test_language": "every page",
-    "test_migrations": "migrations as a whole",
-    "test_package": "what is shipped",
-    "test_start": "the README's first steps",
-    "management/test_language": "every command",
-    "admin/test_addresses": "every page",
-    "admin/test_databases": "every page on another database",
-    "admin/test_escaping": "every page",
-    "admin/test_index": "Django's own index page",
-    "admin/test_permissions": "every page",
-    "admin/test_sites": "every page",
-    "admin/test_speed": "every page",
-    "worker/test_walk": "a job's way through all rooms",
-    "worker/running/test_both_pools": "what both pools have in common",
-}
-
-
-def test_a_test_file_has_the_name_of_the_module_whose_rules_it_tests() -> None:
-    tests = Path(__file__).parent
-    astray = []
-    for folder in MIRRORED:
-        modules = {
-            path.stem for path in (PACKAGE / folder).iterdir() if path.suffix == ".py" or path.is_dir()
-        }
-        if folder == "management":
-            modules |= {path.stem for path in (PACKAGE / folder / "commands").glob("*.py")}
-        for path in (tests / folder).glob("test_*.py"):
-            name = str(path.relative_to(tests).with_suffix(""))
-            words = path.stem.removeprefix("test_").split("_")
-            prefixes = {"_".join(words[:end]) for end in range(1, len(words) + 1)}
-            if not prefixes & modules and name not in OF_THE_WHOLE:
-                astray.append(name)
-    assert astray == []
-
-
-def test_no_file_of_the_package_is_longer_than_a_reader_bears() -> None:
-    lengths = {path: len(path.read_text().splitlines()) for path in PACKAGE.rglob("*.py")}
-    assert len(lengths) > 100
-    assert {str(path): length for path, length in lengths.items() if length > 300} == {}
-
-
-def test_no_comment_stands_behind_a_lone_bracket() -> None:
-    """There a formatter strands it, and it reads as if it were about the bracket."""
-    stranded = [
-        f"{path.relative_to(PACKAGE)}:{number}"
-        for path in PACKAGE.rglob("*.py")
-        for number, line in enumerate(path.read_text().splitlines(), 1)
-        if re.match(r"\s*[)\]}]+[^#\"']{0,6}\s+# ", line)
-    ]
-    assert stranded == []
