@@ -43,6 +43,8 @@ def taken(project: Project, arguments: list[str], jobs: int, *, kind: str = "noo
 
 def name_of(query: str) -> str:
     """Return the constant in `django_pgqueue.sql` that the statement comes from, else its beginning."""
+    if "AS is_last_attempt, row_number()" in query:  # The claim has no constant.
+        return "CLAIM"
     words = _words(query)
     alike = {
         name: len(words & known) / len(words | known) for name, known in _constants().items() if words | known

@@ -37,6 +37,7 @@ UNKNOWN_TASK_GRACE = Bound(timedelta(hours=1), _NOTHING, 3650 * _DAY)
 PRIORITY = Bound(0, -100, 100)  # as in `django.tasks`
 MAX_ATTEMPTS = Bound(5, 1, 1_000_000)
 CONCURRENCY = Bound(4, 1, 1000)
+PREFETCH = Bound(500, 0, 10_000)
 IN_HAND = Bound(None, 1, 2**31 - 1)  # of one limit
 RATE_COUNT = Bound(None, 1, 2**31 - 1)
 RATE_PER = Bound(timedelta(seconds=1), timedelta(milliseconds=1), 3650 * _DAY)

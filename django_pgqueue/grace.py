@@ -25,6 +25,7 @@ class Grace:
         self._using = using
         self._seconds = seconds
         self._since: dict[tuple[int, int, int], float] = {}  # by the keys of their leases
+        self._elapsed: set[tuple[int, int, int]] = set()  # The result of the latest scan.
         self._was_away = False
         self._had_some = False  # when it was away: they are to be looked for again
         self._outages = 0  # since a look found nothing, or something whose grace was over
@@ -34,14 +35,14 @@ class Grace:
         """Note that no owner could renew: the database was away, or their table locked. What is found has more time."""
         if not self._was_away and self._outages < MOST_OUTAGES:
             self._outages += 1
-            self._had_some = bool(self._since)
-            self._since = {}
+            self._had_some = bool(self._since or self._elapsed)
+            self._since, self._elapsed = {}, set()
             self._was_away = True
 
     def over(self, given: dict[str, Any]) -> list[tuple[int, int, int]]:
-        """Look now; return the keys of the leases whose grace is over, and forget them.
+        """Scan for expired leases, and return the keys of those whose grace period is over.
 
-        While somebody has locked the table against renewals that is an error (`faults.is_locked`), and an outage.
+        Raises OperationalError if a table lock prevents renewals. That counts as an outage.
         """
         try:
             with patience(self._using), connections[self._using].cursor() as cursor:
@@ -58,10 +59,11 @@ class Grace:
             self._all_until = now + AFTER_OUTAGE_SECONDS
             self._was_away = False
         found_at = max(now, self._all_until - self._seconds)
-        found = {key: self._since.get(key, found_at) for key in keys}
+        found = {key: self._since.get(key, found_at) for key in keys if key not in self._elapsed}
         self._since = {key: since for key, since in found.items() if now - since < self._seconds}
-        over = [key for key in found if key not in self._since]
-        if over or not found:
+        over = [key for key in keys if key not in self._since]
+        self._elapsed = set(over)
+        if over or not keys:
             self._outages = 0
         return over
 

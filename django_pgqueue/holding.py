@@ -136,6 +136,14 @@ class Holding:
         return self.trust.lost or uptime() > self.trust.deadline
 
     @property
+    def may_start(self) -> bool:
+        """Whether the lease is certain not to have expired, as it may have while the process was paused.
+
+        Unlike `may_be_lost`, this allows no extra time for a locked row: another worker may be reclaiming it.
+        """
+        return not self.trust.lost and uptime() < self.trust.renewed_until
+
+    @property
     def has_expired(self) -> bool:
         """Whether the job was to begin by now, and has not: an earlier attempt would have begun it.
 

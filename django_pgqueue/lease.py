@@ -92,6 +92,11 @@ class Lease(NamedTuple):
         return -self.priority, self.job_id
 
     @property
+    def is_last_attempt(self) -> bool:
+        """Whether the job fails permanently if this attempt fails or loses its lease."""
+        return self.attempt >= self.max_attempts
+
+    @property
     def is_strict(self) -> bool:
         """Whether a write after the lease has expired is refused although nobody has reclaimed the job."""
         return self.fencing == Fencing.STRICT

@@ -1,22 +1,25 @@
-"""How a lease is claimed, reclaimed and renewed."""
+"""Claim ready jobs, reclaim expired jobs and renew leases.
+
+The worker, the consumer API and the test helpers all claim through `claim()`. Paused queues and queue
+concurrency are applied by its caller, `policies.queues`.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
-from functools import lru_cache
 from typing import Any
 
 from django.db import DatabaseError, connections, transaction
+from django.db.models import BooleanField, QuerySet
+from django.db.models.expressions import RawSQL
 from psycopg.sql import Literal
 
 from .bounds import LEASE
 from .database import queue_database
 from .lease import NOWHERE, START, Key, Lease, Position, best_first, columns, leases_of, left_alone
 from .models import Job
-from .pipelines import Asked
-from .querysets import NOT_PASSED_OVER
 from .refusals import Refusals, in_parts
 from .rejections import record
 from .sql import claiming
@@ -24,23 +27,25 @@ from .states import Action, Verdict
 from .verdicts import Refused, sort_out
 
 NO_QUEUES: tuple[str, ...] = ()
-NO_TASKS: tuple[str, ...] = ()
-LOOKED_AT = 100  # jobs at least, to get past those that the database refuses to change
+# The minimum number of jobs that claim_in_parts() tries, to get past the rows that cannot be updated.
+MIN_JOBS_TO_TRY = 100
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Renewal:
-    """What a heartbeat learned, as lease keys: renewed (and of these, which shall stop), busy, or lost.
-
-    A busy job is still under its lease, but its row is locked, by its own fence or by somebody else. Of those `refused`
-    the database would not change the row: nothing is known of them, and they were not renewed.
-    """
-
-    renewed: frozenset[Key] = frozenset()
-    cancel_requested: frozenset[Key] = frozenset()
-    busy: frozenset[Key] = frozenset()
-    lost: tuple[Refused, ...] = ()
-    refused: Mapping[Key, DatabaseError] = field(default_factory=dict)
+# Conditions on the claim's candidates. They refer to the "wanted" row and the parameters of the outer statement.
+_IN_QUEUE_AFTER_CURSOR = RawSQL(
+    "django_pgqueue_job.queue = wanted.queue"
+    " AND ((-django_pgqueue_job.priority), django_pgqueue_job.id) > (wanted.negated_priority, wanted.id)",
+    (),
+    output_field=BooleanField(),
+)
+_IS_REQUESTED = RawSQL(
+    "(%%(only_ids)s::bigint[] IS NULL OR django_pgqueue_job.id = ANY (%%(only_ids)s::bigint[]))"
+    " AND django_pgqueue_job.id <> ALL (%%(skip_ids)s::bigint[])"
+    " AND django_pgqueue_job.task <> ALL (%%(skip_tasks)s::text[])",
+    (),
+    output_field=BooleanField(),
+)
+# The compiled candidates query of each database alias. Compiling it takes longer than running it.
+_candidates_sql: dict[str, str] = {}
 
 
 def claim(
@@ -48,93 +53,129 @@ def claim(
     worker: str,
     queues: Sequence[str] | None = None,
     limit: int = 1,
+    free_slots: int | None = None,
     lease: timedelta = LEASE.default,
     after: Mapping[str, Position] = NOWHERE,
-    passed_over: Sequence[int] = (),
-    unknown: Sequence[str] = NO_TASKS,
+    only_ids: Sequence[int] | None = None,
+    skip_ids: Sequence[int] = (),
+    skip_tasks: Sequence[str] = (),
     using: str | None = None,
 ) -> list[Lease]:
-    """Claim up to `limit` ready jobs of `queues` (None: of every queue), in the order of the queues given.
+    """Lock ready jobs, increment their generation and lease them to a worker, in one statement.
 
-    What queues are told is not asked here: see `policies.queues`. Each claimed job gets the next generation and a lease
-    of `lease` from the database's clock. Rows that another session has locked are skipped, so the order is that of the
-    candidates, not a global FIFO. Returned best priority first, then by id. `after` is a hint for one that claims again
-    and again: per queue the position of the last claimed job, before which nothing is looked for. `passed_over` are the
-    ids of jobs to be left alone, `unknown` the tasks whose jobs are.
+    Args:
+        worker: The ID of the claiming worker.
+        queues: The queue names, in the order to take jobs from them. Defaults to all queues.
+        limit: The maximum number of jobs.
+        free_slots: How many jobs can start immediately. Defaults to `limit`. Beyond this number, the claim stops
+            before the first job on its last attempt, because a crash would fail that job without running it.
+        lease: The lease duration, counted on the database clock.
+        after: The claim cursor: for each queue, the index position after which the scan starts.
+        only_ids: Consider only these job IDs.
+        skip_ids: Job IDs to skip.
+        skip_tasks: Task paths whose jobs to skip.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The new leases, highest priority first and then by job ID. Locked rows are skipped.
+
+    Raises:
+        DatabaseError: If the statement or the commit fails.
     """
     using = queue_database(using)
+    if queues is None:
+        queues = ready_queues(using=using)
+    if not queues or limit < 1:
+        return []
+    params = {
+        "worker": worker,
+        "queues": list(queues),
+        "limit": limit,
+        "free_slots": limit if free_slots is None else free_slots,
+        "lease": lease,
+        "after_priorities": [after.get(queue, START)[0] for queue in queues],
+        "after_ids": [after.get(queue, START)[1] for queue in queues],
+        "only_ids": None if only_ids is None else list(only_ids),
+        "skip_ids": list(skip_ids),
+        "skip_tasks": list(skip_tasks),
+    }
     with transaction.atomic(using=using, savepoint=False):
-        if queues is None:
-            queues = ready_queues(using=using)
-        if not queues or limit < 1:
-            return []
-        statement, given = claiming_of(
-            worker=worker,
-            queues=queues,
-            limit=limit,
-            lease=lease,
-            after=after,
-            passed_over=passed_over,
-            unknown=unknown,
-            using=using,
-        )
-        leases = _leases(statement, given, worker, lease, using)
-    return best_first(leases)
+        if using not in _candidates_sql:
+            _candidates_sql[using] = _compile(
+                Job.objects.using(using)
+                .claimable()
+                .filter(_IN_QUEUE_AFTER_CURSOR, _IS_REQUESTED)
+                .select_for_update(skip_locked=True)
+                .values("id", "attempts", "max_attempts")
+            )
+        # LATERAL scans the index pgqueue_job_ready once per queue. Without MATERIALIZED, a plan based on stale
+        # statistics can repeat the scan and exceed the limit. ARRAY() makes the UPDATE use the primary key.
+        sql = f"""
+            WITH candidate AS MATERIALIZED (
+                SELECT id, attempts >= max_attempts - 1 AS is_last_attempt, row_number() OVER () AS number
+                FROM (
+                    SELECT job.*
+                    FROM unnest(%(queues)s::text[], %(after_priorities)s::smallint[], %(after_ids)s::bigint[])
+                        AS wanted (queue, negated_priority, id)
+                    CROSS JOIN LATERAL ({_candidates_sql[using]} LIMIT %(limit)s) AS job
+                    LIMIT %(limit)s
+                ) AS locked
+            )
+            UPDATE django_pgqueue_job AS j
+            SET state = 'running', generation = j.generation + 1,
+                lease_until = clock_timestamp() + %(lease)s::interval, {claiming.RECORD_ATTEMPT}
+            WHERE j.id = ANY (ARRAY(
+                SELECT id FROM candidate
+                WHERE number < ALL (SELECT number FROM candidate WHERE is_last_attempt AND number > %(free_slots)s)
+            ))
+            RETURNING {claiming.LEASE_COLUMNS}, {claiming.SECONDS_WAITED}
+        """
+        return best_first(_leases(sql, params, worker, lease, using))
 
 
-def claiming_of(
-    *,
-    worker: str,
-    queues: Sequence[str],
-    limit: int,
-    lease: timedelta,
-    after: Mapping[str, Position],
-    passed_over: Sequence[int],
-    unknown: Sequence[str],
-    using: str,
-) -> Asked:
-    """Return the statement by which `claim` does it, for one that sends it together with others."""
-    given = _wanted(queues, after, passed_over, unknown)
-    given |= {"limit": limit, "lease": lease, "worker": worker}
-    return _claim_statement(using, but=bool(passed_over or unknown)), given
+def _compile(queryset: QuerySet[Job, Any]) -> str:
+    """Return the SQL of a queryset with its parameters as literals.
 
-
-def claim_these(ids: Sequence[int], *, worker: str, lease: timedelta, using: str) -> list[Lease]:
-    """Claim those of the given jobs that are ready and that nobody has locked; return them as `claim` does."""
-    given = {"these": list(ids), "limit": len(ids), "lease": lease, "worker": worker}
-    return best_first(_leases(claiming.CLAIM_THESE, given, worker, lease, using))
+    A prepared statement can use a partial index only if the state appears in its text.
+    """
+    sql, params = queryset.query.get_compiler(using=queryset.db).as_sql()
+    return str(sql % tuple(Literal(value).as_string() for value in params))
 
 
 def claim_in_parts(
     *,
     worker: str,
-    queues: Sequence[str],
+    queue: str,
     limit: int,
     lease: timedelta,
     refused: Refusals[int],
-    unknown: Sequence[str] = NO_TASKS,
-    room: Callable[[], int] | None = None,
+    skip_tasks: Sequence[str] = (),
+    get_capacity: Callable[[], int] | None = None,
     using: str,
 ) -> list[Lease]:
-    """Do as `claim` after the database has refused a batch: find out for which jobs, note these, and claim others.
+    """Claim in smaller and smaller batches, to get past rows whose update fails (in a trigger, for example).
 
-    Commits by itself, more than once; `room` is asked in each of these transactions how many more there may be.
+    Each batch is a separate transaction. The IDs of the failing rows are added to `refused`. `get_capacity` is
+    called in each transaction and returns how many more jobs the queue may run. For the other arguments, see
+    `claim()`.
     """
-    asked = {**_wanted(queues, NOWHERE, refused.passed_over(), unknown), "limit": max(limit, LOOKED_AT)}
-    with connections[using].cursor() as cursor:
-        cursor.execute(claiming.CANDIDATES.format(candidates=_candidates(using, but=True)), asked)
-        ids = [row[0] for row in cursor.fetchall()]
-    taken: list[Lease] = []
+    if limit < 1:
+        return []
+    jobs = Job.objects.using(using).claimable().filter(queue=queue)
+    jobs = jobs.exclude(pk__in=refused.passed_over()).exclude(task__in=skip_tasks)
+    with transaction.atomic(using=using):
+        unlocked_ids = jobs.select_for_update(skip_locked=True).values_list("pk", flat=True)
+        job_ids = list(unlocked_ids[: max(limit, MIN_JOBS_TO_TRY)])
+    leases: list[Lease] = []
 
-    def take(part: Sequence[int]) -> None:
+    def claim_batch(ids: Sequence[int]) -> None:
         with transaction.atomic(using=using):
-            most = min(limit - len(taken), limit if room is None else room())
-            if most > 0:
-                given = {"these": list(part), "limit": most, "lease": lease, "worker": worker}
-                taken.extend(_leases(claiming.CLAIM_THESE, given, worker, lease, using))
+            count = min(limit - len(leases), limit if get_capacity is None else get_capacity())
+            batch = claim(worker=worker, queues=[queue], limit=count, lease=lease, only_ids=ids, using=using)
+        leases.extend(batch)
 
-    in_parts(take, ids, refused.note)
-    return best_first(taken)
+    in_parts(claim_batch, job_ids, refused.note)
+    return leases
 
 
 def reclaim(
@@ -148,10 +189,11 @@ def reclaim(
     lease: timedelta = LEASE.default,
     using: str | None = None,
 ) -> list[Lease]:
-    """Claim up to `limit` jobs whose lease has expired and that have attempts left, oldest first.
+    """Claim up to `limit` jobs whose lease has expired and that have attempts left, highest priority first.
 
-    The keys in `held` are left alone: the caller runs them itself and may still renew them. `among` are the ids of
-    those that it may be; None is all. The same statement records the lost attempt as a failure.
+    The same statement records each lost attempt as a failure. `held` lists the caller's own leases, which are
+    skipped because the caller may still renew them. `among` restricts the job IDs, and `excluded` names queues to
+    skip. For the other arguments, see `claim()`.
     """
     if limit < 1:
         return []
@@ -165,7 +207,7 @@ def reclaim(
         "lease": lease,
         "worker": worker,
     }
-    return sorted(_leases(claiming.RECLAIM, given, worker, lease, using), key=lambda item: item.job_id)
+    return best_first(_leases(claiming.RECLAIM, given, worker, lease, using))
 
 
 def orphans(*, worker: str, known: Collection[Key], lease: timedelta, using: str) -> list[Lease]:
@@ -183,6 +225,21 @@ def ready_queues(*, using: str) -> list[str]:
     with connections[using].cursor() as cursor:
         cursor.execute(claiming.READY_QUEUES)
         return [row[0] for row in cursor.fetchall()]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Renewal:
+    """What a heartbeat learned, as lease keys: renewed (and of these, which shall stop), busy, or lost.
+
+    A busy job is still under its lease, but its row is locked, by its own fence or by somebody else. Of those `refused`
+    the database would not change the row: nothing is known of them, and they were not renewed.
+    """
+
+    renewed: frozenset[Key] = frozenset()
+    cancel_requested: frozenset[Key] = frozenset()
+    busy: frozenset[Key] = frozenset()
+    lost: tuple[Refused, ...] = ()
+    refused: Mapping[Key, DatabaseError] = field(default_factory=dict)
 
 
 def renew(leases: Sequence[Lease], *, using: str | None = None) -> Renewal:
@@ -237,20 +294,6 @@ def _pushed(asked: Sequence[Lease], using: str) -> list[Any]:
         return list(cursor.fetchall())
 
 
-def _wanted(
-    queues: Sequence[str], after: Mapping[str, Position], passed_over: Sequence[int], unknown: Sequence[str]
-) -> dict[str, Any]:
-    """Return which queues a claim looks into, from where on, and what it leaves alone there."""
-    positions = [after.get(queue, START) for queue in queues]
-    return {
-        "queues": list(queues),
-        "after_priorities": [position[0] for position in positions],
-        "after_ids": [position[1] for position in positions],
-        "passed_over": list(passed_over),
-        "unknown": list(unknown),
-    }
-
-
 def _let_locked_be(judged: list[Refused | None], using: str) -> list[Refused | None]:
     """Take back the verdict `expired` on jobs whose rows are locked: by their own fences, maybe, which renew them."""
     expired = [reply.job_id for reply in judged if reply and reply.verdict == Verdict.EXPIRED]
@@ -263,24 +306,6 @@ def _let_locked_be(judged: list[Refused | None], using: str) -> list[Refused | N
         None if reply and reply.verdict == Verdict.EXPIRED and reply.job_id not in free else reply
         for reply in judged
     ]
-
-
-@lru_cache
-def _claim_statement(using: str, *, but: bool = False) -> str:
-    return claiming.CLAIM.format(candidates=_candidates(using, but=but))
-
-
-def _candidates(using: str, *, but: bool) -> str:
-    """Compile the candidates with the alias's compiler; `but`: without those passed over.
-
-    The ORM's parameters become literals: a kept plan can use a partial index only if it sees the state's name.
-    """
-    # The ORM locks rows only where a transaction is certain.
-    with transaction.atomic(using=using, savepoint=False):
-        rows = Job.objects.using(using).candidates()
-        query = (rows.filter(NOT_PASSED_OVER) if but else rows).query
-        text, values = query.get_compiler(using=using).as_sql()
-    return str(text % tuple(Literal(value).as_string() for value in values))
 
 
 def _leases(

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any, Self
 
 from django.db.models import (
     BigIntegerField,
-    BooleanField,
     DateTimeField,
     F,
     Func,
@@ -17,13 +16,12 @@ from django.db.models import (
     Subquery,
     Value,
 )
-from django.db.models.expressions import RawSQL
 from django.db.models.functions import Now
 
 from .states import LAST_GENERATION, LIVE_STATES, Action, State
 
 if TYPE_CHECKING:
-    from .models import Job  # a floor above, for types only
+    from .models import Job  # noqa: F401 - named in the base class of JobQuerySet
 
 
 class Negated(Func):
@@ -49,19 +47,6 @@ class Microseconds(Func):
 
     def __init__(self, microseconds: int) -> None:
         super().__init__(Value(microseconds, BigIntegerField()))
-
-
-AFTER_POSITION = RawSQL(
-    "((-django_pgqueue_job.priority), django_pgqueue_job.id) > (wanted.negated_priority, wanted.id)",
-    (),
-    output_field=BooleanField(),
-)
-NOT_PASSED_OVER = RawSQL(
-    "NOT (django_pgqueue_job.id = ANY (%%(passed_over)s::bigint[])"
-    " OR django_pgqueue_job.task = ANY (%%(unknown)s::text[]))",
-    (),
-    output_field=BooleanField(),
-)
 
 
 # Of a Queue: no job of it is to begin, by the database's clock.
@@ -105,22 +90,11 @@ class JobQuerySet(QuerySet["Job"]):
         """Jobs whose lease has not expired at this very moment, also late in a transaction."""
         return self.filter(lease_until__gt=ClockTimestamp())
 
-    def candidates(self) -> QuerySet[Job, Any]:
-        """Lock ready jobs of the queue `wanted.queue`, best priority first, skipping locked rows.
-
-        For the claim statement, which limits them and names `wanted`: a queue and the position after which to look.
-        Needs the index on (queue, -priority, id) of ready rows: queue and position are both index conditions.
-        Every condition is on the locked row itself, so it is checked again after the lock.
-        """
-        return (
-            self.ready()
-            .filter(AFTER_POSITION, queue=RawSQL("wanted.queue", ()))
-            # Written by hand only: a later time although ready, a counter at its end.
-            .filter(run_after__lte=Now(), generation__lt=LAST_GENERATION)
-            .order_by(Negated("priority"), "id")
-            .select_for_update(skip_locked=True)
-            .values("pk")
-        )
+    def claimable(self) -> Self:
+        """Return the jobs that a claim may take, in the order of the index pgqueue_job_ready."""
+        # A ready job fails these conditions only if its row was edited by hand.
+        jobs = self.ready().filter(run_after__lte=Now(), generation__lt=LAST_GENERATION)
+        return jobs.order_by(Negated("priority"), "id")
 
 
 def count_of(queryset: QuerySet[Any]) -> Subquery:

@@ -12,7 +12,7 @@ def _words_of(words: str, *statements: str) -> str:
     return words
 
 
-CLAIM = _words_of("generation = j.generation + 1", claiming.CLAIM, claiming.RECLAIM)
+CLAIM = _words_of("generation = j.generation + 1", claiming.RECLAIM)
 END = _words_of("WITH ending (id, generation", ending.END)
 ADVANCE = _words_of("UPDATE django_pgqueue_schedule AS s", scheduling.ADVANCE)
 EFFECT = 'INSERT INTO "django_pgqueue_effect"'

@@ -33,6 +33,13 @@ def add_worker_arguments(parser: CommandParser) -> None:
     slots = bounds.CONCURRENCY.default
     at_once = _("Jobs run at the same time (default: %(slots)s).")
     add("--concurrency", default=slots, metavar="N", help=at_once % {"slots": slots})
+    add(
+        "--prefetch",
+        default=bounds.PREFETCH.default,
+        metavar="N",
+        help=_("Claim at most N short jobs before a slot is free; 0 disables prefetch (default: %(jobs)s).")
+        % {"jobs": bounds.PREFETCH.default},
+    )
     pools = "|".join(PoolKind)
     add("--pool", default=PoolKind.THREADS, metavar=pools, help=_("What runs the jobs (default: threads)."))
     add("--lease", metavar="SECONDS", help=_("Length of a lease (default: the LEASE option)."))
@@ -88,6 +95,7 @@ def worker_settings(options: dict[str, Any]) -> WorkerSettings:
         queues=queues,
         excluded=excluded,
         concurrency=whole_number("--concurrency", options["concurrency"], bounds.CONCURRENCY),
+        prefetch=whole_number("--prefetch", options["prefetch"], bounds.PREFETCH),
         pool=pool,
         lease=lease,
         interval=interval,

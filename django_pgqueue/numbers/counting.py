@@ -120,19 +120,6 @@ class Counting:
             for lease in leases:
                 self._of(lease).reclaimed += 1
 
-    def done(self, endings: Iterable[Ending]) -> None:
-        """Do as `ended` for jobs that are done."""
-        counts = self._counts
-        with self._lock:
-            for ending in endings:
-                lease, seconds = ending.lease, ending.seconds
-                count = counts.get((lease.queue, lease.task)) or self._of(lease)
-                count.done += 1
-                if lease.attempt > 1:
-                    count.note_several(lease.attempt)
-                count.run_seconds += seconds
-                count.runs[bisect_left(BOUNDS, seconds)] += 1
-
     def ended(self, replies: Iterable[Settled]) -> None:
         """Count attempts whose endings have their verdicts."""
         with self._lock:

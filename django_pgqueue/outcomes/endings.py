@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
-from operator import itemgetter
 from typing import Any
 
 from django.db import DatabaseError, OperationalError, connections, transaction
@@ -19,7 +18,6 @@ from ..lease import Key, Lease, columns
 from ..log import about, logger
 from ..models import Job
 from ..payloads import ErrorText, encode_result, render_exception
-from ..pipelines import Asked
 from ..progress import write
 from ..rejections import record
 from ..sql import ending as statements
@@ -36,7 +34,6 @@ UNSTORABLE = ErrorText(
     message="The outcome of this attempt could not be stored.",
     traceback="",
 )
-_LEASE = itemgetter(0)
 # How often the blocking form looks again at a row that changed nothing and yet is still owned.
 _TRIES = 50
 
@@ -48,7 +45,12 @@ def end(endings: Sequence[Ending], *, using: str, wait: bool = False) -> Accepte
     (`faults.is_locked`). At most one ending per lease. The caller provides the transaction if failures or events are
     among them, and settles the rest with `settle`.
     """
-    accepted = accepted_before(endings)
+    # A job that called complete() has already committed its outcome.
+    accepted: Accepted = {
+        item.lease.key: (str(item.state), item.finished_at)
+        for item in endings
+        if item.finished_at is not None
+    }
     ordered = sorted(endings, key=lambda ending: ending.lease.job_id)
     if accepted:
         ordered = [item for item in ordered if item.finished_at is None]
@@ -68,7 +70,7 @@ def end(endings: Sequence[Ending], *, using: str, wait: bool = False) -> Accepte
             write(said, using=using)  # first: no row of an ended job is changed
     with connections[using].cursor() as cursor:
         cursor.execute(_STATEMENTS[plain, wait], given)
-        accepted |= accepted_in(cursor.fetchall())
+        accepted |= {row[:3]: row[3:] for row in cursor.fetchall()}
     if plain:
         return accepted
     if not wait and any(item.leaves_record for item in ordered):
@@ -98,29 +100,6 @@ def _done(endings: Sequence[Ending], using: str) -> dict[str, Any]:
     return {**columns([item.lease for item in endings]), "results": results if any(results) else []}
 
 
-def ending_plainly(endings: Sequence[Ending], *, told: bool, using: str) -> Asked:
-    """Return the statement that ends these, which are all `is_plain`; it skips locked rows.
-
-    It changes one row for each that is accepted and, if `told`, returns what `accepted_in` reads.
-    """
-    ordered = sorted(endings, key=_LEASE)  # by id, its first field
-    return (_STATEMENTS[True, False] if told else _UNTOLD), _done(ordered, using)
-
-
-def accepted_before(endings: Sequence[Ending]) -> Accepted:
-    """Return those by which jobs have ended themselves: that is committed."""
-    return {
-        item.lease.key: (str(item.state), item.finished_at)
-        for item in endings
-        if item.finished_at is not None
-    }
-
-
-def accepted_in(rows: Sequence[tuple[Any, ...]]) -> Accepted:
-    """Return the accepted endings among the rows of a statement that ends jobs."""
-    return {(row[0], row[1], row[2]): (str(row[3]), row[4]) for row in rows}
-
-
 _STATEMENTS = {
     (plain, wait): statements.END.format(
         endings=statements.ENDINGS_DONE if plain else statements.ENDINGS, wait="" if wait else "SKIP LOCKED"
@@ -128,7 +107,6 @@ _STATEMENTS = {
     for plain in (False, True)
     for wait in (False, True)
 }
-_UNTOLD = _STATEMENTS[True, False].partition("RETURNING")[0]
 
 
 def end_singly(

@@ -57,9 +57,9 @@ class Ending(NamedTuple):
         return not self.gives_back or self.event not in (None, Happening.UNKNOWN_TASK, Happening.EXPIRED)
 
     @property
-    def is_of_unknown_task(self) -> bool:
-        """Whether the job is put off because its worker does not know the task: it has not begun."""
-        return self.gives_back and self.delay is not None and self.event in (None, Happening.UNKNOWN_TASK)
+    def is_released_unstarted(self) -> bool:
+        """Whether the job goes back to its queue without having started."""
+        return not self.has_begun and self.state != State.CANCELLED
 
     @property
     def is_plain(self) -> bool:

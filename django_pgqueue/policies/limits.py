@@ -11,7 +11,6 @@ from django.db import DatabaseError, connections
 from ..connections import patience
 from ..faults import is_locked
 from ..lease import Position
-from ..pipelines import Asked
 from ..sql import admitting as statements
 
 # Keys in one transaction, so that it stays short.
@@ -43,30 +42,12 @@ def admit(keys: Sequence[str], *, using: str) -> Admission:
 
     That must be in READ COMMITTED. At most MOST_KEYS. Whoever drops a key that was locked may leave it standing still.
     """
-    had = _ask(*locking_of(keys), using)
-    admitting = admitting_of(had)
-    return admission_of(keys, had, _ask(*admitting, using) if admitting else [])
-
-
-def locking_of(keys: Sequence[str]) -> Asked:
-    """Return the first of the two statements by which `admit` does it, for one that sends them with others."""
-    return statements.LOCK, {"keys": list(keys)}
-
-
-def admitting_of(had: Sequence[tuple[Any, ...]]) -> Asked | None:
-    """Return the second, by the rows of the first; None if somebody else has all the keys."""
-    mine = [key for key, is_mine in had if is_mine]
-    return (statements.ADMIT, {"keys": mine}) if mine else None
-
-
-def admission_of(
-    keys: Sequence[str], locked: Sequence[tuple[Any, ...]], admitted: Sequence[tuple[Any, ...]]
-) -> Admission:
-    """Return what became of the keys, by the rows of both statements."""
+    had = dict(_ask(statements.LOCK, {"keys": list(keys)}, using))
+    acquired_keys = [key for key, is_mine in had.items() if is_mine]
+    admitted = _ask(statements.ADMIT, {"keys": acquired_keys}, using) if acquired_keys else []
     jobs: list[tuple[str, Position]] = []
     again_in: dict[str, float] = {}
     unclaimed: list[str] = []
-    had = dict(locked)
     for key, seconds, queue, priority, job_id in admitted:
         if job_id is not None:
             jobs.append((queue, (priority, job_id)))

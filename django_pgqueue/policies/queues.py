@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Any, NamedTuple
 
 from django.db import connections, transaction
@@ -51,60 +52,56 @@ def look_up(*, ready: bool, using: str) -> Told:
 
 
 def claim_as_told(
-    queues: Sequence[str], told: Told, *, limit: int, slots: int, using: str, **given: Any
+    queues: Sequence[str], told: Told, *, limit: int, free_slots: int, using: str, **options: Any
 ) -> Taken:
-    """Claim up to `limit` ready jobs of these open queues, up to `slots` of them from queues with a concurrency.
+    """Claim up to `limit` ready jobs from unpaused queues, within each queue's concurrency limit.
 
-    All others are one plain claim, as if there were none with a concurrency. The kind of the first name comes first, so
-    that with names in another order each time neither starves the other. `given` is for `leases.claim`.
+    Jobs of a limited queue are claimed only for `free_slots`: a prefetched job would count against the limit
+    while another worker could be running it. `options` are passed to `leases.claim()`.
     """
-    if not queues:
-        return Taken([])
-    if told.limited.isdisjoint(queues):
-        return Taken(leases.claim(queues=queues, limit=limit, using=using, **given))
-    taken: list[Lease] = []
-    is_contended = False
-    limited_first = queues[0] in told.limited
-    for of_limited in (limited_first, not limited_first):
-        names = [name for name in queues if (name in told.limited) is of_limited]
-        if of_limited:
-            more = _claim_limited(names, limit=min(limit, slots) - len(taken), using=using, **given)
-            taken += more.leases
-            is_contended = more.is_contended
-        elif names:
-            taken += leases.claim(queues=names, limit=limit - len(taken), using=using, **given)
-    return Taken(taken, is_contended)
-
-
-def _claim_limited(names: Sequence[str], *, limit: int, using: str, **given: Any) -> Taken:
-    """Claim from queues with a concurrency, each of them for itself, in one transaction."""
-    if limit < 1:
-        return Taken([])
-    taken: list[Lease] = []
+    limited = [name for name in queues if name in told.limited]
+    unlimited = [name for name in queues if name not in told.limited]
+    if not limited:
+        return Taken(leases.claim(queues=queues, limit=limit, free_slots=free_slots, using=using, **options))
+    claimed: list[Lease] = []
     with transaction.atomic(using=using, savepoint=False):
-        free = lock(names, using=using)
-        for name in names:
-            if name in free and len(taken) < limit:
-                most = min(limit - len(taken), room(name, free[name], using=using))
-                taken += leases.claim(queues=[name], limit=most, using=using, **given)
-    return Taken(taken, len(free) < len(names))
+        concurrency = lock(limited, using=using)
+        for name in queues:
+            if len(claimed) >= limit:
+                break
+            slots = max(free_slots - len(claimed), 0)
+            if name in concurrency and (capacity := room(name, concurrency[name], using=using)) > 0:
+                batch = leases.claim(queues=[name], limit=min(capacity, slots), using=using, **options)
+                if batch or not free_slots:
+                    # Prefetching from other queues would keep the next free slot from this one.
+                    limit = free_slots
+                claimed += batch
+            elif unlimited and name == unlimited[0]:  # One statement covers all unlimited queues.
+                claimed += leases.claim(
+                    queues=unlimited, limit=limit - len(claimed), free_slots=slots, using=using, **options
+                )
+    return Taken(claimed, is_contended=len(concurrency) < len(limited))
 
 
 def claim_in_parts_as_told(
-    queues: Sequence[str], told: Told, *, limit: int, using: str, **given: Any
+    queues: Sequence[str], told: Told, *, limit: int, using: str, **options: Any
 ) -> list[Lease]:
-    """Do as `claim_as_told`, in transactions of its own, after the database has refused that; see `leases`."""
-    plain = [name for name in queues if name not in told.limited]
-    taken = leases.claim_in_parts(queues=plain, limit=limit, using=using, **given)
-    for name in told.limited.intersection(queues):
+    """Call `leases.claim_in_parts()` for each queue, within its concurrency limit, for `limit` jobs in total."""
 
-        def room_now(name: str = name) -> int:
-            return sum(room(each, most, using=using) for each, most in lock([name], using=using).items())
+    def get_capacity(name: str) -> int:
+        concurrency = lock([name], using=using)
+        return room(name, concurrency[name], using=using) if concurrency else 0
 
-        taken += leases.claim_in_parts(
-            queues=[name], limit=limit - len(taken), room=room_now, using=using, **given
+    claimed: list[Lease] = []
+    for name in queues:
+        claimed += leases.claim_in_parts(
+            queue=name,
+            limit=limit - len(claimed),
+            get_capacity=partial(get_capacity, name) if name in told.limited else None,
+            using=using,
+            **options,
         )
-    return taken
+    return claimed
 
 
 def lock(names: Sequence[str], *, using: str) -> dict[str, int]:
@@ -148,7 +145,7 @@ def claim(
     if not names or limit < 1:
         return []
     return claim_as_told(
-        names, told, limit=limit, slots=limit, worker=worker, lease=lease, using=using
+        names, told, limit=limit, free_slots=limit, worker=worker, lease=lease, using=using
     ).leases
 
 
@@ -161,10 +158,23 @@ def reclaim(
     lease: timedelta = LEASE.default,
     using: str | None = None,
 ) -> list[Lease]:
-    """Claim up to `limit` jobs whose lease has expired and that have attempts left, oldest first; not of paused queues.
+    """Claim jobs whose lease has expired and that have attempts left. Paused queues are skipped.
 
-    The keys in `held` are left alone: the caller runs them itself and may still renew them. The same statement records
-    the lost attempt as a failure of kind `lease_expired`.
+    Each lost attempt is recorded as a failure of kind `lease_expired`.
+
+    Args:
+        worker: The ID of the claiming worker.
+        queues: The queue names. Defaults to all queues.
+        held: The `Lease.key` of each job that the caller is running and may still renew. These are skipped.
+        limit: The maximum number of jobs.
+        lease: The lease duration, counted on the database clock.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The new leases, highest priority first and then by job ID.
+
+    Raises:
+        DatabaseError: If the statement fails.
     """
     using = queue_database(using)
     told = look_up(ready=False, using=using)

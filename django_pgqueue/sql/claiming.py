@@ -12,47 +12,18 @@ _TIMES = ", ".join(
     for column in ("j.enqueued_at", "j.started_at")
 )
 # The fields of a Lease, in their order. Only a job that was claimed before has other workers than this one.
-_COLUMNS = f"""j.id, j.generation, {CLAIMED}, j.attempts, j.max_attempts, j.task, j.queue, j.priority, j.backend,
+LEASE_COLUMNS = f"""j.id, j.generation, {CLAIMED}, j.attempts, j.max_attempts, j.task, j.queue, j.priority, j.backend,
               j.payload::text, CASE WHEN cardinality(j.worker_ids) > 1 THEN j.worker_ids END, {_TIMES},
               j.limit_key, j.headers::text,
               date_part('epoch', j.expires_at - statement_timestamp()), j.has_dependents"""
 # For how many seconds a job that is being claimed was due; NULL where its row does not tell, because it has run since.
-_WAITED = """CASE WHEN j.generation = 1 OR j.run_after > j.started_at
+SECONDS_WAITED = """CASE WHEN j.generation = 1 OR j.run_after > j.started_at
                    THEN extract(epoch FROM statement_timestamp() - j.run_after)::float8 END"""
-# Of the workers the last 100 are kept: entry i is that of generation `generation - cardinality(worker_ids) + i`.
-_TAKE = f"""
-    UPDATE django_pgqueue_job AS j
-    SET state = 'running', generation = j.generation + 1, attempts = LEAST(j.attempts, 2147483646) + 1,
-        lease_until = clock_timestamp() + %(lease)s::interval,
+# The assignments that count an attempt and record its worker. Only the last KEPT_CLAIMS workers are kept: entry i
+# belongs to generation `generation - cardinality(worker_ids) + i`.
+RECORD_ATTEMPT = f"""attempts = LEAST(j.attempts, 2147483646) + 1,
         worker_ids = (j.worker_ids || %(worker)s::text)[GREATEST(cardinality(j.worker_ids) - {KEPT_CLAIMS - 2}, 1):],
-        started_at = COALESCE(j.started_at, statement_timestamp()), last_attempted_at = statement_timestamp()
-    WHERE j.id = ANY (ARRAY(SELECT id FROM candidate))
-"""
-
-# One statement decides and changes. {candidates} is JobQuerySet.candidates(), compiled by the ORM; it stands in
-# a LATERAL so that each queue is one walk down pgqueue_job_ready and exactly %(limit)s rows are locked. MATERIALIZED,
-# because a planner with stale statistics may otherwise run the sub-select once per row and claim more; and an array,
-# not a join, so that no plan made for another number of rows reads the table.
-# The position after which to look spares the walk over what was claimed before and, under somebody's old snapshot,
-# cannot be vacuumed. Locks: the claimed rows, SKIP LOCKED, held until the claim's commit.
-CANDIDATES = """
-        SELECT picked.id
-        FROM unnest(%(queues)s::text[], %(after_priorities)s::smallint[], %(after_ids)s::bigint[])
-            AS wanted (queue, negated_priority, id)
-        CROSS JOIN LATERAL ({candidates} LIMIT %(limit)s) AS picked (id)
-        LIMIT %(limit)s
-"""
-CLAIM = f"WITH candidate AS MATERIALIZED ({CANDIDATES}) {_TAKE} RETURNING {_COLUMNS}, {_WAITED}"
-# The same for given jobs, as far as they can be claimed. Primary key.
-CLAIM_THESE = f"""
-    WITH candidate AS MATERIALIZED (
-        SELECT j.id FROM django_pgqueue_job AS j
-        WHERE j.id = ANY (%(these)s::bigint[]) AND j.state = 'ready' AND j.run_after <= statement_timestamp()
-          AND j.generation < {LAST_GENERATION}
-        ORDER BY (-j.priority), j.id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
-    )
-    {_TAKE} RETURNING {_COLUMNS}, {_WAITED}
-"""
+        started_at = COALESCE(j.started_at, statement_timestamp()), last_attempted_at = statement_timestamp()"""
 
 NOT_HELD = f"""
           AND (j.id, j.generation, {CLAIMED}) NOT IN (
@@ -78,19 +49,23 @@ RECLAIM = f"""
     WITH candidate AS MATERIALIZED (
         SELECT j.id, j.generation, COALESCE(j.worker_ids[cardinality(j.worker_ids)], '') AS worker, j.lease_until,
                j.task, j.last_attempted_at {_RECLAIMABLE} {AMONG}
-        ORDER BY j.id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
+        ORDER BY j.priority DESC, j.id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
     ), lost AS (
         INSERT INTO django_pgqueue_failure (job_id, generation, claimed_at, kind, task, worker, exception_class,
                                             message, traceback)
         SELECT id, generation, last_attempted_at, 'lease_expired', task, worker, '',
                'The lease expired at ' || lease_until || '; the job was claimed again.', '' FROM candidate
     )
-    {_TAKE} RETURNING {_COLUMNS}, NULL::float8
+    UPDATE django_pgqueue_job AS j
+    SET state = 'running', generation = j.generation + 1,
+        lease_until = clock_timestamp() + %(lease)s::interval, {RECORD_ATTEMPT}
+    WHERE j.id = ANY (ARRAY(SELECT id FROM candidate))
+    RETURNING {LEASE_COLUMNS}, NULL::float8
 """
 
 # What RECLAIM would take now. SHARE, which a lock of any writer excludes, SKIP LOCKED: what is locked is not free.
 RECLAIMABLE = f"""
-    SELECT j.id, j.generation, {CLAIMED} {_RECLAIMABLE} ORDER BY j.id LIMIT %(limit)s FOR SHARE OF j SKIP LOCKED
+    SELECT j.id, j.generation, {CLAIMED} {_RECLAIMABLE} ORDER BY j.id FOR SHARE OF j SKIP LOCKED
 """
 
 _DUE = f"""
@@ -153,7 +128,7 @@ HOLD = f"""
 # Running jobs whose present generation belongs to this worker: among them claims whose reply was lost. Index:
 # pgqueue_job_running; only after a failed claim. No lock: nobody else may touch a live lease.
 ORPHANS = f"""
-    SELECT {_COLUMNS}, NULL::float8
+    SELECT {LEASE_COLUMNS}, NULL::float8
     FROM django_pgqueue_job AS j
     WHERE j.state = 'running' AND j.worker_ids[cardinality(j.worker_ids)] = %(worker)s
     ORDER BY j.id

@@ -16,7 +16,7 @@ from ..announcing import is_end_heard, tell_settled
 from ..faults import is_outage
 from ..holding import Holding, uptime
 from ..journal import has_line, tell_end
-from ..leases import claim_these
+from ..leases import claim
 from ..outcomes import Accepted, Ending, Settled, end, end_singly, settle
 from ..worker.running.execution import Execution
 from ..worker.settings import worker_id
@@ -65,8 +65,8 @@ class Turns:
     def claim(self, job_id: int) -> Holding | None:
         """Claim a ready job; None if it is not ready."""
         sent_at = uptime()
-        with uncounted(self._using), transaction.atomic(using=self._using, savepoint=False):
-            claimed = claim_these([job_id], worker=self.id, lease=self._lease, using=self._using)
+        with uncounted(self._using):
+            claimed = claim(only_ids=[job_id], worker=self.id, lease=self._lease, using=self._using)
         for lease in claimed:
             holding = Holding(lease, sent_at=sent_at, stopping=self.stopping, using=self._using)
             holding.trust = AskingTrust(holding)

@@ -55,6 +55,7 @@ class WorkerSettings:
     queues: Sequence[str] | None = None
     excluded: frozenset[str] = frozenset()
     concurrency: int = bounds.CONCURRENCY.default
+    prefetch: int = bounds.PREFETCH.default
     pool: PoolKind = PoolKind.THREADS
     lease: timedelta = bounds.LEASE.default
     interval: timedelta = bounds.POLL_INTERVAL.default

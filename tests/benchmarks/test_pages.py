@@ -11,7 +11,8 @@ from benchmarks.quoted import PAGES, written
 from benchmarks.report import markdown
 from benchmarks.results import Results
 from benchmarks.statements import name_of
-from django_pgqueue.sql.claiming import CLAIM, RENEW
+from django_pgqueue.leases import claim
+from django_pgqueue.sql.claiming import RECLAIM, RENEW
 from django_pgqueue.sql.ending import END
 
 
@@ -40,12 +41,16 @@ def test_samples_are_counted_by_the_last_function_of_a_stack() -> None:
     assert by_function(raw) == {"`end` in `b.py`": 7, "`run` in `a.py`": 1}
 
 
-@pytest.mark.parametrize(("name", "statement"), [("CLAIM", CLAIM), ("END", END), ("RENEW", RENEW)])
+@pytest.mark.parametrize(("name", "statement"), [("RECLAIM", RECLAIM), ("END", END), ("RENEW", RENEW)])
 def test_a_statement_is_known_by_the_name_that_it_has_here(name: str, statement: str) -> None:
-    candidates = (
-        "SELECT U0.id FROM django_pgqueue_job U0 WHERE U0.state = $1 ORDER BY U0.id FOR UPDATE SKIP LOCKED"
-    )
-    assert name_of(statement.replace("{candidates}", candidates)) == name
+    assert name_of(statement) == name
+
+
+@pytest.mark.django_db
+def test_claim_statement_is_recognized(django_assert_num_queries) -> None:
+    with django_assert_num_queries(1) as queries:
+        claim(worker="w", queues=["default"])
+    assert name_of(queries[0]["sql"]) == "CLAIM"
 
 
 def test_another_statement_is_known_by_how_it_begins() -> None:

@@ -82,7 +82,7 @@ def test_a_queue_that_another_claim_has_in_hand_is_left_to_it_and_asked_again_so
     other = new_job(queue="many")
     operations.set_concurrency("few", 1)
     told = look_up(ready=True, using="default")
-    given = {"limit": 5, "slots": 5, "worker": "w", "using": "default"}
+    given = {"limit": 5, "free_slots": 5, "worker": "w", "using": "default"}
     with psycopg.connect(address_of(connection.settings_dict["NAME"])) as session:
         session.execute("SELECT FROM django_pgqueue_queue FOR NO KEY UPDATE")
         leases, is_contended = claim_as_told(["few", "many"], told, **given)
@@ -94,7 +94,7 @@ def test_a_queue_that_another_claim_has_in_hand_is_left_to_it_and_asked_again_so
 def test_a_claim_of_plain_queues_is_one_statement_also_beside_one_with_a_concurrency() -> None:
     new_jobs(3, queue="a")
     new_jobs(3, queue="b")
-    given = {"limit": 5, "slots": 5, "worker": "w", "using": "default"}
+    given = {"limit": 5, "free_slots": 5, "worker": "w", "using": "default"}
     with transaction.atomic():
         for limited, count in ((frozenset(), 1), (frozenset({"c"}), 1), (frozenset({"b"}), 2)):
             with CaptureQueriesContext(connection) as queries:

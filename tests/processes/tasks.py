@@ -103,6 +103,13 @@ def kill_own_process(context: JobContext) -> None:
 
 
 @task(takes_context=True)
+async def anap(context: JobContext, seconds: float) -> None:
+    """Sleep without blocking the event loop."""
+    note("started", job=context.job_id, generation=context.generation)
+    await asyncio.sleep(seconds)
+
+
+@task(takes_context=True)
 def tidy_up_when_stopping(context: JobContext) -> str:
     """End early once the worker is shutting down."""
     note("started", job=context.job_id, generation=context.generation)

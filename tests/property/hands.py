@@ -17,6 +17,7 @@ from django_pgqueue.worker.loop.exchange import Exchange, Exchanged
 from django_pgqueue.worker.loop.following import Following
 from django_pgqueue.worker.loop.locked import LockedRecords
 from django_pgqueue.worker.loop.registry import Registry
+from django_pgqueue.worker.loop.room import ClaimSize
 from django_pgqueue.worker.running.unknown import UnknownTasks
 from django_pgqueue.worker.services.announcer import Announcer
 from django_pgqueue.worker.settings import WorkerSettings
@@ -71,7 +72,7 @@ class Hands:
         self._claimer.hint(retold=True)
         self._admitting.hear(blocked_keys(limit=10, using=USING), is_new=True)
         self._sent = self.registry.take_endings()
-        self._got = self._exchange.run(self._sent, free)
+        self._got = self._exchange.run(self._sent, ClaimSize(free, free))
 
     def conclude(self) -> None:
         """Hear of it, and let those go on, or cancel them, that wait for jobs which have failed."""

@@ -6,13 +6,13 @@ import threading
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from django_pgqueue.holding import Holding
+from django_pgqueue.holding import Holding, uptime
 from django_pgqueue.lease import Lease, microseconds
 from django_pgqueue.states import Fencing
 
 
 def hold(lease: Lease) -> Holding:
-    return Holding(lease, sent_at=0.0, stopping=threading.Event(), using="default")
+    return Holding(lease, sent_at=uptime(), stopping=threading.Event(), using="default")
 
 
 def claimed_from(queue: str) -> Lease:

@@ -139,9 +139,12 @@ class Admitting:
         self._leaves_at = self._leaves_at or time.monotonic() + LONGEST_OWED_SECONDS
         return time.monotonic() < self._leaves_at
 
-    def has_left(self, scope: Mapping[str, Any]) -> bool:
-        """Whether a blocked job of these queues may be admitted now, or soon; for a batch with nothing else to do."""
+    def get_unblock_delays(self, scope: Mapping[str, Any]) -> list[float]:
+        """Return the seconds until each limit can unblock a job of these queues, and schedule a check for then.
+
+        Limits that stay full for longer than --batch waits are omitted.
+        """
         soon = room_soon(within=LONGEST_FOR_BATCH_SECONDS, **scope, using=self._using)
         for key in soon.keys() - self._refused - self._at.keys():
             self._ask_in(soon[key], key)
-        return not soon.keys() <= self._refused
+        return [seconds for key, seconds in soon.items() if key not in self._refused]

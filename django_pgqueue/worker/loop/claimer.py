@@ -1,23 +1,24 @@
-"""Takes jobs for the loop: expired ones at a low rate, ready ones, and its own of which the reply was lost."""
+"""Claim ready jobs and reclaim expired jobs for the worker loop, on its thread and its connection."""
 
 from __future__ import annotations
 
 import random
 import time
-from collections.abc import Collection, Sequence
-from typing import Any
+from collections.abc import Sequence
+from itertools import islice, takewhile
+from operator import attrgetter
+from typing import Any, NamedTuple
 
 from django.db import DatabaseError, connections
 
 from ...connections import patience
 from ...faults import is_conflict, is_locked
-from ...grace import Grace
+from ...grace import AFTER_LOCK_SECONDS, Grace
 from ...hints import hint_after_commit
-from ...lease import NOWHERE, Key, Lease, Position, best_first, leases_of, left_alone
-from ...leases import claiming_of, orphans, reclaim
+from ...lease import Key, Lease, Position, left_alone
+from ...leases import orphans, reclaim
 from ...log import about, logger
 from ...outcomes import Ending
-from ...pipelines import Asked
 from ...policies.queues import claim_as_told, claim_in_parts_as_told, full
 from ...refusals import MOST_REFUSED, Refusals, in_parts
 from ...sql.claiming import IS_DUE, RECLAIMABLE
@@ -25,10 +26,13 @@ from ...states import State
 from ..running.unknown import UnknownTasks
 from ..settings import WorkerSettings
 from .registry import Registry
-from .selection import Selection
+from .room import ClaimSize
+from .selection import ClaimCursor, Selection
 
 DOUBT_SECONDS = 0.5
 CONTENDED_SECONDS = 0.02
+# The maximum number of job IDs that one reclaim statement chooses from.
+MAX_RECLAIM_CANDIDATES = 1000
 
 
 class Claimer:
@@ -39,19 +43,44 @@ class Claimer:
         self._registry = registry
         self._unknown = unknown
         self._selection = Selection(settings.queues, settings.excluded, using=settings.using)
-        self._reclaim_at = 0.0
-        self._grace = Grace(RECLAIMABLE, using=settings.using)
-        self._is_reclaim_due = False  # a look for expired jobs came to nothing, for a lock of somebody else's
+        self._cursor = ClaimCursor(using=settings.using)
+        self.reclaimer = Reclaimer(settings, registry, self._selection)
+        self._needs_free_slot = False
         self._is_contended = False
         self._refused: Refusals[int] = Refusals("Job %s cannot be claimed")
-        self._refused_expired: Refusals[Key] = Refusals(
-            "Job %s, whose lease has expired, cannot be claimed again"
-        )
         self._newest = 0  # the time of the last claim received, as a lease carries it
         # The same, and since when, of the last failure: a claim of before may have gone through, or may still.
         self._newest_before = 0
         self._in_doubt_since: float | None = None
         self._look_at = 0.0
+
+    def claim(self, size: ClaimSize) -> list[Lease]:
+        """Claim up to `size.limit` ready jobs, in the caller's transaction."""
+        if not size.limit or (self._needs_free_slot and not size.free_slots):
+            return []
+        selection, settings, started_at = self._selection, self._settings, time.monotonic()
+        leases, self._is_contended = claim_as_told(
+            selection.queues(),
+            selection.told,
+            limit=size.limit,
+            free_slots=size.free_slots,
+            worker=settings.id,
+            lease=settings.lease,
+            after=self._cursor.get_positions(),
+            skip_ids=self._refused.passed_over(),
+            skip_tasks=self._unknown.passed_over(),
+            using=settings.using,
+        )
+        if leases:
+            self._registry.counting.claims.add(time.monotonic() - started_at)
+        selection.claimed(leases, size.limit)
+        self._cursor.advance(leases, size.limit)
+        # A prefetch comes up short if the queues are empty or the next job requires a free slot. Keep the next
+        # slot for that job's queue, or jobs prefetched from other queues would starve it.
+        self._needs_free_slot = not size.free_slots and len(leases) < size.limit
+        if self._needs_free_slot:
+            selection.repeat_turn()
+        return leases
 
     def hint(self, *, retold: bool = False) -> None:
         """Take note that there may be new jobs or, `retold`, that a queue was told something; for any thread."""
@@ -68,7 +97,7 @@ class Claimer:
 
     def admitted(self, jobs: Sequence[tuple[str, Position]]) -> None:
         """Take note of jobs that have just become ready, each its queue and position."""
-        self._selection.go_back(jobs)
+        self._cursor.rewind(jobs)
 
     def claim_in_parts(self, free: int) -> list[Lease]:
         """Do as `claim`, in transactions of its own, after the database has refused that: find out for which jobs."""
@@ -80,7 +109,7 @@ class Claimer:
             limit=free,
             lease=settings.lease,
             refused=self._refused,
-            unknown=self._unknown.passed_over(),
+            skip_tasks=self._unknown.passed_over(),
             using=settings.using,
         )
 
@@ -94,11 +123,7 @@ class Claimer:
         """Note that the database was away: a claim may have gone through, and owners shall be back first."""
         self._newest_before = self._newest
         self._in_doubt_since = self._look_at = time.monotonic()
-        self._grace.note_outage()
-
-    def note_wait(self) -> None:
-        """Note that the database answered late: owners could not renew either, and shall be back first."""
-        self._grace.note_outage()
+        self.reclaimer.note_outage()
 
     def orphans(self) -> list[Ending]:
         """Return how to give back jobs that the table says are this worker's, and that it does not hold.
@@ -136,11 +161,6 @@ class Claimer:
         )
         return Ending.released(lease, started=has_run, note=how if has_run else "")
 
-    @property
-    def grace(self) -> float | None:
-        """For how many seconds owners of expired jobs may still renew them; None if there are none."""
-        return self._grace.next_in
-
     def scope(self) -> dict[str, Any]:
         """Return which queues it may claim from now, as statements are given them: none that is paused or full."""
         scope, limited = self._selection.scope(), self._selection.told.limited
@@ -150,8 +170,6 @@ class Claimer:
 
     def has_left(self, passed_over: Sequence[int]) -> bool:
         """Whether jobs are due that could not be had, because others have locked them; but for those `passed_over`."""
-        if self._is_reclaim_due:
-            return True
         if len(self._refused) >= MOST_REFUSED:
             return False  # more than it can tell from the others
         settings = self._settings
@@ -164,114 +182,14 @@ class Claimer:
             cursor.execute(IS_DUE, given)
             return bool(cursor.fetchone()[0])
 
-    def reclaim(self, free: int) -> list[Lease]:
-        """Claim up to `free` expired jobs, if it is time to look for them; in a transaction that waits for no lock."""
-        if free <= 0 or time.monotonic() < self._reclaim_at:
-            return []
-        settings = self._settings
-        held = [*self._registry.keys(), *self._refused_expired.passed_over()]
-        asked: dict[str, Any] = {**self._selection.scope(), "limit": free}
-        pause = settings.reclaim_seconds * random.uniform(0.8, 1.2)
-        self._reclaim_at = time.monotonic() + pause
-        self._is_reclaim_due = True
-        due = self._grace.over({**asked, **left_alone(held)})
-        if (sooner := self._grace.next_in) is not None:
-            self._reclaim_at = time.monotonic() + min(pause, sooner)
-        taken: list[Lease] = []
-
-        def take(part: Sequence[Key]) -> None:
-            among = [key[0] for key in part]
-            with patience(settings.using):
-                taken.extend(
-                    reclaim(
-                        **asked,
-                        worker=settings.id,
-                        held=held,
-                        among=among,
-                        lease=settings.lease,
-                        using=settings.using,
-                    )
-                )
-
-        try:
-            in_parts(take, due, self._refused_expired.note)
-        except DatabaseError as error:
-            if not (taken and (is_locked(error) or is_conflict(error))):
-                raise  # after an outage `orphans` finds those that were taken before it
-        else:
-            self._is_reclaim_due = False
-        self._registry.counting.reclaimed(taken)
-        for lease in taken:
-            logger.warning(
-                "Job %s (%s): reclaimed as generation %s; the lease of worker %s had expired",
-                lease.job_id,
-                lease.task,
-                lease.generation,
-                lease.worker_ids[-2] if len(lease.worker_ids) > 1 else "?",
-                extra=about("reclaimed", lease),
-            )
-        return taken
-
-    def statement(self, free: int, *, admitted: Collection[str] = ()) -> Asked | None:
-        """Return the statement that claims up to `free` jobs, for `claimed`; None if it takes more, or none is wanted.
-
-        Looks queues up for it, if that is due; of a queue with a concurrency only `claim` takes jobs. In the `admitted`
-        queues jobs may have become ready in this very transaction, anywhere.
-        """
-        selection, settings = self._selection, self._settings
-        if free <= 0:
-            return None
-        queues = selection.queues(admitted)
-        if not queues:
-            selection.claimed((), free)  # so that it looks again the next time
-            return None
-        if selection.told.limited:
-            return None
-        return claiming_of(
-            queues=queues,
-            worker=settings.id,
-            limit=free,
-            lease=settings.lease,
-            after=NOWHERE if admitted else selection.after(),
-            passed_over=self._refused.passed_over(),
-            unknown=self._unknown.passed_over(),
-            using=settings.using,
-        )
-
-    def claimed(self, rows: Sequence[tuple[Any, ...]], free: int, seconds: float) -> list[Lease]:
-        """Return the leases in the reply to that statement, which took so many seconds."""
-        leases = best_first(leases_of(rows, self._settings.id, self._settings.lease))
-        if leases:
-            self._registry.counting.claims.add(seconds)
-        self._selection.claimed(leases, free)
-        return leases
-
     @property
-    def is_limited(self) -> bool:
-        """Whether a queue has a concurrency: then a claim takes more than one statement."""
-        return bool(self._selection.told.limited)
+    def limited_queues(self) -> frozenset[str]:
+        """The names of the queues that have a concurrency limit."""
+        return self._selection.told.limited
 
-    def claim(self, free: int) -> list[Lease]:
-        """Claim up to `free` ready jobs, in the caller's transaction."""
-        if free <= 0:
-            return []
-        selection, settings, began = self._selection, self._settings, time.monotonic()
-        leases, self._is_contended = claim_as_told(
-            selection.queues(),
-            selection.told,
-            limit=free,
-            slots=self._slots if selection.told.limited else 0,
-            worker=settings.id,
-            lease=settings.lease,
-            after=selection.after(),
-            passed_over=self._refused.passed_over(),
-            unknown=self._unknown.passed_over(),
-            using=settings.using,
-        )
-        if leases:
-            self._registry.counting.claims.add(time.monotonic() - began)
-        selection.claimed(leases, free)
-        return leases
+    def requires_free_slot(self, lease: Lease) -> bool:
+        """Return whether the job is of a kind that is never prefetched."""
+        return lease.is_last_attempt or lease.queue in self.limited_queues
 
     def tell_of_room(self, ended: Sequence[Ending], claimed: Sequence[Lease]) -> None:
         """Wake other workers if jobs have ended of a queue with a concurrency, and this one had no use for the room."""
@@ -281,9 +199,160 @@ class Claimer:
         }:
             hint_after_commit(State.READY, using=self._settings.using)
 
+
+class ExpiredJob(NamedTuple):
+    """A job that waits to be reclaimed.
+
+    `needs_isolation` is true if it has lost two leases, including the expired one. `is_last_attempt` refers to the
+    attempt that reclaiming it would start.
+    """
+
+    key: Key
+    needs_isolation: bool
+    is_last_attempt: bool
+
+
+class Reclaimer:
+    """Finds jobs whose lease has expired, and reclaims them as the worker has capacity.
+
+    A scan reads all running jobs, so it runs only every few seconds and its result is kept. The loop claims no
+    ready jobs while `has_backlog` is true, so that a full queue cannot delay recovery.
+
+    A job that has lost two leases may be what kills its workers, or may only have been running next to such a
+    job. A worker holds one of these jobs at a time, so that only the crashing job uses up its attempts.
+    """
+
+    def __init__(self, settings: WorkerSettings, registry: Registry, selection: Selection) -> None:
+        self._settings = settings
+        self._registry = registry
+        self._selection = selection
+        self._grace = Grace(RECLAIMABLE, using=settings.using)
+        self._row_errors: Refusals[Key] = Refusals("Job %s, whose lease has expired, cannot be claimed again")
+        self._expired: list[ExpiredJob] = []
+        self._isolated_lease: Key | None = None
+        self._scan_at = 0.0
+        self._was_interrupted = False  # The latest scan or reclaim failed, so expired jobs may remain.
+
+    def scan_if_due(self) -> None:
+        """Refresh the list of expired jobs. Raises DatabaseError instead of waiting for a table lock."""
+        if time.monotonic() < self._scan_at:
+            return
+        self._scan_at = time.monotonic() + self._settings.reclaim_seconds * random.uniform(0.8, 1.0)
+        self._expired, self._was_interrupted = [], True
+        skipped = [*self._registry.keys(), *self._row_errors.passed_over()]
+        keys = self._grace.over({**self._selection.scope(), **left_alone(skipped)})
+        if (seconds := self._grace.next_in) is not None:
+            self._scan_within(seconds)
+        if keys:
+            self._expired = self._classify(keys)
+        self._was_interrupted = False
+
+    def reclaim(self, size: ClaimSize) -> list[Lease]:
+        """Reclaim the next batch of expired jobs. Raises DatabaseError instead of waiting for a table lock."""
+        jobs = self._get_next_batch()
+        if not jobs:
+            return []
+        limit = size.limit
+        if jobs[0].needs_isolation:
+            limit = min(size.free_slots, 1)
+        elif jobs[0].is_last_attempt:
+            limit = size.free_slots
+        if not limit:
+            return []
+        leases = self._reclaim_rows([job.key for job in jobs], limit)
+        handled_ids = {lease.job_id for lease in leases}
+        if len(leases) < min(limit, len(jobs)):
+            # The others were renewed, reclaimed by another worker, or locked. The next scan shows which.
+            handled_ids = {job.key[0] for job in jobs}
+            self._scan_within(AFTER_LOCK_SECONDS)
+        self._expired = [job for job in self._expired if job.key[0] not in handled_ids]
+        if leases and jobs[0].needs_isolation:
+            self._isolated_lease = leases[0].key
+        self._report(leases)
+        return leases
+
+    def note_outage(self) -> None:
+        """Give the owners of expired leases more time, because they could not reach the database either."""
+        self._was_interrupted |= bool(self._expired)
+        self._expired = []
+        self._grace.note_outage()
+
     @property
-    def _slots(self) -> int:
-        """How many more jobs can begin at once: a queue's places are not taken for jobs that would wait here."""
-        return self._settings.concurrency - sum(
-            not holding.fate.ended for holding in self._registry.holdings()
-        )
+    def has_backlog(self) -> bool:
+        """Whether an expired job is waiting only for this worker to have capacity."""
+        return bool(self._get_next_batch())
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the latest scan left nothing to reclaim, now or after a grace period."""
+        return not self._expired and not self._was_interrupted and self.grace_seconds is None
+
+    @property
+    def grace_seconds(self) -> float | None:
+        """The seconds until the next grace period ends, or None if no expired job is in one."""
+        return self._grace.next_in
+
+    def _scan_within(self, seconds: float) -> None:
+        self._scan_at = min(self._scan_at, time.monotonic() + seconds)
+
+    def _get_next_batch(self) -> list[ExpiredJob]:
+        """Return the first job that may be reclaimed now, and the jobs after it that have the same restrictions."""
+        jobs = self._expired
+        if self._isolated_lease in self._registry:
+            jobs = [job for job in jobs if not job.needs_isolation]
+        get_restrictions = attrgetter("needs_isolation", "is_last_attempt")
+        batch = takewhile(lambda job: get_restrictions(job) == get_restrictions(jobs[0]), jobs)
+        return list(islice(batch, MAX_RECLAIM_CANDIDATES))
+
+    def _classify(self, keys: Sequence[Key]) -> list[ExpiredJob]:
+        # Raw, so that the IDs are one parameter and the statement is prepared once. It uses the primary key of the
+        # jobs and the foreign key index of the failures, and locks no rows.
+        sql = """
+            SELECT j.id,
+                   j.attempts > 1 AND (SELECT count(*) > 0 FROM django_pgqueue_failure AS f
+                                       WHERE f.job_id = j.id AND f.kind = 'lease_expired') AS needs_isolation,
+                   j.attempts >= j.max_attempts - 1 AS is_last_attempt
+            FROM django_pgqueue_job AS j WHERE j.id = ANY (%s::bigint[])
+            ORDER BY j.priority DESC, needs_isolation, is_last_attempt DESC, j.id
+        """
+        keys_by_id = {key[0]: key for key in keys}
+        using = self._settings.using
+        with patience(using), connections[using].cursor() as cursor:
+            cursor.execute(sql, [list(keys_by_id)])
+            return [ExpiredJob(keys_by_id[job_id], *flags) for job_id, *flags in cursor.fetchall()]
+
+    def _reclaim_rows(self, keys: Sequence[Key], limit: int) -> list[Lease]:
+        settings = self._settings
+        leases: list[Lease] = []
+
+        def reclaim_part(part: Sequence[Key]) -> None:
+            with patience(settings.using):
+                batch = reclaim(
+                    **self._selection.scope(),
+                    worker=settings.id,
+                    among=[key[0] for key in part],
+                    limit=limit - len(leases),
+                    lease=settings.lease,
+                    using=settings.using,
+                )
+            leases.extend(batch)
+
+        try:
+            in_parts(reclaim_part, keys, self._row_errors.note)
+        except DatabaseError as error:
+            self._expired, self._was_interrupted = [], True  # Ready jobs proceed until the next scan.
+            if not (leases and (is_locked(error) or is_conflict(error))):
+                raise  # After an outage, Claimer.orphans() finds the jobs that were already reclaimed.
+        return leases
+
+    def _report(self, leases: Sequence[Lease]) -> None:
+        self._registry.counting.reclaimed(leases)
+        for lease in leases:
+            logger.warning(
+                "Job %s (%s): reclaimed as generation %s; the lease of worker %s had expired",
+                lease.job_id,
+                lease.task,
+                lease.generation,
+                lease.worker_ids[-2] if len(lease.worker_ids) > 1 else "?",
+                extra=about("reclaimed", lease),
+            )

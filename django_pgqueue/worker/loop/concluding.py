@@ -24,13 +24,8 @@ class Concluding:
         self._following = following
         self._announcer = announcer
 
-    def done(self, endings: Sequence[Ending]) -> None:
-        """Conclude jobs that are just done, of which nobody wants to hear."""
-        self._registry.forget([ending.lease for ending in endings])
-        self._registry.counting.done(endings)
-
     def accepted(self, endings: list[Ending], accepted: Accepted) -> int:
-        """Conclude those that were accepted; return how many had not begun, for want of their task."""
+        """Process the accepted outcomes, and return how many of these jobs were released without starting."""
         through = [ending for ending in endings if ending.lease.key in accepted]
         return self._conclude(settle(through, accepted, using=self._using))
 
@@ -53,4 +48,4 @@ class Concluding:
             self._announcer.announce(accepted)
             self._following.hear(accepted)
         self._registry.counting.ended(replies)
-        return sum(reply.ending.is_of_unknown_task for reply in replies)
+        return sum(reply.ending.is_released_unstarted for reply in replies)

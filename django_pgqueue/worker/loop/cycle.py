@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from django.db import DatabaseError
 
 from ...announcing import is_start_heard
-from ...faults import is_locked, retry_conflicts
+from ...faults import first_line, is_conflict, is_locked
 from ...holding import Holding, uptime
 from ...lease import Lease
 from ...outcomes import Ending
@@ -29,7 +30,6 @@ from .exchange import Exchange, Exchanged
 from .following import Following
 from .hints import Hints
 from .last_look import LastLook
-from .later import Later
 from .locked import LockedRecords
 from .outage import Outage
 from .overdue import Overdue
@@ -37,7 +37,7 @@ from .pace import LONGEST_WITH_LOCKED_ROWS, LONGEST_WITH_TIMEOUTS, SHORTEST_SECO
 from .prefetch import LONGEST_WAIT_SECONDS
 from .readiness import obstacle
 from .registry import Registry
-from .room import Room
+from .room import ClaimSize, Room
 
 LAST_STATEMENT_SECONDS = 5.0
 
@@ -72,6 +72,7 @@ class Cycle:
         self._admitting = Admitting(using=settings.using)
         self._following = Following(using=settings.using, announcer=announcer)
         self._claimer = Claimer(settings, registry, execution.unknown)
+        self._reclaimer = self._claimer.reclaimer
         self._cancelling = Cancelling(using=settings.using, registry=registry, pool=pool)
         self.hints = Hints(
             settings,
@@ -81,12 +82,13 @@ class Cycle:
             cancelling=self._cancelling,
             hurry=hurry,
         )
-        self._room = Room(pool, slots=settings.concurrency, max_tasks=settings.max_tasks)
+        self._room = Room(
+            pool, slots=settings.concurrency, prefetch=settings.prefetch, max_tasks=settings.max_tasks
+        )
         self._drain = Drain(settings.shutdown_timeout.total_seconds(), registry=registry, pool=pool)
         self._pace = Pace(settings.interval.total_seconds())
         self._outage = Outage()
         self._locked = LockedRecords()
-        self._later = Later(self._go_on)
         self._apart = SetApart(registry)
         self._concluding = Concluding(
             using=settings.using,
@@ -111,6 +113,7 @@ class Cycle:
             locked=self._locked,
         )
         self._overdue = Overdue(registry=registry, pool=pool, execution=execution)
+        self._has_connected = False
         self._has_worked = False
         # Written by the loop, read by the worker.
         self.fatal: str | None = None
@@ -162,14 +165,19 @@ class Cycle:
             self._outage.over()
             self._has_worked = True
             if self.service.was_held_up:
-                self._claimer.note_wait()
+                self._reclaimer.note_outage()
                 self._last_look.note_outage()
+            return
+        if self._settings.batch and not self._has_connected:
+            self.fatal = f"Could not connect to database {self._using!r}: {first_line(error)}"
+            self._stopping.set()
             return
         self._claimer.note_failure()
         self._last_look.note_outage()
         self._pace.rest(self._outage.note(error))
 
     def _cycle(self) -> None:
+        self._has_connected = True
         if not self._has_worked:
             self.fatal = obstacle(self._using)
             if self.fatal:
@@ -179,95 +187,100 @@ class Cycle:
             self._pace.quicken()
         self._cancelling.heed()
         self._give_back()
-        self._reclaim()
+        self._scan_for_expired_jobs()
         self._apart.ask_again(is_last=self._stopping.is_set())
-        self._decide_on_next(is_busy=self._exchange_all())
+        has_exchanged = self._save_outcomes_and_claim()
+        has_reclaimed = self._reclaim()
+        self._decide_on_next(is_busy=has_exchanged or has_reclaimed)
 
-    def _exchange_all(self) -> bool:
-        """Exchange once, or on and on while many jobs end meanwhile; return whether there was anything to do.
-
-        What one has come to, if that needs no statement, is then seen to while the server is at the next.
-        """
-        is_busy, until = False, (sent_at := uptime()) + Later.LONGEST_ROW
-        while True:
-            endings = self._registry.take_endings()
-            is_heard, meanwhile = self._announcer.is_told_of_done, self._later.do
-            try:
-                exchanged = self._exchange.run(
-                    endings, self._free_slots(), is_heard=is_heard, meanwhile=meanwhile
-                )
-            except BaseException:
-                self._registry.put_back(endings)
-                raise
-            finally:
-                self._later.do()  # if it was no round trip, or none that was sent
-            self._room.may_gather = exchanged.is_plain
-            is_busy = is_busy or bool(exchanged.leases or exchanged.accepted or exchanged.are_all_done)
-            if not exchanged.are_all_done:
-                self._conclude(endings, exchanged, sent_at)
-                break
-            self._later.put(endings, exchanged.leases, sent_at)
-            sent_at = uptime()
-            if self._registry.ended < Later.WORTH_ANOTHER or sent_at > until or self._stopping.is_set():
-                break
-        self._later.do()
-        return is_busy
-
-    def _go_on(self, endings: Sequence[Ending], leases: Sequence[Lease], sent_at: float) -> None:
-        """Start the next jobs, and conclude those that are just done."""
-        self._start(leases, sent_at)
-        self._concluding.done(endings)
+    def _save_outcomes_and_claim(self) -> bool:
+        """Run the loop's main transaction and start the new jobs. Return whether any job was saved or claimed."""
+        sent_at = uptime()
+        endings = self._registry.take_endings()
+        try:
+            size = ClaimSize() if self._reclaimer.has_backlog else self._get_claim_size(finished=len(endings))
+            exchanged = self._exchange.run(endings, size)
+        except BaseException:
+            self._registry.put_back(endings)
+            raise
+        self._room.may_gather = exchanged.is_plain
+        self._conclude(endings, exchanged, sent_at)
+        return bool(exchanged.leases or exchanged.accepted)
 
     def _conclude(self, endings: list[Ending], exchanged: Exchanged, sent_at: float) -> None:
         leases, accepted = exchanged.leases, exchanged.accepted
         if any(ending.delay is not None and ending.delay < self._settings.interval for ending in endings):
             self._hurry(State.SCHEDULED)  # due again before its next look for such
         # First: receivers shall not wait for the end of the next jobs.
-        self._room.note_unbegun(self._concluding.accepted(endings, accepted))
+        self._room.claimed -= self._concluding.accepted(endings, accepted)
         self._start(leases, sent_at)
         self._claimer.tell_of_room(endings, leases)
-        self._room.note_unbegun(self._concluding.rest(endings, accepted, is_last=self._stopping.is_set()))
+        self._room.claimed -= self._concluding.rest(endings, accepted, is_last=self._stopping.is_set())
         self._following.cancel()
 
     def _give_back(self) -> None:
         """Release what this worker shall not run: at the end all, else what has waited too long, or is an orphan."""
         if self._stopping.is_set():
-            self._room.claimed -= self._drain.give_back()
+            self._drain.give_back()
         elif self._claimer.take_pause() or self._room.is_stalled():
-            self._room.stall()
-            self._room.claimed -= self._drain.give_back_unstarted()
+            self._room.reset_prefetch()
+            self._drain.give_back_unstarted()
         sent_at = uptime()
         for ending in self._claimer.orphans():
             (holding,) = self._hold([ending.lease], sent_at)
             self._registry.end(holding, ending)
 
-    def _reclaim(self) -> None:
-        """Take over expired jobs, apart from the exchange: their failures go to a table that others may have locked."""
-        if self._stopping.is_set():
-            return
-        sent_at = uptime()
-        try:
-            leases = retry_conflicts(lambda: self._claimer.reclaim(self._room.most(self._pool.free)))
-        except DatabaseError as error:
-            if not is_locked(error):
-                raise
-            self._locked.note(error)
-        else:
-            self._start(leases, sent_at)
+    def _scan_for_expired_jobs(self) -> None:
+        if not self._stopping.is_set():
+            with self._skip_if_locked():
+                self._reclaimer.scan_if_due()
 
-    def _free_slots(self) -> int:
-        """Return how many jobs to claim."""
-        return 0 if self._stopping.is_set() else self._room.free(coming=self._later.coming)
+    def _reclaim(self) -> bool:
+        """Reclaim and start expired jobs, and return whether there were any.
+
+        This is a separate transaction, so that a lock on the failures table does not hold up other jobs.
+        """
+        if not self._reclaimer.has_backlog:
+            return False
+        sent_at = uptime()
+        leases: list[Lease] = []
+        with self._skip_if_locked():
+            leases = self._reclaimer.reclaim(self._get_claim_size())
+        self._start(leases, sent_at)
+        if not self._reclaimer.has_backlog:
+            self.service.woken.set()  # Ready jobs can be claimed again.
+        return bool(leases)
+
+    @contextmanager
+    def _skip_if_locked(self) -> Iterator[None]:
+        """Suppress a lock timeout or a transaction conflict, for a step that a later cycle repeats."""
+        try:
+            yield
+        except DatabaseError as error:
+            if is_locked(error):
+                self._locked.note(error)
+            elif not is_conflict(error):
+                raise
+
+    def _get_claim_size(self, *, finished: int = 0) -> ClaimSize:
+        """Return the size of a claim whose transaction also saves the outcomes of `finished` jobs."""
+        if self._stopping.is_set():
+            return ClaimSize()
+        return self._room.get_claim_size(held=len(self._registry) - len(self._apart) - finished)
 
     def _start(self, leases: Sequence[Lease], sent_at: float) -> None:
         if not leases:
             return
-        self._room.claimed += len(leases)
+        if any(map(self._claimer.requires_free_slot, leases)):
+            # These jobs get the free slots. More of their kind are likely to follow and would wait behind a prefetch.
+            leases = sorted(leases, key=self._claimer.requires_free_slot, reverse=True)
+            self._room.reset_prefetch()
         self._claimer.received(leases)
         self._execution.is_start_heard = is_start_heard()
         self._pool.submit(self._hold(leases, sent_at))
 
     def _hold(self, leases: Sequence[Lease], sent_at: float) -> list[Holding]:
+        self._room.claimed += len(leases)
         given: dict[str, Any] = {"sent_at": sent_at, "stopping": self._stopping, "using": self._using}
         return self._registry.add([Holding(lease, **given) for lease in leases])
 
@@ -276,6 +289,7 @@ class Cycle:
         if self._following.is_owed:
             self.service.woken.set()  # a job may be ready that nobody else knows of
         if is_busy:
+            self._last_look.note_progress()
             self._pace.quicken()
         else:
             self._pace.slow(
@@ -286,7 +300,7 @@ class Cycle:
                 self._cancelling.again_in,
                 self._claimer.again_in,
                 self._admitting.again_in,
-                self._claimer.grace if self._pool.free > 0 and not self._stopping.is_set() else None,
+                None if self._stopping.is_set() else self._reclaimer.grace_seconds,
             )
         if self._settings.batch and not is_busy and self._nothing_is_due():
             self._stopping.set()
@@ -295,6 +309,10 @@ class Cycle:
             self._stopping.set()
 
     def _nothing_is_due(self) -> bool:
-        if len(self._registry) > len(self._apart) or self._registry.has_endings or self._free_slots() <= 0:
+        if (
+            len(self._registry) > len(self._apart)
+            or self._registry.has_endings
+            or not self._get_claim_size().limit
+        ):
             return False
         return not self._following.is_owed and self._last_look.finds_nothing()

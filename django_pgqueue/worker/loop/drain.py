@@ -42,19 +42,16 @@ class Drain:
         is_late = self._leave_at is not None and time.monotonic() > self._leave_at
         return len(self._registry) == 0 or is_late or (during_outage and self.is_time_up)
 
-    def give_back(self) -> int:
-        """Do as `give_back_unstarted`; after the shutdown timeout release also what is still running."""
-        unstarted = self.give_back_unstarted()
+    def give_back(self) -> None:
+        """Release the jobs that have not started and, after the shutdown timeout, the running jobs too."""
+        self.give_back_unstarted()
         if self.is_time_up:
             self._give_up()
-        return unstarted
 
-    def give_back_unstarted(self) -> int:
-        """Release what has not begun; return how many jobs that were."""
-        unstarted = self._pool.take_unstarted()
-        for holding in unstarted:
+    def give_back_unstarted(self) -> None:
+        """Release the jobs that have not started."""
+        for holding in self._pool.take_unstarted():
             self._registry.end(holding, Ending.released(holding.lease))
-        return len(unstarted)
 
     def seconds_left(self, least: float) -> float | None:
         """Return for how long the loop may wait, at least `least`; None while it does not drain."""

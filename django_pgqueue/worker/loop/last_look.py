@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import time
 from functools import partial
 
 from django.db import OperationalError
 
 from ...faults import is_locked
 from ...grace import AFTER_LOCK_SECONDS
+from ...log import about, logger
 from ...policies.schedules import Fire
 from ...upkeep import Exhaust, Promote, SweepFlows
 from .admitting import Admitting
 from .claimer import Claimer
 from .locked import LockedRecords
 from .registry import Registry
+
+# How long --batch waits for due jobs whose rows another transaction has locked.
+LOCKED_JOBS_WAIT_SECONDS = 3.0
 
 
 class LastLook:
@@ -41,22 +46,46 @@ class LastLook:
         )
         self._promote = Promote(using=using, blocked=partial(admitting.hear, is_new=True))
         self._flows = SweepFlows(using=using)
+        self._locked_since: float | None = None
 
     def note_outage(self) -> None:
         """Note that the database was away: the owners of expired jobs shall be back first."""
         self._exhaust.note_outage()
+        self._locked_since = None
+
+    def note_progress(self) -> None:
+        """Restart the wait for locked jobs, because the worker has claimed or finished a job."""
+        self._locked_since = None
 
     def finds_nothing(self) -> bool:
-        """Look once; whether nothing is due any more, in the queues of this worker."""
-        return (
-            self._claimer.grace is None
-            and not self._have_slots()
-            and not self._are_spent()
-            and self._promote.run_once() == 0
-            and self._flows.walk() == 0
-            and not self._admitting.has_left(self._claimer.scope())
-            and not self._claimer.has_left(self._promote.refused.passed_over())
+        """Return whether the worker may exit: no job of its queues is due, or the due jobs have stayed locked."""
+        if (
+            not self._claimer.reclaimer.is_idle
+            or self._have_slots()
+            or self._are_spent()
+            or self._promote.run_once()
+            or self._flows.walk()
+        ):
+            return False
+        delays = self._admitting.get_unblock_delays(self._claimer.scope())
+        if any(seconds > 0 for seconds in delays):  # A rate limit is about to let a job start.
+            self._locked_since = None
+            return False
+        if not delays and not self._claimer.has_left(self._promote.refused.passed_over()):
+            return True
+        return self._is_lock_wait_over()
+
+    def _is_lock_wait_over(self) -> bool:
+        if self._locked_since is None:
+            self._locked_since = time.monotonic()
+        if time.monotonic() - self._locked_since < LOCKED_JOBS_WAIT_SECONDS:
+            return False
+        logger.warning(
+            "Exiting with due jobs left: another transaction has kept them locked for %g seconds.",
+            LOCKED_JOBS_WAIT_SECONDS,
+            extra=about("locked_jobs_skipped"),
         )
+        return True
 
     def _have_slots(self) -> bool:
         """Fire the schedules that are due, once: with one for every second there would be no end."""

@@ -31,6 +31,9 @@ class Registry:
     def __len__(self) -> int:
         return len(self._holdings)
 
+    def __contains__(self, key: object) -> bool:
+        return key in self._holdings
+
     def add(self, holdings: list[Holding]) -> list[Holding]:
         """Hold leases that were just claimed, and return them."""
         with self._lock:
@@ -84,11 +87,6 @@ class Registry:
     def has_unended(self) -> bool:
         """Whether a job has no ending yet."""
         return bool(self._open)
-
-    @property
-    def ended(self) -> int:
-        """How many endings wait to be written."""
-        return len(self._endings)
 
     @property
     def has_endings(self) -> bool:

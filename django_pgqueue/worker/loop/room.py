@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from typing import NamedTuple
 
 from ..running.pool import Pool
 from .prefetch import LONGEST_WAIT_SECONDS, Prefetch
@@ -12,37 +13,43 @@ GATHER_SECONDS = 0.01
 SHORTEST_GATHER_SECONDS = 0.001
 
 
+class ClaimSize(NamedTuple):
+    """The maximum number of jobs to claim, and how many of them can start immediately."""
+
+    limit: int = 0
+    free_slots: int = 0
+
+
 class Room:
-    """The free slots and the prefetch, at most what --max-tasks leaves. Used by the loop only."""
+    """Computes the size of each claim from the free slots, the prefetch and --max-tasks, on the loop thread."""
 
-    def __init__(self, pool: Pool, *, slots: int, max_tasks: int | None) -> None:
+    def __init__(self, pool: Pool, *, slots: int, prefetch: int, max_tasks: int | None) -> None:
         self._pool = pool
-        self._prefetch = Prefetch(slots)
+        self._slots = slots
+        self._prefetch = Prefetch(slots, prefetch)
         self._max_tasks = max_tasks
-        self.claimed = 0  # in all, and not given back unbegun; read by the worker
-        self.may_gather = False  # the last jobs that were written have kept nobody waiting
+        self.claimed = 0  # Excludes jobs that were released without starting. Also read by the main thread.
+        self.may_gather = False  # True if no other job was waiting for the last saved outcomes.
 
-    def most(self, free: int, *, coming: int = 0) -> int:
-        """Return how many of `free` jobs may be claimed; `coming` ones were, and are not counted yet."""
-        return free if self._max_tasks is None else min(free, self._max_tasks - self.claimed - coming)
+    def get_claim_size(self, *, held: int) -> ClaimSize:
+        """Return the size of the next claim, if the worker will still hold `held` other leases when it commits.
 
-    def free(self, *, coming: int) -> int:
-        """Return how many jobs to claim now, while `coming` are on their way to the pool."""
+        A slot is not free until its last job's outcome is saved. Otherwise a crash could fail both jobs.
+        """
         self._prefetch.note(*self._pool.take_measure())
-        return self.most(self._prefetch.room(self._pool.free - coming), coming=coming)
+        free = self._pool.free
+        limit = min(self._prefetch.room(free), self._slots + self._prefetch.maximum - held)
+        if self._max_tasks is not None:
+            limit = min(limit, self._max_tasks - self.claimed)
+        return ClaimSize(max(limit, 0), max(min(limit, free, self._slots - held), 0))
 
     def is_stalled(self) -> bool:
         """Whether jobs have waited for a slot for too long."""
         return self._pool.longest_wait() > LONGEST_WAIT_SECONDS
 
-    def stall(self) -> None:
-        """Claim no more than there are slots for, for a while: jobs have to be given back."""
-        self._prefetch.stall()
-
-    def note_unbegun(self, jobs: int) -> None:
-        """Note that so many were given back without having begun, for want of their task."""
-        if self._max_tasks is not None:
-            self.claimed -= jobs
+    def reset_prefetch(self) -> None:
+        """Claim only for free slots, until the prefetch has grown again."""
+        self._prefetch.reset()
 
     @property
     def is_full(self) -> bool:

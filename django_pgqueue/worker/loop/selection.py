@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import time
-from bisect import bisect_right
-from collections import deque
-from collections.abc import Collection, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from datetime import timedelta
 from typing import Any
+
+from django.db import connections
 
 from ...lease import START, Lease, Position
 from ...log import about, logger
@@ -14,8 +16,11 @@ from ...policies.queues import Told, look_up
 from ...states import EVERY_QUEUE
 
 CACHE_SECONDS = 1.0
-HINT_SECONDS = 1.0
-HINT_CLAIMS = 50
+# The claim cursor is used while finding the first ready jobs takes the server longer than this.
+SLOW_SCAN = timedelta(milliseconds=2)
+# The cursor is dropped after this time or this many claims, to find the jobs that have appeared before it.
+CURSOR_SECONDS = 1.0
+CURSOR_CLAIMS = 50
 
 
 class Selection:
@@ -32,39 +37,39 @@ class Selection:
         self._excluded = excluded
         self._using = using
         self.told = Told()
-        self._queues: deque[str] = deque()
+        self._queues: list[str] = []
+        self._turn = ""  # The queue that came first in the latest claim.
+        self._repeat_turn = False
         self._known_until = 0.0
         self._last: list[str] = []
         self._hinted = False  # written by any thread, read by the loop, as the next
         self._is_retold = True
         self._went_ahead = False
         self._has_pause = False
-        self._after: dict[str, Position] = {}
-        self._after_until = 0.0
-        self._claims_left = 0
 
     def hint(self, *, retold: bool = False) -> None:
         """Take note that there may be jobs where there were none or, with `retold`, that queues were told something."""
         self._is_retold = self._is_retold or retold
         self._hinted = True
 
-    def queues(self, admitted: Collection[str] = ()) -> list[str]:
-        """Return the names for the next claim, another one first each time, and those `admitted` that are its own."""
-        names = self._next()
-        if not admitted or self._names is not None:
-            return names
-        return [*names, *self.told.open([name for name in admitted if name not in {*names, *self._excluded}])]
-
-    def _next(self) -> list[str]:
+    def queues(self) -> list[str]:
+        """Return the queue names for the next claim, starting with the queue whose turn it is."""
         hinted, self._hinted = self._hinted, False
-        if not self._is_old:
-            self._queues.rotate(-1)
-        elif hinted and self._last and not (self._went_ahead or self._is_retold):
-            self._went_ahead = True
-            return self._last
-        else:
+        repeat, self._repeat_turn = self._repeat_turn, False
+        if self._is_old:
+            if hinted and self._last and not (self._went_ahead or self._is_retold or repeat):
+                self._went_ahead = True
+                return self._last
             self._look_up()
-        return list(self._queues)
+        first = (bisect_left if repeat else bisect_right)(self._queues, self._turn)
+        names = self._queues[first:] + self._queues[:first]
+        if names:
+            self._turn = names[0]
+        return names
+
+    def repeat_turn(self) -> None:
+        """Start the next claim with the same queue as the latest one."""
+        self._repeat_turn = True
 
     def scope(self) -> dict[str, Any]:
         """Return which queues are the worker's and not paused, as statements are given them: `queues`, `excluded`."""
@@ -79,36 +84,14 @@ class Selection:
         has_pause, self._has_pause = self._has_pause, False
         return has_pause
 
-    def after(self) -> dict[str, Position]:
-        """Return the position of the last job claimed from each queue: nothing before it is worth a look.
-
-        Only for a while: jobs with a better priority, retries and released jobs stand before it.
-        """
-        if time.monotonic() >= self._after_until or self._claims_left <= 0:
-            self._after = {}
-            self._after_until = time.monotonic() + HINT_SECONDS
-            self._claims_left = HINT_CLAIMS
-        self._claims_left -= 1
-        return self._after
-
-    def go_back(self, jobs: Sequence[tuple[str, Position]]) -> None:
-        """Look for these too, each given by its queue and position: they have become ready a moment ago."""
-        for queue, (priority, job_id) in jobs:
-            if (priority, job_id) <= self._after.get(queue, START):
-                self._after[queue] = (priority, job_id - 1)
-
     def claimed(self, leases: Sequence[Lease], asked: int) -> None:
-        """Note what a claim came back with; less than asked for means to look everywhere the next time."""
-        if leases and self._names is None:
+        """Record the result of a claim for `asked` jobs. After a partial batch, the queues are looked up again."""
+        if self._names is not None:
+            return
+        if leases:
             self._last = list({lease.queue: None for lease in leases})
         if len(leases) < asked:
-            if self._names is None:
-                self._known_until = 0.0
-            self._after_until = 0.0
-            return
-        for queue, last in {lease.queue: lease for lease in leases}.items():  # they come best first
-            if last.position > self._after.get(queue, START):
-                self._after[queue] = last.position
+            self._known_until = 0.0
 
     @property
     def _is_old(self) -> bool:
@@ -119,10 +102,7 @@ class Selection:
         told = look_up(ready=self._names is None, using=self._using)
         self._note_paused(told.paused)
         self.told = told
-        last = self._queues[0] if self._queues else ""
-        names = sorted(told.open(told.ready - self._excluded if self._names is None else self._names))
-        first = bisect_right(names, last)  # the new list goes on where the old one was
-        self._queues = deque(names[first:] + names[:first])
+        self._queues = sorted(told.open(told.ready - self._excluded if self._names is None else self._names))
         self._last = told.open(self._last)
         self._known_until = time.monotonic() + CACHE_SECONDS
 
@@ -141,3 +121,66 @@ class Selection:
 
 def _shown(names: frozenset[str]) -> str:
     return ", ".join("every queue" if name == EVERY_QUEUE else f"queue {name}" for name in sorted(names))
+
+
+class ClaimCursor:
+    """Remembers where the latest claim stopped in each queue, so that the next one can skip dead index entries.
+
+    Under an old snapshot, PostgreSQL cannot remove the entries of claimed jobs, and every scan from the start of
+    the index reads them all. The cursor avoids that, but it also hides new jobs with a higher priority. It is
+    therefore used only while such scans are slow, and dropped regularly. Used only by the loop thread.
+    """
+
+    def __init__(self, *, using: str) -> None:
+        self._using = using
+        self._positions: dict[str, Position] = {}
+        self._expires_at = 0.0
+        self._claims_left = 0
+        self._is_scan_slow = False
+        self._measure_at = 0.0
+
+    def get_positions(self) -> dict[str, Position]:
+        """Return the `after` argument for the next claim. It is empty to scan from the start."""
+        now = time.monotonic()
+        if now >= self._expires_at or self._claims_left <= 0:
+            self._positions = {}
+            self._expires_at = now + CURSOR_SECONDS
+            self._claims_left = CURSOR_CLAIMS
+        self._claims_left -= 1
+        if self._positions and now >= self._measure_at:
+            self._measure_at = now + CURSOR_SECONDS
+            # A cold cache or a busy server can slow down one scan, so confirm it before turning the cursor on.
+            samples = 1 if self._is_scan_slow else 3
+            self._is_scan_slow = all(self._measure_scan() > SLOW_SCAN for _ in range(samples))
+        if not self._is_scan_slow:
+            self._positions = {}
+        return self._positions
+
+    def advance(self, leases: Sequence[Lease], limit: int) -> None:
+        """Move past the claimed jobs, or drop the cursor if the claim found fewer than `limit`."""
+        if len(leases) < limit:
+            self._expires_at = 0.0
+            return
+        for queue, last in {lease.queue: lease for lease in leases}.items():
+            self._positions[queue] = last.position
+
+    def rewind(self, jobs: Sequence[tuple[str, Position]]) -> None:
+        """Move back to include jobs that have just become ready, each given as a queue and a position."""
+        for queue, (priority, job_id) in jobs:
+            if (priority, job_id) <= self._positions.get(queue, START):
+                self._positions[queue] = (priority, job_id - 1)
+
+    def _measure_scan(self) -> timedelta:
+        # Timed on the server, to exclude the network and waits for the GIL. Reads pgqueue_job_ready without locks.
+        sql = """
+            SELECT clock_timestamp(),
+                   (SELECT count(*) FROM unnest(%s::text[]) AS wanted (queue) CROSS JOIN LATERAL (
+                        SELECT FROM django_pgqueue_job AS j WHERE j.state = 'ready' AND j.queue = wanted.queue
+                        ORDER BY (-j.priority), j.id LIMIT 1) AS first_job),
+                   clock_timestamp()
+        """
+        with connections[self._using].cursor() as cursor:
+            cursor.execute(sql, [list(self._positions)])
+            start, _count, end = cursor.fetchone()
+        duration: timedelta = end - start
+        return duration

@@ -73,7 +73,7 @@ class Execution:
         return Context().run(self._run, holding)
 
     def _run(self, holding: Holding) -> Ending | None:
-        if holding.trust.cancel_requested:  # while its task was imported, say: it has not begun
+        if holding.trust.cancel_requested or not holding.may_start:
             return Ending.released(holding.lease)
         if holding.has_expired:
             return Ending.expired(holding.lease)
@@ -119,6 +119,8 @@ class Execution:
 
     async def arun(self, holding: Holding) -> Ending | None:
         """Do as `run` for a coroutine function, on the running event loop."""
+        if not holding.may_start:
+            return Ending.released(holding.lease)
         if holding.has_expired:
             return Ending.expired(holding.lease)
         if tracer.installed is not None:

@@ -30,11 +30,6 @@ class Announcer:
         self._hand_over = hand_over
         self._queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()  # None is the last
 
-    @property
-    def is_told_of_done(self) -> bool:
-        """Whether anybody is there to hear or read of jobs that are done."""
-        return is_done_written() or is_end_heard(State.DONE)
-
     def announce(self, accepted: Sequence[Settled]) -> None:
         """Queue the announcements of accepted endings, if anybody is there to hear or read them."""
         is_written, is_heard = is_done_written(), is_end_heard(State.DONE)  # asked once: most jobs are done

@@ -173,7 +173,7 @@ def test_a_batch_waits_for_the_next_start_of_a_rate_whoever_had_the_last(
     new_job(state="blocked", limit_key="key", limit_rate=1 / seconds, limit_burst=1)
     Limit.objects.create(key="key", rate=1 / seconds, burst=1, tokens=0)
     keeper = Admitting(using="default")
-    assert keeper.has_left({"queues": queues, "excluded": excluded}) is has_left
+    assert bool(keeper.get_unblock_delays({"queues": queues, "excluded": excluded})) is has_left
     if has_left:
         assert seconds - 10 < keeper.again_in <= seconds
 

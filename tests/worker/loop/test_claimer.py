@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import threading
+from datetime import timedelta
 from typing import Any
 
 import psycopg
 import pytest
 from django.db import InternalError, OperationalError
 
-from django_pgqueue import leases
+from django_pgqueue import consumer, leases
 from django_pgqueue.conf import Options
 from django_pgqueue.lease import Lease
 from django_pgqueue.worker.loop.claimer import Claimer
 from django_pgqueue.worker.loop.registry import Registry
+from django_pgqueue.worker.loop.room import ClaimSize
 from django_pgqueue.worker.running.unknown import UnknownTasks
 from django_pgqueue.worker.settings import WorkerSettings
 from tests.processes.stage import Stage
@@ -56,19 +58,19 @@ def test_an_expired_job_is_left_to_its_owner_for_a_moment_and_after_an_outage_fo
         if after_an_outage:
             claimer.note_failure()
         clock.now += 10
-        assert claimer.reclaim(5) == []
+        assert reclaim(claimer) == []
         clock.now += seconds - 0.1
-        assert claimer.reclaim(5) == []
-        assert 0 < claimer.grace <= 0.11
+        assert reclaim(claimer) == []
+        assert 0 < claimer.reclaimer.grace_seconds <= 0.11
         assert leases.renew([lease]).renewed  # the owner was in time
         clock.now += 10
-        assert claimer.reclaim(5) == []
-        assert claimer.grace is None
+        assert reclaim(claimer) == []
+        assert claimer.reclaimer.grace_seconds is None
     expire(job_id)
     clock.now += 10
-    assert claimer.reclaim(5) == []
+    assert reclaim(claimer) == []
     clock.now += 10
-    assert [(taken.job_id, taken.generation) for taken in claimer.reclaim(5)] == [(job_id, 2)]
+    assert [(taken.job_id, taken.generation) for taken in reclaim(claimer)] == [(job_id, 2)]
 
 
 @pytest.mark.django_db(transaction=True)
@@ -80,10 +82,10 @@ def test_an_expired_job_that_was_found_is_not_forgotten_when_the_database_answer
     expire(claim_one("owner").job_id)
     claimer = a_claimer(monkeypatch)
     assert not takes(claimer, clock, after=0)
-    claimer.note_wait()
-    assert claimer.grace is not None
+    claimer.reclaimer.note_outage()
+    assert claimer.reclaimer.grace_seconds is not None
     assert takes(claimer, clock, after=5) or takes(claimer, clock, after=5)
-    assert claimer.grace is None
+    assert claimer.reclaimer.grace_seconds is None
 
 
 @pytest.fixture
@@ -95,9 +97,14 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return clock
 
 
+def reclaim(claimer: Claimer, limit: int = 5, free_slots: int = 5) -> list[Lease]:
+    claimer.reclaimer.scan_if_due()
+    return claimer.reclaimer.reclaim(ClaimSize(limit, free_slots))
+
+
 def takes(claimer: Claimer, clock: Clock, *, after: float) -> bool:
     clock.now += after
-    return bool(claimer.reclaim(5))
+    return bool(reclaim(claimer))
 
 
 @pytest.mark.django_db(transaction=True)
@@ -142,7 +149,7 @@ def test_where_every_statement_is_slow_expired_jobs_are_taken_all_the_same(monke
     for _ in range(10):
         if takes(claimer, clock, after=5):
             return
-        claimer.note_wait()
+        claimer.reclaimer.note_outage()
     pytest.fail("the job is left to its owner for ever")
 
 
@@ -166,10 +173,49 @@ def test_expired_jobs_that_were_taken_before_a_lock_came_are_run(monkeypatch, cl
         return leases.reclaim(**given)
 
     monkeypatch.setattr("django_pgqueue.worker.loop.claimer.reclaim", refuse_and_lock)
-    assert not claimer.reclaim(5)
+    assert not reclaim(claimer)
     clock.now += 10
-    assert [lease.job_id for lease in claimer.reclaim(5)] == jobs[:2]
+    assert [lease.job_id for lease in reclaim(claimer)] == jobs[:2]
     assert asked == [4, 2, 2]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_one_scan_supplies_many_reclaims_in_priority_order(monkeypatch, clock) -> None:
+    job_ids, urgent_id = new_jobs(9), new_job(priority=100)
+    for lease in leases.claim(worker="gone", limit=10):
+        expire(lease.job_id)
+    claimer = a_claimer(monkeypatch)
+    assert not reclaim(claimer, limit=0, free_slots=0)
+    clock.now += 1
+    batches = [reclaim(claimer, limit=2, free_slots=0) for _ in range(5)]
+    assert [lease.job_id for batch in batches for lease in batch] == [urgent_id, *job_ids]
+    assert claimer.reclaimer.is_idle
+
+
+@pytest.mark.django_db(transaction=True)
+def test_last_attempt_is_reclaimed_only_for_a_free_slot(monkeypatch, clock) -> None:
+    new_jobs(3, max_attempts=2)
+    for lease in leases.claim(worker="gone", limit=3):
+        expire(lease.job_id)
+    claimer = a_claimer(monkeypatch)
+    for _ in range(3):
+        assert not reclaim(claimer, free_slots=0)
+        clock.now += 10
+    assert claimer.reclaimer.has_backlog
+    assert len(reclaim(claimer, free_slots=2)) == 2
+
+
+@pytest.mark.django_db(transaction=True)
+def test_earlier_errors_do_not_count_as_lost_leases(monkeypatch, clock) -> None:
+    new_jobs(3)
+    for lease in leases.claim(worker="gone", limit=3):
+        consumer.fail(lease, ValueError(), delay=timedelta(0))
+    for lease in leases.claim(worker="gone", limit=3):
+        expire(lease.job_id)
+    claimer = a_claimer(monkeypatch)
+    assert not reclaim(claimer)
+    clock.now += 1
+    assert len(reclaim(claimer)) == 3
 
 
 class Clock:

@@ -1,13 +1,17 @@
 """The loop: what it writes, and what it makes of a refusal."""
 
 from datetime import timedelta
+from functools import partial
 
 import pytest
 from django.db import DatabaseError, InternalError, connection
+from django.db.backends.signals import connection_created
+from psycopg.pq import TransactionStatus
 
 from django_pgqueue import leases, outcomes
 from django_pgqueue.faults import is_outage
 from django_pgqueue.models import Job
+from tests.worker.batches import run_worker, succeed
 
 
 @pytest.mark.django_db(transaction=True)
@@ -31,3 +35,32 @@ def test_an_ending_refused_by_a_read_only_server_is_not_stored_as_a_failure() ->
     assert is_outage(refused[0])
     job.refresh_from_db()
     assert (job.state, job.generation) == ("running", 1)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_every_claim_uses_djangos_cursor_and_is_committed_by_atomic() -> None:
+    succeed.enqueue_many(range(200))
+    claims: list[tuple[str, bool, TransactionStatus]] = []
+    committed_counts: list[int] = []
+
+    def record_claim(execute, sql, params, many, context):
+        result = execute(sql, params, many, context)
+        if "generation = j.generation + 1" in sql:
+            wrapper = context["connection"]
+            claims.append((sql, wrapper.in_atomic_block, wrapper.connection.info.transaction_status))
+            wrapper.on_commit(partial(committed_counts.append, context["cursor"].rowcount))
+        return result
+
+    def install(connection, **kwargs):
+        connection.execute_wrappers.append(record_claim)
+
+    connection_created.connect(install)
+    try:
+        run_worker()
+    finally:
+        connection_created.disconnect(install)
+    assert Job.objects.filter(state="done").count() == 200
+    assert sum(committed_counts) == sum(Job.objects.values_list("generation", flat=True))
+    for sql, in_atomic_block, status in claims:
+        assert "FOR UPDATE SKIP LOCKED" in sql
+        assert in_atomic_block and status == TransactionStatus.INTRANS

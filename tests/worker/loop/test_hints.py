@@ -14,7 +14,6 @@ from django.db import connections
 
 from django_pgqueue.conf import Options
 from django_pgqueue.hints import CHANNELS
-from django_pgqueue.pipelines import in_one_trip
 from django_pgqueue.states import State
 from django_pgqueue.worker.loop import hints as module
 from django_pgqueue.worker.loop.hints import Hints
@@ -140,20 +139,15 @@ def by_cursor() -> None:
         cursor.execute("SELECT 1")
 
 
-def by_pipeline() -> None:
-    in_one_trip("default", [("SELECT 1", {})])
-
-
-@pytest.mark.parametrize("exchange", [by_cursor, by_pipeline])
-def test_a_hint_that_comes_beside_the_reply_to_a_statement_is_not_left_unread(begin, exchange) -> None:
+def test_a_hint_that_comes_beside_the_reply_to_a_statement_is_not_left_unread(begin) -> None:
     """The socket has nothing more to tell then: the driver has read it."""
     loop = begin()
     loop.cycle()
 
     def hinted_meanwhile() -> None:
         notify(CHANNELS[State.READY])
-        exchange()
-        exchange()
+        by_cursor()
+        by_cursor()
 
     loop.cycle(hinted_meanwhile)
     with mock.patch.object(loop.service.woken, "wait_with", side_effect=AssertionError("it is read already")):

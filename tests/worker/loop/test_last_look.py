@@ -21,7 +21,7 @@ def test_owners_of_spent_jobs_have_longer_after_an_outage(was_away: bool) -> Non
     new_job(max_attempts=1)
     claim_one("A")
     Job.objects.update(lease_until=Now() - timedelta(seconds=1))
-    room: Any = SimpleNamespace(grace=None, hear=lambda *args, **kwargs: None)
+    room: Any = SimpleNamespace(reclaimer=SimpleNamespace(is_idle=True), hear=lambda *args, **kwargs: None)
     registry: Any = SimpleNamespace(keys=tuple, counting=SimpleNamespace(spent=lambda jobs: None))
     look = LastLook(using="default", registry=registry, claimer=room, admitting=room, locked=room)
     if was_away:

@@ -6,7 +6,8 @@ from collections import Counter
 
 import pytest
 
-from django_pgqueue.worker.loop.prefetch import AHEAD_SECONDS, MOST, Prefetch
+from django_pgqueue.bounds import PREFETCH
+from django_pgqueue.worker.loop.prefetch import AHEAD_SECONDS, Prefetch
 from tests.processes.stage import Stage
 from tests.worker.tools import TASKS, enqueue
 
@@ -27,7 +28,7 @@ def test_short_jobs_let_it_grow_by_one_for_each_that_ended_and_no_further_than_t
     assert after((1, 0.001)) == 1
     assert after((10, 0.01)) == 10
     assert after((10, 0.01), (15, 0.015)) == 25
-    assert after(*[(100, 0.01)] * 10) == MOST
+    assert after(*[(100, 0.01)] * 10) == PREFETCH.default
 
 
 @pytest.mark.parametrize("seconds", [0.5, 1.0, 60.0])
@@ -43,7 +44,7 @@ def test_in_between_it_is_what_keeps_the_slots_busy_for_a_moment():
 
 def test_it_shrinks_when_jobs_become_long():
     short, long = (100, 0.01), (4, 8.0)
-    assert after(*[short] * 10) == MOST
+    assert after(*[short] * 10) == PREFETCH.default
     assert after(*[short] * 10, *[long] * 3) == 0
 
 
@@ -54,7 +55,9 @@ def test_one_long_job_among_many_short_ones_does_not_stop_it():
 def test_after_jobs_had_to_be_given_back_it_starts_again_from_nothing():
     prefetch = Prefetch(4)
     prefetch.note(50, 0.05)
-    prefetch.stall()
+    prefetch.reset()
+    assert prefetch.size == 0
+    prefetch.note(4, 0.004)
     assert prefetch.size == 0
     prefetch.note(2, 0.002)
     assert prefetch.size == 2

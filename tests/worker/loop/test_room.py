@@ -1,4 +1,4 @@
-"""How many jobs are claimed, with --max-tasks and with jobs on their way to the pool."""
+"""The size of a claim."""
 
 from __future__ import annotations
 
@@ -11,25 +11,25 @@ from django_pgqueue.worker.loop.room import GATHER_SECONDS, Room
 def room_of(free: int, *, max_tasks: int | None = None, jobs: int = 0) -> tuple[Room, Any]:
     """Return it for a pool of four with so many free slots, whose last jobs took 10 ms each."""
     pool = SimpleNamespace(free=free, take_measure=lambda: (jobs, jobs * 0.01), longest_wait=lambda: 0.0)
-    return Room(pool, slots=4, max_tasks=max_tasks), pool  # type: ignore[arg-type]
+    return Room(pool, slots=4, prefetch=500, max_tasks=max_tasks), pool  # type: ignore[arg-type]
 
 
-def test_jobs_on_their_way_count_as_there() -> None:
+def test_slot_is_not_free_until_the_outcome_is_saved() -> None:
     room, _ = room_of(4)
-    assert (room.free(coming=0), room.free(coming=3)) == (4, 1)
+    assert [room.get_claim_size(held=held).free_slots for held in (0, 3, 4, 9)] == [4, 1, 0, 0]
 
 
 def test_no_more_are_claimed_than_max_tasks_leaves() -> None:
     room, _ = room_of(4, max_tasks=5)
     room.claimed = 2
-    assert (room.free(coming=0), room.free(coming=2), room.is_full) == (3, 1, False)
+    assert (room.get_claim_size(held=0).limit, room.is_full) == (3, False)
     room.claimed = 5
-    assert (room.free(coming=0), room.is_full) == (0, True)
+    assert (room.get_claim_size(held=0).limit, room.is_full) == (0, True)
 
 
 def test_jobs_that_are_done_wait_for_others_only_while_there_is_work_and_nobody_waits_for_them() -> None:
     room, pool = room_of(4, jobs=100)
-    assert room.free(coming=0) == 24
+    assert room.get_claim_size(held=0).limit == 24
     waits: list[float] = []
     stopping: Any = SimpleNamespace(wait=waits.append)
     pool.free = -20  # work for 50 ms

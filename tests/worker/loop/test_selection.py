@@ -6,7 +6,8 @@ import pytest
 
 from django_pgqueue import leases
 from django_pgqueue.policies.queues import Told
-from django_pgqueue.worker.loop.selection import Selection
+from django_pgqueue.worker.loop.selection import ClaimCursor, Selection
+from tests.processes.stage import Stage
 from tests.races.tools import new_job, new_jobs
 from tests.worker.held import claimed_from
 
@@ -113,3 +114,32 @@ def test_a_queue_that_was_paused_is_not_asked_ahead_of_the_look_up_after_a_hint(
     selection.claimed([], asked=2)
     selection.hint()
     assert selection.queues() == []
+
+
+def test_scan_for_expired_jobs_does_not_use_up_a_turn(monkeypatch) -> None:
+    selection = a_selection(monkeypatch, ["a", "b"], [Told()])
+    first_queues = []
+    for _ in range(4):
+        selection.hint(retold=True)
+        selection.scope()
+        first_queues.append(selection.queues()[0])
+    assert first_queues == ["a", "b", "a", "b"]
+
+
+def test_cursor_is_used_only_while_an_old_snapshot_slows_the_scan(stage: Stage) -> None:
+    def get_positions_after_claim() -> dict:
+        cursor = ClaimCursor(using="default")
+        claimed = leases.claim(worker="A", queues=["default"], after=cursor.get_positions())
+        cursor.advance(claimed, limit=1)
+        return cursor.get_positions()
+
+    new_jobs(2, priority=-1)
+    stage.enqueue_many("noop", 100_000)
+    assert get_positions_after_claim() == {}
+    with stage.connect() as backup, backup.transaction():
+        backup.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        backup.execute("SELECT 1")
+        stage.sql("DELETE FROM django_pgqueue_job WHERE priority = 0")
+        assert list(get_positions_after_claim()) == ["default"]
+    stage.sql("VACUUM FULL django_pgqueue_job")
+    assert get_positions_after_claim() == {}

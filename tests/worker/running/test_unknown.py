@@ -196,7 +196,7 @@ def test_an_unknown_task_is_passed_over_for_ever_longer_and_told_once(monkeypatc
 def test_a_claim_leaves_the_jobs_of_unknown_tasks_alone() -> None:
     new_jobs(3, task="shop.new", priority=9)
     known = new_job(task="shop.old")
-    (lease,) = leases.claim(worker="A", limit=4, unknown=["shop.new"])
+    (lease,) = leases.claim(worker="A", limit=4, skip_tasks=["shop.new"])
     assert lease.job_id == known
     complete(lease)
     assert len(leases.claim(worker="A", limit=4)) == 3

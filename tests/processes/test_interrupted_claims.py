@@ -1,4 +1,4 @@
-"""The exchange of a worker, which is sent as a whole: its connection is lost at each point of it."""
+"""The connection is lost at each point of the transaction that saves outcomes and claims jobs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from django_pgqueue.lab.proxy import Proxy
 from tests.processes.stage import Stage
 from tests.processes.test_darkness import behind
 
-# Of the second part many end during each exchange: what one has come to is seen to while the next is on its way.
 FIRST, SECOND = 20, 300
 JOBS = FIRST + SECOND
 # The server has seen what comes before it.
