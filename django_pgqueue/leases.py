@@ -37,15 +37,18 @@ _IN_QUEUE_AFTER_CURSOR = RawSQL(
     (),
     output_field=BooleanField(),
 )
-_IS_REQUESTED = RawSQL(
-    "(%%(only_ids)s::bigint[] IS NULL OR django_pgqueue_job.id = ANY (%%(only_ids)s::bigint[]))"
-    " AND django_pgqueue_job.id <> ALL (%%(skip_ids)s::bigint[])"
+_NOT_SKIPPED = RawSQL(
+    "django_pgqueue_job.id <> ALL (%%(skip_ids)s::bigint[])"
     " AND django_pgqueue_job.task <> ALL (%%(skip_tasks)s::text[])",
     (),
     output_field=BooleanField(),
 )
-# The compiled candidates query of each database alias. Compiling it takes longer than running it.
-_candidates_sql: dict[str, str] = {}
+# Added only when needed: a prepared statement with this condition is planned for few rows and sorts the queue.
+_IN_ONLY_IDS = RawSQL(
+    "django_pgqueue_job.id = ANY (%%(only_ids)s::bigint[])", (), output_field=BooleanField()
+)
+# The compiled candidates queries. Compiling one takes longer than running it.
+_candidates_sql: dict[tuple[str, bool], str] = {}
 
 
 def claim(
@@ -95,19 +98,18 @@ def claim(
         "lease": lease,
         "after_priorities": [after.get(queue, START)[0] for queue in queues],
         "after_ids": [after.get(queue, START)[1] for queue in queues],
-        "only_ids": None if only_ids is None else list(only_ids),
+        "only_ids": list(only_ids or ()),
         "skip_ids": list(skip_ids),
         "skip_tasks": list(skip_tasks),
     }
+    cache_key = using, only_ids is None
     with transaction.atomic(using=using, savepoint=False):
-        if using not in _candidates_sql:
-            _candidates_sql[using] = _compile(
-                Job.objects.using(using)
-                .claimable()
-                .filter(_IN_QUEUE_AFTER_CURSOR, _IS_REQUESTED)
-                .select_for_update(skip_locked=True)
-                .values("id", "attempts", "max_attempts")
-            )
+        if cache_key not in _candidates_sql:
+            jobs = Job.objects.using(using).claimable().filter(_IN_QUEUE_AFTER_CURSOR, _NOT_SKIPPED)
+            if only_ids is not None:
+                jobs = jobs.filter(_IN_ONLY_IDS)
+            jobs = jobs.select_for_update(skip_locked=True)
+            _candidates_sql[cache_key] = _compile(jobs.values("id", "attempts", "max_attempts"))
         # LATERAL scans the index pgqueue_job_ready once per queue. Without MATERIALIZED, a plan based on stale
         # statistics can repeat the scan and exceed the limit. ARRAY() makes the UPDATE use the primary key.
         sql = f"""
@@ -117,7 +119,7 @@ def claim(
                     SELECT job.*
                     FROM unnest(%(queues)s::text[], %(after_priorities)s::smallint[], %(after_ids)s::bigint[])
                         AS wanted (queue, negated_priority, id)
-                    CROSS JOIN LATERAL ({_candidates_sql[using]} LIMIT %(limit)s) AS job
+                    CROSS JOIN LATERAL ({_candidates_sql[cache_key]} LIMIT %(limit)s) AS job
                     LIMIT %(limit)s
                 ) AS locked
             )

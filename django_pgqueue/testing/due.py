@@ -37,6 +37,7 @@ class Turn(NamedTuple):
     at: timedelta
     rank: int
     job_id: int
+    queue: str
     limit_key: str | None = None
 
 
@@ -115,7 +116,7 @@ class Due:
         for job_id, priority, queue, state, limit_key, generation, left in rows.values_list(*names):
             at = max(self._since.get(job_id, NOW) + max(left, NOW), goes_on(queue, paused), after)
             if job_id not in self.left_alone and self._has_come(at, is_held=generation > 0):
-                yield Turn(at, -priority, job_id, None if state == State.READY else limit_key)
+                yield Turn(at, -priority, job_id, queue, None if state == State.READY else limit_key)
 
     def _has_come(self, at: timedelta, *, is_held: bool) -> bool:
         """Whether a time is within `until`; if that is open, any time is for a job that is only held back."""

@@ -82,7 +82,7 @@ def _refuse_event_loop() -> None:
 
 
 def _run(turns: Turns, due: Due, turn: Turn) -> Attempt | None:
-    holding = turns.claim(turn.job_id)
+    holding = turns.claim(turn.job_id, queues=[turn.queue])
     if holding is None:  # another job has ended it, say
         return None
     ending = turns.run(holding)

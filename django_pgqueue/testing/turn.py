@@ -62,11 +62,13 @@ class Turns:
         ending = self.run(holding)
         return None if ending is None else self.end(ending)
 
-    def claim(self, job_id: int) -> Holding | None:
-        """Claim a ready job; None if it is not ready."""
+    def claim(self, job_id: int, *, queues: list[str] | None = None) -> Holding | None:
+        """Claim the job, or return None if it is not ready. Naming its queue in `queues` saves a query."""
         sent_at = uptime()
         with uncounted(self._using):
-            claimed = claim(only_ids=[job_id], worker=self.id, lease=self._lease, using=self._using)
+            claimed = claim(
+                only_ids=[job_id], queues=queues, worker=self.id, lease=self._lease, using=self._using
+            )
         for lease in claimed:
             holding = Holding(lease, sent_at=sent_at, stopping=self.stopping, using=self._using)
             holding.trust = AskingTrust(holding)
