@@ -25,7 +25,7 @@ class Grace:
         self._using = using
         self._seconds = seconds
         self._since: dict[tuple[int, int, int], float] = {}  # by the keys of their leases
-        self._elapsed: set[tuple[int, int, int]] = set()  # The result of the latest scan.
+        self._keys_past_grace: set[tuple[int, int, int]] = set()
         self._was_away = False
         self._had_some = False  # when it was away: they are to be looked for again
         self._outages = 0  # since a look found nothing, or something whose grace was over
@@ -35,8 +35,8 @@ class Grace:
         """Note that no owner could renew: the database was away, or their table locked. What is found has more time."""
         if not self._was_away and self._outages < MOST_OUTAGES:
             self._outages += 1
-            self._had_some = bool(self._since or self._elapsed)
-            self._since, self._elapsed = {}, set()
+            self._had_some = bool(self._since or self._keys_past_grace)
+            self._since, self._keys_past_grace = {}, set()
             self._was_away = True
 
     def over(self, given: dict[str, Any]) -> list[tuple[int, int, int]]:
@@ -59,10 +59,10 @@ class Grace:
             self._all_until = now + AFTER_OUTAGE_SECONDS
             self._was_away = False
         found_at = max(now, self._all_until - self._seconds)
-        found = {key: self._since.get(key, found_at) for key in keys if key not in self._elapsed}
+        found = {key: self._since.get(key, found_at) for key in keys if key not in self._keys_past_grace}
         self._since = {key: since for key, since in found.items() if now - since < self._seconds}
         over = [key for key in keys if key not in self._since]
-        self._elapsed = set(over)
+        self._keys_past_grace = set(over)
         if over or not keys:
             self._outages = 0
         return over

@@ -112,6 +112,7 @@ def claim(
             _candidates_sql[cache_key] = _compile(jobs.values("id", "attempts", "max_attempts"))
         # LATERAL scans the index pgqueue_job_ready once per queue. Without MATERIALIZED, a plan based on stale
         # statistics can repeat the scan and exceed the limit. ARRAY() makes the UPDATE use the primary key.
+        # The WHERE clause keeps the candidates before any job that is on its last attempt and has no free slot.
         sql = f"""
             WITH candidate AS MATERIALIZED (
                 SELECT id, attempts >= max_attempts - 1 AS is_last_attempt, row_number() OVER () AS number

@@ -72,7 +72,7 @@ def claim_as_told(
             slots = max(free_slots - len(claimed), 0)
             if name in concurrency and (capacity := room(name, concurrency[name], using=using)) > 0:
                 batch = leases.claim(queues=[name], limit=min(capacity, slots), using=using, **options)
-                if batch or not free_slots:
+                if batch or (not free_slots and name in leases.ready_queues(using=using)):
                     # Prefetching from other queues would keep the next free slot from this one.
                     limit = free_slots
                 claimed += batch

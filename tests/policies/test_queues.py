@@ -135,3 +135,13 @@ def test_a_batch_ends_although_a_paused_queue_holds_jobs_and_says_so(
     run_worker("--queue-name", "emails")
     assert states("emails") == ["done"] * 4
     assert Job.objects.get(pk=lost).attempts == 2
+
+
+def test_limited_queue_stops_a_prefetch_only_if_it_has_ready_jobs() -> None:
+    new_jobs(10, queue="many")
+    operations.set_concurrency("few", 1)
+    told = look_up(ready=False, using="default")
+    options = {"limit": 5, "free_slots": 0, "worker": "w", "using": "default"}
+    assert len(claim_as_told(["few", "many"], told, **options).leases) == 5
+    new_job(queue="few")
+    assert claim_as_told(["few", "many"], told, **options).leases == []

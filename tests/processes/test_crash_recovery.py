@@ -56,10 +56,12 @@ def test_prefetched_jobs_are_all_reclaimed_promptly(stage: Stage, pool: str) -> 
     enqueue(stage, 400, "hold_first", "never")
     stage.wait_note("started", count=SLOTS)
     worker.kill()
-    assert count_running(stage) > 100
+    assert count_running(stage) > 10 * SLOTS
     stage.open("never")
     start_worker(stage, "--pool", pool)
-    stage.wait_all_done(2400, seconds=20)  # Reclaiming one batch per scan would take minutes.
+    stage.wait_all_done(2400, seconds=40)
+    (row,) = stage.sql("SELECT max(at) - min(at) AS duration, count(*) FROM django_pgqueue_failure")
+    assert row["duration"].total_seconds() < row["count"] / SLOTS / 4  # Several batches per scan, not one.
 
 
 @both_pools
@@ -127,11 +129,10 @@ def test_resumed_worker_starts_no_prefetched_job(stage: Stage, pool: str, task: 
     stage.wait_note("started", count=SLOTS)
     paused.freeze()
     assert count_running(stage) > SLOTS
+    stage.wait(lambda: stage.count(JOBS, "lease_until > now()") == 0, "the leases have expired")
+    # Child processes are not paused, and could have started jobs before the leases expired.
+    stage.open("gate")
     replacement = start_worker(stage)
-    stage.wait(lambda: stage.count(JOBS, "lease_until < now()") > 0, "the leases have expired")
-    stage.open(
-        "gate"
-    )  # Only now: child processes are not paused, and may start jobs until the leases expire.
     stage.wait_all_done(2050)
     # Hold up the loop and the heartbeat, so that the job threads have to notice the expiry themselves.
     with stage.connect() as blocker, blocker.transaction():

@@ -6,7 +6,6 @@ import random
 import time
 from collections.abc import Sequence
 from itertools import islice, takewhile
-from operator import attrgetter
 from typing import Any, NamedTuple
 
 from django.db import DatabaseError, connections
@@ -45,7 +44,7 @@ class Claimer:
         self._selection = Selection(settings.queues, settings.excluded, using=settings.using)
         self._cursor = ClaimCursor(using=settings.using)
         self.reclaimer = Reclaimer(settings, registry, self._selection)
-        self._needs_free_slot = False
+        self._prefetch_suspended = False
         self._is_contended = False
         self._refused: Refusals[int] = Refusals("Job %s cannot be claimed")
         self._newest = 0  # the time of the last claim received, as a lease carries it
@@ -56,7 +55,7 @@ class Claimer:
 
     def claim(self, size: ClaimSize) -> list[Lease]:
         """Claim up to `size.limit` ready jobs, in the caller's transaction."""
-        if not size.limit or (self._needs_free_slot and not size.free_slots):
+        if not size.limit or (self._prefetch_suspended and not size.free_slots):
             return []
         selection, settings, started_at = self._selection, self._settings, time.monotonic()
         leases, self._is_contended = claim_as_told(
@@ -66,7 +65,7 @@ class Claimer:
             free_slots=size.free_slots,
             worker=settings.id,
             lease=settings.lease,
-            after=self._cursor.get_positions(),
+            after=self._cursor.begin_claim(),
             skip_ids=self._refused.passed_over(),
             skip_tasks=self._unknown.passed_over(),
             using=settings.using,
@@ -77,8 +76,8 @@ class Claimer:
         self._cursor.advance(leases, size.limit)
         # A prefetch comes up short if the queues are empty or the next job requires a free slot. Keep the next
         # slot for that job's queue, or jobs prefetched from other queues would starve it.
-        self._needs_free_slot = not size.free_slots and len(leases) < size.limit
-        if self._needs_free_slot:
+        self._prefetch_suspended = not size.free_slots and len(leases) < size.limit
+        if self._prefetch_suspended:
             selection.repeat_turn()
         return leases
 
@@ -201,25 +200,21 @@ class Claimer:
 
 
 class ExpiredJob(NamedTuple):
-    """A job that waits to be reclaimed.
-
-    `needs_isolation` is true if it has lost two leases, including the expired one. `is_last_attempt` refers to the
-    attempt that reclaiming it would start.
-    """
+    """A job that waits to be reclaimed. It needs isolation if it has lost two leases, including the expired one."""
 
     key: Key
     needs_isolation: bool
-    is_last_attempt: bool
 
 
 class Reclaimer:
-    """Finds jobs whose lease has expired, and reclaims them as the worker has capacity.
+    """Finds jobs whose lease has expired, and reclaims them as slots become free.
 
     A scan reads all running jobs, so it runs only every few seconds and its result is kept. The loop claims no
-    ready jobs while `has_backlog` is true, so that a full queue cannot delay recovery.
+    ready jobs while `has_reclaimable_jobs` is true, so that a full queue cannot delay recovery.
 
     A job that has lost two leases may be what kills its workers, or may only have been running next to such a
     job. A worker holds one of these jobs at a time, so that only the crashing job uses up its attempts.
+    Expired jobs are never prefetched, or a second crash could put hundreds of unstarted jobs into isolation.
     """
 
     def __init__(self, settings: WorkerSettings, registry: Registry, selection: Selection) -> None:
@@ -231,34 +226,28 @@ class Reclaimer:
         self._expired: list[ExpiredJob] = []
         self._isolated_lease: Key | None = None
         self._scan_at = 0.0
-        self._was_interrupted = False  # The latest scan or reclaim failed, so expired jobs may remain.
+        self._needs_rescan = False  # The latest scan or reclaim failed, so expired jobs may remain.
 
     def scan_if_due(self) -> None:
         """Refresh the list of expired jobs. Raises DatabaseError instead of waiting for a table lock."""
         if time.monotonic() < self._scan_at:
             return
         self._scan_at = time.monotonic() + self._settings.reclaim_seconds * random.uniform(0.8, 1.0)
-        self._expired, self._was_interrupted = [], True
+        self._expired, self._needs_rescan = [], True
         skipped = [*self._registry.keys(), *self._row_errors.passed_over()]
         keys = self._grace.over({**self._selection.scope(), **left_alone(skipped)})
         if (seconds := self._grace.next_in) is not None:
             self._scan_within(seconds)
         if keys:
             self._expired = self._classify(keys)
-        self._was_interrupted = False
+        self._needs_rescan = False
 
-    def reclaim(self, size: ClaimSize) -> list[Lease]:
+    def reclaim(self, free_slots: int) -> list[Lease]:
         """Reclaim the next batch of expired jobs. Raises DatabaseError instead of waiting for a table lock."""
         jobs = self._get_next_batch()
-        if not jobs:
+        if not jobs or not free_slots:
             return []
-        limit = size.limit
-        if jobs[0].needs_isolation:
-            limit = min(size.free_slots, 1)
-        elif jobs[0].is_last_attempt:
-            limit = size.free_slots
-        if not limit:
-            return []
+        limit = 1 if jobs[0].needs_isolation else free_slots
         leases = self._reclaim_rows([job.key for job in jobs], limit)
         handled_ids = {lease.job_id for lease in leases}
         if len(leases) < min(limit, len(jobs)):
@@ -271,21 +260,27 @@ class Reclaimer:
         self._report(leases)
         return leases
 
+    def note_finished(self, endings: Sequence[Ending]) -> None:
+        """If the isolated job is among these outcomes, let the next one have its slot."""
+        if self._isolated_lease and any(ending.lease.key == self._isolated_lease for ending in endings):
+            self._isolated_lease = None
+
     def note_outage(self) -> None:
         """Give the owners of expired leases more time, because they could not reach the database either."""
-        self._was_interrupted |= bool(self._expired)
-        self._expired = []
+        if self._expired:
+            self._expired, self._needs_rescan = [], True
+            self._scan_within(0)
         self._grace.note_outage()
 
     @property
-    def has_backlog(self) -> bool:
-        """Whether an expired job is waiting only for this worker to have capacity."""
+    def has_reclaimable_jobs(self) -> bool:
+        """Whether an expired job is waiting only for a free slot."""
         return bool(self._get_next_batch())
 
     @property
     def is_idle(self) -> bool:
         """Whether the latest scan left nothing to reclaim, now or after a grace period."""
-        return not self._expired and not self._was_interrupted and self.grace_seconds is None
+        return not self._expired and not self._needs_rescan and self.grace_seconds is None
 
     @property
     def grace_seconds(self) -> float | None:
@@ -296,12 +291,11 @@ class Reclaimer:
         self._scan_at = min(self._scan_at, time.monotonic() + seconds)
 
     def _get_next_batch(self) -> list[ExpiredJob]:
-        """Return the first job that may be reclaimed now, and the jobs after it that have the same restrictions."""
+        """Return the next jobs that may be reclaimed now. Either all of them need isolation or none does."""
         jobs = self._expired
         if self._isolated_lease in self._registry:
             jobs = [job for job in jobs if not job.needs_isolation]
-        get_restrictions = attrgetter("needs_isolation", "is_last_attempt")
-        batch = takewhile(lambda job: get_restrictions(job) == get_restrictions(jobs[0]), jobs)
+        batch = takewhile(lambda job: job.needs_isolation == jobs[0].needs_isolation, jobs)
         return list(islice(batch, MAX_RECLAIM_CANDIDATES))
 
     def _classify(self, keys: Sequence[Key]) -> list[ExpiredJob]:
@@ -310,16 +304,15 @@ class Reclaimer:
         sql = """
             SELECT j.id,
                    j.attempts > 1 AND (SELECT count(*) > 0 FROM django_pgqueue_failure AS f
-                                       WHERE f.job_id = j.id AND f.kind = 'lease_expired') AS needs_isolation,
-                   j.attempts >= j.max_attempts - 1 AS is_last_attempt
+                                       WHERE f.job_id = j.id AND f.kind = 'lease_expired') AS needs_isolation
             FROM django_pgqueue_job AS j WHERE j.id = ANY (%s::bigint[])
-            ORDER BY j.priority DESC, needs_isolation, is_last_attempt DESC, j.id
+            ORDER BY j.priority DESC, needs_isolation, j.id
         """
         keys_by_id = {key[0]: key for key in keys}
         using = self._settings.using
         with patience(using), connections[using].cursor() as cursor:
             cursor.execute(sql, [list(keys_by_id)])
-            return [ExpiredJob(keys_by_id[job_id], *flags) for job_id, *flags in cursor.fetchall()]
+            return [ExpiredJob(keys_by_id[job_id], isolate) for job_id, isolate in cursor.fetchall()]
 
     def _reclaim_rows(self, keys: Sequence[Key], limit: int) -> list[Lease]:
         settings = self._settings
@@ -340,7 +333,7 @@ class Reclaimer:
         try:
             in_parts(reclaim_part, keys, self._row_errors.note)
         except DatabaseError as error:
-            self._expired, self._was_interrupted = [], True  # Ready jobs proceed until the next scan.
+            self._expired, self._needs_rescan = [], True  # Ready jobs proceed until the next scan.
             if not (leases and (is_locked(error) or is_conflict(error))):
                 raise  # After an outage, Claimer.orphans() finds the jobs that were already reclaimed.
         return leases

@@ -197,8 +197,13 @@ class Cycle:
         """Run the loop's main transaction and start the new jobs. Return whether any job was saved or claimed."""
         sent_at = uptime()
         endings = self._registry.take_endings()
+        self._reclaimer.note_finished(endings)
         try:
-            size = ClaimSize() if self._reclaimer.has_backlog else self._get_claim_size(finished=len(endings))
+            size = (
+                ClaimSize()
+                if self._reclaimer.has_reclaimable_jobs
+                else self._get_claim_size(finished=len(endings))
+            )
             exchanged = self._exchange.run(endings, size)
         except BaseException:
             self._registry.put_back(endings)
@@ -240,14 +245,14 @@ class Cycle:
 
         This is a separate transaction, so that a lock on the failures table does not hold up other jobs.
         """
-        if not self._reclaimer.has_backlog:
+        if not self._reclaimer.has_reclaimable_jobs:
             return False
         sent_at = uptime()
         leases: list[Lease] = []
         with self._skip_if_locked():
-            leases = self._reclaimer.reclaim(self._get_claim_size())
+            leases = self._reclaimer.reclaim(self._get_claim_size().free_slots)
         self._start(leases, sent_at)
-        if not self._reclaimer.has_backlog:
+        if not self._reclaimer.has_reclaimable_jobs:
             self.service.woken.set()  # Ready jobs can be claimed again.
         return bool(leases)
 
@@ -272,7 +277,8 @@ class Cycle:
         if not leases:
             return
         if any(map(self._claimer.requires_free_slot, leases)):
-            # These jobs get the free slots. More of their kind are likely to follow and would wait behind a prefetch.
+            # Last attempts and jobs of limited queues start first. They usually come in runs, during which a large
+            # prefetch would lock many rows only to leave them unclaimed.
             leases = sorted(leases, key=self._claimer.requires_free_slot, reverse=True)
             self._room.reset_prefetch()
         self._claimer.received(leases)

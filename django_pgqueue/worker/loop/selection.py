@@ -139,7 +139,7 @@ class ClaimCursor:
         self._is_scan_slow = False
         self._measure_at = 0.0
 
-    def get_positions(self) -> dict[str, Position]:
+    def begin_claim(self) -> dict[str, Position]:
         """Return the `after` argument for the next claim. It is empty to scan from the start."""
         now = time.monotonic()
         if now >= self._expires_at or self._claims_left <= 0:

@@ -13,13 +13,14 @@ from django.db import InternalError, OperationalError
 from django_pgqueue import consumer, leases
 from django_pgqueue.conf import Options
 from django_pgqueue.lease import Lease
+from django_pgqueue.outcomes import Ending
 from django_pgqueue.worker.loop.claimer import Claimer
 from django_pgqueue.worker.loop.registry import Registry
-from django_pgqueue.worker.loop.room import ClaimSize
 from django_pgqueue.worker.running.unknown import UnknownTasks
 from django_pgqueue.worker.settings import WorkerSettings
 from tests.processes.stage import Stage
 from tests.races.tools import claim_one, expire, new_job, new_jobs
+from tests.worker.held import hold
 
 
 def a_claimer(monkeypatch, worker: str = "A") -> Claimer:
@@ -97,9 +98,9 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return clock
 
 
-def reclaim(claimer: Claimer, limit: int = 5, free_slots: int = 5) -> list[Lease]:
+def reclaim(claimer: Claimer, free_slots: int = 5) -> list[Lease]:
     claimer.reclaimer.scan_if_due()
-    return claimer.reclaimer.reclaim(ClaimSize(limit, free_slots))
+    return claimer.reclaimer.reclaim(free_slots)
 
 
 def takes(claimer: Claimer, clock: Clock, *, after: float) -> bool:
@@ -185,9 +186,9 @@ def test_one_scan_supplies_many_reclaims_in_priority_order(monkeypatch, clock) -
     for lease in leases.claim(worker="gone", limit=10):
         expire(lease.job_id)
     claimer = a_claimer(monkeypatch)
-    assert not reclaim(claimer, limit=0, free_slots=0)
+    assert not reclaim(claimer, free_slots=0)
     clock.now += 1
-    batches = [reclaim(claimer, limit=2, free_slots=0) for _ in range(5)]
+    batches = [reclaim(claimer, free_slots=2) for _ in range(5)]
     assert [lease.job_id for batch in batches for lease in batch] == [urgent_id, *job_ids]
     assert claimer.reclaimer.is_idle
 
@@ -201,7 +202,7 @@ def test_last_attempt_is_reclaimed_only_for_a_free_slot(monkeypatch, clock) -> N
     for _ in range(3):
         assert not reclaim(claimer, free_slots=0)
         clock.now += 10
-    assert claimer.reclaimer.has_backlog
+    assert claimer.reclaimer.has_reclaimable_jobs
     assert len(reclaim(claimer, free_slots=2)) == 2
 
 
@@ -216,6 +217,25 @@ def test_earlier_errors_do_not_count_as_lost_leases(monkeypatch, clock) -> None:
     assert not reclaim(claimer)
     clock.now += 1
     assert len(reclaim(claimer)) == 3
+
+
+@pytest.mark.django_db(transaction=True)
+def test_jobs_that_lost_two_leases_are_held_one_at_a_time(clock) -> None:
+    job_ids = new_jobs(2)
+    for take in (leases.claim, leases.reclaim):
+        for lease in take(worker="gone", limit=2):
+            expire(lease.job_id)
+    registry = Registry(threading.Event())
+    claimer = Claimer(WorkerSettings(using="default", options=Options()), registry, UnknownTasks())
+    assert not reclaim(claimer)
+    clock.now += 1
+    (first,) = reclaim(claimer)
+    registry.add([hold(first)])
+    assert not reclaim(claimer)
+    assert not claimer.reclaimer.has_reclaimable_jobs  # Ready jobs may use the other slots.
+    claimer.reclaimer.note_finished([Ending.done(first)])
+    assert claimer.reclaimer.has_reclaimable_jobs
+    assert [lease.job_id for lease in (first, *reclaim(claimer))] == job_ids
 
 
 class Clock:

@@ -129,9 +129,9 @@ def test_scan_for_expired_jobs_does_not_use_up_a_turn(monkeypatch) -> None:
 def test_cursor_is_used_only_while_an_old_snapshot_slows_the_scan(stage: Stage) -> None:
     def get_positions_after_claim() -> dict:
         cursor = ClaimCursor(using="default")
-        claimed = leases.claim(worker="A", queues=["default"], after=cursor.get_positions())
+        claimed = leases.claim(worker="A", queues=["default"], after=cursor.begin_claim())
         cursor.advance(claimed, limit=1)
-        return cursor.get_positions()
+        return cursor.begin_claim()
 
     new_jobs(2, priority=-1)
     stage.enqueue_many("noop", 100_000)
