@@ -1,7 +1,10 @@
-"""The one place that knows whether tasks come from Django 6 (`django.tasks`) or from the backport."""
+"""Hide the differences between `django.tasks` and its backport, and between Python versions."""
 
 from __future__ import annotations
 
+import inspect
+import sys
+from collections.abc import Callable
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, TypeGuard, cast
 
@@ -47,6 +50,15 @@ def is_task(value: object) -> TypeGuard[Task]:
     return isinstance(value, cast(type, Task))
 
 
+def get_signature(func: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return `inspect.signature(func)`, allowing annotations that are imported only under TYPE_CHECKING."""
+    if sys.version_info >= (3, 14):  # Annotations are evaluated when they are first read (PEP 649).
+        from annotationlib import Format
+
+        return inspect.signature(func, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+    return inspect.signature(func, follow_wrapped=follow_wrapped)
+
+
 __all__ = [
     "DEFAULT_TASK_BACKEND_ALIAS",
     "DEFAULT_TASK_PRIORITY",
@@ -60,6 +72,7 @@ __all__ = [
     "TaskResult",
     "TaskResultDoesNotExist",
     "TaskResultStatus",
+    "get_signature",
     "is_task",
     "task_backends",
     "task_enqueued",

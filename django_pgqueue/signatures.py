@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from inspect import Parameter
 from typing import Any, NamedTuple
 
-from .compat import Task
+from .compat import Task, get_signature
 
 _BY_PLACE = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _BY_NAME = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
@@ -71,7 +70,7 @@ def signature_of(func: Callable[..., Any], takes_context: bool = False) -> Signa
     So does one whose signature cannot be read, or that a decorator wraps: that one may give it arguments too.
     """
     try:
-        parameters = tuple(inspect.signature(func, follow_wrapped=False).parameters.values())
+        parameters = tuple(get_signature(func, follow_wrapped=False).parameters.values())
     except (TypeError, ValueError):
         return None
     if takes_context and parameters and parameters[0].kind in _BY_PLACE:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, timedelta
 from typing import Any
 from unittest.mock import ANY
 
 from ..carried import CARRIED, carried_in
-from ..compat import Task, TaskResult, is_task
+from ..compat import Task, TaskResult, get_signature, is_task
 from ..database import queue_database
 from ..keys import key_of
 from ..limiting import rule_of
@@ -94,7 +93,7 @@ def _bound(task: Task, args: list[Any], kwargs: dict[str, Any]) -> Any:
     """Return arguments by name, so that it does not matter how they were given."""
     own = [None, *args] if task.takes_context else args
     try:
-        bound = inspect.signature(task.func).bind(*own, **kwargs)
+        bound = get_signature(task.func).bind(*own, **kwargs)
     except TypeError:  # the task would not take them either
         return args, kwargs
     bound.apply_defaults()

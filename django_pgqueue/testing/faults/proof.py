@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from inspect import signature
 from typing import Any
 
-from ...compat import Task, is_task
+from ...compat import Task, get_signature, is_task
 from ..backends import options_of_all
 from .points import Point
 from .runs import Scene
@@ -108,7 +107,7 @@ def _refuse_misuse(task: object, faults: Collection[str], options: dict[str, Any
     options_of_all()
     if isinstance(faults, str) or not faults or not set(faults) <= FAULTS.keys():
         raise ValueError(f"faults={faults!r}: give a list of some of {', '.join(map(repr, FAULTS))}")
-    for name in signature(task.func).parameters:
+    for name in get_signature(task.func).parameters:
         if options.get(name):
             raise TypeError(f"{task.name} has an argument {name!r} of its own: give that one by its position")
     if options["rows"] and options["shows"] is None:

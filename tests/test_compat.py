@@ -1,0 +1,33 @@
+"""Tasks whose annotations cannot be evaluated at run time."""
+
+import sys
+from typing import TYPE_CHECKING
+
+import pytest
+
+from django_pgqueue import task
+from django_pgqueue.testing import assert_enqueued, assert_one_effect, run_jobs
+from testproject.shop.models import Order
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+if sys.version_info < (3, 14):
+    pytest.skip("Annotations are deferred from Python 3.14.", allow_module_level=True)
+
+
+@task(unique_key="total-{customer}", transactional=True)
+def total(customer: int, amounts: Sequence[int]) -> None:
+    Order.objects.create(number=str(customer), amount=sum(amounts))
+
+
+@pytest.mark.django_db
+def test_annotation_imported_under_type_checking() -> None:
+    total.enqueue(1, [2, 3])
+    assert_enqueued(total, customer=1, amounts=[2, 3])
+    assert len(run_jobs().done) == 1
+
+
+@pytest.mark.django_db(transaction=True)
+def test_fault_injection_accepts_annotation_imported_under_type_checking() -> None:
+    assert_one_effect(total, 1, [2, 3])
