@@ -6,7 +6,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
 sys.path.insert(0, str(ROOT))
-os.environ.setdefault("DJANGO_SETTINGS_MODULE", "testproject.settings")
+os.environ["DJANGO_SETTINGS_MODULE"] = "testproject.settings"
 
 import django  # noqa: E402
 

@@ -323,7 +323,7 @@ def _table(heads: Iterable[str], rows: Iterable[tuple[str, ...]]) -> Iterator[st
 
 if __name__ == "__main__":
     sys.path.insert(0, str(DOCS.parent))
-    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "testproject.settings")
+    os.environ["DJANGO_SETTINGS_MODULE"] = "testproject.settings"
     import django
 
     django.setup()

@@ -13,14 +13,15 @@ import signal
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 from urllib.parse import quote
 
 from psycopg import sql
 
-from .programs import find_programs
+from .programs import find_programs, major_version
 from .sockets import folder_for, make_private
 from .target import NoServer, Target
 from .waiting import Unreached, until
@@ -31,6 +32,8 @@ MAINTENANCE = "postgres"
 START_WITHIN = timedelta(seconds=60)
 LOOK_EVERY = timedelta(milliseconds=100)
 NO_ANSWER = 2  # of pg_isready; 1: it is starting
+# For a server that root starts from a private directory. /var/tmp is on disk and survives a reboot.
+SHARED_TEMP_DIRECTORIES = (Path("/var/tmp"), Path("/tmp"))
 SETTINGS = f"""
 listen_addresses = ''
 port = {PORT}
@@ -226,9 +229,7 @@ class Server:
                 stdout=errors,
                 stderr=errors,
                 cwd="/",
-                user=self._user,
-                group=pwd.getpwnam(self._user).pw_gid if self._user else None,
-                extra_groups=[] if self._user else None,
+                **_get_run_options(self._user),
             )
             errors.seek(0)
             return subprocess.CompletedProcess(done.args, done.returncode, stderr=errors.read())
@@ -236,40 +237,107 @@ class Server:
 
 @contextmanager
 def embedded(folder: Path, programs: str = "") -> Iterator[Server]:
-    """Run a new server in `folder`, of the programs given or of those that are here. Raises NoServer."""
-    user = _server_user()
-    server = Server(folder / "server", programs=_usable(find_programs(programs), folder, user), user=user)
-    try:
+    """Run a new server for the duration of the block.
+
+    Args:
+        folder: A directory that the caller created and will remove. If the server's account cannot reach it,
+            a temporary directory is used instead.
+        programs: The directory that contains initdb. Defaults to the PostgreSQL installed on this machine.
+
+    Raises:
+        NoServer: If the server cannot be started.
+    """
+    user = get_server_user()
+    with ExitStack() as cleanup:
+        cleanup.callback(os.environ.update, pop_libpq_variables())
+        if not prepare_data_parent(folder / "server", user):
+            folder = make_shared_directory(user)
+            cleanup.callback(shutil.rmtree, folder, ignore_errors=True)
+        binaries = get_runnable_programs(find_programs(programs), folder, user)
+        server = Server(folder / "server", programs=binaries, user=user)
+        cleanup.callback(server.close)
         server.start()
         yield server
-    finally:
-        server.close()
 
 
-def _server_user() -> str | None:
-    """Return whom to run the server as: PostgreSQL refuses root."""
+def pop_libpq_variables() -> dict[str, str]:
+    """Remove libpq's variables from this process's environment, and return them.
+
+    They describe another server. PGHOSTADDR and PGSERVICE can redirect even a connection that names its host.
+    """
+    names = [name for name in os.environ if name.startswith("PG") and not name.startswith("PGQUEUE_")]
+    return {name: os.environ.pop(name) for name in names}
+
+
+def get_server_user() -> str | None:
+    """Return an existing unprivileged account to run PostgreSQL as, or None if this process is not root."""
     if os.geteuid() != 0:
         return None
-    for name in ("postgres", "nobody"):
+    for name in ("nobody", "postgres"):
         with suppress(KeyError):
             return pwd.getpwnam(name).pw_name
-    raise NoServer("--embedded does not work as root without a user postgres or nobody")
+    raise NoServer("PostgreSQL cannot run as root, and there is no account named 'nobody' or 'postgres'")
 
 
-def _usable(programs: Path, folder: Path, user: str | None) -> Path:
-    """Return programs that the server's user can reach: a copy, where root keeps its own to itself."""
+def prepare_data_parent(data: Path, user: str | None) -> bool:
+    """Let `user` traverse the parent of the data directory, and return whether a server can run there.
+
+    The parent must be a directory that the caller created. Directories above it are never changed.
+    """
     if user is None:
+        return True
+    data.parent.chmod(data.parent.stat().st_mode | 0o011)
+    return all(_can_execute(user, path) for path in {data.parent, folder_for(data, PORT).parent})
+
+
+def make_shared_directory(user: str | None, prefix: str = "pgqueue-") -> Path:
+    """Create a temporary directory that `user` can traverse. The caller removes it."""
+    if user is None:
+        return Path(tempfile.mkdtemp(prefix=prefix))
+    for parent in SHARED_TEMP_DIRECTORIES:  # Not TMPDIR, which is often private for root.
+        if os.access(parent, os.W_OK) and _can_execute(user, parent):
+            directory = Path(tempfile.mkdtemp(prefix=prefix, dir=parent))
+            directory.chmod(0o711)
+            return directory
+    candidates = " or ".join(map(str, SHARED_TEMP_DIRECTORIES))
+    raise NoServer(f"cannot create a directory for the account {user!r} in {candidates}")
+
+
+def get_runnable_programs(programs: Path, folder: Path, user: str | None) -> Path:
+    """Return `programs` if `user` can run them, and otherwise a copy in `folder`, which is made once."""
+    if user is None or _can_execute(user, programs / "postgres"):
         return programs
-    folder.chmod(0o755)
-    reachable = all(parent.stat().st_mode & 0o001 for parent in (programs / "postgres", *programs.parents))
-    if reachable:
-        return programs
-    copy = folder / "programs"
-    package = programs.parent.parent
-    # The wheel's libraries lie beside its package, and are found from there.
-    for part in (programs.parent, package.with_name(f"{package.name}.libs")):
-        if part.exists():
-            shutil.copytree(part, copy / part.relative_to(package.parent), symlinks=True)
-    for path in (copy, *copy.rglob("*")):
-        path.chmod(path.stat().st_mode | (0o005 if path.stat().st_mode & 0o100 else 0o004))
+    programs = programs.resolve()
+    prefix = programs.parent
+    package = prefix.parent
+    copy = folder / f"programs-{major_version(programs)}"
+    if not copy.exists():
+        # Renamed when complete, so that an interrupted copy is never used.
+        staging = Path(tempfile.mkdtemp(prefix="new-", dir=folder))
+        share = prefix / "share" / "postgresql"
+        # The wheel's programs find their libraries next to the package, by a relative path.
+        wheel_libraries = package.parent / f"{package.name}.libs"
+        for part in (
+            programs,
+            *prefix.glob("lib*/"),
+            share if share.exists() else share.parent,
+            wheel_libraries,
+        ):
+            if part.exists():
+                shutil.copytree(part, staging / part.relative_to(package.parent), symlinks=True)
+        account = pwd.getpwnam(user)
+        for path in (*staging.rglob("*"), staging):
+            os.chown(path, account.pw_uid, account.pw_gid, follow_symlinks=False)
+        staging.rename(copy)
     return copy / programs.relative_to(package.parent)
+
+
+def _can_execute(user: str, path: Path) -> bool:
+    """Return whether `user` can run the file or enter the directory. Mode bits alone would miss ACLs."""
+    command = ["/bin/sh", "-c", 'test -x "$0"', str(path.absolute())]
+    return subprocess.run(command, cwd="/", **_get_run_options(user)).returncode == 0
+
+
+def _get_run_options(user: str | None) -> dict[str, Any]:
+    """Return the arguments that make `subprocess.run()` switch to `user`."""
+    return {"user": user, "group": pwd.getpwnam(user).pw_gid, "extra_groups": []} if user else {}

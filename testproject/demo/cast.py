@@ -15,6 +15,7 @@ from testproject.shop.tasks import send_receipt
 
 from .mails import delivered, dropped, subject_of
 
+DEMO_EMAIL = "demo@example.com"
 SLOW_SECONDS = 2.5
 QUICK_SECONDS = 0.2
 CUSTOMERS = ["Ada", "Barbara", "Clara", "Dorothy", "Edith", "Frances", "Grace", "Hedy", "Irene", "Joan"]
@@ -105,8 +106,18 @@ def _enqueue(order: Order) -> int:
     return int(receipt.enqueue(order.pk).id)
 
 
-def ensure_demo_user() -> None:
-    """Create the superuser demo with the password demo, unless there is a user of that name."""
-    users = get_user_model().objects
-    if not users.filter(username="demo").exists():
-        users.create_superuser("demo", "demo@example.com", "demo")
+def reset_demo_user() -> str | None:
+    """Create the superuser "demo" if necessary, and give it a new random password.
+
+    Returns:
+        The password, or None if the name belongs to an account that the demo did not create.
+    """
+    user, _ = get_user_model().objects.get_or_create(
+        username="demo", defaults={"email": DEMO_EMAIL, "is_staff": True, "is_superuser": True}
+    )
+    if user.email != DEMO_EMAIL:
+        return None
+    password = secrets.token_hex(8)
+    user.set_password(password)
+    user.save(update_fields=["password"])
+    return password

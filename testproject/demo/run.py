@@ -13,7 +13,7 @@ from django.utils import timezone
 from testproject.shop.models import Order
 
 from . import contrast, unfenced
-from .cast import Cast, enqueue, ensure_demo_user, place
+from .cast import Cast, enqueue, place, reset_demo_user
 from .facts import verify_contrast
 from .limits import DemoFailed, alone, ending_within
 from .screen import Screen
@@ -59,11 +59,9 @@ def _tell_where(screen: Screen, cast: Cast) -> None:
     print_line(f"\nPDFs   {folder}/receipts\nMails  {folder}/mails\nLogs   {folder}/*.log")
     print_line(f"Why    {manage} pgqueue_jobs explain {cast.slow_job_id}")
     if settings.DEBUG:
-        ensure_demo_user()
-        print_line(
-            f"Admin  {manage} runserver\n"
-            "       then http://127.0.0.1:8000/admin/ with the user demo and the password demo"
-        )
+        print_line(f"Admin  {manage} runserver, then http://127.0.0.1:8000/admin/")
+        if password := reset_demo_user():
+            print_line(f"       user demo, password {password}")
 
 
 def _short(path: Path) -> str:

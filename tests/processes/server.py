@@ -5,12 +5,10 @@ import shutil
 import socket
 import subprocess
 import sys
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
-from django_pgqueue.lab.servers import Server
+from django_pgqueue.lab.servers import Server, get_server_user, make_shared_directory
 from testproject import MANAGE, embedded
 
 
@@ -20,7 +18,7 @@ def throwaway_server(*, tcp: bool = False) -> Iterator[Server]:
 
     Not below pytest's own folder: every start of another pytest closes that to other users, the server's among them.
     """
-    folder = Path(tempfile.mkdtemp(prefix="pgqueue-"))
+    folder = make_shared_directory(get_server_user())
     server = embedded.server_in(folder / "data")
     if tcp:
         with socket.create_server(("127.0.0.1", 0)) as free:

@@ -1,6 +1,7 @@
 """The demo ends with 0 only if everything it shows held, and it always takes its workers along."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -12,9 +13,12 @@ from pathlib import Path
 
 import psycopg
 import pytest
+from django.contrib.auth import authenticate
+from django.contrib.auth.hashers import check_password
 
 from django_pgqueue.lab.waiting import until
 from testproject import MANAGE
+from testproject.demo.cast import reset_demo_user
 from testproject.demo.limits import ending_within
 from testproject.demo.stage import Stage
 
@@ -107,6 +111,9 @@ def test_the_demo_holds_also_when_it_is_run_again(scratch, manage):
             "mails": ["2", "1 (1 dropped by its key)"],
         }
         assert "without the fence 2 receipts · with it 1\n" in output
+        with psycopg.connect(scratch) as session:
+            (encoded,) = session.execute("SELECT password FROM auth_user WHERE username = 'demo'").fetchone()
+        assert check_password(re.search(r"user demo, password (\w{16})", output)[1], encoded)
         assert_that_nothing_is_left(scratch)
 
 
@@ -200,3 +207,15 @@ def test_a_second_demo_is_refused_in_one_line_and_the_first_goes_on(scratch, man
     first.terminate()
     assert finish(first)[0] == 143
     assert_that_nothing_is_left(scratch)
+
+
+def test_demo_user_gets_a_new_password_on_each_run(db):
+    first, second = reset_demo_user(), reset_demo_user()
+    assert first != second
+    assert authenticate(username="demo", password=second).is_superuser
+
+
+def test_unrelated_user_named_demo_is_unchanged(django_user_model):
+    user = django_user_model.objects.create_user("demo", "someone@example.org")
+    assert reset_demo_user() is None
+    assert django_user_model.objects.values_list("password", "is_superuser").get() == (user.password, False)
