@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, fields
 from datetime import timedelta
 from functools import lru_cache
 from typing import Any
@@ -14,7 +14,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from . import bounds
-from .retry import Backoff, RetryPolicy, problem_with
+from .retry import DEFAULT_BACKOFF, RetryPolicy, problem_with
 from .states import MAX_QUEUE_NAME, Fencing
 
 BACKEND_PATH = "django_pgqueue.backend.PgQueueBackend"
@@ -51,9 +51,10 @@ class Options:
     heartbeat: timedelta | None = bounds.HEARTBEAT.default
     #: All runs of a job, the first included.
     max_attempts: int = bounds.MAX_ATTEMPTS.default
-    #: Wait before the next attempt: a `Backoff`, or a function of (attempt, exception) that returns a `timedelta`, or
-    #: `None` to give up. A function is not asked after a timeout or a crash: a `Backoff` decides then.
-    backoff: RetryPolicy = field(default_factory=Backoff)
+    #: The delay before a retry: a `Backoff`, or a function of (attempt, exception) that returns a `timedelta`, or
+    #: `None` to stop retrying. Functions are not called after a timeout or a crash. The default waits about
+    #: 5 seconds, 40 seconds, 5 minutes and 43 minutes.
+    backoff: RetryPolicy = DEFAULT_BACKOFF
     #: `"token"`: a late result that nobody has replaced is accepted; `"strict"`: refused once the lease has expired.
     fencing: Fencing = Fencing.TOKEN
     #: How often an idle worker looks.

@@ -59,6 +59,9 @@ class Backoff:
         return timedelta(seconds=seconds * (1 - self.jitter * chance()))
 
 
+# About 5 s, 40 s, 5 min and 43 min, so that the default five attempts outlast an outage of half an hour.
+DEFAULT_BACKOFF = Backoff(base=timedelta(seconds=5), factor=8.0)
+
 # What decides for one kind of exception; None: its job is not tried again.
 Decision = Backoff | Callable[[int, BaseException], timedelta | None] | None
 RetryPolicy = (
@@ -75,11 +78,10 @@ def next_delay(
     no_retry: tuple[type[BaseException], ...] = (),
     may_call: bool = True,
 ) -> timedelta | None:
-    """Return the wait before the next attempt, or None if the job has failed for good.
+    """Return the delay before the next attempt, or None if the job has failed permanently.
 
-    The first of `policies` decides that says something of the exception. A callable of (attempt, exception) returns a
-    delay or None; without `may_call` it is passed over. If it raises or returns nonsense, the default backoff is used:
-    the path that records a failure must not fail.
+    The first policy that covers the exception applies. Callable policies are skipped unless `may_call` is true.
+    If a policy raises or returns an invalid value, DEFAULT_BACKOFF applies, so that the failure is still recorded.
     """
     if attempt >= max_attempts:
         return None
@@ -97,16 +99,16 @@ def next_delay(
                 for said in _said(type(exception), policies)
                 if may_call or said is None or isinstance(said, Backoff)
             ),
-            Backoff(),
+            DEFAULT_BACKOFF,
         )
         if isinstance(policy, Backoff):
             return policy.delay(attempt)
         delay = policy(attempt, exception) if policy is not None else None
         if delay is None:
-            return Backoff().delay(attempt) if is_wanted else None
+            return DEFAULT_BACKOFF.delay(attempt) if is_wanted else None
         return _within_bounds(delay)
     except BaseException:  # the user's policy may raise anything
-        return Backoff().delay(attempt)
+        return DEFAULT_BACKOFF.delay(attempt)
 
 
 def without_calls(

@@ -7,8 +7,9 @@ from datetime import timedelta
 import pytest
 
 from django_pgqueue.bounds import RETRY_DELAY
+from django_pgqueue.conf import Options
 from django_pgqueue.exceptions import DoNotRetry, InvalidPayload, JobCrashed, JobTimeout, Retry
-from django_pgqueue.retry import Backoff, next_delay, without_calls
+from django_pgqueue.retry import DEFAULT_BACKOFF, Backoff, next_delay, without_calls
 
 SECOND = timedelta(seconds=1)
 STEADY = Backoff(base=SECOND, cap=timedelta(hours=1), factor=2, jitter=0)
@@ -168,7 +169,7 @@ def raises(error):
 def test_a_policy_that_raises_or_answers_nonsense_gives_the_usual_backoff(policy):
     """The path that records a failure must not fail. Report 44."""
     delay = decide(policy, attempt=5000, max_attempts=10**6)
-    assert Backoff().cap * (1 - Backoff().jitter) <= delay <= Backoff().cap
+    assert DEFAULT_BACKOFF.cap * (1 - DEFAULT_BACKOFF.jitter) <= delay <= DEFAULT_BACKOFF.cap
 
 
 @pytest.mark.parametrize(
@@ -213,7 +214,7 @@ def test_another_try_without_a_time_waits_as_its_cause_would():
     assert decide(policy, exception=caused_by(ConnectionError())) == HOUR
     assert decide(policy, exception=caused_by(None)) == SECOND
     usual = decide(policy, exception=caused_by(ValueError()))  # never by itself, but the task asks for it
-    assert timedelta(0) < usual <= Backoff().base
+    assert timedelta(0) < usual <= DEFAULT_BACKOFF.base
 
 
 def test_a_number_is_no_time_to_try_again():
@@ -250,7 +251,7 @@ def test_of_policies_by_exception_the_most_specific_class_decides(exception, use
     "policy", [{ValueError: raises(SystemExit())}, {ValueError: lambda: 1}, {ValueError: 3}]
 )
 def test_a_policy_by_exception_that_fails_gives_the_usual_backoff(policy):
-    assert timedelta(0) < decide(policy) <= Backoff().base
+    assert timedelta(0) < decide(policy) <= DEFAULT_BACKOFF.base
 
 
 def test_what_a_child_process_tells_of_a_policy_has_no_code_in_it():
@@ -261,3 +262,11 @@ def test_what_a_child_process_tells_of_a_policy_has_no_code_in_it():
     policy = {JobTimeout: None, Exception: SLOW, ValueError: STEADY}
     assert without_calls(policy, deaths) == {JobTimeout: None, JobCrashed: SLOW}
     assert without_calls({JobTimeout: lambda attempt, error: HOUR, OSError: None}, deaths) == {}
+
+
+@pytest.mark.parametrize(
+    "policy", [Options().backoff, {}, lambda *_: 1 / 0], ids=["setting", "no match", "broken"]
+)
+def test_default_backoff_outlasts_an_outage(policy):
+    for attempt, seconds in enumerate([5, 40, 320, 2560, 3600], 1):
+        assert 0.75 * seconds <= decide(policy, attempt=attempt, max_attempts=6).total_seconds() <= seconds

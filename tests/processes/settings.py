@@ -10,6 +10,7 @@ from datetime import timedelta
 
 import django
 
+from django_pgqueue import Backoff
 from testproject.settings import *  # noqa: F403
 from testproject.settings import DATABASES, TASKS
 
@@ -35,6 +36,8 @@ for _config in DATABASES.values():
         _config["OPTIONS"]["isolation_level"] = IsolationLevel[CHANGES["isolation"]]
 
 TASKS["default"]["QUEUES"] = []
+# Tests wait for retries in real time, and the default delays reach minutes.
+TASKS["default"]["OPTIONS"]["BACKOFF"] = Backoff(base=timedelta(seconds=2), factor=2)
 TASKS["default"]["OPTIONS"].update(
     {
         name: timedelta(seconds=value) if isinstance(value, int | float) and name != "MAX_ATTEMPTS" else value
