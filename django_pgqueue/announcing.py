@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from typing import Any
 
 from .compat import Task, TaskResult, TaskResultStatus, task_enqueued, task_finished, task_started
-from .journal import is_done_written
 from .lease import Lease
 from .log import about, logger
 from .models import Job
@@ -32,40 +31,43 @@ def is_start_received() -> bool:
 
 
 def is_start_heard() -> bool:
-    """Return whether anybody hears or reads that an attempt begins; a line of its end in the log makes up for one."""
-    return has_receivers(task_started) if is_done_written() else is_heard(task_started, logging.INFO)
+    """Return whether `task_started` would reach a receiver or a log handler."""
+    return is_heard(task_started, logging.INFO)
 
 
 def tell_started(lease: Lease, task: Task) -> None:
-    """Tell that an attempt begins."""
+    """Send `task_started` for an attempt."""
     if is_start_heard():
         result = result_of_lease(lease, status=TaskResultStatus.RUNNING, task=task)
-        in_log = result.id if is_done_written() else None
-        tell(task_started, sender_of(lease.backend), task_result=result, in_log=in_log)
+        tell(task_started, sender_of(lease.backend), task_result=result)
 
 
 def is_end_heard(state: str | None) -> bool:
-    """Return whether anybody hears of a job that has ended in this state; of one that runs again nobody does."""
+    """Return whether signals need to be sent for a job that has reached `state`."""
+    return _needs_task_finished(state) or (state == State.FAILED and job_failed.has_listeners(Job))
+
+
+def _needs_task_finished(state: str | None) -> bool:
     if state == State.DONE:
-        return has_receivers(task_finished) if is_done_written() else is_heard(task_finished, logging.INFO)
-    if state in (State.FAILED, State.CANCELLED):
-        return has_receivers(task_finished) or job_failed.has_listeners(Job)
-    return False
+        return is_heard(task_finished, logging.INFO)
+    if state == State.FAILED:
+        return is_heard(task_finished, logging.ERROR)
+    # Django has no cancelled status and would log an error, so only the project's receivers count.
+    return state == State.CANCELLED and has_receivers(task_finished)
 
 
 def tell_settled(settled: Settled) -> None:
-    """Tell of the end that a worker has brought about."""
+    """Send `task_finished`, and `job_failed` if applicable, for an outcome that a worker has saved."""
     lease = settled.ending.lease
     try:
         result, sender = _result(settled), sender_of(lease.backend)
-        in_log = result.id if settled.state != State.DONE or is_done_written() else None
         try:
             if settled.ending.cause is not None:
                 raise settled.ending.cause
         except BaseException:  # django.tasks sends its signal where sys.exc_info() is the job's exception
-            tell(task_finished, sender, task_result=result, in_log=in_log)
+            tell(task_finished, sender, task_result=result)
         else:
-            tell(task_finished, sender, task_result=result, in_log=in_log)
+            tell(task_finished, sender, task_result=result)
         if settled.state == State.FAILED:
             _tell_failed(lease, settled.ending.kind)
     except BaseException:  # whatever a task's module or its backend's settings do: the worker goes on
@@ -73,16 +75,16 @@ def tell_settled(settled: Settled) -> None:
 
 
 def tell_spent(spent: Spent, *, using: str) -> None:
-    """Tell of an end without a writer, as of any other; the job may be pruned or retried in the meantime."""
+    """Send the signals for a job that maintenance has finished. The job may since have been pruned or retried."""
     if spent.state == State.FAILED:
         _tell_failed(spent, Kind.LEASE_EXPIRED)
-    if not has_receivers(task_finished):
+    if not _needs_task_finished(spent.state):
         return
     try:
         job = Job.objects.using(using).filter(pk=spent.job_id, state=spent.state).first()
         if job is not None:
             result = result_of(job, job.failures.order_by("pk"))
-            tell(task_finished, sender_of(spent.backend), task_result=result, in_log=result.id)
+            tell(task_finished, sender_of(spent.backend), task_result=result)
     except BaseException:  # a row that cannot be read, a module that raises: upkeep goes on
         _log_untold(spent)
 

@@ -34,34 +34,14 @@ SENT_BY: ContextVar[Callable[[Callable[[], None]], object] | None] = ContextVar(
 )
 
 
-# The id of the result that is being told of, if the queue's own log has a line of it.
-_IN_LOG: ContextVar[str | None] = ContextVar("django_pgqueue_in_log", default=None)
-
-
-def tell(signal: Signal, sender: Any, *, in_log: str | None = None, **named: Any) -> None:
-    """Send a signal. Raises nothing: neither for a receiver, nor for a log handler that is told of one.
-
-    `in_log`: the id of a result of whose end the queue's own log has a line, so that `django.tasks` writes none, nor of
-    its begin.
-    """
+def tell(signal: Signal, sender: Any, **named: Any) -> None:
+    """Send a signal, suppressing any exception from a receiver or a log handler."""
 
     def send() -> None:
-        if in_log is not None:
-            _LOGGER.addFilter(_is_no_double)  # a second time it does nothing
-        before = _IN_LOG.set(in_log)
-        with suppress(BaseException):  # a receiver that calls sys.exit() ends no worker either
+        with suppress(BaseException):  # send_robust() does not catch SystemExit.
             signal.send_robust(sender, **named)
-        _IN_LOG.reset(before)
 
     (SENT_BY.get() or _at_once)(send)
-
-
-_DOUBLES = ("log_task_started", "log_task_finished")  # the receivers of `django.tasks`
-
-
-def _is_no_double(record: logging.LogRecord) -> bool:
-    told = _IN_LOG.get()
-    return told is None or record.funcName not in _DOUBLES or told not in (record.args or ())
 
 
 def _at_once(send: Callable[[], None]) -> None:
@@ -69,12 +49,11 @@ def _at_once(send: Callable[[], None]) -> None:
 
 
 def is_heard(signal: Signal, level: int) -> bool:
-    """Return whether sending a signal of `django.tasks` has any effect.
+    """Return whether sending a `django.tasks` signal would have any effect.
 
-    `django.tasks` connects a receiver of its own to each, which writes a log line at `level`: it counts only
-    if that line would be written.
+    Django's own receiver only logs at `level`, so it counts only if a configured handler would get the record.
     """
-    return is_written(_LOGGER, level) or has_receivers(signal)
+    return (is_written(_LOGGER, level) and _LOGGER.hasHandlers()) or has_receivers(signal)
 
 
 def has_receivers(signal: Signal) -> bool:

@@ -263,7 +263,8 @@ def test_the_lower_level_sends_no_signals_of_django_tasks(told) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_djangos_own_log_lines_appear_but_for_a_failure_which_has_its_line(caplog) -> None:
+def test_django_logs_successes_and_failures(caplog) -> None:
+    caplog.set_level(logging.INFO, logger="django_pgqueue")
     name = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
     caplog.set_level(logging.DEBUG, logger=name)
     double.enqueue(1)
@@ -272,10 +273,11 @@ def test_djangos_own_log_lines_appear_but_for_a_failure_which_has_its_line(caplo
     lines = [record.getMessage() for record in caplog.records if record.name == name]
     assert len([line for line in lines if "enqueued" in line]) == 2
     assert len([line for line in lines if "state=SUCCESSFUL" in line]) == 1
-    (failed,) = [record for record in caplog.records if record.levelno >= logging.ERROR]
-    assert (
-        failed.name == "django_pgqueue" and failed.exc_info[0] is LookupError
-    )  # and no second one of Django's
+    errors = [
+        (record.name, record.exc_info[0]) for record in caplog.records if record.levelno >= logging.ERROR
+    ]
+    assert errors == [("django_pgqueue", LookupError), (name, LookupError)]
+    assert not logging.getLogger(name).filters
 
 
 @pytest.mark.django_db(transaction=True)

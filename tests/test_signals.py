@@ -44,7 +44,8 @@ def test_under_djangos_own_logging_a_signal_is_heard_only_if_its_line_is_written
     assert signals.is_heard(compat.task_finished, level) is heard
 
 
-def test_a_logger_without_any_handler_writes_warnings_only(monkeypatch) -> None:
+def test_signal_is_not_needed_without_a_handler_or_receiver(monkeypatch) -> None:
+    """Python's last-resort handler would only repeat the traceback that the worker has printed."""
     monkeypatch.setattr(signals, "_LOGGER", logging.Logger("bare", logging.INFO))
     assert not signals.is_heard(compat.task_finished, logging.INFO)
-    assert signals.is_heard(compat.task_finished, logging.ERROR)
+    assert not signals.is_heard(compat.task_finished, logging.ERROR)

@@ -11,6 +11,7 @@ import pytest
 from django.core.management import call_command
 
 from django_pgqueue import tracebacks
+from django_pgqueue.compat import TASKS_PACKAGE
 from django_pgqueue.log import logger
 from django_pgqueue.models import Failure
 from django_pgqueue.payloads import render_exception
@@ -138,6 +139,7 @@ def test_the_traceback_of_a_failure_is_rendered_once_for_its_record_and_the_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Each rendering takes longer than many a job."""
+    monkeypatch.setattr(logging.getLogger(TASKS_PACKAGE), "disabled", True)
     rendered: list[str] = []
     render = traceback.TracebackException.format
 

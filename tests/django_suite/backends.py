@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -50,17 +49,6 @@ class RunsJobs(PgQueueBackend):
         call_command("runworker", batch=True, backend=self.alias, queue_name=task.queue_name, verbosity=0)
         result.refresh()
         return result
-
-
-class PassesErrors(logging.Handler):
-    """Shows the ERROR of a failed job where Django's tests look for one: this package writes it, and Django none."""
-
-    def __init__(self) -> None:
-        super().__init__(logging.ERROR)
-
-    def emit(self, record: logging.LogRecord) -> None:
-        """Hand a record to the logger of `django.tasks`."""
-        logging.getLogger("django.tasks").handle(record)
 
 
 def _ids() -> list[int]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import unittest
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -42,10 +41,6 @@ CANNOT_APPLY = {
         "InvalidTask not raised",
         "of a backend that cannot defer",
     ),
-    "ImmediateBackendTestCase.test_failed_logs": (
-        "'state=FAILED' not found",
-        "of the text of Django's own line, in whose place this package has one that says more",
-    ),
     "ImmediateBackendTestCase.test_throws_keyboard_interrupt": (
         "Unexpected logs found",
         "the caller runs the job there, and Ctrl-C is the caller's; here it ends the job, not its worker",
@@ -80,7 +75,6 @@ def run_on_this_backend(folder: Path) -> tuple[list[str], dict[str, str]]:
     """Run the tests of the package `tasks` in a folder; return the names of all, and the texts of failures."""
     from tests.django_suite.backends import (
         KeepsJobs,
-        PassesErrors,
         PgQueueBackend,
         RunsJobs,
     )  # Django 5.2 cannot import it
@@ -97,12 +91,7 @@ def run_on_this_backend(folder: Path) -> tuple[list[str], dict[str, str]]:
             names.append(name_of(test))
             # They ask for no database and no app, for Django's backends need neither.
             type(test).databases, type(test).available_apps = {"default"}, None
-        errors = PassesErrors()
-        logging.getLogger("django_pgqueue").addHandler(errors)
-        try:
-            result = suite.run(unittest.TestResult())
-        finally:
-            logging.getLogger("django_pgqueue").removeHandler(errors)
+        result = suite.run(unittest.TestResult())
     failures: dict[str, str] = {}
     for test, text in result.failures + result.errors:
         name = name_of(getattr(test, "test_case", test))  # of a subtest

@@ -180,6 +180,7 @@ def test_sentry_has_one_event_for_a_job_that_has_failed(
 ) -> None:
     """By the settings of the page, and by what it says of another level: the job fails twice."""
     settings = BLOCKS["python"].replace("event_level=logging.ERROR", f"event_level=logging.{level}")
+    settings += "\nlogging.basicConfig()\n"  # Gives Django's logger a handler on every version.
     (tmp_path / "watched.py").write_text(f"from tests.processes.settings import *\n\n{settings}")
     job = stage.enqueue("tests.worker.tasks.fail", max_attempts=2)
     worker = stage.worker(
@@ -194,6 +195,7 @@ def test_sentry_has_one_event_for_a_job_that_has_failed(
     )
     assert worker.wait() == 0, worker.output
     assert stage.brief(job) == ("failed", 2, 2)
+    assert "state=FAILED" in worker.output
     assert [event["level"] for event in sentry.events] == expected
     last = sentry.events[-1]["exception"]["values"][-1]
     assert (last["type"], last["value"]) == ("Deliberate", "always")

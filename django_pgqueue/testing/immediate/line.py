@@ -143,11 +143,12 @@ class Line:
 
 
 def _tell_doomed(job: MemoryJob) -> None:
-    """Write the log's line, and tell receivers of signals, as a worker does of a job that was cancelled for another."""
+    """Log and send `task_finished` for a job that was cancelled because a prerequisite failed."""
     journal.tell_doomed(Spent(job.pk, job.generation, job.state, job.task, job.queue, job.backend))
-    row: Any = job
-    result = result_of(row, row.failures, MemoryResult)
-    signals.tell(task_finished, sender_of(job.backend), task_result=result, in_log=result.id)
+    if signals.has_receivers(task_finished):
+        row: Any = job
+        result = result_of(row, row.failures, MemoryResult)
+        signals.tell(task_finished, sender_of(job.backend), task_result=result)
 
 
 @contextmanager
