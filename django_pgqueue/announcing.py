@@ -13,6 +13,7 @@ from .log import about, logger
 from .models import Job
 from .outcomes import Settled, Spent
 from .paths import imported_task_at, task_at
+from .payloads import get_loggable_exception
 from .results import JobError, result_of, result_of_lease, sender_of
 from .signals import has_receivers, is_heard, job_failed, tell
 from .states import Kind, State
@@ -61,9 +62,10 @@ def tell_settled(settled: Settled) -> None:
     lease = settled.ending.lease
     try:
         result, sender = _result(settled), sender_of(lease.backend)
+        error = get_loggable_exception(settled.ending.cause, settled.ending.error)
         try:
-            if settled.ending.cause is not None:
-                raise settled.ending.cause
+            if error is not None:
+                raise error
         except BaseException:  # django.tasks sends its signal where sys.exc_info() is the job's exception
             tell(task_finished, sender, task_result=result)
         else:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 import psycopg
-from django.db.utils import InterfaceError, NotSupportedError, OperationalError
+from django.db.utils import Error, InterfaceError, NotSupportedError, OperationalError
 
 from .log import one_line
 from .statements import is_outdated
@@ -34,25 +34,36 @@ def sqlstate(error: BaseException) -> str | None:
 
 
 def is_conflict(error: BaseException) -> bool:
-    """Whether PostgreSQL rolled a transaction back for the sake of another one, so that nothing of it happened.
+    """Return whether PostgreSQL rolled the transaction back because it conflicted with another one.
 
-    Also if that one has changed a table, and a statement that the server had kept does not fit it any more.
+    This includes a prepared statement that a concurrent schema change has invalidated.
     """
+    if not issubclass(
+        type(error), Error | psycopg.Error
+    ):  # Reading attributes of a job's exception may raise.
+        return False
     return (sqlstate(error) or getattr(error, "sqlstate", None)) in _CONFLICTS or is_outdated(error)
 
 
 def first_line(error: BaseException) -> str:
-    """Return the first line of what an error says, for a line of the log."""
-    return one_line(str(error).strip().partition("\n")[0][:MAX_LINE_CHARS])
+    """Return the first line of an exception's message, escaped for the log. Never raises."""
+    try:
+        return one_line(str(error).strip().partition("\n")[0][:MAX_LINE_CHARS])
+    except BaseException:  # A job's exception can define any __str__().
+        return "<could not be rendered>"
 
 
 def has_no_session(error: BaseException) -> bool:
-    """Whether there was no session to be had at all: no place in Django's pool, none on the server, or no server.
+    """Return whether a connection could not be opened: the pool or server is full, or the server is unavailable.
 
-    By the driver's own words: of a refused connection it has no SQLSTATE, and the server's are translated.
+    This checks the driver's message, because a refused connection has no SQLSTATE and server messages are translated.
     """
+    if not issubclass(
+        type(error), OperationalError
+    ):  # Unlike isinstance(), this runs none of the exception's code.
+        return False
     cause = error.__cause__
-    return isinstance(error, OperationalError) and (
+    return (
         isinstance(cause, psycopg.errors.ConnectionTimeout)
         or type(cause).__module__.startswith("psycopg_pool")
         or str(cause).startswith(("connection failed", "connection is bad"))

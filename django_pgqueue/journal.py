@@ -9,6 +9,7 @@ from typing import Any
 from .lease import Lease
 from .log import about, is_written, jobs_logger, logger
 from .outcomes import Ending, Settled, Spent
+from .payloads import get_loggable_exception
 from .states import Happening, Kind, State
 
 MOST_CHARS = 200
@@ -56,12 +57,12 @@ def tell_end(settled: Settled) -> None:
 
 
 def tell_failed(ending: Ending) -> None:
-    """Write the line of a job that has failed for good, with the traceback where the exception is at hand."""
+    """Log a permanent failure, with its traceback if there is one."""
     lease = ending.lease
     logger.error(
         "Job %s (%s): attempt %s of %s failed, for good: %s",
         *(lease.job_id, lease.task, lease.attempt, lease.max_attempts, _what(ending)),
-        exc_info=ending.cause,
+        exc_info=get_loggable_exception(ending.cause, ending.error),
         exc_text=ending.error and ending.error.traceback,
         extra=_facts("failed", lease, ending.seconds, kind=ending.kind or Kind.ERROR),
     )

@@ -22,9 +22,10 @@ class _Logger(logging.LoggerAdapter[logging.Logger]):
         extra: Mapping[str, object] | None = None,
         stacklevel: int = 1,
     ) -> None:
-        """Write a line. `exc_text` is the traceback of `exc_info`, where that is at hand: it is rendered no more."""
+        """Log a record, ignoring errors. `exc_text` is the traceback of `exc_info`, if it is already formatted."""
         target = self.logger
-        with contextlib.suppress(Exception):
+        # Handlers call the methods of a job's exception, which may raise anything, including SystemExit.
+        with contextlib.suppress(Exception if exc_info is None else BaseException):
             if not target.isEnabledFor(level):
                 return
             path, number, function, _ = target.findCaller(False, stacklevel + 1)  # not this line

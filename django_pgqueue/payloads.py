@@ -12,9 +12,10 @@ from typing import Any
 
 from .exceptions import InvalidPayload, UnsupportedType
 from .plain import SURROGATE, name_of, plain
-from .tracebacks import text_of
+from .tracebacks import format_plain_stack, get_builtin_attribute, text_of
 
 MAX_PAYLOAD_BYTES = 1024 * 1024
+UNRENDERABLE = "<could not be rendered>"
 MAX_MESSAGE_CHARS = 4_000
 MAX_TRACEBACK_CHARS = 40_000
 # Python refuses to read more than 4300.
@@ -43,6 +44,7 @@ class ErrorText:
     exception_class: str
     message: str
     traceback: str
+    is_fallback: bool = False  # Whether formatting the exception raised an error.
 
 
 def plain_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
@@ -213,14 +215,30 @@ def _spelled(value: Any) -> Any:
 
 
 def render_exception(error: BaseException) -> ErrorText:
-    """Return a bounded, storable rendering of any exception. Cannot raise."""
-    # What `django.tasks` records as a TypeError has that class here too.
-    of = TypeError() if isinstance(error, UnsupportedType) else error
-    return ErrorText(
-        exception_class=_rendered(lambda: name_of(of), 500),
-        message=_rendered(lambda: str(error), MAX_MESSAGE_CHARS),
-        traceback=_rendered(lambda: text_of(error), MAX_TRACEBACK_CHARS),
-    )
+    """Return a bounded rendering of an exception that PostgreSQL can store. Never raises.
+
+    If the traceback cannot be formatted, a plain list of frames is used, without chained exceptions or notes.
+    """
+    # django.tasks records an unsupported type as a TypeError.
+    recorded = TypeError() if issubclass(type(error), UnsupportedType) else error
+    name = _rendered(lambda: name_of(recorded), 500)
+    message = _rendered(lambda: str(error), MAX_MESSAGE_CHARS)
+    traceback = _rendered(lambda: text_of(error), MAX_TRACEBACK_CHARS)
+    is_fallback = UNRENDERABLE in (name, message, traceback)
+    if traceback == UNRENDERABLE:
+        traceback = _rendered(lambda: f"{format_plain_stack(error)}{name}: {message}\n", MAX_TRACEBACK_CHARS)
+    return ErrorText(exception_class=name, message=message, traceback=traceback, is_fallback=is_fallback)
+
+
+def get_loggable_exception(error: BaseException | None, text: ErrorText | None) -> BaseException | None:
+    """Return `error`, or a placeholder with the same frames if its rendering `text` needed a fallback.
+
+    Log handlers format the exception again. They would hit the same error and lose the record.
+    """
+    if error is None or text is None or not text.is_fallback:
+        return error
+    placeholder = RuntimeError(f"{text.exception_class}: {text.message}")
+    return placeholder.with_traceback(get_builtin_attribute(error, "__traceback__"))
 
 
 def storable(text: str, limit: int) -> str:
@@ -235,4 +253,4 @@ def _rendered(render: Any, limit: int) -> str:
     try:
         return storable(str.__str__(render()), limit)
     except BaseException:  # a __str__ of the user's may raise anything; the outcome must still be stored
-        return "<could not be rendered>"
+        return UNRENDERABLE

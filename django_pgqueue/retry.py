@@ -90,7 +90,8 @@ def next_delay(
         if isinstance(exception, Retry):
             if exception.after is not None:
                 return _within_bounds(exception.after)
-            exception = exception.__cause__ or exception
+            if exception.__cause__ is not None:
+                exception = exception.__cause__
         elif isinstance(exception, (DoNotRetry, ForeignWrite, InvalidPayload, *no_retry)):
             return None
         policy = next(

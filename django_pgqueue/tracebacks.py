@@ -37,6 +37,25 @@ def text_of(error: BaseException) -> str:
     return "".join(whole.format())
 
 
+def get_builtin_attribute(error: BaseException, name: str) -> Any:
+    """Return `__traceback__`, `__cause__` or `__context__` as Python stored it, bypassing any override."""
+    return getattr(BaseException, name).__get__(error)
+
+
+def get_group_members(error: BaseException) -> tuple[BaseException, ...]:
+    """Return the members of an exception group, bypassing any override. Other exceptions have none."""
+    descriptor: Any = BaseExceptionGroup.exceptions
+    return descriptor.__get__(error) if issubclass(type(error), BaseExceptionGroup) else ()
+
+
+def format_plain_stack(error: BaseException) -> str:
+    """Return the file, line number and function of each frame, without calling the exception or reading source."""
+    return "Traceback (most recent call last):\n" + "".join(
+        f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}\n'
+        for frame, line in traceback.walk_tb(get_builtin_attribute(error, "__traceback__"))
+    )
+
+
 def _lines_of(first: TracebackType) -> _Lines:
     codes: list[CodeType] = []
     places: list[int] = []

@@ -12,7 +12,7 @@ from typing import Any, overload
 
 from ..holding import Holding
 from ..outcomes import Settled
-from ..payloads import arguments_in, readable
+from ..payloads import arguments_in, readable, render_exception
 from ..states import Happening, State
 
 MOST_CHARS = 200
@@ -55,7 +55,7 @@ class Attempt:
         if self.number > 1:
             said += f", attempt {self.number}"
         if self.error is not None and self.outcome != Outcome.SNOOZED:
-            said += f": {type(self.error).__name__}: {str(self.error)[:MOST_CHARS]}"
+            said += f": {type(self.error).__name__}: {render_exception(self.error).message[:MOST_CHARS]}"
         said += self.note and f": {self.note}"
         return said if self.delay is None else f"{said}; again in {self.delay}"
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
+from contextlib import suppress
 from datetime import datetime, timedelta
 
 from asgiref.sync import sync_to_async
@@ -99,7 +100,8 @@ def _run(turns: Turns, due: Due, turn: Turn) -> Attempt | None:
 
 def _raise_error(attempt: Attempt) -> None:
     if attempt.error is not None and attempt.outcome in (Outcome.FAILED, Outcome.RETRIED):
-        attempt.error.add_note(f"Raised by job {attempt.job_id}: {attempt}")
+        with suppress(Exception):  # A frozen dataclass, for example, rejects notes.
+            attempt.error.add_note(f"Raised by job {attempt.job_id}: {attempt}")
         raise attempt.error
 
 

@@ -110,7 +110,7 @@ def run(execution: Execution, holding: Holding) -> Ending | None:
             ending = execution.run(holding)
     if ending is None:
         return None
-    if ending.cause is not None and not isinstance(ending.cause, _OF_JOBS):
+    if ending.cause is not None and not issubclass(type(ending.cause), _OF_JOBS):
         raise ending.cause
     if holding.is_overdue and not holding.run.completed:
         ending = execution.timed_out(holding)

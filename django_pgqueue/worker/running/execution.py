@@ -11,7 +11,7 @@ from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any
 
-from asgiref.sync import sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
 
 from ... import tracer
 from ...announcing import is_start_received, tell_started
@@ -26,12 +26,13 @@ from ...holding import Holding
 from ...journal import tell_failed
 from ...log import about, logger
 from ...outcomes import Ending
-from ...payloads import decode_payload, encode_result, render_exception
+from ...payloads import decode_payload, encode_result, get_loggable_exception, render_exception
 from ...results import result_of_lease, unchecked
 from ...retry import next_delay
 from ...sessions import OPENED_BY
 from ...states import Fencing, Kind, State
 from ...tasks import PgTask
+from ...tracebacks import get_builtin_attribute
 from .finding import Finder, Unfound
 from .giving_way import found_no_session, given_way, put_off_unopened
 from .unknown import UnknownTasks, put_off, say_why
@@ -157,15 +158,33 @@ class Execution:
             self._functions[lease.task] = task.func
 
     def _after(self, error: BaseException, holding: Holding) -> Ending | None:
-        lease, error = holding.lease, word_in(error)
-        if holding.run.completed:  # accepted already: it ended under its own fence
+        """Return the outcome of an attempt that raised `error`, and log it if the failure is permanent."""
+        lease = holding.lease
+        if holding.run.completed:  # The job has already committed its completion.
+            text = render_exception(error)
             logger.warning(
                 "Job %s (%s): done, and then raised %s: %s",
-                *(lease.job_id, lease.task, type(error).__name__, first_line(error)),
-                exc_info=error,
+                *(lease.job_id, lease.task, text.exception_class.rpartition(".")[2], first_line(error)),
+                exc_info=get_loggable_exception(error, text),
                 extra=about("raised_after_completion", lease),
             )
             return Ending.of_itself(holding)
+        try:
+            ending = self._classify(word_in(error), holding)
+        except (
+            BaseException
+        ):  # Any attribute access on the exception, even isinstance(), can run the job's code.
+            ending = None if holding.fate.abandoned else self._build_failure(error, holding, Kind.ERROR)
+        if ending is None or ending.state != State.FAILED or holding.may_be_lost or holding.fate.ended:
+            return ending  # Logged after the outcome is saved.
+        tell_failed(
+            ending
+        )  # Logged here, where the context that the job gave to a tool like Sentry still applies.
+        return ending._replace(is_told=True)
+
+    def _classify(self, error: BaseException, holding: Holding) -> Ending | None:
+        """Return the outcome for `error`, or None if there is no outcome to save."""
+        lease = holding.lease
         if isinstance(error, LeaseLost) and error.verdict and error.job_id == lease.job_id:
             return None  # refused and recorded
         if holding.fate.abandoned:
@@ -179,11 +198,7 @@ class Execution:
             if ending := put_off(lease, why, grace=grace, using=holding.using):
                 return ending
             error, holding.run.no_retry = error.cause, (BaseException,)
-        ending = self._ending_of(error, holding)
-        if ending.state != State.FAILED or holding.may_be_lost or holding.fate.ended:
-            return ending  # has its line once it is accepted
-        tell_failed(ending)  # here, where whatever the job has told a monitoring tool of itself still holds
-        return ending._replace(is_told=True)
+        return self._ending_of(error, holding)
 
     def timed_out(self, holding: Holding) -> Ending:
         """Return the ending of a job that has run for longer than its timeout; it may have completed itself before."""
@@ -235,6 +250,11 @@ class Execution:
             kind = Kind.TIMEOUT
         elif isinstance(error, JobCrashed):
             kind = Kind.CRASHED
+        return self._build_failure(error, holding, kind)
+
+    def _build_failure(self, error: BaseException, holding: Holding, kind: Kind) -> Ending:
+        """Return a failed outcome with its retry delay. Never raises, whatever `error` overrides."""
+        lease = holding.lease
         delay = next_delay(
             attempt=lease.attempt,
             max_attempts=lease.max_attempts,
@@ -244,8 +264,9 @@ class Execution:
             # After these no thread of the job is left: the loop asks, which a slow function would hold up.
             may_call=kind not in (Kind.TIMEOUT, Kind.CRASHED),
         )
-        if isinstance(error, Retry):
-            error = error.__cause__ or error
+        cause = get_builtin_attribute(error, "__cause__")
+        if issubclass(type(error), Retry) and cause is not None:
+            error = cause
         ending = Ending.failed(lease, render_exception(error), delay, kind, error)
         return ending._replace(seconds=holding.run.seconds)
 
@@ -272,11 +293,30 @@ def _is_transactional(task: Task) -> bool:
 def _call(task: Task, holding: Holding) -> Any:
     args, kwargs = _arguments(task, holding)
     if not _is_transactional(task):
-        return task.call(*args, **kwargs)
+        return _call_sync(task, args, kwargs)
     # The whole body and the fenced completion are one transaction, which holds the job's row all the while.
     with completing(holding) as completion:
-        completion.result = task.call(*args, **kwargs)
+        completion.result = _call_sync(task, args, kwargs)
     return None
+
+
+def _call_sync(task: Task, args: list[Any], kwargs: dict[str, Any]) -> Any:
+    """Call a sync or async task from synchronous code."""
+    if not iscoroutinefunction(task.func):
+        return task.call(*args, **kwargs)
+
+    # Task.call() passes the exception through a Future, which tests its truth value. A falsy exception,
+    # such as one whose __len__() returns 0, would be dropped and the job recorded as done.
+    async def capture() -> tuple[Any, Exception | None]:
+        try:
+            return await task.func(*args, **kwargs), None
+        except Exception as error:
+            return None, error
+
+    value, error = async_to_sync(capture)()
+    if error is not None:
+        raise error
+    return value
 
 
 async def _acall(task: Task, holding: Holding) -> Any:

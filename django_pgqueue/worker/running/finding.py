@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from inspect import iscoroutinefunction
 
 from ...aliases import is_path
@@ -49,7 +50,7 @@ class Finder:
         return task
 
     def _import(self, path: str, holding: Holding) -> Task:
-        """Import a task, within TIMEOUT: what its own limit is, only its module can tell."""
+        """Import a task. The TIMEOUT setting applies, because the task's own timeout is not known yet."""
         if not is_path(path):  # a row may hold anything, and no worker ever has such a task
             raise ImportError(f"{path!r} is no path of a task")
         error, missed_at = self._missed.get(path, (None, 0.0))
@@ -62,8 +63,9 @@ class Finder:
         try:
             found = find_task(path)
         except BaseException as error:
-            error.add_note(f"This came up while importing the task {path}.")
-            if isinstance(error, INTERRUPTIONS) or has_no_session(error):
+            with suppress(BaseException):  # A frozen dataclass, for example, rejects notes.
+                error.add_note(f"This came up while importing the task {path}.")
+            if issubclass(type(error), INTERRUPTIONS) or has_no_session(error):
                 raise
             self._miss(path, error)
             raise Unfound(error) from error

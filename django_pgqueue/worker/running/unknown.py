@@ -22,6 +22,7 @@ from ...models import Event, Failure, Job
 from ...outcomes import Ending
 from ...querysets import ClockTimestamp
 from ...states import Happening
+from ...tracebacks import get_builtin_attribute
 
 # For how long the jobs of an unknown task are left to others, before some are looked at again.
 FIRST_PAUSE_SECONDS = 1.0
@@ -77,8 +78,9 @@ class UnknownTasks:
 
 
 def say_why(error: BaseException) -> str:
-    """Return in one line why a task cannot be had; for what its module has raised with the place."""
-    frames = [frame for frame in extract_tb(error.__traceback__) if not frame.filename.startswith("<frozen")]
+    """Return a one-line description of an import error, with its location if the task's module raised it."""
+    stack = extract_tb(get_builtin_attribute(error, "__traceback__"))
+    frames = [frame for frame in stack if not frame.filename.startswith("<frozen")]
     last = frames[-1] if frames else None
     place = f" ({last.filename}, line {last.lineno})" if last and last.filename not in _LOOKING else ""
     return f"{type(error).__name__}: {first_line(error)}{place}"

@@ -7,12 +7,14 @@ import traceback
 
 from django.db import connections
 
+from ...tracebacks import get_builtin_attribute, get_group_members
+
 
 def unwind(error: BaseException) -> None:
-    """Clear the local variables of all frames that the exception has come through, and those it was raised from.
+    """Clear the local variables in the traceback frames of an exception and of the exceptions chained to it.
 
-    A generator among them may stand inside an atomic block, or hold a cursor of the server's. It would end when the
-    exception is freed: on another thread, whose transaction it rolls back, and in the middle of the next job's.
+    A local generator may be suspended inside an atomic block or hold a server-side cursor. Otherwise it would be
+    closed when the exception is freed, possibly on another thread, where it would roll back an unrelated transaction.
     """
     seen: set[int] = set()
     todo: list[BaseException | None] = [error]
@@ -21,10 +23,9 @@ def unwind(error: BaseException) -> None:
         if one is None or id(one) in seen:
             continue
         seen.add(id(one))
-        traceback.clear_frames(one.__traceback__)
-        todo += [one.__cause__, one.__context__]
-        if isinstance(one, BaseExceptionGroup):
-            todo += one.exceptions
+        traceback.clear_frames(get_builtin_attribute(one, "__traceback__"))
+        todo += [get_builtin_attribute(one, "__cause__"), get_builtin_attribute(one, "__context__")]
+        todo += get_group_members(one)
 
 
 def end_blocks() -> None:
