@@ -85,7 +85,8 @@ def tell_spent(spent: Spent, *, using: str) -> None:
     try:
         job = Job.objects.using(using).filter(pk=spent.job_id, state=spent.state).first()
         if job is not None:
-            result = result_of(job, job.failures.order_by("pk"))
+            # Importing the task may be what killed its worker, and Django's log record needs only the path.
+            result = result_of(job, job.failures.order_by("pk"), import_task=has_receivers(task_finished))
             tell(task_finished, sender_of(spent.backend), task_result=result)
     except BaseException:  # a row that cannot be read, a module that raises: upkeep goes on
         _log_untold(spent)

@@ -20,7 +20,7 @@ from .handles import JobResult, LastWorkers, R_co
 from .keys import KeyRule, key_of
 from .lease import Lease
 from .models import Failure, Job
-from .paths import import_named, task_at
+from .paths import import_named, imported_task_at, task_at
 from .payloads import arguments_in, readable, times_in
 from .progress import progress_of
 from .states import State
@@ -56,15 +56,19 @@ _NOTHING_YET = {"enqueued_at": None, "started_at": None, "finished_at": None, "l
 
 
 def result_of(
-    job: Job, failures: Iterable[Failure] = (), kind: type[JobResult[Any]] = JobResult
+    job: Job,
+    failures: Iterable[Failure] = (),
+    kind: type[JobResult[Any]] = JobResult,
+    *,
+    import_task: bool = True,
 ) -> TaskResult:
     """Return the job as a TaskResult of that kind, with one TaskError per failed attempt.
 
-    A state that a newer version wrote counts as not finished.
+    A state that a newer version wrote counts as not finished. See `task_of()` for `import_task`.
     """
     args, kwargs = arguments_in(job.payload)
     return make_result(
-        task_of(job),
+        task_of(job, import_task=import_task),
         job.pk,
         args,
         kwargs,
@@ -86,12 +90,13 @@ def result_of(
     )
 
 
-def task_of(job: Job) -> Task:
+def task_of(job: Job, *, import_task: bool = True) -> Task:
     """Return the job's task as it was enqueued: with the job's queue, priority and time, unchecked.
 
-    If the code is gone, the task has a function that only carries its name.
+    The task has a placeholder function if it no longer exists, or if `import_task` is false and its module has
+    not been imported.
     """
-    task = task_at(job.task)
+    task = task_at(job.task) if import_task else imported_task_at(job.task)
     # Without a time in its payload only plain SQL has scheduled a job; later the row's time is that of a retry.
     at = job.run_after if job.state == State.SCHEDULED and not job.generation else None
     changes: dict[str, Any] = {

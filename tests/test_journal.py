@@ -173,3 +173,14 @@ def test_a_worker_shows_each_job_that_is_done_only_with_debug_or_if_asked_for_mo
         assert levels_shown(1) == (logging.INFO, logging.INFO if debug else logging.WARNING)
         assert levels_shown(2) == (logging.INFO, logging.INFO)
         assert levels_shown(0) == (logging.ERROR, logging.ERROR)
+
+
+def test_django_logs_an_expired_last_lease_without_importing_the_task(caplog, monkeypatch) -> None:
+    imported: list[str] = []
+    monkeypatch.setattr("django_pgqueue.paths.find_task", imported.append)
+    job = new_job(task="shop.crashing.task", max_attempts=1)
+    leases.claim(worker="A")
+    Job.objects.update(lease_until="2020-01-01T00:00:00Z")
+    Exhaust(using="default").run_once()
+    assert f"Task id={job} path=shop.crashing.task state=FAILED" in caplog.messages
+    assert imported == []

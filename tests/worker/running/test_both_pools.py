@@ -128,7 +128,6 @@ def test_the_log_has_one_line_of_each_end_in_the_workers_own_format(stage: Stage
         ]
     ), worker.output
     assert "raise SystemExit(3)" in worker.output
-    assert "Task id=" not in worker.output
 
 
 def test_a_running_job_is_told_of_its_cancellation_at_its_next_check(stage: Stage, start: Start) -> None:
