@@ -13,7 +13,7 @@ from tests.processes.stage import Stage
 PAGE = (Path(__file__).parents[2] / "docs/recipes.md").read_text()
 SECTION = PAGE.partition("## Send a message on final failure\n")[2].partition("\n## ")[0]
 SETTINGS, RECEIVERS, APPS = re.findall(r"^```python\n(.*?)```", SECTION, re.DOTALL | re.MULTILINE)
-ADMINS = re.findall(r"^ADMINS = .*$", SETTINGS, re.MULTILINE)[0]
+SIGNAL_SETTINGS = SETTINGS.replace('["console", "mail"]', '["console"]')
 INSTALLED = "from tests.processes.settings import *\n\nINSTALLED_APPS = [*INSTALLED_APPS, 'shop']\n"
 
 
@@ -21,7 +21,7 @@ INSTALLED = "from tests.processes.settings import *\n\nINSTALLED_APPS = [*INSTAL
     ("settings", "subject"),
     [
         (SETTINGS, "failed, for good: tests.worker.tasks.Deliberate: always"),
-        (ADMINS, "tests.worker.tasks.fail has failed"),
+        (SIGNAL_SETTINGS, "tests.worker.tasks.fail has failed"),
     ],
     ids=["by the log", "by the signal"],
 )
@@ -31,7 +31,7 @@ def test_a_job_that_has_failed_for_good_is_one_mail_with_the_exception(
     app = tmp_path / "shop"
     app.mkdir()
     (app / "__init__.py").touch()
-    (app / "apps.py").write_text(APPS if settings == ADMINS else "")
+    (app / "apps.py").write_text(APPS if settings == SIGNAL_SETTINGS else "")
     (app / "receivers.py").write_text(RECEIVERS)
     (tmp_path / "pasted.py").write_text(INSTALLED + settings)
     job = stage.enqueue("tests.worker.tasks.fail", max_attempts=2)

@@ -30,7 +30,7 @@ def test_worker_records_and_logs_hostile_exceptions(stage: Stage, start: Start) 
         for name, *args in product([*RECORDED, "raise_after_completion"], hostile.MEMBERS, [False, True])
     }
     worker = start(*LONG, "--batch", "--concurrency", "2", wait=False)
-    assert worker.wait() == 0, worker.last_lines
+    assert worker.wait(100) == 0, worker.last_lines
     output = worker.output
     for case, job in jobs.items():
         name = case[0]
