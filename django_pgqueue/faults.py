@@ -38,9 +38,8 @@ def is_conflict(error: BaseException) -> bool:
 
     This includes a prepared statement that a concurrent schema change has invalidated.
     """
-    if not issubclass(
-        type(error), Error | psycopg.Error
-    ):  # Reading attributes of a job's exception may raise.
+    # Reading attributes of a job's exception may raise.
+    if not issubclass(type(error), Error | psycopg.Error):
         return False
     return (sqlstate(error) or getattr(error, "sqlstate", None)) in _CONFLICTS or is_outdated(error)
 
@@ -58,9 +57,8 @@ def has_no_session(error: BaseException) -> bool:
 
     This checks the driver's message, because a refused connection has no SQLSTATE and server messages are translated.
     """
-    if not issubclass(
-        type(error), OperationalError
-    ):  # Unlike isinstance(), this runs none of the exception's code.
+    # Unlike isinstance(), this runs none of the exception's code.
+    if not issubclass(type(error), OperationalError):
         return False
     cause = error.__cause__
     return (

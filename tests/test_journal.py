@@ -176,6 +176,7 @@ def test_a_worker_shows_each_job_that_is_done_only_with_debug_or_if_asked_for_mo
 
 
 def test_django_logs_an_expired_last_lease_without_importing_the_task(caplog, monkeypatch) -> None:
+    caplog.set_level(logging.ERROR, TASKS_PACKAGE)
     imported: list[str] = []
     monkeypatch.setattr("django_pgqueue.paths.find_task", imported.append)
     job = new_job(task="shop.crashing.task", max_attempts=1)

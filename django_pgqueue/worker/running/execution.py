@@ -171,15 +171,13 @@ class Execution:
             return Ending.of_itself(holding)
         try:
             ending = self._classify(word_in(error), holding)
-        except (
-            BaseException
-        ):  # Any attribute access on the exception, even isinstance(), can run the job's code.
+        # Any attribute access on the exception, even isinstance(), can run the job's code.
+        except BaseException:
             ending = None if holding.fate.abandoned else self._build_failure(error, holding, Kind.ERROR)
         if ending is None or ending.state != State.FAILED or holding.may_be_lost or holding.fate.ended:
             return ending  # Logged after the outcome is saved.
-        tell_failed(
-            ending
-        )  # Logged here, where the context that the job gave to a tool like Sentry still applies.
+        # Logged here, where the context that the job gave to a tool like Sentry still applies.
+        tell_failed(ending)
         return ending._replace(is_told=True)
 
     def _classify(self, error: BaseException, holding: Holding) -> Ending | None:
