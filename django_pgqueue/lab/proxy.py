@@ -27,6 +27,7 @@ class Proxy:
         self._links: set[Link] = set()
         self._lock = threading.Lock()
         self.trap: Trap | None = None
+        self._isolating_trap: Trap | None = None
         self.refusing = False
         port = str(self._listener.getsockname()[1])
         plain = {"sslmode": "disable", "gssencmode": "disable"}  # the proxy reads what passes
@@ -43,10 +44,18 @@ class Proxy:
         self.thaw()
         self.cut()
 
-    def set_trap(self, marker: str, *, at: str, role: str = "") -> Trap:
-        """Arm a trap for the next connection or transaction that fits."""
-        self.trap = Trap(marker, at=at, role=role)
+    def set_trap(self, marker: str, *, at: str, role: str = "", isolate: bool = False) -> Trap:
+        """Arm and return a trap for the next matching transaction. See `Trap` for the arguments."""
+        self.trap = Trap(marker, at=at, role=role, isolate=isolate)
         return self.trap
+
+    def isolate(self, link: Link, trap: Trap) -> None:
+        """Close every connection except `link`, and refuse new connections until `trap` is released."""
+        with self._lock:
+            self._isolating_trap = trap
+            others = self._links - {link}
+        for other in others:
+            other.close()
 
     def freeze(self) -> None:
         """Let nothing pass, in either direction; connections stay open, as in a partition."""
@@ -99,7 +108,11 @@ class Proxy:
                         raise
                     with self._lock:
                         self._links.add(link := Link(self, client, server))
-                    link.start()
+                        trap = self._isolating_trap
+                    if trap is None or trap.is_released:
+                        link.start()
+                    else:
+                        link.close()
 
     def _connect(self) -> socket.socket:
         if not self._host.startswith(("/", "@")):
@@ -177,7 +190,7 @@ class Link:
             self.close()
 
     def _on_request(self, chunk: bytes) -> bytes | None:
-        """Return what may pass: whole messages; None if the connection is to be cut."""
+        """Return the complete messages to forward to the server, or None to close the connection."""
         passes = b""
         for message, said in self._requests.feed(chunk):
             trap = self._armed()
@@ -196,6 +209,8 @@ class Link:
                         self._has_heard.wait_for(lambda: not any(self._transaction.open), REPLY_SECONDS)
                 # The change may come in one message with its COMMIT.
                 is_it = self._transaction.has_changed or trap.marker in said
+                if is_it and trap.isolate:
+                    self._proxy.isolate(self, trap)
                 self._held = is_it and trap.at == "reply"
                 if is_it and trap.at == "request" and not self._hold(trap):
                     return None
@@ -217,10 +232,12 @@ class Link:
         return passes
 
     def _on_reply(self, chunk: bytes) -> bytes | None:
+        # Read the flag before waking the request thread, or an earlier reply could be mistaken for the COMMIT's.
+        is_commit_reply = self._held
         with self._has_heard:
             self._transaction.hear(chunk)
             self._has_heard.notify_all()
         trap = self._proxy.trap
-        if trap is not None and self._held and not trap.caught.is_set() and not self._hold(trap):
+        if trap is not None and is_commit_reply and not trap.caught.is_set() and not self._hold(trap):
             return None
         return chunk

@@ -29,7 +29,7 @@ TASKS = {
         "OPTIONS": {
             "LEASE": timedelta(seconds=_OPTIONS.get("lease", 2)),
             "POLL_INTERVAL": timedelta(milliseconds=100),
-            "BACKOFF": Backoff(base=timedelta(milliseconds=100), cap=timedelta(seconds=1)),
+            "BACKOFF": Backoff(base=timedelta(milliseconds=100), factor=2, cap=timedelta(seconds=1)),
             "FENCING": _OPTIONS.get("fencing", "token"),
             "LISTEN": _OPTIONS.get("listen", True),
         },

@@ -6,22 +6,34 @@ import threading
 
 
 class Trap:
-    """Holds one COMMIT: of the first transaction whose `marker` statement changed rows.
+    """Holds the COMMIT of the first transaction in which a given statement changed rows.
 
-    `at` "request": the server has not seen the commit; "reply": the server has committed, and the client does
-    not know; "before": it holds the `marker` statement itself, which the server has not seen. `role` is how the name of
-    the connection must end. `caught` tells that it holds; `drop` cuts the connection there, `let_go` lets it pass,
-    `swallow` leaves the connection dark.
+    The `caught` event is set once the trap holds a connection. Release it with `drop()`, `let_go()` or `swallow()`.
+
+    Args:
+        marker: Text that identifies the statement.
+        at: "request" holds the COMMIT before the server receives it, and "reply" holds the server's reply to it.
+            "before" holds the marked statement itself.
+        role: Only match connections whose application name ends with this text.
+        isolate: Close the proxy's other connections just before the COMMIT, and refuse new ones until the trap is
+            released. A trap stops only one thread. Without isolation, the worker's other threads can see the commit
+            and act on it before the scenario kills the worker.
     """
 
-    def __init__(self, marker: str, *, at: str, role: str = "") -> None:
+    def __init__(self, marker: str, *, at: str, role: str = "", isolate: bool = False) -> None:
         self.marker = marker.encode()
         self.at = at
         self.role = role
+        self.isolate = isolate
         self.caught = threading.Event()
         self.cut = False
         self.dark = False
         self._released = threading.Event()
+
+    @property
+    def is_released(self) -> bool:
+        """Whether `drop()`, `let_go()` or `swallow()` has been called."""
+        return self._released.is_set()
 
     def hold(self) -> bool:
         """Wait until released; return whether the bytes may pass."""

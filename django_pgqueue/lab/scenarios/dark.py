@@ -65,12 +65,17 @@ def dark_replies(stage: Stage) -> None:
 
 
 def _go_dark(stage: Stage, *, at: str) -> None:
-    """Swallow one direction of every connection at once, one of them in the commit of a job's own block."""
+    """Discard traffic in one direction on all of a worker's connections while a job commits its completion."""
     with far_server(stage):
         proxy = stage.proxy()
         worker = stage.worker("A", via=proxy.target, concurrency=SLOTS, lease=LONG_LEASE)
         (warm,) = stage.enqueue("fenced")
         stage.until_state(warm, "done", 1)
+        stage.until_row(
+            "the heartbeat and maintenance threads have connected",
+            "SELECT count(*) = 2 FROM pg_stat_activity WHERE application_name = ANY (%s)",
+            [f"pgqueue {worker.id} {role}" for role in ("heartbeat", "upkeep")],
+        )
         trap = proxy.set_trap(points.END, at=at)
         (job,) = stage.enqueue("fenced")
         stage.until("the commit of the job's own block is held", trap.caught.is_set)

@@ -28,7 +28,7 @@ def effects(stage: Stage) -> None:
     stage.check_value("20 failures are on record", "SELECT count(*) FROM django_pgqueue_failure", 20)
     stage.check_value(
         "the result given to complete() was kept",
-        "SELECT count(*) FROM django_pgqueue_job WHERE task LIKE '%.fenced' AND result::text = '1'",
+        "SELECT count(*) FROM django_pgqueue_job WHERE task LIKE '%.fenced' AND result::text = generation::text",
         20,
     )
     invariants.check(stage)

@@ -32,7 +32,7 @@ def killed_at_end(stage: Stage) -> None:
         stage, [_step("transactional")], [_step("transactional")], [_step("fenced")]
     )
     for letter, at, state in (("A", "request", "running"), ("B", "reply", "done")):
-        trap = proxy.set_trap(points.END, at=at)
+        trap = proxy.set_trap(points.END, at=at, isolate=True)
         doomed = stage.worker(letter, via=proxy.target, wait=False)
         stage.until(f"the commit that ends the first step is held, at its {at}", trap.caught.is_set)
         stage.check_value(
@@ -104,7 +104,7 @@ def killed_after_failure(stage: Stage) -> None:
     failed, cancelled, cleaned = _enqueue(
         stage, [_step("flaky", max_attempts=1)], [_step("plain")], [_step("plain")], any_end=True
     )
-    trap = proxy.set_trap(points.END, at="reply")
+    trap = proxy.set_trap(points.END, at="reply", isolate=True)
     doomed = stage.worker("A", via=proxy.target, wait=False)
     stage.until("the failure is committed and the reply held", trap.caught.is_set)
     doomed.kill()

@@ -42,9 +42,9 @@ def killed_holder(stage: Stage) -> None:
 )
 def crash_before_admission(stage: Stage) -> None:
     proxy = stage.proxy()
-    trap = proxy.set_trap(points.END, at="reply")
+    trap = proxy.set_trap(points.END, at="reply", isolate=True)
     first, *others = stage.enqueue("fenced", 3, at_once=1)
-    doomed = stage.worker("A", via=proxy.target, wait=False, more=["--interval", "60"])  # no second sweep
+    doomed = stage.worker("A", via=proxy.target, wait=False)
     stage.until("the commit that ends the first job is through and its reply held", trap.caught.is_set)
     doomed.kill()
     stage.record.event("SIGKILL to worker-A, which has admitted nothing since")

@@ -48,14 +48,13 @@ def full_registry(stage: Stage) -> None:
     dying = stage.worker("A", concurrency=2)
     for job_id in (orphan, spent):
         stage.until_reached(job_id)
-    dying.freeze()
-    stage.record.event("SIGSTOP to worker-A, which has two jobs: they will be orphans")
+    # Worker A renews its leases until worker B is full, so B cannot reclaim a job however slowly it starts.
     long_jobs = stage.enqueue("plain", 2, gate="long")
     stage.worker("B", concurrency=2)
     for job_id in long_jobs:
         stage.until_reached(job_id)
     dying.kill()
-    stage.record.event("SIGKILL to worker-A")
+    stage.record.event("SIGKILL to worker-A, which has two jobs")
     stage.until_state(spent, "failed", 1)
     stage.until_row(
         "every first lease has been over for another one",

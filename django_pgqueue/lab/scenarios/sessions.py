@@ -95,7 +95,10 @@ def read_only(stage: Stage) -> None:
             "running",
         )
     finally:
+        # A running worker could reconnect and start the second job just before all connections are terminated.
+        worker.freeze()
         _set_read_only(stage, "off")
+        worker.thaw()
     for job_id in jobs:
         stage.until_state(job_id, "done", 1)
     stage.stop_workers()

@@ -39,7 +39,8 @@ def clocks(stage: Stage) -> None:
         "SELECT clock_timestamp() > max(started_at) + %s * interval '1 second' FROM django_pgqueue_job WHERE id <= 2",
         3 * LEASE_SECONDS,
     )
-    stage.check_value("nothing was reclaimed", "SELECT max(generation) FROM django_pgqueue_job", 1)
+    # The generation does not show this: it also increases after a worker releases a prefetched job.
+    stage.check_value("nothing was reclaimed", "SELECT count(*) FROM django_pgqueue_failure", 0)
     stage.check_value("no write was refused", "SELECT count(*) FROM django_pgqueue_rejection", 0)
     (orphan,) = stage.enqueue("outside", gate="orphan")
     stage.until_reached(orphan)

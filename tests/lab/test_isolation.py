@@ -1,0 +1,36 @@
+"""An isolating trap keeps a client's other connections from acting on the commit that it holds."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import psycopg
+import pytest
+
+from django_pgqueue.lab.proxy import Proxy
+from django_pgqueue.lab.target import configured
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("at", ["request", "reply"])
+def test_other_connections_fail_until_trap_is_released(at: str) -> None:
+    with (
+        ThreadPoolExecutor(1) as executor,
+        Proxy(configured("default")) as proxy,
+        closing(proxy.target.connect()) as writer,
+        closing(proxy.target.connect()) as other,
+    ):
+        trap = proxy.set_trap("INSERT INTO note", at=at, isolate=True)
+        for statement in ("CREATE TEMPORARY TABLE note (id int)", "BEGIN", "INSERT INTO note VALUES (1)"):
+            writer.execute(statement)
+        other.execute("SELECT 1")
+        commit = executor.submit(writer.commit)
+        try:
+            assert trap.caught.wait(30)
+            with pytest.raises(psycopg.OperationalError):
+                other.execute("SELECT 1")
+            with pytest.raises(psycopg.OperationalError):
+                proxy.target.connect()
+        finally:
+            trap.let_go()
+            commit.result(30)
+        proxy.target.connect().close()
