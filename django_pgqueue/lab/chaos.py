@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -45,6 +45,9 @@ WEIGHTS = {
     "hog": 1,
 }
 NEED_A_SERVER = ("crash", "swallow", "dark")
+AFFECT_ALL_WORKERS = ("crash", "terminate")
+# These take effect immediately, on one worker. A trap takes effect later, and a killed worker never claims again.
+AFFECT_ONE_WORKER = ("stop", "cut", "freeze", "refuse", "dark")
 ABORTED = -signal.SIGABRT
 
 
@@ -73,6 +76,8 @@ class Chaos:
         self._random = stage.random
         self.struck: Counter[str] = Counter()
         self.exit_codes: Counter[int] = Counter()
+        # For each worker name, the monotonic times at which a fault that affected the worker began or ended.
+        self.fault_times: defaultdict[str, list[float]] = defaultdict(list)
         self.most_sessions = 0
         self.crowded: list[str] = []
         self.seats = [self._seat(letter, stage.proxy()) for letter in LETTERS]
@@ -94,17 +99,29 @@ class Chaos:
         )
 
     def strike(self) -> None:
-        """Do one random thing."""
+        """Inject one random fault."""
         names = [name for name in WEIGHTS if name not in NEED_A_SERVER or self._server]
         (name,) = self._random.choices(names, [WEIGHTS[name] for name in names])
         self.struck[name] += 1
         seat = self._random.choice(self.seats)
         getattr(self, f"_{name}")(seat)
+        if name in AFFECT_ALL_WORKERS:
+            self._record_fault(*self.seats)
+        elif name in AFFECT_ONE_WORKER:
+            self._record_fault(seat)
+
+    def _record_fault(self, *seats: Seat) -> None:
+        for seat in seats:
+            self.fault_times[seat.process.name].append(time.monotonic())
+
+    def replace_worker(self, seat: Seat) -> None:
+        """Start a new worker in place of one that was killed."""
+        seat.thaw_at = None
+        seat.process = self._worker(seat.letter, seat.proxy)
 
     def _kill(self, seat: Seat) -> None:
         seat.process.kill()
-        seat.thaw_at = None
-        seat.process = self._worker(seat.letter, seat.proxy)
+        self.replace_worker(seat)
 
     def _stop(self, seat: Seat) -> None:
         if seat.thaw_at is None and seat.process.returncode is None:
@@ -179,6 +196,7 @@ class Chaos:
 
     def _crash(self, seat: Seat) -> None:
         assert self._server is not None
+        self._record_fault(*self.seats)  # A worker may reconnect before this method returns.
         try:
             self._server.stop(immediately=True)
         finally:
@@ -186,13 +204,15 @@ class Chaos:
         self._stage.facts.reconnect()
 
     def tidy(self, *, all_of_it: bool = False) -> None:
-        """Undo what has lasted long enough, or everything; replace workers that have ended by themselves."""
+        """End the faults that are due to end (all of them with `all_of_it`), and replace workers that have exited."""
         now = time.monotonic()
         for seat in self.seats:
             if seat.thaw_at is not None and (all_of_it or now >= seat.thaw_at):
+                self._record_fault(seat)
                 seat.process.thaw()
                 seat.thaw_at = None
             if seat.open_at is not None and (all_of_it or now >= seat.open_at):
+                self._record_fault(seat)
                 seat.proxy.refusing = False
                 seat.proxy.thaw()
                 seat.open_at = None
@@ -232,6 +252,7 @@ class Chaos:
             late = seat.end_trap is Trap.let_go
             seat.end_trap_at = now + (self._random.uniform(0.5, 6.0) if late else 0.0)
         if seat.end_trap_at is not None and (all_of_it or now >= seat.end_trap_at):
+            self._record_fault(seat)
             seat.end_trap(trap)
             seat.proxy.trap = seat.end_trap = None
 

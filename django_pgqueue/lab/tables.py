@@ -31,14 +31,17 @@ CREATE TABLE lab_history (
     state text NOT NULL,
     was_generation bigint NOT NULL,
     generation bigint NOT NULL,
+    worker text,
+    was_lease_until timestamptz,
     session text NOT NULL DEFAULT current_setting('application_name'),
     at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
 
 CREATE FUNCTION lab_note_change() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
-    INSERT INTO lab_history (job_id, was, state, was_generation, generation)
-    VALUES (NEW.id, OLD.state, NEW.state, OLD.generation, NEW.generation);
+    INSERT INTO lab_history (job_id, was, state, was_generation, generation, worker, was_lease_until)
+    VALUES (NEW.id, OLD.state, NEW.state, OLD.generation, NEW.generation,
+            NEW.worker_ids[cardinality(NEW.worker_ids)], OLD.lease_until);
     RETURN NULL;
 END $$;
 CREATE TRIGGER lab_note_change AFTER UPDATE ON django_pgqueue_job FOR EACH ROW

@@ -109,6 +109,13 @@ def hog(context: JobContext, seconds: int = 8) -> None:
     _effect(context, "plain")
 
 
+@task(takes_context=True, max_attempts=MANY_ATTEMPTS)
+def filler(context: JobContext, seconds: float) -> None:
+    """Occupy a slot without using the ORM, so that the job stays short enough to prefetch on a busy machine."""
+    _begin(context)
+    pause(seconds)
+
+
 def _begin(context: JobContext) -> None:
     facts.note_start(context.job_id, context.generation, context.holding.lease.worker)
 

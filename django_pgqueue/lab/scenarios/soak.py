@@ -1,20 +1,30 @@
-"""Minutes of random faults under load: `.ci/nightly` runs it, and `--only soak`."""
+"""The soak: random faults under a standing backlog. Run by `.ci/nightly` and by `--only soak`.
+
+Each round injects one fault per second, lets the workers recover, and then kills one worker while nothing else is
+wrong. Recovery from that controlled crash is timed with no allowances. Recovery during the random faults is timed by
+`measure_reclaim_delay()`, which leaves out the injected outages.
+"""
 
 from __future__ import annotations
 
 import json
 import os
 import time
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
+from ...grace import AFTER_OUTAGE_SECONDS
 from .. import invariants
-from ..chaos import ABORTED, MOST_SESSIONS, STRUCK, Chaos
+from ..chaos import ABORTED, CONCURRENCY, MOST_SESSIONS, STRUCK, Chaos
 from ..scenario import Scenarios
 from ..servers import Server
-from ..stage import TASKS, Stage
-from ..waiting import pause
+from ..stage import LEASE_SECONDS, TASKS, Stage
+from ..waiting import pause, until
 from .dark import far_server
 
 scenarios = Scenarios("soak")
@@ -28,7 +38,18 @@ MIX: tuple[tuple[str, int, dict[str, Any]], ...] = (
     ("flaky", 5, {"failures": 2}),
     ("bulky", 3, {}),
 )
-LONGEST_JOB_SECONDS = 0.2
+MANY_ATTEMPTS = 1000
+# Each of these maps a value to its share of the jobs.
+DURATIONS = {0.0: 35, 0.01: 35, 0.2: 27, 1.0: 3}
+PRIORITIES = {-10: 20, 0: 50, 10: 20, 100: 10}
+ATTEMPT_LIMITS = {1: 10, 2: 10, 5: 20, MANY_ATTEMPTS: 60}
+# The backlog's jobs are short enough to be prefetched. They have the lowest priority, so they starve no other job.
+BACKLOG_SIZE = 500
+BACKLOG_JOB_SECONDS = 0.03
+SINGLE_ATTEMPT_BURST = 100
+ROUND_SECONDS = 60
+# A job must be reclaimed within this time after its lease expires.
+RECOVERY_SECONDS = 5.0
 TICK_SECONDS = 0.1
 DRAINS_WITHIN = timedelta(minutes=3)
 
@@ -47,9 +68,71 @@ STARTS = {
 }
 
 ENQUEUE = """
-    INSERT INTO django_pgqueue_job (task, payload, max_attempts)
-    SELECT task, payload::jsonb, 1000 FROM unnest(%s::text[], %s::text[]) AS new (task, payload)
+    INSERT INTO django_pgqueue_job (task, payload, priority, max_attempts)
+    SELECT * FROM jsonb_to_recordset(%s::jsonb) AS new (task text, payload jsonb, priority int, max_attempts int)
 """
+
+NOW = "SELECT date_part('epoch', clock_timestamp())"
+
+# Expired jobs that nobody can reclaim, because a stopped or disconnected worker still holds the row lock.
+LOCKED_EXPIRED_JOBS = """
+    SELECT id, generation, date_part('epoch', clock_timestamp()) FROM django_pgqueue_job
+    WHERE state = 'running' AND lease_until < statement_timestamp() AND id NOT IN (
+        SELECT id FROM django_pgqueue_job
+        WHERE state = 'running' AND lease_until < statement_timestamp() FOR SHARE SKIP LOCKED)
+"""
+
+# The fields of LostLease, in order.
+LOST_LEASES = """
+    SELECT f.job_id, f.generation, f.worker, date_part('epoch', f.claimed_at), date_part('epoch', h.was_lease_until),
+           date_part('epoch', h.at), h.state = 'failed',
+           h.state <> 'failed' AND row_number() OVER (PARTITION BY f.job_id ORDER BY f.generation) >= 2
+    FROM django_pgqueue_failure AS f
+    JOIN lab_history AS h ON h.job_id = f.job_id AND h.was_generation = f.generation AND h.was = 'running'
+    WHERE f.kind = 'lease_expired'
+"""
+
+READY_CLAIM_TIMES = """
+    SELECT worker, array_agg(date_part('epoch', at) ORDER BY at) FROM lab_history
+    WHERE was = 'ready' AND state = 'running' GROUP BY worker
+"""
+
+RECENTLY_CLAIMING_WORKERS = """
+    SELECT DISTINCT worker FROM (SELECT * FROM lab_history ORDER BY n DESC LIMIT 2000) AS recent
+    WHERE state = 'running' AND at > clock_timestamp() - interval '1 second'
+"""
+
+ONLY_BACKLOG_IS_READY = f"""
+    SELECT count(*) = 0 FROM django_pgqueue_job WHERE state = 'ready' AND task <> '{TASKS}.filler'
+"""
+
+READY_SINGLE_ATTEMPTS = "SELECT count(*) FROM django_pgqueue_job WHERE state = 'ready' AND max_attempts = 1"
+
+HELD_JOBS = """
+    SELECT count(*) FROM django_pgqueue_job
+    WHERE state = 'running' AND worker_ids[cardinality(worker_ids)] = %s AND max_attempts <= %s
+"""
+
+UNEXPLAINED_OUTCOMES = f"""
+    SELECT id FROM django_pgqueue_job AS j
+    WHERE state <> 'done' AND NOT (
+        state = 'failed' AND max_attempts < {MANY_ATTEMPTS}
+        AND max_attempts = (SELECT count(*) FROM django_pgqueue_failure WHERE job_id = j.id))
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class LostLease:
+    """An expired lease whose job was reclaimed or failed. Times are epoch seconds on the database clock."""
+
+    job_id: int
+    generation: int
+    worker: str
+    claimed_at: float
+    expired_at: float
+    recovered_at: float
+    is_failed: bool = False
+    is_isolated: bool = False  # The job has lost two leases, so the recovery bound does not apply.
 
 
 @scenarios.add(
@@ -70,66 +153,256 @@ def _soak(stage: Stage, server: Server | None) -> None:
     jobs = int(os.environ.get("PGQUEUE_SOAK_JOBS", "20000"))
     stage.record.event("PGQUEUE_SOAK_SECONDS and PGQUEUE_SOAK_JOBS set its length and its load")
     chaos = Chaos(stage, server)
+    run = SoakRun(stage, chaos)
     began = time.monotonic()
-    enqueued = _storm(stage, chaos, began, seconds, jobs)
-    chaos.tidy(all_of_it=True)
-    stage.record.note(f"after {time.monotonic() - began:.0f} s: no more faults; what is left is worked off")
+    rounds = max(round(seconds / ROUND_SECONDS), 2)
+    for number in range(rounds):
+        run.inject_faults(seconds / rounds, jobs // rounds)
+        run.wait_for_healthy_workers()
+        run.crash_worker(single_attempts=number % 2 == 1)
+        stage.record.note(
+            f"{time.monotonic() - began:6.0f} s: round {number + 1} of {rounds}, {run.enqueued} jobs enqueued,"
+            f" {chaos.struck.total()} faults"
+        )
     stage.until_all_ended(within=DRAINS_WITHIN)
     chaos.tidy()
     stage.record.figure("seconds", round(time.monotonic() - began, 1))
     stage.record.figure("faults", dict(chaos.struck))
     chaos.stop()
-    _conclude(stage, enqueued, chaos)
+    run.check_recovery()
+    _conclude(stage, run.enqueued, chaos)
     invariants.check(stage)
 
 
-def _storm(stage: Stage, chaos: Chaos, began: float, seconds: float, jobs: int) -> int:
-    """Enqueue evenly, and strike once a second; return how many jobs are in."""
-    enqueued, strike_at, tell_at = 0, began + 1.0, began + 15.0
-    while (elapsed := time.monotonic() - began) < seconds or enqueued < jobs:
-        due = min(jobs, int(jobs * elapsed / (seconds * 0.95)) + 1)
-        if due > enqueued:
-            enqueued += _enqueue(stage, due - enqueued)
-        if time.monotonic() >= strike_at:
-            strike_at += 1.0
-            chaos.strike()
-        chaos.tidy()
-        with suppress(*STRUCK):
-            chaos.count_sessions()
-        if time.monotonic() >= tell_at:
-            tell_at += 15.0
-            live = stage.facts.value("SELECT count(*) FROM django_pgqueue_job WHERE state <> 'done'")
-            stage.record.note(
-                f"{elapsed:6.0f} s: {enqueued} enqueued, {live} not done, {chaos.struck.total()} faults"
+class SoakRun:
+    """Drives the load and the faults, and collects the observations that the recovery checks need."""
+
+    def __init__(self, stage: Stage, chaos: Chaos) -> None:
+        self._stage = stage
+        self._chaos = chaos
+        self._clock_offset: float = stage.facts.value(NOW) - time.monotonic()
+        self._last_locked_at: dict[tuple[int, int], float] = {}  # By job ID and generation.
+        self._crashed_at: dict[str, float] = {}  # By worker ID.
+        self.enqueued = 0
+
+    def inject_faults(self, seconds: float, jobs: int) -> None:
+        """Inject one fault per second for `seconds`, and enqueue `jobs` random jobs at an even rate."""
+        began = time.monotonic()
+        enqueued = faults = 0
+        while (elapsed := time.monotonic() - began) < seconds or enqueued < jobs:
+            due = min(jobs, int(jobs * elapsed / (seconds * 0.95)) + 1)
+            enqueued += self._enqueue([self._build_random_job() for _ in range(due - enqueued)])
+            if elapsed >= faults + 1:
+                faults += 1
+                self._chaos.strike()
+            self._chaos.tidy()
+            self._tick()
+
+    def wait_for_healthy_workers(self) -> None:
+        """End all faults, and wait until every worker runs the backlog and is past its grace period after an outage."""
+        unhealthy_at = time.monotonic()
+
+        def are_healthy() -> bool:
+            nonlocal unhealthy_at
+            self._chaos.tidy(all_of_it=True)
+            claiming = {worker for (worker,) in self._stage.facts.raw.execute(RECENTLY_CLAIMING_WORKERS)}
+            all_claim = all(seat.process.works and seat.process.id in claiming for seat in self._chaos.seats)
+            if not (all_claim and self._stage.facts.value(ONLY_BACKLOG_IS_READY)):
+                unhealthy_at = time.monotonic()
+            return time.monotonic() - unhealthy_at > AFTER_OUTAGE_SECONDS
+
+        self._wait_until(are_healthy, "every worker claims jobs again after the faults")
+
+    def crash_worker(self, *, single_attempts: bool) -> None:
+        """Kill a busy worker, and wait for the other workers to recover its jobs before starting an idle replacement.
+
+        Args:
+            single_attempts: Kill the worker during a burst of jobs with max_attempts=1, which it must not prefetch.
+        """
+        facts = self._stage.facts
+        seat = self._stage.random.choice(self._chaos.seats)
+        worker = seat.process.id
+        if single_attempts:
+            job = _build_job("filler", {"seconds": 0.2}, priority=max(PRIORITIES), max_attempts=1)
+            self._enqueue([job] * SINGLE_ATTEMPT_BURST)
+            # Choose the worst moment, if there is one: the worker holds more of these jobs than it has slots.
+            until(
+                lambda: (
+                    facts.value(HELD_JOBS, worker, 1) > CONCURRENCY
+                    or facts.value(READY_SINGLE_ATTEMPTS) <= SINGLE_ATTEMPT_BURST / 2
+                ),
+                "half of the jobs with one attempt have been claimed",
             )
+        self._wait_until(
+            lambda: facts.value(HELD_JOBS, worker, MANY_ATTEMPTS), "the worker to be killed holds jobs"
+        )
+        seat.process.kill()
+        self._crashed_at[worker] = facts.value(NOW)
+        deadline = time.monotonic() + 2 * (LEASE_SECONDS + RECOVERY_SECONDS)
+        while facts.value(HELD_JOBS, worker, MANY_ATTEMPTS) and time.monotonic() < deadline:
+            self._tick()
+        self._chaos.replace_worker(seat)
+
+    def check_recovery(self) -> None:
+        """Assert the recovery bound, and that no crash failed more than one job per slot."""
+        stage = self._stage
+        lost = [LostLease(*row) for row in stage.facts.raw.execute(LOST_LEASES)]
+        bounded = [lease for lease in lost if not lease.is_isolated]
+        stage.record.figure("lost leases", len(lost))
+        stage.record.figure("lost leases of isolated jobs", len(lost) - len(bounded))
+        self._check_controlled_crashes(bounded)
+        self._check_reclaim_delays([lease for lease in bounded if not lease.is_failed])
+        failures = count_failures_per_crash(lost)
+        stage.record.figure("most jobs failed by one crash", max(failures.values(), default=0))
+        excessive = {worker: count for worker, count in failures.items() if count > CONCURRENCY}
+        stage.check("no crash failed more than one job per slot", not excessive, excessive)
+
+    def _check_controlled_crashes(self, leases: Sequence[LostLease]) -> None:
+        durations: dict[str, float] = {}
+        for lease in leases:
+            crashed_at = self._crashed_at.get(lease.worker)
+            if crashed_at is not None and lease.expired_at > crashed_at:
+                seconds = round(lease.recovered_at - crashed_at, 2)
+                durations[lease.worker] = max(durations.get(lease.worker, 0.0), seconds)
+        self._stage.record.figure("seconds to recover from each controlled crash", sorted(durations.values()))
+        self._stage.check(
+            f"the jobs of each controlled crash were recovered within the lease + {RECOVERY_SECONDS:g} s",
+            durations and max(durations.values()) <= LEASE_SECONDS + RECOVERY_SECONDS,
+            durations,
+        )
+
+    def _check_reclaim_delays(self, leases: Sequence[LostLease]) -> None:
+        stage = self._stage
+        claim_times = dict(stage.facts.raw.execute(READY_CLAIM_TIMES).fetchall())
+        fault_times = {
+            worker: [at + self._clock_offset for at in self._chaos.fault_times[worker.rpartition("-")[0]]]
+            for worker in claim_times
+        }
+        delays = {}
+        for lease in leases:
+            locked_at = self._last_locked_at.get((lease.job_id, lease.generation), 0.0)
+            delays[lease.job_id] = round(measure_reclaim_delay(lease, claim_times, fault_times, locked_at), 2)
+        longest = max((lease.recovered_at - lease.expired_at for lease in leases), default=0.0)
+        stage.record.figure("most seconds from expiry to reclaim, including outages", round(longest, 2))
+        stage.record.figure(
+            "most seconds that a healthy worker skipped an expired job", max(delays.values(), default=0)
+        )
+        late = [(job_id, delay) for job_id, delay in delays.items() if delay > RECOVERY_SECONDS]
+        stage.check(
+            f"no healthy worker claimed ready jobs for more than {RECOVERY_SECONDS:g} s while an expired job waited",
+            not late,
+            {"count": len(late), "ids and seconds": late[:20]},
+        )
+
+    def _wait_until(self, condition: Callable[[], object], description: str) -> None:
+        until(condition, description, within=DRAINS_WITHIN, every=timedelta(0), meanwhile=self._tick)
+
+    def _tick(self) -> None:
+        """Refill the backlog, sample connections and row locks, and wait for one tick."""
+        facts = self._stage.facts
+        with suppress(*STRUCK):
+            ready = facts.value("SELECT count(*) FROM django_pgqueue_job WHERE state = 'ready'")
+            job = _build_job(
+                "filler", {"seconds": BACKLOG_JOB_SECONDS}, priority=min(PRIORITIES), max_attempts=5
+            )
+            self._enqueue([job] * (BACKLOG_SIZE - ready))
+            self._chaos.count_sessions()
+            for job_id, generation, now in facts.raw.execute(LOCKED_EXPIRED_JOBS):
+                self._last_locked_at[job_id, generation] = now
         pause(TICK_SECONDS)
-    return enqueued
+
+    def _build_random_job(self) -> dict[str, Any]:
+        random = self._stage.random
+
+        def choose(shares: Mapping[Any, int]) -> Any:
+            return random.choices(list(shares), list(shares.values()))[0]
+
+        ((task, _, kwargs),) = random.choices(MIX, [share for _, share, _ in MIX])
+        if task in ("plain", "fenced", "transactional"):
+            kwargs = {**kwargs, "seconds": choose(DURATIONS)}
+        return _build_job(task, kwargs, priority=choose(PRIORITIES), max_attempts=choose(ATTEMPT_LIMITS))
+
+    def _enqueue(self, jobs: Sequence[dict[str, Any]]) -> int:
+        """Insert the jobs, and return how many of them the server confirmed."""
+        if not jobs:
+            return 0
+        try:
+            self._stage.facts.raw.execute(ENQUEUE, [json.dumps(jobs)])
+        except STRUCK:
+            self._stage.facts.reconnect()
+            return 0
+        self.enqueued += len(jobs)
+        return len(jobs)
 
 
-def _enqueue(stage: Stage, count: int) -> int:
-    """Insert a random mix; in doubt about the commit, count what is there."""
-    chosen = stage.random.choices(MIX, [share for _, share, _ in MIX], k=count)
-    payloads = []
-    for task, _, arguments in chosen:
-        timed = task in ("plain", "fenced", "transactional")
-        seconds = {"seconds": round(stage.random.uniform(0, LONGEST_JOB_SECONDS), 3)} if timed else {}
-        payloads.append(json.dumps({"args": [], "kwargs": {**arguments, **seconds}}))
-    try:
-        stage.facts.raw.execute(ENQUEUE, [[f"{TASKS}.{task}" for task, _, _ in chosen], payloads])
-    except STRUCK:
-        stage.facts.reconnect()
-        return 0
-    return count
+def measure_reclaim_delay(
+    lease: LostLease,
+    claim_times: Mapping[str, Sequence[float]],
+    fault_times: Mapping[str, Sequence[float]],
+    last_locked_at: float = 0.0,
+) -> float:
+    """Measure for how long a healthy worker kept claiming ready jobs instead of reclaiming an expired job.
+
+    A claim proves that the worker could reach the database and that its slots were becoming free. A fault restarts the
+    measurement for the affected worker only, because that worker then gives owners a grace period to renew. The
+    lease's owner is ignored, because a worker never reclaims a job that it still holds.
+
+    Args:
+        lease: The expired lease.
+        claim_times: The sorted times at which each worker claimed a ready job.
+        fault_times: The sorted times at which a fault began or ended for each worker.
+        last_locked_at: When the job's row was last seen locked.
+
+    Returns:
+        The longest time in seconds between two such claims by one worker with no fault between them.
+    """
+    reclaimable_at = max(lease.expired_at, last_locked_at)
+    longest = 0.0
+    for worker, times in claim_times.items():
+        if worker == lease.worker:
+            continue
+        first_claims: dict[int, float] = {}  # By the number of earlier faults.
+        for at in times[bisect_left(times, reclaimable_at) : bisect_right(times, lease.recovered_at)]:
+            first = first_claims.setdefault(bisect_right(fault_times.get(worker, ()), at), at)
+            longest = max(longest, at - first)
+    return longest
+
+
+def count_failures_per_crash(leases: Sequence[LostLease]) -> dict[str, int]:
+    """Return, for each worker, the largest number of jobs that failed because it lost their leases together.
+
+    A stopped or disconnected worker can lose its leases more than once, so only overlapping leases are added up.
+    """
+    by_worker = defaultdict(list)
+    for lease in leases:
+        if lease.is_failed:
+            by_worker[lease.worker].append(lease)
+    return {
+        worker: max(
+            sum(other.claimed_at <= lease.claimed_at < other.expired_at for other in failed)
+            for lease in failed
+        )
+        for worker, failed in by_worker.items()
+    }
+
+
+def _build_job(task: str, kwargs: dict[str, Any], *, priority: int, max_attempts: int) -> dict[str, Any]:
+    payload = {"args": [], "kwargs": kwargs}
+    return {"task": f"{TASKS}.{task}", "payload": payload, "priority": priority, "max_attempts": max_attempts}
 
 
 def _conclude(stage: Stage, enqueued: int, chaos: Chaos) -> None:
     facts = stage.facts
     there = facts.value("SELECT count(*) FROM django_pgqueue_job")
-    done = facts.value("SELECT count(*) FROM django_pgqueue_job WHERE state = 'done'")
     stage.check(
         "zero lost: every job whose enqueue was confirmed is there", there >= enqueued, [there, enqueued]
     )
-    stage.check("every job is done", done == there, [done, there])
+    not_done = [job_id for (job_id,) in facts.raw.execute(UNEXPLAINED_OUTCOMES)]
+    stage.check(
+        "every job is done, or reached a low attempt limit with a recorded failure for each attempt",
+        not not_done,
+        {"ids": not_done[:20], "count": len(not_done)},
+    )
     stage.check(
         "every worker that was asked to stop ended with 0; only one whose job held the interpreter was aborted",
         set(chaos.exit_codes) <= {0, ABORTED} and chaos.exit_codes[ABORTED] <= chaos.struck["hog"],
@@ -149,6 +422,7 @@ def _conclude(stage: Stage, enqueued: int, chaos: Chaos) -> None:
         "jobs started more than once": "SELECT count(*) FROM (SELECT FROM lab_starts GROUP BY job_id"
         " HAVING count(*) > 1) AS s",
         "jobs": "SELECT count(*) FROM django_pgqueue_job",
+        "failed jobs": "SELECT count(*) FROM django_pgqueue_job WHERE state = 'failed'",
         "claims": "SELECT sum(generation)::bigint FROM django_pgqueue_job",
         "most claims of one job": "SELECT max(generation) FROM django_pgqueue_job",
         "double endings": "SELECT count(*) FROM (SELECT FROM lab_history WHERE was = 'running' AND state <> 'running'"
