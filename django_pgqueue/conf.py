@@ -61,6 +61,9 @@ class Options:
     poll_interval: timedelta = bounds.POLL_INTERVAL.default
     #: Wake workers by NOTIFY, after the commit; polling is what guarantees.
     listen: bool = True
+    #: Whether workers reset and reuse the PostgreSQL connections of jobs, even if `CONN_MAX_AGE` is 0. `False` closes
+    #: them after every job.
+    reuse_connections: bool = True
     #: How long done jobs are kept; `None`: for ever; a dict: by queue, with `"*"` for all others.
     keep_done: Keep = bounds.KEEP_DONE.default
     #: The same for failed jobs; and how long events and rejections are kept, whatever became of their job.
@@ -115,8 +118,9 @@ class Options:
             yield f"MAX_ATTEMPTS must be between 1 and {bounds.MAX_ATTEMPTS.most}, not {self.max_attempts}"
         if self.fencing not in Fencing.values:
             yield f"FENCING must be one of {', '.join(Fencing.values)}, not {self.fencing!r}"
-        if not isinstance(self.listen, bool):
-            yield f"LISTEN must be True or False, not {self.listen!r}"
+        for name in ("listen", "reuse_connections"):
+            if not isinstance(value := getattr(self, name), bool):
+                yield f"{name.upper()} must be True or False, not {value!r}"
         if (problem := problem_with(self.backoff)) is not None:
             yield f"BACKOFF {problem}"
         if not _are_modules(self.task_modules):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import select
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -50,22 +51,59 @@ class _New(NamedTuple):
     adapters: AdaptersMap
     statements: bytes
     kept: set[str] | None
+    settings: Mapping[str, str]
+    role: str | None
 
 
 _KNOWN: WeakKeyDictionary[Raw, _New] = WeakKeyDictionary()
 
 
 def note_new(raw: Raw, settings: Mapping[str, str], *, role: str | None, is_direct: bool) -> None:
-    """Note what a session is like that no job has used yet, and which settings and role it has to have again."""
+    """Record the state of an unused connection, and the settings and role that each reset must restore."""
     is_alone = is_direct and raw.prepare_threshold is None
+    statements = _build_reset(raw, settings, role, is_alone=is_alone)
+    _KNOWN[raw] = _New(
+        _attributes(raw), AdaptersMap(raw.adapters), statements, set() if is_alone else None, settings, role
+    )
+    keep(raw, _OWN)
+
+
+def _build_reset(raw: Raw, settings: Mapping[str, str], role: str | None, *, is_alone: bool) -> bytes:
     parts: list[Composable] = [_FORGET]
     parts += [SQL("SET {} = {}").format(Identifier(name), Literal(value)) for name, value in settings.items()]
     if role:
         parts.append(SQL("SET ROLE {}").format(Identifier(role)))
     parts += [SQL("EXECUTE pgqueue_left")] if is_alone else [SQL(_UNLOCK), _DEALLOCATE]
-    statements = SQL("; ").join(parts).as_bytes(raw)
-    _KNOWN[raw] = _New(_attributes(raw), AdaptersMap(raw.adapters), statements, set() if is_alone else None)
-    keep(raw, _OWN)
+    return SQL("; ").join(parts).as_bytes(raw)
+
+
+def ping_and_rename(raw: Raw, name: str, *, timeout: float) -> bool:
+    """Check a reset connection with one round trip, which also sets its `application_name`.
+
+    Returns:
+        Whether the server replied within `timeout` seconds. If not, the caller must close the connection.
+    """
+    deadline = time.monotonic() + timeout
+    pgconn, poll = raw.pgconn, select.poll()
+    try:  # psycopg's execute() has no client-side timeout.
+        poll.register(pgconn.socket, select.POLLIN)
+        pgconn.send_query(SQL("SET application_name = {}").format(Literal(name)).as_bytes(raw))
+        while True:
+            while pgconn.is_busy():
+                if not poll.poll(max(deadline - time.monotonic(), 0) * 1000):
+                    return False
+                pgconn.consume_input()
+            if (reply := pgconn.get_result()) is None:
+                break
+            check([reply])
+    except psycopg.Error:
+        return False
+    state = _KNOWN[raw]
+    if state.settings["application_name"] != name:
+        settings = {**state.settings, "application_name": name}
+        statements = _build_reset(raw, settings, state.role, is_alone=state.kept is not None)
+        _KNOWN[raw] = state._replace(settings=settings, statements=statements)
+    return True
 
 
 def make_new(raw: Raw) -> bool:

@@ -106,7 +106,6 @@ class Sessions:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._opened: WeakSet[BaseDatabaseWrapper] = WeakSet()
-        self.aside: dict[str, Raw] = {}  # by alias: as new, for the thread's next job; written by the thread
         self._is_over = False
         self.is_unopened = True  # no session yet: read by the thread, for which that is the usual case
 
@@ -129,17 +128,26 @@ class Sessions:
         return processes, [name for name in names if name]
 
     def cut(self, *, for_good: bool = False) -> None:
-        """Shut the sockets of those that it still has: a blocked call returns with an error.
+        """Shut down the sockets of the open connections, so that blocked calls return with an error.
 
-        `for_good`: also of those that are opened later, by code that was given up and goes on all the same.
+        Args:
+            for_good: Also shut down any connection that the abandoned job opens later.
         """
         with self._lock:
             self._is_over = self._is_over or for_good
-            opened = list(self._opened)
-        for connection in opened:
-            cut(connection)
-        for raw in list(self.aside.values()) if for_good else ():
-            _shut(raw)
+            for connection in self._opened:
+                cut(connection)
+
+    def detach(self, connection: BaseDatabaseWrapper) -> bool:
+        """Remove the psycopg connection from a wrapper, so that `cut()` cannot affect the next job that uses it.
+
+        Returns:
+            False, without detaching, if the job was abandoned.
+        """
+        with self._lock:
+            if not self._is_over:
+                connection.connection = None
+            return not self._is_over
 
     def free(self) -> None:
         """Close those that a thread which was given up still has, for the place of each in its pool.
@@ -165,6 +173,8 @@ class Sessions:
 
 # The key in a connection's own settings under which its successor finds the server process to end.
 PREDECESSOR = "PGQUEUE_PREDECESSOR"
+# The attribute in which a job's Django wrapper stores its `Connector`.
+CONNECTOR = "pgqueue_connector"
 _PROCESSES: WeakKeyDictionary[Raw, int] = WeakKeyDictionary()
 
 # Whose session one is that is opened now: the job's thread, or the coroutine's.
@@ -198,19 +208,17 @@ def guarding(*, lease: timedelta, name: str, slots: int = 1) -> Iterator[None]:
         raw: Raw = connection.connection
         if opened_by is not None:
             opened_by.add(connection)
-        if raw in known:
-            return
-        known.add(raw)
-        own = str(connection.settings_dict["OPTIONS"].get("application_name", ""))
-        named = asked if own.startswith("pgqueue ") else {**asked, "application_name": name[:63]}
-        taken = _set_known(raw, named)
-        renew_outdated(raw)
-        _note_new(connection, taken)
-        if taken is not None:
-            _PROCESSES[raw] = raw.info.backend_pid
-            predecessor = connection.settings_dict.pop(PREDECESSOR, None)
-            if predecessor is not None:
-                end_predecessor(connection, predecessor)
+        if raw not in known:
+            known.add(raw)
+            own = str(connection.settings_dict["OPTIONS"].get("application_name", ""))
+            named = asked if own.startswith("pgqueue ") else {**asked, "application_name": name[:63]}
+            taken = _set_known(raw, named)
+            renew_outdated(raw)
+            _note_new(connection, taken)
+            if taken is not None:
+                _PROCESSES[raw] = raw.info.backend_pid
+        if PREDECESSOR in connection.settings_dict and raw in _PROCESSES:
+            end_predecessor(connection, connection.settings_dict.pop(PREDECESSOR))
 
     connection_created.connect(look, weak=False)
     OPENING.begin(slots)
@@ -222,10 +230,14 @@ def guarding(*, lease: timedelta, name: str, slots: int = 1) -> Iterator[None]:
 
 
 def _note_new(connection: BaseDatabaseWrapper, taken: Mapping[str, str] | None) -> None:
-    """Let a session that outlives its job be made new for the next one, as Django and the worker have set it up."""
+    """Record the initial state of a connection that may be reused. `taken` is None behind a pooler."""
     configured, raw = connection.settings_dict, connection.connection
     is_pooled = bool(configured["OPTIONS"].get("pool"))
-    if configured["CONN_MAX_AGE"] == 0 and not is_pooled:
+    connector = getattr(connection, CONNECTOR, None)
+    # A transaction pooler sends the reset to any backend, including those that other clients use. Reuse behind a
+    # pooler therefore requires an explicit CONN_MAX_AGE.
+    is_reused_by_default = taken is not None and connector is not None and connector.is_reusable
+    if configured["CONN_MAX_AGE"] == 0 and not (is_pooled or is_reused_by_default):
         return
     settings = {**(taken or {"client_encoding": "UTF8"})}
     settings["application_name"] = raw.info.parameter_status("application_name") or ""

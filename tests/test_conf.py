@@ -87,6 +87,7 @@ def test_a_value_in_its_domain_is_taken(raw: dict[str, Any]) -> None:
         ({"MAX_ATTEMPTS": None}, "MAX_ATTEMPTS must be a whole number, not None"),
         ({"FENCING": "none"}, "FENCING must be one of token, strict, not 'none'"),
         ({"FENCING": []}, "FENCING must be one of"),
+        ({"REUSE_CONNECTIONS": 0}, "REUSE_CONNECTIONS must be True or False, not 0"),
         ({"LISTEN": 1}, "LISTEN must be True or False, not 1"),
         ({"BACKOFF": 2}, "BACKOFF must be a Backoff or a callable"),
         ({"DATABASE": "elsewhere"}, r"DATABASE must be one of DATABASES \(default, other\), not 'elsewhere'"),

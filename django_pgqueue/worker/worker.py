@@ -19,6 +19,7 @@ from .loop.growth import Growth
 from .loop.registry import Registry
 from .os_signals import OsSignals
 from .running.execution import Execution
+from .running.kept import IDLE_CONNECTIONS
 from .running.pools import pool_and_announcer
 from .service import Service
 from .services.announcer import Announcer
@@ -132,7 +133,10 @@ class Worker:
             return EXIT_BROKEN
         slots = settings.concurrency if settings.pool == PoolKind.THREADS else 1
         sessions = guarding(lease=settings.lease, name=settings.name("job"), slots=slots)
-        with OsSignals() as os_signals, sessions:
+        reuse = IDLE_CONNECTIONS.reusing(
+            name=settings.name("job"), slots=slots, enabled=settings.options.reuse_connections
+        )
+        with OsSignals() as os_signals, sessions, reuse:
             begun()
             self._window.start(self._guard)
             over = threading.Event()

@@ -9,7 +9,8 @@ new processes until the gate `children` opens), `slow-announcer` (every announce
 and `break-pgqueue-job` (that thread breaks once the gate `break` is open), `no-watcher` (there is no program to start
 one with), `hasty-NAME` (that limit of a child process is one second), `no-birth` (a child process never gets through
 its start), `no-sweep` (nobody looks for limits that a crash has left, or for new ones that no hint was about),
-`quick-flushes` (what it has counted is written several times a second).
+`quick-flushes` (what it has counted is written several times a second), `short-idle-timeout` (idle job connections
+are closed after half a second).
 """
 
 import errno
@@ -89,6 +90,10 @@ class ProcessesConfig(AppConfig):
             from django_pgqueue.worker.services import housekeeper
 
             housekeeper.FLUSH_SECONDS = 0.2
+        if "short-idle-timeout" in FAULTS:
+            from django_pgqueue.worker.running import kept
+
+            kept.IDLE_TIMEOUT_SECONDS = 0.5
         if "ready-query" in FAULTS:
             query()
 

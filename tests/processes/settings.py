@@ -40,7 +40,7 @@ TASKS["default"]["QUEUES"] = []
 TASKS["default"]["OPTIONS"]["BACKOFF"] = Backoff(base=timedelta(seconds=2), factor=2)
 TASKS["default"]["OPTIONS"].update(
     {
-        name: timedelta(seconds=value) if isinstance(value, int | float) and name != "MAX_ATTEMPTS" else value
+        name: timedelta(seconds=value) if type(value) in (int, float) and name != "MAX_ATTEMPTS" else value
         for name, value in CHANGES.get("tasks", {}).items()
     }
 )

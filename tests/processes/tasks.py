@@ -696,3 +696,38 @@ async def areport(context: JobContext, gate: str) -> None:
         except TimeoutError:
             continue
     context.progress(1, "all read")
+
+
+@task()
+def change_search_path() -> dict[str, Any]:
+    """Return the state in which the job found its connection, and change that state."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT pg_backend_pid(), current_setting('application_name'), current_setting('search_path')"
+        )
+        state = dict(zip(("pid", "name", "search_path"), cursor.fetchone(), strict=True))
+        cursor.execute("SET search_path TO elsewhere")
+    return state
+
+
+@task()
+async def achange_search_path(how: str = "sync_to_async") -> dict[str, Any]:
+    """Call `change_search_path` from an async task."""
+    if how == "to_thread":
+        return await asyncio.to_thread(change_search_path.func)
+    return await sync_to_async(change_search_path.func)()
+
+
+@task()
+def query_in_fork() -> int:
+    """Return the backend pid that a forked process connects to."""
+    reader, writer = os.pipe()
+    if (child := os.fork()) == 0:
+        try:
+            os.write(writer, str(backend_pid()).encode())
+        finally:
+            os._exit(0)
+    os.close(writer)
+    os.waitpid(child, 0)
+    with os.fdopen(reader) as pipe:
+        return int(pipe.read())

@@ -60,9 +60,7 @@ def test_connections_are_bounded_and_say_whose_they_are(stage: Stage, age: int |
     stage.enqueue("touch_two_databases")
     most = max(most, len(stage.sessions(worker)))
 
-    closing = 8 if age == 0 else 0  # the server takes a moment to let go of one that was closed
-    async_parts = 8 * 2  # of each running job and database, beside the sessions that the job threads keep
-    assert most <= 8 * 2 + async_parts + len(ROLES) - 1 + closing
+    assert most <= 8 * 2 + len(ROLES) - 1
     names = {row["application_name"].split()[2] for row in stage.sessions(worker)}
     assert names <= set(ROLES)
     assert {"loop", "heartbeat", "upkeep"} <= names

@@ -27,6 +27,7 @@ from ...sessions import guarding
 from ..os_signals import disregard, heard
 from .bench import Bench
 from .execution import Execution
+from .kept import IDLE_CONNECTIONS
 from .line import Line
 from .messages import Announce, Completed, News, OwnOptions, Progressed, Result, Returned, Run, Unknown, Word
 from .spawn import ChildSettings, Tally
@@ -36,12 +37,14 @@ DEATHS = (JobTimeout, JobCrashed)  # of which the parent tells
 
 
 def main(line: Line, tally: Tally, settings: ChildSettings) -> None:
-    """Serve the parent until it says stop or is gone; the body of the process."""
+    """Run jobs in a child process until the parent stops it or exits."""
     for number in heard():
         signal.signal(number, disregard)
     for alias, name in settings.names.items():
         connections[alias].settings_dict["NAME"] = name
-    with guarding(lease=settings.lease, name=settings.name):
+    options = read_options(settings.backend, raw_options(settings.backend))
+    reuse = IDLE_CONNECTIONS.reusing(name=settings.name, enabled=options.reuse_connections)
+    with guarding(lease=settings.lease, name=settings.name), reuse:
         Child(line, tally, settings).serve()
 
 

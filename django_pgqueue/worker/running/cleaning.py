@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.db import connections
 
-from ...connections import close_all, discard, is_spoilt, name_connections
+from ...connections import close_all, discard, end_session, is_spoilt, name_connections
 from ...sessions import Sessions
 from .kept import Kept
 from .unwinding import end_blocks
@@ -22,12 +22,12 @@ class Cleaning:
             self._adopt(alias)
 
     def after(self) -> None:
-        """Make every connection new; a session stays if CONN_MAX_AGE lets it, and goes back if it is a pool's."""
+        """Release or close every connection that the job used."""
         if self._is_untouched():
             return
         end_blocks()
         for alias in self._kept.keys() - set(connections):  # made by a job, and given up by one
-            self._kept.pop(alias).close()
+            end_session(self._kept.pop(alias).connection)
         for alias in connections:
             if alias in self._kept:
                 self._kept[alias].make_new()
@@ -41,8 +41,6 @@ class Cleaning:
     def close(self) -> None:
         """Close the thread's connections, at its end."""
         close_all()
-        for kept in self._kept.values():
-            kept.close()
 
     def _adopt(self, alias: str) -> None:
         if connections[alias].vendor == "postgresql":
@@ -61,12 +59,13 @@ class Cleaning:
 
 
 def _tidy(alias: str) -> None:
+    """Close a connection to a database other than PostgreSQL, because there is no portable way to reset it."""
     connection = connections[alias]
     try:
         if is_spoilt(connection):
             discard(alias)
         elif connection.connection is not None:
-            connection.close_if_unusable_or_obsolete()
+            connection.close()
     except Exception:  # a job can break a connection in any way; the next job must not care
         discard(alias)
     connection.queries_log.clear()

@@ -18,6 +18,7 @@ from ...outcomes import Ending
 from ...sessions import Sessions
 from .event_loop import EventLoop
 from .execution import Execution
+from .kept import release_connections
 from .pool import LOST_AFTER_SECONDS, Reach, tend
 from .unwinding import end_blocks, unwind
 
@@ -245,8 +246,9 @@ def _cancel(attempt: _Attempt) -> None:
 
 
 def _leave(ending: Ending | None) -> None:
-    """Clean up the thread that had the synchronous parts of a job."""
+    """Release or close the connections of the thread that ran an async job's sync code."""
     if ending is not None and ending.cause is not None:
         unwind(ending.cause)
     end_blocks()
+    release_connections()
     close_all()

@@ -17,6 +17,7 @@ from typing import Any
 
 from ...connections import leave_none
 from ...log import about, logger
+from .kept import release_connections
 
 LAST_STEPS_SECONDS = 0.1
 MOST_IN_A_TURN = 16
@@ -25,7 +26,7 @@ _AT_ONCE: dict[str, Any] = {"eager_start": True} if sys.version_info >= (3, 12) 
 
 
 class _Calls(ThreadPoolExecutor):
-    """Threads for what jobs call outside their loop. They outlive a job, so each call opens connections of its own."""
+    """The loop's default executor. Its threads serve many jobs, so connections are released after each call."""
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Call it on one of the threads."""
@@ -36,6 +37,7 @@ def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     try:
         return function(*args, **kwargs)
     finally:
+        release_connections()
         leave_none()
 
 

@@ -19,6 +19,7 @@ from psycopg.types.numeric import FloatLoader
 
 from django_pgqueue.sessions import OPENED_BY, Sessions, guarding
 from django_pgqueue.worker.running.cleaning import Cleaning
+from django_pgqueue.worker.running.kept import IDLE_CONNECTIONS
 from testproject.shop.models import Order
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -44,7 +45,10 @@ def run(*jobs: Job) -> list[Any]:
         finally:
             cleaning.close()
 
-    with guarding(lease=timedelta(seconds=30), name="pgqueue w job"):
+    with (
+        guarding(lease=timedelta(seconds=30), name="pgqueue w job"),
+        IDLE_CONNECTIONS.reusing(name="pgqueue w job"),
+    ):
         thread = threading.Thread(target=body)
         thread.start()
         thread.join(60)
@@ -57,10 +61,10 @@ def run(*jobs: Job) -> list[Any]:
 
 @pytest.fixture(params=["kept", "pooled"])
 def lasting(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Let sessions outlive a job: by CONN_MAX_AGE, or in Django's pool."""
+    """Reuse connections on default settings, or through Django's pool."""
     configured = connections.settings["default"]
     if request.param == "kept":
-        monkeypatch.setitem(configured, "CONN_MAX_AGE", None)
+        monkeypatch.setitem(configured, "CONN_MAX_AGE", 0)
     else:
         pool = {"min_size": 1, "max_size": 1}
         monkeypatch.setitem(configured, "OPTIONS", {**configured["OPTIONS"], "pool": pool})
@@ -379,3 +383,71 @@ def test_a_job_that_used_its_session_costs_one_round_trip_and_any_other_none(
 
         _, used, idle, idle_again, used_again, last = run(begin, use, trips, trips, use, trips)
     assert (idle - used, idle_again - idle, used_again - idle_again, last - used_again) == (1, 0, 1, 1)
+
+
+# When a connection is not reused
+
+
+def test_connection_behind_pooler_is_not_reused_by_default() -> None:
+    with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
+        assert len(set(run(server_process, server_process))) == 2
+
+
+@pytest.mark.parametrize(("max_age", "expected"), [(1e-6, 2), (600, 1)])
+def test_positive_conn_max_age_limits_reuse(
+    monkeypatch: pytest.MonkeyPatch, max_age: float, expected: int
+) -> None:
+    monkeypatch.setitem(connections.settings["default"], "CONN_MAX_AGE", max_age)
+    assert len(set(run(server_process, server_process))) == expected
+
+
+def test_only_read_only_connections_have_short_lifetime(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("django_pgqueue.worker.running.kept.READ_ONLY_MAX_AGE_SECONDS", 0)
+    assert len(set(run(server_process, server_process))) == 1
+    monkeypatch.setitem(
+        connections.settings["default"]["OPTIONS"], "options", "-c default_transaction_read_only=on"
+    )
+    assert len(set(run(server_process, server_process))) == 2
+
+
+def test_job_that_switches_database_does_not_get_idle_connection(kept: None) -> None:
+    def switch() -> object:
+        connection.settings_dict["NAME"] = "postgres"
+        return ask("SELECT current_database()")
+
+    assert run(server_process, switch)[1] == [("postgres",)]
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_longest_idle_connection_is_closed_above_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    def connect(alias: str) -> Any:
+        connections[alias].ensure_connection()
+        opened.append(connections[alias].connection)
+
+    opened: list[Any] = []
+    monkeypatch.setattr("django_pgqueue.worker.running.kept.MAX_IDLE_PER_SLOT", 1)
+    *_, closed = run(
+        lambda: connect("default"), lambda: connect("other"), lambda: [each.closed for each in opened]
+    )
+    assert closed == [True, False]
+    assert opened[1].closed  # When the worker stopped.
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_sqlite_state_does_not_reach_next_job(tmp_path: Path) -> None:
+    def create_temporary_table() -> None:
+        connections["other"].cursor().execute("CREATE TEMP TABLE scratch (n int)")
+
+    sqlite = {
+        "ENGINE": "django.db.backends.sqlite3",
+        "NAME": tmp_path / "db",
+        "OPTIONS": {},
+        "CONN_MAX_AGE": None,
+    }
+    with mock.patch.dict(connections.settings, other={**connections.settings["other"], **sqlite}):
+        # The main thread's wrapper must not identify the alias as PostgreSQL either.
+        original, connections["other"] = connections["other"], connections.create_connection("other")
+        try:
+            run(create_temporary_table, create_temporary_table)
+        finally:
+            connections["other"] = original

@@ -435,11 +435,12 @@ def test_a_job_that_never_comes_back_leaves_its_place_in_the_pool_of_sessions(st
     stage.wait_state(after, "done")
 
 
-def test_a_job_that_never_comes_back_leaves_no_session_not_even_one_it_never_used(stage: Stage) -> None:
+def test_abandoned_job_does_not_strand_idle_connection(stage: Stage) -> None:
     worker = stage.worker(*LONG, "--concurrency", "1", settings={"database": {"CONN_MAX_AGE": None}})
     stage.wait_state(stage.enqueue("report_traces"), "done")
     assert len(stage.sessions(worker, "job")) == 1
     stage.wait_state(enqueue(stage, "anever_come_back", max_attempts=1), "failed")
-    stage.wait_state(stage.enqueue("report_traces"), "done")
+    pid = stage.wait_state(stage.enqueue("ask"), "done")["result"]
     stage.wait_state(enqueue(stage, "sleep_too_long", max_attempts=1), "failed")
-    stage.wait(lambda: not stage.sessions(worker, "job"), "the thread's session is gone")
+    assert stage.wait_state(stage.enqueue("ask"), "done")["result"] == pid
+    stage.wait(lambda: len(stage.sessions(worker, "job")) == 1, "no other connection is left")
