@@ -1,4 +1,4 @@
-"""python -m benchmarks [--quick] [--only NAME,...] [--against NAME,...] [--runs N]."""
+"""python -m benchmarks [--quick] [--brief] [--only NAME,...] [--against NAME,...] [--runs N]."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from .pruning import pruning
 from .report import markdown
 from .server import WORK, server_url
 from .snapshot import snapshot
-from .work import endings, inserts, naps
+from .work import endings, inserts, naps, reuse
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +40,7 @@ MEASURES = {
     "drains": Measure(drains),
     "beside": Measure(beside),
     "inserts": Measure(inserts),
+    "reuse": Measure(reuse),
     "naps": Measure(naps),
     "endings": Measure(endings),
     "enqueueing": Measure(enqueueing),
@@ -57,6 +58,7 @@ MEASURES = {
     "schedules": Measure(schedules, 0),
     "pruning": Measure(pruning, 0),
 }
+BRIEF = ["drains", "inserts", "reuse", "naps", "enqueueing", "pickup", "buffers"]
 OTHERS_ROUNDS = 2
 # What the bars of a measure are compared with must be in the same round.
 NEEDS = {"beside": ["drains"]}
@@ -65,9 +67,12 @@ NEEDS = {"beside": ["drains"]}
 def main() -> int:
     """Measure, write, and return 1 if a job was lost or run twice."""
     given = _parser().parse_args()
-    bench = Bench(server_url(), QUICK if given.quick else Sizes())
+    if given.brief and not given.only:
+        given.only = BRIEF
+    bench = Bench(server_url(), QUICK if given.quick else Sizes(), brief=given.brief)
     names = _chosen(given.only)
     bench.results.facts.update(machine_facts(bench.main.url))
+    bench.results.add_settings("django_pgqueue", bench.main)
     for name in given.against:
         prepare(bench, name)
     loads = []
@@ -110,6 +115,9 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     add = parser.add_argument
     add("--quick", action="store_true", help="a tenth of the work: to see that it runs, not to quote")
+    add(
+        "--brief", action="store_true", help="measure connection reuse and the figures that other pages quote"
+    )
     add(
         "--only", type=_names(MEASURES), default=[], metavar="NAME,...", help=f"{', '.join(MEASURES)} or none"
     )

@@ -59,6 +59,7 @@ def _installed(bench: Bench, name: str) -> Project:
     bench.results.facts[name] = version
     project = Project(adapter, database(bench.server, f"benchmark_{adapter}"), python=str(python))
     project.call("setup")
+    bench.results.add_settings(name, project)
     return project
 
 
@@ -76,6 +77,10 @@ def _measure(bench: Bench, name: str) -> None:
     """Drain in each configuration, enqueue, and pick-up of an idle worker at defaults."""
     project, other, sizes, results = bench.others[name], OTHERS[name], bench.sizes, bench.results
     jobs = max(sizes.jobs // other.fewer, 500)
+    if bench.brief:
+        fastest = "best" if "best" in project.configurations else "defaults"
+        results.add_drain(f"against/{name}, {fastest}", drain(project, project.configurations[fastest], jobs))
+        return
     for configuration, arguments in project.configurations.items():
         results.add_drain(f"against/{name}, {configuration}", drain(project, arguments, jobs))
     if "best" in project.configurations:

@@ -102,6 +102,15 @@ BARS = [
         for how in ("context.complete()", "transactional=True")
     ),
     *(
+        _ratio(
+            f"default settings against `CONN_MAX_AGE=None`, {style} ORM jobs",
+            f"reuse/{style}, default settings",
+            f"reuse/{style}, `CONN_MAX_AGE=None`",
+            0.9,
+        )
+        for style in ("sync", "async")
+    ),
+    *(
         _least(f"slots used by jobs of {title}", f"short/{title}, slots used", 0.95)
         for title in ("10 ms, 4 at a time", "10 ms, async, 4 at a time", "10 ms, async, 64 at a time")
     ),

@@ -63,7 +63,8 @@ QUICK = Sizes(
 class Bench:
     """One run of the benchmark."""
 
-    def __init__(self, server: str, sizes: Sizes) -> None:
+    def __init__(self, server: str, sizes: Sizes, *, brief: bool = False) -> None:
+        self.brief = brief  # Skip the variants that the README and the comparison page do not quote.
         self.server = server
         self.sizes = sizes
         self.results = Results()

@@ -17,7 +17,7 @@ def floors(bench: Bench) -> None:
 
 
 def drains(bench: Bench) -> None:
-    """By one worker and two, by every pool; floor (b) before and after what is compared with it."""
+    """Drain empty jobs with each worker configuration. Measure the raw SQL baseline before and after."""
     queue, jobs, results = bench.main, bench.sizes.jobs, bench.results
     worker = queue.configurations
 
@@ -30,6 +30,9 @@ def drains(bench: Bench) -> None:
     results.add_drain(B1, before, floor(1))
     results.add_drain(DEFAULTS, defaults)
     results.add_drain(TUNED, tuned)
+    if bench.brief:
+        results.add_drain(TUNED2, drain(queue, worker["tuned"], jobs, workers=2))
+        return
     before = floor(2)
     tuned = drain(queue, worker["tuned"], jobs, workers=2)
     results.add_drain(B2, before, floor(2))

@@ -33,3 +33,9 @@ def insert_and_complete(context, text):
 def insert_in_transaction(text):
     """Insert one row, in a job that is one transaction with its own end."""
     Note.objects.create(text=text)
+
+
+@task
+async def insert_async(text):
+    """Insert one row from an async task."""
+    await Note.objects.acreate(text=text)

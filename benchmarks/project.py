@@ -39,6 +39,7 @@ class Project:
         self.left: str = described["left"]
         self.check: str = described["check"]
         self.mark: str = described["mark"]
+        self.settings: str = described["settings"]
         self.configurations: dict[str, list[str]] = described["workers"]
 
     def call(self, command: str, *arguments: object) -> Any:

@@ -24,6 +24,7 @@ GROUPS = {
     "drain": "Jobs that do nothing, with 200 bytes of payload",
     "floor": "The floors: raw statements through psycopg",
     "insert": "Jobs that insert one row by Django's ORM",
+    "reuse": "Connection reuse: ORM jobs on default settings and with `CONN_MAX_AGE=None`",
     "short": "Jobs of 10 ms",
     "other": "Jobs that fail, and jobs that are logged",
     "limits": "Jobs with limits, beside the raw statements that admit, claim and end in batches",
@@ -40,6 +41,10 @@ GROUPS = {
     "memory": "Memory of a worker at defaults",
     "against": "Other queues, on the same server in the same run",
 }
+SETTINGS_NOTE = """\
+Django runs with `DEBUG=False`, and django_pgqueue with `QUEUES=[]` to allow any queue name. Settings that are not
+listed here or in the name of a measure have their default values. A project created by `startproject` has
+`CONN_MAX_AGE=0`."""
 COST_NOTE = """\
 By `pg_stat_statements`, which counts the statements of this database alone: not the WAL of commits, of VACUUM, of
 checkpoints or of other databases. Counting costs time: compare the rates with each other only."""
@@ -62,6 +67,9 @@ def markdown(results: Results) -> str:
         "# Benchmarks",
         INTRODUCTION,
         table(("where", ""), [(name, str(value)) for name, value in results.facts.items()]),
+        "## Settings",
+        SETTINGS_NOTE,
+        table(("queue", "settings", "worker commands"), results.notes.get("settings", [])),
         "## Bars",
         table(("measure", "bar", "measured", "least – most", ""), _bars(results)),
     ]

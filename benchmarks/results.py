@@ -7,6 +7,7 @@ from statistics import median
 from typing import Any
 
 from .drain import Drained
+from .project import Project
 
 
 @dataclass(slots=True)
@@ -44,6 +45,11 @@ class Results:
         if wrong:
             self.wrong[name] = self.wrong.get(name, 0) + wrong
             print(f"  {name}: {wrong} JOBS LOST OR RUN TWICE", flush=True)
+
+    def add_settings(self, name: str, project: Project) -> None:
+        """Record a queue's settings and worker commands for the report."""
+        commands = (f"{title}: `python {' '.join(args)}`" for title, args in project.configurations.items())
+        self.notes.setdefault("settings", []).append([name, project.settings, "; ".join(commands)])
 
     def ratio(self, name: str, floor: str) -> list[float]:
         """Return the ratios of two names, round by round: what slows a round down slows both."""

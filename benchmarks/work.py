@@ -15,6 +15,7 @@ INSERTS = {
 THREADS = (1, 4, 16)
 # Title, kind of jobs, how many at a time.
 NAPS = (("10 ms", "nap", 4), ("10 ms, async", "anap", 4), ("10 ms, async", "anap", 64))
+PERSISTENT = ["--settings", "benchmarks.adapters.pgqueue_persistent"]
 LOGGED = ["--settings", "benchmarks.adapters.pgqueue_logged"]
 
 
@@ -26,17 +27,29 @@ def at_a_time(count: int) -> list[str]:
 def inserts(bench: Bench) -> None:
     """One row by the ORM, in a commit of its own or together with the job's end."""
     queue = bench.main
-    for threads in THREADS:
+    for threads in (4,) if bench.brief else THREADS:
         for title, kind in INSERTS.items():
             arguments = [*queue.configurations["defaults"], *at_a_time(threads)]
             drained = drain(queue, arguments, bench.sizes.inserts, kind=kind)
             bench.results.add_drain(f"insert/{title}, {threads} at a time", drained)
 
 
+def reuse(bench: Bench) -> None:
+    """Compare ORM jobs on default settings and with CONN_MAX_AGE=None, in the order A B B A to cancel drift."""
+    queue = bench.main
+    for style, kind in (("sync", "insert"), ("async", "insert_async")):
+        first, *persistent, last = (
+            drain(queue, [*queue.configurations["defaults"], *flags], bench.sizes.inserts, kind=kind)
+            for flags in ([], PERSISTENT, PERSISTENT, [])
+        )
+        bench.results.add_drain(f"reuse/{style}, default settings", first, last)
+        bench.results.add_drain(f"reuse/{style}, `CONN_MAX_AGE=None`", *persistent)
+
+
 def naps(bench: Bench) -> None:
     """Jobs of 10 ms: whether every slot has always one, and what a job costs."""
     queue, results = bench.main, bench.results
-    for title, kind, slots in NAPS:
+    for title, kind, slots in NAPS[:1] if bench.brief else NAPS:
         STAMPS.write_text("")
         arguments = [*queue.configurations["defaults"], *at_a_time(slots)]
         drained = drain(queue, arguments, bench.sizes.naps * slots, kind=kind)

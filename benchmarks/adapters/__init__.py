@@ -5,7 +5,7 @@ of the jobs with an id above `mark`, or at all);
 CHECK (SQL: how many jobs with an id above `mark` ended as they should, how many there are, when the last one ended, and
 perhaps how many were given back); perhaps MARK (SQL: the highest id so far); WORKERS (name: arguments to Python); and
 the functions `setup`, `fill(count, kind)`, `enqueue(text)` and `stamp(sent)`. Where Django is used, the module is also
-its settings.
+its settings. Other adapters describe their configuration for the report in SETTINGS.
 """
 
 from typing import NamedTuple

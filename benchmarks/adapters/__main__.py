@@ -16,7 +16,11 @@ WARM_UP = 50
 def describe(adapter):
     """Return what the benchmark needs to know about this queue."""
     names = ("TABLES", "LEFT", "CHECK", "MARK", "WORKERS")
-    return {name.lower(): getattr(adapter, name, "SELECT 0") for name in names}
+    if hasattr(adapter, "DATABASES"):
+        settings = f"`CONN_MAX_AGE={adapter.DATABASES['default'].get('CONN_MAX_AGE', 0)}`"
+    else:
+        settings = getattr(adapter, "SETTINGS", "")
+    return {"settings": settings, **{name.lower(): getattr(adapter, name, "SELECT 0") for name in names}}
 
 
 def setup(adapter):

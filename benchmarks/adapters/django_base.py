@@ -16,10 +16,11 @@ DATABASES = {
         "NAME": _given.pop("dbname"),
         **{key.upper(): _given.pop(key) for key in ("host", "port", "user", "password") if key in _given},
         "OPTIONS": _given,
-        # A persistent connection, as any server that enqueues more than now and then has it.
-        "CONN_MAX_AGE": None,
     }
 }
+# This queue runs on the settings above, which leave CONN_MAX_AGE at 0 like `startproject`. The other Django queues
+# get persistent connections, so that reconnecting does not count against them.
+PERSISTENT_DATABASES = {"default": {**DATABASES["default"], "CONN_MAX_AGE": None}}
 
 
 def migrate():

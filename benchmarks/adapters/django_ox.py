@@ -2,9 +2,11 @@
 
 from . import TEXT
 from .django_base import *  # noqa: F403
+from .django_base import PERSISTENT_DATABASES
 from .django_base import migrate as setup  # noqa: F401
 from .django_tasks_db import enqueue, stamp  # noqa: F401
 
+DATABASES = PERSISTENT_DATABASES
 INSTALLED_APPS = ["django_ox"]
 TASKS = {"default": {"BACKEND": "django_ox.backend.OxBackend"}}
 

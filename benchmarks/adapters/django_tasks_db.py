@@ -2,8 +2,10 @@
 
 from . import TEXT
 from .django_base import *  # noqa: F403
+from .django_base import PERSISTENT_DATABASES
 from .django_base import migrate as setup  # noqa: F401
 
+DATABASES = PERSISTENT_DATABASES
 INSTALLED_APPS = ["django_tasks_db"]
 TASKS = {"default": {"BACKEND": "django_tasks_db.DatabaseBackend"}}
 

@@ -16,6 +16,7 @@ from benchmarks.stamps import note
 
 from . import TEXT
 
+SETTINGS = "Without Django; one asyncpg connection, async tasks. The worker's argument is `batch_size`."
 TABLES = ["pgqueuer", "pgqueuer_log"]
 LEFT = "SELECT EXISTS (SELECT FROM pgqueuer)"
 CHECK = """

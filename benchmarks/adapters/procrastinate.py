@@ -10,6 +10,7 @@ from . import TEXT, limit_of
 
 app = procrastinate.App(connector=procrastinate.PsycopgConnector(conninfo=os.environ["PGQUEUE_DATABASE_URL"]))
 
+SETTINGS = "Without Django; `PsycopgConnector` with its default pool, async tasks."
 TABLES = ["procrastinate_jobs", "procrastinate_events"]
 LEFT = "SELECT EXISTS (SELECT FROM procrastinate_jobs WHERE status IN ('todo', 'doing'))"
 CHECK = """

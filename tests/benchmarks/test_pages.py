@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.profile import by_function
+from benchmarks.project import Project
 from benchmarks.quoted import PAGES, written
 from benchmarks.report import markdown
 from benchmarks.results import Results
@@ -55,3 +56,12 @@ def test_claim_statement_is_recognized(django_assert_num_queries) -> None:
 
 def test_another_statement_is_known_by_how_it_begins() -> None:
     assert name_of("SELECT set_config($1,\n  $2, $3)") == "SELECT set_config($1, $2, $3)"
+
+
+def test_report_states_settings_of_each_queue() -> None:
+    results = Results()
+    for adapter in ("pgqueue", "pgqueue_persistent"):
+        results.add_settings(adapter, Project(adapter, "postgres:///unused"))
+    page = markdown(results)
+    assert "| pgqueue | `CONN_MAX_AGE=0` | defaults: `python -m django runworker`; " in page
+    assert "| pgqueue_persistent | `CONN_MAX_AGE=None` |" in page
