@@ -15,7 +15,6 @@ from asgiref.sync import sync_to_async
 from django.db import InterfaceError, OperationalError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.asyncio import async_unsafe
-from psycopg.pq import TransactionStatus
 
 from ..connections import replace
 from ..exceptions import LeaseLost
@@ -27,7 +26,7 @@ from ..payloads import encode_result
 from ..states import Action, Fencing, Verdict
 from ..verdicts import sort_out
 from .elsewhere import no_writes_elsewhere
-from .grip import Grip
+from .grip import Grip, TransactionEnded
 from .rows import rows_of
 
 T = TypeVar("T")
@@ -93,21 +92,40 @@ class Block(Generic[T]):
 
 
 @contextmanager
-def fenced(holding: Holding, action: Action = Action.FENCE) -> Iterator[None]:
-    """Run a short transaction that first locks the job's row and verifies ownership.
+def fencing(holding: Holding) -> Iterator[None]:
+    """Implement `JobContext.fence()`."""
+    with fenced(holding, Action.FENCE):
+        yield
 
-    The lock keeps the job this worker's until the commit: nobody can reclaim it meanwhile, and the block renews the
-    lease before it lets go. If the job has moved on, the transaction is rolled back, a Rejection is kept and LeaseLost
-    is raised. Lock order: the job's row, then the business rows.
+
+@contextmanager
+def fenced(holding: Holding, action: Action) -> Iterator[int]:
+    """Run a transaction that first locks the job's row and verifies the claim. Yield the transaction ID.
+
+    The lock prevents other workers from reclaiming the job, and the lease is renewed before the commit if necessary.
+    If the claim is not current, roll back, record a Rejection and raise LeaseLost. The job's row is always locked
+    before the application's rows.
     """
     connection = connections[holding.using]
     refuse_without_autocommit(connection)
     grip = Grip(holding, connection, ends_job=action == Action.COMPLETE)
     try:
         with grip, no_writes_elsewhere(holding.using):
-            yield
+            yield grip.transaction_id
             holding.run.committing_since = time.monotonic()  # a timeout comes too late from here on
+            # complete() compares the transaction ID in its UPDATE, and once() runs no task code in the block.
+            if action == Action.FENCE:
+                grip.check_transaction()
             grip.keep()
+    except TransactionEnded:
+        # The row lock was released early, so another worker may have reclaimed the job.
+        if (lost := refuse(holding, action)).verdict:
+            raise lost from None
+        raise transaction.TransactionManagementError(
+            "This block cannot commit because its transaction is over or the job's row was changed inside it. Do not "
+            "run COMMIT or ROLLBACK, in SQL or on the psycopg connection, inside complete(), fence() or a "
+            "transactional task. To roll back, raise an exception or use a nested transaction.atomic() block."
+        ) from None
     except LeaseLost as error:
         if not error.verdict and (error.job_id, error.generation) == holding.lease.key[:2]:
             raise refuse(holding, action) from None
@@ -122,11 +140,10 @@ def fenced(holding: Holding, action: Action = Action.FENCE) -> Iterator[None]:
 
 @contextmanager
 def completing(holding: Holding, result: Any = None) -> Iterator[Completion]:
-    """Do as `fenced`, and end the job as done in the same commit.
+    """Run a `fenced()` transaction that also marks the job as done.
 
-    If the reply to the commit is lost, the row tells whether it happened: done by this same generation means
-    that it did, and the block's writes with it. Raises RuntimeError inside a transaction of the caller's, which
-    may still roll back, and TransactionManagementError if the block itself is to be rolled back.
+    If the reply to COMMIT is lost, the job's row shows whether the transaction committed. Raise RuntimeError inside
+    another transaction, and TransactionManagementError if the task ended the transaction or marked it for rollback.
     """
     completion = Completion(result)
     ending: Ending | None = None
@@ -156,7 +173,7 @@ def completing(holding: Holding, result: Any = None) -> Iterator[Completion]:
     )
     holding.run.closing = True
     try:
-        with fenced(holding, Action.COMPLETE):
+        with fenced(holding, Action.COMPLETE) as transaction_id:
             # Before the block's own callbacks, which may raise: the commit counts, not what comes after it.
             connection.on_commit(note)
             pid = rows.committer(holding)
@@ -169,9 +186,9 @@ def completing(holding: Holding, result: Any = None) -> Iterator[Completion]:
             ending = Ending.done(lease, encode_result(completion.result))
             if holding.untold_progress is not None:
                 ending = ending._replace(progress=holding.untold_progress)
-            accepted = rows.end(ending, connection)
+            accepted = rows.end(ending, connection, transaction_id)
             if not accepted:
-                raise _lost(lease)  # the task has ended the transaction by itself, in SQL
+                raise TransactionEnded
             ((_, finished_at),) = accepted.values()
     except (OperationalError, InterfaceError) as error:
         is_open = ending is not None and not (nested or holding.run.completed or is_conflict(error))
@@ -203,13 +220,6 @@ def refuse_inside_transaction(connection: BaseDatabaseWrapper, what: str, why: s
 
 
 def _refuse_rollback(connection: BaseDatabaseWrapper) -> None:
-    raw: Any = connection.connection
-    is_over = connection.vendor == "postgresql" and raw.info.transaction_status == TransactionStatus.IDLE
-    if is_over and not connection.needs_rollback:
-        raise transaction.TransactionManagementError(
-            "this block cannot complete its job, because its transaction is over: by a COMMIT or ROLLBACK in SQL, "
-            "or on the driver's connection. Leave both to the block."
-        )
     if connection.needs_rollback:
         raise transaction.TransactionManagementError(
             "this block cannot complete its job, because it is to be rolled back: by set_rollback(True), or after an "

@@ -13,12 +13,16 @@ from ..exceptions import LeaseLost
 from ..faults import is_conflict, retry_conflicts
 from ..holding import Holding, uptime
 from ..models import Event
-from ..outcomes.own import renew_held
+from ..outcomes.own import get_transaction_id, renew_held
 from ..states import Happening
 from .rows import rows_of
 
 # So many conflicts of one job in a row use up no attempt; the next one does.
 MOST_CONFLICTS = 10
+
+
+class TransactionEnded(Exception):
+    """The task ended a fenced block's transaction itself. `fenced()` converts this to a public exception."""
 
 
 class Grip:
@@ -37,6 +41,7 @@ class Grip:
         self._is_inner = any(getattr(block, "holds_job", None) == holding.lease.key for block in blocks)
         self._is_nested = bool(blocks)
         self._is_committed = False
+        self.transaction_id = 0  # Set when this block locks the row.
         self._expires: float | None = None  # in seconds of `uptime()`; None until the row is held
         self._renewed_at: float | None = None
         block: Any = transaction.atomic(using=holding.using)
@@ -73,11 +78,20 @@ class Grip:
         if self._is_inner:
             return
         lease = self._holding.lease
-        left = rows_of(self._holding).hold(self._holding, self._connection)
-        if left is None or (lease.is_strict and left.total_seconds() <= 0):
+        lock = rows_of(self._holding).hold(self._holding, self._connection)
+        if lock is None or (lease.is_strict and lock.lease_remaining.total_seconds() <= 0):
             raise LeaseLost(lease.job_id, lease.generation)
         self._holding.run.fenced = True
-        self._expires = uptime() + left.total_seconds()
+        self._expires = uptime() + lock.lease_remaining.total_seconds()
+        self.transaction_id = lock.transaction_id
+
+    def check_transaction(self) -> None:
+        """Raise TransactionEnded if the transaction about to commit is not the one that locked the row."""
+        # A nested block needs no query: its savepoint cannot be released in another transaction.
+        if self._is_nested or self._connection.needs_rollback:
+            return
+        if get_transaction_id(self._connection) != self.transaction_id:
+            raise TransactionEnded
 
     def keep(self) -> None:
         """Renew the lease before the commit, if that is due. Raises TransactionManagementError if none would follow."""

@@ -16,7 +16,7 @@ from ..headers import decode_headers
 from ..holding import Holding
 from ..progress import reported
 from .effects import having, once, save
-from .fence import Block, Completion, completing, fenced
+from .fence import Block, Completion, completing, fencing
 from .rows import rows_of
 
 P = ParamSpec("P")
@@ -153,7 +153,7 @@ class JobContext(TaskContext):
         Keep it short: it locks the job's row. Raises LeaseLost, rolls back and leaves a Rejection if the job
         has moved on; ForeignWrite for a write to another database than the queue's.
         """
-        return Block(lambda: fenced(self.holding))
+        return Block(lambda: fencing(self.holding))
 
     def complete(self, result: Any = None) -> Block[Completion]:
         """Return a block as `fence` does, which also ends the job as done in the same commit.

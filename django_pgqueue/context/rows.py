@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
 from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -20,13 +19,13 @@ from ..verdicts import sort_out
 class Rows:
     """The rows of the queue's tables. A job that has none there brings others, as `Holding.rows`."""
 
-    def hold(self, holding: Holding, connection: BaseDatabaseWrapper) -> timedelta | None:
-        """Lock the job's row, and return what is left of its lease; None if the job has moved on."""
+    def hold(self, holding: Holding, connection: BaseDatabaseWrapper) -> own.RowLock | None:
+        """Lock the job's row. Return None if the claim is not current."""
         return own.hold(holding.lease, connection)
 
-    def end(self, ending: Ending, connection: BaseDatabaseWrapper) -> Accepted:
-        """End the job in the current transaction."""
-        return own.end(ending, connection)
+    def end(self, ending: Ending, connection: BaseDatabaseWrapper, transaction_id: int) -> Accepted:
+        """Mark the job as done, provided that the connection is still in transaction `transaction_id`."""
+        return own.end(ending, connection, transaction_id)
 
     def refused(self, holding: Holding, action: Action) -> Verdict | None:
         """Record that a write was refused, whatever transaction the caller is in; None if the lease owns the job."""

@@ -111,9 +111,9 @@ RENEW = f"""
     RETURNING w.id, w.generation, w.claimed, j.cancel_requested_at IS NOT NULL
 """
 
-# Locks the row of one claim, waiting for whoever has it, and says how much of the lease is left by the clock after that
-# wait. That is why it is raw: what stands beside FOR UPDATE is worked out before the wait, in which the lease may run
-# out. Primary key. The lock is held until the caller's commit.
+# Locks the row of one claim until the caller commits. Returns the remaining lease time and the transaction ID. The CTE
+# makes PostgreSQL read the clock after waiting for the lock, because the lease can expire during that wait.
+# Index: primary key.
 HOLD = f"""
     WITH held AS MATERIALIZED (
         SELECT j.lease_until
@@ -122,7 +122,7 @@ HOLD = f"""
             ON j.id = w.id AND j.generation = w.generation AND j.last_attempted_at = {claimed_at("w")}
         WHERE j.state = 'running' FOR NO KEY UPDATE OF j
     )
-    SELECT lease_until - clock_timestamp() FROM held
+    SELECT lease_until - clock_timestamp(), pg_current_xact_id()::text::bigint FROM held
 """
 
 # Running jobs whose present generation belongs to this worker: among them claims whose reply was lost. Index:

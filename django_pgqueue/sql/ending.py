@@ -52,9 +52,8 @@ ENDINGS_DONE = f"""NOT MATERIALIZED (
         FROM {rows_of(*CLAIMS, "%(results)s::text[]")} AS e (id, generation, claimed, result)
         )"""
 
-# Ends one job as done, whose row the transaction has locked since its claim was found to own it; returns when, in
-# microseconds since 1970. Raw, because the server keeps it; END, made for batches, takes several times as long. Primary
-# key.
+# Marks one job as done and returns the finish time in microseconds since 1970. Matches no row unless it runs in the
+# transaction in which HOLD locked the row. END, which handles batches, takes several times as long. Index: primary key.
 END_HELD = f"""
     WITH ending (id, generation, claimed, result) AS NOT MATERIALIZED (
         SELECT %(id)s::bigint, %(generation)s::bigint, %(claimed)s::bigint, %(result)s::jsonb
@@ -63,7 +62,7 @@ END_HELD = f"""
     SET state = 'done', lease_until = NULL, finished_at = clock_timestamp(), result = e.result
     FROM ending AS e
     WHERE j.id = e.id AND j.generation = e.generation AND j.last_attempted_at = {claimed_at("e")}
-      AND j.state = 'running'
+      AND j.state = 'running' AND pg_current_xact_id()::text::bigint = %(transaction_id)s::bigint
     RETURNING (extract(epoch FROM j.finished_at) * 1000000)::bigint
 """
 

@@ -11,6 +11,7 @@ from unittest import mock
 import psycopg
 import pytest
 from django.db import DataError, IntegrityError, OperationalError, ProgrammingError, connection, connections
+from django.db.transaction import TransactionManagementError, atomic
 
 from django_pgqueue import LeaseLost
 from django_pgqueue.context import JobContext
@@ -203,6 +204,49 @@ def test_a_block_that_was_committed_in_sql_cannot_write_for_a_job_that_has_moved
     run(finish(contexts[0]), lose, finish(contexts[2]))
     assert ended(contexts[:3]) == [DONE, ("running", False), DONE]
     assert row(contexts[1].job_id).generation == 2
+
+
+@pytest.mark.parametrize("prepared", [True, False])
+@pytest.mark.parametrize("block", ["fence", "complete", "complete with progress"])
+@pytest.mark.parametrize("statement", ["ROLLBACK", "COMMIT", "ROLLBACK AND CHAIN", "COMMIT AND CHAIN"])
+def test_write_after_raw_transaction_end_is_rolled_back(
+    contexts: list[JobContext], statement: str, block: str, prepared: bool
+) -> None:
+    context = contexts[0]
+    if "progress" in block:
+        context.progress(0.5)
+
+    def job() -> None:
+        with (
+            pytest.raises(TransactionManagementError, match="transaction is over"),
+            context.fence() if block == "fence" else context.complete(),
+        ):
+            ask(statement)
+            Order.objects.create(number=str(context.job_id), amount=1)
+
+    if prepared:
+        run(job, finish(contexts[1]))
+    else:
+        job()
+        finish(contexts[1])()
+    assert ended(contexts[:2]) == [("running", False), DONE]
+    assert not Rejection.objects.exists()
+
+
+def test_raw_rollback_in_nested_fence_commits_nothing(contexts: list[JobContext]) -> None:
+    with pytest.raises(OperationalError, match="savepoint"), atomic(), contexts[0].fence():
+        ask("ROLLBACK")
+        Order.objects.create(number="1", amount=1)
+    assert not Order.objects.exists()
+
+
+def test_fence_is_rejected_if_job_is_reclaimed_after_raw_commit(contexts: list[JobContext]) -> None:
+    with pytest.raises(LeaseLost), contexts[0].fence():
+        ask("COMMIT")
+        InThread(lambda: reclaimed(contexts[0].holding.lease)).result()
+        Order.objects.create(number="1", amount=1)
+    assert not Order.objects.exists()
+    assert Rejection.objects.get().verdict == "superseded"
 
 
 # What a kept statement survives

@@ -299,7 +299,7 @@ def test_a_job_that_ends_itself_finds_its_row_by_primary_key(measured):
     def end() -> None:
         given = {"id": lease.job_id, "generation": lease.generation, "claimed": lease.claimed, "result": None}
         with connections[BIG].cursor() as cursor:
-            cursor.execute(END_HELD, given)
+            cursor.execute(END_HELD, {**given, "transaction_id": own.get_transaction_id(connections[BIG])})
 
     plan = plan_of(end)
     measured["end itself"] = plan.buffers

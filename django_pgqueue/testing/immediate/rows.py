@@ -11,6 +11,7 @@ from django.utils import timezone
 from ...context.rows import Rows
 from ...holding import Holding
 from ...outcomes import Accepted, Ending
+from ...outcomes.own import RowLock, get_transaction_id
 from ...states import Action, Verdict
 from .jobs import JOBS, MemoryJob
 
@@ -20,12 +21,14 @@ _LONG = timedelta(days=36500)
 class MemoryRows(Rows):
     """Stands for the tables. The transactions of the blocks are real ones."""
 
-    def hold(self, holding: Holding, connection: BaseDatabaseWrapper) -> timedelta | None:
-        """Return for how long the lease lasts, which nothing has to renew; None if the job has completed itself."""
-        return None if holding.run.completed else _LONG
+    def hold(self, holding: Holding, connection: BaseDatabaseWrapper) -> RowLock | None:
+        """Return a lock whose lease never needs renewal, or None if the job is already completed."""
+        return None if holding.run.completed else RowLock(_LONG, get_transaction_id(connection))
 
-    def end(self, ending: Ending, connection: BaseDatabaseWrapper) -> Accepted:
-        """Accept the end. It counts once the transaction is through, as `Run.completed` says."""
+    def end(self, ending: Ending, connection: BaseDatabaseWrapper, transaction_id: int) -> Accepted:
+        """Accept the completion, provided that the connection is still in transaction `transaction_id`."""
+        if get_transaction_id(connection) != transaction_id:
+            return {}
         return {ending.lease.key: (str(ending.state), timezone.now())}
 
     def refused(self, holding: Holding, action: Action) -> Verdict | None:
