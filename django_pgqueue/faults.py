@@ -80,6 +80,18 @@ def is_outage(error: BaseException) -> bool:
     return state[:2] in _OUTAGE_CLASSES or state == LOCK_NOT_AVAILABLE
 
 
+def is_unavailable(error: BaseException) -> bool:
+    """Return whether the connection was lost or refused, or the server is read-only.
+
+    Unlike `is_outage()`, this excludes errors that a new connection cannot fix, such as lock and statement timeouts.
+    """
+    state = sqlstate(error)
+    if state is None:
+        return isinstance(error, OperationalError | InterfaceError)
+    # Connection exceptions, sessions terminated by the server, and read_only_sql_transaction.
+    return state.startswith(("08", "57P", "25006"))
+
+
 def is_locked(error: BaseException) -> bool:
     """Whether a statement gave up on a lock of somebody else's instead of waiting for it."""
     return sqlstate(error) == _LOCK_NOT_AVAILABLE

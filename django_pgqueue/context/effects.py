@@ -18,7 +18,13 @@ from ..holding import Holding
 from ..lease import Key
 from ..payloads import encode_result
 from ..states import MAX_EFFECT_KEY, Action
-from .fence import fenced, refuse, refuse_inside_transaction, refuse_without_autocommit
+from .fence import (
+    fenced,
+    refuse,
+    refuse_inside_transaction,
+    refuse_without_autocommit,
+    retry_while_unavailable,
+)
 from .rows import rows_of
 
 # Those that jobs of this process are having now, on any thread or event loop.
@@ -45,7 +51,7 @@ def having(holding: Holding, key: str) -> Iterator[Callable[[], tuple[bool, Any]
 
 
 def _saved(holding: Holding, key: str, *, is_first: bool) -> tuple[bool, Any]:
-    known, result = saved(holding, key)
+    known, result = retry_while_unavailable(holding, partial(saved, holding, key))
     if not known and not is_first:
         raise RuntimeError(
             f"once({key!r}) while the job is in once({key!r}) already, in the call itself or on another thread: the "

@@ -6,23 +6,27 @@ import threading
 import time
 from asyncio import CancelledError, ensure_future, shield
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
-from datetime import datetime
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextvars import ContextVar
+from datetime import datetime, timedelta
 from types import TracebackType
 from typing import Any, Generic, TypeVar
 
 from asgiref.sync import sync_to_async
-from django.db import InterfaceError, OperationalError, connections, transaction
+from django.db import DatabaseError, InterfaceError, OperationalError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.asyncio import async_unsafe
+from psycopg.pq import TransactionStatus
 
-from ..connections import replace
-from ..exceptions import LeaseLost
-from ..faults import is_conflict
+from ..connections import end_session, replace, server_process
+from ..exceptions import JobCancelled, JobTimeout, LeaseLost, Snooze
+from ..faults import first_line, is_conflict, is_unavailable, sqlstate
 from ..holding import Holding
 from ..lease import Lease
+from ..log import about, logger
 from ..outcomes import Ending
 from ..payloads import encode_result
+from ..sessions import end_predecessor
 from ..states import Action, Fencing, Verdict
 from ..verdicts import sort_out
 from .elsewhere import no_writes_elsewhere
@@ -32,6 +36,10 @@ from .rows import rows_of
 T = TypeVar("T")
 
 ASK_AGAIN_SECONDS = 0.5
+WAIT_LOG_INTERVAL_SECONDS = 60.0
+
+# The event loop sets this event when the awaiting coroutine is cancelled. The job's synchronous thread reads it.
+_caller_cancelled: ContextVar[threading.Event | None] = ContextVar("django_pgqueue_cancelled", default=None)
 
 
 class Completion:
@@ -67,7 +75,7 @@ class Block(Generic[T]):
 
     async def __aenter__(self) -> T:
         try:
-            return await sync_to_async(self.__enter__, thread_sensitive=True)()
+            return await run_cancellable(self.__enter__)
         except CancelledError as error:
             await self._give_up(error)
             raise
@@ -91,6 +99,94 @@ class Block(Generic[T]):
                 self.__exit__(CancelledError, error, error.__traceback__)
 
 
+async def run_cancellable(func: Callable[..., T], *args: Any) -> T:
+    """Call `func` on the job's synchronous thread. Cancelling the caller stops any wait for the database in `func`."""
+    cancelled = threading.Event()
+
+    def call() -> T:
+        token = _caller_cancelled.set(cancelled)
+        try:
+            return func(*args)
+        finally:
+            _caller_cancelled.reset(token)
+
+    try:
+        return await sync_to_async(call, thread_sensitive=True)()
+    except CancelledError:
+        cancelled.set()
+        raise
+
+
+def retry_while_unavailable(holding: Holding, operation: Callable[[], T]) -> T:
+    """Call `operation`, reconnecting and retrying while the database is unreachable or read-only.
+
+    The operation must be safe to repeat. It is not retried inside a transaction, whose earlier writes would be lost,
+    or outside a worker (in the testing helpers), where nothing would stop the wait.
+    """
+    connection = connections[holding.using]
+    if holding.sessions is None or _is_in_transaction(connection):
+        return operation()
+    lost_pid: int | None = None
+    is_retry = False
+    log_at = 0.0
+    while True:
+        pid = None
+        try:
+            connection.ensure_connection()
+            with connection.wrap_database_errors:
+                if lost_pid is not None:
+                    # If only the reply was lost, the previous server process still holds the lock on the job's row.
+                    end_predecessor(connection, lost_pid)
+                    lost_pid = None
+                pid = server_process(holding.using)
+            return operation()
+        except (DatabaseError, InterfaceError) as error:
+            if not is_unavailable(error) or holding.fate.abandoned:
+                raise
+            if pid is not None and sqlstate(error) is None:  # The server did not reply.
+                lost_pid = pid
+            # Close a read-only connection too, because a new connection may reach the new primary.
+            lost_pid = end_session(connection) or lost_pid
+            if not is_retry:  # The database may be back already, so the first retry is immediate.
+                is_retry = True
+                continue
+            if time.monotonic() >= log_at:
+                log_at = time.monotonic() + WAIT_LOG_INTERVAL_SECONDS
+                logger.warning(
+                    "Job %s (%s) is waiting for the database: %s",
+                    *(holding.lease.job_id, holding.lease.task, first_line(error)),
+                    extra=about("job_waiting_for_database", holding.lease),
+                )
+            _wait_before_retry(holding, error)
+
+
+def _is_in_transaction(connection: BaseDatabaseWrapper) -> bool:
+    raw: Any = connection.connection
+    if connection.in_atomic_block or raw is None:
+        return connection.in_atomic_block
+    # Django does not know about a transaction that was started with a raw BEGIN.
+    return not connection.autocommit or (
+        not raw.closed and raw.pgconn.transaction_status != TransactionStatus.IDLE
+    )
+
+
+def _wait_before_retry(holding: Holding, error: Exception) -> None:
+    """Pause between connection attempts, and raise an exception if the job must stop waiting."""
+    holding.stopping.wait(ASK_AGAIN_SECONDS)
+    cancelled = _caller_cancelled.get()
+    if holding.fate.ended or (cancelled is not None and cancelled.is_set()):
+        raise error
+    if holding.trust.cancel_requested:
+        raise JobCancelled(holding.lease.job_id) from error
+    # Not `may_be_lost`: a lease that expires during an outage still belongs to this worker until it is reclaimed.
+    if holding.trust.lost:
+        raise _lost(holding.lease) from error
+    if holding.is_overdue:
+        raise JobTimeout(f"the job ran for longer than its timeout of {holding.run.timeout:g} s") from error
+    if holding.stopping.is_set():
+        raise Snooze(timedelta(0)) from error
+
+
 @contextmanager
 def fencing(holding: Holding) -> Iterator[None]:
     """Implement `JobContext.fence()`."""
@@ -107,10 +203,17 @@ def fenced(holding: Holding, action: Action) -> Iterator[int]:
     before the application's rows.
     """
     connection = connections[holding.using]
-    refuse_without_autocommit(connection)
     grip = Grip(holding, connection, ends_job=action == Action.COMPLETE)
+    stack = ExitStack()
+
+    def begin() -> None:
+        refuse_without_autocommit(connection)
+        stack.enter_context(grip)
+
     try:
-        with grip, no_writes_elsewhere(holding.using):
+        with stack:
+            retry_while_unavailable(holding, begin)
+            stack.enter_context(no_writes_elsewhere(holding.using))
             yield grip.transaction_id
             holding.run.committing_since = time.monotonic()  # a timeout comes too late from here on
             # complete() compares the transaction ID in its UPDATE, and once() runs no task code in the block.
@@ -127,6 +230,8 @@ def fenced(holding: Holding, action: Action) -> Iterator[int]:
             "transactional task. To roll back, raise an exception or use a nested transaction.atomic() block."
         ) from None
     except LeaseLost as error:
+        if error.__cause__ is not None and is_unavailable(error.__cause__):
+            raise  # There is no connection to record a rejection on. The heartbeat has recorded the lost lease.
         if not error.verdict and (error.job_id, error.generation) == holding.lease.key[:2]:
             raise refuse(holding, action) from None
         raise
@@ -171,9 +276,10 @@ def completing(holding: Holding, result: Any = None) -> Iterator[Completion]:
         "the job would be done without what that one writes. Let complete() be the outermost block, which is a "
         "transaction itself, and use fence() inside others",
     )
-    holding.run.closing = True
     try:
         with fenced(holding, Action.COMPLETE) as transaction_id:
+            # The heartbeat ignores a lost lease while this is set, so it must not be set while waiting to connect.
+            holding.run.closing = True
             # Before the block's own callbacks, which may raise: the commit counts, not what comes after it.
             connection.on_commit(note)
             pid = rows.committer(holding)

@@ -16,7 +16,7 @@ from ..headers import decode_headers
 from ..holding import Holding
 from ..progress import reported
 from .effects import having, once, save
-from .fence import Block, Completion, completing, fencing
+from .fence import Block, Completion, completing, fencing, run_cancellable
 from .rows import rows_of
 
 P = ParamSpec("P")
@@ -148,19 +148,39 @@ class JobContext(TaskContext):
         self.holding.run.progress = reported(fraction, note)
 
     def fence(self) -> Block[None]:
-        """Return a block whose writes commit only if this worker still owns the job (`with` or `async with`).
+        """Return a transaction that commits only if this worker still owns the job.
 
-        Keep it short: it locks the job's row. Raises LeaseLost, rolls back and leaves a Rejection if the job
-        has moved on; ForeignWrite for a write to another database than the queue's.
+        The block locks the job's row, so keep it short. If the database is unreachable or read-only, entering the
+        block reconnects and waits, unless a transaction is already open.
+
+        Returns:
+            A context manager for `with` or `async with`.
+
+        Raises:
+            LeaseLost: If the worker no longer owns the job. The block is rolled back.
+            ForeignWrite: If the block writes to a database other than the queue's.
+            TransactionManagementError: If the block runs COMMIT or ROLLBACK itself.
+            JobCancelled: If the job is cancelled while waiting for the database.
+            JobTimeout: If the job times out while waiting for the database.
+            Snooze: If the worker starts to shut down while waiting for the database.
         """
         return Block(lambda: fencing(self.holding))
 
     def complete(self, result: Any = None) -> Block[Completion]:
-        """Return a block as `fence` does, which also ends the job as done in the same commit.
+        """Return a transaction that also marks the job as done when it commits.
 
-        `result` may instead be set on what the block yields. What the task returns afterwards is not kept.
-        Raises InvalidPayload, and rolls back, for a result that JSON cannot hold; RuntimeError inside another
-        transaction, which could still roll back what this one commits.
+        The block waits for the database and raises exceptions in the same way as `fence()`.
+
+        Args:
+            result: The job's result. You can instead set `result` on the object that the block yields. The task's
+                return value is ignored.
+
+        Returns:
+            A context manager for `with` or `async with`.
+
+        Raises:
+            InvalidPayload: If the result is not JSON-serializable. The block is rolled back.
+            RuntimeError: If the block is entered inside another transaction.
         """
         return Block(lambda: completing(self.holding, result))
 
@@ -183,12 +203,12 @@ class JobContext(TaskContext):
     async def aonce(self, name: str, func: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
     async def aonce(self, name: str, func: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Do as `once` in an async task; `func` may be a coroutine function."""
+        """Run `once()` from an async task, with the same arguments. `func` may be a coroutine function."""
         with having(self.holding, name) as look:
-            known, result = await sync_to_async(look, thread_sensitive=True)()
+            known, result = await run_cancellable(look)
             if known:
                 return result
             value = func(*args, **kwargs)
             if isawaitable(value):
                 value = await value
-            return await sync_to_async(save, thread_sensitive=True)(self.holding, name, value)
+            return await run_cancellable(save, self.holding, name, value)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import socket
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -18,6 +20,7 @@ from django_pgqueue.context import JobContext
 from django_pgqueue.faults import is_conflict, is_outage
 from django_pgqueue.models import Rejection
 from django_pgqueue.outcomes import own
+from django_pgqueue.sessions import Sessions
 from testproject.shop.models import Order, Rendering
 from tests.context.holding import bad_line, context_of
 from tests.races.tools import InThread, claim_one, new_job, reclaimed, row, session, wait_until_blocked
@@ -247,6 +250,38 @@ def test_fence_is_rejected_if_job_is_reclaimed_after_raw_commit(contexts: list[J
         Order.objects.create(number="1", amount=1)
     assert not Order.objects.exists()
     assert Rejection.objects.get().verdict == "superseded"
+
+
+def test_lost_reply_to_the_row_lock_does_not_block_the_retry(contexts: list[JobContext]) -> None:
+    contexts[0].holding.sessions = Sessions()
+    hold = own.hold
+
+    def lose_reply(*args: Any) -> None:
+        patched.side_effect = hold
+        hold(*args)
+        # Break only the client's end, so that the server process keeps the lock.
+        descriptor = connection.connection.fileno()
+        cleanup.callback(os.close, os.dup(descriptor))
+        with socket.socket() as unconnected:
+            os.dup2(unconnected.fileno(), descriptor)
+        ask("SELECT 1")
+
+    with ExitStack() as cleanup, mock.patch.object(own, "hold", side_effect=lose_reply) as patched:
+        run(finish(contexts[0]))
+    assert patched.call_count == 2
+    assert ended(contexts[:1]) == [DONE]
+
+
+def test_lock_timeout_on_entry_is_not_retried(contexts: list[JobContext]) -> None:
+    contexts[0].holding.sessions = Sessions()
+
+    def job() -> None:
+        with pytest.raises(OperationalError, match="lock timeout"):
+            finish(contexts[0], before="SET lock_timeout = 1")()
+
+    with session() as second, second.transaction():
+        second.execute("SELECT FROM django_pgqueue_job FOR UPDATE")
+        run(job)
 
 
 # What a kept statement survives

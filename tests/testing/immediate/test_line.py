@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 import pytest
-from django.db import transaction
+from django.db import connection, transaction
 
 from django_pgqueue import Backoff, JobContext, LeaseLost, Snooze, task
 from django_pgqueue.compat import TaskResultStatus, task_backends
@@ -109,3 +109,16 @@ renamed = task(hidden)
 def test_a_task_that_no_worker_could_find_fails_at_once() -> None:
     result = renamed.enqueue()
     assert (result.status, result.attempts) == (TaskResultStatus.FAILED, 1)
+
+
+@task(takes_context=True, max_attempts=1)
+def roll_back_in_block(context: JobContext, block: str) -> None:
+    with getattr(context, block)():
+        connection.cursor().execute("ROLLBACK AND CHAIN")
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("block", ["complete", "fence"])
+def test_raw_rollback_in_a_block_fails_the_job(block: str) -> None:
+    (error,) = roll_back_in_block.enqueue(block).errors
+    assert error.exception_class is transaction.TransactionManagementError

@@ -1,0 +1,97 @@
+"""Tasks that reach a fenced block after the test has made the database unavailable."""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+
+from asgiref.sync import sync_to_async
+from django.db import connection, transaction
+
+from django_pgqueue import JobContext, task
+
+from .notes import note, wait_for_gate
+
+
+def write(context: JobContext) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute("INSERT INTO written VALUES (%s)", [context.job_id])
+
+
+def pause(context: JobContext) -> None:
+    connection.ensure_connection()
+    note("started", job=context.job_id)
+    wait_for_gate("enter")
+
+
+@contextmanager
+def record_exception(context: JobContext) -> Iterator[None]:
+    try:
+        yield
+    except BaseException as error:
+        note("raised", job=context.job_id, exception=type(error).__name__)
+        raise
+
+
+@task(takes_context=True)
+def enter(context: JobContext, block: str) -> None:
+    pause(context)
+    with record_exception(context), getattr(context, block)():
+        write(context)
+
+
+@task(takes_context=True)
+async def aenter(context: JobContext, block: str) -> None:
+    await sync_to_async(pause)(context)
+    with record_exception(context):
+        async with getattr(context, block)():
+            await sync_to_async(write)(context)
+
+
+@task(takes_context=True)
+def save_effect(context: JobContext) -> None:
+    context.once("effect", pause, context)
+    write(context)
+
+
+@task(takes_context=True)
+async def read_effect(context: JobContext) -> None:
+    await sync_to_async(pause)(context)
+    await context.aonce("effect", int)
+    await sync_to_async(write)(context)
+
+
+@task(takes_context=True, transactional=True)
+def transactional(context: JobContext) -> None:
+    write(context)
+
+
+@task(takes_context=True)
+def enter_in_transaction(context: JobContext, raw: bool) -> None:
+    with nullcontext() if raw else transaction.atomic():
+        if raw:
+            connection.cursor().execute("BEGIN")
+        write(context)
+        pause(context)
+        with context.fence():
+            write(context)
+
+
+@task(takes_context=True)
+async def enter_with_deadline(context: JobContext, use_once: bool) -> None:
+    async def enter_block() -> None:
+        async with context.complete():
+            pass
+
+    await sync_to_async(pause)(context)
+    await asyncio.wait_for(context.aonce("effect", int) if use_once else enter_block(), 0.5)
+
+
+@task(takes_context=True, transactional=True)
+def roll_back(context: JobContext) -> None:
+    connection.cursor().execute("ROLLBACK")
+    write(context)
+
+
+@task(takes_context=True, transactional=True)
+async def aroll_back(context: JobContext) -> None:
+    await sync_to_async(roll_back.func)(context)
