@@ -17,7 +17,8 @@ from typing import Any
 
 from ...connections import leave_none
 from ...log import about, logger
-from .kept import release_connections
+from ...sessions import OPENED_BY, Sessions
+from .kept import enable_reuse, release_connections
 
 LAST_STEPS_SECONDS = 0.1
 MOST_IN_A_TURN = 16
@@ -30,11 +31,12 @@ class _Calls(ThreadPoolExecutor):
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Call it on one of the threads."""
-        return super().submit(_call, function, *args, **kwargs)
+        return super().submit(_call, OPENED_BY.get(), function, *args, **kwargs)
 
 
-def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def _call(sessions: Sessions | None, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     try:
+        enable_reuse(sessions)
         return function(*args, **kwargs)
     finally:
         release_connections()

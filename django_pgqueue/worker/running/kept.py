@@ -26,7 +26,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ...connections import end_session, is_spoilt
 from ...resets import has_news, make_new, ping_and_rename
-from ...sessions import CONNECTOR, OPENED_BY, PREDECESSOR, Sessions
+from ...sessions import CONNECTOR, PREDECESSOR, Sessions
 from ...statements import Raw
 
 IDLE_TIMEOUT_SECONDS = 60.0
@@ -85,8 +85,6 @@ class IdleConnections:
         with self._lock:
             self._capacity += slots * MAX_IDLE_PER_SLOT
             self._pid, self.default_name = os.getpid(), name[:63]
-            # asgiref starts an async job's thread on demand, and Django sends no signal before it connects.
-            vars(connections)["create_connection"] = _create_wrapper
         try:
             yield
         finally:
@@ -94,8 +92,6 @@ class IdleConnections:
             with self._lock:
                 self._capacity -= slots * MAX_IDLE_PER_SLOT
                 self._close_excess()
-                if not self._capacity:
-                    del vars(connections)["create_connection"]
             closer.join()
 
     def take(self, key: object, name: str) -> _Entry | None:
@@ -141,9 +137,8 @@ class Connector:
         self._sessions = sessions
         self._entry: _Entry | None = None
         self._server_cursors: WeakSet[Any] = WeakSet()
-        self.lost_pid: int | None = (
-            None  # The backend of a lost connection. The next connection terminates it.
-        )
+        # The backend of a lost connection. The next connection terminates it.
+        self.lost_pid: int | None = None
         self._open_connection: Callable[[dict[str, Any]], Raw] = wrapper.get_new_connection
         self._open_cursor: Callable[[], Any] = wrapper.chunked_cursor
         vars(wrapper).update(
@@ -225,13 +220,13 @@ class Connector:
         return cursor
 
 
-def _create_wrapper(alias: str) -> BaseDatabaseWrapper:
-    """Create a thread's wrapper as Django does, and add a `Connector` if the thread is running code of a job."""
-    wrapper = type(connections).create_connection(connections, alias)
-    sessions = OPENED_BY.get()
-    if sessions is not None and wrapper.vendor == "postgresql":
-        Connector(wrapper, sessions)
-    return wrapper
+def enable_reuse(sessions: Sessions | None) -> None:
+    """Let the current thread take idle connections, before it runs sync code for the async job with `sessions`."""
+    if sessions is None or not IDLE_CONNECTIONS.is_enabled:
+        return
+    for wrapper in connections.all():
+        if wrapper.vendor == "postgresql" and not hasattr(wrapper, CONNECTOR):
+            Connector(wrapper, sessions)
 
 
 def release_connections() -> None:
