@@ -19,7 +19,7 @@ release = version = django_pgqueue.__version__
 copyright = "the authors of django_pgqueue"
 language = "en"
 
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx_copybutton"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_copybutton"]
 exclude_patterns = ["evidence"]
 
 myst_heading_anchors = 4

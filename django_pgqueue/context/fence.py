@@ -188,7 +188,7 @@ def _wait_before_retry(holding: Holding, error: Exception) -> None:
 
 
 @contextmanager
-def fencing(holding: Holding) -> Iterator[None]:
+def fence_block(holding: Holding) -> Iterator[None]:
     """Implement `JobContext.fence()`."""
     with fenced(holding, Action.FENCE):
         yield

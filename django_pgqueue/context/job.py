@@ -16,7 +16,7 @@ from ..headers import decode_headers
 from ..holding import Holding
 from ..progress import reported
 from .effects import having, once, save
-from .fence import Block, Completion, completing, fencing, run_cancellable
+from .fence import Block, Completion, completing, fence_block, run_cancellable
 from .rows import rows_of
 
 P = ParamSpec("P")
@@ -164,7 +164,7 @@ class JobContext(TaskContext):
             JobTimeout: If the job times out while waiting for the database.
             Snooze: If the worker starts to shut down while waiting for the database.
         """
-        return Block(lambda: fencing(self.holding))
+        return Block(lambda: fence_block(self.holding))
 
     def complete(self, result: Any = None) -> Block[Completion]:
         """Return a transaction that also marks the job as done when it commits.

@@ -273,7 +273,7 @@ def get_server_user() -> str | None:
     """Return an existing unprivileged account to run PostgreSQL as, or None if this process is not root."""
     if os.geteuid() != 0:
         return None
-    for name in ("nobody", "postgres"):
+    for name in ("postgres", "nobody"):
         with suppress(KeyError):
             return pwd.getpwnam(name).pw_name
     raise NoServer("PostgreSQL cannot run as root, and there is no account named 'nobody' or 'postgres'")
