@@ -6,6 +6,7 @@ import random
 import time
 from collections.abc import Sequence
 from itertools import islice, takewhile
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from django.db import DatabaseError, connections
@@ -200,21 +201,21 @@ class Claimer:
 
 
 class ExpiredJob(NamedTuple):
-    """A job that waits to be reclaimed. It needs isolation if it has lost two leases, including the expired one."""
+    """A job that waits to be reclaimed."""
 
     key: Key
-    needs_isolation: bool
+    needs_isolation: bool  # The job has lost two leases, including the expired one.
+    is_last_attempt: bool  # Reclaiming the job starts its last attempt.
 
 
 class Reclaimer:
-    """Finds jobs whose lease has expired, and reclaims them as slots become free.
+    """Finds jobs whose lease has expired, and reclaims them as the worker has capacity.
 
     A scan reads all running jobs, so it runs only every few seconds and its result is kept. The loop claims no
     ready jobs while `has_reclaimable_jobs` is true, so that a full queue cannot delay recovery.
 
     A job that has lost two leases may be what kills its workers, or may only have been running next to such a
     job. A worker holds one of these jobs at a time, so that only the crashing job uses up its attempts.
-    Expired jobs are never prefetched, or a second crash could put hundreds of unstarted jobs into isolation.
     """
 
     def __init__(self, settings: WorkerSettings, registry: Registry, selection: Selection) -> None:
@@ -242,12 +243,18 @@ class Reclaimer:
             self._expired = self._classify(keys)
         self._needs_rescan = False
 
-    def reclaim(self, free_slots: int) -> list[Lease]:
+    def reclaim(self, size: ClaimSize) -> list[Lease]:
         """Reclaim the next batch of expired jobs. Raises DatabaseError instead of waiting for a table lock."""
         jobs = self._get_next_batch()
-        if not jobs or not free_slots:
+        if not jobs:
             return []
-        limit = 1 if jobs[0].needs_isolation else free_slots
+        limit = size.limit
+        if jobs[0].needs_isolation:
+            limit = min(size.free_slots, 1)
+        elif jobs[0].is_last_attempt:
+            limit = size.free_slots
+        if not limit:
+            return []
         leases = self._reclaim_rows([job.key for job in jobs], limit)
         handled_ids = {lease.job_id for lease in leases}
         if len(leases) < min(limit, len(jobs)):
@@ -274,7 +281,7 @@ class Reclaimer:
 
     @property
     def has_reclaimable_jobs(self) -> bool:
-        """Whether an expired job is waiting only for a free slot."""
+        """Whether an expired job is waiting only for this worker to have capacity."""
         return bool(self._get_next_batch())
 
     @property
@@ -291,11 +298,12 @@ class Reclaimer:
         self._scan_at = min(self._scan_at, time.monotonic() + seconds)
 
     def _get_next_batch(self) -> list[ExpiredJob]:
-        """Return the next jobs that may be reclaimed now. Either all of them need isolation or none does."""
+        """Return the next jobs that may be reclaimed now and that have the same restrictions."""
         jobs = self._expired
         if self._isolated_lease in self._registry:
             jobs = [job for job in jobs if not job.needs_isolation]
-        batch = takewhile(lambda job: job.needs_isolation == jobs[0].needs_isolation, jobs)
+        get_restrictions = attrgetter("needs_isolation", "is_last_attempt")
+        batch = takewhile(lambda job: get_restrictions(job) == get_restrictions(jobs[0]), jobs)
         return list(islice(batch, MAX_RECLAIM_CANDIDATES))
 
     def _classify(self, keys: Sequence[Key]) -> list[ExpiredJob]:
@@ -304,15 +312,16 @@ class Reclaimer:
         sql = """
             SELECT j.id,
                    j.attempts > 1 AND (SELECT count(*) > 0 FROM django_pgqueue_failure AS f
-                                       WHERE f.job_id = j.id AND f.kind = 'lease_expired') AS needs_isolation
+                                       WHERE f.job_id = j.id AND f.kind = 'lease_expired') AS needs_isolation,
+                   j.attempts >= j.max_attempts - 1 AS is_last_attempt
             FROM django_pgqueue_job AS j WHERE j.id = ANY (%s::bigint[])
-            ORDER BY j.priority DESC, needs_isolation, j.id
+            ORDER BY j.priority DESC, needs_isolation, is_last_attempt DESC, j.id
         """
         keys_by_id = {key[0]: key for key in keys}
         using = self._settings.using
         with patience(using), connections[using].cursor() as cursor:
             cursor.execute(sql, [list(keys_by_id)])
-            return [ExpiredJob(keys_by_id[job_id], isolate) for job_id, isolate in cursor.fetchall()]
+            return [ExpiredJob(keys_by_id[job_id], *flags) for job_id, *flags in cursor.fetchall()]
 
     def _reclaim_rows(self, keys: Sequence[Key], limit: int) -> list[Lease]:
         settings = self._settings

@@ -236,9 +236,14 @@ class Cycle:
             self._registry.end(holding, ending)
 
     def _scan_for_expired_jobs(self) -> None:
-        if not self._stopping.is_set():
-            with self._skip_if_locked():
-                self._reclaimer.scan_if_due()
+        if self._stopping.is_set():
+            return
+        was_recovering = self._reclaimer.has_reclaimable_jobs
+        with self._skip_if_locked():
+            self._reclaimer.scan_if_due()
+        if self._reclaimer.has_reclaimable_jobs and not was_recovering:
+            # One of the first jobs may have caused the crash. If it crashes again, few others should lose a lease.
+            self._room.reset_prefetch()
 
     def _reclaim(self) -> bool:
         """Reclaim and start expired jobs, and return whether there were any.
@@ -250,7 +255,7 @@ class Cycle:
         sent_at = uptime()
         leases: list[Lease] = []
         with self._skip_if_locked():
-            leases = self._reclaimer.reclaim(self._get_claim_size().free_slots)
+            leases = self._reclaimer.reclaim(self._get_claim_size())
         self._start(leases, sent_at)
         if not self._reclaimer.has_reclaimable_jobs:
             self.service.woken.set()  # Ready jobs can be claimed again.

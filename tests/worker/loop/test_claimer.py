@@ -16,6 +16,7 @@ from django_pgqueue.lease import Lease
 from django_pgqueue.outcomes import Ending
 from django_pgqueue.worker.loop.claimer import Claimer
 from django_pgqueue.worker.loop.registry import Registry
+from django_pgqueue.worker.loop.room import ClaimSize
 from django_pgqueue.worker.running.unknown import UnknownTasks
 from django_pgqueue.worker.settings import WorkerSettings
 from tests.processes.stage import Stage
@@ -98,9 +99,9 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return clock
 
 
-def reclaim(claimer: Claimer, free_slots: int = 5) -> list[Lease]:
+def reclaim(claimer: Claimer, free_slots: int = 5, limit: int = 5) -> list[Lease]:
     claimer.reclaimer.scan_if_due()
-    return claimer.reclaimer.reclaim(free_slots)
+    return claimer.reclaimer.reclaim(ClaimSize(limit, free_slots))
 
 
 def takes(claimer: Claimer, clock: Clock, *, after: float) -> bool:
@@ -188,7 +189,7 @@ def test_one_scan_supplies_many_reclaims_in_priority_order(monkeypatch, clock) -
     claimer = a_claimer(monkeypatch)
     assert not reclaim(claimer, free_slots=0)
     clock.now += 1
-    batches = [reclaim(claimer, free_slots=2) for _ in range(5)]
+    batches = [reclaim(claimer, free_slots=0, limit=2) for _ in range(5)]
     assert [lease.job_id for batch in batches for lease in batch] == [urgent_id, *job_ids]
     assert claimer.reclaimer.is_idle
 
