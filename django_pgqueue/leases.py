@@ -37,18 +37,18 @@ _IN_QUEUE_AFTER_CURSOR = RawSQL(
     (),
     output_field=BooleanField(),
 )
+# COALESCE hides this condition from the planner, which would otherwise expect no rows and sort the whole queue.
 _NOT_SKIPPED = RawSQL(
-    "django_pgqueue_job.id <> ALL (%%(skip_ids)s::bigint[])"
-    " AND django_pgqueue_job.task <> ALL (%%(skip_tasks)s::text[])",
+    "COALESCE(django_pgqueue_job.id <> ALL (%%(skip_ids)s::bigint[])"
+    " AND django_pgqueue_job.task <> ALL (%%(skip_tasks)s::text[]), true)",
     (),
     output_field=BooleanField(),
 )
-# Added only when needed: a prepared statement with this condition is planned for few rows and sorts the queue.
 _IN_ONLY_IDS = RawSQL(
     "django_pgqueue_job.id = ANY (%%(only_ids)s::bigint[])", (), output_field=BooleanField()
 )
 # The compiled candidates queries. Compiling one takes longer than running it.
-_candidates_sql: dict[tuple[str, bool], str] = {}
+_candidates_sql: dict[tuple[str, ...], str] = {}
 
 
 def claim(
@@ -102,13 +102,18 @@ def claim(
         "skip_ids": list(skip_ids),
         "skip_tasks": list(skip_tasks),
     }
-    cache_key = using, only_ids is None
+    conditions = [_IN_QUEUE_AFTER_CURSOR]
+    if skip_ids or skip_tasks:
+        conditions.append(_NOT_SKIPPED)
+    if only_ids is not None:
+        conditions.append(_IN_ONLY_IDS)
+    cache_key = (using, *(condition.sql for condition in conditions))
+
     with transaction.atomic(using=using, savepoint=False):
         if cache_key not in _candidates_sql:
-            jobs = Job.objects.using(using).claimable().filter(_IN_QUEUE_AFTER_CURSOR, _NOT_SKIPPED)
-            if only_ids is not None:
-                jobs = jobs.filter(_IN_ONLY_IDS)
-            jobs = jobs.select_for_update(skip_locked=True)
+            jobs = (
+                Job.objects.using(using).claimable().filter(*conditions).select_for_update(skip_locked=True)
+            )
             _candidates_sql[cache_key] = _compile(jobs.values("id", "attempts", "max_attempts"))
         # LATERAL scans the index pgqueue_job_ready once per queue. Without MATERIALIZED, a plan based on stale
         # statistics can repeat the scan and exceed the limit. ARRAY() makes the UPDATE use the primary key.

@@ -180,6 +180,15 @@ def test_a_claim_after_a_position_asks_the_index_for_queue_and_position(kept, me
 
 
 @ways
+def test_claim_that_skips_a_task_does_not_sort_the_queue(kept):
+    plan = plan_of(
+        lambda: leases.claim(worker="w", queues=["default"], skip_tasks=["x"], using=BIG), kept=kept
+    )
+    assert plan.rows == 1
+    assert plan.buffers <= 30, plan
+
+
+@ways
 def test_an_idle_claim_costs_a_few_buffers_per_queue(kept, measured):
     """Report 140."""
     queues = [f"empty-{number}" for number in range(10)]
