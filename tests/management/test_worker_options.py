@@ -15,6 +15,7 @@ from django_pgqueue.management.worker_options import worker_settings
 NONSENSE = {
     "--concurrency": ["0", "-1", "1.5", "abc", "", "nan", str(10**12), "1e3"],
     "--max-tasks": ["0", "-1", "1.5", "abc", "", "nan", str(10**12)],
+    "--prefetch": ["-1", "1.5", "abc", "", "nan", str(10**12)],
     "--max-memory": ["0", "-1", "1.5", "abc", "", "nan", "10", str(10**12)],
     "--max-tasks-per-child": ["0", "-1", "1.5", "abc", "", "nan", str(10**12), "100"],
     "--lease": ["0", "-1", "abc", "", "nan", "inf", str(10**12), "0.01"],

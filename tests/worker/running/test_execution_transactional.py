@@ -138,7 +138,8 @@ def test_a_body_whose_job_has_moved_on_is_not_run_and_leaves_one_record():
 
 def test_nobody_reclaims_a_job_while_its_transactional_body_runs():
     job_id = int(charge.enqueue("1").id)
-    holding = holding_of(claim_one("A", lease=timedelta(milliseconds=1)))
+    holding = holding_of(claim_one("A"))
+    expire(job_id)
     with transaction.atomic():
         Job.objects.select_for_update().get(pk=job_id)
         assert InThread(lambda: leases.reclaim(worker="B")).result() == []
