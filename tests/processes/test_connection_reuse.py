@@ -23,7 +23,6 @@ def run(stage: Stage, task: str, *args: object) -> Any:
 def test_sync_and_async_jobs_share_connections_and_replace_terminated_ones(stage: Stage, pool: str) -> None:
     worker = stage.worker(*FLAGS, "--pool", pool)
     tasks = ["touch_two_databases", "atouch_two_databases"]
-    run(stage, tasks[1])  # The worker learns that the async task uses the database.
     pids = run(stage, tasks[0])
     assert [run(stage, task) for task in tasks * 2] == [pids] * 4
     for task in tasks:
@@ -33,7 +32,6 @@ def test_sync_and_async_jobs_share_connections_and_replace_terminated_ones(stage
 
 def test_async_job_gets_reset_connection_with_its_own_name(stage: Stage) -> None:
     worker = stage.worker(*FLAGS)
-    run(stage, "achange_search_path")
     first = run(stage, "change_search_path")
     for how in ("sync_to_async", "to_thread") * 2:
         assert run(stage, "achange_search_path", how) == {**first, "name": f"pgqueue {worker.id} job"}
@@ -44,7 +42,7 @@ def test_async_job_gets_reset_connection_with_its_own_name(stage: Stage) -> None
 def test_idle_worker_closes_job_connections(stage: Stage, pool: str) -> None:
     settings = {"database": {"CONN_MAX_AGE": None}}
     worker = stage.worker(*FLAGS, "--pool", pool, faults="short-idle-timeout", settings=settings)
-    for task in ("change_search_path", "achange_search_path", "achange_search_path"):
+    for task in ("change_search_path", "achange_search_path"):
         run(stage, task)
         stage.wait(lambda: not stage.sessions(worker, "job"), "the idle connection is closed")
 

@@ -35,7 +35,7 @@ from ...tasks import PgTask
 from ...tracebacks import get_builtin_attribute
 from .finding import Finder, Unfound
 from .giving_way import found_no_session, given_way, put_off_unopened
-from .kept import enable_reuse
+from .kept import IDLE_CONNECTIONS, enable_reuse
 from .unknown import UnknownTasks, put_off, say_why
 from .unwinding import unwind
 
@@ -60,8 +60,8 @@ class Execution:
         self._on_options = on_options
         self._finder = Finder(options, on_options=on_options)
         self._async: dict[str, bool] = {}
-        # Reusing a connection costs an async job a thread, so it is done only for tasks that have used the database.
-        self._async_database_tasks: set[str] = set()
+        # Reusing a connection costs an async job a thread, so it is skipped for tasks whose jobs have never connected.
+        self._uses_database: dict[str, bool] = {}
         # The functions of tasks whose jobs need nothing but a call, by path.
         self._functions: dict[str, Callable[..., Any]] = {}
         # Whether anybody hears that an attempt begins; None: not known, and asked for each. The loop asks for a batch.
@@ -133,7 +133,7 @@ class Execution:
 
     async def _aattempt(self, holding: Holding) -> Ending | None:
         try:
-            if holding.lease.task in self._async_database_tasks:
+            if IDLE_CONNECTIONS.is_enabled and self._uses_database.get(holding.lease.task, True):
                 await sync_to_async(enable_reuse)(holding.sessions)
             # A receiver may use the database, which Django refuses on an event loop.
             if is_start_received():
@@ -145,7 +145,9 @@ class Execution:
             return self._after(error, holding)
         finally:
             if holding.sessions is not None and not holding.sessions.is_unopened:
-                self._async_database_tasks.add(holding.lease.task)
+                self._uses_database[holding.lease.task] = True
+            else:
+                self._uses_database.setdefault(holding.lease.task, False)
 
     def _begin(self, holding: Holding) -> Task:
         OPENED_BY.set(holding.sessions)
