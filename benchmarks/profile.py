@@ -204,7 +204,7 @@ def main() -> None:
     """Profile each load, and write the page."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.profile", description=__doc__)
     parser.add_argument("--jobs", type=int, default=200_000, help="in each drain (default: 200,000)")
-    parser.add_argument("--output", type=Path, default=ROOT / "docs" / "profile.md")
+    parser.add_argument("--output", type=Path, default=ROOT / "benchmarks" / "profile.md")
     given = parser.parse_args()
     bench = Bench(server_url(), QUICK)
     profiles = {name: profile(bench, load, given.jobs) for name, load in (PLAIN | OTHERS).items()}

@@ -1,4 +1,4 @@
-"""python -m benchmarks.quoted: writes what docs/benchmarks.json says into docs/benchmarks.md and into other pages."""
+"""python -m benchmarks.quoted: update the documentation's figures from benchmarks/benchmarks.json."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .project import ROOT
 from .report import markdown, table
 from .results import Results, number
 
-RESULTS = ROOT / "docs" / "benchmarks.json"
+RESULTS = ROOT / "benchmarks" / "benchmarks.json"
 MARKED = re.compile(r"(?<=<!-- table: python -m benchmarks\.quoted -->\n\n)(?:\|.*\n)+")
 PICKUP = "pickup/from the return of `enqueue()`"
 README = {

@@ -170,9 +170,9 @@ def test_the_sdist_is_small_and_holds_the_tests(built: Path) -> None:
     assert {"tests/test_package.py", "testproject/settings.py", "django_pgqueue/py.typed"} <= names
     assert not [name for name in names if name.startswith((".pgdata", ".shop", ".venv", ".git/"))]
     assert sdist.stat().st_size < 1_400_000
-    # Of that, nothing is data that has slipped in: large are the evidence of the lab and the translations.
+    # Only the translations may be large.
     large = {name for name, size in sizes.items() if size > 60_000 and not name.startswith(f"{LOCALE}/")}
-    assert large == {"docs/evidence/postgresql-18.json"}
+    assert large == set()
 
 
 def test_the_version_is_one() -> None:

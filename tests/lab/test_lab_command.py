@@ -15,7 +15,7 @@ from django_pgqueue.lab.evidence import SCHEMA
 from django_pgqueue.lab.scenarios import ALL
 from tests.lab.runs import ROOT, Run, dsn, exists, lab_command
 
-COMMITTED = ROOT / "docs" / "evidence" / "postgresql-18.json"
+COMMITTED = ROOT / "docs" / "evidence"
 # Tables of the lab and of the queue, all of which the scenarios fill.
 TAKEN = ["django_pgqueue_job", "lab_article_effect", "lab_article_job", "lab_effects"]
 QUICK = "skip-locked,stale-completion,late-completion,stale-writes"
@@ -144,16 +144,6 @@ def test_new_evidence_and_the_committed_one_follow_the_schema(lab: Callable[...,
     schema = json.loads(SCHEMA.read_text())
     validator = jsonschema.Draft202012Validator
     validator.check_schema(schema)
-    committed = [json.loads(path.read_text()) for path in COMMITTED.parent.glob("*.json")]
+    committed = [json.loads(path.read_text()) for path in COMMITTED.glob("*.json")]
     for evidence in (*committed, lab("--only", "skip-locked,server-restart").evidence):
         assert [error.message for error in validator(schema).iter_errors(evidence)] == []
-
-
-def test_the_committed_evidence_is_of_a_whole_run_that_passed() -> None:
-    committed = json.loads(COMMITTED.read_text())
-    assert committed["verdict"] == "passed"
-    assert committed["environment"]["postgresql"].startswith("18.")
-    assert {scenario["verdict"] for scenario in committed["scenarios"]} == {"passed"}
-    assert [scenario["name"] for scenario in committed["scenarios"]] == [
-        scenario.name for scenario in ALL if scenario.by_default
-    ]
