@@ -28,6 +28,7 @@ from .tracer import traced
 if TYPE_CHECKING:
     from .enqueueing import Enqueued, Link, Many, Request
     from .flows import Flow
+    from .outcomes import Reply
     from .results import FlowResults
 
 Made = TypeVar("Made")
@@ -234,6 +235,21 @@ class PgQueueBackend(BaseTaskBackend):
         if found is None:
             raise TaskResultDoesNotExist(result_id)
         return result_of(*found)
+
+    def cancel(self, result: TaskResult, *, force: bool = False, by: str = "") -> Reply:
+        """Cancel a job on behalf of `JobResult.cancel()`.
+
+        Args:
+            result: The job's result.
+            force: Interrupt a running job, as a timeout does.
+            by: The actor to record in the job's events.
+
+        Returns:
+            A `Reply` that says what was done, or why the job could not be cancelled.
+        """
+        from .operations import cancel  # imports models
+
+        return cancel(result, force=force, by=by)
 
     def _find(self, job_id: int) -> tuple[Any, ...] | None:
         """Return the arguments of `result_of`: a job and its failures."""

@@ -10,15 +10,20 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.utils.asyncio import async_unsafe
+from django.utils.module_loading import import_string
 
 from .compat import TaskResult, TaskResultDoesNotExist, task_backends
+from .conf import BACKEND_PATH
 from .database import queue_database
 from .headers import shown
 from .models import Job
-from .outcomes import GONE, LOCK_WAIT, Reply, cancel
 from .progress import Progress
 from .states import as_id
 from .watching import Watch
+
+if TYPE_CHECKING:
+    from .backend import PgQueueBackend
+    from .outcomes import Reply
 
 R_co = TypeVar("R_co", covariant=True)
 
@@ -76,14 +81,16 @@ class JobResult(TaskResult, Generic[R_co]):
 
     @async_unsafe("In async code write `await result.acancel()`, not `result.cancel()`.")
     def cancel(self, *, force: bool = False, by: str = "") -> Reply:
-        """Cancel the job, or ask it to stop if it is running; say in the reply which it was, or why neither.
+        """Cancel the job, or ask it to stop if it is running.
 
-        With `force` a running one is interrupted, as by a timeout. `by` is who did it, for the job's events.
+        Args:
+            force: Interrupt a running job, as a timeout does.
+            by: The actor to record in the job's events.
+
+        Returns:
+            A `Reply` that says what was done, or why the job could not be cancelled.
         """
-        job_id = as_id(self.id)
-        if job_id is None:
-            return GONE
-        return cancel(job_id, force=force, by=by, within=LOCK_WAIT, using=database_of(self))
+        return _get_queue_backend(self.backend).cancel(self, force=force, by=by)
 
     async def acancel(self, *, force: bool = False, by: str = "") -> Reply:
         """Do as `cancel`."""
@@ -122,3 +129,11 @@ def database_of(job: TaskResult | Job) -> str:
     """Return the alias of the database that holds a job, by its backend."""
     known = job.backend in task_backends
     return queue_database(getattr(task_backends[job.backend], "database", None) if known else None)
+
+
+def _get_queue_backend(alias: str) -> PgQueueBackend:
+    """Return the backend for `alias`, or a default one if the alias was removed or now names another queue."""
+    backend_class: type[PgQueueBackend] = import_string(BACKEND_PATH)
+    if alias in task_backends and isinstance(backend := task_backends[alias], backend_class):
+        return backend
+    return backend_class(alias, {})

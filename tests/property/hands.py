@@ -33,7 +33,7 @@ class Hands:
         self.name = name
         self.registry = Registry(threading.Event())
         announcer, apart = Announcer(name=name), SetApart(self.registry)
-        self.following = Following(using=USING, announcer=announcer)
+        self.following = Following(using=USING, send=announcer.send)
         self._admitting = Admitting(using=USING)
         self._claimer = Claimer(settings, self.registry, UnknownTasks())
         self._exchange = Exchange(

@@ -32,7 +32,7 @@ def worker_with(held: list[Lease]) -> Callable[[int], int]:
 
     Each round counts the jobs that it has released.
     """
-    following = Following(using="default", announcer=None)  # type: ignore[arg-type]  # nothing is cancelled here
+    following = Following(using="default", send=None)  # type: ignore[arg-type]  # nothing is cancelled here
 
     def exchange(endings: list[Ending]) -> int:
         asked = following.due(endings)

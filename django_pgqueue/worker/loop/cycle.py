@@ -70,7 +70,7 @@ class Cycle:
         self._stopping = stopping
         self._hurry = hurry  # upkeep, about jobs of that state
         self._admitting = Admitting(using=settings.using)
-        self._following = Following(using=settings.using, announcer=announcer)
+        self._following = Following(using=settings.using, send=announcer.send)
         self._claimer = Claimer(settings, registry, execution.unknown)
         self._reclaimer = self._claimer.reclaimer
         self._cancelling = Cancelling(using=settings.using, registry=registry, pool=pool)

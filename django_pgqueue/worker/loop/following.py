@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -13,7 +13,6 @@ from ...outcomes import Ending, Settled
 from ...outcomes.dependents import TURN, Released, follow, release
 from ...states import State, Verdict
 from ...upkeep.flows import tell_doomed
-from ..services.announcer import Announcer
 
 
 class Asked(NamedTuple):
@@ -30,9 +29,9 @@ class Following:
     in its own transaction, and whoever commits last sees both in the next one. Used by the loop only.
     """
 
-    def __init__(self, *, using: str, announcer: Announcer) -> None:
+    def __init__(self, *, using: str, send: Callable[[Callable[[], None]], None]) -> None:
         self._using = using
-        self._announcer = announcer
+        self._send = send
         self._ended: dict[int, None] = {}  # done, as was found only after the exchange
         self._children: dict[int, None] = {}  # to be looked at once more
         self._lost: dict[int, None] = {}  # failed or cancelled
@@ -88,7 +87,7 @@ class Following:
             for job_id in lost:
                 del self._lost[job_id]
             if cancelled:
-                self._announcer.send(partial(tell_doomed, cancelled, using=self._using))
+                self._send(partial(tell_doomed, cancelled, using=self._using))
 
     @property
     def is_owed(self) -> bool:

@@ -29,7 +29,7 @@ class Stage:
             using="default",
             registry=self.registry,
             apart=SetApart(self.registry),
-            following=Following(using="default", announcer=announcer),
+            following=Following(using="default", send=announcer.send),
             announcer=announcer,
         )
 

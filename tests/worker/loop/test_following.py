@@ -25,7 +25,7 @@ def plain() -> None:
 
 @pytest.fixture
 def following() -> Following:
-    return Following(using="default", announcer=Announcer(name="test"))
+    return Following(using="default", send=Announcer(name="test").send)
 
 
 def exchange(following: Following, *endings: Ending) -> Released | None:
