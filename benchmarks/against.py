@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 from dataclasses import dataclass
 
-from django_pgqueue.lab.waiting import Unreached
+from testproject.lab.waiting import Unreached
 
 from .bars import LIMITS
 from .bench import Bench

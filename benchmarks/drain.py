@@ -10,8 +10,8 @@ from datetime import datetime, timedelta
 
 import psycopg
 
-from django_pgqueue.lab.processes import Process
-from django_pgqueue.lab.waiting import until
+from testproject.lab.processes import Process
+from testproject.lab.waiting import until
 
 from . import cpu
 from .project import Project

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from django_pgqueue.lab.waiting import until
+from testproject.lab.waiting import until
 
 from .adapters import JobsOfFlows
 from .bench import Bench

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from django_pgqueue.lab.waiting import until
+from testproject.lab.waiting import until
 
 from .bench import Bench
 from .drain import DRAIN_WITHIN, LOOK_EVERY

@@ -11,8 +11,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from django_pgqueue.lab.processes import Process
-from django_pgqueue.lab.waiting import Unreached
+from testproject.lab.processes import Process
+from testproject.lab.waiting import Unreached
 
 from .server import WORK
 

@@ -6,7 +6,7 @@ import threading
 import time
 from datetime import timedelta
 
-from django_pgqueue.lab.waiting import until
+from testproject.lab.waiting import until
 
 from .bench import Bench
 from .drain import drain

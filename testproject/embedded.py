@@ -18,8 +18,8 @@ from urllib.parse import quote
 
 from django.core.exceptions import ImproperlyConfigured
 
-from django_pgqueue.lab.programs import major_version, programs_here
-from django_pgqueue.lab.servers import (
+from testproject.lab.programs import major_version, programs_here
+from testproject.lab.servers import (
     Server,
     get_runnable_programs,
     get_server_user,
@@ -27,7 +27,7 @@ from django_pgqueue.lab.servers import (
     pop_libpq_variables,
     prepare_data_parent,
 )
-from django_pgqueue.lab.target import NoServer
+from testproject.lab.target import NoServer
 
 PROGRAMS_MISSING = (
     "PGQUEUE_DATABASE_URL is not set, and PostgreSQL 15 or newer is not installed. Install it"

@@ -50,6 +50,7 @@ INSTALLED_APPS = [
     *(["django_tasks"] if find_spec("django_tasks") and django.VERSION < (6, 0) else []),
     "django_pgqueue",
     "testproject.shop",
+    "testproject.lab",
 ]
 
 TASKS = {

@@ -14,9 +14,9 @@ from django.db import connection, connections
 from django.db.backends.postgresql.creation import DatabaseCreation
 from django.test import TransactionTestCase
 
-from django_pgqueue.lab.processes import WorkerProcess
 from django_pgqueue.lease import Lease
 from testproject import MANAGE
+from testproject.lab.processes import WorkerProcess
 from tests.databases import address_of, names_of_databases, number_of_its_own
 from tests.processes.stage import Stage
 from tests.races.tools import claim_one, new_job

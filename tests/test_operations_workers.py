@@ -11,12 +11,12 @@ from django.utils import timezone
 
 from django_pgqueue import operations, task
 from django_pgqueue.conf import Options
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.numbers.workers import Health
 from django_pgqueue.sql.numbers import WORKERS
 from django_pgqueue.worker.settings import WorkerSettings
 from django_pgqueue.worker.worker import Worker as RunningWorker
+from testproject.lab.waiting import until
 from tests.races.tools import PATIENCE, InThread
 
 pytestmark = pytest.mark.django_db(transaction=True)

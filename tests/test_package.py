@@ -111,7 +111,7 @@ def is_empty(value: object) -> bool:
 
 
 def test_every_public_object_has_a_docstring() -> None:
-    skipped = ("django_pgqueue.migrations.", "django_pgqueue.admin.", "django_pgqueue.lab.")
+    skipped = ("django_pgqueue.migrations.", "django_pgqueue.admin.")
     silent = [
         name
         for name, value in public_objects()

@@ -14,10 +14,10 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue import leases, outcomes
 from django_pgqueue.compat import task_backends
 from django_pgqueue.holding import Holding
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.outcomes import Ending
 from django_pgqueue.progress import MAX_NOTE, Progress, progress_of, reported
 from django_pgqueue.worker.services.heartbeat import Heartbeat
+from testproject.lab.waiting import until
 from tests.context.holding import beating, context_of
 from tests.races.tools import PATIENCE, claim_one, new_job, new_jobs, reclaimed, row, session
 

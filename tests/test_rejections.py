@@ -11,10 +11,10 @@ import pytest
 from django.db import connection, transaction
 
 from django_pgqueue import LeaseLost, leases, outcomes, task
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.models import Job, Rejection
 from django_pgqueue.signals import completion_rejected, lease_lost
 from django_pgqueue.states import Verdict
+from testproject.lab.waiting import until
 from tests.context.holding import MOVES, beating, context_of, holding_of
 from tests.outcomes.writes import WRITES as PLAIN_WRITES
 from tests.outcomes.writes import (

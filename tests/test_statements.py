@@ -14,12 +14,12 @@ from django_pgqueue.compat import Task
 from django_pgqueue.conf import Options
 from django_pgqueue.connections import adopt, keep_statements
 from django_pgqueue.faults import is_conflict, retry_conflicts
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.statements import is_outdated
 from django_pgqueue.worker.running import giving_way
 from django_pgqueue.worker.settings import WorkerSettings
 from django_pgqueue.worker.worker import Worker
+from testproject.lab.waiting import until
 from tests.processes.stage import Stage
 from tests.races.tools import PATIENCE, InThread
 

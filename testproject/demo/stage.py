@@ -8,9 +8,9 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Self
 
-from django_pgqueue.lab.processes import Process, WorkerProcess
-from django_pgqueue.lab.waiting import Unreached, until
 from testproject import MANAGE
+from testproject.lab.processes import Process, WorkerProcess
+from testproject.lab.waiting import Unreached, until
 
 from .limits import DemoFailed, undisturbed
 

@@ -12,9 +12,9 @@ import pytest
 from django_pgqueue import outcomes
 from django_pgqueue.context import JobContext
 from django_pgqueue.holding import Holding
-from django_pgqueue.lab.article_worker import CLAIM, EFFECT, FENCED, RENEW, UNFENCED
-from django_pgqueue.lab.scenarios.article_sql import ATTEMPT_SCHEMA, ONE_JOB
-from django_pgqueue.lab.waiting import until
+from testproject.lab.article_worker import CLAIM, EFFECT, FENCED, RENEW, UNFENCED
+from testproject.lab.scenarios.article_sql import ATTEMPT_SCHEMA, ONE_JOB
+from testproject.lab.waiting import until
 from tests.races.tools import PATIENCE, claim_one, new_job, new_jobs, only_rejection, reclaimed, row, session
 
 pytestmark = pytest.mark.django_db(transaction=True)

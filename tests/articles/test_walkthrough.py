@@ -12,9 +12,9 @@ from django.db.models.functions import Now
 
 from django_pgqueue import leases, outcomes, upkeep
 from django_pgqueue.exceptions import LeaseLost
-from django_pgqueue.lab.scenarios.article_sql import GENERATION_CLAIM, GENERATION_COMPLETE
 from django_pgqueue.models import Job, Rejection
 from django_pgqueue.states import Verdict
+from testproject.lab.scenarios.article_sql import GENERATION_CLAIM, GENERATION_COMPLETE
 from testproject.shop.models import Order, Receipt
 from tests.races.tools import (
     backend_pid,

@@ -12,11 +12,11 @@ from django.db import connection, connections
 from django_pgqueue import outcomes, upkeep
 from django_pgqueue.context import JobContext
 from django_pgqueue.holding import Holding, uptime
-from django_pgqueue.lab.proxy import Proxy, Trap
-from django_pgqueue.lab.target import Target
 from django_pgqueue.lease import Lease
 from django_pgqueue.models import Job
 from django_pgqueue.worker.services.heartbeat import Heartbeat
+from testproject.lab.proxy import Proxy, Trap
+from testproject.lab.target import Target
 from tests.races.tools import PATIENCE, expire, reclaimed
 
 BEAT_SECONDS = 0.05

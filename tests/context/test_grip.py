@@ -11,9 +11,9 @@ from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import LeaseLost, leases, task
 from django_pgqueue.context.grip import MOST_CONFLICTS
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.models import Event, Failure, Job, Rejection
 from django_pgqueue.outcomes import own
+from testproject.lab.waiting import until
 from testproject.shop.models import Order
 from tests.context.holding import beating, conflicting, context_of
 from tests.races.tools import (

@@ -8,8 +8,8 @@ from django.db import transaction
 
 from django_pgqueue import JobCancelled, LeaseLost, leases, outcomes
 from django_pgqueue.holding import uptime
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.models import Job, Rejection
+from testproject.lab.waiting import until
 from tests.context.holding import beating, context_of
 from tests.races.tools import PATIENCE, claim_one, new_job, reclaimed, row
 

@@ -6,8 +6,8 @@ from contextlib import closing
 import psycopg
 import pytest
 
-from django_pgqueue.lab.proxy import Proxy
-from django_pgqueue.lab.target import configured
+from testproject.lab.proxy import Proxy
+from testproject.lab.target import configured
 
 
 @pytest.mark.django_db

@@ -11,8 +11,8 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from django_pgqueue.lab.evidence import SCHEMA
-from django_pgqueue.lab.scenarios import ALL
+from testproject.lab.evidence import SCHEMA
+from testproject.lab.scenarios import ALL
 from tests.lab.runs import ROOT, Run, dsn, exists, lab_command
 
 COMMITTED = ROOT / "docs" / "evidence"

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from django.core.management import CommandError, call_command
 
-from django_pgqueue.lab import runner
-from django_pgqueue.lab.scenario import Scenario
-from django_pgqueue.lab.stage import Stage
+from testproject.lab import runner
+from testproject.lab.scenario import Scenario
+from testproject.lab.stage import Stage
 from tests.lab.runs import exists
 
 pytestmark = pytest.mark.django_db

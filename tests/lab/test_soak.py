@@ -2,7 +2,7 @@
 
 import pytest
 
-from django_pgqueue.lab.scenarios.soak import LostLease, count_failures_per_crash, measure_reclaim_delay
+from testproject.lab.scenarios.soak import LostLease, count_failures_per_crash, measure_reclaim_delay
 
 LEASE = LostLease(1, 1, "owner", claimed_at=0, expired_at=10, recovered_at=20)
 EVERY_SECOND = range(30)

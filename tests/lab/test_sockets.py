@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from django_pgqueue.lab.sockets import folder_for, make_private
-from django_pgqueue.lab.target import NoServer
+from testproject.lab.sockets import folder_for, make_private
+from testproject.lab.target import NoServer
 
 ME = {"owner": os.geteuid(), "group": os.getegid()}
 

@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from django_pgqueue.lab.wire import Requests
+from testproject.lab.wire import Requests
 
 SSL = struct.pack("!II", 8, 80877103)
 STARTUP = struct.pack("!II", 8 + 9, 196608) + b"user\0a\0\0\0"

@@ -172,8 +172,6 @@ def test_all_output_is_translated_but_what_has_a_name(
         ("pgqueue_schedules 1 --sync", set()),
         ("pgqueue_status --timeout 0", set()),
         ("pgqueue_audit --database 1", {"default", "other"}),
-        ("pgqueue_lab --database 1", set()),
-        ("pgqueue_lab --seed 1x", {"x"}),
         ("runworker --backend 1", {"default"}),
         ("runworker --pool 1", set()),
         ("runworker --queue-name ,", set()),

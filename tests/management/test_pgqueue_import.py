@@ -23,10 +23,10 @@ from django.db.migrations.executor import MigrationExecutor
 from django.test import override_settings
 
 from django_pgqueue import task
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from testproject import MANAGE
+from testproject.lab.waiting import until
 from testproject.shop.tasks import echo, send_receipt, summarize_orders
 from tests.databases import address_of
 

@@ -17,8 +17,8 @@ from tempfile import TemporaryDirectory
 
 from psycopg.conninfo import conninfo_to_dict
 
-from django_pgqueue.lab.target import Target, disposable
 from testproject import embedded
+from testproject.lab.target import Target, disposable
 
 ROOT = Path(__file__).parents[2]
 # What depends on how it was installed; the README's command runs all.

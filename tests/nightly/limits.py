@@ -18,8 +18,8 @@ from urllib.parse import urlsplit
 
 from psycopg.conninfo import conninfo_to_dict
 
-from django_pgqueue.lab.target import Target, disposable
 from testproject import MANAGE, embedded
+from testproject.lab.target import Target, disposable
 from tests.processes.stage import Stage
 
 ROOT = Path(__file__).parents[2]

@@ -6,12 +6,12 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from django_pgqueue.lab.servers import Server
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.numbers.judging import Thresholds
 from django_pgqueue.numbers.problems import MANY_TRANSACTIONS, of_snapshot
 from django_pgqueue.numbers.values import Snapshot
 from django_pgqueue.sql.numbers import SNAPSHOT
+from testproject.lab.servers import Server
+from testproject.lab.waiting import until
 from tests.processes.server import throwaway_server
 
 NOW = datetime(2026, 3, 4, 5, 6, tzinfo=UTC)

@@ -11,11 +11,11 @@ from django.db import connection, transaction
 
 from django_pgqueue import JobContext, Snooze, chain, consumer, group, operations, outcomes, task, upkeep
 from django_pgqueue.exceptions import PrerequisiteFailed
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.models import Failure, Job, Prerequisite
 from django_pgqueue.outcomes.dependents import follow, release
 from django_pgqueue.retention import Rule
 from django_pgqueue.states import Kind, State, Verdict
+from testproject.lab.waiting import until
 from tests.races.tools import claim_one, expire, new_job, row, session
 from tests.worker.batches import run_worker
 

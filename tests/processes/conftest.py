@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from django_pgqueue.lab.proxy import Proxy
-from django_pgqueue.lab.servers import Server
+from testproject.lab.proxy import Proxy
+from testproject.lab.servers import Server
 from tests.processes.server import throwaway_server
 from tests.processes.stage import Stage
 

@@ -8,8 +8,8 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from django_pgqueue.lab.servers import Server, get_server_user, make_shared_directory
 from testproject import MANAGE, embedded
+from testproject.lab.servers import Server, get_server_user, make_shared_directory
 
 
 @contextmanager

@@ -19,10 +19,10 @@ from typing import Any, cast
 import psycopg
 from psycopg.rows import dict_row
 
-from django_pgqueue.lab.processes import Children
-from django_pgqueue.lab.processes import WorkerProcess as Worker
-from django_pgqueue.lab.waiting import until
 from testproject import MANAGE
+from testproject.lab.processes import Children
+from testproject.lab.processes import WorkerProcess as Worker
+from testproject.lab.waiting import until
 
 PATIENCE_SECONDS = 60.0  # whatever else the machine does
 

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from django_pgqueue.lab.proxy import Proxy
 from django_pgqueue.worker.running.kept import PING_AFTER_SECONDS
+from testproject.lab.proxy import Proxy
 from tests.processes.stage import Stage
 from tests.processes.test_darkness import behind
 

@@ -9,8 +9,8 @@ from itertools import product
 
 import pytest
 
-from django_pgqueue.lab.points import CLAIM, END
-from django_pgqueue.lab.proxy import Proxy
+from testproject.lab.points import CLAIM, END
+from testproject.lab.proxy import Proxy
 from tests.processes.stage import Stage, Worker
 
 ROLES = ("loop", "heartbeat", "upkeep")

@@ -10,9 +10,9 @@ import psycopg
 import pytest
 
 from django_pgqueue import leases
-from django_pgqueue.lab.points import CLAIM, END
-from django_pgqueue.lab.proxy import Proxy, Trap
-from django_pgqueue.lab.target import Target
+from testproject.lab.points import CLAIM, END
+from testproject.lab.proxy import Proxy, Trap
+from testproject.lab.target import Target
 from tests.processes.stage import Stage, Worker
 
 # Far more than a test takes: nothing here is recovered by waiting for a lease.

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from django_pgqueue.lab.servers import Server
 from django_pgqueue.worker.loop.outage import LONGEST_PAUSE_SECONDS
+from testproject.lab.servers import Server
 from tests.processes.server import throwaway_server
 from tests.processes.stage import Stage, Worker
 

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from django_pgqueue.lab.servers import Server
+from testproject.lab.servers import Server
 from tests.processes.stage import Stage, Worker
 
 pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])

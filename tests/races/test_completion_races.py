@@ -6,9 +6,9 @@ import pytest
 from django.db import transaction
 
 from django_pgqueue import leases, outcomes
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.states import Verdict
+from testproject.lab.waiting import until
 from tests.races.tools import (
     PATIENCE,
     InThread,

@@ -12,9 +12,9 @@ import psycopg
 from django.db import connection, transaction
 
 from django_pgqueue import leases, outcomes
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.lease import Lease
 from django_pgqueue.models import Job, Rejection
+from testproject.lab.waiting import until
 
 LONG = timedelta(seconds=30)
 PATIENCE = timedelta(seconds=60)

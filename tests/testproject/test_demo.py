@@ -16,11 +16,11 @@ import pytest
 from django.contrib.auth import authenticate
 from django.contrib.auth.hashers import check_password
 
-from django_pgqueue.lab.waiting import until
 from testproject import MANAGE
 from testproject.demo.cast import reset_demo_user
 from testproject.demo.limits import ending_within
 from testproject.demo.stage import Stage
+from testproject.lab.waiting import until
 
 WITHIN_SECONDS = 60
 

@@ -15,8 +15,8 @@ import psycopg
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from django_pgqueue.lab import programs, servers
 from testproject import embedded
+from testproject.lab import programs, servers
 
 ROOT = Path(__file__).resolve().parents[2]
 HOLD = """
@@ -180,7 +180,7 @@ def test_missing_programs_are_said_with_the_cure(folder, monkeypatch):
 def test_missing_programs_are_one_line_from_manage_py():
     without = (
         "import runpy, sys\n"
-        "from django_pgqueue.lab import programs\n"
+        "from testproject.lab import programs\n"
         "programs.programs_here = lambda: None\n"
         "sys.argv = ['manage.py', 'check']\n"
         "runpy.run_path('manage.py', run_name='__main__')\n"

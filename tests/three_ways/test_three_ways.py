@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 from django.db.models import F
 
-from django_pgqueue.lab.processes import ROOT, WorkerProcess
-from django_pgqueue.lab.waiting import pause
 from django_pgqueue.models import Job, Limit
 from django_pgqueue.states import State
 from django_pgqueue.testing import run_jobs
+from testproject.lab.processes import ROOT, WorkerProcess
+from testproject.lab.waiting import pause
 
 from . import cases, flows, policies  # noqa: F401  they fill the table
 from .table import CASES, finish, start

@@ -20,10 +20,10 @@ from tempfile import TemporaryDirectory
 import django
 from psycopg.conninfo import conninfo_to_dict
 
-from django_pgqueue.lab.processes import Children
-from django_pgqueue.lab.target import Target, disposable
-from django_pgqueue.lab.waiting import until
 from testproject import embedded
+from testproject.lab.processes import Children
+from testproject.lab.target import Target, disposable
+from testproject.lab.waiting import until
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]

@@ -18,9 +18,9 @@ from tempfile import TemporaryDirectory
 import django
 from psycopg.conninfo import conninfo_to_dict
 
-from django_pgqueue.lab.processes import Process
-from django_pgqueue.lab.target import Target, disposable
 from testproject import embedded
+from testproject.lab.processes import Process
+from testproject.lab.target import Target, disposable
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]

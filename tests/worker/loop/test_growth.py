@@ -9,12 +9,12 @@ import pytest
 
 from django_pgqueue import task
 from django_pgqueue.conf import Options
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.models import Event, Job
 from django_pgqueue.worker.loop import growth
 from django_pgqueue.worker.loop.growth import Growth
 from django_pgqueue.worker.settings import WorkerSettings
 from django_pgqueue.worker.worker import Worker
+from testproject.lab.waiting import until
 from tests.processes.stage import Stage
 from tests.races.tools import PATIENCE, InThread
 

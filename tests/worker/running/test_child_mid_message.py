@@ -9,7 +9,7 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from django_pgqueue.lab.waiting import pause
+from testproject.lab.waiting import pause
 from tests.processes.stage import Stage, Worker
 from tests.worker.tools import children, enqueue_behind_one, start_processes
 

@@ -15,13 +15,13 @@ from django.db import transaction
 from django_pgqueue import JobContext, outcomes, task
 from django_pgqueue.conf import read_options
 from django_pgqueue.holding import Holding
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.models import Job
 from django_pgqueue.outcomes import Ending
 from django_pgqueue.worker.running import coroutines
 from django_pgqueue.worker.running.coroutines import Coroutines
 from django_pgqueue.worker.running.execution import Execution
 from django_pgqueue.worker.running.pool import Reach
+from testproject.lab.waiting import until
 from testproject.shop.models import Order
 from tests.context.holding import holding_of
 from tests.races.tools import claim_one, new_job, row

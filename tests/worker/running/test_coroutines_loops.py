@@ -14,11 +14,11 @@ import pytest
 from asgiref.sync import sync_to_async
 
 from django_pgqueue.holding import Holding
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.outcomes import Ending
 from django_pgqueue.states import State
 from django_pgqueue.worker.running import coroutines, event_loop, pool
 from django_pgqueue.worker.running.coroutines import Coroutines
+from testproject.lab.waiting import until
 from tests.worker.held import claimed_from, hold
 
 Body = Callable[[], Awaitable[object]]

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from django_pgqueue.holding import Holding
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.outcomes import Ending
 from django_pgqueue.rejections import RECORDED
 from django_pgqueue.worker.running import child_process
@@ -22,6 +21,7 @@ from django_pgqueue.worker.running.messages import Result, Returned, Run, Word
 from django_pgqueue.worker.running.processes import ProcessPool
 from django_pgqueue.worker.running.spawn import Tally
 from django_pgqueue.worker.running.wear import Wear
+from testproject.lab.waiting import until
 from tests.worker.held import claimed_from, hold
 
 

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from django_pgqueue.holding import Holding
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.outcomes import Ending
 from django_pgqueue.worker.running.child_process import HOLDS_UP_SECONDS
 from django_pgqueue.worker.running.messages import Returned, Word
 from django_pgqueue.worker.running.processes import ProcessPool
 from django_pgqueue.worker.running.spawn import MOST_ENDS, Tally
+from testproject.lab.waiting import until
 from tests.processes.stage import Stage
 from tests.worker.held import claimed_from, hold
 from tests.worker.running.test_child_process import enqueue_together, reach_ahead, stop_and_leave_nothing

@@ -13,8 +13,8 @@ import pytest
 
 from django_pgqueue.exceptions import JobTimeout
 from django_pgqueue.holding import Holding
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.worker.running.threads import ThreadPool
+from testproject.lab.waiting import until
 from tests.processes.stage import Stage
 from tests.worker.held import hold, lease_of
 from tests.worker.tools import LONG, enqueue

@@ -5,8 +5,8 @@ from datetime import timedelta
 import pytest
 
 from django_pgqueue import leases, outcomes
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.models import Job, Rejection
+from testproject.lab.waiting import until
 from testproject.shop.models import Order
 from tests.context.holding import beating, context_of
 from tests.races.tools import (

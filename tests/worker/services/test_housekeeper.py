@@ -25,9 +25,9 @@ def test_a_worker_prunes_by_itself(settings):
     for age in (15, 13):  # of the 14 days
         Event.objects.create(job_id=age, generation=1, what="snoozed", at=Now() - age * DAY)
     from django_pgqueue.conf import Options
-    from django_pgqueue.lab.waiting import until
     from django_pgqueue.worker.settings import WorkerSettings
     from django_pgqueue.worker.worker import Worker as RunningWorker
+    from testproject.lab.waiting import until
     from tests.races.tools import PATIENCE
 
     worker = RunningWorker(WorkerSettings(using="default", options=Options(), concurrency=1, listen=False))

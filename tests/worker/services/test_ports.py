@@ -14,12 +14,12 @@ from http.client import HTTPConnection, HTTPResponse
 
 import pytest
 
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.worker.service import Service
 from django_pgqueue.worker.services import http_server, ports
 from django_pgqueue.worker.services.http_server import MOST_CLIENTS, Server
 from django_pgqueue.worker.services.ports import Ports, Reply
 from django_pgqueue.worker.settings import Address
+from testproject.lab.waiting import until
 
 
 def broken(accept: str) -> Reply:

@@ -18,10 +18,10 @@ from django.db import OperationalError
 
 from django_pgqueue import task
 from django_pgqueue.conf import Options
-from django_pgqueue.lab.waiting import until
 from django_pgqueue.worker.services import health
 from django_pgqueue.worker.settings import Address, WorkerSettings
 from django_pgqueue.worker.worker import Worker
+from testproject.lab.waiting import until
 from tests.management.test_worker_options import settings_of
 from tests.races.tools import PATIENCE, InThread
 

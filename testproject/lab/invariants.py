@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from ..audit import INVARIANTS, Invariant
+from django_pgqueue.audit import INVARIANTS, Invariant
+
 from .session import Session
 from .stage import Stage
 from .waiting import Unreached, until

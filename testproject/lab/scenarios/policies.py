@@ -8,11 +8,12 @@ from typing import Any
 
 from django.db import connections, transaction
 
-from ... import leases, outcomes
-from ...bounds import LEASE
-from ...lease import Lease
-from ...models import Rejection
-from ...states import Fencing
+from django_pgqueue import leases, outcomes
+from django_pgqueue.bounds import LEASE
+from django_pgqueue.lease import Lease
+from django_pgqueue.models import Rejection
+from django_pgqueue.states import Fencing
+
 from ..scenario import Scenarios
 from ..stage import Stage
 from ..target import ALIAS

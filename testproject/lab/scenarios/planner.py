@@ -7,7 +7,8 @@ from typing import Any
 
 from django.db import connections
 
-from ... import leases
+from django_pgqueue import leases
+
 from ..scenario import Scenarios
 from ..session import Session
 from ..stage import Stage

@@ -7,8 +7,9 @@ from typing import Any
 
 from django.db import connection
 
-from ..context import JobContext
-from ..tasks import task
+from django_pgqueue.context import JobContext
+from django_pgqueue.tasks import task
+
 from . import facts
 from .waiting import pause
 

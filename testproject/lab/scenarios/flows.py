@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 
-from ...enqueueing.flows import Link, enqueue_flow
-from ...enqueueing.requests import Request
+from django_pgqueue.enqueueing.flows import Link, enqueue_flow
+from django_pgqueue.enqueueing.requests import Request
+
 from .. import invariants, points
 from ..scenario import Scenarios
 from ..stage import TASKS, Stage

@@ -12,7 +12,8 @@ from typing import Any
 import django
 import psycopg
 
-from .. import __version__
+from django_pgqueue import __version__
+
 from .recorder import Log
 from .stage import LEASE_SECONDS, Place
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from ... import outcomes
+from django_pgqueue import outcomes
+
 from .. import invariants, points
 from ..scenario import Scenarios
 from ..stage import Stage

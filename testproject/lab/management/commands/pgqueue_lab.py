@@ -8,29 +8,28 @@ from typing import IO, Any, cast
 
 from django.core.management.base import CommandError, CommandParser
 from django.db import OperationalError, connections
-from django.utils.translation import gettext as _
-from django.utils.translation import gettext_noop
 
-from ...bounds import Bound
-from ...database import queue_database
-from ...lab.keys import wait_for_key
-from ...lab.runner import FAILED, INTERRUPTED, NOTHING_RAN, UnknownScenario, Wish, chosen, run
-from ...lab.scenarios import ALL
-from ...lab.target import NoServer
-from ..arguments import misused, whole_number
-from ..command import TranslatedCommand
+from django_pgqueue.bounds import Bound
+from django_pgqueue.database import queue_database
+from django_pgqueue.management.arguments import misused, whole_number
+from django_pgqueue.management.command import TranslatedCommand
+
+from ...keys import wait_for_key
+from ...runner import FAILED, INTERRUPTED, NOTHING_RAN, UnknownScenario, Wish, chosen, run
+from ...scenarios import ALL
+from ...target import NoServer
 
 MEANING = {
-    FAILED: gettext_noop("not every assertion held"),
-    NOTHING_RAN: gettext_noop("every scenario was skipped"),
-    INTERRUPTED: gettext_noop("interrupted"),
+    FAILED: "not every assertion held",
+    NOTHING_RAN: "every scenario was skipped",
+    INTERRUPTED: "interrupted",
 }
 
 
 class Command(TranslatedCommand):
     """Exit codes: 0 every assertion held, 1 one did not, 2 wrong usage or no server, 3 all skipped, 130 interrupted."""
 
-    help = gettext_noop(
+    help = (
         "Shows the queue's guarantees on a database that it makes on the configured server and drops again. "
         "No existing table is read or written. docs/lab.md explains the scenarios."
     )
@@ -39,24 +38,21 @@ class Command(TranslatedCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options."""
         add = parser.add_argument
-        add("--list", action="store_true", help=_("List the scenarios and end."))
-        add("--only", metavar="A,B", help=_("Only these scenarios."))
-        add("--evidence", metavar="PATH", help=_("Write everything done and seen to this JSON file."))
-        add("--seed", metavar="N", help=_("Seed of what is left to chance (default: drawn and printed)."))
-        add("--step", action="store_true", help=_("Wait for a key before each statement."))
-        add("--database", metavar="ALIAS", help=_("Use the server of this alias (default: the queue's)."))
+        add("--list", action="store_true", help="List the scenarios and end.")
+        add("--only", metavar="A,B", help="Only these scenarios.")
+        add("--evidence", metavar="PATH", help="Write everything done and seen to this JSON file.")
+        add("--seed", metavar="N", help="Seed of what is left to chance (default: drawn and printed).")
+        add("--step", action="store_true", help="Wait for a key before each statement.")
+        add("--database", metavar="ALIAS", help="Use the server of this alias (default: the queue's).")
         add(
             "--embedded",
             nargs="?",
             const="",
             metavar="PROGRAMS",
-            help=_(
-                "Start a server for the lab: with the programs of PostgreSQL here, or of the folder that holds initdb."
-            ),
+            help="Start a server for the lab: with the programs of PostgreSQL here, "
+            "or of the folder that holds initdb.",
         )
-        add(
-            "--no-listen", action="store_true", help=_("The workers do not LISTEN: for a transaction pooler.")
-        )
+        add("--no-listen", action="store_true", help="The workers do not LISTEN: for a transaction pooler.")
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Run what was asked for."""
@@ -64,15 +60,15 @@ class Command(TranslatedCommand):
             for scenario in ALL:
                 title = scenario.title
                 if not scenario.by_default:
-                    title = _("%(scenario)s (only by name)") % {"scenario": title}
+                    title = f"{title} (only by name)"
                 self.stdout.write(f"{scenario.group:<12} {scenario.name:<28} {title}")
             return
         try:
             code = run(_wish(options), cast(IO[str], self.stdout._out))
         except (NoServer, OperationalError) as error:
-            raise misused(_("no server to work on: %(error)s"), error=error) from None
+            raise misused("no server to work on: %(error)s", error=error) from None
         if code:
-            raise CommandError(_(MEANING[code]), returncode=code)
+            raise CommandError(MEANING[code], returncode=code)
 
 
 def _wish(options: dict[str, Any]) -> Wish:
@@ -83,9 +79,9 @@ def _wish(options: dict[str, Any]) -> Wish:
         raise misused("--only: %(error)s", error=error) from None
     using = options["database"] or queue_database()
     if using not in connections:
-        raise misused(_("--database: there is no alias %(alias)r in DATABASES"), alias=using)
+        raise misused("--database: there is no alias %(alias)r in DATABASES", alias=using)
     if options["embedded"] is None and connections[using].vendor != "postgresql":
-        raise misused(_("DATABASES[%(alias)r] is not PostgreSQL"), alias=using)
+        raise misused("DATABASES[%(alias)r] is not PostgreSQL", alias=using)
     seed = random.randrange(2**31)
     if options["seed"] is not None:
         seed = whole_number("--seed", options["seed"], Bound(None, 0, 2**63))

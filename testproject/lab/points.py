@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..sql import claiming, ending, scheduling
+from django_pgqueue.sql import claiming, ending, scheduling
 
 
 def _words_of(words: str, *statements: str) -> str:

@@ -10,7 +10,7 @@ import os
 from datetime import timedelta
 from typing import Any
 
-from ..retry import Backoff
+from django_pgqueue.retry import Backoff
 
 # {"database": a DATABASES entry, "options": {"lease": seconds, "listen": bool, "fencing": str}}
 GIVEN: dict[str, Any] = json.loads(os.environ.get("PGQUEUE_LAB", "{}"))
@@ -21,7 +21,7 @@ USE_TZ = True
 TIME_ZONE = "UTC"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 DATABASES = {"default": GIVEN.get("database", {"ENGINE": "django.db.backends.dummy"})}
-INSTALLED_APPS = ["django_pgqueue", "django_pgqueue.lab"]
+INSTALLED_APPS = ["django_pgqueue", "testproject.lab"]
 TASKS = {
     "default": {
         "BACKEND": "django_pgqueue.backend.PgQueueBackend",

@@ -30,7 +30,7 @@ def environment(target: Target, facts: Target, options: dict[str, Any]) -> dict[
     path = [str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])]
     return {
         **{key: value for key, value in os.environ.items() if not key.startswith(("PG", "DJANGO_"))},
-        "DJANGO_SETTINGS_MODULE": "django_pgqueue.lab.settings",
+        "DJANGO_SETTINGS_MODULE": "testproject.lab.settings",
         "PGQUEUE_LAB": json.dumps(given),
         "PGQUEUE_LAB_PARENT": str(os.getpid()),
         "PYTHONPATH": os.pathsep.join(path),

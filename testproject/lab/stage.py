@@ -22,7 +22,7 @@ from .session import Session
 from .target import Target
 from .waiting import PATIENCE, until
 
-TASKS = "django_pgqueue.lab.tasks"
+TASKS = "testproject.lab.tasks"
 # Long enough for a busy machine to beat in time, short enough to wait for.
 LEASE_SECONDS = 2.0
 ENQUEUE = (

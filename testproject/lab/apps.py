@@ -6,13 +6,13 @@ import os
 
 from django.apps import AppConfig
 
-from ..worker.running.spawn import die_with_parent
+from django_pgqueue.worker.running.spawn import die_with_parent
 
 
 class LabConfig(AppConfig):
     """Ends this process, even while it is stopped, when the lab that started it is gone (Linux)."""
 
-    name = "django_pgqueue.lab"
+    name = "testproject.lab"
     label = "pgqueue_lab"
 
     def ready(self) -> None:
