@@ -79,7 +79,7 @@ def explained(work: Callable[[], object]) -> int:
 
 def run(count: str) -> None:
     """Claim so many jobs, in batches as workers do, so that they lie where claims put them."""
-    from django_pgqueue.leases import claim
+    from django_pgqueue.jobs.claim import claim
 
     for number in range(int(count) // 100):
         claim(worker=f"worker-{number % 20}", queues=[QUEUE], limit=100, lease=timedelta(days=1))
@@ -87,16 +87,16 @@ def run(count: str) -> None:
 
 def in_large_table() -> dict[str, int]:
     """Return the buffers of each main statement."""
-    from django_pgqueue import outcomes
-    from django_pgqueue.leases import claim, push, reclaim
-    from django_pgqueue.upkeep import promote
+    from django_pgqueue.jobs import finish, outcomes
+    from django_pgqueue.jobs.claim import claim, push, reclaim
+    from django_pgqueue.maintenance.promote import promote
 
     held = claim(worker=WORKER, queues=[QUEUE], limit=50, lease=timedelta(days=1))
     endings = [outcomes.Ending.done(lease) for lease in held]
     return {
         "claim 1": explained(lambda: claim(worker=WORKER, queues=[QUEUE], limit=1)),
         "claim 50": explained(lambda: claim(worker=WORKER, queues=[QUEUE], limit=50)),
-        "complete 50": explained(lambda: outcomes.end(endings, using="default")),
+        "complete 50": explained(lambda: finish.end(endings, using="default")),
         "renew 50": explained(lambda: push(held, using="default")),
         "idle promotion": explained(promote),
         "reclaim probe": explained(lambda: reclaim(worker=WORKER, queues=[QUEUE], limit=50)),
@@ -107,9 +107,9 @@ def under_snapshot() -> dict[str, int]:
     """Return the buffers of a claim with the position hint, and without, after many jobs have passed."""
     from django.db.models import Max
 
-    from django_pgqueue.leases import claim
+    from django_pgqueue.constants import FINISHED_STATES
+    from django_pgqueue.jobs.claim import claim
     from django_pgqueue.models import Job
-    from django_pgqueue.states import FINISHED_STATES
 
     last = Job.objects.filter(state__in=FINISHED_STATES).aggregate(last=Max("pk"))["last"]
     hint = {QUEUE: (0, last)}

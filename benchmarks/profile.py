@@ -56,7 +56,7 @@ Here only while a function held the interpreter. Else most would be threads that
 
 ## The server, by statement
 
-For a job, as `pg_stat_statements` has it; the names are those in `django_pgqueue.sql`. µs are those of planning and
+For a job, as `pg_stat_statements` has it; the names are those of the SQL constants. µs are those of planning and
 running, with every wait. What the server's CPU has beyond them is parsing, the protocol and commits.
 
 {statements}

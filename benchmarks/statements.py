@@ -9,7 +9,9 @@ from functools import cache
 from importlib import import_module
 from pkgutil import iter_modules
 
-from django_pgqueue import sql
+import django
+from django.apps import apps
+from django.conf import settings
 
 from .drain import drain
 from .project import Project
@@ -42,7 +44,7 @@ def taken(project: Project, arguments: list[str], jobs: int, *, kind: str = "noo
 
 
 def name_of(query: str) -> str:
-    """Return the constant in `django_pgqueue.sql` that the statement comes from, else its beginning."""
+    """Return the name of the SQL constant that matches the query, or the start of the query."""
     if "AS is_last_attempt, row_number()" in query:  # The claim has no constant.
         return "CLAIM"
     words = _words(query)
@@ -55,7 +57,15 @@ def name_of(query: str) -> str:
 
 @cache
 def _constants() -> dict[str, set[str]]:
-    modules = [import_module(f"{sql.__name__}.{found.name}") for found in iter_modules(sql.__path__)]
+    if not apps.ready:  # The modules that define the statements import models.
+        settings.configure(INSTALLED_APPS=["django_pgqueue"])
+        django.setup()
+    modules = [import_module("django_pgqueue.monitoring.stats")]
+    for name in ("db", "jobs", "policies", "maintenance", "worker"):
+        package = import_module(f"django_pgqueue.{name}")
+        modules += [
+            import_module(f"{package.__name__}.{found.name}") for found in iter_modules(package.__path__)
+        ]
     return {
         name: _words(value)
         for module in modules

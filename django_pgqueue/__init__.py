@@ -11,37 +11,37 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from . import operations
-    from .context import JobContext
     from .exceptions import DoNotRetry, InvalidPayload, JobCancelled, LeaseLost, Retry, Snooze
-    from .flows import chain, group, step
-    from .limiting import Limit, Rate
-    from .numbers.tracing import PgQueueInstrumentor
+    from .jobs.context import JobContext
+    from .monitoring.tracing import PgQueueInstrumentor
     from .retry import Backoff
-    from .scheduling import Cron, Every
-    from .tasks import PgTask, task
+    from .tasks.base import PgTask, task
+    from .tasks.limits import Limit, Rate
+    from .tasks.schedules import Cron, Every
+    from .tasks.workflows import chain, group, step
 
 __version__ = "0.1.0"
 
 _HOMES = {
     "Backoff": ".retry",
-    "Cron": ".scheduling",
+    "Cron": ".tasks.schedules",
     "DoNotRetry": ".exceptions",
-    "Every": ".scheduling",
+    "Every": ".tasks.schedules",
     "InvalidPayload": ".exceptions",
     "JobCancelled": ".exceptions",
-    "JobContext": ".context",
+    "JobContext": ".jobs.context",
     "LeaseLost": ".exceptions",
-    "Limit": ".limiting",
-    "PgQueueInstrumentor": ".numbers.tracing",
-    "PgTask": ".tasks",
-    "Rate": ".limiting",
+    "Limit": ".tasks.limits",
+    "PgQueueInstrumentor": ".monitoring.tracing",
+    "PgTask": ".tasks.base",
+    "Rate": ".tasks.limits",
     "Retry": ".exceptions",
     "Snooze": ".exceptions",
-    "chain": ".flows",
-    "group": ".flows",
+    "chain": ".tasks.workflows",
+    "group": ".tasks.workflows",
     "operations": ".operations",
-    "step": ".flows",
-    "task": ".tasks",
+    "step": ".tasks.workflows",
+    "task": ".tasks.base",
 }
 
 __all__ = [

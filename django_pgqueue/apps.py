@@ -19,22 +19,12 @@ class DjangoPgQueueConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        """Register the checks, and who tells of cancelled steps; late: they need apps that are loaded."""
-        from . import checks, deployment  # noqa: F401  # the second registers itself
+        """Register the system checks, and synchronize schedules after each `migrate`."""
+        from . import checks
 
         # Where tasks come from nowhere the check says what to install, and a traceback would hide it.
         if checks.tasks_problem() is None:
-            from .outcomes import dependents
-
-            dependents.tellers.add(tell_doomed)
             post_migrate.connect(write_schedules, sender=self)
-
-
-def tell_doomed(cancelled: Any, *, using: str) -> None:
-    """Tell of steps of flows that were cancelled; imported once there are any, for few processes ever see one."""
-    from .upkeep import flows
-
-    flows.tell_doomed(cancelled, using=using)
 
 
 def write_schedules(
@@ -44,7 +34,7 @@ def write_schedules(
 
     Never raises: the receivers after this one make content types and permissions.
     """
-    from .database import queue_databases  # imports what needs apps that are loaded, as the others here do
+    from .db.routing import queue_databases  # imports what needs apps that are loaded, as the others here do
 
     is_backwards = any(backwards for _migration, backwards in plan)
     if is_backwards or using not in queue_databases() or connections[using].vendor != "postgresql":

@@ -1,35 +1,39 @@
-"""The `django.tasks` backend. It imports models only when used, so that `@task` works in any `models.py`."""
+"""The `django.tasks` backend, which Django calls to enqueue jobs and fetch their results.
+
+Models are imported only when they are used, so that `@task` works in any `models.py`.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.apps import apps
 from django.core.checks import CheckMessage
+from django.utils import timezone
 from django.utils.asyncio import async_unsafe
 
 from .checks import check_backend, require_app
 from .compat import BaseTaskBackend, InvalidTask, Task, TaskResult, TaskResultDoesNotExist, TaskResultStatus
 from .conf import Options, backend_aliases, read_options
-from .database import routed_database
-from .domains import check_path, check_task
+from .constants import as_id
+from .db.routing import routed_database
 from .exceptions import InvalidPayload
-from .headers import encode_headers
-from .payloads import encode_payload, plain_arguments, write_payload
-from .requesting import aware, beside, beyond
-from .signatures import spread
-from .states import as_id
-from .tasks import PgTask
-from .tracer import traced
+from .monitoring.tracing import traced
+from .serialization import encode_headers, encode_payload, plain_arguments, write_payload
+from .tasks.arguments import key_of, spread
+from .tasks.base import PgTask, check_path, check_task, to_carry
+from .tasks.limits import rule_of
 
 if TYPE_CHECKING:
-    from .enqueueing import Enqueued, Link, Many, Request
-    from .flows import Flow
-    from .outcomes import Reply
-    from .results import FlowResults
+    from .jobs.bulk import Many
+    from .jobs.enqueue import Enqueued, Request
+    from .jobs.results import FlowResults
+    from .operations.base import Reply
+    from .policies.workflows import Link
+    from .tasks.workflows import Flow
 
 Made = TypeVar("Made")
 MOST_USUAL = 1000
@@ -83,8 +87,13 @@ class PgQueueBackend(BaseTaskBackend):
         Arguments are normalised as `django.tasks` does. Raises InvalidPayload before any SQL for what JSON or
         PostgreSQL cannot hold.
         """
-        from .announcing import tell_enqueued  # imports models
-        from .results import make_result, result_of, standing, unchecked  # imports models
+        from .jobs.reporting import tell_enqueued  # imports models
+        from .jobs.results import (
+            make_result,  # imports models
+            result_of,  # imports models
+            standing,  # imports models
+            unchecked,  # imports models
+        )
 
         if id(task) not in self._usual:  # it was found valid
             self.validate_task(task)
@@ -116,8 +125,8 @@ class PgQueueBackend(BaseTaskBackend):
         may be a generator of any length: the results keep an id each, and are read when looked at. In the place of a
         call whose unique key is held stands the result of the holder.
         """
-        from .announcing import tell_enqueued  # imports models
-        from .results import EnqueuedMany  # imports models
+        from .jobs.reporting import tell_enqueued  # imports models
+        from .jobs.results import EnqueuedMany  # imports models
 
         self.validate_task(task)
         request = self._request(task, "")
@@ -154,15 +163,15 @@ class PgQueueBackend(BaseTaskBackend):
     @traced
     def enqueue_flow(self, flow: Flow) -> FlowResults:
         """Insert the jobs of a flow: see `Flow.enqueue`."""
-        from .announcing import tell_enqueued  # imports models
-        from .results import FlowResults  # imports models
+        from .jobs.reporting import tell_enqueued  # imports models
+        from .jobs.results import FlowResults  # imports models
 
         results = FlowResults(*self._insert_flow(self._links(flow)), self.get_result)
         tell_enqueued(type(self), results.new())
         return results
 
     def _links(self, flow: Flow) -> list[Link]:
-        from .enqueueing import Link  # imports models
+        from .policies.workflows import Link  # imports models
 
         valid: dict[Task, PgQueueBackend] = {}
         links = []
@@ -187,27 +196,27 @@ class PgQueueBackend(BaseTaskBackend):
         return backend
 
     def _insert(self, request: Request) -> Enqueued:
-        from .enqueueing.one import enqueue  # imports models
+        from .jobs.enqueue import enqueue  # imports models
 
         return enqueue(request, hint=self.conf.listen, using=self.database)
 
     def _insert_many(self, request: Request, payloads: Iterable[str]) -> Sequence[int]:
-        from .enqueueing import enqueue_many  # imports models
+        from .jobs.bulk import enqueue_many  # imports models
 
         return enqueue_many(request, payloads, hint=self.conf.listen, using=self.database)
 
     def _insert_each(self, requests: Iterable[Request]) -> Many:
-        from .enqueueing import enqueue_each  # imports models
+        from .jobs.bulk import enqueue_each  # imports models
 
         return enqueue_each(requests, hint=self.conf.listen, using=self.database)
 
     def _insert_flow(self, links: Sequence[Link]) -> Many:
-        from .enqueueing import enqueue_flow  # imports models
+        from .policies.workflows import enqueue_flow  # imports models
 
         return enqueue_flow(links, hint=self.conf.listen, using=self.database)
 
     def _request(self, task: Task, payload: str) -> Request:
-        from .enqueueing import Request  # imports models
+        from .jobs.enqueue import Request  # imports models
 
         own = task if isinstance(task, PgTask) else None
         return Request(
@@ -228,7 +237,7 @@ class PgQueueBackend(BaseTaskBackend):
     )
     def get_result(self, result_id: str) -> TaskResult:
         """Return the job as a result. Raises TaskResultDoesNotExist for an id that no job has."""
-        from .results import result_of  # the app registry is ready by now
+        from .jobs.results import result_of  # the app registry is ready by now
 
         job_id = as_id(result_id)
         found = None if job_id is None else self._find(job_id)
@@ -275,3 +284,44 @@ def _of_each(
             yield make(*spread(call))
         except (InvalidPayload, InvalidTask) as error:
             raise type(error)(f"calls[{index}]: {error}") from None
+
+
+def beyond(task: PgTask[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what only some jobs have: keys, a limit, a time to expire."""
+    key = None if task.unique_key is None else key_of(task.unique_key, task, args, kwargs)
+    limit = rule_of(task, args, kwargs)
+    return {
+        "unique_key": key,
+        "unique_until_start": True if task.unique_key is not None and task.unique_until == "start" else None,
+        "limit_key": limit and limit.key,
+        "limit_concurrency": limit and limit.concurrency,
+        "limit_rate": limit and limit.rate,
+        "limit_burst": limit and limit.burst,
+        "expires_in": task.expires,
+        "replaces": True if task.unique_key is not None and task.on_duplicate == "replace" else None,
+    }
+
+
+def aware(value: datetime | None) -> datetime | None:
+    """Return the instant in UTC; a naive datetime (only possible without USE_TZ) is in the current time zone.
+
+    Raises InvalidTask for an instant outside the years 1 to 9999 of UTC, which no worker could read back.
+    """
+    if value is None:
+        return None
+    try:
+        instant = value if timezone.is_aware(value) else timezone.make_aware(value)
+        return instant.astimezone(UTC)
+    except OverflowError:
+        raise InvalidTask(f"run_after is outside the years 1 to 9999 of UTC: {value!r}.") from None
+
+
+def beside(task: Task) -> dict[str, Any]:
+    """Return what a payload tells beside the arguments: the time as it was given, and options of this job alone."""
+    if not isinstance(task, PgTask):
+        return {"run_after": task.run_after}
+    return {
+        "run_after": task.run_after,
+        "run_in": task.run_in,
+        "using": to_carry(task) if task.carried else None,
+    }

@@ -1,24 +1,31 @@
-"""System checks: settings that would only fail at night."""
+"""System checks for the queue's settings and databases, registered when the app is loaded.
+
+The deployment checks report configurations that work but are unsafe. They run with `manage.py check
+--deploy`, and query the server if `--database` is given.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import Any
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import timedelta
+from typing import Any, NamedTuple
 
 import django
 from django.apps import apps
-from django.core.checks import CheckMessage, Error, Warning, register
+from django.core.checks import CheckMessage, Error, Tags, Warning, register
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import find_commands
 from django.db import connections, models, router
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_noop
 
-from . import bounds
-from .conf import Options, backend_aliases, queues_of, queues_problem, raw_options, read_options
-from .database import queue_database
-from .encoding import check_encoding  # noqa: F401  # registers itself
-from .opening import small_pools
+from . import constants
+from .conf import Options, backend_aliases, is_debug, queues_of, queues_problem, raw_options, read_options
+from .db.connections import is_direct, server_encoding
+from .db.readiness import obstacle
+from .db.routing import queue_database, queue_databases
+from .db.sessions import small_pools
 
 APP = "django_pgqueue"
 
@@ -29,6 +36,27 @@ _INSTALL = gettext_noop("Add %(app)r to INSTALLED_APPS, and run manage.py migrat
 
 # Then this was imported by a view's module, say, and Django has gathered the checks that it runs.
 _IS_LATE = apps.ready
+
+# Below it any pause does it: a failover, a new connection, a host that swaps.
+SHORTEST_LEASE = timedelta(seconds=5)
+# The worker's own statements last for milliseconds, and on a busy server for hundreds of them.
+SHORTEST_LIMIT = timedelta(seconds=1)
+
+_TIMEOUTS = ("statement_timeout", "transaction_timeout", "idle_in_transaction_session_timeout")
+_DURABILITY = ("fsync", "full_page_writes", "synchronous_commit")
+_AUTOVACUUM = ("autovacuum", "track_counts")
+# What a worker sets on sessions of its own, and docs/pooler.md asks of the role behind a pooler.
+_GUARDS = {
+    "idle_in_transaction_session_timeout": "'30s'",
+    "client_connection_check_interval": "'2s'",
+}
+_GUARDS_OF_TCP = {
+    "tcp_keepalives_idle": "'15s'",
+    "tcp_keepalives_interval": "'5s'",
+    "tcp_keepalives_count": "3",
+    "tcp_user_timeout": "'30s'",
+}
+_ISOLATION = "default_transaction_isolation"
 
 
 @register
@@ -230,8 +258,10 @@ def _other_runworker() -> Iterable[CheckMessage]:
 
 def _living_aliases() -> Iterable[CheckMessage]:
     """Refuse an alias at which a task of its own still stands, as far as the modules are imported."""
-    from .aliases import all_aliases  # imports tasks, which may come from nowhere
-    from .paths import imported_task_at
+    from .tasks.registry import (
+        all_aliases,  # imports tasks, which may come from nowhere
+        imported_task_at,
+    )
 
     for alias, path in all_aliases():
         living = imported_task_at(alias)
@@ -249,7 +279,7 @@ def _living_aliases() -> Iterable[CheckMessage]:
 
 def _disagreeing_limits() -> Iterable[CheckMessage]:
     """Refuse two rules for one shared key, as far as the tasks' modules are imported."""
-    from .limiting import disagreeing  # imports tasks, which may come from nowhere
+    from .tasks.limits import disagreeing  # imports tasks, which may come from nowhere
 
     for one, other, limit, different in disagreeing():
         text = _("%(one)s and %(other)s share the limit %(key)r with two rules: %(limit)s and %(different)s.")
@@ -263,7 +293,7 @@ def _disagreeing_limits() -> Iterable[CheckMessage]:
 
 def _shared_schedule_names() -> Iterable[CheckMessage]:
     """Refuse one name for the schedules of two tasks, as far as the tasks' modules are imported."""
-    from .scheduling import sharing_names  # imports tasks, which may come from nowhere
+    from .tasks.schedules import sharing_names  # imports tasks, which may come from nowhere
 
     for one, other, name in sharing_names():
         text = _(
@@ -278,7 +308,7 @@ def _shared_schedule_names() -> Iterable[CheckMessage]:
 
 
 def _small_pools() -> Iterable[CheckMessage]:
-    slots = bounds.CONCURRENCY.default
+    slots = constants.CONCURRENCY.default
     for alias, size in small_pools(slots):
         text = _(
             "The pool of DATABASES[%(alias)r] has at most %(size)s sessions, but a worker runs %(slots)s jobs at a time"
@@ -291,3 +321,205 @@ def _small_pools() -> Iterable[CheckMessage]:
             ),
             id="django_pgqueue.W010",
         )
+
+
+class Deployed(NamedTuple):
+    """The columns of DEPLOYED."""
+
+    settings: dict[str, str]
+    role: str
+    is_superuser: bool
+    is_remote: bool
+    is_read_only: bool
+    unvacuumed: list[str]
+
+
+@register(deploy=True)
+def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
+    """Check the settings of a deployment. Makes no query."""
+    messages: list[CheckMessage] = []
+    aliases = backend_aliases() if apps.is_installed("django_pgqueue") else []
+    if aliases and is_debug():
+        messages.append(
+            Warning(
+                _(
+                    "DEBUG is on: a worker keeps the text of up to 9,000 queries of each running job in memory, and"
+                    " logs each job that is done."
+                ),
+                hint=_("Set DEBUG = False where workers run for long."),
+                id="django_pgqueue.W011",
+            )
+        )
+    for alias in aliases:
+        try:
+            lease = read_options(alias, raw_options(alias)).lease
+        except ImproperlyConfigured:
+            continue  # another check says so
+        if lease < SHORTEST_LEASE:
+            text = _(
+                "LEASE of TASKS[%(alias)r] is %(seconds)s s: a failover or a new connection may take longer than its"
+                " heartbeats can wait, and then running jobs are started again elsewhere."
+            )
+            hint = _("Let it be at least %(seconds)s s; 30 s is the default.")
+            messages.append(
+                Warning(
+                    text % {"alias": alias, "seconds": f"{lease.total_seconds():g}"},
+                    hint=hint % {"seconds": f"{SHORTEST_LEASE.total_seconds():g}"},
+                    id="django_pgqueue.W012",
+                )
+            )
+    return messages
+
+
+@register(Tags.database, deploy=True)
+def check_servers(
+    app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
+) -> list[CheckMessage]:
+    """Check the servers of the queue's databases, and the role there; asks those that `check --database` names."""
+    named = sorted({*queue_databases()} & {*(databases or ())})
+    return [
+        message
+        for using in named
+        if connections[using].vendor == "postgresql"
+        for message in _check_server(using)
+    ]
+
+
+def _check_server(using: str) -> Iterator[CheckMessage]:
+    where = f"DATABASES[{using!r}]"
+    if problem := obstacle(using):
+        yield Warning(
+            _("No worker can start on %(where)s: %(problem)s") % {"where": where, "problem": problem},
+            hint=_("Do that before workers are started."),
+            id="django_pgqueue.W014",
+        )
+    deployed = _ask(using)
+    if not is_direct(using) and (lacking := _lacking_guards(deployed)):
+        alter = " ".join(
+            f"ALTER ROLE {deployed.role} SET {name} = {value};" for name, value in lacking.items()
+        )
+        text = _(
+            "%(where)s is behind a pooler, where workers set nothing on their sessions, and the role %(role)s has"
+            " no guard of its own against a host that is gone: %(settings)s."
+        )
+        hint = _("Run %(statements)s Then let the pooler reconnect. See docs/pooler.md.")
+        yield Warning(
+            text % {"where": where, "role": deployed.role, "settings": ", ".join(lacking)},
+            hint=hint % {"statements": alter},
+            id="django_pgqueue.W013",
+        )
+    yield from _check_settings(where, deployed)
+
+
+def _check_settings(where: str, deployed: Deployed) -> Iterator[CheckMessage]:
+    role, settings = deployed.role, deployed.settings
+    given = {"where": where, "role": role}
+    if deployed.is_read_only:
+        hint = _("Name the primary server, not a standby; on it, run %(statement)s.")
+        yield Warning(
+            _("%(where)s is read-only for the role %(role)s: no job can be enqueued or run there.") % given,
+            hint=hint % {"statement": f"ALTER ROLE {role} RESET default_transaction_read_only"},
+            id="django_pgqueue.W019",
+        )
+    if off := [name for name in _DURABILITY if settings.get(name) == "off"]:
+        text = _(
+            "%(where)s may lose what it has committed when its server crashes (%(off)s): jobs that were enqueued are"
+            " gone, and jobs that were done run again."
+        )
+        yield Warning(
+            text % {**given, "off": _off(off)},
+            hint=_("Turn it on, for the role of the workers and for that of the website."),
+            id="django_pgqueue.W015",
+        )
+    off = [name for name in _AUTOVACUUM if settings.get(name) == "off"]
+    if off := off or [
+        _("autovacuum_enabled of %(table)s") % {"table": table} for table in deployed.unvacuumed
+    ]:
+        text = _(
+            "Autovacuum leaves the queue's tables in %(where)s alone (%(off)s): each job leaves dead rows, and"
+            " claims get slower and slower."
+        )
+        yield Warning(
+            text % {**given, "off": _off(off)},
+            hint=_("Turn it on; ALTER TABLE … RESET (autovacuum_enabled) does so for a table."),
+            id="django_pgqueue.W016",
+        )
+    short = [
+        name for name in _TIMEOUTS if 0 < int(settings.get(name, 0)) < SHORTEST_LIMIT.total_seconds() * 1000
+    ]
+    if short:
+        limits = ", ".join(f"{name} = {settings[name]} ms" for name in short)
+        text = _(
+            "The role %(role)s in %(where)s has limits that also end what a worker does itself: %(limits)s."
+        )
+        hint = _("Give workers a role of their own, or run %(statement)s.")
+        yield Warning(
+            text % {**given, "limits": limits},
+            hint=hint % {"statement": f"ALTER ROLE {role} SET {short[0]} = '30s'"},
+            id="django_pgqueue.W017",
+        )
+    if deployed.is_superuser:
+        text = _(
+            "The role %(role)s in %(where)s is a superuser: whoever can make a job run SQL of theirs"
+            " has the whole server."
+        )
+        yield Warning(
+            text % given,
+            hint=_(
+                "Use a role that owns this database, or has SELECT, INSERT, UPDATE and DELETE on its tables."
+            ),
+            id="django_pgqueue.W018",
+        )
+
+
+def _off(names: list[str]) -> str:
+    return ", ".join(_("%(setting)s is off") % {"setting": name} for name in names)
+
+
+def _lacking_guards(deployed: Deployed) -> dict[str, str]:
+    wanted = {**_GUARDS, **(_GUARDS_OF_TCP if deployed.is_remote else {})}
+    lacking = {name: value for name, value in wanted.items() if deployed.settings.get(name) == "0"}
+    if deployed.settings[_ISOLATION] != "read committed":
+        lacking[_ISOLATION] = "'read committed'"
+    return lacking
+
+
+# What the role's next session starts with (each of `names`, in the server's own units), who it is and whether it may do
+# everything, whether it comes over TCP, whether it can write nothing (on a standby, say), and which of `tables`
+# autovacuum leaves alone.
+DEPLOYED = """
+    SELECT (SELECT jsonb_object_agg(name, reset_val) FROM pg_settings WHERE name = ANY (%(names)s))::text,
+           quote_ident(current_user), rolsuper, inet_client_addr() IS NOT NULL,
+           current_setting('transaction_read_only')::boolean,
+           ARRAY(SELECT relname::text FROM pg_class CROSS JOIN LATERAL pg_options_to_table(reloptions)
+                 WHERE oid = ANY (SELECT to_regclass(t) FROM unnest(%(tables)s::text[]) AS t)
+                   AND option_name = 'autovacuum_enabled' AND NOT option_value::boolean
+                 ORDER BY relname)
+    FROM pg_roles WHERE rolname = current_user
+"""
+
+
+def _ask(using: str) -> Deployed:
+    names = [*_TIMEOUTS, *_DURABILITY, *_AUTOVACUUM, *_GUARDS, *_GUARDS_OF_TCP, _ISOLATION]
+    tables = [model._meta.db_table for model in apps.get_app_config("django_pgqueue").get_models()]
+    with connections[using].cursor() as cursor:
+        cursor.execute(DEPLOYED, {"names": names, "tables": tables})
+        settings, *rest = cursor.fetchone()
+    return Deployed(json.loads(settings), *rest)
+
+
+@register(Tags.database)
+def check_encoding(
+    app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
+) -> list[Warning]:
+    """Check that the queue's databases hold every character; asks those that `check --database` and `migrate` name."""
+    return [
+        Warning(
+            f"DATABASES[{using!r}], which holds the queue's jobs, has the encoding {encoding}, not UTF8.",
+            hint="Keep the jobs in a UTF8 database (option DATABASE): this one refuses arguments with characters that"
+            " it does not have, and in results and errors they become marks.",
+            id="django_pgqueue.W008",
+        )
+        for using in sorted({*queue_databases()} & {*(databases or ())})
+        if connections[using].vendor == "postgresql" and (encoding := server_encoding(using)) != "UTF8"
+    ]

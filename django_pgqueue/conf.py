@@ -13,24 +13,24 @@ from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-from . import bounds
+from . import constants
+from .constants import MAX_QUEUE_NAME, Fencing
 from .retry import DEFAULT_BACKOFF, RetryPolicy, problem_with
-from .states import MAX_QUEUE_NAME, Fencing
 
 BACKEND_PATH = "django_pgqueue.backend.PgQueueBackend"
 _DURATIONS = {
-    "lease": bounds.LEASE,
-    "heartbeat": bounds.HEARTBEAT,
-    "poll_interval": bounds.POLL_INTERVAL,
-    "timeout": bounds.TIMEOUT,
-    "unknown_task_grace": bounds.UNKNOWN_TASK_GRACE,
+    "lease": constants.LEASE,
+    "heartbeat": constants.HEARTBEAT,
+    "poll_interval": constants.POLL_INTERVAL,
+    "timeout": constants.TIMEOUT,
+    "unknown_task_grace": constants.UNKNOWN_TASK_GRACE,
 }
 _OPTIONAL = ("heartbeat", "timeout")
 # One time for all queues, or times by the names of queues; EVERY_QUEUE is for all others, and need not be there.
 _KEEP = {
-    "keep_done": bounds.KEEP_DONE,
-    "keep_failed": bounds.KEEP_FAILED,
-    "keep_cancelled": bounds.KEEP_CANCELLED,
+    "keep_done": constants.KEEP_DONE,
+    "keep_failed": constants.KEEP_FAILED,
+    "keep_cancelled": constants.KEEP_CANCELLED,
 }
 EVERY_QUEUE = "*"
 Keep = timedelta | None | Mapping[str, timedelta | None]
@@ -46,11 +46,11 @@ class Options:
     #: Alias of the database that holds the jobs; else the router decides.
     database: str | None = None
     #: How long a claim holds without a renewal.
-    lease: timedelta = bounds.LEASE.default
+    lease: timedelta = constants.LEASE.default
     #: Time between renewals: at most half of the lease; else a third of it.
-    heartbeat: timedelta | None = bounds.HEARTBEAT.default
+    heartbeat: timedelta | None = constants.HEARTBEAT.default
     #: All runs of a job, the first included.
-    max_attempts: int = bounds.MAX_ATTEMPTS.default
+    max_attempts: int = constants.MAX_ATTEMPTS.default
     #: The delay before a retry: a `Backoff`, or a function of (attempt, exception) that returns a `timedelta`, or
     #: `None` to stop retrying. Functions are not called after a timeout or a crash. The default waits about
     #: 5 seconds, 40 seconds, 5 minutes and 43 minutes.
@@ -58,24 +58,24 @@ class Options:
     #: `"token"`: a late result that nobody has replaced is accepted; `"strict"`: refused once the lease has expired.
     fencing: Fencing = Fencing.TOKEN
     #: How often an idle worker looks.
-    poll_interval: timedelta = bounds.POLL_INTERVAL.default
+    poll_interval: timedelta = constants.POLL_INTERVAL.default
     #: Wake workers by NOTIFY, after the commit; polling is what guarantees.
     listen: bool = True
     #: Whether workers reset and reuse the PostgreSQL connections of jobs, even if `CONN_MAX_AGE` is 0. `False` closes
     #: them after every job.
     reuse_connections: bool = True
     #: How long done jobs are kept; `None`: for ever; a dict: by queue, with `"*"` for all others.
-    keep_done: Keep = bounds.KEEP_DONE.default
+    keep_done: Keep = constants.KEEP_DONE.default
     #: The same for failed jobs; and how long events and rejections are kept, whatever became of their job.
-    keep_failed: Keep = bounds.KEEP_FAILED.default
+    keep_failed: Keep = constants.KEEP_FAILED.default
     #: The same for cancelled jobs, those that have expired included.
-    keep_cancelled: Keep = bounds.KEEP_CANCELLED.default
+    keep_cancelled: Keep = constants.KEEP_CANCELLED.default
     #: How long one run may take; after it the attempt fails as `timeout`.
-    timeout: timedelta | None = bounds.TIMEOUT.default
+    timeout: timedelta | None = constants.TIMEOUT.default
     #: Modules, with all in them, that a job may name beside those of installed apps and of the project's own package.
     task_modules: Sequence[str] = ()
     #: For how long jobs wait for a worker that knows their task, before they fail.
-    unknown_task_grace: timedelta = bounds.UNKNOWN_TASK_GRACE.default
+    unknown_task_grace: timedelta = constants.UNKNOWN_TASK_GRACE.default
 
     def __post_init__(self) -> None:
         for problem in self._problems():
@@ -114,8 +114,8 @@ class Options:
             )
         if not isinstance(self.max_attempts, int) or isinstance(self.max_attempts, bool):
             yield f"MAX_ATTEMPTS must be a whole number, not {self.max_attempts!r}"
-        elif not bounds.MAX_ATTEMPTS.holds(self.max_attempts):
-            yield f"MAX_ATTEMPTS must be between 1 and {bounds.MAX_ATTEMPTS.most}, not {self.max_attempts}"
+        elif not constants.MAX_ATTEMPTS.holds(self.max_attempts):
+            yield f"MAX_ATTEMPTS must be between 1 and {constants.MAX_ATTEMPTS.most}, not {self.max_attempts}"
         if self.fencing not in Fencing.values:
             yield f"FENCING must be one of {', '.join(Fencing.values)}, not {self.fencing!r}"
         for name in ("listen", "reuse_connections"):
@@ -129,14 +129,14 @@ class Options:
             yield f"DATABASE must be one of DATABASES ({', '.join(settings.DATABASES)}), not {self.database!r}"
 
 
-def _time_problems(name: str, value: object, bound: bounds.Bound) -> Iterator[str]:
+def _time_problems(name: str, value: object, bound: constants.Bound) -> Iterator[str]:
     if not isinstance(value, timedelta):
         yield f"{name} must be a datetime.timedelta, not {value!r}"
     elif not bound.holds(value):
         yield f"{name} must be at least {bound.least} and at most {bound.most}, not {value}"
 
 
-def _keep_problems(name: str, value: object, bound: bounds.Bound) -> Iterator[str]:
+def _keep_problems(name: str, value: object, bound: constants.Bound) -> Iterator[str]:
     by_queue = value if isinstance(value, Mapping) else {EVERY_QUEUE: value}
     for queue, keep in by_queue.items():
         if not (isinstance(queue, str) and 0 < len(queue) <= MAX_QUEUE_NAME):

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 
-from .bounds import RETRY_DELAY
+from .constants import RETRY_DELAY
 from .exceptions import DoNotRetry, ForeignWrite, InvalidPayload, Retry
 
 

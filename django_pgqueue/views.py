@@ -17,8 +17,8 @@ from django.http import HttpRequest, HttpResponse, HttpResponseBase
 from django.utils.decorators import classonlymethod, method_decorator
 from django.views import View
 
-from .connections import limited
-from .database import queue_database
+from .db.connections import limited
+from .db.routing import queue_database
 from .operations import Overview, overview
 
 PLAIN = "text/plain; charset=utf-8"
@@ -62,7 +62,7 @@ class MetricsView(View):
             text = "For who brings the view's token (Authorization: Bearer …), and for staff who may view jobs.\n"
             return HttpResponse(text, status=401, content_type=PLAIN, headers={"WWW-Authenticate": "Bearer"})
         # Late: most processes of a web server are never asked, and it takes up to 100 ms.
-        from .numbers.metrics import QueueMetrics, exposition
+        from .monitoring.prometheus import QueueMetrics, exposition
 
         try:
             seen = self._overview()

@@ -119,9 +119,9 @@ def _length(duration: timedelta) -> str:
 
 
 def _task_options() -> Iterator[tuple[str, ...]]:
-    from django_pgqueue.declaring import TaskOptions
+    from django_pgqueue.tasks.base import TaskOptions
 
-    docs = _attribute_docs("django_pgqueue.declaring", "TaskOptions")
+    docs = _attribute_docs("django_pgqueue.tasks.base", "TaskOptions")
     for name, hint in inspect.get_annotations(TaskOptions).items():
         yield f"`{name}`", f"`{_annotation(hint)}`", docs[name]
 

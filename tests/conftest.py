@@ -14,7 +14,7 @@ from django.db import connection, connections
 from django.db.backends.postgresql.creation import DatabaseCreation
 from django.test import TransactionTestCase
 
-from django_pgqueue.lease import Lease
+from django_pgqueue.jobs.lease import Lease
 from testproject import MANAGE
 from testproject.lab.processes import WorkerProcess
 from tests.databases import address_of, names_of_databases, number_of_its_own

@@ -25,7 +25,7 @@ from django_pgqueue.models import (
     Schedule,
     Worker,
 )
-from django_pgqueue.numbers.histogram import BUCKETS, bucket
+from django_pgqueue.monitoring.stats import BUCKETS, bucket
 
 ALIVE, DRAINING, DEAD = "web-1:4021:9f3c", "web-2:3977:51d0", "night-3:1180:c2ee"
 FULL = "night-2:1174:07ab"

@@ -7,11 +7,12 @@ from types import ModuleType
 
 import pytest
 
-from django_pgqueue import aliases, task
+from django_pgqueue import task
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.checks import check_queue
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Job
+from django_pgqueue.tasks import registry
 from tests.worker.batches import run_worker
 
 OLD = "tests.old_home.send"
@@ -30,7 +31,7 @@ def second() -> None: ...
 
 @pytest.fixture
 def no_aliases(monkeypatch) -> None:
-    monkeypatch.setattr(aliases, "_NEW_PATHS", {})
+    monkeypatch.setattr(registry, "_NEW_PATHS", {})
 
 
 @pytest.mark.django_db(transaction=True)

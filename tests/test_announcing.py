@@ -13,15 +13,15 @@ from django.db import connection, transaction
 from django.dispatch import Signal
 
 from django_pgqueue import Backoff, JobContext, task
-from django_pgqueue.announcing import tell_spent
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import TaskResultStatus, task_enqueued, task_finished, task_started
-from django_pgqueue.leases import claim
+from django_pgqueue.constants import Action, Kind, State, Verdict
+from django_pgqueue.consumer import complete
+from django_pgqueue.jobs.claim import claim
+from django_pgqueue.jobs.reporting import tell_spent
+from django_pgqueue.maintenance.expire import exhaust
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import complete
 from django_pgqueue.signals import completion_rejected, job_failed
-from django_pgqueue.states import Action, Kind, State, Verdict
-from django_pgqueue.upkeep import exhaust
 from testproject.shop.models import Order
 
 SIGNALS = {"enqueued": task_enqueued, "started": task_started, "finished": task_finished}
@@ -283,11 +283,11 @@ def test_django_logs_successes_and_failures(caplog) -> None:
 @pytest.mark.django_db(transaction=True)
 def test_task_finished_is_also_sent_for_a_job_that_its_last_lease_s_end_has_failed():
     """Whoever waits for the end of a job hears of every end. Reports 8 and 138."""
-    from django_pgqueue import leases
     from django_pgqueue.backend import PgQueueBackend
     from django_pgqueue.compat import task_finished
+    from django_pgqueue.jobs import claim as jobs_claim
+    from django_pgqueue.maintenance.expire import Exhaust
     from django_pgqueue.models import Job
-    from django_pgqueue.upkeep import Exhaust
 
     heard = []
 
@@ -295,7 +295,7 @@ def test_task_finished_is_also_sent_for_a_job_that_its_last_lease_s_end_has_fail
         heard.append((sender, task_result.id, str(task_result.status), len(task_result.errors)))
 
     job = Job.objects.create(task="no.such.task", max_attempts=1)
-    leases.claim(worker="A")
+    jobs_claim.claim(worker="A")
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
     task_finished.connect(note)
     try:

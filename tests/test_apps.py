@@ -9,10 +9,11 @@ import pytest
 from django.core.management import call_command
 from django.db.migrations.loader import MigrationLoader
 
-from django_pgqueue import scheduling, task
+from django_pgqueue import task
 from django_pgqueue.apps import write_schedules
 from django_pgqueue.models import Schedule
-from django_pgqueue.scheduling import Cron
+from django_pgqueue.tasks import schedules
+from django_pgqueue.tasks.schedules import Cron
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -24,8 +25,8 @@ def clean() -> None: ...
 @pytest.fixture(autouse=True)
 def declared(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the code have one schedule."""
-    monkeypatch.setattr(scheduling, "_DECLARED", {})
-    scheduling.note_declared(clean, (Cron("0 3 * * *", name="nightly"),))
+    monkeypatch.setattr(schedules, "_DECLARED", {})
+    schedules.note_declared(clean, (Cron("0 3 * * *", name="nightly"),))
 
 
 def test_migrate_writes_the_codes_schedules_to_the_queues_database_alone() -> None:

@@ -13,9 +13,10 @@ from django.core.management import CommandError, call_command
 from django.db import InternalError, connection, transaction
 from django.db.models.functions import Now
 
-from django_pgqueue import leases, outcomes, upkeep
-from django_pgqueue.audit import INVARIANTS, MOST_IDS, audit
-from django_pgqueue.bounds import RETRY_DELAY
+from django_pgqueue import consumer
+from django_pgqueue.constants import KEPT_CLAIMS, RETRY_DELAY
+from django_pgqueue.jobs import claim
+from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import (
     Effect,
     Event,
@@ -28,7 +29,8 @@ from django_pgqueue.models import (
     Schedule,
     Worker,
 )
-from django_pgqueue.states import KEPT_CLAIMS
+from django_pgqueue.monitoring.audit import INVARIANTS, MOST_IDS, audit
+from django_pgqueue.operations import transitions
 from tests.races.tools import claim_one, expire, new_job, new_jobs, reclaimed
 
 pytestmark = pytest.mark.django_db
@@ -80,7 +82,7 @@ def running() -> int:
 def done() -> int:
     new_job()
     lease = claim_one()
-    outcomes.complete(lease)
+    consumer.complete(lease)
     return lease.job_id
 
 
@@ -118,7 +120,7 @@ def given_back_after_the_limit_was_lowered() -> None:
     in_hand_of_one_key(2)
     lease = claim_one("A")
     Limit.objects.update(own_concurrency=1, set_at=Now())
-    outcomes.release(lease, started=True)
+    consumer.release(lease, started=True)
 
 
 def blocked_for_long(**rule: Any) -> int:
@@ -209,31 +211,31 @@ def busy_queue() -> None:
     """Leave one job in every state, by every way in which workers and operators bring it there."""
     for delay in (None, 0):
         new_job(max_attempts=2)
-        outcomes.fail(claim_one("A"), ValueError(), delay=None if delay is None else RETRY_DELAY.most)
+        consumer.fail(claim_one("A"), ValueError(), delay=None if delay is None else RETRY_DELAY.most)
     new_job(unique_key="k")
-    outcomes.complete(claim_one("A"), {"x": 1})
+    consumer.complete(claim_one("A"), {"x": 1})
     new_job(unique_key="k")
     stale = claim_one("A")
     newer = reclaimed(stale)
-    outcomes.complete(stale)
+    consumer.complete(stale)
     effect(newer.job_id, 2)
-    outcomes.complete(newer)
+    consumer.complete(newer)
     new_job()
-    outcomes.release(claim_one("A"))
+    consumer.release(claim_one("A"))
     snoozed = claim_one("A")
-    outcomes.release(snoozed, delay=RETRY_DELAY.most)
-    outcomes.run_now(snoozed.job_id)
-    outcomes.cancel(claim_one("A").job_id)
+    consumer.release(snoozed, delay=RETRY_DELAY.most)
+    transitions.run_now(snoozed.job_id)
+    transitions.cancel(claim_one("A").job_id)
     expire(*Job.objects.filter(state="running").values_list("pk", flat=True))
-    upkeep.exhaust()
+    maintenance_expire.exhaust()
     new_job(max_attempts=1)
     spent = claim_one("A")
     expire(spent.job_id)
-    upkeep.exhaust()
-    outcomes.retry(spent.job_id)
-    outcomes.cancel(new_job())
+    maintenance_expire.exhaust()
+    transitions.retry(spent.job_id)
+    transitions.cancel(new_job())
     new_jobs(3)
-    leases.claim(worker="A", limit=2)
+    claim.claim(worker="A", limit=2)
     new_job(state="scheduled")
     new_job(state="blocked", limit_key="busy")
 
@@ -415,11 +417,11 @@ def test_it_runs_on_the_alias_that_was_named():
 @pytest.mark.django_db(transaction=True)
 def test_it_is_one_read_only_snapshot(monkeypatch):
     """The server itself would refuse a write; what others commit meanwhile is not seen by half."""
-    from django_pgqueue import audit as module
+    from django_pgqueue.monitoring import audit as monitoring_audit
     from tests.races.tools import InThread
 
     seen = []
-    check = module._check
+    check = monitoring_audit._check
 
     def spy(cursor, invariant):
         cursor.execute("SHOW transaction_read_only")
@@ -429,7 +431,7 @@ def test_it_is_one_read_only_snapshot(monkeypatch):
         InThread(new_job).result()
         return check(cursor, invariant)
 
-    monkeypatch.setattr(module, "_check", spy)
+    monkeypatch.setattr(monitoring_audit, "_check", spy)
     audit()
     assert seen == [("on", 0)] * len(INVARIANTS)
     assert Job.objects.count() == len(INVARIANTS)
@@ -437,7 +439,7 @@ def test_it_is_one_read_only_snapshot(monkeypatch):
     def writes(cursor, invariant):
         cursor.execute("DELETE FROM django_pgqueue_job")
 
-    monkeypatch.setattr(module, "_check", writes)
+    monkeypatch.setattr(monitoring_audit, "_check", writes)
     with pytest.raises(InternalError, match="read-only transaction"):
         audit()
     with transaction.atomic():

@@ -18,10 +18,10 @@ from django_pgqueue import backend
 from django_pgqueue import task as our_task
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import TaskResultDoesNotExist, TaskResultStatus, task_backends
-from django_pgqueue.leases import claim
+from django_pgqueue.constants import State
+from django_pgqueue.consumer import complete
+from django_pgqueue.jobs.claim import claim
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import complete
-from django_pgqueue.states import State
 
 if django.VERSION >= (6, 0):
     from django.tasks import default_task_backend, task

@@ -10,13 +10,13 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError
 
-from django_pgqueue import bounds, task
+from django_pgqueue import constants, task
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.conf import Options, read_options
 from django_pgqueue.management.worker_options import add_worker_arguments, worker_settings
-from django_pgqueue.worker.settings import WorkerSettings
+from django_pgqueue.worker.options import WorkerSettings
 
-BOTH = {"lease": bounds.LEASE, "timeout": bounds.TIMEOUT, "max_attempts": bounds.MAX_ATTEMPTS}
+BOTH = {"lease": constants.LEASE, "timeout": constants.TIMEOUT, "max_attempts": constants.MAX_ATTEMPTS}
 STEP = {"lease": timedelta(days=1), "timeout": timedelta(days=1), "max_attempts": 1}
 
 
@@ -55,10 +55,10 @@ def test_a_duration_that_is_too_long_is_so_in_options_in_a_task_and_as_a_flag(na
 
 
 def test_the_poll_interval_has_the_same_ends_as_an_option_and_as_a_flag() -> None:
-    for value in (bounds.POLL_INTERVAL.least, bounds.POLL_INTERVAL.most):
+    for value in (constants.POLL_INTERVAL.least, constants.POLL_INTERVAL.most):
         assert read_options("default", {"POLL_INTERVAL": value}).poll_interval == value
         assert settings_of("--interval", str(value.total_seconds())).interval == value
-    beyond = bounds.POLL_INTERVAL.most + timedelta(seconds=1)
+    beyond = constants.POLL_INTERVAL.most + timedelta(seconds=1)
     with pytest.raises(ImproperlyConfigured, match="POLL_INTERVAL"):
         read_options("default", {"POLL_INTERVAL": beyond})
     with pytest.raises(CommandError, match="--interval"):
@@ -68,9 +68,9 @@ def test_the_poll_interval_has_the_same_ends_as_an_option_and_as_a_flag() -> Non
 def test_without_a_word_the_options_the_flags_and_a_workers_settings_have_the_tables_defaults() -> None:
     options, told, plain = Options(), settings_of(), WorkerSettings(using="default", options=Options())
     for settings in (told, plain):
-        assert settings.lease == options.lease == bounds.LEASE.default
-        assert settings.interval == options.poll_interval == bounds.POLL_INTERVAL.default
-        assert settings.concurrency == bounds.CONCURRENCY.default
-        assert settings.shutdown_timeout == bounds.SHUTDOWN_TIMEOUT.default
-        assert settings.max_tasks == bounds.MAX_TASKS.default
+        assert settings.lease == options.lease == constants.LEASE.default
+        assert settings.interval == options.poll_interval == constants.POLL_INTERVAL.default
+        assert settings.concurrency == constants.CONCURRENCY.default
+        assert settings.shutdown_timeout == constants.SHUTDOWN_TIMEOUT.default
+        assert settings.max_tasks == constants.MAX_TASKS.default
     assert (options.max_attempts, options.timeout, options.heartbeat) == (5, None, None)

@@ -10,12 +10,12 @@ import pytest
 from django.db import connection
 
 from django_pgqueue import Backoff, Limit, Rate, task
-from django_pgqueue.carried import carried_by
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.conf import Options
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import operators
-from django_pgqueue.worker.running.execution import Execution
+from django_pgqueue.operations import transitions
+from django_pgqueue.tasks.base import carried_by
+from django_pgqueue.worker.executor import Execution
 from tests.races.tools import claim_one
 from tests.worker.held import hold
 
@@ -89,7 +89,7 @@ def test_a_worker_heeds_them_also_after_an_operators_retry() -> None:
         assert (holding.run.timeout, holding.lease.duration) == (3600, timedelta(minutes=2))
         assert ending is not None and ending.delay == timedelta(minutes=7)
         Job.objects.update(state="failed", finished_at="2030-01-01T00:00Z", lease_until=None)
-        assert operators.retry(int(result.id)).accepted
+        assert transitions.retry(int(result.id)).accepted
 
 
 @pytest.mark.django_db(transaction=True)

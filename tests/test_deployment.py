@@ -10,8 +10,8 @@ import pytest
 from django.core import checks
 from django.db import connection
 
-from django_pgqueue import deployment
-from django_pgqueue.deployment import check_deployment, check_servers
+from django_pgqueue import checks as pgqueue_checks
+from django_pgqueue.checks import check_deployment, check_servers
 
 ROLE = "pgqueue_deployed"
 
@@ -43,14 +43,14 @@ def found() -> list[checks.CheckMessage]:
 @pytest.fixture
 def setting(monkeypatch: pytest.MonkeyPatch) -> Any:
     """Give a function that lets the role's sessions start with other settings."""
-    ask = deployment._ask
+    ask = pgqueue_checks._ask
 
     def change(**settings: str) -> None:
-        def changed(using: str) -> deployment.Deployed:
+        def changed(using: str) -> pgqueue_checks.Deployed:
             deployed = ask(using)
             return deployed._replace(settings={**deployed.settings, **settings})
 
-        monkeypatch.setattr(deployment, "_ask", changed)
+        monkeypatch.setattr(pgqueue_checks, "_ask", changed)
 
     return change
 
@@ -85,7 +85,7 @@ def test_missing_guards_are_named_behind_a_pooler_only(
         default_transaction_isolation="serializable",
     )
     assert found() == []
-    monkeypatch.setattr(deployment, "is_direct", lambda using: False)
+    monkeypatch.setattr(pgqueue_checks, "is_direct", lambda using: False)
     (message,) = found()
     assert ids([message]) == ["W013"]
     assert f"ALTER ROLE {ROLE} SET idle_in_transaction_session_timeout = '30s';" in message.hint

@@ -11,11 +11,13 @@ from django.core import checks
 from django.core.management import call_command
 from django.db import connection, connections
 
-from django_pgqueue import JobContext, leases, outcomes, task
+from django_pgqueue import JobContext, consumer, task
 from django_pgqueue.backend import PgQueueBackend
+from django_pgqueue.checks import check_encoding
 from django_pgqueue.compat import TaskResultStatus
-from django_pgqueue.encoding import check_encoding
+from django_pgqueue.jobs import claim
 from django_pgqueue.models import Event, Failure, Job
+from django_pgqueue.operations import transitions
 from tests.races.tools import session
 
 TEXT = "é … 🙂"
@@ -90,10 +92,10 @@ def test_an_error_keeps_its_text_and_its_retry(latin: str) -> None:
 
 def test_a_consumer_of_ones_own_can_end_a_job_with_any_text(latin: str) -> None:
     give.enqueue()
-    (lease,) = leases.claim(worker="w-1")
-    assert outcomes.fail(lease, ValueError(TEXT), delay=timedelta(0)) == "accepted"
-    (lease,) = leases.claim(worker="w-1")
-    assert outcomes.complete(lease, TEXT) == "accepted"
+    (lease,) = claim.claim(worker="w-1")
+    assert consumer.fail(lease, ValueError(TEXT), delay=timedelta(0)) == "accepted"
+    (lease,) = claim.claim(worker="w-1")
+    assert consumer.complete(lease, TEXT) == "accepted"
     assert Job.objects.using(latin).get().result == MARKED_IN_JSON
 
 
@@ -109,7 +111,7 @@ def test_a_result_is_kept_with_marks(latin: str, returning: Any) -> None:
 
 def test_an_operator_of_any_name_can_change_a_job(latin: str) -> None:
     job_id = int(give.enqueue().id)
-    assert outcomes.cancel(job_id, by=TEXT).accepted
+    assert transitions.cancel(job_id, by=TEXT).accepted
     assert [event.by for event in Event.objects.using(latin)] == [MARKED]
 
 

@@ -22,11 +22,11 @@ from hypothesis import strategies as st
 
 from django_pgqueue import InvalidPayload, task
 from django_pgqueue.compat import InvalidTask, TaskResultStatus
-from django_pgqueue.leases import claim
+from django_pgqueue.constants import State, Verdict
+from django_pgqueue.consumer import complete
+from django_pgqueue.jobs.claim import claim
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import complete
-from django_pgqueue.payloads import MAX_PAYLOAD_BYTES
-from django_pgqueue.states import State, Verdict
+from django_pgqueue.serialization import MAX_PAYLOAD_BYTES
 from testproject.shop.models import Order
 
 T = TypeVar("T")

@@ -12,10 +12,12 @@ from django.db import transaction
 
 from django_pgqueue import task
 from django_pgqueue.compat import InvalidTask, task_enqueued
-from django_pgqueue.enqueueing import BATCH, Request, batches, enqueue_each, enqueue_many
-from django_pgqueue.leases import claim
-from django_pgqueue.limiting import Limit, Rate
+from django_pgqueue.jobs import bulk
+from django_pgqueue.jobs.bulk import BATCH, enqueue_each, enqueue_many
+from django_pgqueue.jobs.claim import claim
+from django_pgqueue.jobs.enqueue import Request
 from django_pgqueue.models import Event, Job
+from django_pgqueue.tasks.limits import Limit, Rate
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -66,7 +68,7 @@ def test_no_key_is_no_key() -> None:
 
 def test_the_ids_follow_the_calls_not_the_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     """So jobs of one priority are claimed in the order of the calls."""
-    monkeypatch.setattr(batches, "BATCH", 3)
+    monkeypatch.setattr(bulk, "BATCH", 3)
     ids = list(bill.enqueue_many([9, 1, 8, 2, 7, 3, 6, 4]).ids)
     assert ids == sorted(ids)
 
@@ -77,7 +79,7 @@ def test_the_last_of_several_replaces_and_a_running_holder_stands(monkeypatch: p
     waiting = bill.enqueue(2, "old")
     replacing = bill.using(on_duplicate="replace", priority=7, run_after=timedelta(hours=1))
     for size in (BATCH, 2):
-        monkeypatch.setattr(batches, "BATCH", size)
+        monkeypatch.setattr(bulk, "BATCH", size)
         results = replacing.enqueue_many([(1, "x"), (2, "first"), (2, "last"), (3, "first"), (3, "last")])
         assert [result.args[1] for result in results] == ["running", "last", "last", "last", "last"]
         assert [results[0].id, results[1].id] == [running.id, waiting.id]

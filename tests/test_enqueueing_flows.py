@@ -6,8 +6,9 @@ import pytest
 
 from django_pgqueue import chain, group, task
 from django_pgqueue.compat import InvalidTask
-from django_pgqueue.enqueueing import Link, Request, check_links, enqueue_flow, joints
+from django_pgqueue.jobs.enqueue import Request
 from django_pgqueue.models import Job, Prerequisite
+from django_pgqueue.policies.workflows import Link, check_links, enqueue_flow, joints
 
 REQUEST = Request(
     task="tasks.send", payload="{}", queue="default", priority=0, max_attempts=1, backend="default"

@@ -14,8 +14,9 @@ from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import task
 from django_pgqueue.compat import TaskResultStatus, task_enqueued
-from django_pgqueue.enqueueing import BATCH, Request, enqueue_many
 from django_pgqueue.exceptions import InvalidPayload
+from django_pgqueue.jobs.bulk import BATCH, enqueue_many
+from django_pgqueue.jobs.enqueue import Request
 from django_pgqueue.models import Job
 from testproject.shop.models import Order
 
@@ -218,10 +219,10 @@ def test_a_delay_counts_from_the_databases_clock_and_a_past_one_is_ready():
 
 
 def test_the_jobs_run_as_others_do():
-    from django_pgqueue import leases
+    from django_pgqueue.jobs import claim
 
     add.enqueue_many([(1, 2), {"one": 3, "two": 4}])
-    arguments = [lease.arguments() for lease in leases.claim(worker="A", limit=2)]
+    arguments = [lease.arguments() for lease in claim.claim(worker="A", limit=2)]
     assert arguments == [([1, 2], {}), ([], {"one": 3, "two": 4})]
 
 

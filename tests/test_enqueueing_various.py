@@ -8,7 +8,8 @@ import pytest
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue.enqueueing import Request, enqueue, enqueue_various
+from django_pgqueue.jobs.bulk import enqueue_various
+from django_pgqueue.jobs.enqueue import Request, enqueue
 from django_pgqueue.models import Job
 
 pytestmark = pytest.mark.django_db(transaction=True)

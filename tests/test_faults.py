@@ -4,7 +4,7 @@ import psycopg
 import pytest
 from django.db import DatabaseError, IntegrityError, OperationalError, connection, transaction
 
-from django_pgqueue.faults import CONFLICT_TRIES, has_no_session, is_outage, retry_conflicts
+from django_pgqueue.db.errors import CONFLICT_TRIES, has_no_session, is_outage, retry_conflicts
 
 
 @pytest.mark.django_db

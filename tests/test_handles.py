@@ -9,9 +9,10 @@ from asgiref.sync import async_to_sync
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connection, transaction
 
-from django_pgqueue import leases, outcomes
-from django_pgqueue.compat import TaskResultDoesNotExist, TaskResultStatus
-from django_pgqueue.handles import JobResult
+from django_pgqueue import consumer
+from django_pgqueue.compat import TaskResult, TaskResultDoesNotExist, TaskResultStatus, task_backends
+from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.results import JobResult
 from django_pgqueue.models import Event, Job
 from tests.races.tools import InThread, claim_one
 from tests.worker.batches import run_worker, succeed
@@ -43,7 +44,7 @@ def test_a_wait_ends_with_the_job_in_whatever_way() -> None:
     result = succeed.enqueue()
     lease = claim_one()
     waiting = InThread(lambda: result.wait(timeout=timedelta(seconds=60)))
-    outcomes.fail(lease, ValueError("no"))
+    consumer.fail(lease, ValueError("no"))
     assert waiting.result().errors[0].exception_class is ValueError
 
 
@@ -102,7 +103,7 @@ def test_in_a_test_case_s_own_transaction_the_cure_is_run_jobs() -> None:
     result = succeed.enqueue()
     with pytest.raises(RuntimeError, match=r"django_pgqueue\.testing\.run_jobs\(\)"):
         result.wait(timeout=5)
-    outcomes.complete(leases.claim(worker="A")[0], 3)
+    consumer.complete(claim.claim(worker="A")[0], 3)
     assert result.wait(timeout=5).return_value == 3
 
 
@@ -137,3 +138,16 @@ def test_on_an_event_loop_the_plain_form_names_its_twin() -> None:
             result.cancel()
 
     async_to_sync(use)()
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("alias", ["removed", "replaced"])
+def test_a_job_can_be_cancelled_after_its_backend_has_left_the_settings(alias: str, settings) -> None:
+    dummy = TaskResult.__module__.removesuffix(".base") + ".backends.dummy.DummyBackend"
+    settings.TASKS = {**settings.TASKS, "replaced": {"BACKEND": dummy}}
+    job = Job.objects.create(task="shop.gone", backend=alias)
+    result = task_backends["default"].get_result(str(job.pk))
+    assert result.backend == alias
+    assert result.cancel()
+    job.refresh_from_db()
+    assert job.state == "cancelled"

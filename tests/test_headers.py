@@ -10,8 +10,8 @@ from django.db import connection
 
 from django_pgqueue import task
 from django_pgqueue.compat import InvalidTask
-from django_pgqueue.headers import MAX_HEADERS_BYTES, decode_headers
 from django_pgqueue.models import Job
+from django_pgqueue.serialization import MAX_HEADERS_BYTES, decode_headers
 
 
 @task

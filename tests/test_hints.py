@@ -13,8 +13,10 @@ import pytest
 from django.db import OperationalError, connection, transaction
 from django.test import TestCase
 
-from django_pgqueue import hints, outcomes, task
+from django_pgqueue import task
+from django_pgqueue.db import notify
 from django_pgqueue.models import Job
+from django_pgqueue.operations import transitions
 from testproject.shop.models import Order
 from tests.races.tools import at_once, claim_one, new_job, session
 
@@ -33,21 +35,21 @@ def nothing(text: str = "") -> None:
 @pytest.fixture(autouse=True)
 def quiet() -> None:
     """Forget the hints of earlier tests: the throttle is the process's."""
-    hints._sent_at.clear()
+    notify._sent_at.clear()
 
 
 @pytest.fixture
 def sent(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, bool]]:
     """Note each NOTIFY with whether it was sent inside a transaction."""
     notes: list[tuple[str, bool]] = []
-    send = hints._send
+    send = notify._send
 
     def watch(channel: str, connection: Any) -> None:
         inside = connection.connection.info.transaction_status != psycopg.pq.TransactionStatus.IDLE
         notes.append((f"NOTIFY {channel}", inside or connection.in_atomic_block))
         send(channel, connection)
 
-    monkeypatch.setattr(hints, "_send", watch)
+    monkeypatch.setattr(notify, "_send", watch)
     return notes
 
 
@@ -120,7 +122,7 @@ def test_a_hint_that_fails_fails_no_enqueue(inside, monkeypatch, caplog):
         tried.append(channel)
         raise OperationalError("too many notifications in the queue")
 
-    monkeypatch.setattr(hints, "_send", refuse)
+    monkeypatch.setattr(notify, "_send", refuse)
     if inside:
         with transaction.atomic():
             Order.objects.create(number="1", amount=1)
@@ -134,14 +136,14 @@ def test_a_hint_that_fails_fails_no_enqueue(inside, monkeypatch, caplog):
 
 def test_a_server_that_cannot_notify_at_all_takes_jobs(caplog):
     """As a standby that was just promoted behind a pooler may answer: the statement itself fails."""
-    original = hints.CHANNELS.copy()
-    hints.CHANNELS.update(dict.fromkeys(original, "1 is no name"))
+    original = notify.CHANNELS.copy()
+    notify.CHANNELS.update(dict.fromkeys(original, "1 is no name"))
     try:
         with transaction.atomic():
             nothing.enqueue()
         nothing.enqueue()
     finally:
-        hints.CHANNELS.update(original)
+        notify.CHANNELS.update(original)
     assert Job.objects.count() == 2
 
 
@@ -150,8 +152,8 @@ def test_hints_are_throttled_to_about_one_in_a_short_while(sent):
     for _ in range(300):
         nothing.enqueue()
     seconds = time.monotonic() - began
-    assert 1 <= len(sent) <= 1 + seconds / hints.QUIET_SECONDS
-    threading.Event().wait(hints.QUIET_SECONDS)
+    assert 1 <= len(sent) <= 1 + seconds / notify.QUIET_SECONDS
+    threading.Event().wait(notify.QUIET_SECONDS)
     before = len(sent)
     nothing.enqueue()
     assert len(sent) == before + 1
@@ -165,7 +167,7 @@ def test_threads_of_a_process_share_the_throttle(heard):
         return time.monotonic() - began
 
     seconds = max(at_once(*[many] * 4))
-    assert 1 <= len(heard()) <= 1 + seconds / hints.QUIET_SECONDS + 1
+    assert 1 <= len(heard()) <= 1 + seconds / notify.QUIET_SECONDS + 1
 
 
 class Counted(TestCase):
@@ -193,7 +195,7 @@ def test_a_job_that_is_enqueued_in_a_quiet_moment_and_committed_later_sends_its_
     nothing.enqueue()
     with transaction.atomic():
         nothing.enqueue()
-        threading.Event().wait(hints.QUIET_SECONDS)
+        threading.Event().wait(notify.QUIET_SECONDS)
     assert len(sent) == 2
 
 
@@ -211,7 +213,7 @@ def test_many_jobs_at_once_send_one_hint(sent):
 
 def test_a_duplicate_of_a_unique_job_sends_none(sent):
     nothing.using(unique_key="k").enqueue()
-    hints._sent_at.clear()
+    notify._sent_at.clear()
     nothing.using(unique_key="k").enqueue()
     assert len(sent) == 1
 
@@ -244,13 +246,13 @@ def test_each_cancellation_of_a_running_job_is_told_once_it_is_committed(sent, h
     running = [new_job(), new_job()]
     for _ in running:
         claim_one()
-    outcomes.cancel(new_job())
+    transitions.cancel(new_job())
     with transaction.atomic():
-        outcomes.cancel(running[0])
+        transitions.cancel(running[0])
         assert sent == []
-    outcomes.cancel(running[1])
+    transitions.cancel(running[1])
     with transaction.atomic():
-        outcomes.cancel(running[1])
+        transitions.cancel(running[1])
         transaction.set_rollback(True)
     assert sent == [(f"NOTIFY {CANCELLED}", False)] * 2
     assert heard() == [(CANCELLED, "")] * 2

@@ -11,14 +11,14 @@ import pytest
 from django_pgqueue import task
 from django_pgqueue.conf import Options
 from django_pgqueue.models import Job
-from django_pgqueue.worker.running.execution import Execution
+from django_pgqueue.worker.executor import Execution
 from tests.races.tools import claim_one
 from tests.worker.held import hold
 
 
 def test_leases_run_out_while_the_host_sleeps() -> None:
     """CLOCK_MONOTONIC stands still then. In a time namespace the two clocks differ without a sleep."""
-    code = "import time; from django_pgqueue.holding import uptime; print(uptime() - time.monotonic())"
+    code = "import time; from django_pgqueue.jobs.lease import uptime; print(uptime() - time.monotonic())"
     told = subprocess.run(
         ["unshare", "--time", "--boottime", "3600", sys.executable, "-c", f"import django; {code}"],
         env={**os.environ, "DJANGO_SETTINGS_MODULE": "testproject.settings"},
@@ -39,7 +39,7 @@ def nothing() -> None:
 @pytest.mark.django_db(transaction=True)
 def test_a_job_can_be_overdue_inside_its_own_completion_and_after_it_and_is_done_then() -> None:
     """The body of a transactional task is inside it; and whatever goes on after it keeps a slot. Report 135."""
-    from django_pgqueue.context.fence import completing
+    from django_pgqueue.jobs.fence import completing
 
     nothing.enqueue()
     holding = hold(claim_one())

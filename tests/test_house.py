@@ -9,12 +9,10 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from django_pgqueue import sql
+import django_pgqueue
 
-PACKAGE = Path(sql.__file__).parents[1]
-CORE = {"enqueueing", "leases", "outcomes", "upkeep", "policies"}
-# The statements themselves, tables as they come about, and experiments on a database of their own.
-ASIDE = {"sql", "migrations", "lab"}
+PACKAGE = Path(django_pgqueue.__file__).parent
+CORE = ("jobs/", "policies/", "maintenance/", "operations/transitions.py")
 
 NEW_ROWS = re.compile(r"\b(?:INSERT INTO|COPY) \"?django_pgqueue_job\b")
 CHANGED_ROWS = re.compile(
@@ -30,9 +28,8 @@ def writes_state(text: str) -> bool:
 
 def statements() -> set[str]:
     """Return the names of the raw statements that write a job's state."""
-    modules = [sql]
-    for found in pkgutil.walk_packages(getattr(sql, "__path__", []), f"{sql.__name__}."):
-        modules.append(importlib.import_module(found.name))
+    found = pkgutil.walk_packages(django_pgqueue.__path__, "django_pgqueue.")
+    modules = [importlib.import_module(module.name) for module in found]
     return {
         name
         for module in modules
@@ -41,28 +38,21 @@ def statements() -> set[str]:
     }
 
 
-def from_sql(tree: ast.Module) -> tuple[set[str], set[str]]:
-    """Return the names under which a module knows modules of raw statements, and single statements."""
-    modules, single = set(), set()
-    for node in ast.walk(tree):
-        if isinstance(node, ast.ImportFrom):
-            for alias in node.names:
-                parts = [*(node.module or "").split("."), alias.name]
-                if "sql" in parts:
-                    (single if alias.name.isupper() else modules).add(alias.asname or alias.name)
-    return modules, single
-
-
-def writings(tree: ast.Module, statements: set[str]) -> Iterator[tuple[int, str]]:
-    """Give line and kind of whatever writes a job's state here."""
-    modules, single = from_sql(tree)
+def writings(
+    tree: ast.Module, statements: set[str], namespace: dict[str, object]
+) -> Iterator[tuple[int, str]]:
+    """Yield the line and kind of each state write, ignoring names that `namespace` binds to non-strings."""
     for node in ast.walk(tree):
         match node:
             case ast.Attribute(attr=name, value=ast.Name(id=module)) if (
-                module in modules and name in statements
+                module.islower()
+                and isinstance(getattr(namespace.get(module), name, ""), str)
+                and name in statements
             ):
                 yield node.lineno, name
-            case ast.Name(id=name, ctx=ast.Load()) if name in single & statements:
+            case ast.Name(id=name, ctx=ast.Load()) if name in statements and isinstance(
+                namespace.get(name, ""), str
+            ):
                 yield node.lineno, name
             case ast.Constant(value=str(text)) if writes_state(text):
                 yield node.lineno, "SQL"
@@ -82,22 +72,25 @@ def writings(tree: ast.Module, statements: set[str]) -> Iterator[tuple[int, str]
                 yield node.lineno, "an assignment"
 
 
-def rooms() -> Iterator[tuple[str, str, ast.Module]]:
-    """Give path, room and code of each module; a room is a module or folder right below the package."""
+def parse_modules() -> Iterator[tuple[str, ast.Module, dict[str, object]]]:
+    """Yield the path, syntax tree and globals of each module except the migrations."""
     for path in sorted(PACKAGE.rglob("*.py")):
-        below = path.relative_to(PACKAGE)
-        room = below.parts[0].removesuffix(".py")
-        if room not in ASIDE:
-            yield str(below), room, ast.parse(path.read_text())
+        if path.parent.name != "migrations":
+            name = ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__")
+            yield (
+                str(path.relative_to(PACKAGE)),
+                ast.parse(path.read_text()),
+                vars(importlib.import_module(name)),
+            )
 
 
 def test_only_the_core_writes_the_state_of_a_job() -> None:
     names = statements()
     found = [
         (path, *writing)
-        for path, room, tree in rooms()
-        if room not in CORE
-        for writing in writings(tree, names)
+        for path, tree, namespace in parse_modules()
+        if not path.startswith(CORE)
+        for writing in writings(tree, names, namespace)
     ]
     assert found == []
 
@@ -116,15 +109,19 @@ def test_every_statement_that_writes_the_state_is_known_and_sent_by_the_core() -
         "RETRY",
     }
     assert names.isdisjoint({"RENEW", "OBSERVE", "ORPHANS", "NEXT_DUE", "READY_QUEUES", "SEEN", "PRUNE"})
-    sent = {what for _, room, tree in rooms() if room in CORE for _, what in writings(tree, names)}
+    sent = {
+        what
+        for path, tree, namespace in parse_modules()
+        if path.startswith(CORE)
+        for _, what in writings(tree, names, namespace)
+    }
     assert names <= sent
 
 
 def test_other_ways_to_write_the_state_are_recognised() -> None:
     ways = [
-        "from . import sql\ncursor.execute(sql.CLAIM)",
-        "from .sql import claiming\ncursor.execute(claiming.CLAIM)",
-        "from ..sql.claiming import CLAIM\ncursor.execute(CLAIM)",
+        "from .jobs import claim\ncursor.execute(claim.CLAIM)",
+        "from ..jobs.claim import CLAIM\ncursor.execute(CLAIM)",
         "Job.objects.filter(pk=1).update(state='ready')",
         "jobs.update(state='ready')",
         "Job.objects.create(task='t')",
@@ -134,7 +131,7 @@ def test_other_ways_to_write_the_state_are_recognised() -> None:
         "cursor.execute('UPDATE django_pgqueue_job SET attempts = 0, state = %s WHERE id = 1')",
         "cursor.execute('INSERT INTO django_pgqueue_job (task) VALUES (1)')",
     ]
-    assert [way for way in ways if not list(writings(ast.parse(way), {"CLAIM"}))] == []
+    assert [way for way in ways if not list(writings(ast.parse(way), {"CLAIM"}, {}))] == []
     innocent = [
         "kind = Action.CLAIM",
         "Rejection.objects.bulk_create(rows)",
@@ -142,4 +139,4 @@ def test_other_ways_to_write_the_state_are_recognised() -> None:
         "cursor.execute('UPDATE django_pgqueue_job SET lease_until = NULL WHERE state = %s')",
         "self.state = 'done'",
     ]
-    assert [way for way in innocent if list(writings(ast.parse(way), {"CLAIM"}))] == []
+    assert [way for way in innocent if list(writings(ast.parse(way), {"CLAIM"}, {}))] == []

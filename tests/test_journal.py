@@ -10,13 +10,14 @@ from django.core.management import call_command
 from django.db import transaction
 from django.test import override_settings
 
-from django_pgqueue import Backoff, JobContext, leases, task
+from django_pgqueue import Backoff, JobContext, task
 from django_pgqueue.compat import TASKS_PACKAGE, task_finished
-from django_pgqueue.journal import has_line
+from django_pgqueue.constants import State
+from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.outcomes import Ending, Settled
+from django_pgqueue.jobs.reporting import has_line
+from django_pgqueue.maintenance.expire import Exhaust
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import Ending, Settled
-from django_pgqueue.states import State
-from django_pgqueue.upkeep import Exhaust
 from tests.races.tools import claim_one, new_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -136,7 +137,7 @@ def test_without_a_line_of_the_queues_own_that_of_django_appears(caplog) -> None
 
 def test_a_job_whose_last_lease_has_expired_is_one_error(heard) -> None:
     job = new_job(max_attempts=1)
-    leases.claim(worker="A")
+    claim.claim(worker="A")
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
     Exhaust(using="default").run_once()
     (record,) = [record for record in heard.records if record.levelno >= logging.WARNING]
@@ -154,11 +155,11 @@ def test_an_attempt_that_fails_once_its_job_has_failed_is_no_second_error(heard)
 
 
 def test_a_cancelled_job_is_no_error(heard) -> None:
-    from django_pgqueue import outcomes
+    from django_pgqueue.operations import transitions
 
     new_job(task=f"{__name__}.succeed")
     lease = claim_one("A")
-    outcomes.cancel(lease.job_id)
+    transitions.cancel(lease.job_id)
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
     Exhaust(using="default").run_once()
     (record,) = [record for record in heard.records if record.levelno >= logging.WARNING]
@@ -178,9 +179,9 @@ def test_a_worker_shows_each_job_that_is_done_only_with_debug_or_if_asked_for_mo
 def test_django_logs_an_expired_last_lease_without_importing_the_task(caplog, monkeypatch) -> None:
     caplog.set_level(logging.ERROR, TASKS_PACKAGE)
     imported: list[str] = []
-    monkeypatch.setattr("django_pgqueue.paths.find_task", imported.append)
+    monkeypatch.setattr("django_pgqueue.tasks.registry.find_task", imported.append)
     job = new_job(task="shop.crashing.task", max_attempts=1)
-    leases.claim(worker="A")
+    claim.claim(worker="A")
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
     Exhaust(using="default").run_once()
     assert f"Task id={job} path=shop.crashing.task state=FAILED" in caplog.messages

@@ -8,7 +8,7 @@ import pytest
 
 from django_pgqueue import task
 from django_pgqueue.compat import InvalidTask
-from django_pgqueue.keys import key_of
+from django_pgqueue.tasks.arguments import key_of
 
 
 @task

@@ -19,8 +19,8 @@ from django.utils import timezone
 
 from django_pgqueue import operations
 from django_pgqueue.admin import JobAdmin
+from django_pgqueue.constants import Action, Happening, Kind, Verdict
 from django_pgqueue.models import Event, Failure, Job, Limit, Queue, Rejection, Schedule, Worker
-from django_pgqueue.states import Action, Happening, Kind, Verdict
 from testproject.shop.tasks import summarize_orders
 from tests import incident
 from tests.browser.pages import APP, MODELS, pages_of

@@ -10,15 +10,16 @@ import pytest
 from django.db import connection
 from django.utils import timezone
 
-from django_pgqueue import JobContext, leases, outcomes
+from django_pgqueue import JobContext, consumer
 from django_pgqueue.compat import TaskResultStatus
-from django_pgqueue.enqueueing import Request
-from django_pgqueue.lease import Lease, columns, left_alone
+from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.enqueue import Request
+from django_pgqueue.jobs.lease import Lease, columns, left_alone
+from django_pgqueue.jobs.outcomes import Ending, Settled
+from django_pgqueue.jobs.results import result_of_lease
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import Ending, Settled
-from django_pgqueue.payloads import render_exception
-from django_pgqueue.results import result_of_lease
-from django_pgqueue.worker.running.messages import Completed, Result, Run
+from django_pgqueue.serialization import render_exception
+from django_pgqueue.worker.pools.ipc import Completed, Result, Run
 from tests.worker.held import claimed_from, hold
 
 pytestmark = pytest.mark.django_db
@@ -58,7 +59,7 @@ def agrees(lease: Lease, job: Job) -> bool:
 
 
 def test_each_field_of_a_claimed_lease_is_the_column_of_its_name(job: Job) -> None:
-    (lease,) = leases.claim(worker="me", lease=MINUTE)
+    (lease,) = claim.claim(worker="me", lease=MINUTE)
     assert agrees(lease, job)
     assert lease.arguments() == ([1], {"two": 2})
     assert (lease.worker, lease.duration, lease.fencing) == ("me", MINUTE, "token")
@@ -66,18 +67,18 @@ def test_each_field_of_a_claimed_lease_is_the_column_of_its_name(job: Job) -> No
 
 
 def test_a_claim_a_reclaim_and_the_search_for_orphans_return_the_same_columns(job: Job) -> None:
-    (claimed,) = leases.claim(worker="me", lease=MINUTE)
-    (orphan,) = leases.orphans(worker="me", known=(), lease=MINUTE, using="default")
+    (claimed,) = claim.claim(worker="me", lease=MINUTE)
+    (orphan,) = claim.orphans(worker="me", known=(), lease=MINUTE, using="default")
     assert claimed.waited is not None and orphan.waited is None  # only a claim ends a wait
     assert orphan == claimed._replace(waited=None)
     Job.objects.update(lease_until=timezone.now() - MINUTE)
-    (reclaimed,) = leases.reclaim(worker="you", lease=MINUTE)
+    (reclaimed,) = claim.reclaim(worker="you", lease=MINUTE)
     assert agrees(reclaimed, job)
     assert reclaimed.generation == 13
 
 
 def test_statements_take_leases_and_keys_as_columns(job: Job) -> None:
-    (lease,) = leases.claim(worker="me")
+    (lease,) = claim.claim(worker="me")
     assert columns([lease, lease]) == {
         "ids": f"{{{job.pk},{job.pk}}}",
         "generations": "{12,12}",
@@ -101,17 +102,17 @@ def test_the_time_of_a_claim_comes_back_to_the_microsecond_also_while_a_clock_is
     second = datetime(2026, 10, 25, 1, 30, 0, 123457, tzinfo=UTC)
     settings.USE_TZ, settings.TIME_ZONE = use_tz, zone
     connection.close()
-    (lease,) = leases.claim(worker="me", lease=MINUTE)
+    (lease,) = claim.claim(worker="me", lease=MINUTE)
     with connection.cursor() as cursor:
         cursor.execute(
             "UPDATE django_pgqueue_job SET last_attempted_at = %s::timestamptz", [second.isoformat()]
         )
-    (found,) = leases.orphans(worker="me", known={lease.key}, lease=MINUTE, using="default")
+    (found,) = claim.orphans(worker="me", known={lease.key}, lease=MINUTE, using="default")
     assert found.claimed == int(second.timestamp()) * 1_000_000 + 123457
     assert found.claimed_at == (second if use_tz else second.astimezone(ZoneInfo(zone)).replace(tzinfo=None))
-    assert leases.renew([found]).renewed == {found.key}
-    assert outcomes.complete(lease) == "superseded"
-    assert outcomes.complete(found) == "accepted"
+    assert claim.renew([found]).renewed == {found.key}
+    assert consumer.complete(lease) == "superseded"
+    assert consumer.complete(found) == "accepted"
 
 
 def test_nothing_that_holds_a_lease_shows_its_payload_or_what_came_of_it() -> None:

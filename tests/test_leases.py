@@ -9,10 +9,13 @@ from typing import Any
 import pytest
 from django.db import IntegrityError, OperationalError, connection, transaction
 
-from django_pgqueue import leases, outcomes, upkeep
-from django_pgqueue.audit import audit
+from django_pgqueue import consumer
+from django_pgqueue.constants import LAST_GENERATION, State, Verdict
+from django_pgqueue.jobs import claim, finish, outcomes
+from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Failure, Job
-from django_pgqueue.states import LAST_GENERATION, State, Verdict
+from django_pgqueue.monitoring.audit import audit
+from django_pgqueue.operations import transitions
 from tests.context.holding import bad_line
 from tests.outcomes.writes import (
     renew,
@@ -36,7 +39,7 @@ LAST_INTEGER = 2**31 - 1
 
 
 def claimed_ids(**given):
-    return [lease.job_id for lease in leases.claim(worker="A", **given)]
+    return [lease.job_id for lease in claim.claim(worker="A", **given)]
 
 
 def locked_ids():
@@ -85,7 +88,7 @@ def test_a_queue_of_any_name_is_itself_and_no_pattern(name):
     """Neither LIKE nor array syntax nor formatting touches a name. Report 124."""
     new_job(queue="other")
     job_id = new_job(queue=name)
-    assert set(leases.ready_queues(using="default")) == {"other", name}
+    assert set(claim.ready_queues(using="default")) == {"other", name}
     assert claimed_ids(queues=[name], limit=10) == [job_id]
 
 
@@ -125,25 +128,25 @@ def test_the_limit_holds_under_stale_statistics_where_a_plain_subquery_takes_far
         cursor.execute("ROLLBACK TO SAVEPOINT before")
         assert plain > 5  # what this test guards against can happen here
 
-        assert len(leases.claim(worker="A", limit=5)) == 5
-        assert len(leases.claim(worker="A", limit=5, queues=["default", "other"])) == 5
+        assert len(claim.claim(worker="A", limit=5)) == 5
+        assert len(claim.claim(worker="A", limit=5, queues=["default", "other"])) == 5
         assert Job.objects.running().count() == 10
         expire(*Job.objects.running().values_list("pk", flat=True))
-        assert len(leases.reclaim(worker="B", limit=5)) == 5
+        assert len(claim.reclaim(worker="B", limit=5)) == 5
         Job.objects.running().update(max_attempts=1)
         expire(*Job.objects.running().values_list("pk", flat=True))
-        assert len(upkeep.exhaust(limit=5)) == 5
+        assert len(maintenance_expire.exhaust(limit=5)) == 5
 
 
 def test_a_reclaim_takes_expired_jobs_of_its_queues_and_not_of_excluded_ones():
     """Exclusion holds for expired jobs too. Report 124."""
     ids = {queue: new_job(queue=queue) for queue in "abc"}
-    leases.claim(worker="A", limit=3)
+    claim.claim(worker="A", limit=3)
     expire(*ids.values())
-    assert leases.reclaim(worker="B", queues=["a", "b"], excluded=["b"], limit=10)[0].job_id == ids["a"]
-    assert leases.reclaim(worker="B", excluded=["b", "c"], limit=10) == []
-    assert [lease.job_id for lease in leases.reclaim(worker="B", excluded=["b"], limit=10)] == [ids["c"]]
-    assert [lease.job_id for lease in leases.reclaim(worker="B", queues=["b"], limit=10)] == [ids["b"]]
+    assert claim.reclaim(worker="B", queues=["a", "b"], excluded=["b"], limit=10)[0].job_id == ids["a"]
+    assert claim.reclaim(worker="B", excluded=["b", "c"], limit=10) == []
+    assert [lease.job_id for lease in claim.reclaim(worker="B", excluded=["b"], limit=10)] == [ids["c"]]
+    assert [lease.job_id for lease in claim.reclaim(worker="B", queues=["b"], limit=10)] == [ids["b"]]
 
 
 def test_a_reclaim_passes_over_rows_that_need_nothing():
@@ -153,11 +156,11 @@ def test_a_reclaim_passes_over_rows_that_need_nothing():
     """
     healthy, spent, stopping = new_jobs(50), new_jobs(50, max_attempts=1), new_jobs(50)
     orphan = new_job()
-    assert len(leases.claim(worker="A", limit=151)) == 151
+    assert len(claim.claim(worker="A", limit=151)) == 151
     for job_id in stopping:
-        outcomes.cancel(job_id)
+        transitions.cancel(job_id)
     expire(*spent, *stopping, orphan)
-    assert [lease.job_id for lease in leases.reclaim(worker="B", limit=10)] == [orphan]
+    assert [lease.job_id for lease in claim.reclaim(worker="B", limit=10)] == [orphan]
     assert row(healthy[0]).generation == 1
 
 
@@ -167,9 +170,9 @@ def test_a_reclaim_needs_neither_a_worker_row_nor_any_other_table():
     Reports 1, 2, 5 and 13.
     """
     orphans = new_jobs(20)
-    leases.claim(worker="same name", limit=20)
+    claim.claim(worker="same name", limit=20)
     expire(*orphans)
-    taken = leases.reclaim(worker="same name", limit=20)
+    taken = claim.reclaim(worker="same name", limit=20)
     assert Counter(lease.generation for lease in taken) == {2: 20}
 
 
@@ -180,7 +183,7 @@ def test_a_heartbeat_of_a_worker_with_the_same_name_does_not_keep_an_old_process
     lease = claim_one("same name")
     assert lease.job_id == own
     before = row(old).lease_until
-    leases.renew([lease])
+    claim.renew([lease])
     assert row(old).lease_until == before
 
 
@@ -188,15 +191,15 @@ def test_a_lease_setting_of_one_worker_does_not_judge_the_rows_of_another():
     """The deadline is stored in the row by the claimer. Report 136."""
     new_job()
     claim_one("A", lease=timedelta(seconds=60))
-    assert leases.reclaim(worker="B", lease=timedelta(milliseconds=1)) == []
+    assert claim.reclaim(worker="B", lease=timedelta(milliseconds=1)) == []
 
 
 def test_an_expired_job_is_claimed_by_a_reclaim_only():
     new_job()
     lease = claim_one()
     expire(lease.job_id)
-    assert leases.claim(worker="B") == []
-    assert len(leases.reclaim(worker="B")) == 1
+    assert claim.claim(worker="B") == []
+    assert len(claim.reclaim(worker="B")) == 1
 
 
 def test_a_row_at_the_last_generation_is_left_alone_and_stops_no_other():
@@ -207,13 +210,13 @@ def test_a_row_at_the_last_generation_is_left_alone_and_stops_no_other():
     assert claimed_ids(limit=10) == [last_but_one, usual]
     assert row(last).state == "ready"
     expire(last_but_one, usual)
-    assert [lease.job_id for lease in leases.reclaim(worker="B", limit=10)] == [usual]
-    (reply,) = leases.renew([claim_again(last_but_one)._replace(generation=1)]).lost
+    assert [lease.job_id for lease in claim.reclaim(worker="B", limit=10)] == [usual]
+    (reply,) = claim.renew([claim_again(last_but_one)._replace(generation=1)]).lost
     assert reply.verdict == Verdict.SUPERSEDED
 
 
 def claim_again(job_id):
-    (lease,) = leases.orphans(worker="A", known=(), lease=timedelta(seconds=30), using="default")
+    (lease,) = claim.orphans(worker="A", known=(), lease=timedelta(seconds=30), using="default")
     assert lease.job_id == job_id
     assert lease.generation == LAST_GENERATION
     return lease
@@ -224,8 +227,8 @@ def test_an_expired_row_at_the_last_generation_ends_instead_of_running_for_ever(
     job_id = new_job(generation=LAST_GENERATION - 1, max_attempts=5)
     claim_one()
     expire(job_id)
-    assert leases.reclaim(worker="B") == []
-    assert [spent.state for spent in upkeep.exhaust()] == ["failed"]
+    assert claim.reclaim(worker="B") == []
+    assert [spent.state for spent in maintenance_expire.exhaust()] == ["failed"]
     assert "cannot be claimed again" in Failure.objects.get().message
 
 
@@ -233,9 +236,9 @@ def test_attempts_at_the_edge_of_their_type_stop_no_other_row():
     """The last start is counted, not overflown; the next failure ends the job. Reports 44 and 160."""
     edge = new_job(attempts=LAST_INTEGER - 1, max_attempts=LAST_INTEGER, priority=100)
     usual = new_job()
-    held = leases.claim(worker="A", limit=2)
+    held = claim.claim(worker="A", limit=2)
     assert [(lease.job_id, lease.attempt) for lease in held] == [(edge, LAST_INTEGER), (usual, 1)]
-    assert outcomes.fail(held[0], ValueError(), delay=timedelta(0)) == Verdict.ACCEPTED
+    assert consumer.fail(held[0], ValueError(), delay=timedelta(0)) == Verdict.ACCEPTED
     assert row(edge).state == "failed"
 
 
@@ -244,8 +247,8 @@ def test_ids_and_generations_past_32_bits_work():
     job_id = new_job(id=2**31 + 5, generation=2**40)
     lease = claim_one()
     assert (lease.job_id, lease.generation) == (job_id, 2**40 + 1)
-    assert leases.renew([lease]).renewed == {lease.key}
-    assert outcomes.complete(lease) == Verdict.ACCEPTED
+    assert claim.renew([lease]).renewed == {lease.key}
+    assert consumer.complete(lease) == Verdict.ACCEPTED
 
 
 def test_an_insert_in_plain_sql_is_a_valid_enqueue():
@@ -263,11 +266,11 @@ def test_an_insert_in_plain_sql_is_a_valid_enqueue():
 def test_no_more_than_one_round_trip_claims_and_one_renews(django_assert_num_queries):
     new_jobs(50)
     with django_assert_num_queries(3):  # BEGIN, the statement, COMMIT
-        held = leases.claim(worker="A", queues=["default"], limit=50)
+        held = claim.claim(worker="A", queues=["default"], limit=50)
     with django_assert_num_queries(1):
-        leases.renew(held)
+        claim.renew(held)
     with django_assert_num_queries(3), transaction.atomic():
-        outcomes.end([outcomes.Ending.done(lease) for lease in held], using="default")
+        finish.end([outcomes.Ending.done(lease) for lease in held], using="default")
 
 
 @pytest.fixture
@@ -305,7 +308,7 @@ def test_a_ready_job_written_by_hand_for_later_waits_for_its_time() -> None:
             "INSERT INTO django_pgqueue_job (task, payload, run_after)"
             " VALUES ('x', '{}', now() + interval '1 hour'), ('y', '{}', now() - interval '1 hour')"
         )
-    assert [lease.task for lease in leases.claim(worker="A", limit=5)] == ["y"]
+    assert [lease.task for lease in claim.claim(worker="A", limit=5)] == ["y"]
 
 
 @pytest.mark.django_db(transaction=True)
@@ -314,12 +317,12 @@ def test_a_claim_whose_reply_was_lost_is_known_by_the_workers_id(at: str) -> Non
     new_job()
     find = {"worker": "A", "known": (), "lease": timedelta(seconds=30), "using": "default"}
     with bad_line(at=at, marker="UPDATE django_pgqueue_job"), pytest.raises(OperationalError):
-        leases.claim(worker="A")
-    found = leases.orphans(**find)
+        claim.claim(worker="A")
+    found = claim.orphans(**find)
     assert [item.key[:2] for item in found] == ([(Job.objects.get().pk, 1)] if at == "reply" else [])
     if at == "request":
-        leases.claim(worker="B")  # the same number, and not this worker's
-        assert leases.orphans(**find) == []
+        claim.claim(worker="B")  # the same number, and not this worker's
+        assert claim.orphans(**find) == []
 
 
 @pytest.mark.django_db(transaction=True)
@@ -390,7 +393,7 @@ def claim_and_give_back(times: int) -> None:
         return execute(statement, params, many, context)
 
     with connection.execute_wrapper(keep):
-        outcomes.release(claim_one("A"))
+        consumer.release(claim_one("A"))
     with connection.cursor() as cursor:
         for statement in (
             CLAIMED_AGAIN.format(claim=statements[0]).replace("%s", str(times - 1)).split(";\n", 1)
@@ -415,7 +418,7 @@ def test_a_job_keeps_the_workers_of_its_last_hundred_claims() -> None:
     job_id = new_job()
     for number in range(1, 104):
         lease = claim_one(f"w{number}")
-        outcomes.release(lease)
+        consumer.release(lease)
     assert lease.worker_ids == row(job_id).worker_ids == [f"w{number}" for number in range(4, 104)]
     (finding,) = [each for each in audit() if each.invariant.name == "generation-counts-claims"]
     assert finding.holds

@@ -9,11 +9,12 @@ from typing import Any
 
 import pytest
 
-from django_pgqueue import Backoff, Limit, Rate, limiting, task
+from django_pgqueue import Backoff, Limit, Rate, task
 from django_pgqueue.checks import check_queue
 from django_pgqueue.compat import InvalidTask
-from django_pgqueue.limiting import Rule, rule_of
 from django_pgqueue.models import Job
+from django_pgqueue.tasks import limits
+from django_pgqueue.tasks.limits import Rule, rule_of
 
 MINUTE = timedelta(minutes=1)
 HERE = "tests.test_limiting"
@@ -148,7 +149,7 @@ def test_what_becomes_of_a_dict_that_was_given_is_nothing_to_the_task() -> None:
 
 
 def test_one_shared_key_with_two_rules_is_an_error_of_the_system_check(monkeypatch: Any) -> None:
-    monkeypatch.setattr(limiting, "_SHARED", dict(limiting._SHARED))
+    monkeypatch.setattr(limits, "_SHARED", dict(limits._SHARED))
     assert [message.id for message in check_queue()] == []
     task(limit=Limit("bank-{tenant_id}", concurrency=5))(plain.func)
     (message,) = check_queue()

@@ -9,18 +9,18 @@ import pytest
 from django.core.management import call_command
 from django.db import OperationalError
 
-from django_pgqueue import leases
-from django_pgqueue.faults import first_line
+from django_pgqueue.db.errors import first_line
+from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.outcomes import Spent
 from django_pgqueue.log import about, logger
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import Spent
 from tests.races.tools import new_job
 
 
 @pytest.mark.django_db
 def test_a_line_names_the_job_its_claim_and_its_worker_and_never_the_arguments() -> None:
     job = new_job()
-    (lease,) = leases.claim(worker="me")
+    (lease,) = claim.claim(worker="me")
     assert about("claimed", lease) == {
         "event": "claimed", "job_id": job, "generation": 1, "task": lease.task, "queue": lease.queue, "worker": "me",
     }  # fmt: skip

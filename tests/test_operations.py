@@ -13,11 +13,12 @@ from django.db.models.functions import RowNumber
 from django.utils import timezone
 
 import django_pgqueue
-from django_pgqueue import leases, operations, outcomes
+from django_pgqueue import consumer, operations
+from django_pgqueue.constants import MAX_BY, Verdict
+from django_pgqueue.jobs import claim
 from django_pgqueue.models import Event, Job
-from django_pgqueue.operations import deleting
-from django_pgqueue.outcomes import batches
-from django_pgqueue.states import MAX_BY, Verdict
+from django_pgqueue.operations import jobs as operations_jobs
+from django_pgqueue.operations import transitions
 from tests.races.tools import claim_one, expire, new_job, new_jobs, row, session
 from tests.worker.batches import succeed
 
@@ -103,20 +104,20 @@ def test_a_job_taken_away_is_ready_at_once_and_its_owner_is_refused() -> None:
     assert (job.state, job.generation, job.attempts, job.lease_until) == ("ready", 1, 1, None)
     event = Event.objects.get()
     assert (event.what, event.generation, event.by, event.note) == ("taken_away", 1, "anna", "from A")
-    assert outcomes.complete(lease) == Verdict.NOT_RUNNING
-    assert leases.renew([lease]).lost
+    assert consumer.complete(lease) == Verdict.NOT_RUNNING
+    assert claim.renew([lease]).lost
     assert claim_one("B").attempt == 2
-    assert outcomes.complete(lease) == Verdict.SUPERSEDED
+    assert consumer.complete(lease) == Verdict.SUPERSEDED
 
 
 def test_only_the_claim_that_was_seen_is_taken_away() -> None:
     job_id = new_job()
     claim_one("A")
     expire(job_id)
-    (newer,) = leases.reclaim(worker="B")
+    (newer,) = claim.reclaim(worker="B")
     reply = operations.take_away(job_id, generation=1)
     assert (reply.accepted, reply.message) == (False, "the job has been claimed again")
-    assert outcomes.complete(newer) == Verdict.ACCEPTED
+    assert consumer.complete(newer) == Verdict.ACCEPTED
     assert operations.take_away(job_id, generation=2).message == "the job has already ended as done"
 
 
@@ -211,13 +212,13 @@ def test_force_is_kept_for_a_running_job_alone_and_a_retry_forgets_it() -> None:
     assert list(Event.objects.order_by("pk").values_list("note", flat=True)) == [
         "", "by force", "", "cancelled at once",
     ]  # fmt: skip
-    outcomes.release(lease)
+    consumer.release(lease)
     operations.retry(running)
     assert row(running).cancel_forced is None
 
 
 def test_a_row_that_somebody_holds_for_long_is_said_to_be_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("django_pgqueue.operations.single.LOCK_WAIT", timedelta(milliseconds=50))
+    monkeypatch.setattr("django_pgqueue.operations.jobs.LOCK_WAIT", timedelta(milliseconds=50))
     job_id = new_job()
     with session() as other, transaction.atomic():
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [job_id])
@@ -233,11 +234,11 @@ def test_a_row_that_somebody_holds_for_long_is_said_to_be_in_use(monkeypatch: py
 
 
 def test_many_are_changed_in_batches_and_the_refused_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batches, "BATCH", 4)
-    monkeypatch.setattr(batches, "PAGE", 7)
+    monkeypatch.setattr(transitions, "BATCH", 4)
+    monkeypatch.setattr(transitions, "PAGE", 7)
     new_jobs(3, queue="held")
-    held = leases.claim(worker="A", limit=3)
-    outcomes.complete(held[0])
+    held = claim.claim(worker="A", limit=3)
+    consumer.complete(held[0])
     new_jobs(20)
     new_jobs(2, task="other")
     changes = operations.cancel_many(Job.objects.exclude(task="other"), by="anna")
@@ -257,7 +258,7 @@ def test_each_operation_has_a_form_for_many() -> None:
     assert operations.reschedule_many(jobs, run_after=HOUR).became == {"scheduled": 2}
     assert operations.run_now_many(jobs).became == {"ready": 2}
     assert operations.move_many(jobs, priority=5).became == {"ready": 2}
-    leases.claim(worker="A", limit=2)
+    claim.claim(worker="A", limit=2)
     assert operations.take_away_many(jobs).became == {"ready": 2}
     assert operations.cancel_many(jobs).became == {"cancelled": 2}
     assert operations.retry_many(jobs).became == {"ready": 2}
@@ -267,7 +268,7 @@ def test_each_operation_has_a_form_for_many() -> None:
 
 def test_a_slice_is_the_jobs_that_it_was_when_the_operation_began(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each cancelled job leaves the queryset, so that its first four are others then."""
-    monkeypatch.setattr(batches, "BATCH", 2)
+    monkeypatch.setattr(transitions, "BATCH", 2)
     ids = new_jobs(6)
     assert operations.cancel_many(Job.objects.ready().order_by("-pk")[:4]).changed == 4
     assert set(Job.objects.ready().values_list("pk", flat=True)) == set(ids[:2])
@@ -286,8 +287,8 @@ def test_a_slice_is_the_jobs_that_it_was_when_the_operation_began(monkeypatch: p
 def test_what_is_done_to_some_jobs_does_not_change_which_the_others_are(
     jobs: Callable[[], QuerySet[Job]], count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(batches, "BATCH", 2)
-    monkeypatch.setattr(batches, "PAGE", 2)
+    monkeypatch.setattr(transitions, "BATCH", 2)
+    monkeypatch.setattr(transitions, "PAGE", 2)
     ids = new_jobs(9)
     assert operations.cancel_many(jobs()).changed == count
     assert set(Job.objects.ready().values_list("pk", flat=True)) == set(ids[count:])
@@ -300,7 +301,7 @@ def test_only_a_queryset_of_jobs_is_many() -> None:
 
 
 def test_a_job_is_deleted_unless_it_runs_is_held_or_is_referred_to(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(deleting, "PAUSES", (0.0, 0.01))
+    monkeypatch.setattr(operations_jobs, "PAUSES", (0.0, 0.01))
     ready, running, held = new_job(), new_job(priority=9), new_job()
     claim_one(limit=1)
     assert str(operations.delete(ready, by="anna")) == "deleted"

@@ -9,7 +9,7 @@ import pytest
 
 from django_pgqueue import Rate, operations, task
 from django_pgqueue.models import Job, Limit
-from django_pgqueue.operations.limits import per_time
+from django_pgqueue.monitoring.status import per_time
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)

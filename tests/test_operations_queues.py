@@ -8,8 +8,8 @@ import pytest
 from django.db import connection
 
 from django_pgqueue import operations
+from django_pgqueue.constants import MAX_BY
 from django_pgqueue.models import Queue
-from django_pgqueue.states import MAX_BY
 from tests.plans.explaining import explain
 from tests.races.tools import new_job, new_jobs
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from django.utils import translation
 
-from django_pgqueue.operations.rule_words import words_of
-from django_pgqueue.rules import parse
+from django_pgqueue.operations.schedules import words_of
+from django_pgqueue.tasks.schedules import parse
 
 
 @pytest.mark.parametrize(

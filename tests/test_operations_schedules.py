@@ -10,9 +10,9 @@ from django.db import connection
 from django.utils import timezone
 
 from django_pgqueue import operations, task
+from django_pgqueue.constants import MAX_BY
 from django_pgqueue.models import Event, Job, Schedule
 from django_pgqueue.policies.schedules import Fire
-from django_pgqueue.states import MAX_BY
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -10,10 +10,13 @@ from typing import Any
 import pytest
 from django.db import connection, connections
 
-from django_pgqueue import operations, paths, scheduling, task
+from django_pgqueue import operations, task
+from django_pgqueue.formatting import LEFT_CODE
 from django_pgqueue.models import Schedule
-from django_pgqueue.operations.syncing import GONE, Synced, sync_schedules
-from django_pgqueue.scheduling import Cron, Every
+from django_pgqueue.operations.schedules import Synced, sync_schedules
+from django_pgqueue.tasks import registry
+from django_pgqueue.tasks import schedules as tasks_schedules
+from django_pgqueue.tasks.schedules import Cron, Every
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -28,8 +31,8 @@ def clean(what: str = "all") -> str:
 @pytest.fixture
 def declare(monkeypatch: pytest.MonkeyPatch) -> Declare:
     """Return a function that lets the code have these schedules and no others."""
-    monkeypatch.setattr(scheduling, "_DECLARED", {})
-    return lambda *schedules: scheduling.note_declared(clean, schedules)
+    monkeypatch.setattr(tasks_schedules, "_DECLARED", {})
+    return lambda *schedules: tasks_schedules.note_declared(clean, schedules)
 
 
 def nightly(rule: str = "0 3 * * *", **options: Any) -> Cron:
@@ -73,7 +76,7 @@ def test_a_schedule_that_leaves_the_code_is_disabled_and_enabled_once_it_is_back
     sync_schedules()
     declare()
     assert sync_schedules() == Synced(disabled=("nightly",))
-    assert (row().enabled, row().error, row().declared) == (False, GONE, {})
+    assert (row().enabled, row().error, row().declared) == (False, LEFT_CODE, {})
     assert not sync_schedules()
     declare(nightly())
     assert sync_schedules() == Synced(enabled=("nightly",))
@@ -124,7 +127,7 @@ def test_nothing_is_disabled_while_a_module_of_tasks_cannot_be_imported(
     declare(nightly())
     sync_schedules()
     declare()
-    monkeypatch.setitem(paths._LOOKED_AT, "shop.tasks", "ImportError: no such name")
+    monkeypatch.setitem(registry._LOOKED_AT, "shop.tasks", "ImportError: no such name")
     synced = sync_schedules()
     assert synced == Synced(kept=("nightly",))
     assert "a module of tasks cannot be imported: nightly" in str(synced)

@@ -12,10 +12,9 @@ from django.utils import timezone
 from django_pgqueue import operations, task
 from django_pgqueue.conf import Options
 from django_pgqueue.models import Job, Worker
-from django_pgqueue.numbers.workers import Health
-from django_pgqueue.sql.numbers import WORKERS
-from django_pgqueue.worker.settings import WorkerSettings
-from django_pgqueue.worker.worker import Worker as RunningWorker
+from django_pgqueue.monitoring.status import WORKERS, Health
+from django_pgqueue.worker.main import Worker as RunningWorker
+from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
 from tests.races.tools import PATIENCE, InThread
 
@@ -50,7 +49,7 @@ def test_a_worker_is_there_by_the_databases_word_not_by_the_times_that_python_ha
     """Without USE_TZ they are an hour off after a change of the clocks."""
     new_worker("one")
     shifted = WORKERS.replace(" seen_at,", " seen_at - interval '1 hour',")
-    monkeypatch.setattr("django_pgqueue.numbers.workers.WORKERS", shifted)
+    monkeypatch.setattr("django_pgqueue.monitoring.status.WORKERS", shifted)
     (status,) = operations.worker_status()
     assert timezone.now() - status.seen_at > timedelta(minutes=59) and status.health == Health.ALIVE
 

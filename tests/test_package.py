@@ -40,7 +40,7 @@ def test_task_is_the_decorator_whatever_submodule_is_imported() -> None:
     for name in submodules():
         importlib.import_module(name)
         assert inspect.isfunction(django_pgqueue.task), name
-    assert importlib.reload(django_pgqueue).task is django_pgqueue.tasks.task
+    assert importlib.reload(django_pgqueue).task is django_pgqueue.tasks.base.task
 
 
 FIRST = """
@@ -59,16 +59,16 @@ print(len(first))
 
 def test_task_is_the_decorator_whatever_is_imported_first() -> None:
     names = (
-        "tasks",
+        "tasks.base",
         "backend",
         "conf",
         "compat",
         "retry",
-        "payloads",
+        "serialization",
         "exceptions",
         "signals",
-        "sql",
-        "states",
+        "db.sql",
+        "constants",
     )
     before_the_apps = [f"django_pgqueue.{name}" for name in names]
     assert run_python(FIRST.format(names=before_the_apps)) == str(len(before_the_apps))

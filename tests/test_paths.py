@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from django_pgqueue import paths
 from django_pgqueue.compat import TaskResultDoesNotExist
 from django_pgqueue.conf import Options
 from django_pgqueue.exceptions import INTERRUPTIONS
+from django_pgqueue.jobs.results import JobError, result_of
 from django_pgqueue.models import Failure, Job
-from django_pgqueue.results import JobError, result_of
-from django_pgqueue.worker.running.finding import Finder
+from django_pgqueue.tasks import registry
+from django_pgqueue.worker.executor import Finder
 from tests.worker.batches import succeed
 from tests.worker.held import claimed_from, hold
 
@@ -37,13 +37,13 @@ def allow(settings, *modules: str) -> None:
 
 def test_a_row_cannot_have_a_module_imported_that_is_not_the_projects(foreign: Path, settings) -> None:
     with pytest.raises(ImportError, match="foreign_jobs belongs to no installed app.*TASK_MODULES"):
-        paths.find_task("foreign_jobs.send")
-    assert paths.task_at("foreign_jobs.send") is None
+        registry.find_task("foreign_jobs.send")
+    assert registry.task_at("foreign_jobs.send") is None
     with pytest.raises(ImportError, match="TASK_MODULES"):
         JobError(exception_class_path="foreign_jobs.Broken", traceback="").exception_class  # noqa: B018
     assert not foreign.exists()
     allow(settings, "foreign_jobs")
-    assert paths.find_task("foreign_jobs.send") is succeed
+    assert registry.find_task("foreign_jobs.send") is succeed
     assert foreign.exists()
     assert (
         JobError(exception_class_path="foreign_jobs.Broken", traceback="").exception_class.__name__
@@ -66,13 +66,13 @@ def test_the_result_of_a_job_imports_nothing_foreign(foreign: Path) -> None:
 @pytest.mark.parametrize("path", ["os.system", "builtins.eval", "django.core.management.call_command"])
 def test_what_is_imported_and_no_task_is_none(path: str) -> None:
     with pytest.raises(TypeError, match="not a task"):
-        paths.find_task(path)
+        registry.find_task(path)
 
 
 @pytest.mark.parametrize("path", ["", "nodots", "a..b", ".a", "a.", "a b.c", "a.b\n", "a.<locals>.b"])
 def test_what_is_no_path_is_said_to_be_none(path: str) -> None:
     with pytest.raises(ImportError, match="no path of a task"):
-        paths.find_task(path)
+        registry.find_task(path)
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_what_is_no_path_is_said_to_be_none(path: str) -> None:
 )
 def test_modules_of_installed_apps_and_of_the_settings_package_may_be_looked_for(module: str) -> None:
     with pytest.raises(ModuleNotFoundError, match="No module named"):
-        paths.find_task(f"{module}.send")
+        registry.find_task(f"{module}.send")
 
 
 @pytest.mark.parametrize("interruption", ["JobCancelled", "JobTimeout"])
@@ -115,12 +115,12 @@ def test_a_broken_tasks_module_is_one_line_of_the_log(tmp_path: Path, monkeypatc
         (tmp_path / name / "tasks.py").write_text(text)
     (tmp_path / "taskless_app.py").touch()
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(paths, "_LOOKED_AT", {})
+    monkeypatch.setattr(registry, "_LOOKED_AT", {})
     names = ("broken_app", "taskless_app", "sound_app")
     configs = [type("Config", (), {"name": name}) for name in names]
-    monkeypatch.setattr(paths.apps, "get_app_configs", lambda: configs)
+    monkeypatch.setattr(registry.apps, "get_app_configs", lambda: configs)
     for _ in range(2):
-        assert list(paths.discover()) == ["broken_app.tasks"]
+        assert list(registry.discover()) == ["broken_app.tasks"]
     (line,) = [record for record in caplog.records if record.name == "django_pgqueue"]
     assert "broken_app.tasks" in line.getMessage() and "not_installed" in line.getMessage()
     assert (tmp_path / "sound_app" / "tasks.imported").exists()

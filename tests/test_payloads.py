@@ -18,10 +18,12 @@ from django.utils.safestring import SafeString
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_pgqueue import leases, outcomes
+from django_pgqueue import consumer
 from django_pgqueue.exceptions import InvalidPayload
+from django_pgqueue.jobs import claim
 from django_pgqueue.models import Failure
-from django_pgqueue.payloads import (
+from django_pgqueue.serialization import (
+    MAX_DEPTH,
     MAX_MESSAGE_CHARS,
     MAX_PAYLOAD_BYTES,
     MAX_TRACEBACK_CHARS,
@@ -33,7 +35,6 @@ from django_pgqueue.payloads import (
     render_exception,
     storable,
 )
-from django_pgqueue.plain import MAX_DEPTH
 from tests.races.tools import claim_one, new_job, row
 
 NUL = chr(0)
@@ -524,13 +525,13 @@ def test_whatever_a_job_raises_is_rendered_in_bounds_and_stored(outrage):
     assert len(text.traceback) <= MAX_TRACEBACK_CHARS + 100
 
     job_id = new_job()
-    assert outcomes.fail(claim_one(), error) == "accepted"
+    assert consumer.fail(claim_one(), error) == "accepted"
     assert row(job_id).state == "failed"
     failure = Failure.objects.get()
     assert (failure.exception_class, failure.message) == (text.exception_class, text.message)
     assert failure.traceback == text.traceback
     new_job()
-    assert len(leases.claim(worker="next")) == 1
+    assert len(claim.claim(worker="next")) == 1
 
 
 def test_a_rendering_says_what_was_raised_and_where():

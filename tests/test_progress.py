@@ -11,12 +11,14 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue import leases, outcomes
+from django_pgqueue import consumer
 from django_pgqueue.compat import task_backends
-from django_pgqueue.holding import Holding
-from django_pgqueue.outcomes import Ending
-from django_pgqueue.progress import MAX_NOTE, Progress, progress_of, reported
-from django_pgqueue.worker.services.heartbeat import Heartbeat
+from django_pgqueue.jobs import claim, finish
+from django_pgqueue.jobs.lease import Holding
+from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.jobs.progress import MAX_NOTE, Progress, progress_of, reported
+from django_pgqueue.operations import transitions
+from django_pgqueue.worker.heartbeat import Heartbeat
 from testproject.lab.waiting import until
 from tests.context.holding import beating, context_of
 from tests.races.tools import PATIENCE, claim_one, new_job, new_jobs, reclaimed, row, session
@@ -49,7 +51,7 @@ def test_what_a_job_says_is_in_its_result_with_the_next_heartbeat() -> None:
 
 def test_a_beat_sends_one_statement_for_all_that_is_new_and_none_if_nothing_is() -> None:
     new_jobs(5)
-    contexts = [context_of(lease) for lease in leases.claim(worker="A", limit=5)]
+    contexts = [context_of(lease) for lease in claim.claim(worker="A", limit=5)]
     holdings = [context.holding for context in contexts]
     with CaptureQueriesContext(connection) as asked:
         beat_once(*holdings)
@@ -68,7 +70,7 @@ def test_a_beat_sends_one_statement_for_all_that_is_new_and_none_if_nothing_is()
 
 def test_a_locked_row_waits_for_the_next_beat_and_holds_up_no_other() -> None:
     new_jobs(2)
-    locked, free = (context_of(lease) for lease in leases.claim(worker="A", limit=2))
+    locked, free = (context_of(lease) for lease in claim.claim(worker="A", limit=2))
     locked.progress(0.1)
     free.progress(0.2)
     with session() as other:
@@ -116,14 +118,14 @@ def test_a_new_attempt_starts_anew_and_until_then_the_last_word_is_kept() -> Non
     job_id = new_job()
     context = context_of(claim_one())
     context.progress(0.7, "of the upload")
-    ending = Ending.failed(context.holding.lease, outcomes.endings.UNSTORABLE, timedelta(0))._replace(
+    ending = Ending.failed(context.holding.lease, finish.UNSTORABLE, timedelta(0))._replace(
         progress=context.holding.untold_progress
     )
-    outcomes.end([ending], using="default", wait=True)
+    finish.end([ending], using="default", wait=True)
     assert (row(job_id).state, said(job_id)) == ("ready", (0.7, "of the upload"))
     lease = claim_one()
     assert said(job_id) is None
-    outcomes.complete(lease)
+    consumer.complete(lease)
     assert said(job_id) is None
 
 
@@ -134,13 +136,13 @@ def test_an_operators_retry_clears_it() -> None:
     with context.complete():
         pass
     assert said(job_id) == (0.7, "")
-    outcomes.retry(job_id)
+    transitions.retry(job_id)
     assert row(job_id).progress is None
 
 
 def test_a_database_that_refuses_it_fails_no_job() -> None:
     refused, other = new_jobs(2)
-    contexts = [context_of(lease) for lease in leases.claim(worker="A", limit=2)]
+    contexts = [context_of(lease) for lease in claim.claim(worker="A", limit=2)]
     with connection.cursor() as cursor:
         cursor.execute(
             f"ALTER TABLE django_pgqueue_job ADD CONSTRAINT odd CHECK (id <> {refused} OR progress IS NULL)"
@@ -151,7 +153,7 @@ def test_a_database_that_refuses_it_fails_no_job() -> None:
         beat_once(*[context.holding for context in contexts])
         assert (said(refused), said(other)) == (None, (0.5, ""))
         ending = Ending.done(contexts[0].holding.lease)._replace(progress=Progress(1.0))
-        outcomes.end_singly([ending], using="default")
+        finish.end_singly([ending], using="default")
         assert (row(refused).state, said(refused)) == ("done", None)
     finally:
         with connection.cursor() as cursor:

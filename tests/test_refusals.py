@@ -8,8 +8,8 @@ import psycopg
 import pytest
 from django.db import DatabaseError, OperationalError
 
-from django_pgqueue import refusals
-from django_pgqueue.refusals import Refusals, in_parts
+from django_pgqueue.db import errors
+from django_pgqueue.db.errors import Refusals, in_parts
 
 
 def test_the_refused_ones_are_found_in_a_few_steps_and_everything_else_is_done_once() -> None:
@@ -40,7 +40,7 @@ def test_an_outage_is_nobodys_refusal() -> None:
 
 def test_a_refused_row_is_passed_over_ever_longer_and_named_once(monkeypatch, caplog) -> None:
     now = 1000.0
-    monkeypatch.setattr(refusals.time, "monotonic", lambda: now)
+    monkeypatch.setattr(errors.time, "monotonic", lambda: now)
     refused: Refusals[int] = Refusals("Job %s cannot be moved", pause=10)
     error = DatabaseError("a trigger says no\nCONTEXT: in a function")
     for pause in (10, 20, 40):
@@ -56,6 +56,6 @@ def test_a_refused_row_is_passed_over_ever_longer_and_named_once(monkeypatch, ca
 
 def test_no_more_are_remembered_than_a_statement_can_bear() -> None:
     refused: Refusals[int] = Refusals("Job %s")
-    for number in range(refusals.MOST_REFUSED + 5):
+    for number in range(errors.MOST_REFUSED + 5):
         refused.note(number, DatabaseError("no"))
-    assert refused.passed_over() == list(range(5, refusals.MOST_REFUSED + 5))
+    assert refused.passed_over() == list(range(5, errors.MOST_REFUSED + 5))

@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 from django.db import connection, transaction
 
-from django_pgqueue import LeaseLost, leases, outcomes, task
+from django_pgqueue import LeaseLost, consumer, task
+from django_pgqueue.constants import Verdict
+from django_pgqueue.jobs import claim
 from django_pgqueue.models import Job, Rejection
 from django_pgqueue.signals import completion_rejected, lease_lost
-from django_pgqueue.states import Verdict
 from testproject.lab.waiting import until
 from tests.context.holding import MOVES, beating, context_of, holding_of
 from tests.outcomes.writes import WRITES as PLAIN_WRITES
@@ -67,10 +68,10 @@ def effect(lease):
 
 
 WRITES = {
-    "complete": (outcomes.complete, "complete"),
+    "complete": (consumer.complete, "complete"),
     "complete()": (complete_in_a_block, "complete"),
-    "fail": (lambda lease: outcomes.fail(lease, ValueError("hunter2")), "fail"),
-    "release": (outcomes.release, "release"),
+    "fail": (lambda lease: consumer.fail(lease, ValueError("hunter2")), "fail"),
+    "release": (consumer.release, "release"),
     "fence()": (fence, "fence"),
     "once()": (effect, "effect"),
 }
@@ -143,7 +144,7 @@ def test_a_receiver_that_raises_or_breaks_its_connection_changes_nothing(lease, 
     completion_rejected.connect(breaks)
     try:
         reclaimed(lease)
-        assert outcomes.complete(lease) == "superseded"
+        assert consumer.complete(lease) == "superseded"
         with transaction.atomic():
             pass
     finally:
@@ -208,13 +209,13 @@ def set_back(job_id: int, column: str, ago: timedelta) -> None:
 def test_late_by_is_the_time_since_the_loss(move, column, lease):
     MOVES[move][0](lease)
     set_back(lease.job_id, column, timedelta(minutes=7))
-    outcomes.complete(lease)
+    consumer.complete(lease)
     assert timedelta(minutes=7) <= Rejection.objects.get().late_by < timedelta(minutes=8)
 
 
 def test_late_by_of_an_expired_lease_counts_from_its_end(lease):
     expire(lease.job_id, ago=timedelta(minutes=7))
-    outcomes.complete(lease._replace(fencing="strict"))
+    consumer.complete(lease._replace(fencing="strict"))
     rejection = Rejection.objects.get()
     assert timedelta(minutes=7) <= rejection.late_by < timedelta(minutes=8)
     assert rejection.seen_lease_until == row(lease.job_id).lease_until
@@ -223,14 +224,14 @@ def test_late_by_of_an_expired_lease_counts_from_its_end(lease):
 @pytest.mark.parametrize("move", ["released", "deleted"])
 def test_late_by_is_empty_where_the_row_does_not_tell(move, lease):
     MOVES[move][0](lease)
-    outcomes.complete(lease)
+    consumer.complete(lease)
     assert Rejection.objects.get().late_by is None
 
 
 def test_late_by_is_never_negative(lease):
     reclaimed(lease)
     set_back(lease.job_id, "last_attempted_at", timedelta(minutes=-5))
-    outcomes.complete(lease)
+    consumer.complete(lease)
     assert Rejection.objects.get().late_by == timedelta(0)
 
 
@@ -348,12 +349,12 @@ def broken_ledger(request):
 @pytest.mark.usefixtures("broken_ledger")
 def test_a_refusal_that_cannot_be_recorded_is_still_a_refusal_and_is_logged(caplog):
     Job.objects.create(task="shop.tasks.send")
-    (first,) = leases.claim(worker="A")
+    (first,) = claim.claim(worker="A")
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
-    (second,) = leases.reclaim(worker="B")
-    assert outcomes.complete(first) == "superseded"
-    assert leases.renew([first]).lost[0].verdict == "superseded"
-    assert outcomes.complete(second) == "accepted"
+    (second,) = claim.reclaim(worker="B")
+    assert consumer.complete(first) == "superseded"
+    assert claim.renew([first]).lost[0].verdict == "superseded"
+    assert consumer.complete(second) == "accepted"
     assert not Rejection.objects.exists()
     assert [record.event for record in caplog.records].count("unrecorded") == 2
 
@@ -369,8 +370,8 @@ def test_a_rolled_back_caller_leaves_a_refusal_on_record() -> None:
     nothing.enqueue()
     first = claim_one()
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
-    leases.reclaim(worker="B")
+    claim.reclaim(worker="B")
     with transaction.atomic():
-        assert outcomes.complete(first) == "superseded"
+        assert consumer.complete(first) == "superseded"
         transaction.set_rollback(True)
     assert Rejection.objects.get().action == "complete"

@@ -12,12 +12,13 @@ from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import TASKS_PACKAGE, TaskResult, TaskResultStatus, task_backends
-from django_pgqueue.leases import claim
+from django_pgqueue.constants import State, Verdict
+from django_pgqueue.consumer import complete, fail, release
+from django_pgqueue.jobs.claim import claim
+from django_pgqueue.jobs.results import result_of_lease, sender_of
+from django_pgqueue.maintenance.expire import exhaust
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import cancel, complete, fail, release, retry
-from django_pgqueue.results import result_of_lease, sender_of
-from django_pgqueue.states import State, Verdict
-from django_pgqueue.upkeep import exhaust
+from django_pgqueue.operations.transitions import cancel, retry
 from tests.worker.batches import run_worker, succeed
 
 WORKER = "somebody-1"

@@ -8,11 +8,10 @@ from typing import Any
 import pytest
 from django.db.models.functions import Now
 
-from django_pgqueue import outcomes
+from django_pgqueue import consumer
 from django_pgqueue.conf import Options
+from django_pgqueue.maintenance.prune import LEAST, Prune, all_rules, records_kept, rules_of
 from django_pgqueue.models import Job
-from django_pgqueue.retention import LEAST, all_rules, records_kept, rules_of
-from django_pgqueue.upkeep import Prune
 from tests.races.tools import claim_one, new_job
 from tests.upkeep.rows import DAY, ended, left, walk
 
@@ -48,9 +47,9 @@ def test_a_job_kept_for_no_time_is_there_for_a_lease_so_that_its_end_can_be_aske
 
     job_id = new_job()
     lease = claim_one()
-    assert outcomes.complete(lease) == "accepted"
+    assert consumer.complete(lease) == "accepted"
     chore = Prune(using="default", rules=rules)
     assert walk(chore) == 0
-    assert outcomes.complete(lease) == "already_accepted"
+    assert consumer.complete(lease) == "already_accepted"
     Job.objects.filter(pk=job_id).update(finished_at=Now() - timedelta(seconds=46))
     assert walk(chore) == 1

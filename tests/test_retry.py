@@ -6,8 +6,8 @@ from datetime import timedelta
 
 import pytest
 
-from django_pgqueue.bounds import RETRY_DELAY
 from django_pgqueue.conf import Options
+from django_pgqueue.constants import RETRY_DELAY
 from django_pgqueue.exceptions import DoNotRetry, InvalidPayload, JobCrashed, JobTimeout, Retry
 from django_pgqueue.retry import DEFAULT_BACKOFF, Backoff, next_delay, without_calls
 

@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from django_pgqueue.rules import parse
+from django_pgqueue.tasks.schedules import parse
 
 HOUR = timedelta(hours=1)
 DAY = timedelta(days=1)

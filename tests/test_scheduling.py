@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 from django.utils.module_loading import import_string
 
-from django_pgqueue import Cron, Every, scheduling, task
+from django_pgqueue import Cron, Every, task
 from django_pgqueue.checks import check_queue
 from django_pgqueue.compat import InvalidTask, Task
-from django_pgqueue.scheduling import Declaration, declared, parse
+from django_pgqueue.tasks import schedules
+from django_pgqueue.tasks.schedules import Declaration, declared, parse
 from tests.test_checks import IMMEDIATE
 
 HERE = "tests.test_scheduling"
@@ -41,7 +42,7 @@ class ForeignBackend(import_string(IMMEDIATE)):  # type: ignore[misc]
 
 @pytest.fixture(autouse=True)
 def nothing_declared(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scheduling, "_DECLARED", {})
+    monkeypatch.setattr(schedules, "_DECLARED", {})
 
 
 @task

@@ -11,11 +11,10 @@ import psycopg
 import pytest
 from django.db import OperationalError, connection, connections
 
-from django_pgqueue import sessions
-from django_pgqueue.connections import replace, server_process
-from django_pgqueue.faults import is_outage
-from django_pgqueue.opening import ALIVE
-from django_pgqueue.sessions import OPENED_BY, Sessions, end_predecessor, guarding, guards, silence
+from django_pgqueue.db import sessions
+from django_pgqueue.db.connections import replace, server_process
+from django_pgqueue.db.errors import is_outage
+from django_pgqueue.db.sessions import ALIVE, OPENED_BY, Sessions, end_predecessor, guarding, guards, silence
 from django_pgqueue.worker.service import Service
 
 pytestmark = pytest.mark.django_db(transaction=True)

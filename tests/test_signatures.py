@@ -11,7 +11,7 @@ from asgiref.sync import async_to_sync
 
 from django_pgqueue import task
 from django_pgqueue.models import Job
-from django_pgqueue.signatures import Signature, signature_of
+from django_pgqueue.tasks.arguments import Signature, signature_of
 
 
 def plain(order_id, copy=False): ...

@@ -12,13 +12,13 @@ from django.db import NotSupportedError, connection, connections, transaction
 from django_pgqueue import JobContext, task
 from django_pgqueue.compat import Task
 from django_pgqueue.conf import Options
-from django_pgqueue.connections import adopt, keep_statements
-from django_pgqueue.faults import is_conflict, retry_conflicts
+from django_pgqueue.db.connections import adopt, keep_statements
+from django_pgqueue.db.driver import is_outdated
+from django_pgqueue.db.errors import is_conflict, retry_conflicts
 from django_pgqueue.models import Event, Failure, Job
-from django_pgqueue.statements import is_outdated
-from django_pgqueue.worker.running import giving_way
-from django_pgqueue.worker.settings import WorkerSettings
-from django_pgqueue.worker.worker import Worker
+from django_pgqueue.worker import executor
+from django_pgqueue.worker.main import Worker
+from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
 from tests.processes.stage import Stage
 from tests.races.tools import PATIENCE, InThread
@@ -181,7 +181,7 @@ def keeping(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.fixture
 def run(keeping: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Task], None]]:
     """Give a function that lets one warm worker run a job."""
-    monkeypatch.setattr(giving_way, "CONFLICT_SECONDS", (0.0, 0.01))
+    monkeypatch.setattr(executor, "CONFLICT_SECONDS", (0.0, 0.01))
     worker = Worker(WorkerSettings(using="default", options=Options(), concurrency=1, listen=False))
     running = InThread(worker.run)
 

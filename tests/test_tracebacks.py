@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from django.core.management import call_command
 
-from django_pgqueue import tracebacks
+from django_pgqueue import serialization
 from django_pgqueue.compat import TASKS_PACKAGE
 from django_pgqueue.log import logger
 from django_pgqueue.models import Failure
-from django_pgqueue.payloads import render_exception
+from django_pgqueue.serialization import render_exception
 from tests.test_journal import fail
 from tests.test_payloads import OUTRAGES
 
@@ -65,7 +65,7 @@ def throw(error: BaseException) -> None:
 PLAIN = {
     "one": lambda: fall(0),
     "the same line again": lambda: fall(20),
-    "deeper than what is kept": lambda: fall(tracebacks.LONGEST_KEPT),
+    "deeper than what is kept": lambda: fall(serialization.LONGEST_KEPT),
     "a context": handled,
     "none": hidden,
     "a group": grouped,
@@ -84,20 +84,20 @@ def written(render: Callable[[], str]) -> str:
 
 @pytest.mark.parametrize("case", CASES)
 def test_the_text_is_that_of_python_the_first_time_and_later(case: str) -> None:
-    tracebacks._kept.clear()
+    serialization._kept.clear()
     error = caught(CASES[case])
     expected = written(lambda: "".join(traceback.format_exception(error)))
-    assert [written(lambda: tracebacks.text_of(error)) for _ in range(2)] == [expected] * 2
+    assert [written(lambda: serialization.text_of(error)) for _ in range(2)] == [expected] * 2
 
 
 def test_what_is_kept_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tracebacks, "MOST_KEPT", 3)
+    monkeypatch.setattr(serialization, "MOST_KEPT", 3)
     for depth in range(10):
-        tracebacks.text_of(caught(lambda depth=depth: fall(depth)))
-        assert len(tracebacks._kept) <= 3
-    tracebacks._kept.clear()
-    tracebacks.text_of(caught(lambda: fall(tracebacks.LONGEST_KEPT)))
-    assert not tracebacks._kept
+        serialization.text_of(caught(lambda depth=depth: fall(depth)))
+        assert len(serialization._kept) <= 3
+    serialization._kept.clear()
+    serialization.text_of(caught(lambda: fall(serialization.LONGEST_KEPT)))
+    assert not serialization._kept
 
 
 class Hiding(logging.Formatter):

@@ -7,9 +7,10 @@ from datetime import timedelta
 import pytest
 from django.db import OperationalError
 
-from django_pgqueue import leases, outcomes
+from django_pgqueue import consumer
+from django_pgqueue.constants import Verdict
+from django_pgqueue.jobs import claim, outcomes
 from django_pgqueue.models import Failure, Job, Rejection
-from django_pgqueue.states import Verdict
 from tests.context.holding import bad_line
 from tests.outcomes.writes import (
     ENDINGS,
@@ -102,7 +103,7 @@ def test_a_renewal_after_the_own_ending_is_not_running(ending, lease):
 def test_a_claim_that_was_never_committed_owns_nothing(lease):
     """A worker that believes in a rolled-back claim of a later generation is refused."""
     never = lease._replace(generation=2)
-    assert outcomes.complete(never) == Verdict.NOT_RUNNING
+    assert consumer.complete(never) == Verdict.NOT_RUNNING
     rejection = only_rejection(lease.job_id)
     assert (rejection.generation, rejection.current_generation, rejection.late_by) == (2, 1, None)
     assert complete(lease) == Verdict.ACCEPTED
@@ -114,7 +115,7 @@ def test_a_batch_gives_each_its_own_verdict():
     Reports 76 and 141.
     """
     ids = new_jobs(6)
-    held = dict(zip(ids, leases.claim(worker="A", limit=6), strict=True))
+    held = dict(zip(ids, claim.claim(worker="A", limit=6), strict=True))
     good, twice, moved, late, ended, gone = (held[job_id] for job_id in ids)
     complete(twice)
     reclaimed(moved)
@@ -137,11 +138,11 @@ def test_a_batch_gives_each_its_own_verdict():
 
 
 SENT = {
-    "complete": (lambda lease: outcomes.complete(lease, 1), "done"),
-    "fail": (lambda lease: outcomes.fail(lease, ValueError()), "failed"),
-    "fail and retry": (lambda lease: outcomes.fail(lease, ValueError(), delay=timedelta(0)), "ready"),
-    "release": (outcomes.release, "ready"),
-    "snooze": (lambda lease: outcomes.release(lease, delay=timedelta(hours=1)), "scheduled"),
+    "complete": (lambda lease: consumer.complete(lease, 1), "done"),
+    "fail": (lambda lease: consumer.fail(lease, ValueError()), "failed"),
+    "fail and retry": (lambda lease: consumer.fail(lease, ValueError(), delay=timedelta(0)), "ready"),
+    "release": (consumer.release, "ready"),
+    "snooze": (lambda lease: consumer.release(lease, delay=timedelta(hours=1)), "scheduled"),
 }
 
 
@@ -174,8 +175,8 @@ def test_an_ending_that_went_through_is_still_already_accepted_when_the_job_has_
     assert send(lease) == Verdict.ALREADY_ACCEPTED
     assert row(job_id).generation == 2
     assert not Rejection.objects.exists()
-    assert outcomes.complete(lease) == Verdict.SUPERSEDED  # another write is another matter
-    assert outcomes.complete(newer) == Verdict.ACCEPTED
+    assert consumer.complete(lease) == Verdict.SUPERSEDED  # another write is another matter
+    assert consumer.complete(newer) == Verdict.ACCEPTED
 
 
 @pytest.mark.parametrize("write", SENT)

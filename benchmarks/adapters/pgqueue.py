@@ -55,7 +55,7 @@ def fill(count, kind):
     from benchmarks import own_tasks, tasks
 
     if limit := limit_of(kind):
-        from django_pgqueue.limiting import Limit
+        from django_pgqueue.tasks.limits import Limit
 
         shared = Limit("key {key}", concurrency=limit.most)
         own_tasks.limited.using(limit=shared).enqueue_many(

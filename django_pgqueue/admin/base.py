@@ -1,10 +1,11 @@
-"""What the pages of the queue's tables have in common: they show and do not edit."""
+"""Base classes for the queue's admin: read-only model admins, and a form that saves only changed fields."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from django import forms
 from django.contrib import admin
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.options import IncorrectLookupParameters
@@ -16,14 +17,13 @@ from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import URLPattern
 
-from ..database import queue_database
+from ..constants import as_id
+from ..db.routing import queue_database
 from ..models import Job
-from ..states import as_id
-from . import visit
-from .changelist import BoundedChangeList
-from .columns import admin_url
+from . import display
+from .changelist import BoundedChangeList, Walk
+from .display import admin_url
 from .redaction import without_secrets
-from .walks import Walk
 
 if TYPE_CHECKING:  # Django's class takes no parameter when the program runs
     ModelAdmin = admin.ModelAdmin[Model]
@@ -59,7 +59,7 @@ class ReadOnlyAdmin(ModelAdmin):
     def urls(self) -> list[URLPattern]:
         """Return the addresses of `get_urls()`; the links on their pages lead to this model's admin site."""
         site = self.admin_site.name
-        return [visit.beginning(pattern, site, can_be_id=self.can_be_id) for pattern in super().urls]
+        return [display.beginning(pattern, site, can_be_id=self.can_be_id) for pattern in super().urls]
 
     def can_be_id(self, text: str) -> bool:
         """Whether a row may have this id: with others PostgreSQL refuses the query."""
@@ -180,3 +180,16 @@ class RecordAdmin(ReadOnlyAdmin):
         if job_id is not None:
             return queryset.filter(job_id=job_id), False
         return (queryset.filter(**{self.searched: term}) if term else queryset), False
+
+
+class ShownForm(forms.ModelForm):  # type: ignore[type-arg]  # Django's class takes no parameter when the program runs
+    """Compares with what the page showed, not with what holds by now: somebody may have changed the rest meanwhile.
+
+    The page carries that in hidden fields. What is sent without them is compared with what holds.
+    """
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        is_told = not self.is_bound or any(name.startswith("initial-") for name in self.data)
+        for field in self.fields.values():
+            field.show_hidden_initial = is_told

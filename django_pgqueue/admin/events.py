@@ -9,10 +9,10 @@ from django.http import HttpRequest
 from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 
+from ..constants import Happening
+from ..formatting import event_note
 from ..models import Event
-from ..states import Happening
-from ..wording import event_note
-from . import columns
+from . import display
 from .base import RecordAdmin
 from .filters import BeforeFilter, JobFilter, OverFilter, WordFilter
 
@@ -22,19 +22,19 @@ SHOWN_NOTE = 200
 @admin.display(description=_("what"))
 def what(event: Any) -> str:
     """What happened."""
-    return columns.badge(event.what, Happening, tone="plain")
+    return display.badge(event.what, Happening, tone="plain")
 
 
 @admin.display(description=_("by"))
 def by(event: Any) -> str:
     """The worker or the person who did it."""
-    return columns.worker_name(event.by)
+    return display.worker_name(event.by)
 
 
 @admin.display(description=_("note"))
 def note(event: Any) -> str:
     """The beginning of the note."""
-    return columns.cut(event_note(event.note), SHOWN_NOTE) or columns.NOTHING
+    return display.cut(event_note(event.note), SHOWN_NOTE) or display.NOTHING
 
 
 @admin.display(description=_("note"))
@@ -43,7 +43,7 @@ def whole_note(event: Any) -> str:
     return (
         format_html('<pre class="pgqueue-pre">{}</pre>', event_note(event.note))
         if event.note
-        else columns.NOTHING
+        else display.NOTHING
     )
 
 
@@ -63,10 +63,10 @@ class EventAdmin(RecordAdmin):
     """Events: why a job was claimed again that neither failed nor lost its lease."""
 
     list_display = [
-        columns.number,
-        columns.when,
-        columns.job_link,
-        columns.generation,
+        display.number,
+        display.when,
+        display.job_link,
+        display.generation,
         what,
         by,
         note,
@@ -77,6 +77,6 @@ class EventAdmin(RecordAdmin):
     fieldsets = [
         (
             None,
-            {"fields": [columns.job_link, "generation", what, "by", whole_note, columns.moment(Event, "at")]},
+            {"fields": [display.job_link, "generation", what, "by", whole_note, display.moment(Event, "at")]},
         ),
     ]

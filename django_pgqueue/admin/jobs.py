@@ -17,19 +17,28 @@ from django.urls import URLPattern, path
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from ..database import queue_database
-from ..history.records import LastItem
+from ..constants import Action, State, as_id
+from ..db.routing import queue_database
+from ..formatting import showable
 from ..models import Job, Rejection, Worker
-from ..operations.naming import showable
-from ..querysets import count_of
-from ..states import Action, State, as_id
-from . import columns, deletion, job_actions, job_columns, job_page, operations, visit
+from ..models.querysets import count_of
+from ..monitoring.history import LastItem
+from . import actions as admin_actions
+from . import display, job_detail
 from .base import ReadOnlyAdmin
-from .filters import BeforeFilter, TaskFilter
-from .job_filters import AgeFilter, LimitFilter, QueueFilter, RunsFilter, StateFilter, WorkerFilter
+from .changelist import Walk, walks_for
+from .filters import (
+    AgeFilter,
+    BeforeFilter,
+    LimitFilter,
+    QueueFilter,
+    RunsFilter,
+    StateFilter,
+    TaskFilter,
+    WorkerFilter,
+)
+from .job_detail import holders_of, unique_key
 from .queues import IS_OF_PAUSED
-from .unique_keys import holders_of, unique_key
-from .walks import Walk, walks_for
 
 COUNTED_REJECTIONS = 1_000
 RECENT = timedelta(hours=24)
@@ -56,16 +65,16 @@ class JobAdmin(ReadOnlyAdmin):
     deletable = True
     large_columns = ("payload", "headers", "result", "worker_ids")
     list_display = [
-        columns.number,
-        job_columns.state,
-        job_columns.task,
-        job_columns.queue,
-        job_columns.age,
-        columns.generation,
-        job_columns.attempts,
-        job_columns.refused_endings,
-        job_columns.lease,
-        job_columns.last_worker,
+        display.number,
+        display.state,
+        display.task,
+        display.queue,
+        display.age,
+        display.generation,
+        display.attempts,
+        display.refused_endings,
+        display.lease,
+        display.last_worker,
     ]
     list_filter = [
         StateFilter,
@@ -80,25 +89,25 @@ class JobAdmin(ReadOnlyAdmin):
     search_fields = ["task"]
     search_help_text = gettext_lazy("A job's id, its unique key, or a part of a task's name.")
     actions = [
-        job_actions.retry_jobs,
-        job_actions.run_jobs_now,
-        job_actions.cancel_jobs,
-        job_actions.reschedule_jobs,
-        job_actions.move_jobs,
-        job_actions.take_jobs_away,
-        job_actions.delete_selected,
+        admin_actions.retry_jobs,
+        admin_actions.run_jobs_now,
+        admin_actions.cancel_jobs,
+        admin_actions.reschedule_jobs,
+        admin_actions.move_jobs,
+        admin_actions.take_jobs_away,
+        admin_actions.delete_selected,
     ]
     fieldsets = [
         (
             None,
             {
                 "fields": [
-                    (columns.number, job_columns.state, job_columns.age),
+                    (display.number, display.state, display.age),
                     "task",
-                    (job_columns.queue, "priority"),
+                    (display.queue, "priority"),
                     (unique_key, "backend"),
                     "limit_key",
-                    job_columns.progress,
+                    display.progress,
                 ]
             },
         ),
@@ -106,8 +115,8 @@ class JobAdmin(ReadOnlyAdmin):
             gettext_lazy("Lease"),
             {
                 "fields": [
-                    (columns.generation, job_columns.attempts, job_columns.lease),
-                    job_columns.last_worker,
+                    (display.generation, display.attempts, display.lease),
+                    display.last_worker,
                 ]
             },
         ),
@@ -116,9 +125,9 @@ class JobAdmin(ReadOnlyAdmin):
             {
                 "classes": ["collapse"],
                 "fields": [
-                    columns.moments(Job, "enqueued_at", "run_after", "expires_at"),
-                    columns.moments(Job, "started_at", "last_attempted_at"),
-                    columns.moments(Job, "lease_until", "cancel_requested_at", "finished_at"),
+                    display.moments(Job, "enqueued_at", "run_after", "expires_at"),
+                    display.moments(Job, "started_at", "last_attempted_at"),
+                    display.moments(Job, "lease_until", "cancel_requested_at", "finished_at"),
                 ],
             },
         ),
@@ -138,12 +147,12 @@ class JobAdmin(ReadOnlyAdmin):
         """Return the columns, without those of records that the user may not see."""
         shown = super().get_list_display(request)
         return [
-            name for name in shown if name is not job_columns.refused_endings or visit.may_view("rejection")
+            name for name in shown if name is not display.refused_endings or display.may_view("rejection")
         ]
 
     def listed(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the jobs with the number of their refused endings, for who may see it; by the index on its job_id."""
-        if not visit.may_view("rejection"):
+        if not display.may_view("rejection"):
             return queryset
         refused = count_of(Rejection.objects.endings().of_outer_job())
         with_count: QuerySet[Any] = queryset.annotate(refused_endings=refused)
@@ -175,10 +184,10 @@ class JobAdmin(ReadOnlyAdmin):
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
         """Show the list under the number of recently refused endings."""
         extra = {}
-        if visit.may_view("rejection"):
+        if display.may_view("rejection"):
             extra = {
                 "recent_refused_endings": recent_refused_endings,
-                "refused_endings_url": columns.admin_url("rejection_changelist", action="endings"),
+                "refused_endings_url": display.admin_url("rejection_changelist", action="endings"),
             }
         return super().changelist_view(request, {**extra, **(extra_context or {})})
 
@@ -186,16 +195,16 @@ class JobAdmin(ReadOnlyAdmin):
         """Add arguments, result, timeline and the buttons to the page."""
         job = kwargs.get("obj")
         if job is not None:
-            context.update(job_page.context(job, redact=self.redact))
+            context.update(job_detail.context(job, redact=self.redact))
             job.run_after = showable(job.run_after)
             context["verbs"] = [
                 {
                     "label": verb.label,
                     "name": verb.name,
-                    "url": self.with_filters(request, columns.admin_url(f"job_{verb.name}", job.pk)),
+                    "url": self.with_filters(request, display.admin_url(f"job_{verb.name}", job.pk)),
                 }
-                for verb in job_page.verbs(job)
-                if job_actions.may(request, verb)
+                for verb in job_detail.verbs(job)
+                if admin_actions.may(request, verb)
             ]
         return super().render_change_form(request, context, *args, **kwargs)
 
@@ -204,10 +213,10 @@ class JobAdmin(ReadOnlyAdmin):
         views = [
             path(
                 f"<int:job_id>/{verb.name}/",
-                self.admin_site.admin_view(partial(job_actions.press, self, verb=verb)),
+                self.admin_site.admin_view(partial(admin_actions.press, self, verb=verb)),
                 name=f"django_pgqueue_job_{verb.name}",
             )
-            for verb in operations.VERBS.values()
+            for verb in admin_actions.VERBS.values()
         ]
         views.append(
             path(
@@ -222,9 +231,9 @@ class JobAdmin(ReadOnlyAdmin):
         """Send all of the arguments, the headers or the result as a JSON file."""
         if not self.has_view_permission(request):
             raise PermissionDenied
-        if column not in job_page.DOCUMENTS or not self.get_queryset(request).filter(pk=job_id).exists():
+        if column not in job_detail.DOCUMENTS or not self.get_queryset(request).filter(pk=job_id).exists():
             raise Http404
-        text = job_page.download(job_id, column, redact=self.redact)
+        text = job_detail.download(job_id, column, redact=self.redact)
         if text is None:
             raise Http404
         response = HttpResponse(text, content_type="application/json")
@@ -234,36 +243,36 @@ class JobAdmin(ReadOnlyAdmin):
 
     def has_retry_permission(self, request: HttpRequest) -> bool:
         """Whether the user may retry jobs."""
-        return job_actions.may(request, operations.RETRY)
+        return admin_actions.may(request, admin_actions.RETRY)
 
     def has_cancel_permission(self, request: HttpRequest) -> bool:
         """Whether the user may cancel jobs."""
-        return job_actions.may(request, operations.CANCEL)
+        return admin_actions.may(request, admin_actions.CANCEL)
 
     def has_run_now_permission(self, request: HttpRequest) -> bool:
         """Whether the user may run scheduled jobs now."""
-        return job_actions.may(request, operations.RUN_NOW)
+        return admin_actions.may(request, admin_actions.RUN_NOW)
 
     def has_reschedule_permission(self, request: HttpRequest) -> bool:
         """Whether the user may let waiting jobs run at another time."""
-        return job_actions.may(request, operations.RESCHEDULE)
+        return admin_actions.may(request, admin_actions.RESCHEDULE)
 
     def has_move_permission(self, request: HttpRequest) -> bool:
         """Whether the user may move waiting jobs to another queue or priority."""
-        return job_actions.may(request, operations.MOVE)
+        return admin_actions.may(request, admin_actions.MOVE)
 
     def has_take_away_permission(self, request: HttpRequest) -> bool:
         """Whether the user may take running jobs from their workers."""
-        return job_actions.may(request, operations.TAKE_AWAY)
+        return admin_actions.may(request, admin_actions.TAKE_AWAY)
 
     def get_deleted_objects(self, objs: Any, request: HttpRequest) -> Any:
         """Return what goes with one job, counted and not listed, for Django's page that asks."""
         (job,) = objs
-        return deletion.summary(job), {self.opts.verbose_name: 1}, set(), deletion.protectors(job)
+        return admin_actions.summary(job), {self.opts.verbose_name: 1}, set(), admin_actions.protectors(job)
 
     def delete_model(self, request: HttpRequest, obj: Any) -> None:
         """Delete one job."""
-        deletion.delete_one(obj)
+        admin_actions.delete_one(obj)
 
     def delete_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> Any:
         """Delete one job after asking; say so if its worker holds the row, or other rows refer to it."""
@@ -272,12 +281,12 @@ class JobAdmin(ReadOnlyAdmin):
         except IntegrityError:
             self.message_user(request, _("Other rows refer to the job and forbid it."), messages.WARNING)
             return HttpResponseRedirect(
-                self.with_filters(request, columns.admin_url("job_change", object_id))
+                self.with_filters(request, display.admin_url("job_change", object_id))
             )
         except OperationalError as error:
-            if not operations.is_locked(error):
+            if not admin_actions.is_locked(error):
                 raise
             self.message_user(request, _("The job's row is in use; try again."), messages.WARNING)
             return HttpResponseRedirect(
-                self.with_filters(request, columns.admin_url("job_change", object_id))
+                self.with_filters(request, display.admin_url("job_change", object_id))
             )

@@ -12,21 +12,24 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from ..bounds import BURST, IN_HAND, RATE_COUNT, RATE_PER
-from ..database import queue_database
-from ..durations import spoken
+from ..constants import BURST, IN_HAND, RATE_COUNT, RATE_PER, State
+from ..db.routing import queue_database
+from ..formatting import spoken
 from ..models import Limit
-from ..operations.limits import COUNTED, change_limit, limit_status, rule_of
-from ..states import State
-from . import columns
-from .base import ReadOnlyAdmin
+from ..monitoring.status import MAX_COUNTED_PER_LIMIT, limit_status, rule_of
+from ..operations.limits import change_limit
+from . import display
+from .base import ReadOnlyAdmin, ShownForm
 from .filters import WordFilter
-from .forms import ShownForm
 
 
 def counted(count: int) -> str:
     """Return a bounded count."""
-    return str(count) if count <= COUNTED else _("over %(count)s") % {"count": COUNTED}
+    return (
+        str(count)
+        if count <= MAX_COUNTED_PER_LIMIT
+        else _("over %(count)s") % {"count": MAX_COUNTED_PER_LIMIT}
+    )
 
 
 @admin.display(description=gettext_lazy("key"))
@@ -46,37 +49,37 @@ def blocked(limit: Any) -> str:
     """Jobs that wait for it, with a link to them."""
     if not limit.status.blocked:
         return "0"
-    url = columns.admin_url("job_changelist", limit_key=limit.key, state=State.BLOCKED.value)
-    return columns.linked(url, counted(limit.status.blocked), style="pgqueue-count")
+    url = display.admin_url("job_changelist", limit_key=limit.key, state=State.BLOCKED.value)
+    return display.linked(url, counted(limit.status.blocked), style="pgqueue-count")
 
 
 @admin.display(description=gettext_lazy("what holds"))
 def holds(limit: Any) -> str:
     """The numbers that hold now."""
-    return limit.status.rule or columns.NOTHING
+    return limit.status.rule or display.NOTHING
 
 
 @admin.display(description=gettext_lazy("rule of its jobs"))
 def jobs_rule(limit: Any) -> str:
     """What its newest job brought."""
-    return rule_of(limit.concurrency, limit.rate, limit.burst) or columns.NOTHING
+    return rule_of(limit.concurrency, limit.rate, limit.burst) or display.NOTHING
 
 
 @admin.display(description=gettext_lazy("set by"))
 def set_by(limit: Any) -> str:
     """Who set other numbers, and when."""
     if limit.set_at is None:
-        return columns.NOTHING
+        return display.NOTHING
     ago = _("%(age)s ago") % {"age": spoken(limit.clock - limit.set_at)}
     done = limit.set_by if limit.is_set else _("cleared by %(name)s") % {"name": limit.set_by}
-    return format_html("{} {}", done, columns.timed(limit.set_at, ago))
+    return format_html("{} {}", done, display.timed(limit.set_at, ago))
 
 
 @admin.display(description=gettext_lazy("next token"))
 def next_token(limit: Any) -> str:
     """When the next job may start, if its rate holds it back."""
     due = limit.status.next_token_in
-    return columns.NOTHING if due is None else _("in %(time)s") % {"time": spoken(due)}
+    return display.NOTHING if due is None else _("in %(time)s") % {"time": spoken(due)}
 
 
 class SetFilter(WordFilter):

@@ -1,28 +1,29 @@
-"""The first page of the app: how the queue fares, what is wrong, and the way to what mends it."""
+"""Build the content of the app's admin index page: status, problems and charts.
+
+A template draws the charts without JavaScript, so they work under a strict Content Security Policy.
+"""
 
 from __future__ import annotations
 
-from datetime import timedelta
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
 from typing import Any
 
 from django.db import DatabaseError
 from django.http import HttpRequest
 from django.utils.translation import gettext as _
 
-from ..connections import limited
-from ..database import queue_database
-from ..faults import first_line
-from ..numbers import problems
-from ..numbers.failures import FailureGroup
-from ..numbers.judging import Standing
-from ..numbers.overview import Overview, overview
-from ..numbers.problems import Problem
-from ..numbers.queues import BLOCKED_COUNTED, counted
-from ..numbers.rates import Step, history
-from ..numbers.workers import Health
-from . import visit
-from .chart import Chart, stacked
-from .columns import admin_url
+from ..db.connections import limited
+from ..db.errors import first_line
+from ..db.routing import queue_database
+from ..monitoring import health as monitoring_health
+from ..monitoring.health import Problem, Standing
+from ..monitoring.overview import Overview, overview
+from ..monitoring.stats import Step, history
+from ..monitoring.status import BLOCKED_COUNTED, FailureGroup, Health, counted
+from . import display
+from .display import admin_url
 
 # For each statement: every open tab asks again and again, and would take a thread if somebody has locked a table.
 PATIENCE = timedelta(seconds=3)
@@ -31,17 +32,19 @@ HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 REFRESH = "refresh"
 # Which model's permission shows a problem, and a part of the page.
 SEEN_WITH = {
-    problems.FAILURES: "failure",
-    problems.REJECTIONS: "rejection",
-    problems.DEAD_WORKER: "worker",
-    problems.SCHEDULE: "schedule",
+    monitoring_health.FAILURES: "failure",
+    monitoring_health.REJECTIONS: "rejection",
+    monitoring_health.DEAD_WORKER: "worker",
+    monitoring_health.SCHEDULE: "schedule",
 }
+
+WIDTH, HEIGHT = 600, 80
 
 
 def context(request: HttpRequest) -> dict[str, Any]:
     """Return what the page shows: only of what the user may view. Empty if that is nothing."""
-    visit.begin(request)
-    may = {model: visit.may_view(model) for model in ("job", "failure", "rejection", "worker", "schedule")}
+    display.begin(request)
+    may = {model: display.may_view(model) for model in ("job", "failure", "rejection", "worker", "schedule")}
     if not any(may.values()):
         return {}
     using = queue_database()
@@ -70,7 +73,7 @@ def context(request: HttpRequest) -> dict[str, Any]:
                 "blocked": counted(queue.status.blocked, BLOCKED_COUNTED),
                 "scheduled": counted(queue.status.scheduled),
                 "tone": _tone(queue.standing),
-                "is_wrong": queue.standing in problems.BAD,  # why is said on top
+                "is_wrong": queue.standing in monitoring_health.BAD,  # why is said on top
                 "url": admin_url("job_changelist", queue=queue.name),
             }
             for queue in found.queues
@@ -108,17 +111,17 @@ def _way_to(problem: Problem, found: Overview) -> str:
             return admin_url("job_changelist", queue=problem.subject, state="expired" if expired else "ready")
         case Standing.UNSERVED | Standing.BEHIND:
             return admin_url("job_changelist", queue=problem.subject)
-        case problems.NO_WORKER:
+        case monitoring_health.NO_WORKER:
             return admin_url("worker_changelist")
-        case problems.FAILURES:
+        case monitoring_health.FAILURES:
             return next(
                 (_way_to_group(group) for group in found.failures if group.task == problem.subject), ""
             )
-        case problems.REJECTIONS:
+        case monitoring_health.REJECTIONS:
             return admin_url("rejection_changelist", action="endings")
-        case problems.DEAD_WORKER:
+        case monitoring_health.DEAD_WORKER:
             return admin_url("worker_change", problem.subject)
-        case problems.SCHEDULE:
+        case monitoring_health.SCHEDULE:
             return admin_url("schedule_changelist", q=problem.subject)
     return ""
 
@@ -156,3 +159,75 @@ def _charts(over: timedelta, step: timedelta, found: Overview, using: str) -> li
             step=step,
         ),
     ]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Bar:
+    """A part of a column, in the units of the picture, and its `tone`: a class of the stylesheet."""
+
+    x: float
+    y: float
+    width: float
+    height: float
+    tone: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Row:
+    """What a column shows, for the table behind the picture."""
+
+    since: datetime
+    values: tuple[float, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Chart:
+    """A picture and the same as a table. `most` is the height of the whole picture."""
+
+    title: str
+    names: tuple[str, ...]
+    tones: tuple[str, ...]
+    bars: tuple[Bar, ...]
+    rows: tuple[Row, ...]
+    most: float
+    width: int = WIDTH
+    height: int = HEIGHT
+
+
+def stacked(
+    title: str,
+    series: Sequence[tuple[str, str]],
+    points: Sequence[tuple[datetime, Sequence[float]]],
+    *,
+    until: datetime,
+    over: timedelta,
+    step: timedelta,
+) -> Chart:
+    """Return columns for the time before `until`, each of one or more values on top of each other.
+
+    `series` gives each value its name and its tone; `points` may leave out steps in which there was nothing.
+    """
+    names, tones = tuple(name for name, _ in series), tuple(tone for _, tone in series)
+    columns = over / step + 1
+    wide = WIDTH / columns
+    begin = until - over
+    most = max((sum(values) for _, values in points), default=0.0)
+    bars = []
+    for since, values in points:
+        x = max((since - begin) / step, 0.0) * wide
+        top = float(HEIGHT)
+        for value, tone in zip(values, tones, strict=True):
+            if value > 0:
+                tall = max(value / most * HEIGHT, 1.0)
+                top -= tall
+                bars.append(
+                    Bar(
+                        x=round(x, 2),
+                        y=round(top, 2),
+                        width=round(wide * 0.85, 2),
+                        height=round(tall, 2),
+                        tone=tone,
+                    )
+                )
+    rows = tuple(Row(since=since, values=tuple(values)) for since, values in reversed(points))
+    return Chart(title=title, names=names, tones=tones, bars=tuple(bars), rows=rows, most=most)

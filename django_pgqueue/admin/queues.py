@@ -17,20 +17,16 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from ..bounds import IN_HAND
-from ..database import queue_database
-from ..durations import spoken
+from ..constants import EVERY_QUEUE, IN_HAND, State
+from ..db.routing import queue_database
+from ..formatting import showable, spoken, translated
 from ..models import Queue
-from ..numbers.queues import BLOCKED_COUNTED, COUNTED, QueueStatus, counted, queue_status
-from ..operations.naming import showable
+from ..models.querysets import IS_PAUSED
+from ..monitoring.status import BLOCKED_COUNTED, COUNTED, QueueStatus, counted, queue_status
 from ..operations.queues import pause, resume, set_concurrency
-from ..querysets import IS_PAUSED
-from ..states import EVERY_QUEUE, State
-from ..wording import translated
-from . import columns
-from .base import ReadOnlyAdmin
+from . import display
+from .base import ReadOnlyAdmin, ShownForm
 from .changelist import BoundedChangeList
-from .forms import ShownForm
 
 # Of a job.
 IS_OF_PAUSED = Exists(Queue.objects.filter(IS_PAUSED, Q(name=OuterRef("queue")) | Q(name=EVERY_QUEUE)))
@@ -51,7 +47,7 @@ def state(queue: Any) -> str:
     badge = format_html('<span class="pgqueue-badge pgqueue-failed">{}</span>', _("paused"))
     if not status.has_pause:
         return format_html('{} <span class="pgqueue-quiet">{}</span>', badge, _("with every queue"))
-    parts = [_("by %(name)s") % {"name": columns.cut(status.paused_by, 60)}] if status.paused_by else []
+    parts = [_("by %(name)s") % {"name": display.cut(status.paused_by, 60)}] if status.paused_by else []
     if status.paused_at:
         parts.append(_("since %(age)s") % {"age": spoken(status.at - status.paused_at)})
     if status.resume_at:
@@ -62,7 +58,7 @@ def state(queue: Any) -> str:
 @admin.display(description=gettext_lazy("at once"))
 def at_once(queue: Any) -> str:
     """How many of its jobs may run at once, over all workers."""
-    return str(queue.status.concurrency or columns.NOTHING)
+    return str(queue.status.concurrency or display.NOTHING)
 
 
 def _counter(of: State) -> Any:
@@ -71,9 +67,9 @@ def _counter(of: State) -> Any:
         if queue.name == EVERY_QUEUE:
             return ""
         count = getattr(queue.status, of.value)
-        url = columns.admin_url("job_changelist", queue=queue.name, state=of.value)
+        url = display.admin_url("job_changelist", queue=queue.name, state=of.value)
         most = BLOCKED_COUNTED if of == State.BLOCKED else COUNTED
-        return columns.linked(url, counted(count, most), style="pgqueue-count") if count else "0"
+        return display.linked(url, counted(count, most), style="pgqueue-count") if count else "0"
 
     shown.__name__ = of.value
     return shown

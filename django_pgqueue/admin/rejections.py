@@ -10,10 +10,10 @@ from django.http import HttpRequest
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from ..durations import spoken
+from ..constants import Action, State, Verdict
+from ..formatting import spoken
 from ..models import Rejection
-from ..states import Action, State, Verdict
-from . import columns
+from . import display
 from .base import RecordAdmin
 from .filters import BeforeFilter, JobFilter, OverFilter, WordFilter
 
@@ -21,13 +21,13 @@ from .filters import BeforeFilter, JobFilter, OverFilter, WordFilter
 @admin.display(description=gettext_lazy("verdict"))
 def verdict(rejection: Any) -> str:
     """Why the write was refused."""
-    return columns.badge(rejection.verdict, Verdict, tone="failed")
+    return display.badge(rejection.verdict, Verdict, tone="failed")
 
 
 @admin.display(description=gettext_lazy("refused write"))
 def action(rejection: Any) -> str:
     """Which write was refused."""
-    return columns.badge(rejection.action, Action, tone="plain")
+    return display.badge(rejection.action, Action, tone="plain")
 
 
 @admin.display(description=gettext_lazy("generation"))
@@ -47,13 +47,13 @@ def against(rejection: Any) -> str:
 @admin.display(description=gettext_lazy("late by"))
 def late_by(rejection: Any) -> str:
     """How long after the loss the write came."""
-    return columns.NOTHING if rejection.late_by is None else spoken(rejection.late_by)
+    return display.NOTHING if rejection.late_by is None else spoken(rejection.late_by)
 
 
 @admin.display(description=gettext_lazy("seen state"))
 def seen_state(rejection: Any) -> str:
     """What the job's row said when the write was refused; nothing if it was gone."""
-    return columns.badge(rejection.seen_state, State) if rejection.seen_state else columns.NOTHING
+    return display.badge(rejection.seen_state, State) if rejection.seen_state else display.NOTHING
 
 
 class ActionFilter(WordFilter):
@@ -90,15 +90,15 @@ class RejectionAdmin(RecordAdmin):
     """Refused writes: who, which generation against which, and why."""
 
     list_display = [
-        columns.number,
-        columns.when,
-        columns.job_link,
+        display.number,
+        display.when,
+        display.job_link,
         action,
         verdict,
         against,
         late_by,
         seen_state,
-        columns.worker,
+        display.worker,
     ]
     list_filter = [OverFilter, ActionFilter, VerdictFilter, JobFilter, BeforeFilter]
     searched = "worker__startswith"
@@ -106,20 +106,20 @@ class RejectionAdmin(RecordAdmin):
     fieldsets = [
         (
             None,
-            {"fields": [columns.job_link, action, verdict, against, late_by]},
+            {"fields": [display.job_link, action, verdict, against, late_by]},
         ),
         (
             gettext_lazy("What the job's row said then"),
             {
                 "fields": [
                     seen_state,
-                    columns.moment(Rejection, "seen_claimed_at"),
-                    columns.moment(Rejection, "seen_lease_until"),
+                    display.moment(Rejection, "seen_claimed_at"),
+                    display.moment(Rejection, "seen_lease_until"),
                 ]
             },
         ),
         (
             gettext_lazy("Record"),
-            {"fields": ["worker", columns.moment(Rejection, "claimed_at"), columns.moment(Rejection, "at")]},
+            {"fields": ["worker", display.moment(Rejection, "claimed_at"), display.moment(Rejection, "at")]},
         ),
     ]

@@ -1,37 +1,46 @@
-"""Schedules: when they are due, what people tell them, and new ones."""
+"""The admin for schedules, with its actions, form and columns."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import UTC, datetime
+from itertools import islice
 from typing import Any
 
 from django.contrib import admin, messages
-from django.core.exceptions import PermissionDenied
+from django.core.exceptions import PermissionDenied, ValidationError
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect, JsonResponse
 from django.urls import URLPattern, path
-from django.utils.html import format_html
+from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from ..database import queue_database
+from ..constants import State
+from ..db.routing import queue_database
+from ..exceptions import InvalidPayload
+from ..formatting import translated
 from ..models import Schedule
-from ..operations import disable_schedule, enable_schedule, run_schedule
-from ..operations.schedules import change_schedule
-from ..wording import translated
-from . import asking, columns, job_columns, json_text, schedule_columns
-from .base import ReadOnlyAdmin
+from ..operations import disable_schedule, enable_schedule, run_schedule, schedule_status
+from ..operations.schedules import LISTED_SLOTS, change_schedule, check_schedule, on_clocks, words_of
+from ..serialization import plain_arguments
+from ..tasks.schedules import parse
+from . import confirmation, display
+from .base import ReadOnlyAdmin, ShownForm
 from .filters import WordFilter
-from .schedule_form import OF_PEOPLE, TOLD, ScheduleForm, preview
+
+# What people may change of each schedule, and of one that no task declares.
+TOLD = ("enabled", "catch_up", "overlap")
+OF_PEOPLE = ("name", "task", "arguments", "queue", "rule", "time_zone", *TOLD)
 
 
 @admin.action(permissions=["run"], description=gettext_lazy("Run selected schedules now"))
 def run_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Make a job of each now, beside its slots; ask once if it is the whole list."""
     chosen = list(queryset)
-    if asking.is_whole_list(request) and not asking.is_sure(request):
+    if confirmation.is_whole_list(request) and not confirmation.is_sure(request):
         question = ngettext("Run %(count)s schedule now?", "Run %(count)s schedules now?", len(chosen))
-        return asking.ask(
+        return confirmation.ask(
             schedule_admin,
             request,
             [schedule.pk for schedule in chosen],
@@ -74,6 +83,104 @@ class EnabledFilter(WordFilter):
         return queryset.filter(enabled=self.value() == "enabled") if self.value() else queryset
 
 
+class ScheduleForm(ShownForm):
+    """Refuses a rule that is none, and a schedule that could make no job."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        if "rule" in self.fields:
+            self.fields["rule"].widget.attrs["data-pgqueue-preview"] = display.admin_url("schedule_preview")
+
+    def clean_time_zone(self) -> str:
+        """Refuse a time zone that nobody knows."""
+        name = str(self.cleaned_data["time_zone"])
+        _read("every day", name)
+        return name
+
+    def clean_arguments(self) -> Any:
+        """Refuse what is not of the form that jobs have, of anything else they would get nothing; and what none can."""
+        given = self.cleaned_data["arguments"] or {}
+        if (
+            not isinstance(given, dict)
+            or given.keys() - {"args", "kwargs"}
+            or not isinstance(given.get("args", []), list)
+            or not isinstance(given.get("kwargs", {}), dict)
+        ):
+            raise ValidationError(_('Write the arguments as {"args": [], "kwargs": {"days": 30}}.'))
+        try:
+            args, kwargs = plain_arguments(given.get("args", []), given.get("kwargs", {}))
+        except InvalidPayload as error:
+            raise ValidationError(str(error)) from None
+        return {"args": args, "kwargs": kwargs}
+
+    def clean(self) -> dict[str, Any]:
+        """Refuse a rule that is none, and a task that cannot be called so."""
+        given: dict[str, Any] = super().clean() or self.cleaned_data
+        if "rule" in given and "time_zone" in given:
+            try:
+                given["rule"] = _read(given["rule"], given["time_zone"])
+            except ValidationError as error:
+                self.add_error("rule", error)
+        job = {"task", "arguments", "queue"}
+        if {"name", *job} <= given.keys() and job & {*self.changed_data}:
+            try:
+                check_schedule(Schedule(**{name: given[name] for name in ("name", *job)}))
+            except ValueError as error:
+                self.add_error(None, translated(error))
+        return given
+
+    def validate_unique(self) -> None:
+        """Look for the name in the queue's own database."""
+        others = Schedule.objects.using(queue_database()).exclude(pk=self.instance.pk)
+        if "name" in self.cleaned_data and others.filter(name=self.cleaned_data["name"]).exists():
+            self.add_error("name", _("There is a schedule with this name."))
+
+
+@admin.display(description=gettext_lazy("state"))
+def state(schedule: Any) -> str:
+    """Whether it makes jobs."""
+    if not schedule.enabled:
+        tone, text = ("failed", _("disabled")) if schedule.error else ("cancelled", _("disabled"))
+    elif schedule.error or schedule.status.problem:
+        tone, text = "failed", _("makes no job")
+    elif schedule.status.is_overdue:
+        tone, text = "failed", _("overdue")
+    else:
+        tone, text = "done", _("enabled")
+    return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', tone, text)
+
+
+@admin.display(description=gettext_lazy("due"))
+def words(schedule: Any) -> str:
+    """The rule in words, or why it cannot be read."""
+    return str(schedule.status.words or schedule.status.problem)
+
+
+@admin.display(description=gettext_lazy("next slot"))
+def next_slot(schedule: Any) -> str:
+    """The next slot on the schedule's own clocks."""
+    return _slot(schedule, schedule.status.slots[0]) if schedule.status.slots else display.NOTHING
+
+
+@admin.display(description=gettext_lazy("last slot"))
+def last_slot(schedule: Any) -> str:
+    """The last slot that got a job, or was left out."""
+    last = schedule.status.last_slot
+    return display.NOTHING if last is None else _slot(schedule, last)
+
+
+@admin.display(description=gettext_lazy("last job"))
+def last_job(schedule: Any) -> str:
+    """The last job with its state, linked to its page."""
+    found, job_id = schedule.status.last_job_state, schedule.last_job_id
+    if job_id is None:
+        return display.NOTHING
+    if found is None:
+        return _("%(job)s, deleted since") % {"job": job_id}
+    url = display.admin_url("job_change", job_id)
+    return format_html("{} {}", display.linked(url, str(job_id)), display.badge(found, State))
+
+
 @admin.register(Schedule)
 class ScheduleAdmin(ReadOnlyAdmin):
     """Schedules. Of those that tasks declare only a few things can be changed; the code decides the rest."""
@@ -83,12 +190,12 @@ class ScheduleAdmin(ReadOnlyAdmin):
     deletable = True
     list_display = [
         "name",
-        schedule_columns.state,
-        schedule_columns.words,
-        schedule_columns.next_slot,
-        schedule_columns.last_slot,
-        schedule_columns.last_job,
-        job_columns.task,
+        state,
+        words,
+        next_slot,
+        last_slot,
+        last_job,
+        display.task,
     ]
     list_filter = [EnabledFilter]
     search_fields = ["name", "task"]
@@ -106,12 +213,12 @@ class ScheduleAdmin(ReadOnlyAdmin):
         when = (gettext_lazy("When"), {"fields": ["rule", "time_zone", *TOLD]})
         if obj is None:
             return [what, when]
-        return [(None, {"fields": schedule_columns.STANDING}), what, when]
+        return [(None, {"fields": STANDING}), what, when]
 
     @admin.display(description=gettext_lazy("arguments"))
     def shown_arguments(self, schedule: Any) -> str:
         """The arguments as `redact` leaves them."""
-        text = json_text.indented(self.redact(schedule.arguments))
+        text = display.indented(self.redact(schedule.arguments))
         return format_html('<pre class="pgqueue-pre" dir="ltr">{}</pre>', text)
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
@@ -138,13 +245,13 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     def rows(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
         """Return the schedules of one page of the list with how they stand: two queries."""
-        return schedule_columns.with_status(super().rows(request, ids))
+        return with_status(super().rows(request, ids))
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
         """Return the schedule with how it stands."""
         found = super().get_object(request, object_id, from_field)
         # Somebody may have deleted or renamed it between the two queries.
-        return next(iter(schedule_columns.with_status([found] if found else [])), None)
+        return next(iter(with_status([found] if found else [])), None)
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
         """Write a new schedule, or what has changed in the form: workers write the rest meanwhile."""
@@ -157,7 +264,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         """Add the button."""
         schedule = kwargs.get("obj")
         if schedule is not None and self.has_run_permission(request):
-            context["run_url"] = self.with_filters(request, columns.admin_url("schedule_run", schedule.pk))
+            context["run_url"] = self.with_filters(request, display.admin_url("schedule_run", schedule.pk))
         return super().render_change_form(request, context, *args, **kwargs)
 
     def get_urls(self) -> list[URLPattern]:
@@ -189,7 +296,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         for schedule in self.get_queryset(request).filter(pk=schedule_id):
             self.run(request, schedule)
         return HttpResponseRedirect(
-            self.with_filters(request, columns.admin_url("schedule_change", schedule_id))
+            self.with_filters(request, display.admin_url("schedule_change", schedule_id))
         )
 
     def run(self, request: HttpRequest, schedule: Any) -> None:
@@ -205,7 +312,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             if result.existing
             else _("Job {} of {} is enqueued.")
         )
-        link = columns.linked(columns.admin_url("job_change", result.id), result.id)
+        link = display.linked(display.admin_url("job_change", result.id), result.id)
         self.message_user(request, format_html(text, link, schedule.name))
 
     def tell(
@@ -217,7 +324,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             what(schedule.name)
             self.log_change(request, schedule, done)
         names = ", ".join(schedule.name for schedule in chosen)
-        self.message_user(request, f"{done}: {columns.cut(names, 500)}.")
+        self.message_user(request, f"{done}: {display.cut(names, 500)}.")
 
     def _changeable(self, request: HttpRequest, obj: Any) -> tuple[str, ...]:
         if obj is None:
@@ -225,3 +332,61 @@ class ScheduleAdmin(ReadOnlyAdmin):
         if not self.has_change_permission(request, obj):
             return ()
         return OF_PEOPLE if obj.declared is None else TOLD
+
+
+def preview(rule: str, time_zone: str) -> dict[str, Any]:
+    """Return a rule in words with its next slots, by this process's clock; or the `problem` with it."""
+    try:
+        made = parse(rule, time_zone.strip())
+        slots = [on_clocks(slot, made.zone) for slot in islice(made.slots(datetime.now(UTC)), LISTED_SLOTS)]
+    except ValueError as error:
+        return {"problem": translated(error)}
+    return {"words": words_of(made), "slots": slots}
+
+
+def _read(rule: str, time_zone: str) -> str:
+    """Return a rule as it is stored. Raises ValidationError in the words of `parse`."""
+    try:
+        return parse(rule, time_zone).text
+    except ValueError as error:
+        raise ValidationError(translated(error)) from None
+
+
+def with_status(schedules: list[Any]) -> list[Any]:
+    """Return the schedules that are still there, each with how it stands: one query."""
+    found = schedule_status([schedule.name for schedule in schedules], using=queue_database())
+    by_id = {status.schedule.pk: status for status in found}
+    there = [schedule for schedule in schedules if schedule.pk in by_id]
+    for schedule in there:
+        schedule.status = by_id[schedule.pk]
+    return there
+
+
+def _slot(schedule: Any, moment: Any) -> str:
+    return display.timed(moment, schedule.status.on_clocks(moment))
+
+
+@admin.display(description=gettext_lazy("next slots"))
+def next_slots(schedule: Any) -> str:
+    """The next slots, one below the other."""
+    shown = ((_slot(schedule, slot),) for slot in schedule.status.slots)
+    return format_html_join("", "<div>{}</div>", shown) or display.NOTHING
+
+
+@admin.display(description=gettext_lazy("error"))
+def error(schedule: Any) -> str:
+    """Why it makes no job, or was disabled."""
+    return translated(schedule.error) or display.NOTHING
+
+
+@admin.display(description=gettext_lazy("from"))
+def origin(schedule: Any) -> str:
+    """Who made it: then it is known what can be changed here."""
+    if schedule.status.has_left_code:
+        return _("the code, which declares it no more")
+    if schedule.status.is_from_code:
+        return _("the code: change its rule and its arguments there")
+    return _("people")
+
+
+STANDING = [state, words, next_slots, last_slot, last_job, error, origin]

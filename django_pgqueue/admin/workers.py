@@ -17,13 +17,13 @@ from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from ..database import queue_database
-from ..durations import spoken
-from ..history.records import LastItem
+from ..db.routing import queue_database
+from ..formatting import spoken
 from ..models import Job, Worker
-from ..numbers.workers import Health, health_of
+from ..monitoring.history import LastItem
+from ..monitoring.status import Health, health_of
 from ..operations.workers import answer_of, drain
-from . import asking, columns, visit
+from . import confirmation, display
 from .base import ReadOnlyAdmin
 
 SHOWN_JOBS = 50
@@ -47,7 +47,7 @@ def _health(worker: Any) -> Health:
 @admin.display(description=gettext_lazy("seen"))
 def seen(worker: Any) -> str:
     """How long ago the worker last wrote its row."""
-    return columns.timed(worker.seen_at, _("%(age)s ago") % {"age": spoken(worker.unseen_for)})
+    return display.timed(worker.seen_at, _("%(age)s ago") % {"age": spoken(worker.unseen_for)})
 
 
 @admin.display(description=gettext_lazy("up"))
@@ -59,16 +59,16 @@ def uptime(worker: Any) -> str:
 @admin.display(description=gettext_lazy("queues"))
 def queues(worker: Any) -> str:
     """The queues the worker serves."""
-    return columns.cut(", ".join(map(str, worker.queues or [])), 200) or _("every queue")
+    return display.cut(", ".join(map(str, worker.queues or [])), 200) or _("every queue")
 
 
 @admin.action(permissions=["drain"], description=gettext_lazy("Drain selected workers"))
 def drain_workers(worker_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Ask once if it is the whole list, then let them stop."""
     ids = list(queryset.values_list("pk", flat=True))
-    if asking.is_whole_list(request) and not asking.is_sure(request):
+    if confirmation.is_whole_list(request) and not confirmation.is_sure(request):
         question = ngettext("Drain %(count)s worker?", "Drain %(count)s workers?", len(ids))
-        return asking.ask(
+        return confirmation.ask(
             worker_admin,
             request,
             ids,
@@ -84,21 +84,21 @@ def drain_workers(worker_admin: Any, request: HttpRequest, queryset: QuerySet[An
 @admin.display(description=gettext_lazy("runs now"))
 def runs_now(worker: Any) -> str:
     """The jobs whose newest claim is the worker's, the oldest first: by the index on running ones."""
-    if not visit.may_view("job"):
-        return columns.NOTHING
+    if not display.may_view("job"):
+        return display.NOTHING
     jobs = Job.objects.using(queue_database()).running().alias(last_worker=LastItem(F("worker_ids")))
     found = list(
         jobs.filter(last_worker=worker.pk).order_by("pk").values_list("pk", "task")[: SHOWN_JOBS + 1]
     )
     lines = [
-        (columns.linked(columns.admin_url("job_change", job_id), str(job_id)), task)
+        (display.linked(display.admin_url("job_change", job_id), str(job_id)), task)
         for job_id, task in found[:SHOWN_JOBS]
     ]
     shown = format_html_join("", '<li>{} <span class="pgqueue-path">{}</span></li>', lines)
     if len(found) > SHOWN_JOBS:
-        more = columns.linked(columns.admin_url("job_changelist", worker=worker.pk), _("All jobs"))
+        more = display.linked(display.admin_url("job_changelist", worker=worker.pk), _("All jobs"))
         shown = format_html("{}<li>{}</li>", shown, more)
-    return format_html('<ul class="pgqueue-jobs">{}</ul>', shown) if lines else columns.NOTHING
+    return format_html('<ul class="pgqueue-jobs">{}</ul>', shown) if lines else display.NOTHING
 
 
 @admin.register(Worker)
@@ -120,8 +120,8 @@ class WorkerAdmin(ReadOnlyAdmin):
             gettext_lazy("Times"),
             {
                 "fields": [
-                    *columns.moments(Worker, "started_at", "seen_at"),
-                    (columns.moment(Worker, "drain_requested_at"), "drain_requested_by"),
+                    *display.moments(Worker, "started_at", "seen_at"),
+                    (display.moment(Worker, "drain_requested_at"), "drain_requested_by"),
                 ]
             },
         ),
@@ -136,13 +136,13 @@ class WorkerAdmin(ReadOnlyAdmin):
     def running_of(self, worker: Worker) -> str:
         """Busy slots of all slots, with the way to their jobs; a dead worker's last word on it is no news."""
         if _health(worker) == Health.DEAD:
-            return columns.NOTHING
+            return display.NOTHING
         text = _("%(running)s of %(concurrency)s") % {
             "running": worker.running,
             "concurrency": worker.concurrency,
         }
-        return columns.linked(
-            columns.admin_url("job_changelist", worker=worker.pk), text, style="pgqueue-count"
+        return display.linked(
+            display.admin_url("job_changelist", worker=worker.pk), text, style="pgqueue-count"
         )
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
@@ -159,7 +159,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         worker = kwargs.get("obj")
         is_asked = worker is None or worker.draining or worker.drain_requested_at
         if worker is not None and not is_asked and self.has_drain_permission(request):
-            url = columns.admin_url("worker_drain", worker.pk)
+            url = display.admin_url("worker_drain", worker.pk)
             context["drain_url"] = self.with_filters(request, url)
         return super().render_change_form(request, context, *args, **kwargs)
 
@@ -178,7 +178,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         if not (self.has_view_permission(request) and self.has_drain_permission(request)):
             raise PermissionDenied
         self.drain(request, [unquote(worker_id)])
-        return HttpResponseRedirect(self.with_filters(request, columns.admin_url("worker_changelist")))
+        return HttpResponseRedirect(self.with_filters(request, display.admin_url("worker_changelist")))
 
     def drain(self, request: HttpRequest, ids: Sequence[str]) -> None:
         """Ask workers to drain, note it in their history, and say what comes of it."""
@@ -194,7 +194,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         for answer, named in answers.items():
             # Django begins each message with a capital, which would make another id of one that stood there.
             text = ngettext("Worker %(ids)s: %(answer)s", "Workers %(ids)s: %(answer)s", len(named))
-            self.message_user(request, text % {"ids": columns.cut(", ".join(named), 500), "answer": answer})
+            self.message_user(request, text % {"ids": display.cut(", ".join(named), 500), "answer": answer})
 
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str

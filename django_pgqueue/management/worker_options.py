@@ -11,13 +11,12 @@ from django.core.management.base import CommandParser
 from django.utils.translation import gettext as _
 from django.utils.translation import pgettext
 
-from .. import bounds
+from .. import constants
 from ..conf import Options, backend_aliases, queues_of, raw_options, read_options
-from ..database import queue_database
-from ..worker.running.wear import memory
-from ..worker.settings import Address, PoolKind, WorkerSettings, worker_id
-from .arguments import address, misused, queue_names, seconds, whole_number
-from .command import queue_alias
+from ..db.routing import queue_database
+from ..worker.options import Address, PoolKind, WorkerSettings, worker_id
+from ..worker.pools.spawn import memory
+from .base import address, misused, queue_alias, queue_names, seconds, whole_number
 
 
 def add_worker_arguments(parser: CommandParser) -> None:
@@ -30,15 +29,15 @@ def add_worker_arguments(parser: CommandParser) -> None:
         help=_("Queues to work on, or * for every queue (default)."),
     )
     add("--exclude-queues", default="", metavar="A,B", help=_("Queues to leave alone."))
-    slots = bounds.CONCURRENCY.default
+    slots = constants.CONCURRENCY.default
     at_once = _("Jobs run at the same time (default: %(slots)s).")
     add("--concurrency", default=slots, metavar="N", help=at_once % {"slots": slots})
     add(
         "--prefetch",
-        default=bounds.PREFETCH.default,
+        default=constants.PREFETCH.default,
         metavar="N",
         help=_("Claim at most N short jobs before a slot is free; 0 disables prefetch (default: %(jobs)s).")
-        % {"jobs": bounds.PREFETCH.default},
+        % {"jobs": constants.PREFETCH.default},
     )
     pools = "|".join(PoolKind)
     add("--pool", default=PoolKind.THREADS, metavar=pools, help=_("What runs the jobs (default: threads)."))
@@ -51,7 +50,7 @@ def add_worker_arguments(parser: CommandParser) -> None:
     add("--worker-id", metavar="NAME", help=_("A name for this worker; a random suffix is added."))
     add("--backend", metavar="ALIAS", help=_("The backend in TASKS whose options hold."))
     add("--no-listen", action="store_true", help=_("Poll only: for a transaction-mode pooler."))
-    drain = bounds.SHUTDOWN_TIMEOUT.default.total_seconds()
+    drain = constants.SHUTDOWN_TIMEOUT.default.total_seconds()
     longest = _("Longest drain (default: %(seconds)s).")
     add("--shutdown-timeout", default=drain, metavar="SECONDS", help=longest % {"seconds": f"{drain:g}"})
     add(
@@ -78,13 +77,13 @@ def worker_settings(options: dict[str, Any]) -> WorkerSettings:
     backend, own, using = backend_options(options["backend"])
     lease = own.lease
     if options["lease"] is not None:
-        lease = seconds("--lease", options["lease"], bounds.LEASE)
+        lease = seconds("--lease", options["lease"], constants.LEASE)
     interval = own.poll_interval
     if options["interval"] is not None:
-        interval = seconds("--interval", options["interval"], bounds.POLL_INTERVAL)
+        interval = seconds("--interval", options["interval"], constants.POLL_INTERVAL)
     max_tasks = None
     if options["max_tasks"] is not None:
-        max_tasks = whole_number("--max-tasks", options["max_tasks"], bounds.MAX_TASKS)
+        max_tasks = whole_number("--max-tasks", options["max_tasks"], constants.MAX_TASKS)
     pool = _pool(options["pool"])
     queues, excluded = _queues(backend, using, options)
     return WorkerSettings(
@@ -94,12 +93,14 @@ def worker_settings(options: dict[str, Any]) -> WorkerSettings:
         id=worker_id(_name(options["worker_id"])),
         queues=queues,
         excluded=excluded,
-        concurrency=whole_number("--concurrency", options["concurrency"], bounds.CONCURRENCY),
-        prefetch=whole_number("--prefetch", options["prefetch"], bounds.PREFETCH),
+        concurrency=whole_number("--concurrency", options["concurrency"], constants.CONCURRENCY),
+        prefetch=whole_number("--prefetch", options["prefetch"], constants.PREFETCH),
         pool=pool,
         lease=lease,
         interval=interval,
-        shutdown_timeout=seconds("--shutdown-timeout", options["shutdown_timeout"], bounds.SHUTDOWN_TIMEOUT),
+        shutdown_timeout=seconds(
+            "--shutdown-timeout", options["shutdown_timeout"], constants.SHUTDOWN_TIMEOUT
+        ),
         batch=options["batch"],
         listen=own.listen and not options["no_listen"],
         max_tasks=max_tasks,
@@ -149,7 +150,7 @@ def _pool(given: str) -> PoolKind:
 def _max_memory(given: str | None) -> int | None:
     if given is None:
         return None
-    most, least = whole_number("--max-memory", given, bounds.MAX_MEMORY), memory()
+    most, least = whole_number("--max-memory", given, constants.MAX_MEMORY), memory()
     if most <= least:  # a supervisor would start one after the other
         raise misused(
             _(
@@ -165,7 +166,7 @@ def _max_memory(given: str | None) -> int | None:
 def _max_tasks_per_child(given: str | None, pool: PoolKind) -> int | None:
     if given is None:
         return None
-    most = whole_number("--max-tasks-per-child", given, bounds.MAX_TASKS)
+    most = whole_number("--max-tasks-per-child", given, constants.MAX_TASKS)
     if pool != PoolKind.PROCESSES:
         raise misused(
             _(

@@ -28,7 +28,7 @@ from django.db.models.functions import Now
 
 from ..models.fields import GinIndex, TextArrayField
 from ..models.job import empty_payload
-from ..querysets import Negated
+from ..models.querysets import Negated
 from ._tables import EMPTY, KEY, both, stored, table, words
 
 WAITING = ("scheduled", "blocked", "ready")

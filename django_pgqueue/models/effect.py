@@ -6,7 +6,7 @@ from django.db import models
 from django.db.models.functions import Now
 from django.utils.translation import gettext_lazy as _
 
-from ..states import MAX_EFFECT_KEY
+from ..constants import MAX_EFFECT_KEY
 from .job import Job
 
 

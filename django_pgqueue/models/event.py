@@ -6,7 +6,7 @@ from django.db import models
 from django.db.models.functions import Now
 from django.utils.translation import gettext_lazy as _
 
-from ..states import Happening
+from ..constants import Happening
 
 
 class Event(models.Model):

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import models
 
-from ..payloads import readable
+from ..serialization import readable
 
 if TYPE_CHECKING:  # Django's class takes no parameters when the program runs
     Field = models.Field[list[Any], list[Any]]

@@ -10,10 +10,9 @@ from django.db.models import F, Q, Value
 from django.db.models.functions import Now
 from django.utils.translation import gettext_lazy as _
 
-from ..bounds import MAX_ATTEMPTS
-from ..querysets import RUNNING_HAS_LEASE, JobQuerySet, Negated
-from ..states import (
+from ..constants import (
     LIVE_STATES,
+    MAX_ATTEMPTS,
     MAX_LIMIT_KEY,
     MAX_QUEUE_NAME,
     MAX_TASK_PATH,
@@ -22,6 +21,7 @@ from ..states import (
     State,
 )
 from .fields import GinIndex, ReadableJSONField, TextArrayField
+from .querysets import RUNNING_HAS_LEASE, JobQuerySet, Negated
 
 ATTEMPTS = MAX_ATTEMPTS.default
 READABLE = (datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC))

@@ -9,7 +9,7 @@ from django.db.models import Q
 from django.db.models.functions import Now
 from django.utils.translation import gettext_lazy as _
 
-from ..states import MAX_BY, MAX_LIMIT_KEY
+from ..constants import MAX_BY, MAX_LIMIT_KEY
 
 
 class Limit(models.Model):

@@ -6,7 +6,7 @@ from django.db import models
 from django.db.models.functions import Now
 from django.utils.translation import gettext_lazy as _
 
-from ..states import MAX_QUEUE_NAME, MAX_TASK_PATH
+from ..constants import MAX_QUEUE_NAME, MAX_TASK_PATH
 from .fields import IntegerArrayField
 
 
@@ -14,7 +14,8 @@ class Minute(models.Model):
     """The claims, and the ends of attempts, of one task in one queue that all workers wrote in one minute.
 
     Kept for two days. `waits` and `runs` are histograms: how many jobs waited, and attempts ran, for how long; the
-    bounds are `numbers.BOUNDS`. `released` counts what was given back with its attempt, `rejected` attempts that no
+    bounds are `monitoring.stats.BOUNDS`. `released` counts what was given back with its attempt, `rejected`
+    attempts that no
     longer owned their job at their end, `reclaimed` those of the claims that took an expired job over.
     """
 

@@ -6,7 +6,7 @@ from django.db import models
 from django.db.models import Q
 from django.utils.translation import gettext_lazy as _
 
-from ..states import MAX_BY, MAX_QUEUE_NAME
+from ..constants import MAX_BY, MAX_QUEUE_NAME
 
 
 class Queue(models.Model):

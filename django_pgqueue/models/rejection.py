@@ -6,8 +6,8 @@ from django.db import models
 from django.db.models.functions import Now
 from django.utils.translation import gettext_lazy as _
 
-from ..querysets import RejectionQuerySet
-from ..states import Action, State, Verdict
+from ..constants import Action, State, Verdict
+from .querysets import RejectionQuerySet
 
 
 class Rejection(models.Model):

@@ -6,7 +6,7 @@ from django.db import models
 from django.db.models import Q, Value
 from django.utils.translation import gettext_lazy as _
 
-from ..states import (
+from ..constants import (
     MAX_QUEUE_NAME,
     MAX_RULE,
     MAX_SCHEDULE_NAME,

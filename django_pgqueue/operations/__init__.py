@@ -5,19 +5,37 @@ that says who did it. And what people tell limits, queues, schedules and workers
 drain; and how all of it fares, as one value.
 """
 
-from ..numbers.judging import Thresholds
-from ..numbers.overview import Overview, overview
-from ..numbers.queues import QueueStatus, queue_status
-from ..numbers.workers import WorkerStatus
-from ..outcomes import Reply
-from .changes import Changes
-from .deleting import delete, delete_many
-from .limits import LimitStatus, clear_limit, limit_status, set_limit
-from .many import cancel_many, move_many, reschedule_many, retry_many, run_now_many, take_away_many
+from ..monitoring.health import Thresholds
+from ..monitoring.overview import Overview, overview
+from ..monitoring.status import LimitStatus, QueueStatus, WorkerStatus, limit_status, queue_status
+from .base import Changes, Reply
+from .jobs import (
+    cancel,
+    cancel_many,
+    delete,
+    delete_many,
+    move,
+    move_many,
+    reschedule,
+    reschedule_many,
+    retry,
+    retry_many,
+    run_now,
+    run_now_many,
+    take_away,
+    take_away_many,
+)
+from .limits import clear_limit, set_limit
 from .queues import pause, resume, set_concurrency
-from .schedules import ScheduleStatus, disable_schedule, enable_schedule, run_schedule, schedule_status
-from .single import cancel, move, reschedule, retry, run_now, take_away
-from .syncing import Synced, sync_schedules
+from .schedules import (
+    ScheduleStatus,
+    Synced,
+    disable_schedule,
+    enable_schedule,
+    run_schedule,
+    schedule_status,
+    sync_schedules,
+)
 from .workers import drain, is_served, worker_status
 
 __all__ = [

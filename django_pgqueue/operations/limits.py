@@ -6,82 +6,16 @@ task's path stands before a key of its own, or the key alone if tasks share it.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from datetime import timedelta
 from typing import Any
 
-from django.db import connections
 from django.db.models.functions import Now
-from django.utils.translation import gettext as _
 
-from ..bounds import BURST, IN_HAND
-from ..database import queue_database
-from ..hints import hint_after_commit
-from ..limiting import Rate
+from ..constants import BURST, IN_HAND, MAX_BY, MAX_LIMIT_KEY, State
+from ..db.notify import hint_after_commit
+from ..db.routing import queue_database
 from ..models import Limit
-from ..payloads import storable
-from ..sql.limits import SEEN
-from ..states import MAX_BY, MAX_LIMIT_KEY, State
-
-# Jobs of one key that are counted, of each kind.
-COUNTED = 1000
-_UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LimitStatus:
-    """How a limit stands: the numbers that hold now, None for none, and its jobs.
-
-    `rate` is in starts per second. `in_hand` (ready or running) and `blocked` are counted up to COUNTED + 1.
-    `next_token_in` is None while one is there. `is_known` is False until a worker has met the key.
-    """
-
-    key: str
-    concurrency: int | None
-    rate: float | None
-    burst: float | None
-    in_hand: int
-    blocked: int
-    next_token_in: timedelta | None
-
-    @property
-    def is_known(self) -> bool:
-        """Whether there is a rule yet."""
-        return self.concurrency is not None or self.rate is not None
-
-    @property
-    def rule(self) -> str:
-        """The numbers for people, in the present language: "2 at once, 100/m, burst 5"."""
-        return rule_of(self.concurrency, self.rate, self.burst)
-
-
-def rule_of(concurrency: int | None, rate: float | None, burst: float | None) -> str:
-    """Return a limit's numbers for people; nothing if there are none."""
-    parts = [] if concurrency is None else [_("%(count)s at once") % {"count": concurrency}]
-    if rate is not None:
-        parts.append(per_time(rate))
-        if burst is not None and burst != 1:
-            parts.append(_("burst %(count)s") % {"count": f"{burst:g}"})
-    return ", ".join(parts)
-
-
-def per_time(rate: float) -> str:
-    """Return starts per second as people write them: "100/m"; in the shortest unit that makes a whole number."""
-    for unit, seconds in _UNITS.items():
-        count = rate * seconds
-        if round(count) >= 1 and abs(count - round(count)) < 1e-6 * count:
-            return f"{round(count)}/{unit}"
-    unit = next((unit for unit, seconds in _UNITS.items() if rate * seconds >= 1), "d")
-    return f"{rate * _UNITS[unit]:.3g}/{unit}"
-
-
-def limit_status(keys: Sequence[str], /, *, using: str | None = None) -> list[LimitStatus]:
-    """Return how the limits of these keys stand, in their order: one statement, whose cost has a bound for each key."""
-    with connections[queue_database(using)].cursor() as cursor:
-        cursor.execute(SEEN, {"keys": list(keys), "most": COUNTED + 1})
-        names = LimitStatus.__dataclass_fields__
-        return [LimitStatus(**dict(zip(names, row, strict=True))) for row in cursor.fetchall()]
+from ..serialization import storable
+from ..tasks.limits import Rate
 
 
 def set_limit(

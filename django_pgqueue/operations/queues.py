@@ -12,14 +12,13 @@ from typing import Any
 from django.db.models import DurationField, Value
 from django.db.models.functions import Now
 
-from ..bounds import IN_HAND
-from ..database import queue_database
-from ..hints import hint_retold
+from ..constants import EVERY_QUEUE, IN_HAND, MAX_BY, MAX_QUEUE_NAME
+from ..db.notify import hint_retold
+from ..db.routing import queue_database
 from ..models import Queue
-from ..numbers.queues import QueueStatus, queue_status
-from ..payloads import storable
-from ..states import EVERY_QUEUE, MAX_BY, MAX_QUEUE_NAME
-from .naming import time_given
+from ..monitoring.status import QueueStatus, queue_status
+from ..serialization import storable
+from .base import time_given
 
 
 def pause(

@@ -1,36 +1,40 @@
-"""Schedules: how they stand, and what people tell them: to make a job now, to stop, to go on.
+"""Public operations that inspect, run, enable, disable and synchronize schedules, identified by exact name.
 
-A schedule is named as in its row, letter by letter.
+`migrate` and `pgqueue_schedules --sync` save the schedules declared in code. Workers never do, so old and new
+processes cannot overwrite each other's schedules during a rolling deployment.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from datetime import datetime, tzinfo
+from datetime import datetime, timedelta, tzinfo
 from itertools import islice
 from typing import Any
 
 from django.db import transaction
+from django.db.models import Q
+from django.utils.dates import WEEKDAYS
 from django.utils.timezone import get_default_timezone
+from django.utils.translation import get_language, ngettext_lazy
+from django.utils.translation import gettext as _
 
-from ..announcing import tell_enqueued
 from ..compat import Task, TaskResult
-from ..database import queue_database
-from ..enqueueing import Request, enqueue
+from ..constants import MAX_BY, Happening
+from ..db.errors import first_line
+from ..db.routing import queue_database
 from ..exceptions import INTERRUPTIONS
-from ..faults import first_line
-from ..lease import EPOCH
+from ..formatting import LEFT_CODE as GONE
+from ..formatting import translated
+from ..jobs.enqueue import Request, enqueue
+from ..jobs.lease import EPOCH
+from ..jobs.reporting import tell_enqueued
+from ..jobs.results import database_of, result_of, standing
 from ..models import Event, Failure, Job, Schedule
-from ..paths import find_task
-from ..payloads import storable
-from ..policies.planning import MICROSECOND, MISSED_AFTER, request_for
-from ..results import result_of, standing
-from ..rules import Rule, last_slots, parse
-from ..sql.scheduling import SEEN
-from ..states import MAX_BY, Happening
-from ..wording import translated
-from .rule_words import words_of
+from ..policies.schedules import EPOCH_MICROS, MICROSECOND, MISSED_AFTER, request_for
+from ..serialization import storable
+from ..tasks.registry import discover, find_task, is_elsewhere, task_at
+from ..tasks.schedules import Declaration, Rule, declared, last_slots, parse
 
 LISTED_SLOTS = 5
 
@@ -76,6 +80,17 @@ class ScheduleStatus:
 def on_clocks(moment: datetime, zone: tzinfo) -> str:
     """Return an aware moment as the clocks of a time zone show it: "2026-10-25 02:30:00+01:00"."""
     return moment.astimezone(zone).isoformat(" ", "seconds")
+
+
+# Schedules as people look at them, by name, all of them for NULL: with the state of their last job (its primary key).
+# Raw for the sake of the times. No lock.
+SEEN = f"""
+    SELECT s.*, j.state AS last_job_state, {EPOCH_MICROS.format("s.next_slot")} AS next_at,
+           {EPOCH_MICROS.format("s.last_slot")} AS last_at, {EPOCH_MICROS.format("statement_timestamp()")} AS now
+    FROM django_pgqueue_schedule AS s LEFT JOIN django_pgqueue_job AS j ON j.id = s.last_job_id
+    WHERE %(names)s::text[] IS NULL OR s.name = ANY (%(names)s::text[])
+    ORDER BY s.name
+"""
 
 
 def schedule_status(
@@ -216,3 +231,168 @@ def _next_slots(rule: Rule, next_at: int | None, now: datetime) -> Iterator[date
         yield first
         last = max(first, *last_slots(rule, first, now, 1)) if first <= now else first
     yield from rule.slots(last)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Synced:
+    """The names of the schedules that were written.
+
+    `kept` are those that no task declares, and that were left alone: a module could not be imported, and may do so.
+    """
+
+    added: tuple[str, ...] = ()
+    changed: tuple[str, ...] = ()
+    disabled: tuple[str, ...] = ()
+    enabled: tuple[str, ...] = ()
+    kept: tuple[str, ...] = ()
+
+    def __bool__(self) -> bool:
+        """Whether there is anything to tell."""
+        return any(self._parts())
+
+    def __str__(self) -> str:
+        return "; ".join(self._parts()) or _("nothing has changed")
+
+    def _parts(self) -> Iterator[str]:
+        for names, text in (
+            (self.added, _("added: %(names)s")),
+            (self.changed, _("changed: %(names)s")),
+            (self.disabled, _("disabled: %(names)s")),
+            (self.enabled, _("enabled: %(names)s")),
+            (self.kept, _("left as they are, for a module of tasks cannot be imported: %(names)s")),
+        ):
+            if names:
+                yield text % {"names": ", ".join(names)}
+
+
+def sync_schedules(*, using: str | None = None) -> Synced:
+    """Write what the code says of its schedules to their rows, as far as it says something new.
+
+    What an operator has set stays until then. A schedule that has left the code is disabled, and enabled once it is
+    back; so is one that had disabled itself: new code may have mended it. One whose task's module is not of this
+    project is left to whoever has it. Raises ValueError, after the others are written, for the name of a schedule that
+    people have made.
+    """
+    using = queue_database(using)
+    rows = Schedule.objects.using(using)
+    known = {*rows.filter(declared__isnull=False).values_list("task", flat=True)}
+    # Some may be declared in modules that nothing has imported here.
+    has_all = not discover(*{task.rpartition(".")[0] for task in known})
+    said = {each.name: _as_said(each) for each in declared().values() if _database(each) == using}
+    if not (known or said):
+        return Synced()
+    names: dict[str, list[str]] = {"added": [], "changed": [], "disabled": [], "enabled": [], "kept": []}
+    taken = []
+    with transaction.atomic(using=using):
+        asked = rows.filter(Q(declared__isnull=False) | Q(name__in=said)).order_by("pk")
+        found = {row.name: row for row in asked.select_for_update(no_key=True)}
+        new = [Schedule(name=name, declared=said[name], **said[name]) for name in said if name not in found]
+        rows.bulk_create(new, ignore_conflicts=True)  # another sync may add the same at this moment
+        names["added"] += [row.name for row in new]
+        for row in found.values():
+            if row.declared is None:
+                taken.append(row)
+            elif row.declared and row.name not in said and is_elsewhere(row.task):
+                continue  # it may be in the code of another project, which shares the database
+            elif row.declared and row.name not in said and not has_all:
+                names["kept"].append(row.name)
+            elif changes := _changes(row, said.get(row.name)):
+                rows.filter(pk=row.pk).update(**changes)
+                names[_word(changes)].append(row.name)
+    if taken:
+        both = "; ".join(f"{row.name!r}, of {said[row.name]['task']} and of {row.task}" for row in taken)
+        raise ValueError(
+            f"schedules of the code have the names of others, which people have made: {both}. Give those of the code"
+            " another name=…, or delete the others"
+        )
+    return Synced(**{what: tuple(sorted(each)) for what, each in names.items()})
+
+
+def _as_said(declaration: Declaration) -> dict[str, Any]:
+    """Return the columns that the code decides."""
+    return {
+        "task": declaration.task,
+        "arguments": {"args": [], "kwargs": declaration.kwargs},
+        "rule": declaration.rule,
+        "time_zone": declaration.time_zone,
+        "catch_up": declaration.catch_up,
+        "overlap": declaration.overlap,
+    }
+
+
+def _database(declaration: Declaration) -> str:
+    """Return the alias of the database in which the task has its jobs."""
+    task: Any = task_at(declaration.task)
+    return queue_database() if task is None else database_of(task)
+
+
+def _changes(row: Schedule, said: dict[str, Any] | None) -> dict[str, Any]:
+    """Return the columns to write: what the code has not said before; None if it says nothing any more."""
+    before = row.declared or {}
+    if said is None:
+        if not before:
+            return {}
+        # By an operator, who leaves no error: it stays so if it is back.
+        is_off = not row.enabled and not row.error
+        return {"declared": {}} if is_off else {"declared": {}, "enabled": False, "error": GONE}
+    changes = {name: value for name, value in said.items() if before.get(name) != value}
+    if changes:
+        changes["declared"] = said
+    if not row.enabled and row.error:
+        changes |= {"enabled": True, "error": ""}
+    if changes.keys() & {"rule", "time_zone", "enabled"}:
+        changes["next_slot"] = None
+    return changes
+
+
+def _word(changes: dict[str, Any]) -> str:
+    if "enabled" in changes:
+        return "enabled" if changes["enabled"] else "disabled"
+    return "changed"
+
+
+_EVERY = {
+    timedelta(days=1): ngettext_lazy("every day", "every %(count)s days", "count"),
+    timedelta(hours=1): ngettext_lazy("every hour", "every %(count)s hours", "count"),
+    timedelta(minutes=1): ngettext_lazy("every minute", "every %(count)s minutes", "count"),
+    timedelta(seconds=1): ngettext_lazy("every second", "every %(count)s seconds", "count"),
+}
+_DAYS = {name: number for number, name in enumerate(["MON", "TUE", "WED", "THU", "FRI", "SAT", "SUN"])}
+_DAYS |= {str((number + 1) % 7): number for number in range(7)} | {"7": 6}
+
+
+def words_of(rule: Rule) -> str:
+    """Return a rule in words. Other languages than English have some for the usual ones, and show others as written."""
+    if (get_language() or "en").startswith("en"):
+        return rule.words
+    if rule.interval is not None:
+        unit = next(unit for unit in _EVERY if not rule.interval % unit)
+        return str(_EVERY[unit] % {"count": rule.interval // unit})
+    return _("%(when)s, %(zone)s time") % {"when": _when(rule.text), "zone": rule.zone}
+
+
+def _when(text: str) -> str:
+    minute, hour, day, month, weekday = text.split()
+    if minute.isdigit() and month == "*":
+        if (hour, day, weekday) == ("*", "*", "*"):
+            return _("at minute %(minute)s of every hour") % {"minute": int(minute)}
+        if hour.isdigit():
+            time = f"{int(hour):02}:{int(minute):02}"
+            if (day, weekday) == ("*", "*"):
+                return _("at %(time)s every day") % {"time": time}
+            if day.isdigit() and weekday == "*":
+                return _("at %(time)s on day %(day)s of every month") % {"time": time, "day": int(day)}
+            if day == "*" and (days := _weekdays(weekday)):
+                return _("at %(time)s, %(days)s") % {"time": time, "days": days}
+    return _("by the rule %(rule)s") % {"rule": text}
+
+
+def _weekdays(text: str) -> str:
+    """Return the days of a list such as 1,3 or of a span such as MON-FRI; nothing for anything else."""
+    separator = "-" if "-" in text else ","
+    names = [str(WEEKDAYS[_DAYS[part]]) for part in text.upper().split(separator) if part in _DAYS]
+    if len(names) != text.count(separator) + 1:
+        return ""
+    if separator == "-" and len(names) == 2:
+        return _("%(first)s to %(last)s") % {"first": names[0], "last": names[1]}
+    return ", ".join(names)

@@ -8,11 +8,11 @@ from __future__ import annotations
 from django.db.models.functions import Now
 from django.utils.translation import gettext as _
 
-from ..database import queue_database
+from ..constants import MAX_BY
+from ..db.routing import queue_database
 from ..models import Worker
-from ..numbers.workers import Health, WorkerStatus, workers
-from ..payloads import storable
-from ..states import MAX_BY
+from ..monitoring.status import Health, WorkerStatus, workers
+from ..serialization import storable
 
 
 def worker_status(*, using: str | None = None) -> list[WorkerStatus]:

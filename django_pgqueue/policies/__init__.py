@@ -1,1 +1,1 @@
-"""What holds a job back or brings it forth."""
+"""The rules that decide when a job may run: limits, queue settings, schedules and workflows."""

@@ -1,35 +1,110 @@
-"""Schedules: each slot gets one job, whichever worker comes first. No leader, and no clock but the database's."""
+"""Enqueue a job for each due occurrence of a cron or interval schedule.
+
+Every worker runs `Fire` on its maintenance thread. There is no leader, and only the database's clock is used.
+Times are passed as microseconds since the epoch, because local times can be ambiguous when `USE_TZ` is off.
+"""
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from itertools import chain, islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.db import DatabaseError, connections, transaction
 
-from ..announcing import tell_enqueued
-from ..compat import TaskResult, TaskResultDoesNotExist
-from ..connections import patience
-from ..enqueueing import Enqueued, enqueue_various
-from ..faults import first_line, is_locked
-from ..lease import EPOCH
+from ..compat import InvalidTask, Task, TaskResult, TaskResultDoesNotExist
+from ..constants import CatchUp, Overlap
+from ..db.connections import patience
+from ..db.errors import first_line, in_parts, is_locked
+from ..exceptions import InvalidPayload
+from ..jobs.bulk import enqueue_various
+from ..jobs.enqueue import Enqueued, Request
+from ..jobs.lease import EPOCH
+from ..jobs.reporting import tell_enqueued
 from ..log import about, logger
-from ..refusals import in_parts
-from ..sql import scheduling as statements
-from ..states import Overlap
-from .planning import MICROSECOND, MOST_SLOTS, Broken, Plan, Seen, Unfit, planned
+from ..serialization import arguments_in, encode_headers, readable
+from ..tasks.arguments import check_call
+from ..tasks.registry import find_task
+from ..tasks.schedules import last_slots, parse
+
+MOST_SLOTS = 1000
+# A slot counts as missed once it is so old: a worker that is restarted at that moment is no reason to leave it out.
+MISSED_AFTER = timedelta(minutes=1)
+MICROSECOND = timedelta(microseconds=1)
 
 MOST_DUE = 100
 # How soon to look again at a schedule that could make no job here: another worker may know its task.
 LEFT_SECONDS = 30.0
 LOCKED_SECONDS = 0.5
 
+
+class Plan(NamedTuple):
+    """What a schedule is to do: jobs for these slots, and then to wait for the `following` one."""
+
+    seen: Seen
+    following: datetime
+    slots: Sequence[datetime] = ()
+    task: Task | None = None
+    request: Request | None = None
+
+    def requests(self) -> list[Request]:
+        """Return what the job of each slot is to be."""
+        if self.request is None:
+            return []
+        own = self.request.headers
+        return [self.request._replace(headers=with_slot(own, self.seen.name, slot)) for slot in self.slots]
+
+
 Fired = tuple[Plan, list[Enqueued]]
+
+EPOCH_MICROS = "(extract(epoch FROM {}) * 1000000)::bigint"
+
+# Those that are due, or will be within `soon`, or whose next slot nobody has worked out yet; with the version of the
+# row, and the time by this clock. Index pgqueue_schedule_due: two buffers if there is none. No lock: what their jobs
+# are is worked out first, and that may be a project's own code.
+DUE = f"""
+    SELECT s.id, s.xmin::text, s.name, s.task, s.arguments::text, s.rule, s.time_zone, s.queue, s.catch_up, s.overlap,
+           s.error, {EPOCH_MICROS.format("s.last_slot")}, {EPOCH_MICROS.format("s.next_slot")},
+           {EPOCH_MICROS.format("statement_timestamp()")}
+    FROM django_pgqueue_schedule AS s
+    WHERE s.enabled AND (s.next_slot IS NULL OR s.next_slot <= statement_timestamp() + %(soon)s::interval)
+      AND NOT s.id = ANY (%(passed_over)s::bigint[])
+    ORDER BY s.next_slot NULLS FIRST, s.id LIMIT %(limit)s
+"""
+
+# Takes schedules until the commit, if they are still as they were read: whoever comes second finds another version, and
+# fires nothing. Says whether the last job lives. SKIP LOCKED, in id order.
+TAKE = """
+    SELECT s.id, EXISTS (SELECT FROM django_pgqueue_job AS j WHERE j.id = s.last_job_id
+                         AND j.state IN ('scheduled', 'blocked', 'ready', 'running'))
+    FROM django_pgqueue_schedule AS s
+    JOIN unnest(%(ids)s::bigint[], %(versions)s::text[]) AS seen (id, version) ON seen.id = s.id
+    WHERE s.id = ANY (%(ids)s::bigint[]) AND s.enabled AND s.xmin::text = seen.version
+    ORDER BY s.id FOR NO KEY UPDATE OF s SKIP LOCKED
+"""
+
+_AT = "timestamptz 'epoch' + {} * interval '1 microsecond'"
+
+# Moves schedules that were taken on to their next slots. Without a job, the last one stays.
+ADVANCE = f"""
+    UPDATE django_pgqueue_schedule AS s
+    SET next_slot = {_AT.format("f.following")}, last_slot = COALESCE({_AT.format("f.slot")}, s.last_slot),
+        last_job_id = COALESCE(f.job_id, s.last_job_id), error = ''
+    FROM unnest(%(ids)s::bigint[], %(slots)s::bigint[], %(followings)s::bigint[], %(jobs)s::bigint[])
+        AS f (id, slot, following, job_id)
+    WHERE s.id = f.id
+"""
+
+# Says why a schedule makes no job, if it is still as it was read; disables it where that would not change by itself.
+NOTE_ERROR = """
+    UPDATE django_pgqueue_schedule SET error = %(error)s, enabled = NOT %(is_broken)s
+    WHERE id = %(id)s AND xmin::text = %(version)s
+"""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -92,7 +167,7 @@ class Fire:
             "limit": MOST_DUE,
         }
         with connections[self.using].cursor() as cursor:
-            cursor.execute(statements.DUE, given)
+            cursor.execute(DUE, given)
             return [Seen(*row) for row in cursor.fetchall()]
 
     def _planned(self, seen: Seen, now: datetime) -> Plan | None:
@@ -135,7 +210,7 @@ class Fire:
                     "ids": [plan.seen.id for plan in plans],
                     "versions": [plan.seen.version for plan in plans],
                 }
-                cursor.execute(statements.TAKE, asked)
+                cursor.execute(TAKE, asked)
                 lives = dict(cursor.fetchall())
             taken = [plan for plan in plans if plan.seen.id in lives]
             wanted = [
@@ -156,7 +231,7 @@ class Fire:
             "jobs": [jobs[-1].job_id if jobs else None for _, jobs in fired],
         }
         with connections[self.using].cursor() as cursor:
-            cursor.execute(statements.ADVANCE, given)
+            cursor.execute(ADVANCE, given)
 
     def _refused(self, plan: Plan, error: DatabaseError) -> None:
         self._leave(plan.seen, f"the database refuses its job: {first_line(error)}")
@@ -168,7 +243,7 @@ class Fire:
             return
         given: dict[str, Any] = {"id": seen.id, "version": seen.version, "error": why, "is_broken": is_broken}
         with connections[self.using].cursor() as cursor:
-            cursor.execute(statements.NOTE_ERROR, given)
+            cursor.execute(NOTE_ERROR, given)
         logger.error(
             "Schedule %s %s: %s",
             *(seen.name, "is disabled" if is_broken else "makes no job here, and is tried again", why),
@@ -198,3 +273,89 @@ def _still_there(backend: Any, jobs: Iterable[Enqueued]) -> Iterator[TaskResult]
 
 def _microseconds(moment: datetime) -> int:
     return (moment - EPOCH) // MICROSECOND
+
+
+class Seen(NamedTuple):
+    """A schedule as it was read: the columns of DUE. Times are microseconds since 1970."""
+
+    id: int
+    version: str
+    name: str
+    task: str
+    arguments: str
+    rule: str
+    time_zone: str
+    queue: str
+    catch_up: str
+    overlap: str
+    error: str
+    last_slot: int | None
+    next_slot: int | None
+    now: int
+
+
+class Broken(Exception):
+    """Why a schedule can make no job until somebody mends it."""
+
+
+class Unfit(Exception):
+    """Why a schedule can make no job with the code of this worker; in a rolling deploy another may have other code."""
+
+
+def request_for(schedule: Any, task: Task, slot: datetime | None) -> Request:
+    """Return what the job of a slot is to be; None for one that somebody asks for beside the slots.
+
+    `schedule` is a row, or what was read of it. Raises as `task.enqueue` does.
+    """
+    given = readable(schedule.arguments) if isinstance(schedule.arguments, str) else schedule.arguments
+    args, kwargs = arguments_in(given)
+    if schedule.queue:
+        task = task.using(queue_name=schedule.queue)
+    backend: Any = task.get_backend()
+    if not getattr(backend, "has_workers", False):
+        raise InvalidTask(f"{type(backend).__name__}, the backend of {task.name}, has no workers")
+    backend.validate_task(task)
+    check_call(task, args, kwargs)
+    request: Request = backend.request_of(task, args, kwargs)
+    return request._replace(headers=with_slot(request.headers, schedule.name, slot))
+
+
+def with_slot(own: str | None, name: str, slot: datetime | None) -> str:
+    """Return headers as JSON text, with the schedule's name and the slot."""
+    headers = {} if own is None else json.loads(own)
+    headers["schedule"] = name
+    if slot is not None:
+        headers["slot"] = slot.isoformat()
+    return encode_headers(headers)
+
+
+def planned(seen: Seen, now: datetime) -> Plan:
+    """Work out what a due schedule is to do at this time.
+
+    Raises Broken, Unfit, and whatever the project's own code raises.
+    """
+    try:
+        rule = parse(seen.rule, seen.time_zone)
+        if seen.next_slot is None:  # new, changed or enabled again: nothing fires early
+            return Plan(seen, rule.after(now))
+        slots = last_slots(rule, EPOCH + seen.next_slot * MICROSECOND, now, _most(seen))
+        following = rule.after(slots[-1] if slots else now)
+    except ValueError as error:
+        raise Broken(str(error)) from None
+    if seen.catch_up == CatchUp.NONE and slots and now - slots[-1] > MISSED_AFTER:
+        slots = []
+    if not slots:
+        return Plan(seen, following)
+    try:
+        task = find_task(seen.task)
+    except (ImportError, AttributeError) as error:
+        raise Unfit(f"its task is not known: {first_line(error)}") from None
+    try:
+        return Plan(seen, following, slots, task, request_for(seen, task, slots[-1]))
+    except (InvalidTask, InvalidPayload, TypeError) as error:
+        raise Unfit(str(error)) from None
+
+
+def _most(seen: Seen) -> int:
+    """Return for how many of the slots that have passed there may be a job."""
+    return MOST_SLOTS if seen.catch_up == CatchUp.ALL and seen.overlap == Overlap.ALLOW else 1

@@ -8,8 +8,8 @@ from django import template
 from django.http import HttpRequest
 
 from ..admin import overview
-from ..admin.telling import told
-from ..durations import spoken
+from ..admin.display import told
+from ..formatting import spoken
 
 register = template.Library()
 register.filter("told", told)

@@ -9,25 +9,24 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from .asserting import assert_enqueued, assert_not_enqueued, enqueued
-    from .attempts import Attempt, Attempts, Outcome
+    from .assertions import assert_enqueued, assert_not_enqueued, enqueued
+    from .backend import ImmediateBackend
     from .faults import assert_one_effect, crash, lose_lease, run_twice
-    from .immediate.backend import ImmediateBackend
-    from .running import arun_jobs, run_jobs
+    from .runner import Attempt, Attempts, Outcome, arun_jobs, run_jobs
 
 _HOMES = {
-    "Attempt": ".attempts",
-    "Attempts": ".attempts",
-    "ImmediateBackend": ".immediate.backend",
-    "Outcome": ".attempts",
-    "arun_jobs": ".running",
-    "assert_enqueued": ".asserting",
-    "assert_not_enqueued": ".asserting",
+    "Attempt": ".runner",
+    "Attempts": ".runner",
+    "ImmediateBackend": ".backend",
+    "Outcome": ".runner",
+    "arun_jobs": ".runner",
+    "assert_enqueued": ".assertions",
+    "assert_not_enqueued": ".assertions",
     "assert_one_effect": ".faults",
     "crash": ".faults",
-    "enqueued": ".asserting",
+    "enqueued": ".assertions",
     "lose_lease": ".faults",
-    "run_jobs": ".running",
+    "run_jobs": ".runner",
     "run_twice": ".faults",
 }
 

@@ -1,1 +1,1 @@
-"""One `runworker` process: a loop that claims and ends, what runs the jobs, and the services beside it."""
+"""The process that `runworker` starts. Begin reading at `main`, then `loop`, `dispatcher` and `executor`."""

@@ -1,24 +1,31 @@
-"""A thread of the worker with a database session of its own, which survives the loss of that session."""
+"""Building blocks for the worker's threads.
+
+`Service` is a thread with its own database connection, which it replaces after a failure. `Wakeup` is an
+event that a thread can wait for together with a socket. `Outage` tracks and logs a period in which the
+database is unavailable.
+"""
 
 from __future__ import annotations
 
 import math
+import os
+import select
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 
 import psycopg
 from django.db import DatabaseError, InterfaceError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from .. import bounds
-from ..connections import adopt, close_all, discard, keep_statements, server_process
-from ..faults import first_line
+from .. import constants
+from ..db.connections import adopt, close_all, discard, keep_statements, server_process
+from ..db.errors import first_line, is_outage
+from ..db.sessions import cut, end_predecessor, guard, guard_transactions, guards
 from ..log import about, logger
-from ..sessions import cut, end_predecessor, guard, guard_transactions, guards
-from .wakeup import Wakeup
 
 # A statement of the worker that takes longer than this is stuck: no statement of it comes near.
 STUCK_SECONDS = 20.0
@@ -30,6 +37,10 @@ LOGGED_FAILURES = (1, 10, 100, 1000)
 ISOLATION = {"default_transaction_isolation": "read committed"}
 # How rarely a failure is logged that the next attempt mends, if it comes again and again.
 MENDED_SECONDS = 3600.0
+
+FIRST_PAUSE_SECONDS = 0.1
+LONGEST_PAUSE_SECONDS = 5.0
+LOG_SECONDS = 30.0
 
 
 class Service:
@@ -46,7 +57,7 @@ class Service:
         *,
         name: str = "",
         using: str = "",
-        lease: timedelta = bounds.LEASE.default,
+        lease: timedelta = constants.LEASE.default,
         keeps: bool = False,
         opens_within: int | None = None,
     ) -> None:
@@ -169,3 +180,98 @@ class Service:
                 extra=about("statement_stuck"),
             )
             cut(connection)
+
+
+class Wakeup(threading.Event):
+    """Costs other threads what an Event does: `set` writes to a pipe only while one is in `wait_with`.
+
+    Only one thread at a time may be in there.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._is_polled = False
+        self._pipe: tuple[int, int] | None = None  # opened for the first wait with a socket
+
+    def set(self) -> None:
+        """Do as an Event does."""
+        super().set()
+        if self._is_polled and self._pipe is not None:
+            with suppress(BlockingIOError):  # it is full, which wakes just as well
+                os.write(self._pipe[1], b"!")
+
+    def wait_with(self, socket: int, seconds: float) -> bool:
+        """Wait until set, or until `socket` has something to read, at most so long; return whether it has."""
+        reader, _ = self._pipe = self._pipe or self._open()
+        poll = select.poll()  # select() takes no descriptor above 1,023
+        poll.register(reader, select.POLLIN)
+        poll.register(socket, select.POLLIN)
+        until = time.monotonic() + seconds
+        self._is_polled = True  # before the look at the flag: whoever sets it after that writes
+        try:
+            while not self.is_set() and (left := until - time.monotonic()) > 0:
+                ready = [descriptor for descriptor, _ in poll.poll(left * 1000)]
+                if reader in ready:
+                    os.read(reader, 4096)  # maybe written for the wait before this one
+                if socket in ready:
+                    return True
+            return False
+        finally:
+            self._is_polled = False
+
+    def _open(self) -> tuple[int, int]:
+        reader, writer = os.pipe()
+        os.set_blocking(writer, False)
+        for descriptor in (reader, writer):  # not sooner than nobody can write any more
+            weakref.finalize(self, os.close, descriptor)
+        return reader, writer
+
+
+class Outage:
+    """Whether the database is away, since when, and how long to wait before the next try."""
+
+    def __init__(self) -> None:
+        self._since: float | None = None
+        self._is_logged = False  # this one
+        self._logged_at = -math.inf
+        self._began_log_at = -math.inf  # when a first failed try was logged last
+        self._pause = 0.0
+
+    @property
+    def is_on(self) -> bool:
+        """Whether the last try failed."""
+        return self._since is not None
+
+    def note(self, error: BaseException) -> float:
+        """Note a failed try; return for how many seconds to wait. Logged at once, then twice a minute.
+
+        One that the next try mends each time, as where a pooler ends idle sessions, only once an hour.
+        """
+        now = time.monotonic()
+        if self._since is None:
+            self._since = now
+            self._is_logged = False
+            self._pause = FIRST_PAUSE_SECONDS
+            is_due = now - self._began_log_at >= MENDED_SECONDS
+            self._began_log_at = now if is_due else self._began_log_at
+        else:
+            self._pause = min(self._pause * 2, LONGEST_PAUSE_SECONDS)
+            is_due = not self._is_logged or now - self._logged_at >= LOG_SECONDS
+        if is_due:
+            self._is_logged, self._logged_at = True, now
+            logger.warning(
+                "The database %s (%s: %s); trying again, and jobs wait meanwhile",
+                "does not answer" if is_outage(error) else "refuses what a worker must do",
+                type(error).__name__,
+                first_line(error),
+                extra=about("outage"),
+            )
+        return self._pause
+
+    def over(self) -> None:
+        """Note a try that succeeded."""
+        if self._since is not None:
+            seconds = time.monotonic() - self._since
+            self._since = None
+            if self._is_logged:
+                logger.warning("The database is back after %.1f s", seconds, extra=about("outage_over"))

@@ -6,7 +6,7 @@ import os
 
 from django.apps import AppConfig
 
-from django_pgqueue.worker.running.spawn import die_with_parent
+from django_pgqueue.worker.pools.spawn import die_with_parent
 
 
 class LabConfig(AppConfig):

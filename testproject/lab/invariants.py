@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from django_pgqueue.audit import INVARIANTS, Invariant
+from django_pgqueue.monitoring.audit import INVARIANTS, Invariant
 
 from .session import Session
 from .stage import Stage

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from django_pgqueue.sql import claiming, ending, scheduling
+from django_pgqueue.jobs import claim, finish
+from django_pgqueue.policies import schedules
 
 
 def _words_of(words: str, *statements: str) -> str:
@@ -12,7 +13,7 @@ def _words_of(words: str, *statements: str) -> str:
     return words
 
 
-CLAIM = _words_of("generation = j.generation + 1", claiming.RECLAIM)
-END = _words_of("WITH ending (id, generation", ending.END)
-ADVANCE = _words_of("UPDATE django_pgqueue_schedule AS s", scheduling.ADVANCE)
+CLAIM = _words_of("generation = j.generation + 1", claim.RECLAIM)
+END = _words_of("WITH ending (id, generation", finish.END)
+ADVANCE = _words_of("UPDATE django_pgqueue_schedule AS s", schedules.ADVANCE)
 EFFECT = 'INSERT INTO "django_pgqueue_effect"'

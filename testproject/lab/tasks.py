@@ -7,8 +7,8 @@ from typing import Any
 
 from django.db import connection
 
-from django_pgqueue.context import JobContext
-from django_pgqueue.tasks import task
+from django_pgqueue.jobs.context import JobContext
+from django_pgqueue.tasks.base import task
 
 from . import facts
 from .waiting import pause

@@ -13,9 +13,9 @@ from django.db.models import F
 from django.db.models.functions import Now
 from django.test import Client
 
-from django_pgqueue.admin import operations
+from django_pgqueue.admin import actions
 from django_pgqueue.models import Event, Job
-from django_pgqueue.outcomes import operators
+from django_pgqueue.operations import transitions
 from tests.admin.reading import inputs_of, text_of
 
 JOBS = "/admin/django_pgqueue/job/"
@@ -184,7 +184,7 @@ def test_select_across_acts_on_no_more_than_the_list_says(
     boss: Client, many_jobs: Callable[..., None], run_action: RunAction, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("django_pgqueue.admin.changelist.LISTED", 70)
-    monkeypatch.setattr("django_pgqueue.admin.operations.LISTED", 70)
+    monkeypatch.setattr("django_pgqueue.admin.actions.LISTED", 70)
     many_jobs(100)
     assert "Select all 70 jobs" in boss.get(f"{JOBS}?state=failed").content.decode()
     ticked = Job.objects.order_by("-pk")[:1]
@@ -199,7 +199,7 @@ def test_select_across_acts_on_no_more_than_the_list_says(
 def test_an_action_stops_in_time_and_says_how_many_it_did_not_reach(make_job: MakeJob) -> None:
     """Report 109."""
     jobs = [make_job("failed").pk for _ in range(3)]
-    tally = operations.apply(operators.RETRYING, jobs, longest=timedelta(seconds=-1))
+    tally = actions.apply(transitions.RETRYING, jobs, longest=timedelta(seconds=-1))
     assert (tally.changed, tally.not_reached) == ([], 3)
 
 

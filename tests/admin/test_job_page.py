@@ -12,7 +12,7 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from django_pgqueue.admin import job_page
+from django_pgqueue.admin import job_detail
 from django_pgqueue.models import Event, Failure, Job, Rejection
 
 BASE = "/admin/django_pgqueue/"
@@ -143,7 +143,7 @@ def test_very_large_arguments_are_not_even_read(
     boss: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Report 107."""
-    monkeypatch.setattr(job_page, "SHOWN_BYTES", 100)
+    monkeypatch.setattr(job_detail, "SHOWN_BYTES", 100)
     job = make_job(payload={"args": ["x" * 1000], "kwargs": {}})
     page = boss.get(f"{JOBS}{job.pk}/change/").content.decode()
     assert "Too large to show" in page

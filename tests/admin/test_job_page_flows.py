@@ -8,8 +8,8 @@ import pytest
 from django.test import Client
 
 from django_pgqueue import chain, consumer, group, operations, task
-from django_pgqueue.history import flows
 from django_pgqueue.models import Job
+from django_pgqueue.monitoring import explain
 from tests.admin.reading import queries_of, text_of
 from tests.races.tools import claim_one
 
@@ -70,7 +70,7 @@ def test_a_job_of_a_wide_group_shows_some_and_counts_the_others(
     shown = sides(boss, results.last)["Prerequisites"]
     assert shown[0] == (int(results[24].id), "cancelled")  # what went wrong comes first
     assert int(results[0].id) not in dict(shown)  # and what is done last
-    monkeypatch.setattr(flows, "COUNTED", 22)
+    monkeypatch.setattr(explain, "COUNTED", 22)
     assert "and over 2 more" in text_of(boss.get(address(results.last)))
 
 

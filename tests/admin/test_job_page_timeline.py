@@ -8,10 +8,11 @@ from typing import Any
 from django.test import Client
 from django.utils import timezone
 
-from django_pgqueue import outcomes
+from django_pgqueue import consumer
+from django_pgqueue.constants import Happening
+from django_pgqueue.jobs.outcomes import Ending
 from django_pgqueue.models import Event, Failure, Job, Rejection
-from django_pgqueue.outcomes import Ending
-from django_pgqueue.states import Happening
+from django_pgqueue.operations import transitions
 from tests.races.tools import claim_one, end_batch, new_job, reclaimed
 
 BASE = "/admin/django_pgqueue/"
@@ -95,15 +96,15 @@ def test_events_say_why_a_job_was_claimed_again(boss: Client) -> None:
     job_id = new_job()
     stopped = Ending.released(claim_one("box-1"), started=True, note="still running at the shutdown timeout")
     end_batch([stopped])
-    outcomes.release(claim_one("box-2"), delay=timedelta(hours=1))
-    outcomes.run_now(job_id, by="anna")
-    outcomes.fail(claim_one("box-3"), ValueError("wrong"))
-    outcomes.retry(job_id, by="ben")
-    outcomes.complete(claim_one("box-4"))
-    outcomes.retry(job_id, by="cleo")
+    consumer.release(claim_one("box-2"), delay=timedelta(hours=1))
+    transitions.run_now(job_id, by="anna")
+    consumer.fail(claim_one("box-3"), ValueError("wrong"))
+    transitions.retry(job_id, by="ben")
+    consumer.complete(claim_one("box-4"))
+    transitions.retry(job_id, by="cleo")
     lease = claim_one("box-5")
-    outcomes.cancel(job_id, by="dora")
-    outcomes.release(lease)
+    transitions.cancel(job_id, by="dora")
+    consumer.release(lease)
     page = boss.get(f"{JOBS}{job_id}/change/")
     assert events(page) == [
         "Enqueued",
@@ -128,7 +129,7 @@ def test_events_say_why_a_job_was_claimed_again(boss: Client) -> None:
 
 def test_a_waiting_job_that_is_cancelled_is_told_so_once_and_in_order(boss: Client) -> None:
     job_id = new_job()
-    outcomes.cancel(job_id, by="anna")
+    transitions.cancel(job_id, by="anna")
     page = boss.get(f"{JOBS}{job_id}/change/")
     assert events(page) == ["Enqueued", "Cancellation requested, generation 0", "Ended as cancelled"]
     assert "cancelled at once" in page.content.decode()
@@ -160,11 +161,11 @@ def test_a_request_that_no_event_tells_of_is_shown_all_the_same(boss: Client, ma
 def test_a_job_that_got_the_id_of_an_earlier_one_has_none_of_its_history(boss: Client) -> None:
     """After TRUNCATE ... RESTART IDENTITY: events and refused writes outlive their job."""
     job = new_job()
-    outcomes.cancel(job, by="anna")
-    outcomes.retry(job, by="anna")
+    transitions.cancel(job, by="anna")
+    transitions.retry(job, by="anna")
     old = claim_one("A")
     reclaimed(old)
-    outcomes.complete(old)
+    consumer.complete(old)
     assert len(events(boss.get(f"{JOBS}{job}/change/"))) > 5
     Job.objects.all().delete()
     Job.objects.create(pk=job, task="another")

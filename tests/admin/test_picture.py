@@ -11,7 +11,7 @@ import pytest
 from django.test import Client
 from django.utils import timezone
 
-from django_pgqueue import outcomes
+from django_pgqueue import consumer
 from django_pgqueue.models import Failure, Job, Rejection
 from tests.admin.reading import text_of
 from tests.races.tools import claim_one, new_job, reclaimed
@@ -24,8 +24,8 @@ def test_a_job_that_ran_twice_says_so_first_and_draws_its_late_worker(boss: Clie
     job_id = new_job()
     late = claim_one("<box>")
     newer = reclaimed(late)
-    outcomes.complete(late)
-    outcomes.complete(newer)
+    consumer.complete(late)
+    consumer.complete(newer)
     page = boss.get(f"{JOBS}{job_id}/change/")
     html = page.content.decode()
     assert "Ran twice: the lease of generation 1 expired at" in text_of(page)

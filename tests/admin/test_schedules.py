@@ -150,7 +150,7 @@ def test_a_schedule_that_is_deleted_while_its_page_is_made_is_no_error(
     boss: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     schedule = add()
-    monkeypatch.setattr("django_pgqueue.admin.schedule_columns.schedule_status", lambda names, using: [])
+    monkeypatch.setattr("django_pgqueue.admin.schedules.schedule_status", lambda names, using: [])
     assert boss.get(page(schedule)).status_code == 302
 
 

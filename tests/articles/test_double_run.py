@@ -9,9 +9,9 @@ from datetime import timedelta
 import psycopg
 import pytest
 
-from django_pgqueue import outcomes
-from django_pgqueue.context import JobContext
-from django_pgqueue.holding import Holding
+from django_pgqueue import consumer
+from django_pgqueue.jobs.context import JobContext
+from django_pgqueue.jobs.lease import Holding
 from testproject.lab.article_worker import CLAIM, EFFECT, FENCED, RENEW, UNFENCED
 from testproject.lab.scenarios.article_sql import ATTEMPT_SCHEMA, ONE_JOB
 from testproject.lab.waiting import until
@@ -228,8 +228,8 @@ def test_the_unfenced_double_run_cannot_happen_with_this_package():
     job_id = new_job(payload={"args": [42], "kwargs": {}})
     old = claim_one("A")
     newer = reclaimed(old, "B")
-    assert outcomes.complete(old, "A's receipt") == "superseded"
-    assert outcomes.complete(newer, "B's receipt") == "accepted"
+    assert consumer.complete(old, "A's receipt") == "superseded"
+    assert consumer.complete(newer, "B's receipt") == "accepted"
     assert row(job_id).result == "B's receipt"
     assert only_rejection(job_id).worker == "A"
 

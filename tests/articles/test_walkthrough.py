@@ -10,10 +10,12 @@ from django.db import connection, transaction
 from django.db.models import F
 from django.db.models.functions import Now
 
-from django_pgqueue import leases, outcomes, upkeep
+from django_pgqueue import consumer
+from django_pgqueue.constants import Verdict
 from django_pgqueue.exceptions import LeaseLost
+from django_pgqueue.jobs import claim, finish, outcomes
+from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job, Rejection
-from django_pgqueue.states import Verdict
 from testproject.lab.scenarios.article_sql import GENERATION_CLAIM, GENERATION_COMPLETE
 from testproject.shop.models import Order, Receipt
 from tests.races.tools import (
@@ -64,13 +66,13 @@ def test_the_article_s_statements_give_its_own_numbers_on_this_table():
 def test_an_expired_lease_is_reclaimed_as_generation_2_and_only_that_generation_completes():
     job_id = new_job()
     old = claim_one("A")
-    assert leases.reclaim(worker="B") == []  # within the lease nobody may
+    assert claim.reclaim(worker="B") == []  # within the lease nobody may
 
     newer = reclaimed(old)
     assert newer.key[:2] == (job_id, 2)
-    assert outcomes.complete(old, "old") == Verdict.SUPERSEDED
+    assert consumer.complete(old, "old") == Verdict.SUPERSEDED
     assert (row(job_id).state, row(job_id).result) == ("running", None)
-    assert outcomes.complete(newer, "new") == Verdict.ACCEPTED
+    assert consumer.complete(newer, "new") == Verdict.ACCEPTED
     assert (row(job_id).state, row(job_id).result) == ("done", "new")
 
 
@@ -79,7 +81,7 @@ def test_a_completion_of_a_generation_changes_0_or_1_rows():
     old = claim_one("A")
     newer = reclaimed(old)
     with transaction.atomic():
-        accepted = outcomes.end([outcomes.Ending.done(old), outcomes.Ending.done(newer)], using="default")
+        accepted = finish.end([outcomes.Ending.done(old), outcomes.Ending.done(newer)], using="default")
     assert list(accepted) == [newer.key]
 
 
@@ -87,7 +89,7 @@ def test_exactly_one_row_is_changed_for_each_candidate():
     """The join is on a primary key: one claim raises one generation by one, and touches no other row."""
     new_jobs(10)
     for claimed in range(1, 4):
-        assert len(leases.claim(worker="A", limit=2)) == 2
+        assert len(claim.claim(worker="A", limit=2)) == 2
         assert Job.objects.filter(state="running", generation=1, attempts=1).count() == claimed * 2
     assert Job.objects.filter(state="ready", generation=0, attempts=0).count() == 4
 
@@ -118,7 +120,7 @@ def test_a_lease_written_late_in_a_long_transaction_counts_from_the_clock_not_fr
         assert claimed_until - started > duration + timedelta(seconds=1)
 
         before = database_now()
-        assert leases.renew([lease]).renewed == {lease.key}
+        assert claim.renew([lease]).renewed == {lease.key}
         assert row(lease.job_id).lease_until >= before + duration
 
 
@@ -132,7 +134,7 @@ def test_an_expiry_during_a_long_transaction_is_seen_in_it():
         with connection.cursor() as cursor:
             cursor.execute("SELECT pg_sleep(0.01)")
         assert Job.objects.expired().filter(lease_until__gt=Now() - timedelta(seconds=5)).exists()
-        (lease,) = leases.reclaim(worker="B")
+        (lease,) = claim.reclaim(worker="B")
     assert lease.key[:2] == (job_id, 2)
 
 
@@ -141,7 +143,7 @@ def test_a_late_completion_that_nobody_reclaimed_is_accepted_by_the_token_policy
     new_job()
     lease = claim_one()
     expire(lease.job_id, ago=timedelta(hours=3))
-    assert outcomes.complete(lease, "late") == Verdict.ACCEPTED
+    assert consumer.complete(lease, "late") == Verdict.ACCEPTED
     assert row(lease.job_id).result == "late"
     assert not Rejection.objects.exists()
 
@@ -151,13 +153,13 @@ def test_a_late_completion_that_nobody_reclaimed_is_refused_by_the_strict_policy
     new_job()
     lease = claim_one()._replace(fencing="strict")
     expire(lease.job_id, ago=timedelta(seconds=5))
-    assert outcomes.complete(lease, "late") == Verdict.EXPIRED
+    assert consumer.complete(lease, "late") == Verdict.EXPIRED
     job = row(lease.job_id)
     assert (job.state, job.generation, job.result) == ("running", 1, None)
     rejection = only_rejection(lease.job_id)
     assert (rejection.verdict, rejection.seen_lease_until) == ("expired", job.lease_until)
     assert timedelta(seconds=5) <= rejection.late_by < timedelta(minutes=1)
-    assert leases.reclaim(worker="B")[0].generation == 2
+    assert claim.reclaim(worker="B")[0].generation == 2
 
 
 def test_a_refused_write_is_never_repeated_with_a_newly_read_generation():
@@ -166,7 +168,7 @@ def test_a_refused_write_is_never_repeated_with_a_newly_read_generation():
     old = claim_one("A")
     reclaimed(old)
     before = row(old.job_id)
-    assert [outcomes.complete(old) for _ in range(5)] == [Verdict.SUPERSEDED] * 5
+    assert [consumer.complete(old) for _ in range(5)] == [Verdict.SUPERSEDED] * 5
     after = row(old.job_id)
     assert [getattr(before, f.attname) for f in Job._meta.fields] == [
         getattr(after, f.attname) for f in Job._meta.fields
@@ -179,7 +181,7 @@ def pay_and_complete(lease, order):
     with transaction.atomic():
         Order.objects.filter(pk=order.pk).update(amount=F("amount") + 1)
         Receipt.objects.create(order=order, job_id=lease.job_id, generation=lease.generation, pdf="x.pdf")
-        verdict = outcomes.complete(lease)
+        verdict = consumer.complete(lease)
         if verdict.is_rejection:
             raise LeaseLost(lease.job_id, lease.generation, verdict)
 
@@ -221,10 +223,10 @@ def test_a_completion_is_gone_with_business_writes_that_fail_at_the_commit():
     job_id = new_job()
     lease = claim_one()
     with pytest.raises(Exception, match="shop_receipt_order_id"), transaction.atomic():
-        assert outcomes.complete(lease) == Verdict.ACCEPTED
+        assert consumer.complete(lease) == Verdict.ACCEPTED
         Receipt.objects.create(order_id=-1, job_id=job_id, generation=1, pdf="x.pdf")
     assert row(job_id).state == "running"
-    assert outcomes.fail(lease, ValueError("no such order")) == Verdict.ACCEPTED
+    assert consumer.fail(lease, ValueError("no such order")) == Verdict.ACCEPTED
 
 
 def test_the_work_between_claim_and_completion_needs_no_open_transaction():
@@ -247,11 +249,11 @@ def test_a_claim_whose_reply_was_lost_is_found_by_its_worker_and_by_no_other():
     job_id = new_job()
     claim_one("A")  # the commit succeeded, and A never heard of it
     find = {"known": set(), "lease": timedelta(seconds=30), "using": "default"}
-    assert leases.orphans(worker="B", **find) == []
-    (found,) = leases.orphans(worker="A", **find)
+    assert claim.orphans(worker="B", **find) == []
+    (found,) = claim.orphans(worker="A", **find)
     assert found.key[:2] == (job_id, 1)
-    assert leases.orphans(worker="A", **{**find, "known": {found.key}}) == []
-    assert outcomes.complete(found) == Verdict.ACCEPTED
+    assert claim.orphans(worker="A", **{**find, "known": {found.key}}) == []
+    assert consumer.complete(found) == Verdict.ACCEPTED
 
 
 def test_a_job_that_kills_every_worker_is_claimed_max_attempts_times_and_not_for_ever():
@@ -260,8 +262,8 @@ def test_a_job_that_kills_every_worker_is_claimed_max_attempts_times_and_not_for
     claim_one("A")
     for generation in (2, 3):
         expire(job_id)
-        assert leases.reclaim(worker="B")[0].generation == generation
+        assert claim.reclaim(worker="B")[0].generation == generation
     expire(job_id)
-    assert leases.reclaim(worker="B") == []
-    assert [spent.state for spent in upkeep.exhaust()] == ["failed"]
+    assert claim.reclaim(worker="B") == []
+    assert [spent.state for spent in maintenance_expire.exhaust()] == ["failed"]
     assert (row(job_id).state, row(job_id).attempts, row(job_id).generation) == ("failed", 3, 3)

@@ -12,9 +12,8 @@ from benchmarks.quoted import PAGES, written
 from benchmarks.report import markdown
 from benchmarks.results import Results
 from benchmarks.statements import name_of
-from django_pgqueue.leases import claim
-from django_pgqueue.sql.claiming import RECLAIM, RENEW
-from django_pgqueue.sql.ending import END
+from django_pgqueue.jobs.claim import RECLAIM, RENEW, claim
+from django_pgqueue.jobs.finish import END
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)

@@ -9,12 +9,13 @@ from typing import Any
 
 from django.db import connection, connections
 
-from django_pgqueue import outcomes, upkeep
-from django_pgqueue.context import JobContext
-from django_pgqueue.holding import Holding, uptime
-from django_pgqueue.lease import Lease
+from django_pgqueue import consumer
+from django_pgqueue.jobs.context import JobContext
+from django_pgqueue.jobs.lease import Holding, Lease, uptime
+from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job
-from django_pgqueue.worker.services.heartbeat import Heartbeat
+from django_pgqueue.operations import transitions
+from django_pgqueue.worker.heartbeat import Heartbeat
 from testproject.lab.proxy import Proxy, Trap
 from testproject.lab.target import Target
 from tests.races.tools import PATIENCE, expire, reclaimed
@@ -35,20 +36,20 @@ def spend(lease: Lease) -> None:
     """Let the lease of a last attempt run out, and the job end of it."""
     Job.objects.filter(pk=lease.job_id).update(max_attempts=lease.attempt)
     expire(lease.job_id)
-    upkeep.exhaust()
+    maintenance_expire.exhaust()
 
 
 def confirm_cancel(lease: Lease) -> None:
-    outcomes.cancel(lease.job_id)
+    transitions.cancel(lease.job_id)
     expire(lease.job_id)
-    upkeep.exhaust()
+    maintenance_expire.exhaust()
 
 
 # How a job moves on under its worker, and the verdict on whatever that worker then writes.
 MOVES: dict[str, tuple[Callable[[Lease], object], str]] = {
     "reclaimed": (reclaimed, "superseded"),
-    "reclaimed and done": (lambda lease: outcomes.complete(reclaimed(lease)), "superseded"),
-    "released": (outcomes.release, "not_running"),
+    "reclaimed and done": (lambda lease: consumer.complete(reclaimed(lease)), "superseded"),
+    "released": (consumer.release, "not_running"),
     "cancelled": (confirm_cancel, "not_running"),
     "spent": (spend, "not_running"),
     "deleted": (lambda lease: Job.objects.filter(pk=lease.job_id).delete(), "missing"),

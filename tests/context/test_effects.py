@@ -7,9 +7,11 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import transaction
 
-from django_pgqueue import LeaseLost, leases, outcomes
+from django_pgqueue import LeaseLost, consumer
 from django_pgqueue.exceptions import InvalidPayload
+from django_pgqueue.jobs import claim
 from django_pgqueue.models import Effect, Job
+from django_pgqueue.operations import transitions
 from tests.context.holding import MOVES, conflicting, context_of
 from tests.races.tools import InThread, claim_one, new_job, new_jobs, only_rejection, reclaimed, session
 
@@ -36,7 +38,7 @@ def context():
 
 def again(context):
     """Return the context of the next attempt, after a failure of this one."""
-    outcomes.fail(context.holding.lease, ValueError(), delay=timedelta(0))
+    consumer.fail(context.holding.lease, ValueError(), delay=timedelta(0))
     return context_of(claim_one("B"))
 
 
@@ -78,7 +80,7 @@ def test_a_result_that_looks_like_nothing_is_a_result(nothing, context):
 
 def test_effects_are_told_apart_by_name_and_by_job():
     new_jobs(2)
-    one, other = (context_of(lease) for lease in leases.claim(worker="A", limit=2))
+    one, other = (context_of(lease) for lease in claim.claim(worker="A", limit=2))
     mailer = Mailer()
     for context, name in ((one, "a"), (one, "b"), (other, "a")):
         context.once(name, mailer.send, context.job_id)
@@ -125,7 +127,7 @@ def test_a_stale_attempt_calls_nothing_and_gets_nothing(saved, context):
     assert only_rejection(context.job_id).verdict == "superseded"
 
 
-@pytest.mark.parametrize("end", [lambda lease: outcomes.fail(lease, ValueError()), outcomes.release])
+@pytest.mark.parametrize("end", [lambda lease: consumer.fail(lease, ValueError()), consumer.release])
 def test_an_attempt_whose_claim_has_ended_calls_nothing(end, context):
     end(context.holding.lease)
     with pytest.raises(LeaseLost):
@@ -212,7 +214,7 @@ def test_an_effect_is_not_had_on_two_threads_at_once(context):
 
 def test_the_same_name_is_free_for_other_jobs_meanwhile():
     new_jobs(2)
-    one, other = (context_of(lease) for lease in leases.claim(worker="A", limit=2))
+    one, other = (context_of(lease) for lease in claim.claim(worker="A", limit=2))
     assert one.once("mail", lambda: other.once("mail", lambda: "sent")) == "sent"
     assert Effect.objects.count() == 2
 
@@ -253,8 +255,8 @@ def test_the_effect_runs_outside_any_transaction(context):
 
 def test_the_saved_effects_survive_an_operators_retry_and_go_with_the_job(context):
     context.once("mail", lambda: "sent")
-    outcomes.fail(context.holding.lease, ValueError())
-    outcomes.retry(context.job_id)
+    consumer.fail(context.holding.lease, ValueError())
+    transitions.retry(context.job_id)
     assert context_of(claim_one("B")).once("mail", pytest.fail) == "sent"
     assert json.dumps(Effect.objects.get().result) == '"sent"'
 

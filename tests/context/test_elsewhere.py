@@ -6,9 +6,10 @@ from django.db import connections
 from django.db.backends.signals import connection_created
 from psycopg import sql
 
-from django_pgqueue import leases, task
-from django_pgqueue.context.elsewhere import is_read
+from django_pgqueue import task
 from django_pgqueue.exceptions import ForeignWrite
+from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.fence import is_read
 from django_pgqueue.models import Failure, Job
 from testproject.shop.models import Order
 from tests.context.holding import context_of
@@ -63,7 +64,7 @@ def test_reads_of_another_database_are_allowed(context):
 
 def test_a_queue_on_another_alias_fences_that_alias_and_refuses_the_default_one():
     job_id = Job.objects.using("other").create(task="shop.tasks.nothing").pk
-    (lease,) = leases.claim(worker="A", using="other")
+    (lease,) = claim.claim(worker="A", using="other")
     context = context_of(lease, using="other")
     with pytest.raises(ForeignWrite, match=r"'default'.*queue is in 'other'"), context.fence():
         write()

@@ -6,7 +6,8 @@ import logging
 import pytest
 from django.db import DatabaseError, connection, transaction
 
-from django_pgqueue import LeaseLost, leases, outcomes
+from django_pgqueue import LeaseLost, consumer
+from django_pgqueue.jobs import claim
 from django_pgqueue.models import Job, Rejection
 from testproject.shop.models import Order
 from tests.context.holding import MOVES, context_of
@@ -123,7 +124,7 @@ def test_nobody_reclaims_a_job_while_its_fence_is_held_however_expired_its_lease
     with getattr(context, block)():
         write()
         InThread(lambda: expire_skipped(context.job_id)).result()
-        assert InThread(lambda: leases.reclaim(worker="B")).result() == []
+        assert InThread(lambda: claim.reclaim(worker="B")).result() == []
     assert numbers() == {"1"}
     assert not Rejection.objects.exists()
 
@@ -191,7 +192,7 @@ def test_outcomes_written_around_the_fence_by_the_worker_are_what_the_row_says(c
     """A job that fenced some writes and then failed keeps them, and fails."""
     with context.fence():
         write()
-    outcomes.fail(context.holding.lease, ValueError("later"))
+    consumer.fail(context.holding.lease, ValueError("later"))
     assert numbers() == {"1"}
     assert row(context.job_id).state == "failed"
 

@@ -8,12 +8,12 @@ from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connections
 
-from django_pgqueue import LeaseLost, leases
-from django_pgqueue.connections import close_all
-from django_pgqueue.context import fence
+from django_pgqueue import LeaseLost
+from django_pgqueue.db.connections import close_all
 from django_pgqueue.exceptions import ForeignWrite
+from django_pgqueue.jobs import claim, fence
 from django_pgqueue.models import Rejection
-from django_pgqueue.payloads import encode_result
+from django_pgqueue.serialization import encode_result
 from testproject.shop.models import Order
 from tests.context.holding import MOVES, context_of
 from tests.races.tools import claim_one, new_job, new_jobs, only_rejection, row, session
@@ -177,7 +177,7 @@ def test_a_write_to_another_database_is_an_error(context):
 def test_two_jobs_of_one_event_loop_do_not_share_a_transaction():
     """Both are inside their blocks at once; one rolls back, the other commits."""
     new_jobs(2)
-    good, bad = (context_of(lease) for lease in leases.claim(worker="A", limit=2))
+    good, bad = (context_of(lease) for lease in claim.claim(worker="A", limit=2))
 
     async def job(context, number, both_inside, fails):
         async with ThreadSensitiveContext():

@@ -8,13 +8,14 @@ from asgiref.sync import async_to_sync
 from django.core.management import call_command
 from django.db import DatabaseError, OperationalError, connection, transaction
 
-from django_pgqueue import LeaseLost, outcomes, task
+from django_pgqueue import LeaseLost, consumer, task
 from django_pgqueue.conf import Options
-from django_pgqueue.context import fence
+from django_pgqueue.constants import Verdict
 from django_pgqueue.exceptions import InvalidPayload
+from django_pgqueue.jobs import fence
+from django_pgqueue.jobs import finish as jobs_finish
 from django_pgqueue.models import Failure, Job, Rejection
-from django_pgqueue.states import Verdict
-from django_pgqueue.worker.running.execution import Execution
+from django_pgqueue.worker.executor import Execution
 from testproject.shop.models import Order
 from tests.context.holding import bad_line, context_of, holding_of
 from tests.races.tools import at_once, backend_pid, claim_one, new_job, reclaimed, row, session
@@ -256,8 +257,8 @@ def ending_of(one, *args):
     ending = Execution(Options(), on_options=lambda _: None).run(holding)
     if ending is not None:
         with transaction.atomic():
-            accepted = outcomes.end([ending], using="default")
-        (reply,) = outcomes.settle([ending], accepted, using="default")
+            accepted = jobs_finish.end([ending], using="default")
+        (reply,) = jobs_finish.settle([ending], accepted, using="default")
         return row(holding.lease.job_id), reply.verdict
     return row(holding.lease.job_id), None
 
@@ -336,7 +337,7 @@ def test_a_completion_whose_reply_was_lost_is_settled_by_reading_the_row(context
     assert row(context.job_id).result == "once"
     assert not Rejection.objects.exists()
     # What the worker then sends for it is answered, and changes nothing.
-    assert outcomes.complete(context.holding.lease, "once") == Verdict.ALREADY_ACCEPTED
+    assert consumer.complete(context.holding.lease, "once") == Verdict.ALREADY_ACCEPTED
 
 
 def test_a_completion_that_never_reached_the_server_has_not_happened(context):
@@ -372,7 +373,7 @@ def test_after_the_lost_reply_a_server_that_is_away_is_asked_until_it_answers_or
             write()
     assert len(asked) == 3
     assert context.holding.run.completed is not given_up
-    assert outcomes.complete(context.holding.lease, "once") == Verdict.ALREADY_ACCEPTED
+    assert consumer.complete(context.holding.lease, "once") == Verdict.ALREADY_ACCEPTED
     assert seen_by_others(context.job_id) == ("done", 1)
 
 

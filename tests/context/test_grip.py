@@ -9,10 +9,10 @@ from django.core.management import call_command
 from django.db import OperationalError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue import LeaseLost, leases, task
-from django_pgqueue.context.grip import MOST_CONFLICTS
+from django_pgqueue import LeaseLost, task
+from django_pgqueue.jobs import claim, store
+from django_pgqueue.jobs.fence import MOST_CONFLICTS
 from django_pgqueue.models import Event, Failure, Job, Rejection
-from django_pgqueue.outcomes import own
 from testproject.lab.waiting import until
 from testproject.shop.models import Order
 from tests.context.holding import beating, conflicting, context_of
@@ -54,7 +54,7 @@ def outlast(context):
 
 
 def reclaimed_by_others():
-    return InThread(lambda: leases.reclaim(worker="B")).result()
+    return InThread(lambda: claim.reclaim(worker="B")).result()
 
 
 # Blocks that are longer than the lease
@@ -167,7 +167,7 @@ def test_a_heartbeat_does_not_give_up_a_strict_lease_that_runs_out_under_its_own
 def test_a_strict_lease_that_has_expired_in_nobodys_hands_is_lost():
     context = short_lease()
     outlast(context)
-    assert [reply.verdict for reply in leases.renew([context.holding.lease]).lost] == ["expired"]
+    assert [reply.verdict for reply in claim.renew([context.holding.lease]).lost] == ["expired"]
 
 
 @pytest.mark.parametrize("block", ["fence", "complete"])
@@ -313,7 +313,7 @@ def test_an_expired_lease_is_renewed_only_for_its_own_claim():
     new_job()
     lease = claim_one("A", lease=LONG)
     expire(lease.job_id)
-    (newer,) = leases.reclaim(worker="B")
+    (newer,) = claim.reclaim(worker="B")
     before = row(lease.job_id).lease_until
-    own.renew_held(lease, using="default")
+    store.renew_held(lease, using="default")
     assert row(newer.job_id).lease_until == before

@@ -6,9 +6,11 @@ from datetime import timedelta
 import pytest
 from django.db import transaction
 
-from django_pgqueue import JobCancelled, LeaseLost, leases, outcomes
-from django_pgqueue.holding import uptime
+from django_pgqueue import JobCancelled, LeaseLost, consumer
+from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.lease import uptime
 from django_pgqueue.models import Job, Rejection
+from django_pgqueue.operations import transitions
 from testproject.lab.waiting import until
 from tests.context.holding import beating, context_of
 from tests.races.tools import PATIENCE, claim_one, new_job, reclaimed, row
@@ -26,7 +28,7 @@ def test_a_context_says_which_job_which_claim_and_which_run_this_is():
     assert (first.job_id, first.generation, first.attempt) == (job_id, 1, 1)
     second = context_of(reclaimed(first.holding.lease))
     assert (second.job_id, second.generation, second.attempt) == (job_id, 2, 2)
-    outcomes.release(second.holding.lease)
+    consumer.release(second.holding.lease)
     third = context_of(claim_one())
     assert (third.generation, third.attempt) == (3, 2)  # the run that was given back does not count
 
@@ -37,11 +39,11 @@ def test_the_idempotency_key_is_the_same_on_every_attempt_and_after_an_operators
     keys = {key_of(lease)}
     lease = reclaimed(lease, "B")
     keys.add(key_of(lease))
-    outcomes.fail(lease, ValueError(), delay=timedelta(0))
+    consumer.fail(lease, ValueError(), delay=timedelta(0))
     lease = claim_one("C")
     keys.add(key_of(lease))
-    outcomes.complete(lease)
-    outcomes.retry(lease.job_id)
+    consumer.complete(lease)
+    transitions.retry(lease.job_id)
     keys.add(key_of(claim_one("D")))
     assert len(keys) == 1
 
@@ -49,7 +51,7 @@ def test_the_idempotency_key_is_the_same_on_every_attempt_and_after_an_operators
 def test_another_job_with_the_same_task_and_arguments_has_another_key():
     new_job()
     new_job()
-    one, other = leases.claim(worker="A", limit=2)
+    one, other = claim.claim(worker="A", limit=2)
     assert key_of(one) != key_of(other)
 
 
@@ -94,7 +96,7 @@ def test_a_job_is_told_that_its_cancellation_was_requested_and_stays_the_owner()
     new_job()
     context = context_of(claim_one())
     with beating(context.holding):
-        assert outcomes.cancel(context.job_id).message == "cancellation requested"
+        assert transitions.cancel(context.job_id).message == "cancellation requested"
         until(lambda: context.holding.trust.cancel_requested, "the heartbeat has seen it", within=PATIENCE)
         with pytest.raises(JobCancelled) as caught:
             context.check()

@@ -32,9 +32,9 @@ from sybil.parsers.markdown import CodeBlockParser, SkipParser
 
 import testproject.shop
 import testproject.shop.models
-from django_pgqueue.aliases import _NEW_PATHS
-from django_pgqueue.limiting import _SHARED
-from django_pgqueue.scheduling import _DECLARED
+from django_pgqueue.tasks.limits import _SHARED
+from django_pgqueue.tasks.registry import _NEW_PATHS
+from django_pgqueue.tasks.schedules import _DECLARED
 from testproject import MANAGE
 from tests.databases import address_of
 

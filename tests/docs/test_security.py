@@ -23,8 +23,8 @@ from django.utils import timezone
 from pytest_django.plugin import DjangoDbBlocker
 
 from django_pgqueue import chain, group, operations, task
+from django_pgqueue.db.readiness import obstacle
 from django_pgqueue.models import Job, Schedule, Worker
-from django_pgqueue.worker.loop.readiness import obstacle
 from tests.processes.stage import Stage
 from tests.races.tools import session
 

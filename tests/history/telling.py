@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 
-from django_pgqueue.history import History, history_of, job_row
+from django_pgqueue.monitoring.explain import History, history_of
+from django_pgqueue.monitoring.history import job_row
 
 
 def read(job_id: int, *, failures: bool = True, rejections: bool = True, events: bool = True) -> History:

@@ -6,10 +6,10 @@ from datetime import timedelta
 
 import pytest
 
-from django_pgqueue import operations, outcomes
+from django_pgqueue import consumer, operations
+from django_pgqueue.constants import Happening
+from django_pgqueue.jobs.outcomes import Ending
 from django_pgqueue.models import Event, Failure, Job
-from django_pgqueue.outcomes import Ending
-from django_pgqueue.states import Happening
 from tests.history.telling import said
 from tests.races.tools import claim_one, end_batch, new_job, reclaimed
 
@@ -21,8 +21,8 @@ def test_a_job_that_ran_twice_says_whose_lease_expired_and_that_the_late_complet
     job_id = new_job()
     late = claim_one("box-1")
     newer = reclaimed(late, "box-2")
-    outcomes.complete(late)
-    outcomes.complete(newer)
+    consumer.complete(late)
+    consumer.complete(newer)
     assert said(job_id) == [
         "Ran twice: the lease of generation 1 expired at T; its late completion, by box-1, was refused N s later.",
         "Done at T, N s after its claim.",
@@ -31,7 +31,7 @@ def test_a_job_that_ran_twice_says_whose_lease_expired_and_that_the_late_complet
 
 def test_a_lost_attempt_that_was_never_heard_of_again_may_not_have_begun() -> None:
     job_id = new_job()
-    outcomes.complete(reclaimed(claim_one("box-1")))
+    consumer.complete(reclaimed(claim_one("box-1")))
     assert said(job_id)[0] == "Claimed twice: the lease of generation 1 expired at T."
     Failure.objects.update(message="")  # the record of an older version, or in another language
     assert said(job_id)[0] == "Claimed twice: the lease of generation 1 was found expired at T."
@@ -39,8 +39,8 @@ def test_a_lost_attempt_that_was_never_heard_of_again_may_not_have_begun() -> No
 
 def test_a_retry_by_the_policy_is_told_from_one_by_a_person() -> None:
     job_id = new_job()
-    outcomes.fail(claim_one(), ValueError("no"), delay=NOW)
-    outcomes.fail(claim_one(), KeyError("no"))
+    consumer.fail(claim_one(), ValueError("no"), delay=NOW)
+    consumer.fail(claim_one(), KeyError("no"))
     operations.retry(job_id, by="anna")
     claim_one()
     assert said(job_id)[0] == (
@@ -78,11 +78,11 @@ def test_a_job_that_was_taken_away_says_by_whom_and_what_its_worker_still_tried(
     lease = claim_one("box-1")
     operations.take_away(job_id, generation=1, by="anna")
     newer = claim_one("box-2")
-    outcomes.fail(lease, ValueError("late"))
+    consumer.fail(lease, ValueError("late"))
     assert said(job_id)[0] == (
         "Claimed twice: anna took generation 1 away at T; its late failure, by box-1, was refused N s later."
     )
-    outcomes.complete(newer)
+    consumer.complete(newer)
     operations.retry(job_id, by="cleo")
     claim_one("box-3")
     assert "generation 2 was done; cleo retried it at T." in said(job_id)[0]
@@ -90,7 +90,7 @@ def test_a_job_that_was_taken_away_says_by_whom_and_what_its_worker_still_tried(
 
 def test_what_is_not_on_record_is_said_to_be_so() -> None:
     job_id = new_job()
-    outcomes.release(claim_one())  # unbegun, which leaves no row
+    consumer.release(claim_one())  # unbegun, which leaves no row
     claim_one()
     assert said(job_id)[0].startswith("Claimed twice: how generation 1 ended is not on record")
 
@@ -98,15 +98,15 @@ def test_what_is_not_on_record_is_said_to_be_so() -> None:
 def test_many_reasons_are_counted_and_the_last_is_told() -> None:
     job_id = new_job(max_attempts=9)
     for _ in range(4):
-        outcomes.fail(claim_one(), ValueError("no"), delay=NOW)
+        consumer.fail(claim_one(), ValueError("no"), delay=NOW)
     lost = claim_one("box-1")
     newer = reclaimed(lost)
-    outcomes.complete(lost)
+    consumer.complete(lost)
     assert said(job_id)[0] == (
         "Claimed 6 times, after: 4 × error, 1 × lease expired. Last: the lease of generation 5 expired at T;"
         " its late completion, by box-1, was refused N s later."
     )
-    outcomes.fail(newer, ValueError("no"), delay=NOW)
+    consumer.fail(newer, ValueError("no"), delay=NOW)
     claim_one()
     assert said(job_id)[1] == "A late write was refused: complete by generation 5 at T."
     Job.objects.update(generation=60)  # more than are kept
@@ -116,8 +116,8 @@ def test_many_reasons_are_counted_and_the_last_is_told() -> None:
 def test_who_may_not_see_failures_or_rejections_reads_nothing_of_them() -> None:
     job_id = new_job()
     late = claim_one()
-    outcomes.fail(reclaimed(late), ValueError("secret"), delay=NOW)
-    outcomes.complete(late)
+    consumer.fail(reclaimed(late), ValueError("secret"), delay=NOW)
+    consumer.complete(late)
     claim_one()
     (first, _running) = said(job_id, failures=False, rejections=False)
     assert first == (

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from django_pgqueue import operations, outcomes
-from django_pgqueue.history import Outcome
+from django_pgqueue import consumer, operations
 from django_pgqueue.models import Failure, Job, Rejection
+from django_pgqueue.monitoring.history import Outcome
 from tests.history.telling import read
 from tests.races.tools import claim_one, new_job, reclaimed, row
 
@@ -18,8 +18,8 @@ def test_each_attempt_has_the_times_that_the_rows_tell() -> None:
     late = claim_one("A")
     first_claim = row(job_id).last_attempted_at
     newer = reclaimed(late, "B")
-    outcomes.complete(late)
-    outcomes.complete(newer)
+    consumer.complete(late)
+    consumer.complete(newer)
     job, (lost, done) = row(job_id), read(job_id).attempts
     assert (lost.outcome, lost.worker, lost.waited_since) == (Outcome.LOST, "A", job.enqueued_at)
     assert lost.claimed_at == first_claim
@@ -32,9 +32,9 @@ def test_each_attempt_has_the_times_that_the_rows_tell() -> None:
 
 def test_a_retried_job_waits_since_its_retry_and_an_unknown_time_stays_unknown() -> None:
     job_id = new_job()
-    outcomes.complete(claim_one())
+    consumer.complete(claim_one())
     operations.retry(job_id)
-    outcomes.complete(claim_one())
+    consumer.complete(claim_one())
     operations.retry(job_id)
     claim_one()
     first, second, third = read(job_id).attempts

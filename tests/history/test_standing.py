@@ -7,10 +7,10 @@ from datetime import timedelta
 import pytest
 from django.utils import timezone
 
-from django_pgqueue import chain, operations, outcomes, task
+from django_pgqueue import chain, consumer, operations, task
+from django_pgqueue.constants import Happening
+from django_pgqueue.jobs.outcomes import Ending
 from django_pgqueue.models import Event, Failure, Limit, Worker
-from django_pgqueue.outcomes import Ending
-from django_pgqueue.states import Happening
 from tests.history.telling import said
 from tests.races.tools import claim_one, end_batch, expire, new_job
 
@@ -66,8 +66,8 @@ def test_a_running_job_says_where_and_who_wants_it_to_stop() -> None:
 
 def test_an_ended_job_says_how() -> None:
     last, given_up = new_job(max_attempts=1), new_job()
-    outcomes.fail(claim_one(), ValueError("no"))
-    outcomes.fail(claim_one(), ValueError("no"))
+    consumer.fail(claim_one(), ValueError("no"))
+    consumer.fail(claim_one(), ValueError("no"))
     assert said(last) == ["Failed at T in the last of 1 attempts (ValueError)."]
     assert said(given_up) == ["Failed at T, not to be tried again (ValueError)."]
     assert said(given_up, failures=False) == ["Failed at T."]
@@ -104,7 +104,7 @@ def test_a_job_that_waits_again_says_what_its_last_attempt_came_to_and_who_has_c
     operations.reschedule(job_id, timedelta(hours=1), by="anna")
     assert said(job_id)[-1] == "anna rescheduled it at T."
     operations.run_now(job_id, by="ben")
-    outcomes.fail(claim_one(), ValueError("no"), delay=timedelta(hours=1))
+    consumer.fail(claim_one(), ValueError("no"), delay=timedelta(hours=1))
     assert said(job_id) == [
         "Waits for its time: T, in N s.",
         "Waits again: generation 1 failed at T (ValueError) and was retried by its policy.",

@@ -12,7 +12,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import override_settings
 
-from django_pgqueue.management.command import TranslatedCommand
+from django_pgqueue.management.base import TranslatedCommand
 from tests.processes.stage import MANAGE
 
 OURS = "django_pgqueue.backend.PgQueueBackend"

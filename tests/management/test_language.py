@@ -21,13 +21,12 @@ from django.utils import translation
 from django.utils.translation import trans_real
 
 from django_pgqueue import operations
-from django_pgqueue.audit import INVARIANTS
-from django_pgqueue.checks import check_queue
-from django_pgqueue.deployment import Deployed, _check_settings, check_deployment
+from django_pgqueue.checks import Deployed, _check_settings, check_deployment, check_queue
+from django_pgqueue.constants import State
 from django_pgqueue.models import Failure, Job, Rejection, Schedule, Worker
-from django_pgqueue.numbers import overview
-from django_pgqueue.numbers.values import Snapshot
-from django_pgqueue.states import State
+from django_pgqueue.monitoring import overview
+from django_pgqueue.monitoring.audit import INVARIANTS
+from django_pgqueue.monitoring.health import Snapshot
 from tests.languages import PACKAGE, Wide, wide
 from tests.races.tools import new_job, new_jobs
 

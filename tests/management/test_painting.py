@@ -6,8 +6,7 @@ import re
 
 import pytest
 
-from django_pgqueue.management.painting import painted, plain
-from django_pgqueue.management.screen import Part
+from django_pgqueue.management.commands.pgqueue_status import Part, painted, plain
 
 TABLE = Part(
     heading="HEADING",

@@ -12,7 +12,7 @@ from django.core.management import call_command
 from django.core.management.base import CommandError
 from django.utils import timezone
 
-from django_pgqueue import outcomes
+from django_pgqueue import consumer
 from django_pgqueue.models import Effect, Event, Failure, Job, Rejection
 from tests.races.tools import claim_one, new_job, reclaimed, row
 
@@ -221,8 +221,8 @@ def test_a_customers_jobs_are_deleted_with_all_that_is_kept_of_them_but_no_runni
 def test_explain_says_first_why_a_job_ran_twice_and_then_what_happened() -> None:
     job_id = new_job(task="evil\ntask")
     late = claim_one("box-1")
-    outcomes.complete(reclaimed(late, "box-2"))
-    outcomes.complete(late)
+    consumer.complete(reclaimed(late, "box-2"))
+    consumer.complete(late)
     title, why, how, _, *timeline = run("explain", str(job_id)).splitlines()
     assert title == rf"Job {job_id}: evil\ntask, done"
     assert why.startswith("Ran twice: the lease of generation 1 expired at ")
@@ -239,7 +239,7 @@ def test_explain_shows_tracebacks_to_who_asks_for_more() -> None:
     try:
         raise ValueError("no such order")
     except ValueError as error:
-        outcomes.fail(claim_one(), error)
+        consumer.fail(claim_one(), error)
     assert "ValueError: no such order" in run("explain", str(job_id))
     assert "Traceback" not in run("explain", str(job_id))
     assert "Traceback" in run("explain", str(job_id), "-v", "2")

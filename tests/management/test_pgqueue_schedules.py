@@ -10,8 +10,9 @@ import pytest
 from django.core.management import call_command
 from django.core.management.base import CommandError
 
-from django_pgqueue import Cron, scheduling, task
+from django_pgqueue import Cron, task
 from django_pgqueue.models import Event, Job, Schedule
+from django_pgqueue.tasks import schedules
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -27,8 +28,8 @@ def only() -> None: ...
 @pytest.fixture
 def weekly(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the code have this schedule and no other."""
-    monkeypatch.setattr(scheduling, "_DECLARED", {})
-    scheduling.note_declared(clean, (Cron("0 4 * * SUN", name="weekly"),))
+    monkeypatch.setattr(schedules, "_DECLARED", {})
+    schedules.note_declared(clean, (Cron("0 4 * * SUN", name="weekly"),))
 
 
 def run(*words: str) -> str:

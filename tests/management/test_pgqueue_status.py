@@ -18,12 +18,11 @@ from django.utils import translation
 
 from django_pgqueue import operations
 from django_pgqueue.management.commands import pgqueue_status
-from django_pgqueue.management.painting import plain
-from django_pgqueue.management.screen import parts
+from django_pgqueue.management.commands.pgqueue_status import parts, plain
 from django_pgqueue.models import Failure, Job, Minute, Rejection, Worker
-from django_pgqueue.numbers.histogram import BUCKETS, bucket
-from django_pgqueue.numbers.overview import Overview
-from django_pgqueue.numbers.values import Snapshot
+from django_pgqueue.monitoring.health import Snapshot
+from django_pgqueue.monitoring.overview import Overview
+from django_pgqueue.monitoring.stats import BUCKETS, bucket
 from tests.races.tools import new_job, new_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from django_pgqueue.numbers.histogram import BOUNDS, BUCKETS, bucket, quantile
+from django_pgqueue.monitoring.stats import BOUNDS, BUCKETS, bucket, quantile
 
 
 def test_a_time_is_in_the_first_bucket_whose_bound_it_does_not_exceed() -> None:

@@ -7,12 +7,17 @@ from typing import Any
 
 import pytest
 
-from django_pgqueue.numbers.judging import Standing, Thresholds, judge
-from django_pgqueue.numbers.problems import Level, of_queues, of_workers
-from django_pgqueue.numbers.queues import COUNTED, QueueStatus
-from django_pgqueue.numbers.rates import Rates
-from django_pgqueue.numbers.values import QueueOverview
-from django_pgqueue.numbers.workers import Health, WorkerStatus
+from django_pgqueue.monitoring.health import (
+    Level,
+    QueueOverview,
+    Standing,
+    Thresholds,
+    judge,
+    of_queues,
+    of_workers,
+)
+from django_pgqueue.monitoring.stats import Rates
+from django_pgqueue.monitoring.status import COUNTED, Health, QueueStatus, WorkerStatus
 
 NOW = datetime(2026, 3, 4, 5, 6, tzinfo=UTC)
 HOUR, MINUTE, SECOND = timedelta(hours=1), timedelta(minutes=1), timedelta(seconds=1)

@@ -12,14 +12,15 @@ import pytest
 from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
-from django_pgqueue import leases, outcomes
+from django_pgqueue import consumer
+from django_pgqueue.constants import Verdict
+from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.outcomes import Ending, Settled
 from django_pgqueue.models import Job
-from django_pgqueue.numbers import metrics
-from django_pgqueue.numbers.counting import MOST_ATTEMPTS, Counting
-from django_pgqueue.numbers.metrics import QueueMetrics, WorkerMetrics, exposition
-from django_pgqueue.numbers.overview import overview
-from django_pgqueue.outcomes import Ending, Settled
-from django_pgqueue.states import Verdict
+from django_pgqueue.monitoring import prometheus
+from django_pgqueue.monitoring.overview import overview
+from django_pgqueue.monitoring.prometheus import QueueMetrics, WorkerMetrics, exposition
+from django_pgqueue.monitoring.stats import MOST_ATTEMPTS, Counting
 from tests.worker.held import claimed_from
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -62,13 +63,13 @@ def test_a_refused_completion_is_counted_and_an_accepted_one_is_not() -> None:
         return of_kind, sum(sample.value for sample in family.samples)
 
     Job.objects.create(task="shop.tasks.send")
-    (first,) = leases.claim(worker="A")
+    (first,) = claim.claim(worker="A")
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
-    (second,) = leases.reclaim(worker="B")
+    (second,) = claim.reclaim(worker="B")
     of_kind, in_all = counts()
-    assert outcomes.complete(first) == "superseded"
+    assert consumer.complete(first) == "superseded"
     assert counts() == (of_kind + 1, in_all + 1)
-    assert outcomes.complete(second) == "accepted"
+    assert consumer.complete(second) == "accepted"
     assert counts() == (of_kind + 1, in_all + 1)
 
 
@@ -90,7 +91,7 @@ def test_a_histogram_adds_up_over_the_tasks_of_a_queue() -> None:
 def test_queues_and_tasks_without_end_share_one_series_and_none_goes_down(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(metrics, "MOST_SERIES", 2)
+    monkeypatch.setattr(prometheus, "MOST_SERIES", 2)
     counting = Counting()
     counting.claimed([claimed_from(queue) for queue in "abcd"])
     counting.claimed([claimed_from("d")] * 5)  # the most frequent by now
@@ -115,7 +116,7 @@ def test_jobs_that_wait_in_the_worker_take_no_slot(free: int, busy: int) -> None
 def queue_metrics(transactional_db: None) -> dict[str, Metric]:
     """Give the metrics of a queue with an expired job and one that is due."""
     Job.objects.create(task="shop.tasks.send", queue="emails")
-    leases.claim(worker="A")
+    claim.claim(worker="A")
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
     Job.objects.create(task="shop.tasks.send", queue="emails")
     return read(QueueMetrics(overview()))

@@ -12,16 +12,22 @@ from django.db import OperationalError, connection
 from django.db.models import Sum
 from django.db.models.functions import Now
 
-from django_pgqueue.connections import patience
-from django_pgqueue.lease import Lease
+from django_pgqueue.constants import State, Verdict
+from django_pgqueue.db.connections import patience
+from django_pgqueue.jobs.lease import Lease
+from django_pgqueue.jobs.outcomes import Ending, Settled
 from django_pgqueue.models import Flush, Minute
-from django_pgqueue.numbers import minutes
-from django_pgqueue.numbers.counting import MOST_KEYS, REST, Counting
-from django_pgqueue.numbers.histogram import BUCKETS, bucket
-from django_pgqueue.numbers.minutes import FlushMinutes, PruneMinutes
-from django_pgqueue.outcomes import Ending, Settled
-from django_pgqueue.payloads import ErrorText
-from django_pgqueue.states import State, Verdict
+from django_pgqueue.monitoring import stats
+from django_pgqueue.monitoring.stats import (
+    BUCKETS,
+    MOST_KEYS,
+    REST,
+    Counting,
+    FlushMinutes,
+    PruneMinutes,
+    bucket,
+)
+from django_pgqueue.serialization import ErrorText
 from tests.worker.held import claimed_from
 
 ERROR = ErrorText(exception_class="builtins.ValueError", message="", traceback="")
@@ -116,7 +122,7 @@ def test_numbers_whose_reply_was_lost_are_not_added_twice(monkeypatch: pytest.Mo
         raise OperationalError("server closed the connection unexpectedly")
 
     with monkeypatch.context() as patch, pytest.raises(OperationalError):
-        patch.setattr(minutes, "patience", answerless)
+        patch.setattr(stats, "patience", answerless)
         flush.run_once()
     assert totals()["claimed"] == 1
     counting.claimed([claimed_from("q")])  # meanwhile

@@ -11,8 +11,8 @@ from django.db.models.functions import Now
 
 from django_pgqueue import operations
 from django_pgqueue.models import Failure, Job, Minute, Rejection, Schedule, Worker
-from django_pgqueue.numbers.histogram import BUCKETS, bucket
-from django_pgqueue.numbers.problems import Level
+from django_pgqueue.monitoring.health import Level
+from django_pgqueue.monitoring.stats import BUCKETS, bucket
 
 pytestmark = pytest.mark.django_db
 SECOND, MINUTE = timedelta(seconds=1), timedelta(minutes=1)
@@ -173,8 +173,8 @@ def test_failures_are_no_problem_once_their_jobs_are_done_nor_if_they_were_meant
 
 def test_queues_that_were_left_out_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
     add_worker()
-    monkeypatch.setattr("django_pgqueue.numbers.queues.LISTED", 2)
-    monkeypatch.setattr("django_pgqueue.numbers.overview.LISTED", 2)
+    monkeypatch.setattr("django_pgqueue.monitoring.status.LISTED", 2)
+    monkeypatch.setattr("django_pgqueue.monitoring.overview.LISTED", 2)
     for name in ("a", "b", "c"):
         add_job(queue=name)
     assert abouts() == ["queues"]

@@ -6,10 +6,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from django_pgqueue.numbers.judging import Thresholds
-from django_pgqueue.numbers.problems import MANY_TRANSACTIONS, of_snapshot
-from django_pgqueue.numbers.values import Snapshot
-from django_pgqueue.sql.numbers import SNAPSHOT
+from django_pgqueue.monitoring.health import MANY_TRANSACTIONS, Snapshot, Thresholds, of_snapshot
+from django_pgqueue.monitoring.overview import SNAPSHOT
 from testproject.lab.servers import Server
 from testproject.lab.waiting import until
 from tests.processes.server import throwaway_server

@@ -21,8 +21,8 @@ from opentelemetry.trace import SpanKind, StatusCode
 
 from django_pgqueue import JobContext, PgQueueInstrumentor, chain, group, operations, task
 from django_pgqueue.exceptions import JobTimeout
-from django_pgqueue.headers import MAX_HEADERS_BYTES
 from django_pgqueue.models import Job, Schedule
+from django_pgqueue.serialization import MAX_HEADERS_BYTES
 from django_pgqueue.testing import run_jobs
 from tests.processes.stage import Stage
 from tests.test_package import ROOT, run_python
@@ -275,7 +275,7 @@ def test_a_broken_tracer_harms_no_job_and_is_one_line_in_the_log(
 def test_nothing_of_opentelemetry_is_imported_before_it_is_switched_on() -> None:
     code = (
         "import sys, django; django.setup(); from django_pgqueue import PgQueueInstrumentor, backend\n"
-        "from django_pgqueue.worker import worker\n"
+        "from django_pgqueue.worker import main as worker\n"
         "print([name for name in sys.modules if name.startswith('opentelemetry')])"
     )
     assert run_python(code) == "[]"

@@ -8,10 +8,9 @@ from datetime import timedelta
 import pytest
 from django.db import transaction
 
-from django_pgqueue import outcomes
 from django_pgqueue.models import Event, Job
-from django_pgqueue.outcomes import batches
-from django_pgqueue.outcomes.operators import RETRYING, Operation, cancelling
+from django_pgqueue.operations import transitions
+from django_pgqueue.operations.transitions import RETRYING, Operation, cancelling
 from tests.races.tools import InThread, new_job, new_jobs, row, session, wait_until_blocked
 from tests.upkeep.rows import pruner, walk
 
@@ -22,8 +21,8 @@ INSERT = "INSERT INTO django_pgqueue_job (task, unique_key) VALUES ('shop.tasks.
 
 def replies_to(operation: Operation, within: timedelta = timedelta(0)) -> Counter[str]:
     """Do it to all jobs, and count the replies."""
-    seen = batches.seen_in(Job.objects.all(), "default")
-    done = batches.operate_on(operation, seen, by="", using="default", within=within)
+    seen = transitions.seen_in(Job.objects.all(), "default")
+    done = transitions.operate_on(operation, seen, by="", using="default", within=within)
     return Counter(reply.message for replies in done for reply in replies.values())
 
 
@@ -53,14 +52,14 @@ def test_a_key_that_another_session_is_just_taking_holds_up_one_retry_alone() ->
         assert replies_to(RETRYING) == {"ready": 6, "the job's row is in use; try again": 1}
         assert {row(job_id).state for job_id in others} == {"ready"}
         other.commit()
-    assert outcomes.retry(keyed).message == "another live job holds its unique key"
+    assert transitions.retry(keyed).message == "another live job holds its unique key"
 
 
 def test_a_key_taken_while_a_retry_waits_for_it_is_a_refusal() -> None:
     keyed = ended(unique_key="k")
     with session() as other:
         other.execute(INSERT, ["k"])
-        retrying = InThread(lambda: outcomes.retry(keyed))
+        retrying = InThread(lambda: transitions.retry(keyed))
         wait_until_blocked(retrying.pid)
         other.commit()
     assert retrying.result().message == "another live job holds its unique key"
@@ -71,7 +70,7 @@ def test_locked_rows_are_passed_over_and_asked_again_once_the_others_are_done() 
     locked, *others = new_jobs(4)
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked])
-        found = iter(batches.operate_on(cancelling(), [(job_id, 0) for job_id in (locked, *others)],
+        found = iter(transitions.operate_on(cancelling(), [(job_id, 0) for job_id in (locked, *others)],
                                         by="", using="default", within=timedelta(seconds=60)))  # fmt: skip
         assert set(next(found)) == set(others)
         assert {row(job_id).state for job_id in others} == {"cancelled"}
@@ -97,16 +96,16 @@ def test_jobs_pruned_meanwhile_no_longer_exist() -> None:
     seen = [(job_id, 0) for job_id in (*old, left)]
     Job.objects.filter(pk=left).update(finished_at="2200-01-01T00:00Z")
     walk(pruner(timedelta(0), timedelta(0)))
-    (replies,) = batches.operate_on(RETRYING, seen, by="", using="default")
+    (replies,) = transitions.operate_on(RETRYING, seen, by="", using="default")
     assert Counter(map(str, replies.values())) == {"the job no longer exists": 3, "ready": 1}
 
 
 def test_each_batch_commits_by_itself_and_inside_a_transaction_they_are_parts_of_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(batches, "BATCH", 2)
+    monkeypatch.setattr(transitions, "BATCH", 2)
     seen = [(job_id, 0) for job_id in new_jobs(4)]
-    found = batches.operate_on(cancelling(), seen, by="", using="default")
+    found = transitions.operate_on(cancelling(), seen, by="", using="default")
     next(found)
     assert InThread(lambda: Job.objects.filter(state="cancelled").count()).result() == 2
     with transaction.atomic():

@@ -8,7 +8,7 @@ import pytest
 
 from django_pgqueue import chain, group, task
 from django_pgqueue.models import Failure, Job
-from django_pgqueue.outcomes.dependents import doom, follow, release
+from django_pgqueue.policies.workflows import doom, follow, release
 
 pytestmark = pytest.mark.django_db
 

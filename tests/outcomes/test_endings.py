@@ -5,10 +5,12 @@ from datetime import timedelta
 import pytest
 from django.db import connection, transaction
 
-from django_pgqueue import leases, outcomes
+from django_pgqueue import consumer, serialization
+from django_pgqueue.constants import Verdict
 from django_pgqueue.exceptions import InvalidPayload
+from django_pgqueue.jobs import claim, outcomes
 from django_pgqueue.models import Failure
-from django_pgqueue.states import Verdict
+from django_pgqueue.operations import transitions
 from tests.outcomes.writes import ENDINGS, complete, fail, release
 from tests.races.tools import (
     claim_one,
@@ -30,7 +32,7 @@ def test_an_accepted_write_that_is_rolled_back_leaves_the_job_running(lease):
 
 
 def test_a_failure_with_attempts_left_waits_for_its_delay_by_the_database_s_clock(lease):
-    assert outcomes.fail(lease, ValueError("wrong"), delay=timedelta(hours=1)) == Verdict.ACCEPTED
+    assert consumer.fail(lease, ValueError("wrong"), delay=timedelta(hours=1)) == Verdict.ACCEPTED
     job = row(lease.job_id)
     assert (job.state, job.attempts, job.generation, job.finished_at) == ("scheduled", 1, 1, None)
     with connection.cursor() as cursor:
@@ -47,7 +49,7 @@ def test_a_failure_with_attempts_left_waits_for_its_delay_by_the_database_s_cloc
 
 
 def test_a_failure_without_a_wait_is_ready_at_once(lease):
-    assert outcomes.fail(lease, ValueError(), delay=timedelta(0)) == Verdict.ACCEPTED
+    assert consumer.fail(lease, ValueError(), delay=timedelta(0)) == Verdict.ACCEPTED
     assert claim_one("B").key[:2] == (lease.job_id, 2)
 
 
@@ -56,7 +58,7 @@ def test_a_failure_that_is_not_to_be_retried_ends_the_job(lease):
     job = row(lease.job_id)
     assert (job.state, job.lease_until) == ("failed", None)
     assert job.finished_at is not None
-    assert leases.claim(worker="B") == []
+    assert claim.claim(worker="B") == []
 
 
 @pytest.mark.parametrize("max_attempts", [1, 2, 3])
@@ -64,9 +66,9 @@ def test_a_job_that_always_fails_starts_exactly_max_attempts_times(max_attempts)
     """A delay for the last one too changes nothing. Reports 42 and 45."""
     job_id = new_job(max_attempts=max_attempts)
     starts = 0
-    while claimed := leases.claim(worker="A"):
+    while claimed := claim.claim(worker="A"):
         starts += 1
-        outcomes.fail(claimed[0], ValueError(), delay=timedelta(0))
+        consumer.fail(claimed[0], ValueError(), delay=timedelta(0))
     job = row(job_id)
     assert (starts, job.attempts, job.generation, job.state) == (max_attempts,) * 3 + ("failed",)
     assert Failure.objects.count() == max_attempts
@@ -86,17 +88,17 @@ def test_generation_only_counts_claims_and_attempts_also_go_down():
     assert counters() == ("ready", 1, 0, 1)
     lease = claim_one("b")
     assert (lease.generation, lease.attempt) == (2, 1)
-    outcomes.release(lease, delay=timedelta(hours=1))
+    consumer.release(lease, delay=timedelta(hours=1))
     assert counters() == ("scheduled", 2, 0, 2)
-    assert outcomes.run_now(job_id).accepted
+    assert transitions.run_now(job_id).accepted
     lease = claim_one("c")
-    outcomes.fail(lease, ValueError(), delay=timedelta(0))
+    consumer.fail(lease, ValueError(), delay=timedelta(0))
     assert counters() == ("ready", 3, 1, 3)
     lease = reclaimed(claim_one("d"), "e")
     assert (lease.generation, lease.attempt) == (5, 3)
     fail(lease)
     assert counters() == ("failed", 5, 3, 5)
-    assert outcomes.retry(job_id).accepted
+    assert transitions.retry(job_id).accepted
     assert counters() == ("ready", 5, 0, 5)
     assert claim_one("f").key[:2] == (job_id, 6)
     assert row(job_id).worker_ids == ["a", "b", "c", "d", "e", "f"]
@@ -120,7 +122,7 @@ def test_started_at_is_the_first_claim_s_and_last_attempted_at_the_latest_one_s(
 
 @pytest.mark.parametrize("ending", ["fail_and_retry", "release", "snooze"])
 def test_a_job_whose_cancellation_was_requested_ends_as_cancelled_instead_of_waiting_again(ending, lease):
-    assert outcomes.cancel(lease.job_id).message == "cancellation requested"
+    assert transitions.cancel(lease.job_id).message == "cancellation requested"
     assert ENDINGS[ending](lease) == Verdict.ACCEPTED
     job = row(lease.job_id)
     assert job.state == "cancelled"
@@ -131,14 +133,14 @@ def test_a_job_whose_cancellation_was_requested_ends_as_cancelled_instead_of_wai
 
 @pytest.mark.parametrize(("ending", "state"), [("complete", "done"), ("fail", "failed")])
 def test_a_job_that_ends_in_spite_of_a_requested_cancellation_has_ended_so(ending, state, lease):
-    outcomes.cancel(lease.job_id)
+    transitions.cancel(lease.job_id)
     assert ENDINGS[ending](lease) == Verdict.ACCEPTED
     assert row(lease.job_id).state == state
 
 
 def test_an_owner_that_confirms_a_cancellation_leaves_a_failure_of_that_kind(lease):
-    outcomes.cancel(lease.job_id)
-    error = outcomes.endings.render_exception(ValueError("told to stop"))
+    transitions.cancel(lease.job_id)
+    error = serialization.render_exception(ValueError("told to stop"))
     (reply,) = end_batch([outcomes.Ending.failed(lease, error, None, "cancelled")])
     assert (reply.verdict, reply.state) == ("accepted", "cancelled")
     assert Failure.objects.get().kind == "cancelled"
@@ -146,13 +148,13 @@ def test_an_owner_that_confirms_a_cancellation_leaves_a_failure_of_that_kind(lea
 
 def test_no_failed_write_of_an_outcome_ends_the_job_halfway(lease):
     with pytest.raises(InvalidPayload):
-        outcomes.complete(lease, {"x": float("nan")})
+        consumer.complete(lease, {"x": float("nan")})
     assert row(lease.job_id).state == "running"
     assert complete(lease) == Verdict.ACCEPTED
 
 
 def test_a_result_is_stored_and_a_retry_clears_it(lease):
-    outcomes.complete(lease, {"mail": [1, "é", None]})
+    consumer.complete(lease, {"mail": [1, "é", None]})
     assert row(lease.job_id).result == {"mail": [1, "é", None]}
-    outcomes.retry(lease.job_id)
+    transitions.retry(lease.job_id)
     assert row(lease.job_id).result is None

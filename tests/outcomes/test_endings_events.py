@@ -7,17 +7,19 @@ import pytest
 from django.db import DatabaseError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue import leases, outcomes
+from django_pgqueue import consumer, serialization
+from django_pgqueue.constants import Verdict
+from django_pgqueue.jobs import claim, finish
+from django_pgqueue.jobs.outcomes import Ending
 from django_pgqueue.models import Event, Failure, Job
-from django_pgqueue.outcomes import Ending
-from django_pgqueue.states import Verdict
+from django_pgqueue.operations import transitions
 from tests.outcomes.writes import complete, fail, fail_and_retry, release, snooze
 from tests.races.tools import claim_one, end_batch, new_jobs, reclaimed, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 HOUR = timedelta(hours=1)
-TEXT = outcomes.endings.render_exception(ValueError("boom"))
+TEXT = serialization.render_exception(ValueError("boom"))
 
 
 def events() -> list[tuple[int, int, str, str, str]]:
@@ -54,15 +56,15 @@ def test_a_release_of_an_unrun_job_leaves_none(lease):
 
 
 def test_a_consumer_says_whether_what_it_gives_back_had_begun(lease):
-    assert outcomes.release(lease, started=True) == Verdict.ACCEPTED
+    assert consumer.release(lease, started=True) == Verdict.ACCEPTED
     assert events() == [(lease.job_id, 1, "released", "A", "")]
 
 
 def test_a_snooze_leaves_one_that_says_for_how_long(lease):
     """A release with a delay is one too."""
     end_batch([Ending.snoozed(lease, HOUR)])
-    outcomes.run_now(lease.job_id)
-    outcomes.release(claim_one("B"), delay=timedelta(seconds=90))
+    transitions.run_now(lease.job_id)
+    consumer.release(claim_one("B"), delay=timedelta(seconds=90))
     assert [event for event in events() if event[2] != "run_now"] == [
         (lease.job_id, 1, "snoozed", "A", "for 1:00:00"),
         (lease.job_id, 2, "snoozed", "B", "for 0:01:30"),
@@ -123,14 +125,14 @@ def test_a_record_that_cannot_be_kept_decides_nothing_about_its_job(how, refusal
     """A trigger, a sequence that is behind, a table that a rolling deploy has not made yet."""
     ending_of, table, state = REFUSED[how]
     new_jobs(2)
-    batch = leases.claim(worker="A", limit=2)
+    batch = claim.claim(worker="A", limit=2)
     with connection.cursor() as cursor:
         cursor.execute(
             f"CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {refusal}; RETURN NEW; END $$;"
             f"CREATE TRIGGER refuse BEFORE INSERT ON django_pgqueue_{table} FOR EACH ROW EXECUTE FUNCTION refuse()"
         )
     try:
-        accepted = outcomes.end_singly([ending_of(batch[0]), Ending.done(batch[1])], using="default")
+        accepted = finish.end_singly([ending_of(batch[0]), Ending.done(batch[1])], using="default")
     finally:
         with connection.cursor() as cursor:
             cursor.execute(f"DROP TRIGGER refuse ON django_pgqueue_{table}; DROP FUNCTION refuse()")
@@ -143,28 +145,28 @@ def test_of_a_failure_whose_text_cannot_be_kept_a_constant_one_is_and_the_job_ru
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_failure ADD CONSTRAINT short CHECK (length(message) < 60)")
     try:
-        outcomes.end_singly([Ending.failed(lease, replace(TEXT, message="x" * 60), HOUR)], using="default")
+        finish.end_singly([Ending.failed(lease, replace(TEXT, message="x" * 60), HOUR)], using="default")
     finally:
         with connection.cursor() as cursor:
             cursor.execute("ALTER TABLE django_pgqueue_failure DROP CONSTRAINT short")
     assert row(lease.job_id).state == "scheduled"
-    assert Failure.objects.get().message == outcomes.endings.UNSTORABLE.message
+    assert Failure.objects.get().message == finish.UNSTORABLE.message
 
 
 def test_in_a_batch_each_has_its_own_and_one_statement_is_for_all():
     new_jobs(6)
-    batch = leases.claim(worker="A", limit=6)
+    batch = claim.claim(worker="A", limit=6)
     newer = reclaimed(batch[5], "B")
     endings = [
         Ending.done(batch[0]),
         given_back(batch[1]),
         Ending.released(batch[2]),
         Ending.snoozed(batch[3], HOUR),
-        Ending.failed(batch[4], outcomes.endings.UNSTORABLE, None),
+        Ending.failed(batch[4], finish.UNSTORABLE, None),
         given_back(batch[5]),
     ]
     with CaptureQueriesContext(connection) as captured, transaction.atomic():
-        assert len(outcomes.end(endings, using="default")) == 5
+        assert len(finish.end(endings, using="default")) == 5
     inserts = [query["sql"] for query in captured if "INSERT" in query["sql"]]
     assert len([sql for sql in inserts if "django_pgqueue_event" in sql]) == 1
     assert [event[:3] for event in events()] == [
@@ -177,15 +179,15 @@ def test_in_a_batch_each_has_its_own_and_one_statement_is_for_all():
 
 def test_a_batch_without_any_costs_no_statement():
     new_jobs(3)
-    batch = leases.claim(worker="A", limit=3)
+    batch = claim.claim(worker="A", limit=3)
     endings = [Ending.done(batch[0]), Ending.done(batch[1], '"x"'), Ending.released(batch[2])]
     with transaction.atomic(), CaptureQueriesContext(connection) as captured:
-        assert len(outcomes.end(endings, using="default")) == 3
+        assert len(finish.end(endings, using="default")) == 3
     assert len(captured) == 1
 
 
 def test_a_job_to_be_cancelled_that_is_given_back_ends_and_says_both(lease):
-    outcomes.cancel(lease.job_id, by="anna")
+    transitions.cancel(lease.job_id, by="anna")
     end_batch([given_back(lease)])
     assert row(lease.job_id).state == "cancelled"
     assert [event[2:4] for event in events()] == [("cancel_requested", "anna"), ("released", "A")]

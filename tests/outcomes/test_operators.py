@@ -6,12 +6,16 @@ import pytest
 from django.db import DatabaseError, connection, transaction
 from django.utils import timezone
 
-from django_pgqueue import Backoff, JobContext, leases, outcomes, task, upkeep
-from django_pgqueue.enqueueing import Request, enqueue
-from django_pgqueue.leases import claim
+from django_pgqueue import Backoff, JobContext, consumer, task
+from django_pgqueue.constants import FINISHED_STATES, LIVE_STATES, MAX_BY, State, Verdict
+from django_pgqueue.consumer import fail
+from django_pgqueue.jobs import claim as jobs_claim
+from django_pgqueue.jobs.claim import claim
+from django_pgqueue.jobs.enqueue import Request, enqueue
+from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Event, Failure, Job
-from django_pgqueue.outcomes import fail, retry
-from django_pgqueue.states import FINISHED_STATES, LIVE_STATES, MAX_BY, State, Verdict
+from django_pgqueue.operations import transitions
+from django_pgqueue.operations.transitions import retry
 from tests.races.tools import (
     InThread,
     claim_one,
@@ -26,7 +30,7 @@ from tests.worker.batches import run_until_nothing_waits, succeed
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-OPERATIONS = {"cancel": outcomes.cancel, "retry": outcomes.retry, "run_now": outcomes.run_now}
+OPERATIONS = {"cancel": transitions.cancel, "retry": transitions.retry, "run_now": transitions.run_now}
 
 
 def job_in(state):
@@ -40,12 +44,12 @@ def job_in(state):
         return job_id
     lease = claim_one()
     if state == State.DONE:
-        outcomes.complete(lease, "result")
+        consumer.complete(lease, "result")
     elif state == State.FAILED:
-        outcomes.fail(lease, ValueError())
+        consumer.fail(lease, ValueError())
     elif state == State.CANCELLED:
-        outcomes.cancel(job_id)
-        outcomes.release(lease)
+        transitions.cancel(job_id)
+        consumer.release(lease)
     assert row(job_id).state == state
     return job_id
 
@@ -150,8 +154,8 @@ def test_an_operation_and_its_event_are_one_statement(operation):
 
 def test_each_request_to_cancel_a_running_job_is_told():
     job_id = job_in("running")
-    outcomes.cancel(job_id, by="anna")
-    outcomes.cancel(job_id, by="ben")
+    transitions.cancel(job_id, by="anna")
+    transitions.cancel(job_id, by="ben")
     assert list(Event.objects.order_by("pk").values_list("by", flat=True)) == ["anna", "ben"]
 
 
@@ -164,7 +168,7 @@ def test_an_event_stands_after_what_the_operation_waited_for():
             " WHERE id = %s",
             [job_id],
         )
-        operator = InThread(lambda: outcomes.cancel(job_id))
+        operator = InThread(lambda: transitions.cancel(job_id))
         wait_until_blocked(operator.pid)
         owner.execute(
             "UPDATE django_pgqueue_job SET state = 'ready', finished_at = NULL, enqueued_at = clock_timestamp()"
@@ -183,7 +187,7 @@ def test_an_event_stands_after_what_the_operation_waited_for():
 )
 def test_any_text_may_say_who_did_it(name):
     job_id = job_in("ready")
-    assert outcomes.cancel(job_id, by=name).accepted
+    assert transitions.cancel(job_id, by=name).accepted
     kept = Event.objects.get().by
     assert kept == name[:MAX_BY].replace("\x00", "\u2400").replace("\ud800", "\ufffd")
 
@@ -192,10 +196,10 @@ def test_a_retry_grants_all_attempts_again_and_keeps_generation_and_history():
     """Not "attempt 4/3", and no number that an old worker could still present. Report 45."""
     job_id = new_job(max_attempts=2)
     old = claim_one("A")
-    outcomes.fail(reclaimed(old, "B"), ValueError("again"))
+    consumer.fail(reclaimed(old, "B"), ValueError("again"))
     assert (row(job_id).state, row(job_id).attempts) == ("failed", 2)
 
-    assert outcomes.retry(job_id).accepted
+    assert transitions.retry(job_id).accepted
     job = row(job_id)
     assert (job.state, job.attempts, job.generation) == ("ready", 0, 2)
     assert job.finished_at is job.cancel_requested_at is job.lease_until is job.result is None
@@ -204,36 +208,36 @@ def test_a_retry_grants_all_attempts_again_and_keeps_generation_and_history():
 
     newer = claim_one("C")
     assert (newer.generation, newer.attempt) == (3, 1)
-    assert outcomes.complete(old) == Verdict.SUPERSEDED
-    assert outcomes.complete(newer) == Verdict.ACCEPTED
+    assert consumer.complete(old) == Verdict.SUPERSEDED
+    assert consumer.complete(newer) == Verdict.ACCEPTED
 
 
 def test_between_a_retry_and_the_next_claim_the_old_owner_is_refused():
     job_id = new_job(max_attempts=1)
     lease = claim_one()
     expire(job_id)
-    upkeep.exhaust()
-    outcomes.retry(job_id)
-    assert outcomes.complete(lease) == Verdict.NOT_RUNNING
-    assert outcomes.fail(lease, ValueError()) == Verdict.NOT_RUNNING
-    assert outcomes.release(lease) == Verdict.NOT_RUNNING
+    maintenance_expire.exhaust()
+    transitions.retry(job_id)
+    assert consumer.complete(lease) == Verdict.NOT_RUNNING
+    assert consumer.fail(lease, ValueError()) == Verdict.NOT_RUNNING
+    assert consumer.release(lease) == Verdict.NOT_RUNNING
     assert row(job_id).state == "ready"
 
 
 def test_a_retry_of_a_cancelled_job_forgets_the_request():
     job_id = job_in("cancelled")
-    outcomes.retry(job_id)
+    transitions.retry(job_id)
     lease = claim_one()
-    assert leases.renew([lease]).cancel_requested == frozenset()
-    assert outcomes.release(lease) == Verdict.ACCEPTED
+    assert jobs_claim.renew([lease]).cancel_requested == frozenset()
+    assert consumer.release(lease) == Verdict.ACCEPTED
     assert row(job_id).state == "ready"
 
 
 def test_a_second_cancel_request_keeps_the_time_of_the_first():
     job_id = job_in("running")
-    outcomes.cancel(job_id)
+    transitions.cancel(job_id)
     first = row(job_id).cancel_requested_at
-    assert outcomes.cancel(job_id).message == "cancellation requested"
+    assert transitions.cancel(job_id).message == "cancellation requested"
     assert row(job_id).cancel_requested_at == first
 
 
@@ -241,27 +245,27 @@ def test_a_running_job_hears_of_its_cancellation_at_the_next_heartbeat():
     """Cooperative first. Report 146."""
     job_id = new_job()
     lease = claim_one()
-    assert leases.renew([lease]).cancel_requested == frozenset()
-    outcomes.cancel(job_id)
-    reply = leases.renew([lease])
+    assert jobs_claim.renew([lease]).cancel_requested == frozenset()
+    transitions.cancel(job_id)
+    reply = jobs_claim.renew([lease])
     assert reply.renewed == reply.cancel_requested == {lease.key}
 
 
 def test_a_job_to_be_cancelled_whose_worker_died_is_not_started_again():
     job_id = new_job()
     claim_one()
-    outcomes.cancel(job_id)
+    transitions.cancel(job_id)
     expire(job_id)
-    assert leases.reclaim(worker="B") == []
-    assert [spent.state for spent in upkeep.exhaust()] == ["cancelled"]
+    assert jobs_claim.reclaim(worker="B") == []
+    assert [spent.state for spent in maintenance_expire.exhaust()] == ["cancelled"]
 
 
 def test_run_now_ends_a_wait_for_a_retry_too_and_keeps_the_used_attempts():
     """Also for a job that waits in backoff. Report 115."""
     job_id = new_job()
-    outcomes.fail(claim_one(), ValueError(), delay=timedelta(hours=1))
-    assert leases.claim(worker="B") == []
-    assert outcomes.run_now(job_id).accepted
+    consumer.fail(claim_one(), ValueError(), delay=timedelta(hours=1))
+    assert jobs_claim.claim(worker="B") == []
+    assert transitions.run_now(job_id).accepted
     lease = claim_one("B")
     assert (lease.generation, lease.attempt) == (2, 2)
 
@@ -281,13 +285,13 @@ def end_as(state, job_id):
     if state == "exhausted":
         claim_one()
         expire(job_id)
-        upkeep.exhaust()
+        maintenance_expire.exhaust()
     elif state == "cancelled":
-        outcomes.cancel(job_id)
+        transitions.cancel(job_id)
     elif state == "failed":
-        outcomes.fail(claim_one(), ValueError())
+        consumer.fail(claim_one(), ValueError())
     else:
-        outcomes.complete(claim_one())
+        consumer.complete(claim_one())
 
 
 @pytest.mark.parametrize("state", ["done", "failed", "cancelled", "exhausted"])
@@ -302,12 +306,12 @@ def test_the_end_of_a_job_frees_its_unique_key_and_a_retry_finds_it_taken(state)
     second = enqueue(KEYED)
     assert (second.existing, second.job_id == first.job_id) == (False, False)
 
-    reply = outcomes.retry(first.job_id)
+    reply = transitions.retry(first.job_id)
     assert (reply.accepted, reply.message) == (False, "another live job holds its unique key")
     assert row(first.job_id).state in FINISHED_STATES
 
-    outcomes.cancel(second.job_id)
-    assert outcomes.retry(first.job_id).accepted
+    transitions.cancel(second.job_id)
+    assert transitions.retry(first.job_id).accepted
     assert enqueue(KEYED).job_id == first.job_id
 
 
@@ -322,9 +326,9 @@ def test_a_live_job_holds_its_key_in_every_live_state(state):
     if state != "blocked":
         lease = claim_one()
     if state == "ready":
-        outcomes.release(lease)
+        consumer.release(lease)
     elif state == "scheduled":
-        outcomes.release(lease, delay=timedelta(hours=1))
+        consumer.release(lease, delay=timedelta(hours=1))
     assert row(first.job_id).state == state
     again = enqueue(KEYED)
     assert (again.job_id, again.state, again.existing) == (first.job_id, state, True)
@@ -335,7 +339,7 @@ def test_a_retry_refused_for_its_key_leaves_the_caller_s_transaction_usable():
     end_as("done", first.job_id)
     enqueue(KEYED)
     with transaction.atomic():
-        assert not outcomes.retry(first.job_id).accepted
+        assert not transitions.retry(first.job_id).accepted
         other = new_job()
     assert row(other).state == "ready"
 

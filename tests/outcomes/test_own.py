@@ -16,11 +16,11 @@ from django.db import DataError, IntegrityError, OperationalError, ProgrammingEr
 from django.db.transaction import TransactionManagementError, atomic
 
 from django_pgqueue import LeaseLost
-from django_pgqueue.context import JobContext
-from django_pgqueue.faults import is_conflict, is_outage
+from django_pgqueue.db.errors import is_conflict, is_outage
+from django_pgqueue.db.sessions import Sessions
+from django_pgqueue.jobs import store
+from django_pgqueue.jobs.context import JobContext
 from django_pgqueue.models import Rejection
-from django_pgqueue.outcomes import own
-from django_pgqueue.sessions import Sessions
 from testproject.shop.models import Order, Rendering
 from tests.context.holding import bad_line, context_of
 from tests.races.tools import InThread, claim_one, new_job, reclaimed, row, session, wait_until_blocked
@@ -254,7 +254,7 @@ def test_fence_is_rejected_if_job_is_reclaimed_after_raw_commit(contexts: list[J
 
 def test_lost_reply_to_the_row_lock_does_not_block_the_retry(contexts: list[JobContext]) -> None:
     contexts[0].holding.sessions = Sessions()
-    hold = own.hold
+    hold = store.hold
 
     def lose_reply(*args: Any) -> None:
         patched.side_effect = hold
@@ -266,7 +266,7 @@ def test_lost_reply_to_the_row_lock_does_not_block_the_retry(contexts: list[JobC
             os.dup2(unconnected.fileno(), descriptor)
         ask("SELECT 1")
 
-    with ExitStack() as cleanup, mock.patch.object(own, "hold", side_effect=lose_reply) as patched:
+    with ExitStack() as cleanup, mock.patch.object(store, "hold", side_effect=lose_reply) as patched:
         run(finish(contexts[0]))
     assert patched.call_count == 2
     assert ended(contexts[:1]) == [DONE]
@@ -331,7 +331,7 @@ def test_a_block_that_makes_the_server_forget_them_is_a_conflict_once_and_then_w
     contexts: list[JobContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its transaction is lost, and nothing of it happened."""
-    monkeypatch.setattr(own, "_forgetful", set())
+    monkeypatch.setattr(store, "_forgetful", set())
     forget = finish(contexts[1], inside="DEALLOCATE ALL")
 
     def lose() -> bool:

@@ -4,9 +4,12 @@ from datetime import timedelta
 
 import pytest
 
-from django_pgqueue import leases, outcomes, upkeep
+from django_pgqueue import consumer
+from django_pgqueue.constants import Verdict
+from django_pgqueue.jobs import claim
+from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job
-from django_pgqueue.states import Verdict
+from django_pgqueue.operations import transitions
 from tests.races.tools import (
     claim_one,
     expire,
@@ -18,31 +21,31 @@ SECOND = timedelta(seconds=1)
 
 
 def complete(lease):
-    return outcomes.complete(lease, "result")
+    return consumer.complete(lease, "result")
 
 
 def fail(lease):
-    return outcomes.fail(lease, ValueError("wrong"))
+    return consumer.fail(lease, ValueError("wrong"))
 
 
 def fail_and_retry(lease):
-    return outcomes.fail(lease, ValueError("wrong"), delay=SECOND)
+    return consumer.fail(lease, ValueError("wrong"), delay=SECOND)
 
 
 def retry_at_once(lease):
-    return outcomes.fail(lease, ValueError("wrong"), delay=timedelta(0))
+    return consumer.fail(lease, ValueError("wrong"), delay=timedelta(0))
 
 
 def release(lease):
-    return outcomes.release(lease)
+    return consumer.release(lease)
 
 
 def snooze(lease):
-    return outcomes.release(lease, delay=SECOND)
+    return consumer.release(lease, delay=SECOND)
 
 
 def renew(lease):
-    reply = leases.renew([lease])
+    reply = claim.renew([lease])
     if reply.renewed:
         return Verdict.ACCEPTED
     (refused,) = reply.lost
@@ -57,7 +60,7 @@ def spend(lease):
     """Let the lease of a last attempt run out and the job end of it."""
     Job.objects.filter(pk=lease.job_id).update(max_attempts=lease.attempt)
     expire(lease.job_id)
-    (spent,) = upkeep.exhaust()
+    (spent,) = maintenance_expire.exhaust()
     return spent
 
 
@@ -106,12 +109,12 @@ MOVES = {
         "running",
     ),
     "done and retried by an operator": (
-        lambda lease: (complete(lease), outcomes.retry(lease.job_id)),
+        lambda lease: (complete(lease), transitions.retry(lease.job_id)),
         "not_running",
         "ready",
     ),
     "done, retried by an operator and claimed": (
-        lambda lease: (complete(lease), outcomes.retry(lease.job_id), claim_one("B")),
+        lambda lease: (complete(lease), transitions.retry(lease.job_id), claim_one("B")),
         "superseded",
         "running",
     ),

@@ -3,10 +3,9 @@
 import pytest
 from django.db import connection
 
-from django_pgqueue import leases
+from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.models import Limit
-from django_pgqueue.policies.limits import admit, blocked_keys, write_rules
-from django_pgqueue.sql.admitting import ADMIT, WITH_ROOM, WRITE_RULES
+from django_pgqueue.policies.limits import ADMIT, WITH_ROOM, WRITE_RULES, admit, blocked_keys, write_rules
 from tests.plans.explaining import Plan, explain
 
 BLOCKED, KEYS, READY = 1_000_000, 1000, 200
@@ -42,9 +41,9 @@ def test_a_million_blocked_jobs_of_one_key_slow_nobody_down() -> None:
     with connection.cursor() as cursor:
         cursor.execute(FILL)
     for kept in (False, True):
-        claim = explain(lambda: leases.claim(worker="A", queues=["default"]), using="default", kept=kept)
+        claim = explain(lambda: jobs_claim.claim(worker="A", queues=["default"]), using="default", kept=kept)
         assert claim.buffers <= 40, claim
-    assert explain(lambda: leases.ready_queues(using="default"), using="default").buffers <= 12
+    assert explain(lambda: jobs_claim.ready_queues(using="default"), using="default").buffers <= 12
 
     keys = blocked_keys(limit=500, using="default")
     assert keys[0] == "crowded"

@@ -3,7 +3,7 @@
 import pytest
 from django.db import connection, transaction
 
-from django_pgqueue import leases
+from django_pgqueue.jobs import claim
 from tests.articles.test_walkthrough import ARTICLES_CLAIM
 from tests.plans.explaining import explain
 
@@ -37,8 +37,8 @@ def test_the_combined_claim_walks_the_history_and_the_separate_ones_do_not():
         run(HISTORY)
         run(ARTICLES_INDEX)
         combined = explain(lambda: run(ARTICLES_CLAIM), using="default")
-        ready = explain(lambda: leases.claim(worker="w", queues=["default"]), using="default")
-        expired = explain(lambda: leases.reclaim(worker="w"), using="default")
+        ready = explain(lambda: claim.claim(worker="w", queues=["default"]), using="default")
+        expired = explain(lambda: claim.reclaim(worker="w"), using="default")
         transaction.set_rollback(True)
 
     assert combined.rows == ready.rows == 1

@@ -10,10 +10,9 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import chain, group, task
-from django_pgqueue.outcomes import Ending
-from django_pgqueue.outcomes.dependents import doom, release
+from django_pgqueue.jobs.outcomes import Ending
 from django_pgqueue.policies.schedules import Fire
-from django_pgqueue.sql.flowing import WAITING
+from django_pgqueue.policies.workflows import WAITING, doom, release
 from tests.plans.explaining import explain
 from tests.property.hands import Hands
 

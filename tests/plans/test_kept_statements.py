@@ -7,8 +7,8 @@ import psycopg
 import pytest
 from django.db import connection, transaction
 
-from django_pgqueue import leases, outcomes
-from django_pgqueue.connections import keep_statements
+from django_pgqueue.db.connections import keep_statements
+from django_pgqueue.jobs import claim, finish, outcomes
 from django_pgqueue.models import Job
 from tests.plans.explaining import explain
 from tests.races.tools import new_job, new_jobs
@@ -55,12 +55,10 @@ def ask(statement):
 
 def a_round(limit):
     """Do what a cycle of the loop does, with a reclaim; return the leases."""
-    taken = leases.reclaim(worker="w", limit=limit) + leases.claim(
-        worker="w", queues=["default"], limit=limit
-    )
+    taken = claim.reclaim(worker="w", limit=limit) + claim.claim(worker="w", queues=["default"], limit=limit)
     with transaction.atomic():
-        outcomes.end([outcomes.Ending.done(lease) for lease in taken], using="default")
-        outcomes.end([outcomes.Ending.done(lease, "1") for lease in taken], using="default")
+        finish.end([outcomes.Ending.done(lease) for lease in taken], using="default")
+        finish.end([outcomes.Ending.done(lease, "1") for lease in taken], using="default")
     return taken
 
 
@@ -98,12 +96,12 @@ def test_many_claims_are_not_compared_each_with_each(work):
         cursor.execute("UPDATE django_pgqueue_job SET state = 'done', lease_until = NULL")
         cursor.execute("ANALYZE django_pgqueue_job")
     new_jobs(300)
-    claimed = leases.claim(worker="w", limit=300)
+    claimed = claim.claim(worker="w", limit=300)
     endings = [outcomes.Ending.done(lease) for lease in claimed]
     works = {
-        "end plainly": lambda: outcomes.end(endings, using="default"),
-        "end": lambda: outcomes.end([outcomes.Ending.released(claimed[0]), *endings[1:]], using="default"),
-        "renew": lambda: leases.push(claimed, using="default"),
+        "end plainly": lambda: finish.end(endings, using="default"),
+        "end": lambda: finish.end([outcomes.Ending.released(claimed[0]), *endings[1:]], using="default"),
+        "renew": lambda: claim.push(claimed, using="default"),
     }
     plan = explain(works[work], using="default", kept=True)
     assert plan.rows == 300
@@ -114,7 +112,7 @@ def test_a_claim_is_planned_once_and_for_good():
     assert keep_statements("default")
     for number in range(8):
         new_job()
-        assert len(leases.claim(worker="w", queues=["default"], limit=number + 1)) == 1
+        assert len(claim.claim(worker="w", queues=["default"], limit=number + 1)) == 1
     assert ask(KEPT) == (8, 0)
 
 
@@ -123,7 +121,7 @@ def test_behind_a_pooler_nothing_is_kept():
     with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
         assert not keep_statements("default")
     new_job()
-    assert len(leases.claim(worker="w")) == 1
+    assert len(claim.claim(worker="w")) == 1
     assert ask("SELECT count(*) FROM pg_prepared_statements") == (0,)
     assert ask("SELECT current_setting('enable_seqscan')") == ("on",)
 
@@ -133,13 +131,13 @@ def test_a_lease_has_the_same_fields_either_way(settings, use_tz):
     settings.USE_TZ = use_tz
     job_id = new_job(payload={"args": ["é"], "kwargs": {}}, queue="q", priority=7)
     with transaction.atomic():
-        (plain,) = leases.claim(worker="w")
+        (plain,) = claim.claim(worker="w")
         transaction.set_rollback(True)
     connection.close()
     assert keep_statements("default")
     with transaction.atomic():
-        (kept,) = leases.claim(worker="w")
-        (found,) = leases.orphans(worker="w", known=(), lease=timedelta(seconds=30), using="default")
+        (kept,) = claim.claim(worker="w")
+        (found,) = claim.orphans(worker="w", known=(), lease=timedelta(seconds=30), using="default")
     assert (kept.job_id, kept.queue, kept.priority, kept.worker_ids) == (job_id, "q", 7, ["w"])
     assert plain.waited is not None and kept.waited is not None and kept.waited > plain.waited
     moving = {"started": None, "claimed": 0, "waited": 0.0}

@@ -20,24 +20,25 @@ import pytest
 from django.core.management import call_command
 from django.db import connection, connections
 
-from django_pgqueue import leases, outcomes, upkeep, verdicts
-from django_pgqueue.bounds import LEASE
 from django_pgqueue.conf import Options
-from django_pgqueue.enqueueing import Request, enqueue
-from django_pgqueue.grace import Grace
-from django_pgqueue.lease import columns, left_alone, microseconds
+from django_pgqueue.constants import LEASE
+from django_pgqueue.jobs import claim, finish, outcomes, rejections, store
+from django_pgqueue.jobs.claim import RECLAIMABLE, Grace
+from django_pgqueue.jobs.enqueue import Request, enqueue
+from django_pgqueue.jobs.lease import columns, left_alone, microseconds
+from django_pgqueue.jobs.progress import Progress, write
+from django_pgqueue.jobs.store import END_HELD
+from django_pgqueue.maintenance import expire as maintenance_expire
+from django_pgqueue.maintenance import prune
+from django_pgqueue.maintenance.expire import SPENT, expire
+from django_pgqueue.maintenance.promote import next_due, promote
+from django_pgqueue.maintenance.prune import rules_of
 from django_pgqueue.models import Event, Job, Queue
-from django_pgqueue.outcomes import own
-from django_pgqueue.outcomes.operators import RETRYING, cancelling, operate
-from django_pgqueue.payloads import ErrorText
+from django_pgqueue.operations import transitions
+from django_pgqueue.operations.transitions import RETRYING, cancelling, operate
 from django_pgqueue.policies import queues
-from django_pgqueue.progress import Progress, write
-from django_pgqueue.retention import rules_of
-from django_pgqueue.sql.cancelling import CANCELLATIONS
-from django_pgqueue.sql.claiming import RECLAIMABLE
-from django_pgqueue.sql.ending import END_HELD
-from django_pgqueue.sql.upkeep import SPENT
-from django_pgqueue.upkeep import expire, next_due, promote
+from django_pgqueue.serialization import ErrorText
+from django_pgqueue.worker.listener import CANCELLATIONS
 from tests.plans.explaining import explain
 from tests.worker.held import lease_of
 
@@ -82,11 +83,9 @@ def big_table(django_db_setup, django_db_blocker):
             cursor.execute(FILL)
             cursor.execute("VACUUM (ANALYZE) django_pgqueue_job")
         for number in range(RUNNING // 100):  # as workers do, and each of them beats twice
-            batch = leases.claim(
-                worker=f"worker-{number % 20}", limit=100, lease=timedelta(days=1), using=BIG
-            )
-            leases.push(batch, using=BIG)
-            leases.push(batch, using=BIG)
+            batch = claim.claim(worker=f"worker-{number % 20}", limit=100, lease=timedelta(days=1), using=BIG)
+            claim.push(batch, using=BIG)
+            claim.push(batch, using=BIG)
         with connections[BIG].cursor() as cursor:
             cursor.execute("VACUUM (ANALYZE) django_pgqueue_job")
     yield
@@ -160,7 +159,7 @@ def test_a_claim_walks_down_the_index_of_ready_jobs_and_no_further_than_it_takes
     limit, queues, budget, kept, measured
 ):
     """300k done, 200k scheduled and 20k running jobs cost it nothing. Report 70."""
-    plan = plan_of(lambda: leases.claim(worker="w", queues=queues, limit=limit, using=BIG), kept=kept)
+    plan = plan_of(lambda: claim.claim(worker="w", queues=queues, limit=limit, using=BIG), kept=kept)
     measured[f"claim {limit} of {queues}"] = plan.buffers
     assert plan.rows == limit
     assert plan.buffers <= budget, plan
@@ -172,7 +171,7 @@ def test_a_claim_walks_down_the_index_of_ready_jobs_and_no_further_than_it_takes
 def test_a_claim_after_a_position_asks_the_index_for_queue_and_position(kept, measured):
     """The hint is an index condition, so what lies before the position is not walked. Report 74."""
     after = {"default": (-30, 400_000)}
-    plan = plan_of(lambda: leases.claim(worker="w", queues=["default"], after=after, using=BIG), kept=kept)
+    plan = plan_of(lambda: claim.claim(worker="w", queues=["default"], after=after, using=BIG), kept=kept)
     measured["claim 1 after a position"] = plan.buffers
     assert plan.rows == 1
     assert plan.buffers <= 30, plan
@@ -182,7 +181,7 @@ def test_a_claim_after_a_position_asks_the_index_for_queue_and_position(kept, me
 @ways
 def test_claim_that_skips_a_task_does_not_sort_the_queue(kept):
     plan = plan_of(
-        lambda: leases.claim(worker="w", queues=["default"], skip_tasks=["x"], using=BIG), kept=kept
+        lambda: claim.claim(worker="w", queues=["default"], skip_tasks=["x"], using=BIG), kept=kept
     )
     assert plan.rows == 1
     assert plan.buffers <= 30, plan
@@ -192,14 +191,14 @@ def test_claim_that_skips_a_task_does_not_sort_the_queue(kept):
 def test_an_idle_claim_costs_a_few_buffers_per_queue(kept, measured):
     """Report 140."""
     queues = [f"empty-{number}" for number in range(10)]
-    plan = plan_of(lambda: leases.claim(worker="w", queues=queues, limit=50, using=BIG), kept=kept)
+    plan = plan_of(lambda: claim.claim(worker="w", queues=queues, limit=50, using=BIG), kept=kept)
     measured["idle claim of 10 queues"] = plan.buffers
     assert plan.buffers <= 40, plan
 
 
 def test_the_names_of_all_queues_come_from_a_loose_index_scan(measured):
     """No DISTINCT over 200k ready jobs. Report 75."""
-    plan = plan_of(lambda: leases.ready_queues(using=BIG))
+    plan = plan_of(lambda: claim.ready_queues(using=BIG))
     measured["ready_queues, 3 queues"] = plan.buffers
     assert plan.rows == 3
     assert plan.buffers <= 24, plan
@@ -257,7 +256,7 @@ ENDINGS = {
 def test_an_ending_finds_its_rows_by_primary_key(ending, count, budget, wait, kept, measured):
     """Constant work per completion; 20k running jobs cost it nothing. Report 76."""
     batch = [ENDINGS[ending](lease) for lease in held(count)]
-    plan = plan_of(lambda: outcomes.end(batch, using=BIG, wait=wait), kept=kept)
+    plan = plan_of(lambda: finish.end(batch, using=BIG, wait=wait), kept=kept)
     measured[f"{ending} {count}"] = plan.buffers
     assert plan.rows == count
     assert plan.buffers <= budget * descents(), plan
@@ -270,7 +269,7 @@ def test_an_ending_finds_its_rows_by_primary_key(ending, count, budget, wait, ke
 @pytest.mark.parametrize("strict", [False, True], ids=["token", "strict"])
 def test_a_heartbeat_finds_its_rows_by_primary_key(count, budget, strict, measured):
     batch = held(count, strict=strict)
-    plan = plan_of(lambda: leases.push(batch, using=BIG))
+    plan = plan_of(lambda: claim.push(batch, using=BIG))
     measured[f"renew {count}"] = plan.buffers
     assert plan.rows == count
     assert plan.buffers <= budget * descents(), plan
@@ -294,7 +293,7 @@ def test_a_look_for_cancellations_finds_its_rows_by_primary_key(measured):
 
 def test_a_fence_finds_its_row_by_primary_key(measured):
     (lease,) = held(1)
-    plan = plan_of(lambda: own.hold_plainly(lease, using=BIG))
+    plan = plan_of(lambda: store.hold_plainly(lease, using=BIG))
     measured["hold"] = plan.buffers
     assert plan.rows == 1
     assert plan.buffers <= 10 * descents(), plan
@@ -308,7 +307,7 @@ def test_a_job_that_ends_itself_finds_its_row_by_primary_key(measured):
     def end() -> None:
         given = {"id": lease.job_id, "generation": lease.generation, "claimed": lease.claimed, "result": None}
         with connections[BIG].cursor() as cursor:
-            cursor.execute(END_HELD, {**given, "transaction_id": own.get_transaction_id(connections[BIG])})
+            cursor.execute(END_HELD, {**given, "transaction_id": store.get_transaction_id(connections[BIG])})
 
     plan = plan_of(end)
     measured["end itself"] = plan.buffers
@@ -368,16 +367,14 @@ def test_a_page_of_events_is_read_and_deleted_by_the_primary_key(measured):
         )
         cursor.execute("SELECT min(id) - 1 FROM django_pgqueue_event")
         (before,) = cursor.fetchone()
-    old = upkeep.PruneRecords(records=Event, using=BIG, keep=14 * 24 * HOUR, page=1000)
+    old = prune.PruneRecords(records=Event, using=BIG, keep=14 * 24 * HOUR, page=1000)
     plan = plan_of(old.run_once)
     measured["prune 1000 events"] = plan.buffers
     assert plan.rows == 1
     assert plan.buffers <= 6000, plan
     assert plan.indexes == {"django_pgqueue_event_pkey"}
     assert not plan.scans_the_table
-    young = upkeep.PruneRecords(
-        records=Event, using=BIG, keep=14 * 24 * HOUR, page=1000, after=before + 30000
-    )
+    young = prune.PruneRecords(records=Event, using=BIG, keep=14 * 24 * HOUR, page=1000, after=before + 30000)
     plan = plan_of(young.run_once)
     measured["prune of kept events"] = plan.buffers
     assert plan.buffers <= 60, plan
@@ -395,7 +392,7 @@ def test_a_page_of_kept_jobs_costs_the_same_wherever_the_walk_is_and_however_muc
     """Rules of queues and backends included. Reports 71, 72."""
     options = Options(keep_done={"emails": HOUR, "*": 24 * HOUR})
     for after in (0, DONE // 2, DONE + RUNNING + READY):  # done, done, scheduled
-        chore = upkeep.Prune(using=BIG, rules=rules_of(options), page=1000)
+        chore = prune.Prune(using=BIG, rules=rules_of(options), page=1000)
         chore.after, chore.is_walking = after, True
         plan = plan_of(chore.run_once)
         measured[f"prune, a page of kept jobs after {after}"] = plan.buffers
@@ -411,7 +408,7 @@ def test_pruning_reads_no_more_than_what_it_deletes(measured):
             "UPDATE django_pgqueue_job SET finished_at = finished_at - interval '2 days' WHERE id < %s",
             [first + 1000],
         )
-    plan = plan_of(upkeep.Prune(using=BIG, rules=rules_of(Options()), page=1000).run_once)
+    plan = plan_of(prune.Prune(using=BIG, rules=rules_of(Options()), page=1000).run_once)
     measured["prune 1000 jobs"] = plan.buffers
     assert plan.buffers <= 12_000, plan
     assert "django_pgqueue_job_pkey" in plan.indexes
@@ -420,7 +417,7 @@ def test_pruning_reads_no_more_than_what_it_deletes(measured):
 
 def test_progress_is_written_to_the_rows_given_alone(measured):
     """The first word makes a row longer: within one transaction most go to another page, and into all indexes."""
-    batch = leases.claim(worker="w", limit=50, using=BIG)
+    batch = claim.claim(worker="w", limit=50, using=BIG)
     plan = plan_of(lambda: write([(lease, Progress(0.5, "rows read")) for lease in batch], using=BIG))
     measured["progress 50"] = plan.buffers
     assert plan.rows == 50
@@ -429,16 +426,16 @@ def test_progress_is_written_to_the_rows_given_alone(measured):
 
 
 PROBES = {
-    "reclaim": lambda: leases.reclaim(worker="w", limit=10, using=BIG),
-    "reclaim of queues": lambda: leases.reclaim(
+    "reclaim": lambda: claim.reclaim(worker="w", limit=10, using=BIG),
+    "reclaim of queues": lambda: claim.reclaim(
         worker="w", queues=["rare"], excluded=["x"], limit=10, using=BIG
     ),
     "reclaimable": lambda: Grace(RECLAIMABLE, using=BIG).over(
         {"queues": None, "excluded": [], "limit": 10, **left_alone(())}
     ),
-    "exhaust": lambda: upkeep.exhaust(using=BIG),
+    "exhaust": lambda: maintenance_expire.exhaust(using=BIG),
     "spent": lambda: Grace(SPENT, using=BIG).over({"limit": 500, **left_alone(())}),
-    "orphans": lambda: leases.orphans(worker="worker-x", known=(), lease=LEASE.default, using=BIG),
+    "orphans": lambda: claim.orphans(worker="worker-x", known=(), lease=LEASE.default, using=BIG),
 }
 
 
@@ -456,7 +453,7 @@ def test_a_probe_for_expired_jobs_reads_the_running_set_only(probe, kept, measur
 
 def test_what_refused_writes_look_at_is_found_by_primary_key(measured):
     batch = held(50)
-    plan = plan_of(lambda: verdicts.sort_out(batch, "complete", using=BIG))
+    plan = plan_of(lambda: rejections.sort_out(batch, "complete", using=BIG))
     measured["observe 50"] = plan.buffers
     assert plan.buffers <= 400, plan
     assert "django_pgqueue_job_pkey" in plan.indexes
@@ -474,7 +471,7 @@ def test_an_enqueue_touches_a_handful_of_buffers(measured):
     assert not plan.scans_the_table
 
 
-@pytest.mark.parametrize("operation", [outcomes.cancel, outcomes.run_now], ids=["cancel", "run_now"])
+@pytest.mark.parametrize("operation", [transitions.cancel, transitions.run_now], ids=["cancel", "run_now"])
 def test_an_operator_s_change_is_one_row_by_primary_key(operation, measured):
     job_id = DONE + RUNNING + READY + 100
     plan = plan_of(lambda: operation(job_id, using=BIG))
@@ -532,7 +529,7 @@ def test_heartbeats_write_no_index():
         cursor.execute(look)
         before = cursor.fetchone()
         for _ in range(4):
-            assert len(leases.push(batch, using=BIG).renewed) == 500
+            assert len(claim.push(batch, using=BIG).renewed) == 500
         cursor.execute(look)
         updated, hot = (after - first for after, first in zip(cursor.fetchone(), before, strict=True))
     assert updated == 2000
@@ -548,12 +545,12 @@ def test_a_claim_under_an_old_snapshot_stays_cheap_with_the_position_hint(measur
         dump.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         dump.execute("SELECT count(*) FROM django_pgqueue_failure")
         for _ in range(50):
-            batch = leases.claim(worker="w", queues=["emails"], limit=100, using=BIG)
-            outcomes.end([outcomes.Ending.done(lease) for lease in batch], using=BIG)
+            batch = claim.claim(worker="w", queues=["emails"], limit=100, using=BIG)
+            finish.end([outcomes.Ending.done(lease) for lease in batch], using=BIG)
         position = max(lease.position for lease in batch)
-        plain = plan_of(lambda: leases.claim(worker="w", queues=["emails"], using=BIG))
+        plain = plan_of(lambda: claim.claim(worker="w", queues=["emails"], using=BIG))
         hinted = plan_of(
-            lambda: leases.claim(worker="w", queues=["emails"], after={"emails": position}, using=BIG)
+            lambda: claim.claim(worker="w", queues=["emails"], after={"emails": position}, using=BIG)
         )
     measured["old snapshot, plain"] = plain.buffers
     measured["old snapshot, hint"] = hinted.buffers

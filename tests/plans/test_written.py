@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import pytest
 
-from django_pgqueue import leases, outcomes
-from django_pgqueue.enqueueing import Request, enqueue
+from django_pgqueue.jobs import claim, finish, outcomes
+from django_pgqueue.jobs.enqueue import Request, enqueue
 from tests.plans.explaining import Plan, explain
 
 ARGUMENTS = 600  # bytes, more than all else that is written
@@ -31,11 +31,11 @@ def written_by_one() -> dict[str, int]:
     one = Request(task="t", payload=payload, queue="default", priority=0, max_attempts=5, backend="default")
     enqueue(one, hint=False, using="default")
     plans: dict[str, Plan] = {
-        "claim": explain(lambda: leases.claim(worker="w", queues=["default"]), using="default")
+        "claim": explain(lambda: claim.claim(worker="w", queues=["default"]), using="default")
     }
-    held = leases.claim(worker="w", queues=["default"])
-    plans["renew"] = explain(lambda: leases.push(held, using="default"), using="default")
+    held = claim.claim(worker="w", queues=["default"])
+    plans["renew"] = explain(lambda: claim.push(held, using="default"), using="default")
     ending = [outcomes.Ending.done(lease) for lease in held]
-    plans["end"] = explain(lambda: outcomes.end(ending, using="default"), using="default")
+    plans["end"] = explain(lambda: finish.end(ending, using="default"), using="default")
     assert {name: plan.rows for name, plan in plans.items()} == dict.fromkeys(plans, 1)
     return {name: plan.wal_bytes for name, plan in plans.items()}

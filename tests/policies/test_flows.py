@@ -9,12 +9,17 @@ from typing import Any
 import pytest
 from django.db import connection, transaction
 
-from django_pgqueue import JobContext, Snooze, chain, consumer, group, operations, outcomes, task, upkeep
+from django_pgqueue import JobContext, Snooze, chain, consumer, group, operations, task
+from django_pgqueue.constants import Kind, State, Verdict
 from django_pgqueue.exceptions import PrerequisiteFailed
+from django_pgqueue.jobs import finish, outcomes
+from django_pgqueue.maintenance import expire as maintenance_expire
+from django_pgqueue.maintenance import promote
+from django_pgqueue.maintenance import prune as maintenance_prune
+from django_pgqueue.maintenance.prune import Rule
 from django_pgqueue.models import Failure, Job, Prerequisite
-from django_pgqueue.outcomes.dependents import follow, release
-from django_pgqueue.retention import Rule
-from django_pgqueue.states import Kind, State, Verdict
+from django_pgqueue.policies import workflows
+from django_pgqueue.policies.workflows import follow, release
 from testproject.lab.waiting import until
 from tests.races.tools import claim_one, expire, new_job, row, session
 from tests.worker.batches import run_worker
@@ -72,7 +77,7 @@ def states() -> list[str]:
 
 
 def sweep() -> int:
-    return upkeep.SweepFlows(using="default").run_once()
+    return workflows.SweepFlows(using="default").run_once()
 
 
 def test_a_chain_runs_in_order_and_each_step_has_the_result_before() -> None:
@@ -147,7 +152,7 @@ def test_a_step_retried_by_itself_waits_for_what_is_not_done_and_is_cancelled_ag
 def test_a_batch_leaves_no_step_waiting_that_somebody_had_locked_when_it_was_to_be_cancelled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("django_pgqueue.worker.loop.following.follow", lambda lost, using: [])
+    monkeypatch.setattr("django_pgqueue.policies.workflows.follow", lambda lost, using: [])
     chain(fail.s(), add.s(1), add.s(2)).enqueue()
     run_worker()
     assert states() == ["failed", "cancelled", "cancelled"]
@@ -175,12 +180,12 @@ def test_whatever_ends_a_step_decides_on_those_that_wait(how: str) -> None:
         case "delete":
             operations.delete(first)
         case "expire":
-            until(lambda: upkeep.expire() == 1, "it has expired", within=timedelta(seconds=10))
+            until(lambda: maintenance_expire.expire() == 1, "it has expired", within=timedelta(seconds=10))
         case "exhaust":
             claim_one()
             Job.objects.filter(pk=job_id).update(max_attempts=1)
             expire(job_id)
-            assert upkeep.Exhaust(using="default").run_once() == 1
+            assert maintenance_expire.Exhaust(using="default").run_once() == 1
         case "consumer":
             assert consumer.fail(claim_one(), ValueError("no")) == Verdict.ACCEPTED
         case "take away":
@@ -240,7 +245,7 @@ def row_time() -> Any:
 def test_a_step_whose_time_comes_before_what_it_needs_waits_on() -> None:
     chain(add.s(1), add.using(run_after=row_time() + HOUR).s(2)).enqueue()
     Job.objects.filter(state="scheduled").update(run_after=row_time())
-    assert upkeep.promote() == 1
+    assert promote.promote() == 1
     assert states() == ["ready", "blocked"]
     run_worker()
     assert states() == ["done", "done"]
@@ -376,7 +381,7 @@ def prune(keep_failed: timedelta = timedelta(days=1)) -> None:
     )
     keep = {"done": timedelta(days=1), "failed": keep_failed, "cancelled": timedelta(days=1)}
     rules = [Rule("", "*", state, age) for state, age in keep.items()]
-    upkeep.Prune(using="default", rules=rules).run_once()
+    maintenance_prune.Prune(using="default", rules=rules).run_once()
 
 
 def test_results_that_are_gone_are_an_error_and_not_a_none() -> None:
@@ -395,7 +400,7 @@ def test_of_many_children_so_many_are_released_in_one_look_and_the_others_in_the
     chain(add.s(1), group(add.s(n) for n in range(12))).enqueue()
     lease = claim_one()
     with transaction.atomic():
-        outcomes.end([outcomes.Ending.done(lease)], using="default")
+        finish.end([outcomes.Ending.done(lease)], using="default")
         look = release([lease.job_id], limit=5, using="default")
         assert (len(look.ready), len(look.again)) == (5, 7)
     look = release(children=look.again, limit=5, using="default")
@@ -409,5 +414,5 @@ def test_nothing_waits_for_a_job_of_a_plain_task(django_assert_num_queries: Call
     lease = claim_one()
     assert lease.has_dependents is None
     with django_assert_num_queries(3), transaction.atomic():
-        outcomes.end([outcomes.Ending.done(lease)], using="default")
+        finish.end([outcomes.Ending.done(lease)], using="default")
     assert states() == [State.DONE]

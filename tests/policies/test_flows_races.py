@@ -9,10 +9,10 @@ import pytest
 from django.db import connection, connections, transaction
 
 from django_pgqueue import chain, consumer, group, operations
+from django_pgqueue.constants import Verdict
 from django_pgqueue.models import Failure, Job
-from django_pgqueue.outcomes.dependents import doom, follow
-from django_pgqueue.sql import flowing
-from django_pgqueue.states import Verdict
+from django_pgqueue.policies import workflows
+from django_pgqueue.policies.workflows import doom, follow
 from tests.races.tools import claim_one, session
 from tests.worker.batches import run_worker
 
@@ -105,7 +105,7 @@ def test_many_that_are_cancelled_are_not_compared_with_each_other() -> None:
         Job.objects.filter(pk=int(first.id)).update(state="failed")
         with connection.cursor() as cursor:
             given = {"ids": [int(first.id)], "limit": 5000}
-            cursor.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {flowing.DOOM}", given)
+            cursor.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {workflows.DOOM}", given)
             plan = cursor.fetchone()[0][0]["Plan"]
         assert doom([int(first.id)], using="default") == []
         return int(plan["Shared Hit Blocks"])

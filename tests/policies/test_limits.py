@@ -9,13 +9,17 @@ import pytest
 from django.db import connection, transaction
 from django.db.models import F
 
-from django_pgqueue import hints, leases, operations, outcomes, task, upkeep
-from django_pgqueue.lease import Lease
-from django_pgqueue.limiting import Limit as Shared
-from django_pgqueue.limiting import Rate
+from django_pgqueue import consumer, operations, task
+from django_pgqueue.constants import State
+from django_pgqueue.db import notify
+from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.lease import Lease
+from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job, Limit
+from django_pgqueue.operations import transitions
 from django_pgqueue.policies.limits import Admission, PruneLimits, Sweep, admit, write_rules
-from django_pgqueue.states import State
+from django_pgqueue.tasks.limits import Limit as Shared
+from django_pgqueue.tasks.limits import Rate
 from tests.races.tools import claim_one, expire, new_job, session
 from tests.worker.batches import run_worker
 
@@ -110,17 +114,17 @@ def test_as_many_become_ready_as_there_are_places_the_best_first():
 @pytest.mark.parametrize(
     ("end", "frees"),
     [
-        (lambda lease: outcomes.complete(lease), True),
+        (lambda lease: consumer.complete(lease), True),
         (
-            lambda lease: outcomes.fail(lease, ValueError(), delay=HOUR),
+            lambda lease: consumer.fail(lease, ValueError(), delay=HOUR),
             True,
         ),  # it backs off, and holds no place
         (
-            lambda lease: outcomes.fail(lease, ValueError(), delay=timedelta(0)),
+            lambda lease: consumer.fail(lease, ValueError(), delay=timedelta(0)),
             True,
         ),  # it needs another admission
-        (lambda lease: outcomes.release(lease), False),  # it was never begun
-        (lambda lease: outcomes.release(lease, delay=HOUR), True),
+        (lambda lease: consumer.release(lease), False),  # it was never begun
+        (lambda lease: consumer.release(lease, delay=HOUR), True),
     ],
 )
 def test_a_place_is_free_once_its_job_is_not_in_hand_any_more(end, frees: bool):
@@ -239,7 +243,7 @@ def test_a_hundred_a_minute_are_six_thousand_in_an_hour():
     started = len(ask("key").jobs)
     assert started == 100
     for _ in range(60):
-        leases.claim(worker="A", limit=100)  # or the burst waits as ready
+        claim.claim(worker="A", limit=100)  # or the burst waits as ready
         later(MINUTE)
         started += len(ask("key", rules=False).jobs)
     assert started == 100 + 6000
@@ -306,7 +310,7 @@ def test_rules_that_nobody_needs_are_deleted_and_others_stay():
 def test_a_clock_that_was_set_back_holds_no_rate_up_until_it_is_where_it_was():
     block(2, rate=1 / 60, burst=1)
     assert len(ask("key").jobs) == 1
-    leases.claim(worker="A")
+    claim.claim(worker="A")
     later(-2 * HOUR)
     PruneLimits(using="default").run_once()
     later(MINUTE)
@@ -387,22 +391,22 @@ def test_a_lease_knows_its_limit():
     block(concurrency=1)
     ask("key")
     lease: Lease
-    (lease,) = leases.claim(worker="A", limit=5)
+    (lease,) = claim.claim(worker="A", limit=5)
     assert lease.limit_key == "key"
 
 
 def test_an_operation_that_frees_a_place_says_whose_it_was(monkeypatch):
     """Workers ask that key then, and need not wait for their sweep."""
     sent: list[str] = []
-    monkeypatch.setattr(hints, "_send", lambda channel, connection: sent.append(channel))
-    monkeypatch.setattr(hints, "QUIET_SECONDS", 0.0)
+    monkeypatch.setattr(notify, "_send", lambda channel, connection: sent.append(channel))
+    monkeypatch.setattr(notify, "QUIET_SECONDS", 0.0)
     (job, _) = block(2, "it's", concurrency=1)
     ask("it's")
-    outcomes.cancel(job)
+    transitions.cancel(job)
     assert sent == ["django_pgqueue_blocked, 'it''s'"]
     ask("it's")
     sent.clear()
-    outcomes.complete(claim_one())  # by a consumer of one's own: no exchange of a worker follows
+    consumer.complete(claim_one())  # by a consumer of one's own: no exchange of a worker follows
     assert sent == ["django_pgqueue_blocked, 'it''s'"]
 
 
@@ -412,6 +416,6 @@ def test_the_last_attempt_of_a_lost_worker_frees_its_place():
     claim_one()
     expire(job)
     freed: list[str] = []
-    assert upkeep.Exhaust(using="default", freed=freed.extend).run_once() == 1
+    assert maintenance_expire.Exhaust(using="default", freed=freed.extend).run_once() == 1
     assert freed == ["key"]
     assert len(ask("key").jobs) == 1

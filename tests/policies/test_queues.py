@@ -10,7 +10,7 @@ import pytest
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue import consumer, operations, outcomes
+from django_pgqueue import consumer, operations
 from django_pgqueue.models import Job, Queue
 from django_pgqueue.policies.queues import Told, claim_as_told, look_up
 from tests.databases import address_of
@@ -111,7 +111,7 @@ def test_a_batch_does_not_wait_for_a_place_that_another_worker_holds(waiting: di
     new_job(queue="few", task=TASK, **waiting)
     run_worker()
     assert states("few")[-1] == "running"
-    outcomes.complete(lease)
+    consumer.complete(lease)
     run_worker()
     assert states("few") == ["done", "done"]
 

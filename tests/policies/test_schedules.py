@@ -16,9 +16,9 @@ from django.utils.module_loading import import_string
 
 from django_pgqueue import JobContext, task
 from django_pgqueue.compat import task_enqueued
-from django_pgqueue.headers import MAX_HEADERS_BYTES
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.policies.schedules import MOST_DUE, Fire
+from django_pgqueue.serialization import MAX_HEADERS_BYTES
 from tests.races.tools import session
 from tests.worker.batches import run_worker
 
@@ -289,7 +289,7 @@ def test_a_module_that_ends_the_process_ends_no_worker(monkeypatch: pytest.Monke
     slot = now()
     add("leaving", task="testproject.shop.leaving.main", next_slot=slot)
     add("whole", next_slot=slot)
-    monkeypatch.setattr("django_pgqueue.paths.import_string", _import_or_leave)
+    monkeypatch.setattr("django_pgqueue.tasks.registry.import_string", _import_or_leave)
     assert fire() == 1
     assert slots() == [slot]
     assert "SystemExit" in Schedule.objects.get(name="leaving").error

@@ -52,15 +52,15 @@ class ProcessesConfig(AppConfig):
         if "handler" in FAULTS:
             logging.getLogger("django_pgqueue").addHandler(RaisingHandler())
         if "runworker" in sys.argv:
-            from django_pgqueue.worker.loop import room
+            from django_pgqueue.worker import claimer
 
             # On a busy machine a job may wait for its slot, and would be given back: a claim more, without a start.
-            room.LONGEST_WAIT_SECONDS = 5.0
+            claimer.LONGEST_WAIT_SECONDS = 5.0
         if FAULTS & {"impatient", "patient"}:
-            from django_pgqueue import holding
+            from django_pgqueue.jobs import lease
             from django_pgqueue.worker import service
 
-            service.STUCK_SECONDS = holding.STUCK_SECONDS = 2.0 if "impatient" in FAULTS else 600.0
+            service.STUCK_SECONDS = lease.STUCK_SECONDS = 2.0 if "impatient" in FAULTS else 600.0
         if FAULTS & {"finished", "finished-late"}:
             task_finished.connect(note_finished_slowly)
         if "no-children" in FAULTS:
@@ -74,10 +74,11 @@ class ProcessesConfig(AppConfig):
             threading.Event().wait()
         for fault in FAULTS:
             if fault.startswith("hasty-"):
-                from django_pgqueue.worker.running import births, child_process
+                from django_pgqueue.worker.pools import ipc
+                from django_pgqueue.worker.pools import processes as pools_processes
 
                 name = fault.removeprefix("hasty-")
-                setattr(births if hasattr(births, name) else child_process, name, 1.0)
+                setattr(pools_processes if hasattr(pools_processes, name) else ipc, name, 1.0)
         if "slow-announcer" in FAULTS:
             announce_slowly()
         if "no-watcher" in FAULTS:
@@ -87,13 +88,13 @@ class ProcessesConfig(AppConfig):
 
             Sweep.run_once = lambda self: 0  # type: ignore[method-assign]
         if "quick-flushes" in FAULTS:
-            from django_pgqueue.worker.services import housekeeper
+            from django_pgqueue.worker import maintenance
 
-            housekeeper.FLUSH_SECONDS = 0.2
+            maintenance.FLUSH_SECONDS = 0.2
         if "short-idle-timeout" in FAULTS:
-            from django_pgqueue.worker.running import kept
+            from django_pgqueue.worker import cleanup
 
-            kept.IDLE_TIMEOUT_SECONDS = 0.5
+            cleanup.IDLE_TIMEOUT_SECONDS = 0.5
         if "ready-query" in FAULTS:
             query()
 
@@ -127,7 +128,7 @@ def note_finished_slowly(task_result: Any, **kwargs: Any) -> None:
 
 
 def announce_slowly() -> None:
-    from django_pgqueue.worker.services.announcer import Announcer
+    from django_pgqueue.worker.reporter import Announcer
 
     announce = Announcer.announce
 
@@ -163,7 +164,7 @@ def refuse_threads() -> None:
 
 
 def break_thread(name: str) -> None:
-    from django_pgqueue.worker.running import bench, processes
+    from django_pgqueue.worker.pools import base, processes
 
     def fail_when_told(whole: Any) -> Any:
         def work(*args: Any) -> Any:
@@ -176,15 +177,16 @@ def break_thread(name: str) -> None:
     if name == "pgqueue-children":
         processes.ProcessPool._hand_out = fail_when_told(processes.ProcessPool._hand_out)
     else:
-        bench.Bench.run = fail_when_told(bench.Bench.run)
+        base.Bench.run = fail_when_told(base.Bench.run)
 
 
 def refuse_children() -> None:
-    from django_pgqueue.worker.running import processes
+    from django_pgqueue.worker.pools import processes
+    from django_pgqueue.worker.pools import spawn as pools_spawn
 
     from .notes import note, wait_for_gate
 
-    spawn = processes.spawn
+    spawn = pools_spawn.spawn
 
     def refuse(settings: Any) -> Any:
         try:

@@ -20,7 +20,7 @@ from django.utils import timezone, translation
 
 from django_pgqueue import Backoff, JobContext, Snooze, task
 from django_pgqueue.exceptions import JobTimeout
-from django_pgqueue.worker.running.child import Child
+from django_pgqueue.worker.pools.child import Child
 
 from .notes import note, wait_for_gate
 

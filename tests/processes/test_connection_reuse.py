@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from django_pgqueue.worker.running.kept import PING_AFTER_SECONDS
+from django_pgqueue.worker.cleanup import PING_AFTER_SECONDS
 from testproject.lab.proxy import Proxy
 from tests.processes.stage import Stage
 from tests.processes.test_darkness import behind

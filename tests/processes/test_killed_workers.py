@@ -77,7 +77,7 @@ def test_recovery_does_not_depend_on_a_worker_that_died_while_recovering(stage: 
     code = """
 import threading
 from django.db import transaction
-from django_pgqueue.leases import reclaim
+from django_pgqueue.jobs.claim import reclaim
 with transaction.atomic():
     print(len(reclaim(worker="dies")), flush=True)
     threading.Event().wait(60)

@@ -9,7 +9,7 @@ from urllib.parse import parse_qs, urlsplit
 import psycopg
 import pytest
 
-from django_pgqueue import leases
+from django_pgqueue.jobs import claim
 from testproject.lab.points import CLAIM, END
 from testproject.lab.proxy import Proxy, Trap
 from testproject.lab.target import Target
@@ -197,4 +197,4 @@ def taken_over(stage: Stage, job: int) -> bool:
             " (SELECT id FROM django_pgqueue_job WHERE id = %s FOR UPDATE SKIP LOCKED)",
             [job],
         )
-    return bool(leases.reclaim(worker="another", lease=timedelta(minutes=1)))
+    return bool(claim.reclaim(worker="another", lease=timedelta(minutes=1)))

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from django_pgqueue.worker.loop.outage import LONGEST_PAUSE_SECONDS
+from django_pgqueue.worker.service import LONGEST_PAUSE_SECONDS
 from testproject.lab.servers import Server
 from tests.processes.server import throwaway_server
 from tests.processes.stage import Stage, Worker

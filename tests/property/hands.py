@@ -5,22 +5,16 @@ from __future__ import annotations
 import threading
 
 from django_pgqueue.conf import Options
-from django_pgqueue.holding import Holding, uptime
-from django_pgqueue.lease import Lease
-from django_pgqueue.outcomes import Ending
-from django_pgqueue.policies.limits import blocked_keys
-from django_pgqueue.worker.loop.admitting import Admitting
-from django_pgqueue.worker.loop.apart import SetApart
-from django_pgqueue.worker.loop.claimer import Claimer
-from django_pgqueue.worker.loop.concluding import Concluding
-from django_pgqueue.worker.loop.exchange import Exchange, Exchanged
-from django_pgqueue.worker.loop.following import Following
-from django_pgqueue.worker.loop.locked import LockedRecords
-from django_pgqueue.worker.loop.registry import Registry
-from django_pgqueue.worker.loop.room import ClaimSize
-from django_pgqueue.worker.running.unknown import UnknownTasks
-from django_pgqueue.worker.services.announcer import Announcer
-from django_pgqueue.worker.settings import WorkerSettings
+from django_pgqueue.jobs.lease import Holding, Lease, uptime
+from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.policies.limits import Admitting, blocked_keys
+from django_pgqueue.policies.workflows import Following
+from django_pgqueue.worker.claimer import Claimer, ClaimSize
+from django_pgqueue.worker.dispatcher import Concluding, Exchange, Exchanged, LockedRecords, SetApart
+from django_pgqueue.worker.executor import UnknownTasks
+from django_pgqueue.worker.leases import Registry
+from django_pgqueue.worker.options import WorkerSettings
+from django_pgqueue.worker.reporter import Announcer
 
 USING = "default"
 

@@ -23,14 +23,19 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from django_pgqueue import leases, outcomes, upkeep
-from django_pgqueue.audit import audit
-from django_pgqueue.enqueueing import Request, enqueue
-from django_pgqueue.lease import Key, Lease
+from django_pgqueue import consumer, serialization
+from django_pgqueue.constants import Action, Kind
+from django_pgqueue.jobs import claim as jobs_claim
+from django_pgqueue.jobs import finish as jobs_finish
+from django_pgqueue.jobs import outcomes
+from django_pgqueue.jobs.enqueue import Request, enqueue
+from django_pgqueue.jobs.lease import Key, Lease
+from django_pgqueue.maintenance import expire
+from django_pgqueue.maintenance.promote import promote
 from django_pgqueue.models import Failure, Rejection
 from django_pgqueue.models import Job as Row
-from django_pgqueue.states import Action, Kind
-from django_pgqueue.upkeep import promote
+from django_pgqueue.monitoring.audit import audit
+from django_pgqueue.operations import transitions
 from tests.property.model import ENDED, LIVE, Job, claimable
 from tests.property.sessions import Session
 from tests.tables import TABLES, empty
@@ -221,7 +226,7 @@ class AnyOrder(RuleBasedStateMachine):
     def claim(self, number: int, limit: int) -> None:
         session = self.free(number)
         expected = claimable(list(self.jobs.values()), limit)
-        got = session.do(lambda: leases.claim(worker=session.name, limit=limit, lease=HOUR))
+        got = session.do(lambda: jobs_claim.claim(worker=session.name, limit=limit, lease=HOUR))
         assert [lease.job_id for lease in got] == [
             job.id for job in sorted(expected, key=lambda job: (-job.priority, job.id))
         ]
@@ -244,7 +249,7 @@ class AnyOrder(RuleBasedStateMachine):
             and (job.id, job.generation) not in left_alone
         ][:limit]
         keys = [lease.key for lease in held]
-        got = session.do(lambda: leases.reclaim(worker=session.name, held=keys, limit=limit, lease=HOUR))
+        got = session.do(lambda: jobs_claim.reclaim(worker=session.name, held=keys, limit=limit, lease=HOUR))
         assert [lease.job_id for lease in got] == expected
         self.take(got, session.name, Job.reclaim)
 
@@ -275,7 +280,7 @@ class AnyOrder(RuleBasedStateMachine):
             for job in sorted(self.jobs.values(), key=lambda job: job.id)
             if job.is_lost and (job.is_spent or job.cancel_requested) and job.id != self.locked
         ][:limit]
-        spent = self.on(number, lambda: upkeep.exhaust(limit=limit))
+        spent = self.on(number, lambda: expire.exhaust(limit=limit))
         assert sorted(item.job_id for item in spent) == [job.id for job in expected]
         for job in expected:
             job.exhaust()
@@ -305,7 +310,7 @@ class AnyOrder(RuleBasedStateMachine):
             else:
                 lost[key] = verdict
         asked = [fenced(lease, strict) for lease, _ in chosen.values()]
-        reply = self.on(number, lambda: leases.renew(asked))
+        reply = self.on(number, lambda: jobs_claim.renew(asked))
         assert (reply.renewed, reply.busy, reply.cancel_requested) == tuple(expected.values())
         assert {item.key: str(item.verdict) for item in reply.lost} == lost
 
@@ -355,7 +360,7 @@ class AnyOrder(RuleBasedStateMachine):
             if how == "fence":
                 assert Row.objects.held_by(lease).select_for_update(no_key=True).values_list("pk")
             else:
-                assert outcomes.end([ending_of(lease, how)], using="default", wait=True)
+                assert jobs_finish.end([ending_of(lease, how)], using="default", wait=True)
 
         holder.do(begin)
         self.holder, self.locked = holder, job.id
@@ -380,7 +385,7 @@ class AnyOrder(RuleBasedStateMachine):
         job = self.pick_job(pick, *ENDED, *LIVE)
         if job is not None:
             expected = job.cancel()
-            reply = self.on(number, lambda: outcomes.cancel(job.id))
+            reply = self.on(number, lambda: transitions.cancel(job.id))
             assert reply.accepted is (expected is not None)
             assert reply.message == (expected or f"the job has already ended as {job.state}")
 
@@ -391,7 +396,7 @@ class AnyOrder(RuleBasedStateMachine):
         if job is None or self.waits_for_lock(job.unique_key):
             return
         taken = job.unique_key is not None and job.counts and self.is_taken(job.unique_key, but=job.id)
-        reply = self.on(number, lambda: outcomes.retry(job.id))
+        reply = self.on(number, lambda: transitions.retry(job.id))
         assert reply.accepted is (job.state in ENDED and not taken)
         if reply.accepted:
             job.retry()
@@ -401,7 +406,7 @@ class AnyOrder(RuleBasedStateMachine):
     def run_now(self, number: int, pick: int) -> None:
         job = self.pick_job(pick, "scheduled", "ready", "running", "done")
         if job is not None:
-            reply = self.on(number, lambda: outcomes.run_now(job.id))
+            reply = self.on(number, lambda: transitions.run_now(job.id))
             assert reply.accepted is (job.state == "scheduled")
             if reply.accepted:
                 job.becomes_due()
@@ -447,7 +452,7 @@ def fenced(lease: Lease, strict: bool) -> Lease:
 
 
 def ending_of(lease: Lease, how: str) -> outcomes.Ending:
-    text = outcomes.endings.render_exception(ValueError("boom"))
+    text = serialization.render_exception(ValueError("boom"))
     match how:
         case "complete":
             return outcomes.Ending.done(lease, f'{{"by": {lease.generation}}}')
@@ -465,12 +470,12 @@ def ending_of(lease: Lease, how: str) -> outcomes.Ending:
 
 
 WRITES: dict[str, Callable[[Lease], Any]] = {
-    "complete": lambda lease: outcomes.complete(lease, {"by": lease.generation}),
-    "fail": lambda lease: outcomes.fail(lease, ValueError("boom")),
-    "fail_later": lambda lease: outcomes.fail(lease, ValueError("boom"), delay=HOUR),
-    "fail_now": lambda lease: outcomes.fail(lease, ValueError("boom"), delay=timedelta(0)),
-    "release": outcomes.release,
-    "snooze": lambda lease: outcomes.release(lease, delay=HOUR),
+    "complete": lambda lease: consumer.complete(lease, {"by": lease.generation}),
+    "fail": lambda lease: consumer.fail(lease, ValueError("boom")),
+    "fail_later": lambda lease: consumer.fail(lease, ValueError("boom"), delay=HOUR),
+    "fail_now": lambda lease: consumer.fail(lease, ValueError("boom"), delay=timedelta(0)),
+    "release": consumer.release,
+    "snooze": lambda lease: consumer.release(lease, delay=HOUR),
 }
 
 
@@ -484,10 +489,10 @@ def apply(job: Job, ending: outcomes.Ending) -> None:
     )
 
 
-def end_in_batch(ending: outcomes.Ending) -> outcomes.Ended:
+def end_in_batch(ending: outcomes.Ending) -> outcomes.Settled:
     with transaction.atomic():
-        accepted = outcomes.end([ending], using="default")
-    (reply,) = outcomes.settle([ending], accepted, using="default")
+        accepted = jobs_finish.end([ending], using="default")
+    (reply,) = jobs_finish.settle([ending], accepted, using="default")
     return reply
 
 

@@ -15,11 +15,14 @@ from django.db.models.functions import Now
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from django_pgqueue import group, leases, operations, outcomes, upkeep
-from django_pgqueue.audit import audit
-from django_pgqueue.flows import Flow
+from django_pgqueue import group, operations
+from django_pgqueue.jobs import claim, outcomes
+from django_pgqueue.maintenance import promote
+from django_pgqueue.maintenance.expire import Exhaust, Expire
 from django_pgqueue.models import Job
-from django_pgqueue.upkeep import Exhaust, Expire, SweepFlows
+from django_pgqueue.monitoring.audit import audit
+from django_pgqueue.policies.workflows import SweepFlows
+from django_pgqueue.tasks.workflows import Flow
 from tests.property.flowing import LIVE, TASKS, Jobs, check_change, look, needs_of_all, wait_in_vain
 from tests.property.hands import Hands
 from tests.property.sessions import Session
@@ -177,7 +180,7 @@ class AnyOrderOfFlows(RuleBasedStateMachine):
     def reclaim(self, worker: int) -> None:
         if worker != self.open:
             name = self.hands[worker].name
-            self.hands[worker].hold(self.on(worker, lambda: leases.reclaim(worker=name, limit=2, lease=HOUR)))
+            self.hands[worker].hold(self.on(worker, lambda: claim.reclaim(worker=name, limit=2, lease=HOUR)))
 
     # upkeep
 
@@ -197,7 +200,7 @@ class AnyOrderOfFlows(RuleBasedStateMachine):
                 state__in=("scheduled", "blocked", "ready"), **{f"{column}__gt": Now()}
             )
             waiting.update(**{column: timedelta_ago()})
-            upkeep.promote()
+            promote.promote()
             Expire(using="default").run_once()
 
         self.third.do(work)

@@ -9,12 +9,12 @@ from django.db import transaction
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, precondition, rule
 
-from django_pgqueue import operations
-from django_pgqueue.enqueueing import Request, enqueue
+from django_pgqueue import consumer, operations
+from django_pgqueue.jobs.enqueue import Request, enqueue
+from django_pgqueue.maintenance.expire import expire
 from django_pgqueue.models import Job as Row
-from django_pgqueue.outcomes.operators import operate_alone, rescheduling
-from django_pgqueue.policies import limits, queues
-from django_pgqueue.upkeep.expire import expire
+from django_pgqueue.operations.transitions import operate_alone, rescheduling
+from django_pgqueue.policies import limits
 from tests.property.model import ENDED, WAITING, Job, claimable
 from tests.property.test_any_order import (
     FEW,
@@ -167,7 +167,7 @@ class WithPolicies(AnyOrder):
     def claim_from_open_queues(self, number: int, limit: int) -> None:
         session = self.free(number)
         expected = claimable([job for job in self.jobs.values() if not self.is_paused(job)], limit)
-        got = session.do(lambda: queues.claim(worker=session.name, limit=limit, lease=HOUR))
+        got = session.do(lambda: consumer.claim(worker=session.name, limit=limit, lease=HOUR))
         assert {lease.job_id for lease in got} == {job.id for job in expected}
         self.take(got, session.name, Job.claim)
 
@@ -182,7 +182,7 @@ class WithPolicies(AnyOrder):
             and not (job.is_spent or job.cancel_requested or self.is_paused(job))
             and job_id != self.locked
         ]
-        got = session.do(lambda: queues.reclaim(worker=session.name, limit=limit, lease=HOUR))
+        got = session.do(lambda: consumer.reclaim(worker=session.name, limit=limit, lease=HOUR))
         assert [lease.job_id for lease in got] == expected[:limit]
         self.take(got, session.name, Job.reclaim)
 

@@ -5,9 +5,11 @@ from collections import Counter
 import pytest
 from django.db import transaction
 
-from django_pgqueue import leases, outcomes
+from django_pgqueue import consumer
+from django_pgqueue.constants import Verdict
+from django_pgqueue.jobs import claim
 from django_pgqueue.models import Rejection
-from django_pgqueue.states import Verdict
+from django_pgqueue.operations import transitions
 from tests.races.tools import InThread, claim_one, in_step, new_job, new_jobs, row, wait_until_blocked
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -20,8 +22,8 @@ def test_cancel_against_claim_a_hundred_times():
     job_ids = [new_job(queue=f"q{number}") for number in range(ROUNDS)]
     replies, claims = in_step(
         ROUNDS,
-        lambda number: outcomes.cancel(job_ids[number]),
-        lambda number: leases.claim(worker="A", queues=[f"q{number}"]),
+        lambda number: transitions.cancel(job_ids[number]),
+        lambda number: claim.claim(worker="A", queues=[f"q{number}"]),
     )
     answers = Counter(reply.message for reply in replies)
     assert set(answers) <= {"cancelled", "cancellation requested"}
@@ -36,17 +38,17 @@ def test_cancel_against_claim_a_hundred_times():
         else:
             (lease,) = claimed
             assert (job.state, job.generation) == ("running", 1)
-            assert leases.renew([lease]).cancel_requested == {lease.key}
+            assert claim.renew([lease]).cancel_requested == {lease.key}
 
 
 def test_cancel_against_completion_a_hundred_times():
     """A finished job is not overwritten, and nobody is told that it was cancelled. Report 145."""
     job_ids = new_jobs(ROUNDS)
-    held = {lease.job_id: lease for lease in leases.claim(worker="A", limit=ROUNDS)}
+    held = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
     replies, verdicts = in_step(
         ROUNDS,
-        lambda number: outcomes.cancel(job_ids[number]),
-        lambda number: outcomes.complete(held[job_ids[number]], "result"),
+        lambda number: transitions.cancel(job_ids[number]),
+        lambda number: consumer.complete(held[job_ids[number]], "result"),
     )
     assert set(verdicts) == {Verdict.ACCEPTED}
     for job_id, reply in zip(job_ids, replies, strict=True):
@@ -64,11 +66,11 @@ def test_cancel_against_completion_a_hundred_times():
 def test_cancel_against_release_a_hundred_times():
     """Either the release hears of the request and the job ends, or the waiting job is cancelled: never ready again."""
     job_ids = new_jobs(ROUNDS)
-    held = {lease.job_id: lease for lease in leases.claim(worker="A", limit=ROUNDS)}
+    held = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
     replies, verdicts = in_step(
         ROUNDS,
-        lambda number: outcomes.cancel(job_ids[number]),
-        lambda number: outcomes.release(held[job_ids[number]]),
+        lambda number: transitions.cancel(job_ids[number]),
+        lambda number: consumer.release(held[job_ids[number]]),
     )
     assert set(verdicts) == {Verdict.ACCEPTED}
     assert {reply.message for reply in replies} <= {"cancelled", "cancellation requested"}
@@ -80,27 +82,27 @@ def test_cancel_against_release_a_hundred_times():
 def test_a_claim_skips_a_job_that_is_just_being_cancelled():
     job_id = new_job()
     with transaction.atomic():
-        assert outcomes.cancel(job_id).message == "cancelled"
-        assert InThread(lambda: leases.claim(worker="A")).result() == []
-    assert leases.claim(worker="A") == []
+        assert transitions.cancel(job_id).message == "cancelled"
+        assert InThread(lambda: claim.claim(worker="A")).result() == []
+    assert claim.claim(worker="A") == []
 
 
 def test_a_cancel_waits_for_an_uncommitted_claim_and_then_only_asks():
     job_id = new_job()
     with transaction.atomic():
         lease = claim_one()
-        cancelling = InThread(lambda: outcomes.cancel(job_id))
+        cancelling = InThread(lambda: transitions.cancel(job_id))
         wait_until_blocked(cancelling.pid)
     assert cancelling.result().message == "cancellation requested"
-    assert leases.renew([lease]).cancel_requested == {lease.key}
+    assert claim.renew([lease]).cancel_requested == {lease.key}
 
 
 def test_a_cancel_waits_for_an_uncommitted_completion_and_then_says_how_the_job_ended():
     job_id = new_job()
     lease = claim_one()
     with transaction.atomic():
-        outcomes.complete(lease)
-        cancelling = InThread(lambda: outcomes.cancel(job_id))
+        consumer.complete(lease)
+        cancelling = InThread(lambda: transitions.cancel(job_id))
         wait_until_blocked(cancelling.pid)
     reply = cancelling.result()
     assert (reply.accepted, reply.message) == (False, "the job has already ended as done")
@@ -109,10 +111,10 @@ def test_a_cancel_waits_for_an_uncommitted_completion_and_then_says_how_the_job_
 def test_two_operators_who_retry_one_job_at_once_do_it_once():
     """The second finds a ready job and is told so. Report 157."""
     job_id = new_job()
-    outcomes.complete(claim_one())
+    consumer.complete(claim_one())
     with transaction.atomic():
-        assert outcomes.retry(job_id).accepted
-        second = InThread(lambda: outcomes.retry(job_id))
+        assert transitions.retry(job_id).accepted
+        second = InThread(lambda: transitions.retry(job_id))
         wait_until_blocked(second.pid)
     reply = second.result()
     assert (reply.accepted, reply.message) == (False, "the job is ready")

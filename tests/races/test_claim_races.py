@@ -7,10 +7,10 @@ import pytest
 from django.db import connection, transaction
 from django.db.utils import OperationalError
 
-from django_pgqueue import leases, outcomes
+from django_pgqueue.constants import Verdict
+from django_pgqueue.jobs import claim, outcomes
+from django_pgqueue.maintenance.promote import promote
 from django_pgqueue.models import Failure, Job, Rejection
-from django_pgqueue.states import Verdict
-from django_pgqueue.upkeep import promote
 from tests.races.tools import (
     InThread,
     at_once,
@@ -36,7 +36,7 @@ def test_while_job_1_is_locked_another_session_claims_job_2_and_job_1_after_the_
 
         lease = claim_one()
         assert (lease.job_id, lease.generation) == (second, 1)
-        assert leases.claim(worker="A") == []
+        assert claim.claim(worker="A") == []
 
         locker.rollback()
         lease = claim_one()
@@ -67,9 +67,9 @@ def test_while_a_claim_is_not_committed_nobody_else_gets_the_job():
     job_id = new_job()
     with transaction.atomic():
         assert claim_one("A").job_id == job_id
-        assert InThread(lambda: leases.claim(worker="B")).result() == []
-        assert InThread(lambda: leases.reclaim(worker="B")).result() == []
-    assert InThread(lambda: leases.claim(worker="B")).result() == []
+        assert InThread(lambda: claim.claim(worker="B")).result() == []
+        assert InThread(lambda: claim.reclaim(worker="B")).result() == []
+    assert InThread(lambda: claim.claim(worker="B")).result() == []
 
 
 def test_a_reclaim_that_is_rolled_back_records_no_failure():
@@ -77,11 +77,11 @@ def test_a_reclaim_that_is_rolled_back_records_no_failure():
     claim_one()
     expire(job_id)
     with pytest.raises(ZeroDivisionError), transaction.atomic():
-        assert leases.reclaim(worker="B")[0].generation == 2
+        assert claim.reclaim(worker="B")[0].generation == 2
         raise ZeroDivisionError
     assert not Failure.objects.exists()
     assert row(job_id).generation == 1
-    assert leases.reclaim(worker="C")[0].generation == 2
+    assert claim.reclaim(worker="C")[0].generation == 2
 
 
 @pytest.mark.parametrize("end_session", ["pg_cancel_backend(%s)", "pg_terminate_backend(%s, 10000)"])
@@ -103,7 +103,7 @@ def test_a_session_cancelled_while_it_holds_a_candidate_frees_it_for_another(end
         claimer = InThread(claim_and_hang)
         wait_until_blocked(claimer.pid)
         assert [lease.job_id for lease in held] == [job_id]
-        assert leases.claim(worker="B") == []
+        assert claim.claim(worker="B") == []
 
         with connection.cursor() as cursor:
             cursor.execute(f"SELECT {end_session}", [claimer.pid])
@@ -117,9 +117,9 @@ def test_a_session_cancelled_while_it_holds_a_candidate_frees_it_for_another(end
 
 def test_two_reclaimers_at_once_get_each_expired_job_once():
     job_ids = new_jobs(40)
-    leases.claim(worker="A", limit=40)
+    claim.claim(worker="A", limit=40)
     expire(*job_ids)
-    taken = at_once(*[lambda: leases.reclaim(worker="B", limit=25) for _ in range(3)])
+    taken = at_once(*[lambda: claim.reclaim(worker="B", limit=25) for _ in range(3)])
     keys = [lease.key[:2] for batch in taken for lease in batch]
     assert sorted(keys) == [(job_id, 2) for job_id in job_ids]
     assert Failure.objects.filter(kind="lease_expired", generation=1).count() == 40
@@ -131,9 +131,9 @@ def test_a_lease_that_its_owner_is_just_renewing_is_not_reclaimed():
     lease = claim_one()
     expire(job_id)
     with transaction.atomic():
-        assert leases.renew([lease]).renewed == {lease.key}
-        assert InThread(lambda: leases.reclaim(worker="B")).result() == []
-    assert leases.reclaim(worker="B") == []
+        assert claim.renew([lease]).renewed == {lease.key}
+        assert InThread(lambda: claim.reclaim(worker="B")).result() == []
+    assert claim.reclaim(worker="B") == []
 
 
 def test_a_due_job_is_promoted_by_one_of_several_promoters():
@@ -152,7 +152,7 @@ def test_eight_threads_on_2000_jobs_start_each_generation_of_a_job_exactly_once(
 
     def work():
         started = []
-        while batch := leases.claim(worker="w", limit=16):
+        while batch := claim.claim(worker="w", limit=16):
             started += [lease.key[:2] for lease in batch]
             # Every third first run is given back, so that generations and attempts part ways.
             back = [item for item in batch if item.job_id % 3 == 0 and item.generation == 1]
@@ -180,8 +180,8 @@ def test_a_claim_waits_for_no_lock_at_all():
         with connection.cursor() as cursor:
             cursor.execute("SET lock_timeout = '1s'")
         try:
-            assert leases.claim(worker="A", limit=4) == []
+            assert claim.claim(worker="A", limit=4) == []
         finally:
             with connection.cursor() as cursor:
                 cursor.execute("RESET lock_timeout")
-    assert len(leases.claim(worker="A", limit=4)) == 4
+    assert len(claim.claim(worker="A", limit=4)) == 4

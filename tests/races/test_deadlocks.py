@@ -7,11 +7,14 @@ import pytest
 from django.db import connection, transaction
 from django.db.utils import DatabaseError
 
-from django_pgqueue import leases, outcomes, upkeep
-from django_pgqueue.faults import retry_conflicts, sqlstate
+from django_pgqueue import consumer
+from django_pgqueue.db.errors import retry_conflicts, sqlstate
+from django_pgqueue.jobs import claim, finish, outcomes
+from django_pgqueue.maintenance import expire
+from django_pgqueue.maintenance.promote import promote
 from django_pgqueue.models import Failure, Job
-from django_pgqueue.payloads import render_exception
-from django_pgqueue.upkeep import promote
+from django_pgqueue.operations import transitions
+from django_pgqueue.serialization import render_exception
 from testproject.shop.models import Order
 from tests.races.tools import PATIENCE, at_once, new_jobs
 
@@ -27,7 +30,7 @@ def find_deadlocks_soon():
 def test_a_deadlock_between_two_queue_transactions_is_retried_and_each_happens_once():
     """Each fails its own job and then touches the other's row; PostgreSQL ends one of the two. Report 141."""
     new_jobs(2)
-    one, two = leases.claim(worker="A", limit=2)
+    one, two = claim.claim(worker="A", limit=2)
     met, runs = threading.Barrier(2), []
 
     def fail_own_then_cancel_the_other(own, other):
@@ -37,10 +40,10 @@ def test_a_deadlock_between_two_queue_transactions_is_retried_and_each_happens_o
             with transaction.atomic():
                 find_deadlocks_soon()
                 error = render_exception(ValueError("once"))
-                outcomes.end([outcomes.Ending.failed(own, error, None)], using="default", wait=True)
+                finish.end([outcomes.Ending.failed(own, error, None)], using="default", wait=True)
                 if first_run:
                     met.wait(PATIENCE.total_seconds())
-                return outcomes.cancel(other.job_id)
+                return transitions.cancel(other.job_id)
 
         return retry_conflicts(work)
 
@@ -60,7 +63,7 @@ def test_a_deadlock_between_two_queue_transactions_is_retried_and_each_happens_o
 def test_a_deadlock_with_business_rows_ends_one_and_its_retry_commits_both_writes_together():
     """The first article: locks on business tables may deadlock even when the claim is right; retry, bounded."""
     new_jobs(2)
-    one, two = leases.claim(worker="A", limit=2)
+    one, two = claim.claim(worker="A", limit=2)
     orders = [Order.objects.create(number=str(number), amount=1) for number in range(2)]
     met, runs = threading.Barrier(2), []
 
@@ -76,7 +79,7 @@ def test_a_deadlock_with_business_rows_ends_one_and_its_retry_commits_both_write
                     changed.save()
                     if first_run and wait:
                         met.wait(PATIENCE.total_seconds())
-                return outcomes.complete(lease)
+                return consumer.complete(lease)
 
         return retry_conflicts(work)
 
@@ -93,15 +96,15 @@ def test_a_deadlock_with_business_rows_ends_one_and_its_retry_commits_both_write
 def test_batches_in_opposite_orders_do_not_deadlock():
     """Both sort by id. Fifty rounds of two waiting batches over the same thirty rows. Report 141."""
     new_jobs(30)
-    held = leases.claim(worker="A", limit=30)
+    held = claim.claim(worker="A", limit=30)
 
     def renew_and_release(batch):
         def work():
             for _ in range(50):
-                leases.renew(batch)
+                claim.renew(batch)
                 with transaction.atomic():
                     find_deadlocks_soon()
-                    outcomes.end([outcomes.Ending.done(item) for item in batch], using="default", wait=True)
+                    finish.end([outcomes.Ending.done(item) for item in batch], using="default", wait=True)
                     transaction.set_rollback(True)
 
         return work
@@ -126,23 +129,23 @@ def test_claims_promotions_reclaims_exhaustions_and_operators_at_once_never_dead
         return run
 
     def claim_and_forget(number):
-        leases.claim(worker="A", limit=30, lease=timedelta(milliseconds=1))
+        claim.claim(worker="A", limit=30, lease=timedelta(milliseconds=1))
 
     def claim_and_fail(number):
-        for item in leases.claim(worker="B", limit=5):
-            outcomes.fail(item, ValueError(), delay=timedelta(milliseconds=1))
+        for item in claim.claim(worker="B", limit=5):
+            consumer.fail(item, ValueError(), delay=timedelta(milliseconds=1))
 
     def operate(number):
         promote(limit=50)
         for job_id in job_ids[number::40]:
-            outcomes.cancel(job_id)
-            outcomes.retry(job_id)
+            transitions.cancel(job_id)
+            transitions.retry(job_id)
 
     at_once(
         guarded(claim_and_forget),
         guarded(claim_and_fail),
-        guarded(lambda number: leases.reclaim(worker="C", limit=20)),
-        guarded(lambda number: upkeep.exhaust(limit=50)),
+        guarded(lambda number: claim.reclaim(worker="C", limit=20)),
+        guarded(lambda number: expire.exhaust(limit=50)),
         guarded(operate),
     )
     assert errors == []

@@ -8,12 +8,13 @@ from collections.abc import Callable
 import pytest
 from django.db import transaction
 
-from django_pgqueue import group, leases, operations, task
-from django_pgqueue.lease import Lease
+from django_pgqueue import group, operations, task
+from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.finish import end
+from django_pgqueue.jobs.lease import Lease
+from django_pgqueue.jobs.outcomes import Ending
 from django_pgqueue.models import Event, Job
-from django_pgqueue.outcomes import Ending, end
-from django_pgqueue.outcomes.dependents import release
-from django_pgqueue.worker.loop.following import Following
+from django_pgqueue.policies.workflows import Following, release
 from tests.races.tools import in_step
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -58,7 +59,7 @@ def test_two_last_members_that_end_at_the_same_moment_release_the_next_once_a_th
     with transaction.atomic():
         for number in range(ROUNDS):
             group(member.s(number), member.s(number)).then(member.s(number)).enqueue()
-    held = sorted(leases.claim(worker="w", limit=2 * ROUNDS), key=lambda lease: lease.job_id)
+    held = sorted(claim.claim(worker="w", limit=2 * ROUNDS), key=lambda lease: lease.job_id)
     assert len(held) == 2 * ROUNDS
     replies = in_step(ROUNDS, worker_with(held[::2]), worker_with(held[1::2]))
     assert Counter(map(sum, zip(*replies, strict=True))) == {1: ROUNDS}
@@ -71,7 +72,7 @@ def test_a_cancel_against_the_last_end_leaves_the_next_job_cancelled_or_ready_an
     flows = [
         group(member.s(number), member.s(number)).then(member.s(number)).enqueue() for number in range(rounds)
     ]
-    held = {lease.job_id: lease for lease in leases.claim(worker="w", limit=2 * rounds)}
+    held = {lease.job_id: lease for lease in claim.claim(worker="w", limit=2 * rounds)}
     ends = [worker_with([held[int(flow[place].id)] for flow in flows]) for place in (0, 1)]
     in_step(rounds, *ends, lambda number: operations.cancel(flows[number].last))
     after = Counter(

@@ -6,13 +6,14 @@ from typing import Any
 
 import pytest
 
-from django_pgqueue import leases, operations, outcomes
-from django_pgqueue.enqueueing import Request, enqueue
-from django_pgqueue.lease import Lease
+from django_pgqueue import consumer, operations
+from django_pgqueue.constants import LIVE_STATES, Verdict
+from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.enqueue import Request, enqueue
+from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Event, Job
-from django_pgqueue.outcomes import batches
-from django_pgqueue.outcomes.operators import RETRYING
-from django_pgqueue.states import LIVE_STATES, Verdict
+from django_pgqueue.operations import transitions
+from django_pgqueue.operations.transitions import RETRYING
 from tests.races.tools import at_once, claim_one, in_step, new_jobs, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -22,11 +23,11 @@ ROUNDS = 30
 
 def test_a_job_is_either_taken_away_or_completed() -> None:
     job_ids = new_jobs(ROUNDS, max_attempts=3)
-    held = {lease.job_id: lease for lease in leases.claim(worker="A", limit=ROUNDS)}
+    held = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
     replies, verdicts = in_step(
         ROUNDS,
         lambda number: operations.take_away(job_ids[number], generation=1),
-        lambda number: outcomes.complete(held[job_ids[number]]),
+        lambda number: consumer.complete(held[job_ids[number]]),
     )
     for job_id, reply, verdict in zip(job_ids, replies, verdicts, strict=True):
         if reply.accepted:
@@ -39,7 +40,7 @@ def test_a_job_is_either_taken_away_or_completed() -> None:
 def test_retries_of_many_and_new_jobs_with_the_same_keys_leave_one_live_job_each(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(batches, "BATCH", 10)
+    monkeypatch.setattr(transitions, "BATCH", 10)
     given: dict[str, Any] = {"task": "t", "payload": "{}", "queue": "default", "priority": 0}
     for number in range(ROUNDS):
         Job.objects.create(task="t", unique_key=f"k{number}", state="failed", finished_at="2026-01-01T00:00Z")
@@ -56,7 +57,7 @@ def test_retries_of_many_and_new_jobs_with_the_same_keys_leave_one_live_job_each
 
 
 def test_two_who_cancel_the_same_jobs_at_once_share_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batches, "BATCH", 7)
+    monkeypatch.setattr(transitions, "BATCH", 7)
     new_jobs(100)
     jobs = Job.objects.all()
     both = at_once(lambda: operations.cancel_many(jobs), lambda: operations.cancel_many(jobs.order_by("-pk")))
@@ -68,11 +69,11 @@ def test_two_who_cancel_the_same_jobs_at_once_share_them(monkeypatch: pytest.Mon
 def test_a_job_that_was_retried_and_is_done_again_is_not_retried_by_whoever_saw_it_failed(
     lease: Lease,
 ) -> None:
-    outcomes.fail(lease, ValueError(), delay=None)
-    seen = list(batches.seen_in(Job.objects.filter(state="failed"), "default"))
-    assert outcomes.retry(lease.job_id)
-    assert outcomes.complete(claim_one("B")) == "accepted"
-    (replies,) = batches.operate_on(RETRYING, seen, by="", using="default")
+    consumer.fail(lease, ValueError(), delay=None)
+    seen = list(transitions.seen_in(Job.objects.filter(state="failed"), "default"))
+    assert transitions.retry(lease.job_id)
+    assert consumer.complete(claim_one("B")) == "accepted"
+    (replies,) = transitions.operate_on(RETRYING, seen, by="", using="default")
     assert str(replies[lease.job_id]) == "the job has been claimed again"
     assert row(lease.job_id).state == "done"
-    assert outcomes.retry(lease.job_id), "one job by its id is retried as it is"
+    assert transitions.retry(lease.job_id), "one job by its id is retried as it is"

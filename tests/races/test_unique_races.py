@@ -11,10 +11,11 @@ from typing import Any
 import pytest
 from django.db import IntegrityError, connection, transaction
 
-from django_pgqueue import leases, operations, outcomes, task, upkeep
-from django_pgqueue.enqueueing import batches
+from django_pgqueue import consumer, operations, task
+from django_pgqueue.constants import State
+from django_pgqueue.jobs import bulk, claim
+from django_pgqueue.maintenance import expire, promote
 from django_pgqueue.models import Event, Job
-from django_pgqueue.states import State
 from tests.races.tools import InThread, at_once, row, wait_until_blocked
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -80,25 +81,25 @@ def enqueue_some() -> list[tuple[int, bool]]:
 
 def work_on_some() -> None:
     """Claim, and end in one of the ways in which a worker can; or die."""
-    for lease in leases.claim(worker="A", limit=2):
+    for lease in claim.claim(worker="A", limit=2):
         way = random.randrange(5)
         if way == 0:
-            outcomes.complete(lease)
+            consumer.complete(lease)
         elif way == 1:
-            outcomes.fail(lease, ValueError(), delay=timedelta(0))
+            consumer.fail(lease, ValueError(), delay=timedelta(0))
         elif way == 2:
-            outcomes.fail(lease, ValueError(), delay=None)
+            consumer.fail(lease, ValueError(), delay=None)
         elif way == 3:
-            outcomes.release(lease)
+            consumer.release(lease)
         else:
             Job.objects.held_by(lease).update(lease_until=lease.started_at)
 
 
 def keep_up() -> None:
-    upkeep.promote()
-    upkeep.exhaust()
-    for lease in leases.reclaim(worker="B"):
-        outcomes.complete(lease)
+    promote.promote()
+    expire.exhaust()
+    for lease in claim.reclaim(worker="B"):
+        consumer.complete(lease)
 
 
 def operate_on_some() -> None:
@@ -139,7 +140,7 @@ def test_whatever_happens_at_once_no_unique_key_is_violated_and_every_job_is_som
 def test_many_batches_with_the_same_keys_in_another_order_do_not_wait_for_each_other_for_ever(
     on_duplicate: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(batches, "BATCH", 5)
+    monkeypatch.setattr(bulk, "BATCH", 5)
     many = until_end.using(on_duplicate=on_duplicate)
     for turn in range(5):
         keys = [1000 * turn + number for number in range(60)]
@@ -177,7 +178,7 @@ def test_a_duplicate_gets_a_job_of_its_own_when_the_retry_is_rolled_back() -> No
 
 def test_a_duplicate_that_replaces_does_not_wait_for_the_fence_of_the_running_job() -> None:
     first = until_end.enqueue(1)
-    (lease,) = leases.claim(worker="A")
+    (lease,) = claim.claim(worker="A")
     with transaction.atomic():
         Job.objects.select_for_update().get(pk=lease.job_id)
         result = InThread(lambda: until_end.using(on_duplicate="replace").enqueue(1, 2)).result()

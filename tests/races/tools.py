@@ -11,8 +11,8 @@ from typing import Any
 import psycopg
 from django.db import connection, transaction
 
-from django_pgqueue import leases, outcomes
-from django_pgqueue.lease import Lease
+from django_pgqueue.jobs import claim, finish, outcomes
+from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Job, Rejection
 from testproject.lab.waiting import until
 
@@ -31,7 +31,7 @@ def new_jobs(count: int, **columns: Any) -> list[int]:
 
 
 def claim_one(worker: str = "A", **given: Any) -> Lease:
-    (lease,) = leases.claim(worker=worker, **given)
+    (lease,) = claim.claim(worker=worker, **given)
     return lease
 
 
@@ -47,7 +47,7 @@ def expire(*job_ids: int, ago: timedelta = timedelta(seconds=1)) -> None:
 def reclaimed(lease: Lease, worker: str = "B") -> Lease:
     """Let the lease expire and another worker reclaim the job."""
     expire(lease.job_id)
-    (newer,) = leases.reclaim(worker=worker)
+    (newer,) = claim.reclaim(worker=worker)
     assert newer.job_id == lease.job_id
     return newer
 
@@ -141,13 +141,13 @@ def at_once(*works: Callable[[], Any]) -> list[Any]:
     return [thread.result() for thread in threads]
 
 
-def end_batch(endings: list[outcomes.Ending]) -> list[outcomes.Ended]:
+def end_batch(endings: list[outcomes.Ending]) -> list[outcomes.Settled]:
     """End these as a worker's loop does: a row that somebody has locked is asked for again."""
-    replies: list[outcomes.Ended] = []
+    replies: list[outcomes.Settled] = []
     while endings:
         with transaction.atomic():
-            accepted = outcomes.end(endings, using="default")
-        settled = outcomes.settle(endings, accepted, using="default")
+            accepted = finish.end(endings, using="default")
+        settled = finish.settle(endings, accepted, using="default")
         replies += [reply for reply in settled if not reply.busy]
         endings = [reply.ending for reply in settled if reply.busy]
     return replies

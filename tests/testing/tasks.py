@@ -10,7 +10,8 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.db import close_old_connections, connections, transaction
 
-from django_pgqueue import Backoff, DoNotRetry, JobContext, Snooze, outcomes, task
+from django_pgqueue import Backoff, DoNotRetry, JobContext, Snooze, consumer, task
+from django_pgqueue.operations import transitions
 from testproject.shop.models import Order
 
 said: list[Any] = []  # what tasks have said, outside of any transaction
@@ -150,7 +151,7 @@ async def in_one_async(number: str, error: bool = False) -> str:
 @task(takes_context=True)
 def lose(context: JobContext) -> None:
     """Lose the job, and write on in the middle of a transaction."""
-    outcomes.release(context.holding.lease)
+    consumer.release(context.holding.lease)
     with transaction.atomic():
         place("in the block")
         with context.fence():
@@ -179,7 +180,7 @@ def again(left: int) -> None:
 def stop_when_told(context: JobContext, by: str) -> None:
     """Look whether it is cancelled, before and after somebody asks for that."""
     context.check()
-    outcomes.cancel(context.job_id, by=by)
+    transitions.cancel(context.job_id, by=by)
     context.check()
     said.append("it went on")
 
@@ -188,6 +189,6 @@ def stop_when_told(context: JobContext, by: str) -> None:
 async def stop_when_told_async(context: JobContext, by: str) -> None:
     """Do so on an event loop."""
     context.check()
-    await sync_to_async(outcomes.cancel)(context.job_id, by=by)
+    await sync_to_async(transitions.cancel)(context.job_id, by=by)
     context.check()
     said.append("it went on")

@@ -7,8 +7,8 @@ from datetime import timedelta
 import pytest
 
 from django_pgqueue import Backoff, Rate, task
+from django_pgqueue.constants import State
 from django_pgqueue.models import Job, Limit
-from django_pgqueue.states import State
 from django_pgqueue.testing import run_jobs
 
 pytestmark = pytest.mark.django_db

@@ -9,10 +9,10 @@ import pytest
 from django.db import DatabaseError, IntegrityError, connection, connections, transaction
 from django.test import TestCase
 
-from django_pgqueue.connections import apart
+from django_pgqueue.db.connections import apart
 from django_pgqueue.models import Failure
 from django_pgqueue.testing import run_jobs
-from django_pgqueue.testing.nested import as_in_autocommit
+from django_pgqueue.testing.transactions import as_in_autocommit
 from testproject.shop.models import Order
 from tests.races.tools import new_job
 

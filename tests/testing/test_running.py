@@ -10,9 +10,9 @@ from django.db import connection, transaction
 from django.test import TestCase, TransactionTestCase
 from django.utils import timezone
 
+from django_pgqueue.constants import State
 from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.signals import job_failed
-from django_pgqueue.states import State
 from django_pgqueue.testing import arun_jobs, run_jobs
 from testproject.shop.models import Order
 from tests.races.tools import new_job

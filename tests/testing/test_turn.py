@@ -7,10 +7,10 @@ from collections.abc import Iterator
 import pytest
 from django.test import TestCase
 
-from django_pgqueue import outcomes
+from django_pgqueue import consumer
+from django_pgqueue.constants import State, Verdict
 from django_pgqueue.models import Job, Rejection
-from django_pgqueue.states import State, Verdict
-from django_pgqueue.testing.turn import Turns
+from django_pgqueue.testing.worker import Turns
 from tests.testing import tasks
 from tests.testing.test_nested import orders
 
@@ -43,7 +43,7 @@ class InATestCase(TestCase):
         job = int(tasks.in_one.enqueue("late").id)
         holding = self.turns.claim(job)
         assert holding is not None
-        assert outcomes.release(holding.lease) == Verdict.ACCEPTED
+        assert consumer.release(holding.lease) == Verdict.ACCEPTED
         assert self.turns.run(holding) is None
         assert (orders(), Rejection.objects.get().verdict) == ([], Verdict.NOT_RUNNING)
         assert self.turns.take(job) is not None

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from django.db.models import F
 
+from django_pgqueue.constants import State
 from django_pgqueue.models import Job, Limit
-from django_pgqueue.states import State
 from django_pgqueue.testing import run_jobs
 from testproject.lab.processes import ROOT, WorkerProcess
 from testproject.lab.waiting import pause

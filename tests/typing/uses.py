@@ -18,7 +18,7 @@ from django_pgqueue import (
     step,
     task,
 )
-from django_pgqueue.flows import Flow, Step
+from django_pgqueue.tasks.workflows import Flow, Step
 
 R = TypeVar("R")
 HOUR = timedelta(hours=1)

@@ -7,9 +7,8 @@ from datetime import timedelta
 from django.db.models.functions import Now
 
 from django_pgqueue.conf import Options
+from django_pgqueue.maintenance.prune import Prune, rules_of
 from django_pgqueue.models import Job
-from django_pgqueue.retention import rules_of
-from django_pgqueue.upkeep import Prune
 from tests.races.tools import new_jobs
 
 DAY = timedelta(days=1)

@@ -9,8 +9,10 @@ import pytest
 from django.db import connection
 from django.utils import timezone
 
-from django_pgqueue import leases, operations, outcomes, task, upkeep
+from django_pgqueue import consumer, operations, task
 from django_pgqueue.compat import InvalidTask, TaskResultStatus, task_finished
+from django_pgqueue.jobs import claim
+from django_pgqueue.maintenance import expire
 from django_pgqueue.models import Event, Job
 from tests.races.tools import claim_one, new_job, row, session
 
@@ -37,7 +39,7 @@ def test_a_job_that_waits_in_whatever_way_ends_as_cancelled_with_an_event() -> N
     }
     others = [new_job(), new_job(expires_at=timezone.now() + HOUR), new_job(expires_at=PAST, state="done")]
     told: list[list[str]] = []
-    chore = upkeep.Expire(using="default", has_room=lambda keys: told.append(list(keys)))
+    chore = expire.Expire(using="default", has_room=lambda keys: told.append(list(keys)))
     assert (chore.run_once(), chore.run_once()) == (3, 0)
     assert {row(job_id).state for job_id in waiting.values()} == {"cancelled"}
     assert all(row(job_id).finished_at for job_id in waiting.values())
@@ -66,7 +68,7 @@ def test_its_key_is_free_and_receivers_hear_of_it_as_of_other_cancellations() ->
     Job.objects.update(expires_at=PAST)
     task_finished.connect(hear)
     try:
-        assert upkeep.expire() == 1
+        assert expire.expire() == 1
     finally:
         task_finished.disconnect(hear)
     assert heard == [(result.id, TaskResultStatus.FAILED)]
@@ -84,12 +86,12 @@ def test_an_expired_job_that_still_waits_stands_for_no_new_one() -> None:
     Job.objects.update(expires_at=PAST)
     many = write.enqueue_many([("b", 1), ("a", 2), ("a", 3)])
     assert [result.args for result in many] == [["b", 1], ["a", 2], ["a", 2]]
-    assert upkeep.expire() == 0
+    assert expire.expire() == 0
 
 
 def test_one_that_has_begun_does_not_expire_and_goes_on_standing_for_others() -> None:
     first = write.enqueue("a", "old")
-    outcomes.fail(claim_one(), ValueError(), delay=timedelta(0))
+    consumer.fail(claim_one(), ValueError(), delay=timedelta(0))
     Job.objects.update(expires_at=PAST)
     assert write.enqueue("a", "new").args == ["a", "old"]
     assert Job.objects.get().pk == int(first.id)
@@ -100,31 +102,31 @@ def test_a_job_that_has_begun_once_is_not_ended_by_it(how: str) -> None:
     job_id = new_job(expires_at=timezone.now() + HOUR)
     lease = claim_one()
     if how == "fail":
-        outcomes.fail(lease, ValueError(), delay=timedelta(0))
+        consumer.fail(lease, ValueError(), delay=timedelta(0))
     elif how == "snooze":
-        outcomes.release(lease, delay=HOUR)
+        consumer.release(lease, delay=HOUR)
     else:
         Job.objects.update(lease_until=PAST)
-        (again,) = leases.reclaim(worker="B")
-        outcomes.release(again)
+        (again,) = claim.reclaim(worker="B")
+        consumer.release(again)
     Job.objects.filter(expires_at__isnull=False).update(expires_at=PAST)
-    assert upkeep.expire() == 0
+    assert expire.expire() == 0
     assert row(job_id).state in ("ready", "scheduled")
 
 
 def test_a_job_that_was_given_back_unbegun_still_expires() -> None:
     job_id = new_job(expires_at=timezone.now() + HOUR)
-    outcomes.release(claim_one())
+    consumer.release(claim_one())
     Job.objects.update(expires_at=PAST)
-    assert upkeep.expire() == 1
+    assert expire.expire() == 1
     assert (row(job_id).state, row(job_id).generation, row(job_id).started_at) == ("cancelled", 1, None)
 
 
 def test_an_operators_retry_lets_it_run_whenever_that_is() -> None:
     job_id = new_job(expires_at=PAST)
-    upkeep.expire()
+    expire.expire()
     assert operations.retry(job_id)
-    assert upkeep.expire() == 0
+    assert expire.expire() == 0
     assert claim_one().expires_in is None
 
 
@@ -140,7 +142,7 @@ def test_one_that_has_expired_and_that_an_operator_lets_run_now_does(how: str) -
     job_id = new_job(state="scheduled", run_after=timezone.now() + HOUR, expires_at=PAST)
     now = {} if how == "run_now" else {"run_after": timezone.now() - HOUR}
     assert getattr(operations, how)(job_id, **now).state == "ready"
-    assert upkeep.expire() == 0
+    assert expire.expire() == 0
 
 
 def test_a_row_that_somebody_holds_or_the_database_refuses_holds_up_no_other() -> None:
@@ -154,7 +156,7 @@ def test_a_row_that_somebody_holds_or_the_database_refuses_holds_up_no_other() -
     try:
         with session() as other:
             other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [held])
-            assert upkeep.expire() == 1
+            assert expire.expire() == 1
     finally:
         with connection.cursor() as cursor:
             cursor.execute("DROP FUNCTION stay CASCADE")

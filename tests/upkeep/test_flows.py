@@ -7,7 +7,7 @@ import pytest
 from django_pgqueue import chain, task
 from django_pgqueue.compat import task_finished
 from django_pgqueue.models import Job
-from django_pgqueue.upkeep import SweepFlows
+from django_pgqueue.policies.workflows import SweepFlows
 
 pytestmark = pytest.mark.django_db
 

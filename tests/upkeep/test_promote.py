@@ -6,9 +6,9 @@ import pytest
 from django.utils import timezone
 
 from django_pgqueue import task
-from django_pgqueue.leases import claim
+from django_pgqueue.jobs.claim import claim
+from django_pgqueue.maintenance.promote import promote
 from django_pgqueue.models import Job
-from django_pgqueue.upkeep import promote
 
 WORKER = "somebody-1"
 

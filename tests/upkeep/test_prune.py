@@ -10,11 +10,11 @@ from django.db import connection
 from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue import leases, outcomes
+from django_pgqueue import consumer
 from django_pgqueue.conf import Options
+from django_pgqueue.jobs import claim
+from django_pgqueue.maintenance.prune import Prune, PruneRecords, preview, rules_of
 from django_pgqueue.models import Effect, Event, Failure, Job, Rejection, Worker
-from django_pgqueue.retention import rules_of
-from django_pgqueue.upkeep import Prune, PruneRecords, preview
 from tests.races.tools import at_once, claim_one, new_job, new_jobs, reclaimed, row, session
 from tests.upkeep.rows import DAY, ended, left, pruner, walk
 
@@ -51,7 +51,7 @@ def test_none_keeps_them_for_ever():
 
 def test_zero_deletes_what_has_ended_at_the_next_turn():
     new_job()
-    outcomes.complete(claim_one())
+    consumer.complete(claim_one())
     assert prune(keep_done=timedelta(0)) == 1
     assert left() == set()
 
@@ -70,11 +70,11 @@ def test_running_and_waiting_jobs_are_never_deleted_however_old():
 
 def test_the_records_of_a_job_go_with_it_and_those_of_others_stay():
     jobs = new_jobs(2)
-    for old in leases.claim(worker="A", limit=2):
+    for old in claim.claim(worker="A", limit=2):
         Effect.objects.create(job_id=old.job_id, key="mail", generation=1)
         newer = reclaimed(old)  # leaves a failure
-        outcomes.complete(old)  # leaves a rejection
-        outcomes.complete(newer)
+        consumer.complete(old)  # leaves a rejection
+        consumer.complete(newer)
     Job.objects.filter(pk=jobs[0]).update(finished_at=Now() - 2 * DAY)
     assert prune() == 1
     for model in (Failure, Effect):
@@ -211,9 +211,9 @@ def test_a_pruner_and_workers_at_once_do_not_disturb_each_other():
 
     def work():
         try:
-            while batch := leases.claim(worker="A", limit=5):
+            while batch := claim.claim(worker="A", limit=5):
                 for lease in batch:
-                    assert outcomes.complete(lease) == "accepted"
+                    assert consumer.complete(lease) == "accepted"
         finally:
             over.set()
 
@@ -260,11 +260,11 @@ def lease():
 def test_a_rejection_is_kept_for_its_own_time_whatever_became_of_its_job():
     """It answers why a job ran twice: mostly of one that its second worker has done."""
     pruned, kept, deleted = new_jobs(3)
-    held = leases.claim(worker="A", limit=3)
+    held = claim.claim(worker="A", limit=3)
     newer = [reclaimed(lease) for lease in held]
     for lease in held:
-        outcomes.complete(lease)
-    outcomes.complete(newer[0])
+        consumer.complete(lease)
+    consumer.complete(newer[0])
     Job.objects.filter(pk=deleted).delete()
     assert set(Rejection.objects.values_list("job_id", flat=True)) == {pruned, kept, deleted}
     assert pruner(timedelta(0), None).run_once() == 1

@@ -6,8 +6,8 @@ from typing import Any
 from django.core.management import call_command
 
 from django_pgqueue import task
+from django_pgqueue.constants import State
 from django_pgqueue.models import Job
-from django_pgqueue.states import State
 from testproject.shop.models import Order
 
 

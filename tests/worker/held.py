@@ -6,9 +6,8 @@ import threading
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from django_pgqueue.holding import Holding, uptime
-from django_pgqueue.lease import Lease, microseconds
-from django_pgqueue.states import Fencing
+from django_pgqueue.constants import Fencing
+from django_pgqueue.jobs.lease import Holding, Lease, microseconds, uptime
 
 
 def hold(lease: Lease) -> Holding:

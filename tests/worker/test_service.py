@@ -13,8 +13,8 @@ import pytest
 from django.db import connection, connections
 
 from django_pgqueue.worker import service as module
+from django_pgqueue.worker.heartbeat import Heartbeat
 from django_pgqueue.worker.service import Service
-from django_pgqueue.worker.services.heartbeat import Heartbeat
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from django_pgqueue.worker.wakeup import Wakeup
+from django_pgqueue.worker.service import Wakeup
 
 LONG = 30.0
 

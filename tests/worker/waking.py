@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from django_pgqueue import hints
+from django_pgqueue.db import notify
 from tests.processes.stage import Stage
 from tests.processes.tasks import noop
 
@@ -22,5 +22,5 @@ def be_idle(stage: Stage) -> None:
 
 
 def enqueued(**options: Any) -> int:
-    hints._sent_at.clear()
+    notify._sent_at.clear()
     return int(noop.using(**options).enqueue().id)

@@ -9,10 +9,8 @@ from django.core.management.base import CommandError, CommandParser
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_noop, ngettext, pgettext
 
-from ...audit import audit
-from ..arguments import told_in_one_line
-from ..command import QueueCommand, queue_alias
-from ..words import add_database
+from ...monitoring.audit import audit
+from ..base import QueueCommand, add_database, queue_alias, told_in_one_line
 
 
 class Command(QueueCommand):

@@ -12,16 +12,13 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_noop, ngettext
 
 from ... import conf
-from ...bounds import ANSWER
+from ...constants import ANSWER
 from ...log import one_line
-from ...numbers.judging import Standing
-from ...numbers.overview import Overview
-from ...numbers.problems import NO_WORKER, REJECTIONS, Level, Problem
-from ...numbers.queues import counted
-from ...numbers.workers import Health
-from ..arguments import queue_names, seconds, told
-from ..command import TranslatedCommand, queue_alias
-from ..judging import add_judging, look, thresholds_given
+from ...monitoring.health import NO_WORKER, REJECTIONS, Level, Problem, Standing
+from ...monitoring.overview import Overview
+from ...monitoring.status import Health, counted
+from ..base import TranslatedCommand, queue_alias, queue_names, seconds, told
+from ..thresholds import add_judging, look, thresholds_given
 
 OF_A_QUEUE = {*Standing.values, NO_WORKER, REJECTIONS}
 

@@ -1,27 +1,38 @@
-"""`manage.py pgqueue_jobs`: list jobs or explain one; cancel, retry, run, reschedule, move, take away or delete."""
+"""`manage.py pgqueue_jobs`: list jobs, explain one job's history, or apply an operation to jobs."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.core.management.base import CommandError, CommandParser
+from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_noop, ngettext
 
 from ... import operations
-from ...connections import commit_by_itself
-from ...history import history_of, job_row
+from ...constants import LIVE_STATES, WAITING_STATES, State
+from ...db.connections import commit_by_itself
 from ...log import one_line
-from ...states import LIVE_STATES, WAITING_STATES, State
-from .. import chosen_jobs, explained
-from ..arguments import misused, told_in_one_line
-from ..command import QueueCommand, queue_alias
-from ..words import add_usual, joined, local, system_user, table
+from ...monitoring.explain import History, history_of
+from ...monitoring.history import Attempt, Entry, job_row, moment
+from .. import filters
+from ..base import (
+    QueueCommand,
+    add_usual,
+    joined,
+    local,
+    misused,
+    queue_alias,
+    system_user,
+    table,
+    told_in_one_line,
+)
 
 if TYPE_CHECKING:
-    from ...querysets import JobQuerySet
+    from ...models.querysets import JobQuerySet
 
 LISTED = 50
 COLUMNS = (
@@ -32,6 +43,13 @@ SHOWN = (
     *("pk", "state", "attempts", "max_attempts", "enqueued_at", "run_after", "cancel_requested_at"),
     *("queue", "task"),
 )
+
+UNKNOWN_TIME = "?"
+RECORDS = {
+    "events": gettext_noop("events"),
+    "failures": gettext_noop("failures"),
+    "rejections": gettext_noop("rejections"),
+}
 
 
 class Action(NamedTuple):
@@ -91,7 +109,7 @@ class Command(QueueCommand):
         words = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
         newest = _("List jobs, newest first (%(count)s unless --limit says else).")
         listing = words.add_parser("list", help=newest % {"count": LISTED})
-        chosen_jobs.add_arguments(listing, ())
+        filters.add_arguments(listing, ())
         listing.add_argument("--json", action="store_true", help=_("Print a JSON array of objects."))
         listing.add_argument(
             "--payload",
@@ -106,7 +124,7 @@ class Command(QueueCommand):
         add_usual(explaining)
         for name, action in ACTIONS.items():
             word = words.add_parser(name, help=_(action.help), description=_(action.help))
-            chosen_jobs.add_arguments(word, action.states)
+            filters.add_arguments(word, action.states)
             word.add_argument(
                 "--all", action="store_true", help=_("Needed where neither ids nor filters are given.")
             )
@@ -126,7 +144,7 @@ class Command(QueueCommand):
                     ),
                 )
             if name == "move":
-                chosen_jobs.add_place(word)
+                filters.add_place(word)
             if name == "reschedule":
                 word.add_argument(
                     "--run-after",
@@ -140,8 +158,8 @@ class Command(QueueCommand):
         using = queue_alias(options["database"])
         with told_in_one_line():
             if options["action"] == "list":
-                jobs = chosen_jobs.chosen(options, (), using=using).order_by("-pk")
-                jobs = jobs[: chosen_jobs.limit(options, LISTED)]
+                jobs = filters.chosen(options, (), using=using).order_by("-pk")
+                jobs = jobs[: filters.limit(options, LISTED)]
                 self._print_json(jobs, options) if options["json"] else self._print(jobs, options["payload"])
             elif options["action"] == "explain":
                 self._explain(using, options)
@@ -149,7 +167,7 @@ class Command(QueueCommand):
                 self._change(ACTIONS[options["action"]], using, options)
 
     def _explain(self, using: str, options: dict[str, Any]) -> None:
-        job_id = chosen_jobs.job_id(options["id"])
+        job_id = filters.job_id(options["id"])
         job = job_row(job_id, using=using)
         if job is None:
             text = _(
@@ -158,22 +176,22 @@ class Command(QueueCommand):
             raise CommandError(text % {"id": job_id}, returncode=1)
         found = history_of(job, failures=True, rejections=True, events=True, using=using)
         if options["json"]:
-            self.stdout.write(explained.as_json(found))
+            self.stdout.write(as_json(found))
         else:
-            self.stdout.write("\n".join(explained.lines(found, tracebacks=options["verbosity"] > 1)))
+            self.stdout.write("\n".join(lines(found, tracebacks=options["verbosity"] > 1)))
 
     def _change(self, action: Action, using: str, options: dict[str, Any]) -> None:
         if not (
-            options["all"] or options["ids"] or any(options[name] is not None for name in chosen_jobs.FILTERS)
+            options["all"] or options["ids"] or any(options[name] is not None for name in filters.FILTERS)
         ):
             raise _which(action)
-        jobs = chosen_jobs.chosen(options, action.states, using=using).order_by("pk")
-        most = chosen_jobs.limit(options)
+        jobs = filters.chosen(options, action.states, using=using).order_by("pk")
+        most = filters.limit(options)
         given = {"force": options["force"]} if "force" in options else {}
         if "run_after" in options:
-            given["run_after"] = chosen_jobs.moment("--run-after", options["run_after"])
+            given["run_after"] = filters.moment("--run-after", options["run_after"])
         if "to_queue" in options:
-            given |= chosen_jobs.place(options)
+            given |= filters.place(options)
         if options["dry_run"]:
             count = jobs[:most].count()
             text = ngettext(
@@ -248,3 +266,55 @@ def _which(action: Action) -> CommandError:
         ),
         states=joined(_("%(one)s or %(other)s"), action.states),
     )
+
+
+def lines(history: History, *, tracebacks: bool) -> Iterator[str]:
+    """Give the summary, then the timeline."""
+    text = _("Job %(id)s: %(task)s, %(state)s")
+    yield text % {"id": history.job_id, "task": one_line(history.task), "state": history.state}
+    for sentence in history.summary:
+        yield one_line(str(capfirst(str(sentence))))
+    yield ""
+    for entry in history.entries:
+        at = moment(entry.at) if entry.at else UNKNOWN_TIME
+        yield "  ".join(filter(None, (at, entry.title, one_line(entry.worker))))
+        yield from (f"    {line}" for line in _more(entry, tracebacks))
+    if history.has_more:
+        records = joined(_("%(one)s and %(other)s"), [_(RECORDS[name]) for name in sorted(history.has_more)])
+        yield _("Only the newest %(records)s are shown.") % {"records": records}
+
+
+def as_json(history: History) -> str:
+    """Return all of it as a JSON object; a time that no row tells is null."""
+    return json.dumps(
+        {
+            "id": history.job_id,
+            "task": history.task,
+            "state": history.state,
+            "claims": history.claims,
+            "enqueued_at": history.enqueued_at,
+            "at": history.at,
+            "summary": [str(sentence) for sentence in history.summary],
+            "attempts": [_attempt(attempt) for attempt in history.attempts],
+            "timeline": [
+                {name: getattr(entry, name) for name in Entry.__slots__} for entry in history.entries
+            ],
+            "has_more": sorted(history.has_more),
+        },
+        indent=2,
+        default=datetime.isoformat,
+    )
+
+
+def _more(entry: Entry, tracebacks: bool) -> Iterator[str]:
+    for text in (entry.detail, entry.traceback if tracebacks else ""):
+        yield from map(one_line, text.splitlines())
+
+
+def _attempt(attempt: Attempt) -> dict[str, Any]:
+    return {name: getattr(attempt, name) for name in Attempt.__slots__ if name != "refusals"} | {
+        "refusals": [
+            {"at": refusal.at, "action": refusal.action, "verdict": refusal.verdict}
+            for refusal in attempt.refusals
+        ]
+    }

@@ -12,17 +12,24 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_noop
 
 from ... import operations
-from ...bounds import BURST, IN_HAND, MAX_TASKS, Bound
-from ...connections import commit_by_itself
-from ...limiting import Rate
+from ...constants import BURST, IN_HAND, MAX_TASKS, Bound
+from ...db.connections import commit_by_itself
 from ...log import one_line
 from ...models import Limit
-from ...operations.limits import COUNTED, LimitStatus
+from ...monitoring.status import MAX_COUNTED_PER_LIMIT, LimitStatus
 from ...policies.limits import blocked_keys
-from ..arguments import misused, told_in_one_line, whole_number
-from ..chosen_jobs import duration
-from ..command import QueueCommand, queue_alias
-from ..words import add_usual, system_user, table
+from ...tasks.limits import Rate
+from ..base import (
+    QueueCommand,
+    add_usual,
+    misused,
+    queue_alias,
+    system_user,
+    table,
+    told_in_one_line,
+    whole_number,
+)
+from ..filters import duration
 
 LISTED = 50
 
@@ -143,4 +150,8 @@ def _rate(text: str, burst: str) -> Rate:
 
 
 def _counted(count: int) -> str:
-    return str(count) if count <= COUNTED else _("over %(count)s") % {"count": COUNTED}
+    return (
+        str(count)
+        if count <= MAX_COUNTED_PER_LIMIT
+        else _("over %(count)s") % {"count": MAX_COUNTED_PER_LIMIT}
+    )

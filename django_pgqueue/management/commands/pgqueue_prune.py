@@ -10,12 +10,10 @@ from django.db.models.functions import Now
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_noop
 
-from ...connections import commit_by_itself
+from ...db.connections import commit_by_itself
+from ...maintenance.prune import Prune, PruneRecords, Rule, all_rules, preview, records_kept
 from ...models import Event, Rejection
-from ...retention import Rule, all_rules, records_kept
-from ...upkeep import Prune, PruneRecords, preview
-from ..arguments import told_in_one_line
-from ..command import QueueCommand
+from ..base import QueueCommand, told_in_one_line
 from ..worker_options import backend_options
 
 Records = type[Event] | type[Rejection]

@@ -10,16 +10,24 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_noop
 
 from ... import operations
-from ...bounds import IN_HAND
-from ...connections import commit_by_itself
+from ...constants import EVERY_QUEUE, IN_HAND
+from ...db.connections import commit_by_itself
+from ...formatting import translated
 from ...log import one_line
-from ...numbers.queues import BLOCKED_COUNTED, QueueStatus, counted
-from ...states import EVERY_QUEUE
-from ...wording import translated
-from ..arguments import misused, told_in_one_line, whole_number
-from ..chosen_jobs import moment
-from ..command import QueueCommand, queue_alias
-from ..words import add_usual, json_text, local, system_user, table
+from ...monitoring.status import BLOCKED_COUNTED, QueueStatus, counted
+from ..base import (
+    QueueCommand,
+    add_usual,
+    json_text,
+    local,
+    misused,
+    queue_alias,
+    system_user,
+    table,
+    told_in_one_line,
+    whole_number,
+)
+from ..filters import moment
 
 NO_LIMIT = "none"
 

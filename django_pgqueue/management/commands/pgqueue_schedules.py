@@ -11,14 +11,20 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_noop
 
 from ... import operations
-from ...connections import commit_by_itself
+from ...db.connections import commit_by_itself
+from ...formatting import translated
 from ...log import one_line
 from ...models import Schedule
 from ...operations import ScheduleStatus
-from ...wording import translated
-from ..arguments import is_storable, misused, told_in_one_line
-from ..command import QueueCommand, queue_alias
-from ..words import add_database, system_user
+from ..base import (
+    QueueCommand,
+    add_database,
+    is_storable,
+    misused,
+    queue_alias,
+    system_user,
+    told_in_one_line,
+)
 
 COLUMNS = (
     "name",

@@ -10,13 +10,20 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_noop, pgettext
 
 from ... import operations
-from ...connections import commit_by_itself
+from ...db.connections import commit_by_itself
 from ...log import one_line
-from ...numbers.workers import WorkerStatus
+from ...monitoring.status import WorkerStatus
 from ...operations.workers import answer_of
-from ..arguments import told_in_one_line
-from ..command import QueueCommand, queue_alias
-from ..words import add_usual, json_text, local, system_user, table
+from ..base import (
+    QueueCommand,
+    add_usual,
+    json_text,
+    local,
+    queue_alias,
+    system_user,
+    table,
+    told_in_one_line,
+)
 
 
 class Command(QueueCommand):

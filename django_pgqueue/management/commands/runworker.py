@@ -13,18 +13,17 @@ from django.db import connections
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_noop
 
-from ... import tracer
 from ...conf import is_debug
+from ...db.sessions import small_pools
 from ...log import Levels, about, logger, show
-from ...opening import small_pools
-from ...paths import discover
+from ...monitoring import tracing
+from ...tasks.registry import discover
+from ...worker.executor import are_threads_greenlets
+from ...worker.main import Worker
+from ...worker.options import PoolKind
 from ...worker.os_signals import leave_within
-from ...worker.running.pool import are_threads_greenlets
-from ...worker.settings import PoolKind
-from ...worker.worker import Worker
-from ..arguments import misused
-from ..command import QueueCommand
-from ..reloading import Reloader
+from ..autoreload import Reloader
+from ..base import QueueCommand, misused
 from ..worker_options import add_worker_arguments, unknown_queues, worker_settings
 
 LAST_THREADS_SECONDS = 3.0
@@ -61,8 +60,8 @@ class Command(QueueCommand):
             raise CommandError(worker.fatal, returncode=code)
         if worker.has_stragglers and is_own_process:
             # A job that was given back still runs in a thread, which the interpreter's exit might wait for.
-            if tracer.installed is not None:
-                tracer.installed.flush()
+            if tracing.installed is not None:
+                tracing.installed.flush()
             logging.shutdown()
             sys.stdout.flush()
             os._exit(code)

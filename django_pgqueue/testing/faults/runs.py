@@ -1,7 +1,8 @@
-"""Runs of one job on the test's own session, each from the same state."""
+"""Run one job repeatedly from the same state, and simulate a competing worker, for the fault assertions."""
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -10,23 +11,25 @@ from unittest.mock import patch
 from django.core import mail
 from django.db import connections, transaction
 
-from ...bounds import LEASE
 from ...compat import Task
-from ...database import queue_database
-from ...enqueueing import Request, enqueue
-from ...headers import encode_headers
-from ...holding import Holding, uptime
-from ...keys import key_of
-from ...leases import reclaim
+from ...constants import LEASE, LIVE_STATES, State
+from ...db.routing import queue_database
+from ...jobs.claim import reclaim
+from ...jobs.enqueue import Request, enqueue
+from ...jobs.lease import Holding, uptime
 from ...log import jobs_logger, logger
 from ...models import Failure, Job
-from ...outcomes.operators import run_now
-from ...payloads import plain_arguments, write_payload
-from ...states import LIVE_STATES, State
-from ...tasks import PgTask
-from ..turn import Turns
-from .points import Point
-from .watch import Crash, Watch, checks_watched
+from ...operations.transitions import run_now
+from ...serialization import encode_headers, plain_arguments, write_payload
+from ...tasks.arguments import key_of
+from ...tasks.base import PgTask
+from ..worker import Turns
+from .injection import Crash, Point, Watch, checks_watched
+
+# For a run that waits for what the other one holds in this process, such as a threading.Lock.
+PATIENCE_SECONDS = 300.0
+# Nobody else may use the session before it has ended.
+END_SECONDS = 60.0
 
 Meet = Callable[[Point], bool]
 # Of a job that fails again and again: a worker would give it more.
@@ -159,3 +162,76 @@ class Scene:
             if not self.attempt(turns, meet):
                 return
         self.take(turns)
+
+
+class Rival:
+    """A worker on a thread of its own and on the test's session: of the two runs only one moves at a time.
+
+    With `pause_at` it stops once, at the first free point from that one on, counted from 1.
+    """
+
+    def __init__(self, scene: Scene, turns: Turns, *, pause_at: int | None = None) -> None:
+        self._scene = scene
+        self._pause_at = pause_at
+        self._met = 0
+        self._session: Any = connections[scene.using].connection
+        self._turns = turns
+        self._thread = threading.Thread(target=self._live, name="pgqueue-rival", daemon=True)
+        self._may_move = threading.Event()
+        self._has_stopped = threading.Event()
+        self._is_given_up = self._is_through = False
+        self.error: BaseException | None = None  # what went wrong outside the task
+
+    def move(self) -> None:
+        """Let it run until it pauses or has ended the job. Raises Crash, in the first run, if there is an `error`."""
+        if self._is_through:
+            return
+        self._has_stopped.clear()
+        self._may_move.set()
+        if self._thread.ident is None:
+            self._thread.start()
+        if not self._has_stopped.wait(PATIENCE_SECONDS):
+            self.error = RuntimeError(
+                f"a second run of the job has not moved for {PATIENCE_SECONDS:.0f} s. It may wait for a lock in this "
+                "process that the first one holds: replace that lock in the test."
+            )
+        if self.error is not None:
+            raise Crash
+
+    def give_up(self) -> None:
+        """End it where it is, if it has not ended."""
+        self._is_given_up = True
+        self._may_move.set()
+        if self._thread.ident is not None:
+            self._thread.join(END_SECONDS)
+
+    def _live(self) -> None:
+        using = self._scene.using
+        connection: Any = connections[using]  # this thread's own
+        block: Any = transaction.atomic(using=using)
+        block._from_testcase = True
+        connection.connection, connection.autocommit = self._session, False
+        connection.in_atomic_block, connection.atomic_blocks = True, [block]
+        try:
+            self._scene.finish(self._turns, self._meet)
+        except BaseException as error:  # for the test's own thread
+            self.error = self.error or error
+        finally:
+            connection.connection = None  # it stays the test's
+            del connections[using]
+            connections.close_all()
+            self._is_through = True
+            self._has_stopped.set()
+
+    def _meet(self, point: Point) -> bool:
+        self._met += 1
+        if self._pause_at is None or self._met < self._pause_at or not point.is_free:
+            return False
+        self._pause_at = None
+        self._may_move.clear()
+        self._has_stopped.set()
+        while not self._may_move.wait(PATIENCE_SECONDS):
+            pass  # the first run takes long; never must both move
+        if self._is_given_up:
+            raise Crash
+        return True

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from django_pgqueue import outcomes
+from django_pgqueue.operations import transitions
 
 from .. import invariants, points
 from ..scenario import Scenarios
@@ -56,7 +56,7 @@ def cancel_running(stage: Stage) -> None:
     stage.enqueue("polite")
     stage.worker("A")
     stage.until_reached(1)
-    reply = outcomes.cancel(1, using=ALIAS)
+    reply = transitions.cancel(1, using=ALIAS)
     stage.record.call("outcomes.cancel(1)", reply.message)
     stage.check("the owner is asked", reply.message == "cancellation requested", reply.message)
     stage.until_state(1, "cancelled", 1)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 
-from django_pgqueue.enqueueing.flows import Link, enqueue_flow
-from django_pgqueue.enqueueing.requests import Request
+from django_pgqueue.jobs.enqueue import Request
+from django_pgqueue.policies.workflows import Link, enqueue_flow
 
 from .. import invariants, points
 from ..scenario import Scenarios

@@ -7,7 +7,7 @@ from typing import Any
 
 from django.db import connections
 
-from django_pgqueue import leases
+from django_pgqueue.jobs import claim
 
 from ..scenario import Scenarios
 from ..session import Session
@@ -70,7 +70,7 @@ def _our_claim(session: Session) -> str:
 
     with connections[ALIAS].execute_wrapper(catch):
         # No such queue: nothing is claimed, and only the statement's text is wanted.
-        leases.claim(worker="worker-A", queues=["no such queue"], using=ALIAS)
+        claim.claim(worker="worker-A", queues=["no such queue"], using=ALIAS)
     return caught[-1].replace("no such queue", "default")
 
 

@@ -8,11 +8,12 @@ from typing import Any
 
 from django.db import connections, transaction
 
-from django_pgqueue import leases, outcomes
-from django_pgqueue.bounds import LEASE
-from django_pgqueue.lease import Lease
+from django_pgqueue import consumer
+from django_pgqueue.constants import LEASE, Fencing
+from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Rejection
-from django_pgqueue.states import Fencing
+from django_pgqueue.operations import transitions
 
 from ..scenario import Scenarios
 from ..stage import Stage
@@ -56,16 +57,16 @@ def stale_writes(stage: Stage) -> None:
         "the lease has expired",
         "SELECT lease_until < statement_timestamp() FROM django_pgqueue_job WHERE id = 1",
     )
-    (new,) = leases.reclaim(worker="worker-B", using=ALIAS)
+    (new,) = claim.reclaim(worker="worker-B", using=ALIAS)
     stage.record.call("leases.reclaim(worker='worker-B')", _shown(new))
     stage.check("the job is reclaimed at generation 2", new.generation == 2, new.generation)
-    renewal = leases.renew([old], using=ALIAS)
+    renewal = claim.renew([old], using=ALIAS)
     stage.record.call("leases.renew([generation 1])", [str(lost.verdict) for lost in renewal.lost])
     error = RuntimeError("too late")
     replies = [
         _complete(stage, old),
-        _call(stage, "outcomes.fail(generation 1)", outcomes.fail(old, error, using=ALIAS)),
-        _call(stage, "outcomes.release(generation 1)", outcomes.release(old, using=ALIAS)),
+        _call(stage, "outcomes.fail(generation 1)", consumer.fail(old, error, using=ALIAS)),
+        _call(stage, "outcomes.release(generation 1)", consumer.release(old, using=ALIAS)),
     ]
     stage.check("complete, fail and release are superseded", replies == ["superseded"] * 3, replies)
     reply = _complete(stage, new)
@@ -85,13 +86,13 @@ def stale_writes(stage: Stage) -> None:
 def lost_claim_commit(stage: Stage) -> None:
     stage.enqueue("plain")
     with transaction.atomic(using=ALIAS):
-        (first,) = leases.claim(worker="worker-A", queues=["default"], using=ALIAS)
+        (first,) = claim.claim(worker="worker-A", queues=["default"], using=ALIAS)
         stage.record.call("leases.claim(worker='worker-A'), not committed", _shown(first))
         transaction.set_rollback(True, using=ALIAS)
     stage.record.event("the claim is rolled back")
     second = _claim(stage, "B")
     stage.check("worker B gets the same generation", second.generation == first.generation, second.generation)
-    mine = leases.orphans(worker="worker-A", known=[], lease=second.duration, using=ALIAS)
+    mine = claim.orphans(worker="worker-A", known=[], lease=second.duration, using=ALIAS)
     stage.record.call("leases.orphans(worker='worker-A')", len(mine))
     stage.check("worker A, asking by its id, finds that it owns nothing", mine == [], len(mine))
 
@@ -104,11 +105,11 @@ def cancel_while_claimed(stage: Stage) -> None:
     replies: list[Any] = []
 
     def cancel() -> None:
-        replies.append(outcomes.cancel(1, using=ALIAS).message)
+        replies.append(transitions.cancel(1, using=ALIAS).message)
         connections[ALIAS].close()
 
     with transaction.atomic(using=ALIAS):
-        (lease,) = leases.claim(worker="worker-A", queues=["default"], using=ALIAS)
+        (lease,) = claim.claim(worker="worker-A", queues=["default"], using=ALIAS)
         stage.record.call("leases.claim(worker='worker-A'), not committed", _shown(lease))
         canceller = threading.Thread(target=cancel, daemon=True)
         canceller.start()
@@ -122,13 +123,13 @@ def cancel_while_claimed(stage: Stage) -> None:
     stage.check(
         "the claim won, so its owner is asked to stop", replies == ["cancellation requested"], replies
     )
-    renewal = leases.renew([lease], using=ALIAS)
+    renewal = claim.renew([lease], using=ALIAS)
     stage.record.call("leases.renew([generation 1])", {"cancel_requested": len(renewal.cancel_requested)})
     stage.check("the owner learns it with its next heartbeat", lease.key in renewal.cancel_requested)
 
 
 def _claim(stage: Stage, letter: str, *, lease: timedelta = LEASE.default) -> Lease:
-    (claimed,) = leases.claim(worker=f"worker-{letter}", queues=["default"], lease=lease, using=ALIAS)
+    (claimed,) = claim.claim(worker=f"worker-{letter}", queues=["default"], lease=lease, using=ALIAS)
     stage.record.call(
         f"leases.claim(worker='worker-{letter}', lease={lease.total_seconds():g} s)", _shown(claimed)
     )
@@ -139,7 +140,7 @@ def _complete(stage: Stage, lease: Lease, how: str = "") -> str:
     return _call(
         stage,
         f"outcomes.complete(job {lease.job_id}, generation {lease.generation}{how})",
-        outcomes.complete(lease, using=ALIAS),
+        consumer.complete(lease, using=ALIAS),
     )
 
 

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from django_pgqueue.grace import AFTER_OUTAGE_SECONDS
+from django_pgqueue.jobs.claim import AFTER_OUTAGE_SECONDS
 
 from .. import invariants
 from ..chaos import ABORTED, CONCURRENCY, MOST_SESSIONS, STRUCK, Chaos

@@ -13,7 +13,7 @@ from django.test import TestCase, TransactionTestCase
 
 from django_pgqueue.compat import Task, is_task
 from django_pgqueue.models import Job
-from django_pgqueue.testing.faults import assert_one_effect, crash, lose_lease, rival, run_twice
+from django_pgqueue.testing.faults import assert_one_effect, crash, lose_lease, run_twice, runs
 from testproject.shop.models import Order, Receipt
 from testproject.shop.tasks import send_receipt
 
@@ -180,6 +180,6 @@ class InATransactionTestCase(TransactionTestCase):
 
 
 def test_a_lock_of_the_process_is_named(order: Order, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rival, "PATIENCE_SECONDS", 0.5)
+    monkeypatch.setattr(runs, "PATIENCE_SECONDS", 0.5)
     with pytest.raises(RuntimeError, match="a lock in this process that the first one holds"):
         lose_lease(careless.creates_under_a_lock, order.pk)

@@ -24,8 +24,14 @@ from django_pgqueue.compat import (
     task_started,
 )
 from django_pgqueue.conf import backend_aliases
-from django_pgqueue.testing import ImmediateBackend, assert_enqueued, assert_one_effect, enqueued, run_jobs
-from django_pgqueue.testing.immediate import jobs
+from django_pgqueue.testing import (
+    ImmediateBackend,
+    assert_enqueued,
+    assert_one_effect,
+    enqueued,
+    memory,
+    run_jobs,
+)
 from testproject.shop.models import Order
 
 RUNS: list[object] = []
@@ -155,7 +161,7 @@ def test_receivers_of_signals_are_told() -> None:
 
 
 def test_the_oldest_results_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(jobs, "MOST_KEPT", 3)
+    monkeypatch.setattr(memory, "MOST_KEPT", 3)
     results = run.enqueue_many(range(5))
     assert [result.return_value for result in results] == [0, 1, 2, 3, 4]
     old = results[0]

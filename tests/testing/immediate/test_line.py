@@ -9,7 +9,7 @@ from django.db import connection, transaction
 
 from django_pgqueue import Backoff, JobContext, LeaseLost, Snooze, task
 from django_pgqueue.compat import TaskResultStatus, task_backends
-from django_pgqueue.testing.immediate.line import MOST_GIVEN_BACK
+from django_pgqueue.testing.memory import MOST_GIVEN_BACK
 
 RUNS: list[object] = []
 

@@ -7,12 +7,11 @@ from types import SimpleNamespace
 import pytest
 from django.db import connection, transaction
 
-from django_pgqueue.lease import Lease
+from django_pgqueue.jobs.lease import Lease
+from django_pgqueue.jobs.outcomes import Ending
 from django_pgqueue.models import Job, Limit
-from django_pgqueue.outcomes import Ending
-from django_pgqueue.policies.limits import Admission, admit
-from django_pgqueue.worker.loop import admitting
-from django_pgqueue.worker.loop.admitting import Admitting
+from django_pgqueue.policies import limits
+from django_pgqueue.policies.limits import Admission, Admitting, admit
 from tests.races.tools import claim_one, new_job, session
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -56,8 +55,8 @@ def test_the_end_of_a_job_asks_its_key_once() -> None:
 
 def test_a_locked_key_is_asked_again_until_it_was_not_and_the_worker_stays_for_it(monkeypatch) -> None:
     """Whoever has it may have counted before the place was free, and would never look again."""
-    monkeypatch.setattr(admitting, "LOCKED_SECONDS", 0.0)
-    monkeypatch.setattr(admitting, "LONGEST_LOCKED_SECONDS", 0.0)
+    monkeypatch.setattr(limits, "LOCKED_SECONDS", 0.0)
+    monkeypatch.setattr(limits, "LONGEST_LOCKED_SECONDS", 0.0)
     block("key")
     Limit.objects.create(key="key", concurrency=1)
     keeper = Admitting(using="default")
@@ -110,7 +109,7 @@ def test_a_hundred_keys_are_asked_at_a_time_and_none_is_forgotten() -> None:
 def clock(monkeypatch) -> SimpleNamespace:
     """Give the keeper's clock, which goes on only by hand."""
     clock = SimpleNamespace(now=1000.0, monotonic=lambda: clock.now)
-    monkeypatch.setattr(admitting, "time", clock)
+    monkeypatch.setattr(limits, "time", clock)
     return clock
 
 
@@ -132,8 +131,8 @@ def test_a_key_that_an_outsider_keeps_is_asked_ever_less(clock: SimpleNamespace)
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_limit FOR NO KEY UPDATE")
         pauses = ask_until_left(keeper, clock, 50)
-    assert pauses[1] == pytest.approx(admitting.LOCKED_SECONDS)
-    assert pauses[-1] == pytest.approx(admitting.LONGEST_LOCKED_SECONDS)
+    assert pauses[1] == pytest.approx(limits.LOCKED_SECONDS)
+    assert pauses[-1] == pytest.approx(limits.LONGEST_LOCKED_SECONDS)
     keeper.hear(["key"])
     assert len(exchange(keeper).jobs) == 1
     assert keeper.again_in is None
@@ -151,7 +150,7 @@ def test_a_key_whose_burst_nobody_claims_is_asked_ever_less_and_then_left_to_the
     Limit.objects.update(tokens=1)
     pauses = ask_until_left(keeper, clock, 50)
     assert len(pauses) < 50
-    assert sum(pauses) > admitting.UNCLAIMED_SECONDS
+    assert sum(pauses) > limits.UNCLAIMED_SECONDS
     claim_one()
     keeper.hear(["key"])
     assert len(exchange(keeper).jobs) == 1
@@ -179,7 +178,7 @@ def test_a_batch_waits_for_the_next_start_of_a_rate_whoever_had_the_last(
 
 
 def test_a_rule_that_somebody_is_making_holds_up_no_exchange_and_no_other_rule(monkeypatch) -> None:
-    monkeypatch.setattr(admitting, "RULE_LOCKED_SECONDS", 0.0)
+    monkeypatch.setattr(limits, "RULE_LOCKED_SECONDS", 0.0)
     block("key", "another")
     keeper = Admitting(using="default")
     keeper.hear(["key"], is_new=True)

@@ -11,13 +11,14 @@ import pytest
 from django.db import OperationalError, connection
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue import outcomes
-from django_pgqueue.holding import Holding
+from django_pgqueue.jobs import finish
+from django_pgqueue.jobs.lease import Holding
+from django_pgqueue.jobs.outcomes import Ending
 from django_pgqueue.models import Failure, Rejection
-from django_pgqueue.outcomes import Ending
-from django_pgqueue.worker.loop.cancelling import AGAIN_SECONDS, Cancelling
-from django_pgqueue.worker.loop.registry import Registry
-from django_pgqueue.worker.running.pool import Reach
+from django_pgqueue.operations import transitions
+from django_pgqueue.worker.leases import Registry
+from django_pgqueue.worker.listener import AGAIN_SECONDS, Cancelling
+from django_pgqueue.worker.pools.base import Reach
 from tests.context.holding import holding_of
 from tests.races.tools import claim_one, new_job, reclaimed, row
 
@@ -53,7 +54,7 @@ class Here:
     def write(self) -> None:
         """Write the endings that wait, as the next cycle does."""
         endings = self.registry.take_endings()
-        outcomes.settle(endings, outcomes.end(endings, using="default"), using="default", of_jobs=True)
+        finish.settle(endings, finish.end(endings, using="default"), using="default", of_jobs=True)
 
 
 @pytest.fixture
@@ -62,7 +63,7 @@ def here() -> Iterator[Here]:
 
 
 def request(holding: Holding, *, by_force: bool = False) -> None:
-    outcomes.cancel(holding.lease.job_id, force=by_force)
+    transitions.cancel(holding.lease.job_id, force=by_force)
 
 
 def test_a_cycle_without_a_cancellation_asks_nothing(here: Here) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from django_pgqueue import outcomes
+from django_pgqueue.operations import transitions
 from tests.processes.stage import Stage, Worker
 from tests.worker.tools import LONG, children, enqueue, start_processes
 
@@ -16,7 +16,7 @@ JOB_CANCELLED = "django_pgqueue.exceptions.JobCancelled"
 
 
 def cancel(job: int, *, by_force: bool = False) -> None:
-    assert outcomes.cancel(job, force=by_force).message == "cancellation requested"
+    assert transitions.cancel(job, force=by_force).message == "cancellation requested"
 
 
 def assert_works(stage: Stage, worker: Worker) -> None:

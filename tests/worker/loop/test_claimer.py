@@ -10,22 +10,22 @@ import psycopg
 import pytest
 from django.db import InternalError, OperationalError
 
-from django_pgqueue import consumer, leases
+from django_pgqueue import consumer
 from django_pgqueue.conf import Options
-from django_pgqueue.lease import Lease
-from django_pgqueue.outcomes import Ending
-from django_pgqueue.worker.loop.claimer import Claimer
-from django_pgqueue.worker.loop.registry import Registry
-from django_pgqueue.worker.loop.room import ClaimSize
-from django_pgqueue.worker.running.unknown import UnknownTasks
-from django_pgqueue.worker.settings import WorkerSettings
+from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.lease import Lease
+from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.worker.claimer import Claimer, ClaimSize
+from django_pgqueue.worker.executor import UnknownTasks
+from django_pgqueue.worker.leases import Registry
+from django_pgqueue.worker.options import WorkerSettings
 from tests.processes.stage import Stage
 from tests.races.tools import claim_one, expire, new_job, new_jobs
 from tests.worker.held import hold
 
 
 def a_claimer(monkeypatch, worker: str = "A") -> Claimer:
-    monkeypatch.setattr("django_pgqueue.worker.loop.claimer.DOUBT_SECONDS", 0.0)
+    monkeypatch.setattr("django_pgqueue.worker.claimer.DOUBT_SECONDS", 0.0)
     settings = WorkerSettings(using="default", options=Options(), id=worker)
     return Claimer(settings, Registry(threading.Event()), UnknownTasks())
 
@@ -39,7 +39,7 @@ def test_a_claim_that_comes_through_long_after_its_failure_is_found(monkeypatch)
     claimer.note_failure()
     assert claimer.orphans() == []
     claimer.received(
-        leases.claim(worker="A")
+        claim.claim(worker="A")
     )  # what is claimed meanwhile is no proof that the late one has run
     late = new_job(max_attempts=1)
     claim_one("A")
@@ -50,8 +50,8 @@ def test_a_claim_that_comes_through_long_after_its_failure_is_found(monkeypatch)
 @pytest.mark.django_db(transaction=True)
 def test_an_expired_job_is_left_to_its_owner_for_a_moment_and_after_an_outage_for_longer(monkeypatch) -> None:
     clock = Clock()
-    monkeypatch.setattr("django_pgqueue.grace.time", clock)
-    monkeypatch.setattr("django_pgqueue.worker.loop.claimer.time", clock)
+    monkeypatch.setattr("django_pgqueue.jobs.claim.time", clock)
+    monkeypatch.setattr("django_pgqueue.worker.claimer.time", clock)
     job_id = new_job()
     lease = claim_one("owner")
     claimer = a_claimer(monkeypatch)
@@ -64,7 +64,7 @@ def test_an_expired_job_is_left_to_its_owner_for_a_moment_and_after_an_outage_fo
         clock.now += seconds - 0.1
         assert reclaim(claimer) == []
         assert 0 < claimer.reclaimer.grace_seconds <= 0.11
-        assert leases.renew([lease]).renewed  # the owner was in time
+        assert claim.renew([lease]).renewed  # the owner was in time
         clock.now += 10
         assert reclaim(claimer) == []
         assert claimer.reclaimer.grace_seconds is None
@@ -94,8 +94,8 @@ def test_an_expired_job_that_was_found_is_not_forgotten_when_the_database_answer
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     """Give the clock that a claimer counts by."""
     clock = Clock()
-    monkeypatch.setattr("django_pgqueue.grace.time", clock)
-    monkeypatch.setattr("django_pgqueue.worker.loop.claimer.time", clock)
+    monkeypatch.setattr("django_pgqueue.jobs.claim.time", clock)
+    monkeypatch.setattr("django_pgqueue.worker.claimer.time", clock)
     return clock
 
 
@@ -172,9 +172,9 @@ def test_expired_jobs_that_were_taken_before_a_lock_came_are_run(monkeypatch, cl
             raise InternalError("not these rows") from psycopg.errors.RaiseException()
         if len(asked) == 3:
             raise OperationalError("locked") from psycopg.errors.LockNotAvailable()
-        return leases.reclaim(**given)
+        return claim.reclaim(**given)
 
-    monkeypatch.setattr("django_pgqueue.worker.loop.claimer.reclaim", refuse_and_lock)
+    monkeypatch.setattr("django_pgqueue.worker.claimer.reclaim", refuse_and_lock)
     assert not reclaim(claimer)
     clock.now += 10
     assert [lease.job_id for lease in reclaim(claimer)] == jobs[:2]
@@ -184,7 +184,7 @@ def test_expired_jobs_that_were_taken_before_a_lock_came_are_run(monkeypatch, cl
 @pytest.mark.django_db(transaction=True)
 def test_one_scan_supplies_many_reclaims_in_priority_order(monkeypatch, clock) -> None:
     job_ids, urgent_id = new_jobs(9), new_job(priority=100)
-    for lease in leases.claim(worker="gone", limit=10):
+    for lease in claim.claim(worker="gone", limit=10):
         expire(lease.job_id)
     claimer = a_claimer(monkeypatch)
     assert not reclaim(claimer, free_slots=0)
@@ -197,7 +197,7 @@ def test_one_scan_supplies_many_reclaims_in_priority_order(monkeypatch, clock) -
 @pytest.mark.django_db(transaction=True)
 def test_last_attempt_is_reclaimed_only_for_a_free_slot(monkeypatch, clock) -> None:
     new_jobs(3, max_attempts=2)
-    for lease in leases.claim(worker="gone", limit=3):
+    for lease in claim.claim(worker="gone", limit=3):
         expire(lease.job_id)
     claimer = a_claimer(monkeypatch)
     for _ in range(3):
@@ -210,9 +210,9 @@ def test_last_attempt_is_reclaimed_only_for_a_free_slot(monkeypatch, clock) -> N
 @pytest.mark.django_db(transaction=True)
 def test_earlier_errors_do_not_count_as_lost_leases(monkeypatch, clock) -> None:
     new_jobs(3)
-    for lease in leases.claim(worker="gone", limit=3):
+    for lease in claim.claim(worker="gone", limit=3):
         consumer.fail(lease, ValueError(), delay=timedelta(0))
-    for lease in leases.claim(worker="gone", limit=3):
+    for lease in claim.claim(worker="gone", limit=3):
         expire(lease.job_id)
     claimer = a_claimer(monkeypatch)
     assert not reclaim(claimer)
@@ -223,7 +223,7 @@ def test_earlier_errors_do_not_count_as_lost_leases(monkeypatch, clock) -> None:
 @pytest.mark.django_db(transaction=True)
 def test_jobs_that_lost_two_leases_are_held_one_at_a_time(clock) -> None:
     job_ids = new_jobs(2)
-    for take in (leases.claim, leases.reclaim):
+    for take in (claim.claim, claim.reclaim):
         for lease in take(worker="gone", limit=2):
             expire(lease.job_id)
     registry = Registry(threading.Event())

@@ -6,13 +6,12 @@ import threading
 
 import pytest
 
-from django_pgqueue import outcomes
-from django_pgqueue.outcomes import Ending
-from django_pgqueue.worker.loop.apart import SetApart
-from django_pgqueue.worker.loop.concluding import Concluding
-from django_pgqueue.worker.loop.following import Following
-from django_pgqueue.worker.loop.registry import Registry
-from django_pgqueue.worker.services.announcer import Announcer
+from django_pgqueue.jobs import finish
+from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.policies.workflows import Following
+from django_pgqueue.worker.dispatcher import Concluding, SetApart
+from django_pgqueue.worker.leases import Registry
+from django_pgqueue.worker.reporter import Announcer
 from tests.races.tools import claim_one, new_job, reclaimed, session
 from tests.worker.held import hold
 
@@ -46,7 +45,7 @@ class Stage:
 def test_a_lease_is_forgotten_once_its_end_is_accepted() -> None:
     stage = Stage()
     endings = [stage.take(), stage.take()]
-    accepted = outcomes.end(endings[:1], using="default")
+    accepted = finish.end(endings[:1], using="default")
     assert stage.concluding.accepted(endings, accepted) == 0
     assert stage.registry.keys() == [endings[1].lease.key]
 
@@ -55,7 +54,7 @@ def test_a_refused_end_is_forgotten_too_and_not_asked_again() -> None:
     stage = Stage()
     ending = stage.take()
     reclaimed(ending.lease)
-    accepted = outcomes.end([ending], using="default")
+    accepted = finish.end([ending], using="default")
     assert stage.concluding.rest([ending], accepted, is_last=False) == 0
     assert (stage.registry.keys(), stage.registry.take_endings()) == ([], [])
 
@@ -65,7 +64,7 @@ def test_an_end_whose_row_is_locked_is_asked_again() -> None:
     ending = stage.take()
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [ending.lease.job_id])
-        accepted = outcomes.end([ending], using="default")
+        accepted = finish.end([ending], using="default")
         stage.concluding.rest([ending], accepted, is_last=False)
     assert stage.registry.keys() == [ending.lease.key]
     assert stage.registry.take_endings() == [ending]

@@ -8,8 +8,8 @@ from django.db import DatabaseError, InternalError, connection
 from django.db.backends.signals import connection_created
 from psycopg.pq import TransactionStatus
 
-from django_pgqueue import leases, outcomes
-from django_pgqueue.faults import is_outage
+from django_pgqueue.db.errors import is_outage
+from django_pgqueue.jobs import claim, finish, outcomes
 from django_pgqueue.models import Job
 from tests.worker.batches import run_worker, succeed
 
@@ -17,7 +17,7 @@ from tests.worker.batches import run_worker, succeed
 @pytest.mark.django_db(transaction=True)
 def test_an_ending_refused_by_a_read_only_server_is_not_stored_as_a_failure() -> None:
     job = Job.objects.create(task="x")
-    (lease,) = leases.claim(worker="w", queues=["default"], lease=timedelta(seconds=30))
+    (lease,) = claim.claim(worker="w", queues=["default"], lease=timedelta(seconds=30))
     refused: list[DatabaseError] = []
 
     def read_only_at_first(execute, statement, params, many, context):
@@ -30,7 +30,7 @@ def test_an_ending_refused_by_a_read_only_server_is_not_stored_as_a_failure() ->
             raise
 
     with connection.execute_wrapper(read_only_at_first), pytest.raises(InternalError):
-        outcomes.end_singly([outcomes.Ending.done(lease, '"result"')], using="default")
+        finish.end_singly([outcomes.Ending.done(lease, '"result"')], using="default")
     assert len(refused) == 1
     assert is_outage(refused[0])
     job.refresh_from_db()

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from django_pgqueue.outcomes import Ending
-from django_pgqueue.worker.loop.drain import Drain
-from django_pgqueue.worker.loop.registry import Registry
+from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.worker.leases import Registry
+from django_pgqueue.worker.loop import Drain
 from tests.processes.stage import Stage
 from tests.worker.held import claimed_from, hold
 from tests.worker.tools import LONG, TASKS, Start, enqueue, enqueue_behind_one

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 from django.db import transaction
 
-from django_pgqueue import chain, group, outcomes, task
-from django_pgqueue.lease import Lease
+from django_pgqueue import chain, consumer, group, task
+from django_pgqueue.constants import Verdict
+from django_pgqueue.jobs import finish
+from django_pgqueue.jobs.lease import Lease
+from django_pgqueue.jobs.outcomes import Ending, Settled
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import Ending, Settled
-from django_pgqueue.outcomes.dependents import Released, release
-from django_pgqueue.states import Verdict
-from django_pgqueue.worker.loop.following import Asked, Following
-from django_pgqueue.worker.services.announcer import Announcer
+from django_pgqueue.policies.workflows import Asked, Following, Released, release
+from django_pgqueue.worker.reporter import Announcer
 from tests.races.tools import claim_one
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -32,7 +32,7 @@ def exchange(following: Following, *endings: Ending) -> Released | None:
     """End these jobs and look at what waits for them, as an exchange does; None if there was nothing to look at."""
     asked = following.due(endings)
     with transaction.atomic():
-        outcomes.end(endings, using="default")
+        finish.end(endings, using="default")
         released = asked and release(asked.ended, children=asked.children, using="default")
     if asked and released:
         following.note(asked, released)
@@ -57,7 +57,7 @@ def test_a_child_that_still_needs_something_is_looked_at_once_more_after_the_com
     exchange(following, Ending.done(first))
     assert (following.is_owed, states()) == (True, ["done", "running", "blocked"])
     with transaction.atomic():
-        outcomes.end([Ending.done(second)], using="default")  # the other worker's, which looks at nothing yet
+        finish.end([Ending.done(second)], using="default")  # the other worker's, which looks at nothing yet
     assert following.due([]) == Asked([], [child])
     exchange(following)
     assert (following.is_owed, states()) == (False, ["done", "done", "ready"])
@@ -67,7 +67,7 @@ def test_an_end_whose_reply_was_lost_is_made_up_for(following: Following) -> Non
     chain(plain.s(), plain.s()).enqueue()
     ending = Ending.done(claim_one())
     with transaction.atomic():
-        outcomes.end([ending], using="default")
+        finish.end([ending], using="default")
     following.hear([Settled(ending, Verdict.ALREADY_ACCEPTED, "done")])
     assert following.is_owed
     exchange(following)
@@ -77,7 +77,7 @@ def test_an_end_whose_reply_was_lost_is_made_up_for(following: Following) -> Non
 def test_what_needs_a_lost_job_is_cancelled_apart_from_the_exchange(following: Following) -> None:
     chain(plain.s(), plain.s(), plain.s()).enqueue()
     lease = claim_one()
-    assert outcomes.fail(lease, ValueError("no")) == Verdict.ACCEPTED
+    assert consumer.fail(lease, ValueError("no")) == Verdict.ACCEPTED
     ending = Ending.done(lease)._replace(state="failed")
     assert following.due([ending]) is None
     following.hear([Settled(ending, Verdict.ACCEPTED, "failed")])

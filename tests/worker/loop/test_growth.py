@@ -10,10 +10,9 @@ import pytest
 from django_pgqueue import task
 from django_pgqueue.conf import Options
 from django_pgqueue.models import Event, Job
-from django_pgqueue.worker.loop import growth
-from django_pgqueue.worker.loop.growth import Growth
-from django_pgqueue.worker.settings import WorkerSettings
-from django_pgqueue.worker.worker import Worker
+from django_pgqueue.worker import main
+from django_pgqueue.worker.main import Growth, Worker
+from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
 from tests.processes.stage import Stage
 from tests.races.tools import PATIENCE, InThread
@@ -36,8 +35,8 @@ def test_a_worker_over_its_memory_waits_for_its_jobs_and_takes_no_more(
     begun.clear()
     may_end.clear()
     weight = [50]
-    monkeypatch.setattr(growth, "memory", lambda: weight[0])
-    monkeypatch.setattr(growth, "LOOK_SECONDS", 0.0)
+    monkeypatch.setattr(main, "memory", lambda: weight[0])
+    monkeypatch.setattr(main, "LOOK_SECONDS", 0.0)
     worker = Worker(
         WorkerSettings(
             using="default", options=Options(), concurrency=2, max_memory=100, shutdown_timeout=timedelta(0)
@@ -63,8 +62,8 @@ def test_a_worker_over_its_memory_waits_for_its_jobs_and_takes_no_more(
 
 
 def test_an_idle_worker_stays_whatever_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(growth, "memory", lambda: 500)
-    monkeypatch.setattr(growth, "LOOK_SECONDS", 0.0)
+    monkeypatch.setattr(main, "memory", lambda: 500)
+    monkeypatch.setattr(main, "LOOK_SECONDS", 0.0)
     own = Growth(100)
     assert not own.is_enough(jobs=0)
     assert own.is_enough(jobs=1)

@@ -13,12 +13,13 @@ import pytest
 from django.db import connections
 
 from django_pgqueue.conf import Options
-from django_pgqueue.hints import CHANNELS
-from django_pgqueue.states import State
-from django_pgqueue.worker.loop import hints as module
-from django_pgqueue.worker.loop.hints import Hints
+from django_pgqueue.constants import State
+from django_pgqueue.db import notify as db_notify
+from django_pgqueue.db.notify import CHANNELS
+from django_pgqueue.worker import listener
+from django_pgqueue.worker.listener import Hints
+from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.service import Service
-from django_pgqueue.worker.settings import WorkerSettings
 from tests.processes.stage import Stage
 from tests.races.tools import session
 from tests.worker.waking import QUICK_SECONDS, be_idle, enqueued, pick_up_seconds
@@ -124,8 +125,8 @@ def test_each_hint_ends_the_wait_and_is_told_to_whom_it_concerns(begin) -> None:
             False,
         ),  # upkeep's alone: the loop needs not look more often
         (CHANNELS[State.SCHEDULED], "", ["scheduled"], False),
-        (module.CANCELLED, "", ["cancelled"], True),
-        (module.RETOLD, "", ["queues"], True),
+        (db_notify.CANCELLED, "", ["cancelled"], True),
+        (db_notify.RETOLD, "", ["queues"], True),
     ):
         notify(channel, payload)
         assert loop.hints.wait(LONG), channel
@@ -214,7 +215,7 @@ def test_behind_a_pooler_it_polls_only_and_says_so_once(begin, caplog: pytest.Lo
 def test_where_the_server_refuses_to_listen_the_loop_goes_on(
     begin, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(module, "RETOLD", "1 is no name")
+    monkeypatch.setattr(listener, "RETOLD", "1 is no name")
     loop = begin()
     assert loop.cycle() == []
     assert not loop.hints.wait(0.01)

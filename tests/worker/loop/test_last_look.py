@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from django.db.models.functions import Now
 
-from django_pgqueue.grace import AFTER_LOCK_SECONDS
+from django_pgqueue.jobs.claim import AFTER_LOCK_SECONDS
 from django_pgqueue.models import Job
-from django_pgqueue.worker.loop.last_look import LastLook
+from django_pgqueue.worker.loop import LastLook
 from tests.races.tools import claim_one, new_job
 
 

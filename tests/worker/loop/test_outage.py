@@ -7,15 +7,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from django_pgqueue.worker.loop import outage as module
-from django_pgqueue.worker.loop.outage import Outage
+from django_pgqueue.worker import service
+from django_pgqueue.worker.service import Outage
 
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """Give the time that outages see, as the only item of a list."""
     now = [1000.0]
-    monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr(service, "time", SimpleNamespace(monotonic=lambda: now[0]))
     return now
 
 

@@ -9,7 +9,7 @@ from datetime import timedelta
 import psutil
 import pytest
 
-from django_pgqueue.worker.loop.pace import SHORTEST_SECONDS, Pace
+from django_pgqueue.worker.loop import SHORTEST_SECONDS, Pace
 from tests.processes.stage import Stage
 from tests.worker.waking import QUICK_SECONDS, be_idle, enqueued, pick_up_seconds
 

@@ -6,8 +6,8 @@ from collections import Counter
 
 import pytest
 
-from django_pgqueue.bounds import PREFETCH
-from django_pgqueue.worker.loop.prefetch import AHEAD_SECONDS, Prefetch
+from django_pgqueue.constants import PREFETCH
+from django_pgqueue.worker.claimer import AHEAD_SECONDS, Prefetch
 from tests.processes.stage import Stage
 from tests.worker.tools import TASKS, enqueue
 

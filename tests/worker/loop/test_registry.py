@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import threading
 
-from django_pgqueue.outcomes import Ending
-from django_pgqueue.worker.loop.registry import Registry
+from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.worker.leases import Registry
 from tests.worker.held import claimed_from, hold
 
 

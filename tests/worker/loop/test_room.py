@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from django_pgqueue.worker.loop.room import GATHER_SECONDS, Room
+from django_pgqueue.worker.claimer import GATHER_SECONDS, Room
 
 
 def room_of(free: int, *, max_tasks: int | None = None, jobs: int = 0) -> tuple[Room, Any]:

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from django_pgqueue import leases
-from django_pgqueue.policies.queues import Told
-from django_pgqueue.worker.loop.selection import ClaimCursor, Selection
+from django_pgqueue.jobs import claim as jobs_claim
+from django_pgqueue.policies.queues import ClaimCursor, Selection, Told
 from tests.processes.stage import Stage
 from tests.races.tools import new_job, new_jobs
 from tests.worker.held import claimed_from
 
 
 def claimed_ids(**given):
-    return [lease.job_id for lease in leases.claim(worker="A", **given)]
+    return [lease.job_id for lease in jobs_claim.claim(worker="A", **given)]
 
 
 @pytest.mark.django_db(transaction=True)
@@ -40,9 +39,9 @@ def test_a_rare_queue_is_served_too_when_the_worker_takes_every_queue():
 def test_no_queue_is_first_more_often_than_another(monkeypatch, looks_up_each_time: bool) -> None:
     """Also where each claim looks the names up anew. Report 124."""
     seconds = -1.0 if looks_up_each_time else 60.0
-    monkeypatch.setattr("django_pgqueue.worker.loop.selection.CACHE_SECONDS", seconds)
+    monkeypatch.setattr("django_pgqueue.policies.queues.CACHE_SECONDS", seconds)
     told = Told(ready=frozenset("abc"))
-    monkeypatch.setattr("django_pgqueue.worker.loop.selection.look_up", lambda ready, using: told)
+    monkeypatch.setattr("django_pgqueue.policies.queues.look_up", lambda ready, using: told)
     selection = Selection(None, frozenset(), using="default")
     first = [selection.queues()[0] for _ in range(30)]
     assert {name: first.count(name) for name in "abc"} == {"a": 10, "b": 10, "c": 10}
@@ -57,7 +56,7 @@ def test_the_claim_after_a_hint_does_not_wait_for_the_names_of_the_queues_and_th
         look_ups.append(using)
         return Told(ready=frozenset("ab"))
 
-    monkeypatch.setattr("django_pgqueue.worker.loop.selection.look_up", look_up)
+    monkeypatch.setattr("django_pgqueue.policies.queues.look_up", look_up)
     selection = Selection(None, frozenset(), using="default")
     selection.hint()
     assert (selection.queues(), len(look_ups)) == (["a", "b"], 1)  # nothing is known yet
@@ -74,7 +73,7 @@ def test_the_claim_after_a_hint_does_not_wait_for_the_names_of_the_queues_and_th
 
 def a_selection(monkeypatch: pytest.MonkeyPatch, names: list[str] | None, told: list[Told]) -> Selection:
     """Return a selection whose look-ups come back with the last of `told`."""
-    monkeypatch.setattr("django_pgqueue.worker.loop.selection.look_up", lambda ready, using: told[-1])
+    monkeypatch.setattr("django_pgqueue.policies.queues.look_up", lambda ready, using: told[-1])
     return Selection(names, frozenset(), using="default")
 
 
@@ -94,7 +93,7 @@ def test_a_paused_queue_is_neither_claimed_from_nor_reclaimed_for(monkeypatch, n
 def test_a_worker_with_a_list_looks_up_what_its_queues_are_told_once_a_second(monkeypatch) -> None:
     look_ups = []
     monkeypatch.setattr(
-        "django_pgqueue.worker.loop.selection.look_up", lambda ready, using: look_ups.append(ready) or Told()
+        "django_pgqueue.policies.queues.look_up", lambda ready, using: look_ups.append(ready) or Told()
     )
     selection = Selection(["a", "b"], frozenset(), using="default")
     for _ in range(20):
@@ -129,7 +128,7 @@ def test_scan_for_expired_jobs_does_not_use_up_a_turn(monkeypatch) -> None:
 def test_cursor_is_used_only_while_an_old_snapshot_slows_the_scan(stage: Stage) -> None:
     def get_positions_after_claim() -> dict:
         cursor = ClaimCursor(using="default")
-        claimed = leases.claim(worker="A", queues=["default"], after=cursor.begin_claim())
+        claimed = jobs_claim.claim(worker="A", queues=["default"], after=cursor.begin_claim())
         cursor.advance(claimed, limit=1)
         return cursor.begin_claim()
 

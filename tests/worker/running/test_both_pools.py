@@ -131,18 +131,18 @@ def test_the_log_has_one_line_of_each_end_in_the_workers_own_format(stage: Stage
 
 
 def test_a_running_job_is_told_of_its_cancellation_at_its_next_check(stage: Stage, start: Start) -> None:
-    from django_pgqueue import outcomes
+    from django_pgqueue.operations import transitions
 
     job = enqueue(stage, "check_until_told")
     start("--lease", "1.5")
     stage.wait_note("started", job)
-    assert outcomes.cancel(job).message == "cancellation requested"
+    assert transitions.cancel(job).message == "cancellation requested"
     stage.wait_state(job, "cancelled", 5)
     assert stage.failures(job) == [(1, "cancelled", "django_pgqueue.exceptions.JobCancelled")]
 
 
 def test_a_running_job_is_told_that_its_lease_is_lost(stage: Stage, start: Start) -> None:
-    from django_pgqueue import leases
+    from django_pgqueue.jobs import claim
 
     job = enqueue(stage, "check_until_told")
     start("--lease", "1.5")
@@ -150,7 +150,7 @@ def test_a_running_job_is_told_that_its_lease_is_lost(stage: Stage, start: Start
 
     def taken_over() -> bool:  # if the heartbeat is not quicker
         stage.sql("UPDATE django_pgqueue_job SET lease_until = now() - interval '1 s' WHERE id = %s", job)
-        return bool(leases.reclaim(worker="another"))
+        return bool(claim.reclaim(worker="another"))
 
     stage.wait(taken_over, "another worker reclaims the job")
     stage.wait(lambda: len(stage.rejections(job)) >= 1, "the loss is on record", 5)

@@ -12,8 +12,8 @@ from django.db import connection, connections, transaction
 
 from django_pgqueue import Backoff, JobContext, task
 from django_pgqueue.compat import TaskResultStatus
-from django_pgqueue.sessions import Sessions
-from django_pgqueue.worker.running.cleaning import Cleaning
+from django_pgqueue.db.sessions import Sessions
+from django_pgqueue.worker.cleanup import Cleaning
 from testproject.shop.models import Order
 from tests.worker.batches import run_worker
 

@@ -8,8 +8,8 @@ import threading
 
 import pytest
 
-from django_pgqueue.holding import Holding
-from django_pgqueue.worker.running.coroutines import Coroutines
+from django_pgqueue.jobs.lease import Holding
+from django_pgqueue.worker.pools.coroutines import Coroutines
 from tests.processes.stage import Stage
 from tests.worker.held import claimed_from, hold
 from tests.worker.tools import effects_of, enqueue

@@ -12,15 +12,16 @@ import pytest
 from asgiref.sync import sync_to_async
 from django.db import transaction
 
-from django_pgqueue import JobContext, outcomes, task
+from django_pgqueue import JobContext, task
 from django_pgqueue.conf import read_options
-from django_pgqueue.holding import Holding
+from django_pgqueue.jobs import finish
+from django_pgqueue.jobs.lease import Holding
+from django_pgqueue.jobs.outcomes import Ending
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import Ending
-from django_pgqueue.worker.running import coroutines
-from django_pgqueue.worker.running.coroutines import Coroutines
-from django_pgqueue.worker.running.execution import Execution
-from django_pgqueue.worker.running.pool import Reach
+from django_pgqueue.worker.executor import Execution
+from django_pgqueue.worker.pools import coroutines
+from django_pgqueue.worker.pools.base import Reach
+from django_pgqueue.worker.pools.coroutines import Coroutines
 from testproject.lab.waiting import until
 from testproject.shop.models import Order
 from tests.context.holding import holding_of
@@ -116,7 +117,7 @@ def cancelled(over: Any, name: str) -> tuple[Ending | None, Job]:
     ending = ended.get(timeout=SECONDS)
     with transaction.atomic():  # nobody holds the row any more
         Job.objects.select_for_update(nowait=True).get(pk=holding.lease.job_id)
-    outcomes.settle([ending], outcomes.end([ending], using="default"), using="default", of_jobs=True)
+    finish.settle([ending], finish.end([ending], using="default"), using="default", of_jobs=True)
     return ending, row(holding.lease.job_id)
 
 

@@ -13,11 +13,11 @@ from datetime import timedelta
 import pytest
 from asgiref.sync import sync_to_async
 
-from django_pgqueue.holding import Holding
-from django_pgqueue.outcomes import Ending
-from django_pgqueue.states import State
-from django_pgqueue.worker.running import coroutines, event_loop, pool
-from django_pgqueue.worker.running.coroutines import Coroutines
+from django_pgqueue.constants import State
+from django_pgqueue.jobs.lease import Holding
+from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.worker.pools import base, coroutines
+from django_pgqueue.worker.pools.coroutines import Coroutines
 from testproject.lab.waiting import until
 from tests.worker.held import claimed_from, hold
 
@@ -184,7 +184,7 @@ def test_a_job_that_its_loop_has_taken_but_never_comes_to_runs_on_the_next(
 def test_what_a_job_that_never_comes_back_holds_is_counted_until_it_does(
     place: Place, gate: threading.Event, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
-    monkeypatch.setattr(pool, "LOST_AFTER_SECONDS", 0.1)
+    monkeypatch.setattr(base, "LOST_AFTER_SECONDS", 0.1)
     monkeypatch.setattr(coroutines, "LOST_AFTER_SECONDS", 0.1)
     hangs = threading.Event()
 
@@ -242,7 +242,7 @@ def test_what_a_loop_does_next_knows_nothing_of_the_job_that_has_ended() -> None
     """Nor keeps it: while there is work, one begins the next."""
     own: ContextVar[str] = ContextVar("of a job")
     seen: queue.SimpleQueue[str | None] = queue.SimpleQueue()
-    loop = event_loop.EventLoop()
+    loop = coroutines.EventLoop()
 
     async def job() -> None:
         own.set("its own")
@@ -258,7 +258,7 @@ def test_a_job_that_is_cancelled_before_its_first_step_is_given_back(
     place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """By another one, which cancels all tasks of the loop. Later Pythons than 3.11 are given that moment here."""
-    monkeypatch.setattr(event_loop, "_AT_ONCE", {})
+    monkeypatch.setattr(coroutines, "_AT_ONCE", {})
     go = threading.Event()
 
     async def cancel_others() -> None:

@@ -10,8 +10,8 @@ from django.db import connection, connections
 
 from django_pgqueue import Backoff, JobContext, task
 from django_pgqueue.compat import TaskResultStatus
+from django_pgqueue.constants import Kind, State, Verdict
 from django_pgqueue.models import Failure, Job, Rejection
-from django_pgqueue.states import Kind, State, Verdict
 from testproject.shop.models import Order
 from tests.races.tools import claim_one
 from tests.worker.batches import run_worker, succeed
@@ -28,7 +28,7 @@ def nothing() -> None:
 def test_after_a_timeout_no_function_of_the_users_is_asked() -> None:
     """The loop decides there, and may not run a user's code. Report 48."""
     from django_pgqueue.conf import Options
-    from django_pgqueue.worker.running.execution import Execution
+    from django_pgqueue.worker.executor import Execution
 
     asked = []
 
@@ -48,7 +48,7 @@ def test_after_a_timeout_no_function_of_the_users_is_asked() -> None:
 
 def test_a_job_that_is_cancelled_while_its_task_is_imported_does_not_begin() -> None:
     from django_pgqueue.conf import Options
-    from django_pgqueue.worker.running.execution import Execution
+    from django_pgqueue.worker.executor import Execution
 
     nothing.enqueue()
     holding = hold(claim_one())

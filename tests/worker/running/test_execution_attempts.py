@@ -10,11 +10,12 @@ import pytest
 
 from django_pgqueue import Backoff, DoNotRetry, JobContext, Retry, Snooze, task
 from django_pgqueue.compat import TaskResultStatus
-from django_pgqueue.leases import claim, reclaim
+from django_pgqueue.constants import FINISHED_STATES, Kind, State, Verdict
+from django_pgqueue.consumer import complete, fail, release
+from django_pgqueue.jobs.claim import claim, reclaim
+from django_pgqueue.maintenance.expire import exhaust
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import cancel, complete, fail, release, retry
-from django_pgqueue.states import FINISHED_STATES, Kind, State, Verdict
-from django_pgqueue.upkeep import exhaust
+from django_pgqueue.operations.transitions import cancel, retry
 from testproject.shop.models import Order
 from tests.worker.batches import note_start, run_until_nothing_waits, run_worker, starts, succeed
 
@@ -277,7 +278,7 @@ def mixed(context: JobContext, key: int, fate: str) -> int:
 def test_attempts_equal_the_audited_starts_of_300_mixed_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Report 47."""
     # On a busy machine a job may wait long for its slot, and would be given back: a claim without a start.
-    monkeypatch.setattr("django_pgqueue.worker.loop.cycle.LONGEST_WAIT_SECONDS", 60.0)
+    monkeypatch.setattr("django_pgqueue.worker.loop.LONGEST_WAIT_SECONDS", 60.0)
     fates = ["succeeds", "retries", "fails", "exits", "permanent", "unstorable"]
     for key in range(300):
         mixed.using(max_attempts=1 + key % 4).enqueue(key, fates[key % len(fates)])

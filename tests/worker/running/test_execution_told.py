@@ -7,9 +7,9 @@ import json
 import pytest
 
 from django_pgqueue.conf import Options
-from django_pgqueue.holding import uptime
+from django_pgqueue.jobs.lease import uptime
 from django_pgqueue.models import Event, Job
-from django_pgqueue.worker.running.execution import Execution
+from django_pgqueue.worker.executor import Execution
 from tests.context.holding import holding_of
 from tests.processes.stage import Stage
 from tests.races.tools import claim_one, end_batch, new_job

@@ -7,11 +7,12 @@ import pytest
 from django.core.management import call_command
 from django.db import connection, transaction
 
-from django_pgqueue import Backoff, leases, task
+from django_pgqueue import Backoff, task
 from django_pgqueue.conf import Options
-from django_pgqueue.holding import Holding
+from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.lease import Holding
 from django_pgqueue.models import Failure, Job, Rejection
-from django_pgqueue.worker.running.execution import Execution
+from django_pgqueue.worker.executor import Execution
 from testproject.shop.models import Order
 from tests.context.holding import bad_line, holding_of
 from tests.races.tools import InThread, claim_one, expire, new_job, only_rejection, row
@@ -129,7 +130,7 @@ def test_a_body_whose_job_has_moved_on_is_not_run_and_leaves_one_record():
     charge.enqueue("1")
     holding = holding_of(claim_one("A"))
     expire(holding.lease.job_id)
-    assert leases.reclaim(worker="B")
+    assert claim.reclaim(worker="B")
     assert run(holding) is None  # refused and recorded: nothing is left to end
     assert numbers() == set()
     rejection = only_rejection(holding.lease.job_id)
@@ -142,7 +143,7 @@ def test_nobody_reclaims_a_job_while_its_transactional_body_runs():
     expire(job_id)
     with transaction.atomic():
         Job.objects.select_for_update().get(pk=job_id)
-        assert InThread(lambda: leases.reclaim(worker="B")).result() == []
+        assert InThread(lambda: claim.reclaim(worker="B")).result() == []
     assert run(holding) is not None
     assert (row(job_id).state, row(job_id).generation, numbers()) == ("done", 1, {"1"})
 

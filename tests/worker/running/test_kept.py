@@ -17,9 +17,8 @@ from psycopg import sql
 from psycopg.rows import dict_row
 from psycopg.types.numeric import FloatLoader
 
-from django_pgqueue.sessions import OPENED_BY, Sessions, guarding
-from django_pgqueue.worker.running.cleaning import Cleaning
-from django_pgqueue.worker.running.kept import IDLE_CONNECTIONS
+from django_pgqueue.db.sessions import OPENED_BY, Sessions, guarding
+from django_pgqueue.worker.cleanup import IDLE_CONNECTIONS, Cleaning
 from testproject.shop.models import Order
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -402,7 +401,7 @@ def test_positive_conn_max_age_limits_reuse(
 
 
 def test_only_read_only_connections_have_short_lifetime(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("django_pgqueue.worker.running.kept.READ_ONLY_MAX_AGE_SECONDS", 0)
+    monkeypatch.setattr("django_pgqueue.worker.cleanup.READ_ONLY_MAX_AGE_SECONDS", 0)
     assert len(set(run(server_process, server_process))) == 1
     monkeypatch.setitem(
         connections.settings["default"]["OPTIONS"], "options", "-c default_transaction_read_only=on"
@@ -425,7 +424,7 @@ def test_longest_idle_connection_is_closed_above_limit(monkeypatch: pytest.Monke
         opened.append(connections[alias].connection)
 
     opened: list[Any] = []
-    monkeypatch.setattr("django_pgqueue.worker.running.kept.MAX_IDLE_PER_SLOT", 1)
+    monkeypatch.setattr("django_pgqueue.worker.cleanup.MAX_IDLE_PER_SLOT", 1)
     *_, closed = run(
         lambda: connect("default"), lambda: connect("other"), lambda: [each.closed for each in opened]
     )

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from django_pgqueue.worker.running.line import Line
+from django_pgqueue.worker.pools.spawn import Line
 
 
 @pytest.fixture

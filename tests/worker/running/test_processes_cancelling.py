@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from django_pgqueue.worker.running.pool import Reach
+from django_pgqueue.worker.pools.base import Reach
 from tests.worker.held import claimed_from, hold
 from tests.worker.running.test_processes_events import Child, child, pool_of
 

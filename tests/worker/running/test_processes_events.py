@@ -11,16 +11,13 @@ from typing import Any
 
 import pytest
 
-from django_pgqueue.holding import Holding
-from django_pgqueue.outcomes import Ending
-from django_pgqueue.rejections import RECORDED
-from django_pgqueue.worker.running import child_process
-from django_pgqueue.worker.running.child_process import ChildProcess
-from django_pgqueue.worker.running.line import Line
-from django_pgqueue.worker.running.messages import Result, Returned, Run, Word
-from django_pgqueue.worker.running.processes import ProcessPool
-from django_pgqueue.worker.running.spawn import Tally
-from django_pgqueue.worker.running.wear import Wear
+from django_pgqueue.jobs.lease import Holding
+from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.jobs.rejections import RECORDED
+from django_pgqueue.worker.pools import ipc
+from django_pgqueue.worker.pools.ipc import ChildProcess, Result, Returned, Run, Word
+from django_pgqueue.worker.pools.processes import ProcessPool
+from django_pgqueue.worker.pools.spawn import Line, Tally, Wear
 from testproject.lab.waiting import until
 from tests.worker.held import claimed_from, hold
 
@@ -116,7 +113,7 @@ def test_a_late_word_on_an_earlier_handing_over_does_not_give_the_job_to_two_chi
     child: Callable[[], Child], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A child that was stopped says that it was too late for a job which it has been given again since."""
-    monkeypatch.setattr(child_process, "BEGINS_WITHIN_SECONDS", 0.0)
+    monkeypatch.setattr(ipc, "BEGINS_WITHIN_SECONDS", 0.0)
     pool = pool_of(1)
     pool._measure.note(0.001)  # so short that a child gets several at once
     one, other = child(), child()
@@ -127,7 +124,7 @@ def test_a_late_word_on_an_earlier_handing_over_does_not_give_the_job_to_two_chi
     (first,) = one.runs()
     pool._take_late()
     assert not one.member.given
-    monkeypatch.setattr(child_process, "BEGINS_WITHIN_SECONDS", 60.0)
+    monkeypatch.setattr(ipc, "BEGINS_WITHIN_SECONDS", 60.0)
     pool._heed(one.member, Returned(key=jobs[0].lease.key, begin_by=first.begin_by))
     pool._hand_out()
     (second,) = one.runs()

@@ -7,12 +7,11 @@ from typing import Any
 
 import pytest
 
-from django_pgqueue.holding import Holding
-from django_pgqueue.outcomes import Ending
-from django_pgqueue.worker.running.child_process import HOLDS_UP_SECONDS
-from django_pgqueue.worker.running.messages import Returned, Word
-from django_pgqueue.worker.running.processes import ProcessPool
-from django_pgqueue.worker.running.spawn import MOST_ENDS, Tally
+from django_pgqueue.jobs.lease import Holding
+from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.worker.pools.ipc import HOLDS_UP_SECONDS, Returned, Word
+from django_pgqueue.worker.pools.processes import ProcessPool
+from django_pgqueue.worker.pools.spawn import MOST_ENDS, Tally
 from testproject.lab.waiting import until
 from tests.processes.stage import Stage
 from tests.worker.held import claimed_from, hold

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from django_pgqueue.exceptions import JobTimeout
-from django_pgqueue.holding import Holding
-from django_pgqueue.worker.running.threads import ThreadPool
+from django_pgqueue.jobs.lease import Holding
+from django_pgqueue.worker.pools.threads import ThreadPool
 from testproject.lab.waiting import until
 from tests.processes.stage import Stage
 from tests.worker.held import hold, lease_of
@@ -187,7 +187,7 @@ def test_without_an_event_loop_every_coroutine_that_waits_is_put_off(place, monk
     def refuse() -> None:
         raise OSError("Too many open files")
 
-    monkeypatch.setattr("django_pgqueue.worker.running.coroutines.EventLoop", refuse)
+    monkeypatch.setattr("django_pgqueue.worker.pools.coroutines.EventLoop", refuse)
     here = place(1)
     here.submit(*[lambda: None] * 1000, task="async")
     here.wait(lambda: len(here.ended) == 1000, "all have ended")

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from django_pgqueue.exceptions import JobCancelled
-from django_pgqueue.holding import Holding
-from django_pgqueue.worker.running.pool import Reach
+from django_pgqueue.jobs.lease import Holding
+from django_pgqueue.worker.pools.base import Reach
 from tests.worker.running.test_threads import Place
 
 SECONDS = 60.0

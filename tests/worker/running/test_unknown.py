@@ -10,14 +10,15 @@ from types import SimpleNamespace
 import pytest
 from django.db.models import F
 
-from django_pgqueue import leases
-from django_pgqueue.lease import Lease
+from django_pgqueue.constants import LIVE_STATES, Happening, State
+from django_pgqueue.consumer import complete, fail, release
+from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.finish import end
+from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Event, Failure, Job
-from django_pgqueue.outcomes import complete, end, fail, release
-from django_pgqueue.outcomes.operators import retry
-from django_pgqueue.states import LIVE_STATES, Happening, State
-from django_pgqueue.worker.running import unknown
-from django_pgqueue.worker.running.unknown import UnknownTasks, put_off
+from django_pgqueue.operations.transitions import retry
+from django_pgqueue.worker import executor
+from django_pgqueue.worker.executor import UnknownTasks, put_off
 from tests.races.tools import claim_one, new_job, new_jobs
 from tests.worker.batches import run_worker, succeed
 
@@ -159,7 +160,7 @@ def test_without_a_grace_it_fails_at_once() -> None:
 
 
 def test_the_delay_grows_with_the_time_for_which_the_task_has_been_unknown(monkeypatch) -> None:
-    monkeypatch.setattr(unknown, "random", SimpleNamespace(uniform=lambda least, most: least))
+    monkeypatch.setattr(executor, "random", SimpleNamespace(uniform=lambda least, most: least))
     new_job()
     delays = []
     for _ in range(4):
@@ -178,7 +179,7 @@ def test_the_delay_grows_with_the_time_for_which_the_task_has_been_unknown(monke
 
 def test_an_unknown_task_is_passed_over_for_ever_longer_and_told_once(monkeypatch, caplog) -> None:
     now = 1000.0
-    monkeypatch.setattr(unknown, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(executor, "time", SimpleNamespace(monotonic=lambda: now))
     tasks = UnknownTasks()
     assert tasks.passed_over() == []
     pauses = []
@@ -196,7 +197,7 @@ def test_an_unknown_task_is_passed_over_for_ever_longer_and_told_once(monkeypatc
 def test_a_claim_leaves_the_jobs_of_unknown_tasks_alone() -> None:
     new_jobs(3, task="shop.new", priority=9)
     known = new_job(task="shop.old")
-    (lease,) = leases.claim(worker="A", limit=4, skip_tasks=["shop.new"])
+    (lease,) = claim.claim(worker="A", limit=4, skip_tasks=["shop.new"])
     assert lease.job_id == known
     complete(lease)
-    assert len(leases.claim(worker="A", limit=4)) == 3
+    assert len(claim.claim(worker="A", limit=4)) == 3

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from django_pgqueue.worker.running.wear import Wear, memory
+from django_pgqueue.worker.pools.spawn import Wear, memory
 
 
 def test_memory_is_what_this_process_has_now() -> None:

@@ -4,8 +4,9 @@ from datetime import timedelta
 
 import pytest
 
-from django_pgqueue import leases, outcomes
+from django_pgqueue.jobs import claim
 from django_pgqueue.models import Job, Rejection
+from django_pgqueue.operations import transitions
 from testproject.lab.waiting import until
 from testproject.shop.models import Order
 from tests.context.holding import beating, context_of
@@ -44,7 +45,7 @@ def test_a_heartbeat_that_meets_its_own_jobs_fence_neither_waits_nor_declares_it
     """The fence is held for two leases; another lease of the same worker is renewed all the while."""
     lease_time = timedelta(seconds=0.4)
     new_jobs(2)
-    fenced, other = (context_of(lease) for lease in leases.claim(worker="A", limit=2, lease=lease_time))
+    fenced, other = (context_of(lease) for lease in claim.claim(worker="A", limit=2, lease=lease_time))
     beats, longest = [], 0.0
     with beating(fenced.holding, other.holding) as heart:
         with getattr(fenced, block)():
@@ -82,7 +83,7 @@ def other_session_sees(job_id):
 def test_a_heartbeat_leaves_no_rejection_for_jobs_that_complete_themselves():
     """Beats fall before, into and after the completions' commits."""
     new_jobs(60)
-    contexts = [context_of(lease) for lease in leases.claim(worker="A", limit=60)]
+    contexts = [context_of(lease) for lease in claim.claim(worker="A", limit=60)]
     with beating(*[context.holding for context in contexts], beat_seconds=0.001):
         for number, context in enumerate(contexts):
             with context.complete():
@@ -94,14 +95,14 @@ def test_a_heartbeat_leaves_no_rejection_for_jobs_that_complete_themselves():
 
 def test_each_round_that_renews_a_job_to_be_cancelled_says_so():
     new_jobs(2)
-    wanted, other = (context_of(lease) for lease in leases.claim(worker="A", limit=2))
+    wanted, other = (context_of(lease) for lease in claim.claim(worker="A", limit=2))
     told = []
     with beating(wanted.holding, other.holding) as heart:
         heart._on_cancelled = lambda: told.append(wanted.holding.trust.cancel_requested)
         first = other.holding.trust.deadline
         until(lambda: other.holding.trust.deadline > first, "it beats", within=PATIENCE)
         assert told == []
-        outcomes.cancel(wanted.job_id)
+        transitions.cancel(wanted.job_id)
         until(lambda: len(told) > 1, "it says so again and again", within=PATIENCE)
     assert set(told) == {True}
     assert not other.holding.trust.cancel_requested

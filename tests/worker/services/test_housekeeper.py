@@ -9,10 +9,10 @@ import pytest
 from django.db import OperationalError
 from django.db.models.functions import Now
 
+from django_pgqueue.maintenance.promote import Promote
 from django_pgqueue.models import Event
-from django_pgqueue.upkeep import Promote
-from django_pgqueue.worker.services import housekeeper
-from django_pgqueue.worker.services.housekeeper import Housekeeper, Turn
+from django_pgqueue.worker import maintenance
+from django_pgqueue.worker.maintenance import Housekeeper, Turn
 from tests.processes.stage import Stage
 from tests.races.tools import InThread
 from tests.upkeep.rows import DAY, ended, left
@@ -25,8 +25,8 @@ def test_a_worker_prunes_by_itself(settings):
     for age in (15, 13):  # of the 14 days
         Event.objects.create(job_id=age, generation=1, what="snoozed", at=Now() - age * DAY)
     from django_pgqueue.conf import Options
-    from django_pgqueue.worker.settings import WorkerSettings
-    from django_pgqueue.worker.worker import Worker as RunningWorker
+    from django_pgqueue.worker.main import Worker as RunningWorker
+    from django_pgqueue.worker.options import WorkerSettings
     from testproject.lab.waiting import until
     from tests.races.tools import PATIENCE
 
@@ -96,7 +96,7 @@ def test_what_is_due_at_the_end_waits_for_a_lock_and_not_for_a_server(
 
 
 def test_a_lock_that_stays_holds_up_the_end_for_a_moment_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(housekeeper, "LAST_SECONDS", 0.3)
+    monkeypatch.setattr(maintenance, "LAST_SECONDS", 0.3)
 
     class Locked:
         def run_once(self) -> int:

@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from django_pgqueue.worker.services.pulse import SHORTEST_ALLOWANCE
+from django_pgqueue.worker.watchdog import SHORTEST_ALLOWANCE
 from tests.processes.stage import LEASE, Stage, Worker
 from tests.worker.tools import children, enqueue, is_running, start_processes
 
@@ -27,7 +27,9 @@ LEFT = "No process watches over this worker"
 def watcher_of(worker: Worker) -> psutil.Process:
     """Return the process that watches over the worker."""
     (watcher,) = [
-        child for child in psutil.Process(worker.pid).children() if "watcher.py" in " ".join(child.cmdline())
+        child
+        for child in psutil.Process(worker.pid).children()
+        if "watchdog_process.py" in " ".join(child.cmdline())
     ]
     return watcher
 
@@ -239,7 +241,7 @@ def test_a_process_whose_short_call_gets_no_core_goes_on() -> None:
     code = """
 import re
 from datetime import timedelta
-from django_pgqueue.worker.services.pulse import Pulse
+from django_pgqueue.worker.watchdog import Pulse
 pulse = Pulse(worker="w", lease=timedelta(0), holdings=list)
 pulse.start(lambda run: run)
 input("started")
@@ -350,7 +352,7 @@ def test_where_proc_is_of_another_namespace_it_says_that_there_is_no_watcher() -
     apart = ["unshare", "--pid", "--fork"]
     if shutil.which("unshare") is None or subprocess.run([*apart, "true"], capture_output=True).returncode:
         pytest.skip("no PID namespace can be made")
-    code = "from django_pgqueue.worker.services.pulse import what_hides_threads; print(what_hides_threads())"
+    code = "from django_pgqueue.worker.watchdog import what_hides_threads; print(what_hides_threads())"
     for command, problem in (([], "None"), (apart, "/proc is that of another PID namespace")):
         done = subprocess.run(
             [*command, sys.executable, "-c", code], capture_output=True, text=True, timeout=60
@@ -362,7 +364,7 @@ def test_process_1_ends_with_its_stacks_too() -> None:
     """The kernel spares it an abort's own end, as if SIGABRT were ignored."""
     code = """
 import os, signal
-from django_pgqueue.worker.services.pulse import let_abort_show_stacks
+from django_pgqueue.worker.watchdog import let_abort_show_stacks
 let_abort_show_stacks(is_first=True)
 def guilty():
     os.kill(os.getpid(), signal.SIGABRT)

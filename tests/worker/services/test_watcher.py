@@ -12,8 +12,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from django_pgqueue.worker.services import watcher
-from django_pgqueue.worker.services.watcher import FEWEST_WAKES, TICK_SECONDS, Silence, end, look, say, watch
+from django_pgqueue.worker import watchdog_process
+from django_pgqueue.worker.watchdog_process import FEWEST_WAKES, TICK_SECONDS, Silence, end, look, say, watch
 
 RUNS, SLEEPS, ON_DISK = "R", "S", "D"
 WAITS = 50  # times a tick, at a switch interval of 5 ms
@@ -69,9 +69,9 @@ def test_before_the_first_pulse_it_does_not_look_at_the_worker(monkeypatch: pyte
     parents = iter([1, 1, 1, 0])
     looks: list[int] = []
     reader, writer = os.pipe()
-    monkeypatch.setattr(watcher, "PULSES", reader)
-    monkeypatch.setattr(watcher, "PATIENCE_SECONDS", 0.0)
-    monkeypatch.setattr(watcher, "look", lambda pid, thread: looks.append(pid))
+    monkeypatch.setattr(watchdog_process, "PULSES", reader)
+    monkeypatch.setattr(watchdog_process, "PATIENCE_SECONDS", 0.0)
+    monkeypatch.setattr(watchdog_process, "look", lambda pid, thread: looks.append(pid))
     monkeypatch.setattr(os, "getppid", lambda: next(parents))
     watch(1, "w")
     assert (looks, list(parents)) == ([], [])
@@ -135,7 +135,7 @@ def test_it_sees_that_the_process_is_gone(process: subprocess.Popen[bytes]) -> N
 def test_it_kills_a_worker_that_an_abort_does_not_end(
     process: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watcher, "LAST_WORDS_SECONDS", 0.2)
+    monkeypatch.setattr(watchdog_process, "LAST_WORDS_SECONDS", 0.2)
     monkeypatch.setattr(os, "getppid", lambda: process.pid)
     end(process.pid, "w", 1.0)
     assert process.wait(10) == -signal.SIGKILL
@@ -154,7 +154,7 @@ def test_it_leaves_a_process_alone_that_is_no_longer_its_worker(
 def test_a_full_pipe_does_not_hold_up_what_it_says(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody reads the worker's stderr: the worker is to end all the same."""
     reader, writer = os.pipe()
-    monkeypatch.setattr(watcher, "ERRORS", writer)
+    monkeypatch.setattr(watchdog_process, "ERRORS", writer)
     say("heard")
     assert os.read(reader, 100) == b"heard"
     os.set_blocking(writer, False)

@@ -18,9 +18,9 @@ from django.db import OperationalError
 
 from django_pgqueue import task
 from django_pgqueue.conf import Options
-from django_pgqueue.worker.services import health
-from django_pgqueue.worker.settings import Address, WorkerSettings
-from django_pgqueue.worker.worker import Worker
+from django_pgqueue.worker import probes
+from django_pgqueue.worker.main import Worker
+from django_pgqueue.worker.options import Address, WorkerSettings
 from testproject.lab.waiting import until
 from tests.management.test_worker_options import settings_of
 from tests.races.tools import PATIENCE, InThread
@@ -41,8 +41,8 @@ def add(one: int, other: int) -> int:
 @pytest.fixture
 def start(monkeypatch: pytest.MonkeyPatch, transactional_db: None) -> Iterator[Start]:
     """Give a function that starts a worker in this process, whose loop is stuck after half a second."""
-    monkeypatch.setattr(health, "STUCK_AFTER", timedelta(seconds=0.5))
-    monkeypatch.setattr(health, "TOUCH_SECONDS", 0.02)
+    monkeypatch.setattr(probes, "STUCK_AFTER", timedelta(seconds=0.5))
+    monkeypatch.setattr(probes, "TOUCH_SECONDS", 0.02)
     running: list[tuple[Worker, InThread]] = []
 
     def start(**given: object) -> Worker:
@@ -117,7 +117,7 @@ def test_a_worker_without_its_database_is_alive_and_not_ready(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else an outage would have every worker started again and again."""
-    monkeypatch.setattr(health, "STUCK_AFTER", timedelta(seconds=60))
+    monkeypatch.setattr(probes, "STUCK_AFTER", timedelta(seconds=60))
     worker = start(health_port=ANY_PORT)
     live, ready = worker.urls
     until(lambda: ask(ready)[0] == 200, "the worker is ready", within=PATIENCE)

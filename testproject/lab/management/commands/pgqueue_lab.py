@@ -9,10 +9,9 @@ from typing import IO, Any, cast
 from django.core.management.base import CommandError, CommandParser
 from django.db import OperationalError, connections
 
-from django_pgqueue.bounds import Bound
-from django_pgqueue.database import queue_database
-from django_pgqueue.management.arguments import misused, whole_number
-from django_pgqueue.management.command import TranslatedCommand
+from django_pgqueue.constants import Bound
+from django_pgqueue.db.routing import queue_database
+from django_pgqueue.management.base import TranslatedCommand, misused, whole_number
 
 from ...keys import wait_for_key
 from ...runner import FAILED, INTERRUPTED, NOTHING_RAN, UnknownScenario, Wish, chosen, run

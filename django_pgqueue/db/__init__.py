@@ -1,0 +1,1 @@
+"""Database connections, errors and notifications. Importable before the app registry is ready."""

@@ -1,0 +1,316 @@
+"""Open, name, replace and close the current thread's database connections.
+
+The worker and the job functions also use this module to limit lock waits, and to escape characters that a
+database with an encoding other than UTF-8 cannot store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from typing import Any
+
+from django.db import connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+from psycopg import IsolationLevel
+from psycopg.abc import Buffer
+from psycopg.adapt import Loader
+from psycopg.pq import Format
+
+from .driver import RenewingCursor
+from .sessions import PREDECESSOR, end_predecessor, lost_process
+
+# The second takes the bytes of any text as they are.
+_HOLD_ALL = ("UTF8", "SQL_ASCII")
+
+# Long enough for those of the server itself, which last for microseconds.
+LONGEST_LOCK_MILLISECONDS = "50"
+# The attribute of a connection that does by itself what `apart` does: one that stands for a worker's in a test.
+APART = "pgqueue_apart"
+
+# Without JIT, which PostgreSQL may take for a large statement, and which then takes longer than all of that.
+_LIMIT = "SELECT set_config('statement_timeout', %s, true), set_config('jit', 'off', true)"
+
+
+class BinaryCursor(RenewingCursor):
+    """Gets its rows in PostgreSQL's binary format: as text, a time costs more than all else in a claimed job's row."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.format = Format.BINARY
+
+
+class JsonbAsText(Loader):
+    """Leaves jsonb to Django, which decodes it itself."""
+
+    format = Format.BINARY
+
+    def load(self, data: Buffer) -> str:
+        """Return the JSON text after the byte that says its version."""
+        return bytes(data)[1:].decode()
+
+
+def adopt(alias: str, *, name: str, opens_within: int | None = None) -> BaseDatabaseWrapper:
+    """Give the current thread a direct connection of its own to `alias`, and return it.
+
+    The connection is not taken from a pool, so that a heartbeat never waits behind a job; it is in
+    READ COMMITTED, which the fenced statements rely on, and in autocommit, whatever DATABASES says; and it says who
+    it is in `application_name`. Opened on first use, in at most `opens_within` seconds if that is given.
+    """
+    wrapper = connections[alias].copy()
+    options = {key: value for key, value in wrapper.settings_dict["OPTIONS"].items() if key != "pool"}
+    wrapper.settings_dict["OPTIONS"] = {
+        **options,
+        "isolation_level": IsolationLevel.READ_COMMITTED,
+        "application_name": name[:63],
+    }
+    if opens_within is not None:
+        limit = int(options.get("connect_timeout") or opens_within)
+        wrapper.settings_dict["OPTIONS"]["connect_timeout"] = min(limit, opens_within)
+    wrapper.settings_dict["CONN_MAX_AGE"] = None
+    wrapper.settings_dict["AUTOCOMMIT"] = True
+    connections[alias].close()
+    connections[alias] = wrapper
+    return wrapper
+
+
+def is_direct(alias: str) -> bool:
+    """Return whether the current thread's session is the server's own, and not a pooler's. Opens it if need be.
+
+    A pooler sends one transaction to one server session and the next to another. It greets in its own name: the
+    process of its greeting is not the one that answers.
+    """
+    connection = connections[alias]
+    connection.ensure_connection()
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_backend_pid()")
+        return bool(cursor.fetchone() == (connection.connection.info.backend_pid,))
+
+
+def is_at_work(alias: str, processes: list[int], names: list[str]) -> bool:
+    """Return whether the server is busy for one of these sessions, asked on a session of its own.
+
+    For a thread that ends then. Raises what connecting raises.
+    """
+    adopt(alias, name="pgqueue look")
+    try:
+        with connections[alias].cursor() as cursor:
+            cursor.execute(
+                "SELECT EXISTS (SELECT FROM pg_stat_activity"
+                " WHERE state = 'active' AND (pid = ANY (%s) OR application_name = ANY (%s)))",
+                [processes, names],
+            )
+            return bool(cursor.fetchone()[0])
+    finally:
+        close_all()
+
+
+def keep_statements(alias: str) -> bool:
+    """Let the server keep the statements of the current thread's session, with their plans; not behind a pooler.
+
+    Each is then parsed and planned once, for any number of rows; so its plan must not depend on how full the table
+    was at that moment, which `enable_seqscan` sees to. Returns whether they are kept.
+    """
+    if not is_direct(alias):
+        return False
+    connection = connections[alias]
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT set_config('plan_cache_mode', 'force_generic_plan', false),"
+            " set_config('enable_seqscan', 'off', false)"
+        )
+    raw = connection.connection
+    # Binary rows hold aware times only.
+    raw.cursor_factory = RenewingCursor if connection.timezone is None else BinaryCursor
+    raw.adapters.register_loader("jsonb", JsonbAsText)
+    raw.prepare_threshold = 0
+    return True
+
+
+def name_connections(name: str) -> None:
+    """Make the connections that the current thread opens from now on say `name`, and commit by themselves."""
+    for alias in connections:
+        if connections[alias].vendor == "postgresql":
+            wrapper = connections[alias] = connections[alias].copy()
+            wrapper.settings_dict["AUTOCOMMIT"] = True  # whatever DATABASES says
+            options = wrapper.settings_dict["OPTIONS"]
+            if not options.get("pool"):
+                wrapper.settings_dict["OPTIONS"] = {**options, "application_name": name[:63]}
+
+
+def close_all() -> None:
+    """Close the current thread's connections; for the end of a thread."""
+    for connection in connections.all(initialized_only=True):
+        with suppress(Exception):  # of a connection that is already broken: anything the driver has
+            connection.close()
+
+
+def leave_none() -> None:
+    """Close the current thread's connections, in whatever state they are; whoever is next on it has new ones."""
+    for connection in connections.all(initialized_only=True):
+        if is_spoilt(connection):
+            end_session(connection)
+        else:
+            with suppress(Exception):
+                connection.close()
+        del connections[connection.alias]
+
+
+def end_session(connection: BaseDatabaseWrapper) -> int | None:
+    """Close a connection in whatever state it is; return the server process for its successor to end, if any."""
+    lost = lost_process(connection) or connection.settings_dict.get(PREDECESSOR)
+    with suppress(Exception):
+        connection.connection.close()  # first: a pool would give it to the next one as it is
+    with suppress(Exception):
+        connection.close()
+    return lost
+
+
+def is_spoilt(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether whoever used the connection has left it inside a transaction, or useless."""
+    return bool(
+        connection.in_atomic_block
+        or connection.savepoint_ids
+        or connection.needs_rollback
+        or connection.closed_in_transaction
+        or connection.run_on_commit
+        or (connection.connection is not None and _is_broken(connection))
+    )
+
+
+def _is_broken(connection: BaseDatabaseWrapper) -> bool:
+    raw: Any = connection.connection
+    if connection.vendor != "postgresql":
+        return not connection.get_autocommit()
+    return bool(raw.closed or not raw.autocommit or raw.info.transaction_status != 0)
+
+
+def discard(alias: str) -> None:
+    """Drop the current thread's connection, in whatever state it is, for a fresh one that opens on first use.
+
+    If it was lost, the fresh one ends what the server still has of it.
+    """
+    spoilt = connections[alias]
+    lost = end_session(spoilt)
+    fresh = connections[alias] = spoilt.copy()
+    if lost is not None:
+        fresh.settings_dict[PREDECESSOR] = lost
+    fresh.execute_wrappers = spoilt.execute_wrappers
+
+
+def commit_by_itself(alias: str) -> None:
+    """Let the current thread's statements commit on their own, whatever DATABASES says; not inside a transaction."""
+    connection = connections[alias]
+    if not connection.in_atomic_block and not connection.get_autocommit():
+        connection.set_autocommit(True)
+
+
+def replace(alias: str, pid: int) -> None:
+    """Open a fresh connection in the place of one that failed, whose server process was `pid`, and end that process.
+
+    What the rows say then is certain: nothing that was sent before can still be committed. Raises what opening raises.
+    """
+    discard(alias)
+    connection = connections[alias]
+    connection.ensure_connection()
+    with connection.wrap_database_errors:
+        end_predecessor(connection, pid)
+
+
+def server_process(alias: str) -> int:
+    """Return the id of the server process behind the current thread's session, as it greeted."""
+    raw: Any = connections[alias].connection
+    return int(raw.info.backend_pid)
+
+
+def wait_for_no_lock(alias: str) -> None:
+    """Let later statements of the current transaction fail instead of waiting for a lock: see `db.errors.is_locked`."""
+    with connections[alias].cursor() as cursor:
+        cursor.execute("SELECT set_config('lock_timeout', %s, true)", [LONGEST_LOCK_MILLISECONDS])
+
+
+@contextmanager
+def limited(alias: str, limit: timedelta) -> Iterator[None]:
+    """Run a transaction whose statements the server ends after `limit`, also in a wait for a lock.
+
+    A stricter limit stays. Within a transaction of the caller's the caller's later statements have theirs again.
+    """
+    milliseconds = max(int(limit / timedelta(milliseconds=1)), 1)
+    with transaction.atomic(using=alias):
+        with connections[alias].cursor() as cursor:
+            cursor.execute("SELECT setting::int FROM pg_settings WHERE name = 'statement_timeout'")
+            (before,) = cursor.fetchone()
+            cursor.execute(_LIMIT, [str(min(before or milliseconds, milliseconds))])
+        yield
+        with connections[alias].cursor() as cursor:  # an error has rolled it back with all else
+            cursor.execute(_LIMIT, [str(before)])
+
+
+@contextmanager
+def without_jit(alias: str) -> Iterator[None]:
+    """Run a transaction whose statements the server does not compile first: for a large one that takes seconds."""
+    with transaction.atomic(using=alias):
+        with connections[alias].cursor() as cursor:
+            cursor.execute("SELECT set_config('jit', 'off', true)")
+        yield
+
+
+@contextmanager
+def patience(alias: str, *, wait: bool = False) -> Iterator[None]:
+    """Run a transaction that waits for no lock, unless told to `wait`; for what the worker can do another time."""
+    with transaction.atomic(using=alias):
+        if not wait:
+            wait_for_no_lock(alias)
+        yield
+
+
+@contextmanager
+def apart(alias: str) -> Iterator[None]:
+    """Run a block whose statements on `alias` commit on their own, whatever transaction the caller is in.
+
+    Inside a transaction the thread's connection is set aside for another one, and put back afterwards. Not inside a
+    test case's own: another session would not see its rows, and what it writes would outlive the test.
+    """
+    outer = connections[alias]
+    if (own := getattr(outer, APART, None)) is not None:
+        with own():
+            yield
+        return
+    blocks: Any = outer.atomic_blocks
+    if (not outer.in_atomic_block and outer.get_autocommit()) or (blocks and blocks[0]._from_testcase):
+        yield
+        return
+    inner = connections[alias] = outer.copy()
+    try:
+        yield
+    finally:
+        connections[alias] = outer
+        inner.close()
+
+
+def server_encoding(using: str) -> str:
+    """Return the encoding of a database in the server's words, which each session is told when it opens."""
+    connection = connections[using]
+    if connection.vendor != "postgresql":
+        return "UTF8"
+    connection.ensure_connection()
+    return connection.connection.info.parameter_status("server_encoding") or "UTF8"
+
+
+def fitted(text: str, *, using: str) -> str:
+    """Return a text that the database can hold: what is not in its encoding is written as `\\u2026`."""
+    return _marked(text, "backslashreplace", using)
+
+
+def fitted_json(text: str, *, using: str) -> str:
+    """Do the same for a JSON text, where a backslash has a meaning: with marks as `&#8230;`."""
+    return _marked(text, "xmlcharrefreplace", using)
+
+
+def _marked(text: str, marks: str, using: str) -> str:
+    encoding = "UTF8" if text.isascii() else server_encoding(using)
+    if encoding in _HOLD_ALL:
+        return text
+    codec = encoding if encoding.startswith("LATIN") else "ascii"  # other names are not Python's
+    return text.encode(codec, marks).decode(codec)

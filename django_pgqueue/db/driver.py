@@ -1,0 +1,293 @@
+"""Low-level psycopg operations for worker connections: prepared statements and session resets.
+
+Prepared statements are renewed when a schema change invalidates them. The worker resets sessions between
+jobs, so that state set by one job does not affect the next.
+"""
+
+from __future__ import annotations
+
+import select
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+import psycopg
+from django.db.backends.postgresql.base import ServerBindingCursor
+from psycopg.adapt import AdaptersMap
+from psycopg.generators import execute
+from psycopg.pq import DiagnosticField, ExecStatus, TransactionStatus
+from psycopg.pq.abc import PGresult
+from psycopg.sql import SQL, Composable, Identifier, Literal
+
+Raw = psycopg.Connection[Any]
+
+# Where the server says "cached plan must not change result type", in whatever language.
+_REVALIDATION = "RevalidateCachedQuery"
+_CACHED_PLAN = "0A000"
+_NO_SUCH_STATEMENT = "26000"
+_NAMED_BY_DRIVER = "_pg3_"
+OWN_NAMES = "pgqueue_"  # with which those begin that are sent past the driver's cursors
+
+
+def is_outdated(error: BaseException) -> bool:
+    """Whether the server refused a statement that it had kept, and did nothing of it: it has to be prepared anew.
+
+    After ALTER TABLE its rows have other columns or types; or somebody has made the server forget it.
+    """
+    cause = error if isinstance(error, psycopg.Error) else error.__cause__
+    if not isinstance(cause, psycopg.Error):
+        return False
+    if cause.sqlstate == _CACHED_PLAN:
+        return cause.diag.source_function == _REVALIDATION
+    return cause.sqlstate == _NO_SUCH_STATEMENT and any(
+        name in str(cause) for name in (_NAMED_BY_DRIVER, OWN_NAMES)
+    )
+
+
+def prepare(raw: Raw, name: str, text: str) -> None:
+    """Let the server keep a statement that is sent past the driver's cursors. Raises psycopg.Error."""
+    with raw.lock:
+        raw.pgconn.send_prepare(name.encode(), text.encode())
+        check(raw.wait(execute(raw.pgconn)))
+
+
+def check(results: Sequence[PGresult]) -> None:
+    """Raise the psycopg.Error that is among these, if one is; OperationalError for a session that was lost."""
+    for result in results:
+        if result.status == ExecStatus.FATAL_ERROR:
+            if result.error_field(DiagnosticField.SQLSTATE) is None:  # not the server's, but libpq's own
+                raise psycopg.OperationalError(result.get_error_message())
+            raise psycopg.errors.error_from_result(result)
+
+
+class RenewingCursor(ServerBindingCursor, psycopg.Cursor[Any]):
+    """Sends a statement once more whose kept form is outdated, if no transaction is lost by that.
+
+    That is so for one outside a transaction, and for the first one in it. Any other is as after a conflict: the
+    transaction has to be run again, by whoever knows all of it; its rollback has made the driver forget them.
+    """
+
+    def execute(self, query: Any, params: Any = None, **given: Any) -> Any:
+        """Do as psycopg does."""
+        raw = self.connection
+        was_idle = raw.pgconn.transaction_status == TransactionStatus.IDLE
+        try:
+            return super().execute(query, params, **given)
+        except psycopg.Error as error:
+            if not was_idle or raw.info.pipeline_status or not is_outdated(error):
+                raise
+        _forget(raw)
+        return super().execute(query, params, **given)
+
+
+def renew_outdated(raw: Raw) -> None:
+    """Let a session whose statements the server may keep survive a change of their tables."""
+    if raw.prepare_threshold is not None and issubclass(ServerBindingCursor, raw.cursor_factory):
+        raw.cursor_factory = RenewingCursor
+
+
+def _forget(raw: Raw) -> None:
+    """Make driver and server forget all statements of an idle session, or of one whose first has just failed."""
+    if raw.info.transaction_status == TransactionStatus.INERROR:
+        raw.rollback()
+        return
+    with raw.transaction(force_rollback=True):
+        pass  # the driver trusts none of them after a rollback
+
+
+# DISCARD ALL but for what psycopg, poolers and the queue have prepared, which they go on to use. In parts, because that
+# one is not allowed beside other statements, and each round trip counts.
+_FORGET = SQL(
+    "CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; UNLISTEN *; DISCARD TEMP; DISCARD SEQUENCES"
+)
+_UNLOCK = "SELECT pg_advisory_unlock_all()"
+# The same, and whether there is anything to deallocate. Kept by the server: to plan it would take most of the time.
+_OWN = {"pgqueue_left": f"{_UNLOCK}, EXISTS (SELECT FROM pg_prepared_statements WHERE from_sql)"}
+# Takes as long as all else together.
+_DEALLOCATE = SQL(
+    "DO $$ DECLARE own text; BEGIN"
+    " FOR own IN SELECT name FROM pg_prepared_statements WHERE from_sql LOOP"
+    " EXECUTE format('DEALLOCATE %I', own); END LOOP; END $$"
+)
+# In one transaction with what comes after it. The plans stay until a table is altered or analyzed.
+_ANY_SIZE = "SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL enable_seqscan = off"
+# What the driver keeps of a session at this end.
+_ATTRIBUTES = (
+    *("isolation_level", "read_only", "deferrable", "prepare_threshold"),
+    *("row_factory", "cursor_factory", "server_cursor_factory"),
+)
+
+
+class _New(NamedTuple):
+    """What a session was like before its first job, and the statements that make it so again.
+
+    `kept` are the names of the queue's own that the server keeps; None where somebody else may make it forget them.
+    """
+
+    attributes: tuple[object, ...]
+    adapters: AdaptersMap
+    statements: bytes
+    kept: set[str] | None
+    settings: Mapping[str, str]
+    role: str | None
+
+
+_KNOWN: WeakKeyDictionary[Raw, _New] = WeakKeyDictionary()
+
+
+def note_new(raw: Raw, settings: Mapping[str, str], *, role: str | None, is_direct: bool) -> None:
+    """Record the state of an unused connection, and the settings and role that each reset must restore."""
+    is_alone = is_direct and raw.prepare_threshold is None
+    statements = _build_reset(raw, settings, role, is_alone=is_alone)
+    _KNOWN[raw] = _New(
+        _attributes(raw), AdaptersMap(raw.adapters), statements, set() if is_alone else None, settings, role
+    )
+    keep(raw, _OWN)
+
+
+def _build_reset(raw: Raw, settings: Mapping[str, str], role: str | None, *, is_alone: bool) -> bytes:
+    parts: list[Composable] = [_FORGET]
+    parts += [SQL("SET {} = {}").format(Identifier(name), Literal(value)) for name, value in settings.items()]
+    if role:
+        parts.append(SQL("SET ROLE {}").format(Identifier(role)))
+    parts += [SQL("EXECUTE pgqueue_left")] if is_alone else [SQL(_UNLOCK), _DEALLOCATE]
+    return SQL("; ").join(parts).as_bytes(raw)
+
+
+def ping_and_rename(raw: Raw, name: str, *, timeout: float) -> bool:
+    """Check a reset connection with one round trip, which also sets its `application_name`.
+
+    Returns:
+        Whether the server replied within `timeout` seconds. If not, the caller must close the connection.
+    """
+    deadline = time.monotonic() + timeout
+    pgconn, poll = raw.pgconn, select.poll()
+    try:  # psycopg's execute() has no client-side timeout.
+        poll.register(pgconn.socket, select.POLLIN)
+        pgconn.send_query(SQL("SET application_name = {}").format(Literal(name)).as_bytes(raw))
+        while True:
+            while pgconn.is_busy():
+                if not poll.poll(max(deadline - time.monotonic(), 0) * 1000):
+                    return False
+                pgconn.consume_input()
+            if (reply := pgconn.get_result()) is None:
+                break
+            check([reply])
+    except psycopg.Error:
+        return False
+    state = _KNOWN[raw]
+    if state.settings["application_name"] != name:
+        settings = {**state.settings, "application_name": name}
+        statements = _build_reset(raw, settings, state.role, is_alone=state.kept is not None)
+        _KNOWN[raw] = state._replace(settings=settings, statements=statements)
+    return True
+
+
+def make_new(raw: Raw) -> bool:
+    """Make an idle session in autocommit as new, in one round trip; in two if SQL has prepared statements on it.
+
+    False if that cannot be: it was never noted, or was changed at this end. Raises psycopg.Error.
+    """
+    new = _KNOWN.get(raw)
+    if new is None or new.attributes != _attributes(raw) or raw.info.pipeline_status:
+        return False
+    vars(raw)["_adapters"] = AdaptersMap(new.adapters)
+    # Receivers of `connection_created` add theirs again.
+    for handlers in ("_notice_handlers", "_notify_handlers"):
+        vars(raw)[handlers].clear()
+    try:
+        answer = ask(raw, new.statements)
+    except psycopg.errors.InvalidSqlStatementName:
+        keep(raw, _OWN)
+        answer = ask(raw, new.statements)
+    if new.kept is not None and answer.get_value(0, 1) == b"t":
+        ask(raw, _DEALLOCATE.as_bytes(raw))
+    while raw.pgconn.notifies():  # the job has listened: nobody is left to read them
+        pass
+    if backlog := vars(raw).get("_notifies_backlog"):
+        backlog.clear()
+    return True
+
+
+def keep(raw: Raw, statements: Mapping[str, str], *, planned: str = "") -> bool:
+    """Let the server keep these statements, by their names, for as long as the session lives.
+
+    `planned` are calls that change nothing, by which it makes their plans, for a table of any size. False where it
+    cannot keep any: behind a pooler, for a session that ends with its job, and where the driver prepares statements
+    too, for it makes the server forget all at times; and inside a transaction, unless it keeps them already.
+    """
+    new = _KNOWN.get(raw)
+    if new is None or new.kept is None:
+        return False
+    if statements.keys() <= new.kept:
+        return True
+    if raw.info.transaction_status != TransactionStatus.IDLE:
+        return False
+    for name, text in statements.items():
+        with suppress(psycopg.errors.DuplicatePreparedStatement):
+            prepare(raw, name, text)
+    if planned:
+        ask(raw, f"{_ANY_SIZE}; {planned}".encode())
+    new.kept.update(statements)
+    return True
+
+
+def ask(raw: Raw, statements: bytes) -> PGresult:
+    """Send statements past the driver's cursors, which take longer than the server; return the last one's reply.
+
+    In one call of libpq, which lets other threads run. Raises psycopg.Error; no later statement was done then.
+    """
+    with raw.lock:
+        reply = raw.pgconn.exec_(statements)
+    _check(raw, [reply])
+    return reply
+
+
+def ask_each(raw: Raw, statements: bytes) -> list[PGresult]:
+    """Do the same, and return the reply to each."""
+    with raw.lock:
+        raw.pgconn.send_query(statements)
+        replies: list[PGresult] = raw.wait(execute(raw.pgconn))
+    _check(raw, replies)
+    return replies
+
+
+def _check(raw: Raw, replies: Sequence[PGresult]) -> None:
+    try:
+        check(replies)
+    except psycopg.errors.InvalidSqlStatementName:
+        known = _KNOWN.get(raw)
+        if known and known.kept:
+            known.kept.clear()  # the job has made the server forget all
+        raise
+
+
+def make_new_in_pool(raw: Raw) -> None:
+    """Do the same for a session that goes back to its pool, which drops it if this raises."""
+    if raw not in _KNOWN:
+        return  # no job has had it
+    raw.autocommit = True
+    if not make_new(raw):
+        raise psycopg.OperationalError("the session was changed in a way that cannot be undone")
+
+
+def has_news(raw: Raw) -> bool:
+    """Whether an idle session has something to read, which is the server's good-bye (or news nobody waits for)."""
+    if raw.closed:
+        return True
+    poll = select.poll()
+    poll.register(raw.pgconn.socket, select.POLLIN)
+    return bool(poll.poll(0))
+
+
+def refuse_ended(raw: Raw) -> None:
+    """Close a session from a pool if the server has ended it; raise psycopg.OperationalError then, for another one."""
+    if has_news(raw):
+        raw.close()
+        raise psycopg.OperationalError("the server has ended this session")
+
+
+def _attributes(raw: Raw) -> tuple[object, ...]:
+    return tuple(getattr(raw, name) for name in _ATTRIBUTES)

@@ -1,0 +1,191 @@
+"""Classify database errors and recover from them in the queue's own transactions.
+
+`retry_conflicts()` retries a transaction a limited number of times. `in_parts()` splits a failed batch to
+isolate the rows that caused the error, for example through a project's trigger.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+from collections.abc import Callable, Sequence
+from typing import Generic, TypeVar
+
+import psycopg
+from django.db import DatabaseError
+from django.db.utils import Error, InterfaceError, NotSupportedError, OperationalError
+
+from ..log import about, logger, one_line
+from .driver import is_outdated
+
+T = TypeVar("T")
+
+# Connection exception, invalid transaction state (read-only), invalid authorization, transaction rollback (a conflict),
+# insufficient resources, operator intervention, system error.
+_OUTAGE_CLASSES = frozenset({"08", "25", "28", "40", "53", "57", "58"})
+LOCK_NOT_AVAILABLE = "55P03"
+# serialization_failure and deadlock_detected: PostgreSQL rolled the transaction back, so nothing of it happened.
+_CONFLICTS = frozenset({"40001", "40P01"})
+CONFLICT_TRIES = 6
+_LOCK_NOT_AVAILABLE = "55P03"
+MAX_LINE_CHARS = 300
+
+Item = TypeVar("Item")
+# A row's id, or the key of a lease, which begins with it.
+Mark = TypeVar("Mark", int, tuple[int, int, int])
+
+FIRST_PAUSE_SECONDS = 5.0
+LONGEST_PAUSE_SECONDS = 600.0
+MOST_REFUSED = 1000
+
+
+def sqlstate(error: BaseException) -> str | None:
+    """Return the SQLSTATE of a database error, None if the server sent none (a lost connection)."""
+    cause = error.__cause__
+    # A state that psycopg has no class for, as a trigger may raise, is in the server's reply alone.
+    return getattr(cause, "sqlstate", None) or getattr(getattr(cause, "diag", None), "sqlstate", None)
+
+
+def is_conflict(error: BaseException) -> bool:
+    """Return whether PostgreSQL rolled the transaction back because it conflicted with another one.
+
+    This includes a prepared statement that a concurrent schema change has invalidated.
+    """
+    # Reading attributes of a job's exception may raise.
+    if not issubclass(type(error), Error | psycopg.Error):
+        return False
+    return (sqlstate(error) or getattr(error, "sqlstate", None)) in _CONFLICTS or is_outdated(error)
+
+
+def first_line(error: BaseException) -> str:
+    """Return the first line of an exception's message, escaped for the log. Never raises."""
+    try:
+        return one_line(str(error).strip().partition("\n")[0][:MAX_LINE_CHARS])
+    except BaseException:  # A job's exception can define any __str__().
+        return "<could not be rendered>"
+
+
+def has_no_session(error: BaseException) -> bool:
+    """Return whether a connection could not be opened: the pool or server is full, or the server is unavailable.
+
+    This checks the driver's message, because a refused connection has no SQLSTATE and server messages are translated.
+    """
+    # Unlike isinstance(), this runs none of the exception's code.
+    if not issubclass(type(error), OperationalError):
+        return False
+    cause = error.__cause__
+    return (
+        isinstance(cause, psycopg.errors.ConnectionTimeout)
+        or type(cause).__module__.startswith("psycopg_pool")
+        or str(cause).startswith(("connection failed", "connection is bad"))
+    )
+
+
+def is_outage(error: BaseException) -> bool:
+    """Whether the server is away, or refuses every write for now (read-only, out of space, a conflict).
+
+    That is worth another try, and says nothing about the values or the rows. Any other refusal is about them: Django's
+    name for it does not tell, for it calls what a trigger raises by the same one as a lost connection.
+    """
+    state = sqlstate(error)
+    if state is None:
+        return isinstance(error, OperationalError | InterfaceError)
+    return state[:2] in _OUTAGE_CLASSES or state == LOCK_NOT_AVAILABLE
+
+
+def is_unavailable(error: BaseException) -> bool:
+    """Return whether the connection was lost or refused, or the server is read-only.
+
+    Unlike `is_outage()`, this excludes errors that a new connection cannot fix, such as lock and statement timeouts.
+    """
+    state = sqlstate(error)
+    if state is None:
+        return isinstance(error, OperationalError | InterfaceError)
+    # Connection exceptions, sessions terminated by the server, and read_only_sql_transaction.
+    return state.startswith(("08", "57P", "25006"))
+
+
+def is_locked(error: BaseException) -> bool:
+    """Whether a statement gave up on a lock of somebody else's instead of waiting for it."""
+    return sqlstate(error) == _LOCK_NOT_AVAILABLE
+
+
+def retry_conflicts(work: Callable[[], T]) -> T:
+    """Run `work`, one whole transaction of the queue's own, again after a conflict: see `is_conflict`.
+
+    At most CONFLICT_TRIES runs, with jitter between. Only for work without effects outside the database.
+    """
+    for run in range(CONFLICT_TRIES):
+        try:
+            return work()
+        except (OperationalError, NotSupportedError) as error:
+            if not is_conflict(error) or run == CONFLICT_TRIES - 1:
+                raise
+            threading.Event().wait(random.uniform(0.005, 0.02) * 2**run)
+    raise AssertionError("unreachable")
+
+
+class Refusals(Generic[Mark]):
+    """Rows that the database has refused to change: each is logged once, and passed over for a while, ever longer.
+
+    `what` is what could not be done, with a place for the row's id; `pause` the first while, in seconds. Used by one
+    thread.
+    """
+
+    def __init__(self, what: str, *, pause: float = FIRST_PAUSE_SECONDS) -> None:
+        self._what = what
+        self._first_pause = pause
+        self._pauses: dict[Mark, tuple[float, float]] = {}  # until when, and how long that is; oldest first
+
+    def __len__(self) -> int:
+        return len(self._pauses)
+
+    def note(self, mark: Mark, error: BaseException) -> None:
+        """Pass this one over from now on."""
+        known = self._pauses.pop(mark, None)
+        if known is None:
+            job_id = mark if isinstance(mark, int) else mark[0]
+            logger.error(
+                f"{self._what}: the database refuses it (%s). The others go on, and it is tried again now and then",
+                job_id,
+                first_line(error),
+                extra={**about("refused"), "job_id": job_id},
+            )
+        pause = (
+            max(min(known[1] * 2, LONGEST_PAUSE_SECONDS), self._first_pause) if known else self._first_pause
+        )
+        self._pauses[mark] = (time.monotonic() + pause, pause)
+        if len(self._pauses) > MOST_REFUSED:
+            del self._pauses[next(iter(self._pauses))]
+
+    def passed_over(self) -> list[Mark]:
+        """Return those whose time has not come."""
+        if not self._pauses:
+            return []
+        now = time.monotonic()
+        return [mark for mark, (until, _) in self._pauses.items() if until > now]
+
+
+def in_parts(
+    work: Callable[[Sequence[Item]], object],
+    items: Sequence[Item],
+    refused: Callable[[Item, DatabaseError], object],
+) -> None:
+    """Do `work` on all items or, where the database refuses that, on ever smaller parts; tell of each refused alone.
+
+    Each call is a transaction of its own. Raises DatabaseError in an outage or a conflict.
+    """
+    if not items:
+        return
+    try:
+        work(items)
+    except DatabaseError as error:
+        if is_outage(error):
+            raise
+        if len(items) == 1:
+            refused(items[0], error)
+            return
+        middle = len(items) // 2
+        in_parts(work, items[:middle], refused)
+        in_parts(work, items[middle:], refused)

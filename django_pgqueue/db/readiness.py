@@ -1,0 +1,144 @@
+"""Check that a database has the tables, migrations and privileges that a worker needs.
+
+Worker startup and the deployment checks call `obstacle()`, which describes the problem and how to fix it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from pkgutil import iter_modules
+from typing import Any, NamedTuple
+
+from django.apps import apps
+from django.db import DatabaseError, connections
+
+from ..conf import has_own_migrations
+from .errors import is_outage
+
+APP = "django_pgqueue"
+
+
+class Table(NamedTuple):
+    """One of the queue's tables as this role sees it: the columns of LACKING."""
+
+    name: str
+    seen: str | None
+    columns: list[str]
+    rights: list[str]
+    sequence: str | None
+    schema: str | None
+    role: str
+
+
+def obstacle(using: str) -> str | None:
+    """Return what keeps a worker from working there, in one line with what to do; None if nothing does.
+
+    A schema that is newer than this code is none. Raises DatabaseError in an outage.
+    """
+    tables = _tables(using)
+    hidden = next((table for table in tables if table.schema), None)
+    if hidden:
+        return _without_rights(
+            hidden.role, using, [f"GRANT USAGE ON SCHEMA {hidden.schema} TO {hidden.role}"]
+        )
+    applied = _applied(using)
+    migrate = f"run manage.py migrate --database={using}"
+    if all(table.seen is None for table in tables):
+        text = f"The queue's tables are missing in database {using!r}"
+        if applied:  # a router had denied them
+            return (
+                f"{text}, though their migrations are recorded there: run manage.py migrate {APP} zero --fake"
+                f" --database={using}, then manage.py migrate --database={using}"
+            )
+        return f"{text}: {migrate}"
+    missing = sorted(_on_disk() - applied) if applied else []
+    missing = missing or [f"{table.name}.{column}" for table in tables for column in table.columns]
+    if missing:
+        return (
+            f"The queue's tables in database {using!r} are older than this code"
+            f" (missing: {', '.join(missing)}): {migrate}"
+        )
+    grants = _grants(tables)
+    return _without_rights(tables[0].role, using, grants) if grants else None
+
+
+def _without_rights(role: str, using: str, grants: list[str]) -> str:
+    return (
+        f"The role {role} lacks rights in database {using!r}. Let the tables' owner run: {'; '.join(grants)};"
+    )
+
+
+def _grants(tables: list[Table]) -> list[str]:
+    """Return the statements that give the missing rights, one for all tables that lack the same."""
+    lacking: dict[str, list[str]] = defaultdict(list)
+    for table in tables:
+        if table.rights and table.seen:
+            lacking[", ".join(table.rights)].append(table.seen)
+    grants = [
+        f"GRANT {rights} ON {', '.join(names)} TO {tables[0].role}" for rights, names in lacking.items()
+    ]
+    return grants + [
+        f"GRANT USAGE ON SEQUENCE {table.sequence} TO {table.role}" for table in tables if table.sequence
+    ]
+
+
+# For each of the tables (`name`, and `columns`): how SQL writes it, NULL if the role does not see it; which columns it
+# lacks; which rights the role lacks; the sequence of the jobs' ids, if the role may not use it; a schema of the
+# search_path that has the table, if the role may not look into it; and the role.
+LACKING = """
+    SELECT wanted.name, seen.id::text,
+           ARRAY(SELECT c FROM jsonb_array_elements_text(wanted.columns) AS c
+                 WHERE NOT EXISTS (SELECT FROM pg_attribute
+                                   WHERE attrelid = seen.id AND attname = c AND NOT attisdropped)),
+           ARRAY(SELECT p FROM unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS p
+                 WHERE NOT has_table_privilege(seen.id, p)),
+           (SELECT s FROM pg_get_serial_sequence(seen.id::text, 'id') AS s
+            WHERE wanted.name = 'django_pgqueue_job' AND NOT has_sequence_privilege(s, 'USAGE')),
+           (SELECT quote_ident(n.nspname) FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+            WHERE seen.id IS NULL AND c.relname = wanted.name AND NOT has_schema_privilege(n.oid, 'USAGE')
+              AND n.nspname = ANY (string_to_array(translate(current_setting('search_path'), '" ', ''), ','))
+            LIMIT 1),
+           quote_ident(current_user)
+    FROM jsonb_to_recordset(%(tables)s::jsonb) AS wanted (name text, columns jsonb)
+    CROSS JOIN LATERAL (SELECT to_regclass(wanted.name) AS id) AS seen
+    ORDER BY wanted.name
+"""
+
+
+def _tables(using: str) -> list[Table]:
+    wanted = [
+        {
+            "name": model._meta.db_table,
+            "columns": [field.column for field in model._meta.local_concrete_fields],
+        }
+        for model in apps.get_app_config(APP).get_models()
+    ]
+    return [Table(*row) for row in _ask(LACKING, {"tables": json.dumps(wanted)}, using)]
+
+
+# Which migrations have been applied, by Django's own records.
+APPLIED = "SELECT name FROM django_migrations WHERE app = 'django_pgqueue'"
+
+
+def _applied(using: str) -> set[str]:
+    """Return the names of the applied migrations; none if nobody, or not this role, can tell."""
+    if not has_own_migrations():
+        return set()
+    try:
+        return {row[0] for row in _ask(APPLIED, None, using)}
+    except DatabaseError as error:
+        if is_outage(error):
+            raise
+        return set()
+
+
+def _on_disk() -> set[str]:
+    folder = f"{apps.get_app_config(APP).path}/migrations"
+    return {module.name for module in iter_modules([folder]) if module.name[0] not in "_~"}
+
+
+def _ask(statement: str, given: dict[str, Any] | None, using: str) -> list[Any]:
+    with connections[using].cursor() as cursor:
+        cursor.execute(statement, given)
+        return list(cursor.fetchall())

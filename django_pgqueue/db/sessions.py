@@ -1,0 +1,396 @@
+"""Configure and track the PostgreSQL sessions that a worker process opens.
+
+Server-side timeouts end a session whose client has disappeared. This module also adjusts and checks Django's
+connection pools for use in a worker.
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from datetime import timedelta
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+import psycopg
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.signals import connection_created
+
+from ..log import about, logger
+from .driver import Raw, make_new_in_pool, note_new, refuse_ended, renew_outdated
+
+# By which this end notices that the server's host is gone, unless DATABASES says otherwise.
+ALIVE = {
+    "connect_timeout": 10,
+    "keepalives_idle": 20,
+    "keepalives_interval": 5,
+    "keepalives_count": 4,
+    "tcp_user_timeout": 30_000,
+}
+# What psycopg_pool makes of `"pool": True`.
+USUAL_SIZE = 4
+
+SHORTEST_SILENCE = timedelta(seconds=10)
+LONGEST_SILENCE = timedelta(seconds=60)
+# How often a server process that is busy, or waits for a lock, looks whether its client is still there.
+LOOK_EVERY = timedelta(seconds=2)
+PROBES = 3
+
+# In one statement, so that behind a pooler, which answers from another process than it greets with, nothing is set: a
+# session there is shared with others.
+_SET = """
+    SELECT set_config(name, value, false) FROM unnest(%s::text[], %s::text[]) AS asked (name, value)
+    WHERE pg_backend_pid() = %s
+"""
+_LIMIT = """
+    SELECT setting::bigint FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout' AND setting <> '0'
+"""
+
+
+def silence(lease: timedelta) -> timedelta:
+    """Return after how long the server shall give up a client that says nothing, for jobs of that lease."""
+    return min(max(lease, SHORTEST_SILENCE), LONGEST_SILENCE)
+
+
+def guards(lease: timedelta) -> dict[str, str]:
+    """Return the server's settings for the session of a job: a host that is gone is noticed, also in a wait for a lock.
+
+    A job may be idle in a transaction of its own for as long as it likes.
+    """
+    seconds = int(silence(lease).total_seconds())
+    return {
+        "tcp_keepalives_idle": str(seconds // 2),
+        "tcp_keepalives_interval": str(max(seconds // 2 // PROBES, 1)),
+        "tcp_keepalives_count": str(PROBES),
+        "tcp_user_timeout": str(seconds * 1000),
+        "client_connection_check_interval": str(int(LOOK_EVERY.total_seconds() * 1000)),
+    }
+
+
+def guard(connection: BaseDatabaseWrapper, asked: Mapping[str, str]) -> bool:
+    """Set these for the session; return whether it is the server's own. Behind a pooler it sets nothing."""
+    return _set_known(connection.connection, asked) is not None
+
+
+def _set_known(raw: Raw, asked: Mapping[str, str]) -> dict[str, str] | None:
+    """Set these, and return what this server knows of them; None behind a pooler, where nothing is set."""
+    try:
+        return dict(asked) if _set(raw, asked) else None
+    except (psycopg.DataError, psycopg.ProgrammingError, psycopg.NotSupportedError):
+        known = {}
+        for name, value in asked.items():
+            with suppress(psycopg.DataError, psycopg.ProgrammingError, psycopg.NotSupportedError):
+                if _set(raw, {name: value}):
+                    known[name] = value
+        return known if _set(raw, {}) else None
+
+
+def guard_transactions(connection: BaseDatabaseWrapper, lease: timedelta) -> None:
+    """Let the server end the session if it is left inside a transaction: its rows would be passed over for ever.
+
+    Only for a session of the worker's own, whose transactions last milliseconds. A stricter limit stays. Between them
+    it may be idle: a limit of the role or server would end it again and again.
+    """
+    raw: Raw = connection.connection
+    milliseconds = int(silence(lease) / timedelta(milliseconds=1))
+    with raw.cursor() as cursor:
+        row = cursor.execute(_LIMIT, prepare=False).fetchone()
+    asked = {"idle_session_timeout": "0"}
+    if row is None or row[0] > milliseconds:
+        asked["idle_in_transaction_session_timeout"] = str(milliseconds)
+    _set(raw, asked)
+
+
+def _set(raw: Raw, asked: Mapping[str, str]) -> bool:
+    asked = {"application_name": raw.info.parameter_status("application_name") or "", **asked}
+    with raw.cursor() as cursor:
+        cursor.execute(_SET, [list(asked), list(asked.values()), raw.info.backend_pid], prepare=False)
+        return bool(cursor.fetchall())
+
+
+class Sessions:
+    """Those that one thread has opened, so that another one can end its wait for the server. Thread-safe.
+
+    Django's connections, not the driver's: one that went back to a pool is another thread's the next moment.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._opened: WeakSet[BaseDatabaseWrapper] = WeakSet()
+        self._is_over = False
+        self.is_unopened = True  # no session yet: read by the thread, for which that is the usual case
+
+    def add(self, connection: BaseDatabaseWrapper) -> None:
+        """Note one."""
+        self.is_unopened = False
+        with self._lock:
+            self._opened.add(connection)
+            is_over = self._is_over
+        if is_over:
+            cut(connection)
+
+    def marks(self) -> tuple[list[int], list[str]]:
+        """Return by what the server knows those that it still has: their processes, or names behind a pooler."""
+        with self._lock:
+            raws = [connection.connection for connection in self._opened]
+        living = [raw for raw in raws if raw is not None and not raw.closed]
+        processes = [_PROCESSES[raw] for raw in living if raw in _PROCESSES]
+        names = [raw.info.parameter_status("application_name") for raw in living if raw not in _PROCESSES]
+        return processes, [name for name in names if name]
+
+    def cut(self, *, for_good: bool = False) -> None:
+        """Shut down the sockets of the open connections, so that blocked calls return with an error.
+
+        Args:
+            for_good: Also shut down any connection that the abandoned job opens later.
+        """
+        with self._lock:
+            self._is_over = self._is_over or for_good
+            for connection in self._opened:
+                cut(connection)
+
+    def detach(self, connection: BaseDatabaseWrapper) -> bool:
+        """Remove the psycopg connection from a wrapper, so that `cut()` cannot affect the next job that uses it.
+
+        Returns:
+            False, without detaching, if the job was abandoned.
+        """
+        with self._lock:
+            if not self._is_over:
+                connection.connection = None
+            return not self._is_over
+
+    def free(self) -> None:
+        """Close those that a thread which was given up still has, for the place of each in its pool.
+
+        Not one that it is using: that was cut, so its call returns.
+        """
+        with self._lock:
+            opened = list(self._opened)
+        for connection in opened:
+            raw = connection.connection
+            if raw is None or not raw.lock.acquire(blocking=False):
+                continue
+            try:
+                if connection.connection is not raw:
+                    continue  # it has just been given back
+                connection.connection = None
+                raw.close()
+            finally:
+                raw.lock.release()
+            if pool := getattr(connection, "pool", None):
+                pool.putconn(raw)
+
+
+# The key in a connection's own settings under which its successor finds the server process to end.
+PREDECESSOR = "PGQUEUE_PREDECESSOR"
+# The attribute in which a job's Django wrapper stores its `Connector`.
+CONNECTOR = "pgqueue_connector"
+_PROCESSES: WeakKeyDictionary[Raw, int] = WeakKeyDictionary()
+
+# Whose session one is that is opened now: the job's thread, or the coroutine's.
+OPENED_BY: ContextVar[Sessions | None] = ContextVar("django_pgqueue_sessions", default=None)
+
+
+def lost_process(connection: BaseDatabaseWrapper) -> int | None:
+    """Return the server process of a watched session that was lost since; None if it was not, or was not watched."""
+    raw: Raw | None = connection.connection
+    return _PROCESSES.get(raw) if raw is not None and raw.broken else None
+
+
+@contextmanager
+def guarding(*, lease: timedelta, name: str, slots: int = 1) -> Iterator[None]:
+    """Take care of every session that this process opens while the block runs, on any alias, and from a pool too.
+
+    `slots` is how many jobs want one at a time.
+
+    Each is noted; a job's is in autocommit whatever DATABASES says, or nothing of it would ever be committed. Those on
+    PostgreSQL are guarded, notice a dead peer, and say `name` in `application_name` if they have none of the worker's.
+    """
+    asked = guards(lease)
+    known: WeakSet[Raw] = WeakSet()  # those of a pool come again and again
+
+    def look(sender: object, connection: BaseDatabaseWrapper, **kwargs: object) -> None:
+        opened_by = OPENED_BY.get()
+        if opened_by is not None and not connection.get_autocommit():
+            connection.set_autocommit(True)
+        if connection.vendor != "postgresql":
+            return
+        raw: Raw = connection.connection
+        if opened_by is not None:
+            opened_by.add(connection)
+        if raw not in known:
+            known.add(raw)
+            own = str(connection.settings_dict["OPTIONS"].get("application_name", ""))
+            named = asked if own.startswith("pgqueue ") else {**asked, "application_name": name[:63]}
+            taken = _set_known(raw, named)
+            renew_outdated(raw)
+            _note_new(connection, taken)
+            if taken is not None:
+                _PROCESSES[raw] = raw.info.backend_pid
+        if PREDECESSOR in connection.settings_dict and raw in _PROCESSES:
+            end_predecessor(connection, connection.settings_dict.pop(PREDECESSOR))
+
+    connection_created.connect(look, weak=False)
+    OPENING.begin(slots)
+    try:
+        yield
+    finally:
+        OPENING.end()
+        connection_created.disconnect(look)
+
+
+def _note_new(connection: BaseDatabaseWrapper, taken: Mapping[str, str] | None) -> None:
+    """Record the initial state of a connection that may be reused. `taken` is None behind a pooler."""
+    configured, raw = connection.settings_dict, connection.connection
+    is_pooled = bool(configured["OPTIONS"].get("pool"))
+    connector = getattr(connection, CONNECTOR, None)
+    # A transaction pooler sends the reset to any backend, including those that other clients use. Reuse behind a
+    # pooler therefore requires an explicit CONN_MAX_AGE.
+    is_reused_by_default = taken is not None and connector is not None and connector.is_reusable
+    if configured["CONN_MAX_AGE"] == 0 and not (is_pooled or is_reused_by_default):
+        return
+    settings = {**(taken or {"client_encoding": "UTF8"})}
+    settings["application_name"] = raw.info.parameter_status("application_name") or ""
+    if connection.timezone_name:
+        settings["TimeZone"] = connection.timezone_name
+    # Whatever else is set at a connect is set again: for a session from a pool Django does not repeat that.
+    role = configured["OPTIONS"].get("assume_role") if is_pooled else None
+    note_new(raw, settings, role=role, is_direct=taken is not None)
+
+
+def cut(connection: BaseDatabaseWrapper) -> None:
+    """Shut the socket of another thread's connection, so that its blocked call returns with an error."""
+    raw: Raw | None = connection.connection
+    if raw is not None:
+        _shut(raw)
+
+
+def _shut(raw: Raw) -> None:
+    with suppress(Exception), socket.socket(fileno=raw.pgconn.socket) as watched_socket:
+        try:
+            watched_socket.shutdown(socket.SHUT_RDWR)
+        finally:
+            watched_socket.detach()
+
+
+def end_predecessor(connection: BaseDatabaseWrapper, pid: int, *, patience: float = 5.0) -> None:
+    """End the server process `pid`, whose session this thread had before and has lost; wait `patience` seconds for it.
+
+    Until then it may hold rows, and may still commit what it was told: what the rows say is not certain. Raises
+    psycopg.OperationalError while that process waits for a synchronous standby, whose word the commit needs. Does
+    nothing behind a pooler, for a process that is gone, and for one that is now somebody else's.
+    """
+    raw: Raw = connection.connection
+    try:
+        with raw.cursor() as cursor:
+            row = cursor.execute(
+                _END, [int(patience * 1000), pid, raw.info.backend_pid], prepare=False
+            ).fetchone()
+    except psycopg.errors.InsufficientPrivilege as error:
+        logger.info("The session before this one could not be ended: %s", error, extra=about("session_left"))
+        return
+    if row is not None and row[0] == "waits":
+        raise psycopg.OperationalError("the last commit still waits for a synchronous standby")
+    if row is not None and row[0] == "stays":
+        logger.warning(
+            "The server process %s, of a session that was lost, does not end; it may still hold rows",
+            pid,
+            extra=about("session_left"),
+        )
+
+
+_END = """
+    SELECT CASE WHEN wait_event = 'SyncRep' THEN 'waits'
+                WHEN pg_terminate_backend(pid, %s) THEN 'ended' ELSE 'stays' END
+    FROM pg_stat_activity
+    WHERE pid = %s AND application_name = current_setting('application_name') AND pg_backend_pid() = %s
+"""
+
+
+def own_size(options: Mapping[str, Any]) -> int | None:
+    """Return how many sessions the project allows the pool; None if it says nothing of that, or has no pool."""
+    pool = options.get("pool")
+    size = pool.get("max_size") if isinstance(pool, Mapping) else None
+    return int(size) if size else None
+
+
+def small_pools(slots: int) -> Iterator[tuple[str, int]]:
+    """Give each alias whose pool the project allows fewer sessions than so many jobs want, and how many."""
+    for alias in connections:
+        size = own_size(connections.settings[alias].get("OPTIONS", {}))
+        if size is not None and size < slots:
+            yield alias, size
+
+
+def pooled(options: Mapping[str, Any], *, slots: int) -> dict[str, Any]:
+    """Return OPTIONS whose pool, if they have one, makes each session new for the next job, and has room for `slots`.
+
+    A size of the project's own stays.
+    """
+    pool = options.get("pool")
+    if not pool:
+        return dict(options)
+    given: dict[str, Any] = {} if pool is True else dict(pool)
+    if own_size(options) is None:
+        given["max_size"] = max(given.get("min_size", USUAL_SIZE), slots + 1)  # one for receivers of signals
+    return {**options, "pool": {**given, "reset": _followed_by(given.get("reset"))}}
+
+
+def _followed_by(own: Callable[[Raw], None] | None) -> Callable[[Raw], None]:
+    if own is None:
+        return make_new_in_pool
+
+    def reset(raw: Raw) -> None:
+        make_new_in_pool(raw)
+        own(raw)
+
+    return reset
+
+
+def _check(connection: Any) -> None:
+    """Let the pool give no session that the server has ended, without a round trip; Django has no option for that."""
+    if connection.pool is not None and connection.pool._check is None:
+        connection.pool._check = refuse_ended
+
+
+class _Opening:
+    """Lets every session of this process, also of a pool, be opened as a worker needs it while one runs in it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._workers = 0
+        self._before: dict[str, dict[str, Any]] = {}
+
+    def begin(self, slots: int) -> None:
+        """Do so from now on; `slots` jobs want a session at a time."""
+        with self._lock:
+            self._workers += 1
+            if self._workers > 1:
+                return
+            for alias in connections:
+                if connections[alias].vendor == "postgresql":
+                    shared = connections.settings[alias]  # by the connections of all threads
+                    self._before[alias] = shared["OPTIONS"]
+                    with suppress(ImproperlyConfigured):  # whoever uses it hears of that
+                        wrapper: Any = connections[alias]
+                        wrapper.close_pool()  # one that was opened while Django started
+                    shared["OPTIONS"] = pooled({**ALIVE, **shared["OPTIONS"]}, slots=slots)
+                    with suppress(ImproperlyConfigured):
+                        _check(connections[alias].copy())
+
+    def end(self) -> None:
+        """Leave it to DATABASES again, once no worker is left."""
+        with self._lock:
+            self._workers -= 1
+            while self._before and not self._workers:
+                alias, options = self._before.popitem()
+                connections.settings[alias]["OPTIONS"] = options
+
+
+OPENING = _Opening()

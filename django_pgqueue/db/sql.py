@@ -1,0 +1,50 @@
+"""SQL fragments shared by several modules, and the conventions for all of the queue's raw SQL.
+
+Each statement is defined above the code that executes it, with a comment on its indexes and locks.
+
+Times are written with `clock_timestamp()` and compared with `statement_timestamp()`. The former is volatile,
+so it cannot be an index condition. `now()` is the start of the transaction and would shorten leases.
+
+State names are literals, so that generic plans can use the partial indexes. Table names are unqualified and
+follow `search_path`. A batch locks rows in id order, skips locked rows, or does both.
+
+Claims are passed as parallel arrays. Each includes its claim time, which distinguishes it from another claim
+of the same job and generation.
+"""
+
+from __future__ import annotations
+
+# What a Lease carries of it, in whole microseconds; -1 where plain SQL left no time, or one that no claim has.
+CLAIMED = """CASE WHEN isfinite(j.last_attempted_at) THEN (extract(epoch FROM j.last_attempted_at) * 1000000)::bigint
+                   ELSE -1 END"""
+# By which a statement is given them.
+CLAIMS = "%(ids)s::bigint[]", "%(generations)s::bigint[]", "%(claims)s::bigint[]"
+
+
+def claimed_at(row: str) -> str:
+    """Return the instant of the microseconds in `row.claimed`; exact until the year 2255."""
+    return f"'epoch'::timestamptz + {row}.claimed * interval '1 microsecond'"
+
+
+def rows_of(*lists: str) -> str:
+    """Return these lists side by side as rows, for a join, which the planner then makes by a hash.
+
+    Of `unnest` alone it expects ten rows, and may compare each with each: for 300 endings that takes 100 ms.
+    """
+    return f"ROWS FROM (unnest({', '.join(lists)}), generate_series(1, cardinality({lists[0]})))"
+
+
+def enters(row: str, waiting: str = "") -> str:
+    """Return the state of a job that is due: one with a limit, or that waits for others, is blocked until admitted.
+
+    `waiting` says whether it does, where that is not what its row says.
+    """
+    waiting = waiting or f"{row}.waiting"
+    return f"CASE WHEN {row}.limit_key IS NULL AND {waiting} IS NULL THEN 'ready' ELSE 'blocked' END"
+
+
+# The condition of the index pgqueue_job_unique_key, for a row whose columns stand by themselves.
+HOLDS_KEY = """unique_key IS NOT NULL AND state IN ('scheduled', 'blocked', 'ready', 'running')
+               AND (unique_until_start IS NULL OR started_at IS NULL)"""
+
+THESE = "AND j.id = ANY (%(these)s::bigint[])"

@@ -1,0 +1,500 @@
+"""Claim ready jobs, reclaim jobs whose lease has expired, and renew leases.
+
+The worker, the consumer API and the test helpers all claim through `claim()`. Its caller, `policies.queues`,
+applies queue pauses and queue concurrency. A claim locks rows with `FOR UPDATE SKIP LOCKED` and increments
+each job's generation, which is the fencing token for later writes.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any
+
+from django.db import DatabaseError, OperationalError, connections, transaction
+from django.db.models import BooleanField, QuerySet
+from django.db.models.expressions import RawSQL
+from psycopg.sql import Literal
+
+from ..constants import KEPT_CLAIMS, LAST_GENERATION, LEASE, Action, Verdict
+from ..db.connections import patience
+from ..db.errors import Refusals, in_parts, is_locked
+from ..db.routing import queue_database
+from ..db.sql import CLAIMED, CLAIMS, claimed_at, rows_of
+from ..models import Job
+from .lease import NOWHERE, START, Key, Lease, Position, best_first, columns, leases_of, left_alone
+from .rejections import Refused, record, sort_out
+
+NO_QUEUES: tuple[str, ...] = ()
+# The minimum number of jobs that claim_in_parts() tries, to get past the rows that cannot be updated.
+MIN_JOBS_TO_TRY = 100
+
+# Conditions on the claim's candidates. They refer to the "wanted" row and the parameters of the outer statement.
+_IN_QUEUE_AFTER_CURSOR = RawSQL(
+    "django_pgqueue_job.queue = wanted.queue"
+    " AND ((-django_pgqueue_job.priority), django_pgqueue_job.id) > (wanted.negated_priority, wanted.id)",
+    (),
+    output_field=BooleanField(),
+)
+# COALESCE hides this condition from the planner, which would otherwise expect no rows and sort the whole queue.
+_NOT_SKIPPED = RawSQL(
+    "COALESCE(django_pgqueue_job.id <> ALL (%%(skip_ids)s::bigint[])"
+    " AND django_pgqueue_job.task <> ALL (%%(skip_tasks)s::text[]), true)",
+    (),
+    output_field=BooleanField(),
+)
+_IN_ONLY_IDS = RawSQL(
+    "django_pgqueue_job.id = ANY (%%(only_ids)s::bigint[])", (), output_field=BooleanField()
+)
+# The compiled candidates queries. Compiling one takes longer than running it.
+_candidates_sql: dict[tuple[str, ...], str] = {}
+
+# In microseconds, and as Python can hold it: one row that plain SQL gave an infinite time must not stop every claim.
+_TIMES = ", ".join(
+    f"(date_part('epoch', GREATEST(LEAST({column}, '9999-12-30 00:00Z'), '0001-01-02 00:00Z'::timestamptz))"
+    " * 1000000)::bigint"
+    for column in ("j.enqueued_at", "j.started_at")
+)
+# The fields of a Lease, in their order. Only a job that was claimed before has other workers than this one.
+LEASE_COLUMNS = f"""j.id, j.generation, {CLAIMED}, j.attempts, j.max_attempts, j.task, j.queue, j.priority, j.backend,
+              j.payload::text, CASE WHEN cardinality(j.worker_ids) > 1 THEN j.worker_ids END, {_TIMES},
+              j.limit_key, j.headers::text,
+              date_part('epoch', j.expires_at - statement_timestamp()), j.has_dependents"""
+# For how many seconds a job that is being claimed was due; NULL where its row does not tell, because it has run since.
+SECONDS_WAITED = """CASE WHEN j.generation = 1 OR j.run_after > j.started_at
+                   THEN extract(epoch FROM statement_timestamp() - j.run_after)::float8 END"""
+# The assignments that count an attempt and record its worker. Only the last KEPT_CLAIMS workers are kept: entry i
+# belongs to generation `generation - cardinality(worker_ids) + i`.
+RECORD_ATTEMPT = f"""attempts = LEAST(j.attempts, 2147483646) + 1,
+        worker_ids = (j.worker_ids || %(worker)s::text)[GREATEST(cardinality(j.worker_ids) - {KEPT_CLAIMS - 2}, 1):],
+        started_at = COALESCE(j.started_at, statement_timestamp()), last_attempted_at = statement_timestamp()"""
+
+
+def claim(
+    *,
+    worker: str,
+    queues: Sequence[str] | None = None,
+    limit: int = 1,
+    free_slots: int | None = None,
+    lease: timedelta = LEASE.default,
+    after: Mapping[str, Position] = NOWHERE,
+    only_ids: Sequence[int] | None = None,
+    skip_ids: Sequence[int] = (),
+    skip_tasks: Sequence[str] = (),
+    using: str | None = None,
+) -> list[Lease]:
+    """Lock ready jobs, increment their generation and lease them to a worker, in one statement.
+
+    Args:
+        worker: The ID of the claiming worker.
+        queues: The queue names, in the order to take jobs from them. Defaults to all queues.
+        limit: The maximum number of jobs.
+        free_slots: How many jobs can start immediately. Defaults to `limit`. Beyond this number, the claim stops
+            before the first job on its last attempt, because a crash would fail that job without running it.
+        lease: The lease duration, counted on the database clock.
+        after: The claim cursor: for each queue, the index position after which the scan starts.
+        only_ids: Consider only these job IDs.
+        skip_ids: Job IDs to skip.
+        skip_tasks: Task paths whose jobs to skip.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The new leases, highest priority first and then by job ID. Locked rows are skipped.
+
+    Raises:
+        DatabaseError: If the statement or the commit fails.
+    """
+    using = queue_database(using)
+    if queues is None:
+        queues = ready_queues(using=using)
+    if not queues or limit < 1:
+        return []
+    params = {
+        "worker": worker,
+        "queues": list(queues),
+        "limit": limit,
+        "free_slots": limit if free_slots is None else free_slots,
+        "lease": lease,
+        "after_priorities": [after.get(queue, START)[0] for queue in queues],
+        "after_ids": [after.get(queue, START)[1] for queue in queues],
+        "only_ids": list(only_ids or ()),
+        "skip_ids": list(skip_ids),
+        "skip_tasks": list(skip_tasks),
+    }
+    conditions = [_IN_QUEUE_AFTER_CURSOR]
+    if skip_ids or skip_tasks:
+        conditions.append(_NOT_SKIPPED)
+    if only_ids is not None:
+        conditions.append(_IN_ONLY_IDS)
+    cache_key = (using, *(condition.sql for condition in conditions))
+
+    with transaction.atomic(using=using, savepoint=False):
+        if cache_key not in _candidates_sql:
+            jobs = (
+                Job.objects.using(using).claimable().filter(*conditions).select_for_update(skip_locked=True)
+            )
+            _candidates_sql[cache_key] = _compile(jobs.values("id", "attempts", "max_attempts"))
+        # LATERAL scans the index pgqueue_job_ready once per queue. Without MATERIALIZED, a plan based on stale
+        # statistics can repeat the scan and exceed the limit. ARRAY() makes the UPDATE use the primary key.
+        # The WHERE clause keeps the candidates before any job that is on its last attempt and has no free slot.
+        sql = f"""
+            WITH candidate AS MATERIALIZED (
+                SELECT id, attempts >= max_attempts - 1 AS is_last_attempt, row_number() OVER () AS number
+                FROM (
+                    SELECT job.*
+                    FROM unnest(%(queues)s::text[], %(after_priorities)s::smallint[], %(after_ids)s::bigint[])
+                        AS wanted (queue, negated_priority, id)
+                    CROSS JOIN LATERAL ({_candidates_sql[cache_key]} LIMIT %(limit)s) AS job
+                    LIMIT %(limit)s
+                ) AS locked
+            )
+            UPDATE django_pgqueue_job AS j
+            SET state = 'running', generation = j.generation + 1,
+                lease_until = clock_timestamp() + %(lease)s::interval, {RECORD_ATTEMPT}
+            WHERE j.id = ANY (ARRAY(
+                SELECT id FROM candidate
+                WHERE number < ALL (SELECT number FROM candidate WHERE is_last_attempt AND number > %(free_slots)s)
+            ))
+            RETURNING {LEASE_COLUMNS}, {SECONDS_WAITED}
+        """
+        return best_first(_leases(sql, params, worker, lease, using))
+
+
+def _compile(queryset: QuerySet[Job, Any]) -> str:
+    """Return the SQL of a queryset with its parameters as literals.
+
+    A prepared statement can use a partial index only if the state appears in its text.
+    """
+    sql, params = queryset.query.get_compiler(using=queryset.db).as_sql()
+    return str(sql % tuple(Literal(value).as_string() for value in params))
+
+
+def claim_in_parts(
+    *,
+    worker: str,
+    queue: str,
+    limit: int,
+    lease: timedelta,
+    refused: Refusals[int],
+    skip_tasks: Sequence[str] = (),
+    get_capacity: Callable[[], int] | None = None,
+    using: str,
+) -> list[Lease]:
+    """Claim in smaller and smaller batches, to get past rows whose update fails (in a trigger, for example).
+
+    Each batch is a separate transaction. The IDs of the failing rows are added to `refused`. `get_capacity` is
+    called in each transaction and returns how many more jobs the queue may run. For the other arguments, see
+    `claim()`.
+    """
+    if limit < 1:
+        return []
+    jobs = Job.objects.using(using).claimable().filter(queue=queue)
+    jobs = jobs.exclude(pk__in=refused.passed_over()).exclude(task__in=skip_tasks)
+    with transaction.atomic(using=using):
+        unlocked_ids = jobs.select_for_update(skip_locked=True).values_list("pk", flat=True)
+        job_ids = list(unlocked_ids[: max(limit, MIN_JOBS_TO_TRY)])
+    leases: list[Lease] = []
+
+    def claim_batch(ids: Sequence[int]) -> None:
+        with transaction.atomic(using=using):
+            count = min(limit - len(leases), limit if get_capacity is None else get_capacity())
+            batch = claim(worker=worker, queues=[queue], limit=count, lease=lease, only_ids=ids, using=using)
+        leases.extend(batch)
+
+    in_parts(claim_batch, job_ids, refused.note)
+    return leases
+
+
+# Of given jobs, if any are named; and of given jobs instead of all.
+AMONG = "AND (%(among)s::bigint[] IS NULL OR j.id = ANY (%(among)s::bigint[]))"
+
+NOT_HELD = f"""
+          AND (j.id, j.generation, {CLAIMED}) NOT IN (
+              SELECT * FROM unnest(%(held_ids)s::bigint[], %(held_generations)s::bigint[], %(held_claims)s::bigint[]))
+"""
+
+# Reads the running set by pgqueue_job_running; at a low rate, because lease_until must stay out of every index
+# to keep heartbeats HOT. The lost attempt becomes a failure in the same statement. SKIP LOCKED: a row that its
+# owner is just renewing or ending is not expired. What the caller holds itself is left to its own heartbeat: after a
+# pause of the whole process its next renewal still finds the generation unchanged.
+_RECLAIMABLE = f"""
+        FROM django_pgqueue_job AS j
+        WHERE j.state = 'running' AND j.lease_until < statement_timestamp() AND j.attempts < j.max_attempts
+          AND j.cancel_requested_at IS NULL AND j.generation < {LAST_GENERATION}
+          AND (%(queues)s::text[] IS NULL OR j.queue = ANY (%(queues)s::text[]))
+          AND NOT j.queue = ANY (%(excluded)s::text[]) {NOT_HELD}
+"""
+RECLAIM = f"""
+    WITH candidate AS MATERIALIZED (
+        SELECT j.id, j.generation, COALESCE(j.worker_ids[cardinality(j.worker_ids)], '') AS worker, j.lease_until,
+               j.task, j.last_attempted_at {_RECLAIMABLE} {AMONG}
+        ORDER BY j.priority DESC, j.id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
+    ), lost AS (
+        INSERT INTO django_pgqueue_failure (job_id, generation, claimed_at, kind, task, worker, exception_class,
+                                            message, traceback)
+        SELECT id, generation, last_attempted_at, 'lease_expired', task, worker, '',
+               'The lease expired at ' || lease_until || '; the job was claimed again.', '' FROM candidate
+    )
+    UPDATE django_pgqueue_job AS j
+    SET state = 'running', generation = j.generation + 1,
+        lease_until = clock_timestamp() + %(lease)s::interval, {RECORD_ATTEMPT}
+    WHERE j.id = ANY (ARRAY(SELECT id FROM candidate))
+    RETURNING {LEASE_COLUMNS}, NULL::float8
+"""
+
+
+def reclaim(
+    *,
+    worker: str,
+    queues: Sequence[str] | None = None,
+    excluded: Sequence[str] = NO_QUEUES,
+    held: Collection[Key] = (),
+    among: Sequence[int] | None = None,
+    limit: int = 1,
+    lease: timedelta = LEASE.default,
+    using: str | None = None,
+) -> list[Lease]:
+    """Claim up to `limit` jobs whose lease has expired and that have attempts left, highest priority first.
+
+    The same statement records each lost attempt as a failure. `held` lists the caller's own leases, which are
+    skipped because the caller may still renew them. `among` restricts the job IDs, and `excluded` names queues to
+    skip. For the other arguments, see `claim()`.
+    """
+    if limit < 1:
+        return []
+    using = queue_database(using)
+    given = {
+        "queues": None if queues is None else list(queues),
+        "excluded": list(excluded),
+        **left_alone(held),
+        "among": None if among is None else list(among),
+        "limit": limit,
+        "lease": lease,
+        "worker": worker,
+    }
+    return best_first(_leases(RECLAIM, given, worker, lease, using))
+
+
+# Running jobs whose present generation belongs to this worker: among them claims whose reply was lost. Index:
+# pgqueue_job_running; only after a failed claim. No lock: nobody else may touch a live lease.
+ORPHANS = f"""
+    SELECT {LEASE_COLUMNS}, NULL::float8
+    FROM django_pgqueue_job AS j
+    WHERE j.state = 'running' AND j.worker_ids[cardinality(j.worker_ids)] = %(worker)s
+    ORDER BY j.id
+"""
+
+
+def orphans(*, worker: str, known: Collection[Key], lease: timedelta, using: str) -> list[Lease]:
+    """Return the leases that this worker holds in the table and whose keys are not among the known ones.
+
+    They are claims whose commit succeeded and whose reply was lost: the worker's id is unique to one run of a process.
+    Only the loop that claims may call this, and only between claims.
+    """
+    held = _leases(ORPHANS, {"worker": worker}, worker, lease, using)
+    return [item for item in held if item.key not in known]
+
+
+# A loose index scan: one probe of pgqueue_job_ready per queue, instead of DISTINCT over every ready row.
+READY_QUEUES = """
+    WITH RECURSIVE names AS (
+        (SELECT queue FROM django_pgqueue_job WHERE state = 'ready' ORDER BY queue LIMIT 1)
+        UNION ALL
+        SELECT (SELECT j.queue FROM django_pgqueue_job AS j
+                WHERE j.state = 'ready' AND j.queue > names.queue ORDER BY j.queue LIMIT 1)
+        FROM names WHERE names.queue IS NOT NULL
+    )
+    SELECT queue FROM names WHERE queue IS NOT NULL
+"""
+
+
+def ready_queues(*, using: str) -> list[str]:
+    """Return the names of the queues that have ready jobs; the cost is per queue, not per job."""
+    with connections[using].cursor() as cursor:
+        cursor.execute(READY_QUEUES)
+        return [row[0] for row in cursor.fetchall()]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Renewal:
+    """What a heartbeat learned, as lease keys: renewed (and of these, which shall stop), busy, or lost.
+
+    A busy job is still under its lease, but its row is locked, by its own fence or by somebody else. Of those `refused`
+    the database would not change the row: nothing is known of them, and they were not renewed.
+    """
+
+    renewed: frozenset[Key] = frozenset()
+    cancel_requested: frozenset[Key] = frozenset()
+    busy: frozenset[Key] = frozenset()
+    lost: tuple[Refused, ...] = ()
+    refused: Mapping[Key, DatabaseError] = field(default_factory=dict)
+
+
+def renew(leases: Sequence[Lease], *, using: str | None = None) -> Renewal:
+    """Push these leases ahead by their own duration, in one statement that waits for nobody.
+
+    Only a claim that still owns its job is renewed; under strict fencing an expired lease is not.
+    Lost ones are recorded as rejections.
+    """
+    using = queue_database(using)
+    renewal = push(leases, using=using)
+    record(renewal.lost, using=using)
+    return renewal
+
+
+def push(leases: Sequence[Lease], *, using: str) -> Renewal:
+    """Do as `renew`, and leave it to the caller which of the lost ones were really refused."""
+    asked = sorted(leases, key=lambda lease: lease.job_id)
+    if not asked:
+        return Renewal()
+    rows: list[Any] = []
+    refused: dict[Key, DatabaseError] = {}
+
+    def push_part(part: Sequence[Lease]) -> None:
+        rows.extend(_pushed(part, using))
+
+    if connections[using].in_atomic_block:  # what the database refuses there spoils the caller's transaction
+        push_part(asked)
+    else:
+        in_parts(push_part, asked, lambda lease, error: refused.update({lease.key: error}))
+    renewed = frozenset((row[0], row[1], row[2]) for row in rows)
+    missing = [lease for lease in asked if lease.key not in renewed and lease.key not in refused]
+    judged = _let_locked_be(sort_out(missing, Action.RENEW, using=using), using)
+    return Renewal(
+        renewed=renewed,
+        cancel_requested=frozenset((row[0], row[1], row[2]) for row in rows if row[3]),
+        busy=frozenset(lease.key for lease, reply in zip(missing, judged, strict=True) if reply is None),
+        lost=tuple(reply for reply in judged if reply),
+        refused=refused,
+    )
+
+
+# The claims given, as far as they own their jobs and nobody has the row. Walks and lock order as END.
+OWNED = f"""held AS MATERIALIZED (
+        SELECT j.id FROM django_pgqueue_job AS j
+        JOIN {rows_of(*CLAIMS, "%(stricts)s::bool[]")} AS w (id, generation, claimed, strict)
+            ON w.id = j.id AND w.generation = j.generation AND j.last_attempted_at = {claimed_at("w")}
+        WHERE j.id = ANY (%(ids)s::bigint[]) AND j.state = 'running'
+          AND (NOT w.strict OR j.lease_until > clock_timestamp())
+        ORDER BY j.id FOR NO KEY UPDATE OF j SKIP LOCKED
+    )"""
+
+# Pushes leases ahead: exactly the claims given. Never waits: the job's own fence may hold its row.
+# A HOT update, because no index contains lease_until.
+RENEW = f"""
+    WITH {OWNED}
+    UPDATE django_pgqueue_job AS j SET lease_until = clock_timestamp() + w.lease
+    FROM {rows_of(*CLAIMS, "%(leases)s::interval[]")} AS w (id, generation, claimed, lease)
+    WHERE j.id = ANY (ARRAY(SELECT id FROM held)) AND j.state = 'running' AND w.id = j.id
+      AND w.generation = j.generation AND j.last_attempted_at = {claimed_at("w")}
+    RETURNING w.id, w.generation, w.claimed, j.cancel_requested_at IS NOT NULL
+"""
+
+
+def _pushed(asked: Sequence[Lease], using: str) -> list[Any]:
+    with connections[using].cursor() as cursor:
+        cursor.execute(
+            RENEW,
+            {
+                **columns(asked),
+                "leases": [lease.duration for lease in asked],
+                "stricts": [lease.is_strict for lease in asked],
+            },
+        )
+        return list(cursor.fetchall())
+
+
+def _let_locked_be(judged: list[Refused | None], using: str) -> list[Refused | None]:
+    """Take back the verdict `expired` on jobs whose rows are locked: by their own fences, maybe, which renew them."""
+    expired = [reply.job_id for reply in judged if reply and reply.verdict == Verdict.EXPIRED]
+    if not expired:
+        return judged
+    with transaction.atomic(using=using):
+        jobs = Job.objects.using(using).expired().filter(pk__in=expired).order_by("pk")
+        free = set(jobs.select_for_update(skip_locked=True, no_key=True).values_list("pk", flat=True))
+    return [
+        None if reply and reply.verdict == Verdict.EXPIRED and reply.job_id not in free else reply
+        for reply in judged
+    ]
+
+
+def _leases(
+    statement: str, given: Mapping[str, Any], worker: str, duration: timedelta, using: str
+) -> list[Lease]:
+    with connections[using].cursor() as cursor:
+        cursor.execute(statement, given)
+        rows = cursor.fetchall()
+    return leases_of(rows, worker, duration)
+
+
+# An owner that meets a locked row asks again every 50 ms; one whose database was away, after 2 s at most.
+AFTER_LOCK_SECONDS = 0.5
+AFTER_OUTAGE_SECONDS = 3.0
+# Where every statement is slow, jobs of workers that are gone shall be taken all the same.
+MOST_OUTAGES = 3
+
+
+class Grace:
+    """Remembers since when expired jobs could be had, and gives those that nobody has renewed in the meantime."""
+
+    def __init__(self, statement: str, *, using: str, seconds: float = AFTER_LOCK_SECONDS) -> None:
+        self._statement = statement
+        self._using = using
+        self._seconds = seconds
+        self._since: dict[tuple[int, int, int], float] = {}  # by the keys of their leases
+        self._keys_past_grace: set[tuple[int, int, int]] = set()
+        self._was_away = False
+        self._had_some = False  # when it was away: they are to be looked for again
+        self._outages = 0  # since a look found nothing, or something whose grace was over
+        self._all_until = 0.0  # what is found before then is left to its owner until then
+
+    def note_outage(self) -> None:
+        """Note that no owner could renew: the database was away, or their table locked. What is found has more time."""
+        if not self._was_away and self._outages < MOST_OUTAGES:
+            self._outages += 1
+            self._had_some = bool(self._since or self._keys_past_grace)
+            self._since, self._keys_past_grace = {}, set()
+            self._was_away = True
+
+    def over(self, given: dict[str, Any]) -> list[tuple[int, int, int]]:
+        """Scan for expired leases, and return the keys of those whose grace period is over.
+
+        Raises OperationalError if a table lock prevents renewals. That counts as an outage.
+        """
+        try:
+            with patience(self._using), connections[self._using].cursor() as cursor:
+                cursor.execute("LOCK TABLE django_pgqueue_job IN ROW EXCLUSIVE MODE")  # as a renewal does
+                cursor.execute(self._statement, given)
+                keys = cursor.fetchall()
+        except OperationalError as error:
+            if is_locked(error):
+                self.note_outage()
+            raise
+        now = time.monotonic()
+        self._had_some = False
+        if self._was_away:
+            self._all_until = now + AFTER_OUTAGE_SECONDS
+            self._was_away = False
+        found_at = max(now, self._all_until - self._seconds)
+        found = {key: self._since.get(key, found_at) for key in keys if key not in self._keys_past_grace}
+        self._since = {key: since for key, since in found.items() if now - since < self._seconds}
+        over = [key for key in keys if key not in self._since]
+        self._keys_past_grace = set(over)
+        if over or not keys:
+            self._outages = 0
+        return over
+
+    @property
+    def next_in(self) -> float | None:
+        """In how many seconds the next grace is over, or may be; None if there is none."""
+        if not self._since:
+            return self._seconds if self._had_some else None
+        return max(min(self._since.values()) + self._seconds - time.monotonic(), 0.0)
+
+
+# What RECLAIM would take now. SHARE, which a lock of any writer excludes, SKIP LOCKED: what is locked is not free.
+RECLAIMABLE = f"""
+    SELECT j.id, j.generation, {CLAIMED} {_RECLAIMABLE} ORDER BY j.id FOR SHARE OF j SKIP LOCKED
+"""

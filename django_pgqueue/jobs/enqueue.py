@@ -1,0 +1,314 @@
+"""Insert one job in the caller's transaction, on behalf of the backend.
+
+If an unfinished job already holds the same unique key, that job is returned instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from datetime import datetime, timedelta
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+from django.db import connections
+from psycopg.sql import Literal
+
+from ..db.notify import hint_after_commit
+from ..db.routing import queue_database
+from ..db.sql import HOLDS_KEY
+
+# A key's holder may end between the refused insert and the look for it; then the key is free again.
+TRIES = 100
+
+DUE_TIME = """(SELECT COALESCE(%(run_after)s::timestamptz, statement_timestamp() + %(delay)s::interval,
+                          statement_timestamp())) AS due (at)"""
+COLUMNS = """task, queue, priority, max_attempts, backend, run_after, state, expires_at, headers, unique_until_start,
+                has_dependents, waiting, payload, unique_key, limit_key, limit_concurrency, limit_rate, limit_burst"""
+# The last of these, in which jobs enqueued together may differ: each is given as a list then.
+OWN = ("payload", "unique_key", "limit_key", "limit_concurrency", "limit_rate", "limit_burst")
+
+
+def insert_values(
+    own: str,
+    until_start: str = "%(unique_until_start)s::boolean",
+    has_dependents: str = "%(has_dependents)s::boolean",
+    waiting: str = "%(waiting)s::boolean",
+) -> str:
+    """Return what the columns are given; `own` is how the values are named in which jobs may differ."""
+    payload, *others = map(own.format, OWN)
+    return f"""%(task)s, %(queue)s, %(priority)s, %(max_attempts)s, %(backend)s, due.at,
+                CASE WHEN due.at > statement_timestamp() THEN 'scheduled'
+                     WHEN {own.format("limit_key")}::text IS NULL AND {waiting} IS NULL THEN 'ready' ELSE 'blocked' END,
+                statement_timestamp() + %(expires_in)s::interval, %(headers)s::jsonb, {until_start},
+                {has_dependents}, {waiting}, {payload}::jsonb, {", ".join(others)}"""
+
+
+RETURNING_NEW = "RETURNING id, state, enqueued_at"
+
+# Raw because the state depends on the database's clock; a job without a time is ready. No lock but its own row.
+ENQUEUE = f"""
+    INSERT INTO django_pgqueue_job ({COLUMNS}) SELECT {insert_values("%({})s")} FROM {DUE_TIME} {RETURNING_NEW}
+"""
+
+UNLESS_HELD = f"ON CONFLICT (task, unique_key) WHERE {HOLDS_KEY} DO NOTHING"
+
+# The same for a job with a unique key: no row if a live job of its task holds the key. Waits for a transaction that has
+# inserted the key and not yet ended. Index: pgqueue_job_unique_key.
+ENQUEUE_UNIQUE = ENQUEUE.replace(RETURNING_NEW, f"{UNLESS_HELD} {RETURNING_NEW}")
+
+
+def enqueue(request: Request, *, hint: bool = True, using: str | None = None) -> Enqueued:
+    """Insert the job in the caller's transaction: invisible until it commits, gone if it rolls back.
+
+    With `hint`, listening workers are told after the commit. A live job of the task that holds the same unique key is
+    returned instead, replaced if it waits and the request says so; the caller's transaction stays usable.
+    """
+    using = queue_database(using)
+    given: Any
+    if request.is_plain:
+        statement, given = _enqueue_now(request.task, *request[2:PLAIN]), [request.payload]
+    else:
+        statement = ENQUEUE if request.unique_key is None else ENQUEUE_UNIQUE
+        given = request._asdict()
+    for _ in range(TRIES):
+        with connections[using].cursor() as cursor:
+            cursor.execute(statement, given)
+            row = cursor.fetchone()
+        if row is not None:
+            if hint:
+                hint_after_commit(row[1], using=using, key=request.limit_key)
+            return Enqueued(job_id=row[0], state=row[1], enqueued_at=row[2])
+        for holder in holders_of([request], hint=hint, using=using).values():
+            return holder
+    raise taken_and_freed(request)
+
+
+# What jobs of a task share is in the text, as literals: only the payload is left to be written at each enqueue.
+ENQUEUE_NOW = f"""
+    INSERT INTO django_pgqueue_job (payload, task, queue, priority, max_attempts, backend)
+    VALUES (%s::jsonb, {{task}}, {{queue}}, {{priority}}, {{max_attempts}}, {{backend}}) {RETURNING_NEW}
+"""
+
+
+@lru_cache(maxsize=1000)
+def _enqueue_now(task: str, queue: str, priority: int, max_attempts: int, backend: str) -> str:
+    shared = {
+        "task": task,
+        "queue": queue,
+        "priority": priority,
+        "max_attempts": max_attempts,
+        "backend": backend,
+    }
+    literals = {name: Literal(value).as_string().replace("%", "%%") for name, value in shared.items()}
+    return ENQUEUE_NOW.format(**literals)
+
+
+class Request(NamedTuple):
+    """A job to be: `payload` and `headers` are JSON text.
+
+    `run_after`, or `delay`, which is added to the database's clock, or neither. With `replaces` a waiting job that
+    holds the unique key becomes this one.
+    """
+
+    task: str
+    payload: str
+    queue: str
+    priority: int
+    max_attempts: int
+    backend: str
+    run_after: datetime | None = None
+    delay: timedelta | None = None
+    unique_key: str | None = None
+    unique_until_start: bool | None = None  # None or True: plain jobs pay nothing for it
+    limit_key: str | None = None
+    limit_concurrency: int | None = None
+    limit_rate: float | None = None
+    limit_burst: float | None = None
+    expires_in: timedelta | None = None
+    headers: str | None = None
+    replaces: bool | None = None
+    waiting: bool | None = None  # for its prerequisites, which are written in the same transaction
+    has_dependents: bool | None = None
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the job has only what every job has, and may run at once."""
+        return self[PLAIN:] == NOTHING
+
+    def __repr__(self) -> str:
+        """Name the task and its queue, never the arguments."""
+        return f"<Request for {self.task!r} in {self.queue!r}>"
+
+
+PLAIN = Request._fields.index("run_after")
+NOTHING = (None,) * (len(Request._fields) - PLAIN)
+
+
+class Enqueued(NamedTuple):
+    """The row of a new job; `existing` if a live job with the same unique key stands for it instead."""
+
+    job_id: int
+    state: str
+    enqueued_at: datetime
+    existing: bool = False
+
+
+class HoldersExpired(Exception):
+    """Jobs would be replaced, and other calls are at work."""
+
+
+# A job that waits and has expired stands for nobody: it will be cancelled, by a worker, once one runs.
+_IS_LATE = """state IN ('scheduled', 'blocked', 'ready') AND attempts = 0
+              AND expires_at <= statement_timestamp()"""
+
+# The live jobs that hold these keys, and whether they have expired; where waiting ones are to be replaced, only running
+# ones. No lock.
+HOLDERS = f"""
+    SELECT own.unique_key, held.*
+    FROM unnest(%(unique_key)s::text[]) AS own (unique_key) CROSS JOIN LATERAL (
+        SELECT id, state, enqueued_at, COALESCE({_IS_LATE}, false) FROM django_pgqueue_job
+        WHERE task = %(task)s AND unique_key = own.unique_key AND {HOLDS_KEY}
+          AND (state = 'running' OR %(replaces)s IS NOT TRUE)
+        LIMIT 1) AS held
+"""
+
+
+def holders_of(
+    requests: Iterable[Request], *, alone: bool = True, hint: bool, using: str
+) -> dict[str | None, Enqueued]:
+    """Return, by unique key, the jobs that stand for these requests, which differ in nothing but `OWN`.
+
+    Where they replace, waiting jobs become what is asked for; of several with one key, the last. So do those that have
+    expired, whoever asks, for they would be cancelled; of several with one key, the first. (For a step of a flow they
+    are cancelled now.) A key is missing that was freed meanwhile, or taken by another job that is to be replaced: ask
+    again for a new one. Raises HoldersExpired if any have and this is not done `alone`.
+    """
+    found: dict[str | None, Enqueued] = {}
+    requests = [request for request in requests if request.unique_key is not None]
+    if not requests:
+        return found
+    if requests[0].replaces:
+        last = {request.unique_key: request for request in requests}
+        found = _replace([*last.values()], hint=hint, using=using)
+    rest = [request for request in requests if request.unique_key not in found]
+    if rest:
+        with connections[using].cursor() as cursor:
+            cursor.execute(HOLDERS, together(rest))
+            rows = cursor.fetchall()
+        found |= _read(row[:-1] for row in rows if not row[-1])
+        if (rest[0].waiting or rest[0].has_dependents) and any(row[-1] for row in rows):
+            _expire([row[1] for row in rows if row[-1]], using)
+        elif late := {row[0] for row in rows if row[-1]}:
+            if not alone:
+                raise HoldersExpired
+            first = {request.unique_key: request for request in reversed(rest) if request.unique_key in late}
+            found |= _replace([*reversed(first.values())], hint=hint, using=using)
+    return found
+
+
+OWN_COLUMNS = ", ".join(OWN)
+OWN_ARRAYS = """%(payload)s::text[], %(unique_key)s::text[], %(limit_key)s::text[], %(limit_concurrency)s::int[],
+                  %(limit_rate)s::float8[], %(limit_burst)s::float8[]"""
+
+# Gives waiting jobs that hold these keys all that a new one is given, and the same id; to a request that replaces
+# nothing only those that have expired. Those that have begun lose what belongs to their old arguments: saved effects,
+# attempts, and by the time of the enqueue the idempotency key; they hold the key until their end, for one whose start
+# has freed it is none of these. Not ON CONFLICT DO UPDATE: that locks the row before it looks, and so waits for a
+# running job's fence. Locks in the order of the keys, as they are inserted; LATERAL, for then the index
+# pgqueue_job_unique_key is walked whatever the statistics say.
+_REPLACED = insert_values(
+    "own.{}",
+    until_start="CASE WHEN own.started_at IS NULL THEN %(unique_until_start)s::boolean END",
+    has_dependents="own.has_dependents",
+    waiting="own.waiting",
+)
+REPLACE = f"""
+    WITH own AS MATERIALIZED (
+        SELECT held.*, own.*
+        FROM unnest({OWN_ARRAYS}) WITH ORDINALITY AS own ({OWN_COLUMNS}, place) CROSS JOIN LATERAL (
+            SELECT id, generation, started_at, has_dependents, waiting FROM django_pgqueue_job
+            WHERE task = %(task)s AND unique_key = own.unique_key AND state IN ('scheduled', 'blocked', 'ready')
+              AND {HOLDS_KEY} AND (%(replaces)s::boolean OR {_IS_LATE})
+            FOR UPDATE) AS held
+        ORDER BY own.place
+    ), changed AS (
+        UPDATE django_pgqueue_job AS j
+        SET ({COLUMNS}) = ROW ({_REPLACED}),
+            attempts = 0, enqueued_at = statement_timestamp(), result = NULL, progress = NULL
+        FROM own, {DUE_TIME}
+        WHERE j.id = ANY (ARRAY(SELECT id FROM own)) AND j.id = own.id
+        RETURNING j.id, j.generation, j.state, j.enqueued_at, j.unique_key
+    ), effects AS (
+        DELETE FROM django_pgqueue_effect WHERE job_id IN (SELECT id FROM own WHERE generation > 0)
+    ), event AS (
+        INSERT INTO django_pgqueue_event (job_id, generation, at, what, by, note)
+        SELECT id, generation, clock_timestamp(), 'replaced', '',
+               CASE WHEN %(replaces)s::boolean THEN '' ELSE 'it had expired' END
+        FROM changed
+    )
+    SELECT unique_key, id, state, enqueued_at FROM changed
+"""
+
+
+def _replace(requests: Sequence[Request], *, hint: bool, using: str) -> dict[str | None, Enqueued]:
+    """Let waiting jobs become what is asked for, by requests with a key each, in their order."""
+    with connections[using].cursor() as cursor:
+        cursor.execute(REPLACE, together(requests))
+        found = _read(cursor.fetchall())
+    for state in {holder.state for holder in found.values()} if hint else ():
+        hint_after_commit(state, using=using)
+    return found
+
+
+# One walk down pgqueue_job_expires, in which no plain job stands: two buffers if nothing is due. Those with an attempt
+# have begun once. Only a worker that died, or lost its job to an operator, leaves such a one there.
+LATE = """
+        SELECT j.id FROM django_pgqueue_job AS j
+        WHERE j.expires_at <= statement_timestamp() AND j.state IN ('scheduled', 'blocked', 'ready') AND j.attempts = 0
+          AND NOT j.id = ANY (%(passed_over)s::bigint[])
+          AND (%(among)s::bigint[] IS NULL OR j.id = ANY (%(among)s::bigint[]))
+        ORDER BY j.expires_at, j.id LIMIT %(limit)s
+"""
+
+# Ends them with their events; a claim that was given back unbegun was no start. SKIP LOCKED: several workers share the
+# work, and a job that is just being claimed is its worker's to judge. Locks: these rows, until the commit.
+EXPIRE = f"""
+    WITH late AS MATERIALIZED ({LATE} FOR UPDATE SKIP LOCKED), ended AS (
+        UPDATE django_pgqueue_job AS j SET state = 'cancelled', started_at = NULL, finished_at = clock_timestamp()
+        FROM late WHERE j.id = late.id
+        RETURNING j.id, j.generation, j.state, j.task, j.queue, j.backend, j.limit_key,
+                  j.has_dependents, j.finished_at, j.expires_at
+    ), event AS (
+        INSERT INTO django_pgqueue_event (job_id, generation, at, what, by, note)
+        SELECT id, generation, finished_at, 'expired', '', 'not begun by ' || expires_at FROM ended
+    )
+    SELECT id, generation, state, task, queue, backend, limit_key, has_dependents FROM ended
+"""
+
+
+def _expire(ids: list[int], using: str) -> None:
+    """End jobs that have expired: a step of a flow cannot become one of them, for whom others may wait."""
+    with connections[using].cursor() as cursor:
+        cursor.execute(EXPIRE, {"limit": len(ids), "passed_over": [], "among": ids})
+
+
+def together(requests: Sequence[Request]) -> dict[str, Any]:
+    """Return the parameters of many requests: those of the first, and lists of what each has of its own."""
+    given = requests[0]._asdict()
+    for name in OWN:
+        values = [getattr(request, name) for request in requests]
+        # NULL is as good as a list of them, and sooner written.
+        given[name] = values if any(value is not None for value in values) else None
+    return given
+
+
+def taken_and_freed(request: Request) -> RuntimeError:
+    """Return the error for a key that is never held when it is looked at, and never free when it is taken."""
+    return RuntimeError(f"a unique key of {request.task} was taken and freed again and again: {TRIES} times")
+
+
+def _read(rows: Iterable[Sequence[Any]]) -> dict[str | None, Enqueued]:
+    return {
+        key: Enqueued(job_id=job_id, state=state, enqueued_at=enqueued_at, existing=True)
+        for key, job_id, state, enqueued_at in rows
+    }

@@ -1,0 +1,382 @@
+"""A worker's time-limited ownership of a job.
+
+`Lease` is the immutable value that a claim returns. `Holding` is the mutable state that a worker's threads
+share for that lease. Each of its parts has a single kind of writer, so none needs a lock.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from operator import itemgetter
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+
+from django.db import DatabaseError, InterfaceError
+from django.utils import timezone
+
+from ..constants import Fencing
+from ..db.connections import is_at_work
+from ..db.sessions import Sessions
+from ..log import about, logger
+from ..retry import RetryPolicy
+from ..serialization import decode_payload
+
+if TYPE_CHECKING:
+    from .progress import Progress
+    from .store import Rows
+
+# (job id, generation, the claim's own time in microseconds since 1970): what every fenced write presents. A server that
+# loses a committed claim (an asynchronous failover, a restore) gives the first two out again, for another claim.
+Key = tuple[int, int, int]
+# (negated priority, id): where a job stands in the claim index of its queue.
+Position = tuple[int, int]
+START: Position = (-32768, 0)
+NOWHERE: Mapping[str, Position] = MappingProxyType({})
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+# A commit of a job's own, or an end that the heartbeat has found, of which its thread has no word for so long.
+STUCK_SECONDS = 20.0
+# Leases run out while the host sleeps, and CLOCK_MONOTONIC stands still then (Linux).
+_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
+class Lease(NamedTuple):
+    """One claim of one job. `generation` is the fencing number that every later write must present.
+
+    `claimed` is the claim's own time by the database's clock, `enqueued` and `started` (the first claim) are the job's:
+    in whole microseconds since 1970, for a naive datetime would not come back equal in the hour that a clock is set
+    back, and most jobs never need one. `payload` is the JSON text of the arguments, `workers` are those of the last
+    claims, None if this one is the first, `headers` is JSON text, `expires_in` the seconds after the claim in which the
+    job must have begun, `has_dependents` whether others wait for it, `waited` the seconds from when it was due to its
+    claim, where its row tells, `duration` how far a renewal pushes the lease ahead. A claim returns the fields in their
+    order, but for the last three, which the claimant knows.
+    """
+
+    job_id: int
+    generation: int
+    claimed: int
+    attempt: int
+    max_attempts: int
+    task: str
+    queue: str
+    priority: int
+    backend: str
+    payload: str
+    workers: list[str] | None
+    enqueued: int
+    started: int | None
+    limit_key: str | None
+    headers: str | None
+    expires_in: float | None
+    has_dependents: bool | None
+    waited: float | None
+    worker: str
+    duration: timedelta
+    fencing: Fencing
+
+    def __repr__(self) -> str:
+        """Name the claim, never the payload: a traceback or a log may show this."""
+        return f"<Lease of job {self.job_id} ({self.task!r}), generation {self.generation}, worker {self.worker!r}>"
+
+    @property
+    def key(self) -> Key:
+        """What every later write presents."""
+        return self[:3]
+
+    @property
+    def worker_ids(self) -> list[str]:
+        """The workers of the last claims, this one's last."""
+        return [self.worker] if self.workers is None else self.workers
+
+    @property
+    def claimed_at(self) -> datetime:
+        """The claim's own time, aware or naive as Django's times are."""
+        return moment(self.claimed)
+
+    @property
+    def enqueued_at(self) -> datetime:
+        """When the job was enqueued."""
+        return moment(self.enqueued)
+
+    @property
+    def started_at(self) -> datetime | None:
+        """When the job was claimed first."""
+        return None if self.started is None else moment(self.started)
+
+    @property
+    def position(self) -> Position:
+        """Where the job stood in the claim index."""
+        return -self.priority, self.job_id
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether the job fails permanently if this attempt fails or loses its lease."""
+        return self.attempt >= self.max_attempts
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether a write after the lease has expired is refused although nobody has reclaimed the job."""
+        return self.fencing == Fencing.STRICT
+
+    def arguments(self) -> tuple[list[Any], dict[str, Any]]:
+        """Return the positional and keyword arguments of the job. Raises InvalidPayload for another shape."""
+        return decode_payload(self.payload)
+
+
+_PRIORITY = itemgetter(Lease._fields.index("priority"))
+
+
+def leases_of(rows: Sequence[tuple[Any, ...]], worker: str, duration: timedelta) -> list[Lease]:
+    """Return what a claim came back with as leases of that worker, in no order."""
+    claimant = (worker, duration, Fencing.TOKEN)
+    return [Lease._make(row + claimant) for row in rows]
+
+
+def best_first(leases: list[Lease]) -> list[Lease]:
+    """Sort the leases by priority, then by id."""
+    leases.sort()  # their first field
+    leases.sort(key=_PRIORITY, reverse=True)
+    return leases
+
+
+def columns(leases: Sequence[Lease]) -> dict[str, Any]:
+    """Return the keys of leases as a statement takes them: `ids`, `generations` and `claims`."""
+    return {
+        "ids": _array([lease[0] for lease in leases]),
+        "generations": _array([lease[1] for lease in leases]),
+        "claims": _array([lease[2] for lease in leases]),
+    }
+
+
+def left_alone(keys: Collection[Key]) -> dict[str, Any]:
+    """Return the keys of jobs that a statement shall leave alone, as it takes them."""
+    return {
+        "held_ids": _array([key[0] for key in keys]),
+        "held_generations": _array([key[1] for key in keys]),
+        "held_claims": _array([key[2] for key in keys]),
+    }
+
+
+def microseconds(at: datetime) -> int:
+    """Return a time as a lease carries it; a naive one is in the default time zone."""
+    aware = at if at.tzinfo else timezone.make_aware(at, timezone.get_default_timezone())
+    return (aware - EPOCH) // timedelta(microseconds=1)
+
+
+def moment(microseconds: int) -> datetime:
+    """Return the time that a lease carries so, aware or naive as Django's times are."""
+    at = EPOCH + timedelta(microseconds=microseconds)
+    has_zones = timezone.now().tzinfo is not None
+    return at if has_zones else timezone.make_naive(at, timezone.get_default_timezone())
+
+
+def _array(numbers: list[int]) -> str:
+    """Return the text of a bigint[]: psycopg takes ten times as long to make it of a list, for each job."""
+    return f"{{{','.join(map(str, numbers))}}}"
+
+
+def uptime() -> float:
+    """Return the seconds since the host was started, by which leases are counted; also those for which it slept."""
+    return time.clock_gettime(_CLOCK)
+
+
+class Trust:
+    """What is known of the lease. Written by the heartbeat (in a child process by the thread that hears the parent).
+
+    `deadline` is in seconds of `uptime()`, counted from before the last successful renewal was sent: after it
+    the lease may have expired. Only the database decides whether it was really lost.
+    """
+
+    # Of the class, as in the next two: most jobs are over before any of it changes, and pay for none.
+    lost = False  # read by the job's thread, and the one that tells a child; also set by a write of the job's own
+    cancel_requested = False  # read by the same; also set by the loop, after a hint
+    # Since when the row says that this claim has ended the job; read by the loop.
+    ended_since: float | None = None
+    # What the row has of `Run.progress`; read by whoever ends the lease.
+    progress: Progress | None = None
+
+    def __init__(self, deadline: float) -> None:
+        self.deadline = deadline  # read by the job's thread, and by the one that tells a child
+        self.renewed_until = deadline  # the same, without what was only put off because the row was locked
+
+
+class Run:
+    """What its attempt has come to. Written by the job's thread (in a parent process by the one that hears children).
+
+    `timeout` is in seconds from `started`. `closing` is set while the job itself ends its lease, `committing_since`
+    (monotonic seconds) once a block of its own is through, `completed` once that has ended the job and is committed,
+    with `result` as JSON text, at `finished_at`. `retry` and `no_retry` are the task's own, known once its code was
+    found; None is the backend's policy.
+    """
+
+    started: float | None = None  # read by the loop, for the time limit
+    timeout: float | None = None  # read by the loop
+    closing = False  # read by the heartbeat
+    fenced = False  # a block of the job's own has its row; read by the same
+    # Read by the loop: a time limit comes too late from then on. Moved on by the watch, which cuts what is stuck.
+    committing_since: float | None = None
+    completed = False  # read by the loop and the heartbeat
+    # For which a block of its own was rolled back, so that the attempt does not count; read by the same thread.
+    conflict: BaseException | None = None
+    result: str | None = None  # read after `completed`
+    finished_at: datetime | None = None  # by the database's clock; read after `completed`
+    retry: RetryPolicy | None = None  # read by whoever ends the attempt
+    no_retry: tuple[type[BaseException], ...] = ()  # read by the same
+    # The last that it has said; read by the heartbeat, and at the end.
+    progress: Progress | None = None
+
+    @property
+    def seconds(self) -> float:
+        """For how long the job's code has run, in seconds; 0 if it has not begun."""
+        return time.monotonic() - self.started if self.started is not None else 0.0
+
+
+class Fate:
+    """What was decided of it. Written by the loop; `ended` by whoever ends it first, as the registry says."""
+
+    abandoned = False  # its time has run out; read by the job's thread
+    ended = False  # an ending is on its way; read by the loop and the heartbeat
+
+
+class Holding:
+    """A lease in this process and what is known of it.
+
+    `lease` is replaced by the job's thread once the task's own duration and fencing are known, and read by all.
+    `on_completed` is called once the job has ended its own lease. `sessions` are those of the thread it runs on,
+    which sets them, or its own.
+    """
+
+    # Where the job has its row and its effects, if not in the queue's tables.
+    rows: ClassVar[Rows | None] = None
+    on_completed: Callable[[Holding], object] | None = None
+    # Made by whoever runs the job: most leases are held for a millisecond.
+    sessions: Sessions | None = None
+
+    def __init__(self, lease: Lease, *, sent_at: float, stopping: threading.Event, using: str) -> None:
+        self.lease = lease
+        self.using = using
+        self.held_since = sent_at
+        self.stopping = stopping
+        self.trust = Trust(sent_at + lease.duration.total_seconds())
+        self.run = Run()
+        self.fate = Fate()
+
+    def renewed(self, *, sent_at: float) -> None:
+        """Note a renewal that was sent at `sent_at` (seconds of `uptime()`); for the heartbeat."""
+        self.trust.deadline = self.trust.renewed_until = sent_at + self.lease.duration.total_seconds()
+        self.trust.lost = False
+
+    def share_left(self, at: float) -> float:
+        """Return which share of the lease is left at that second of `uptime()`; less than 0 once it has expired."""
+        return (self.trust.renewed_until - at) / self.lease.duration.total_seconds()
+
+    def found_locked(self, *, sent_at: float) -> None:
+        """Note that the row could not be renewed then, nor be taken by anybody: it was locked; for the heartbeat."""
+        self.trust.deadline = sent_at + self.lease.duration.total_seconds()
+
+    def runs_out(self, by: float) -> bool:
+        """Whether a locked row's lease runs out by then. The job's own fence renews it before it lets go."""
+        return self.trust.renewed_until < by and not self.run.fenced
+
+    @property
+    def may_be_lost(self) -> bool:
+        """Whether the lease was lost, or no renewal has succeeded for its whole duration."""
+        return self.trust.lost or uptime() > self.trust.deadline
+
+    @property
+    def may_start(self) -> bool:
+        """Whether the lease is certain not to have expired, as it may have while the process was paused.
+
+        Unlike `may_be_lost`, this allows no extra time for a locked row: another worker may be reclaiming it.
+        """
+        return not self.trust.lost and uptime() < self.trust.renewed_until
+
+    @property
+    def has_expired(self) -> bool:
+        """Whether the job was to begin by now, and has not: an earlier attempt would have begun it.
+
+        Counted from before the claim was sent, and not by the time of day, which may be hours off here.
+        """
+        within = self.lease.expires_in
+        return within is not None and self.lease.attempt == 1 and uptime() - self.held_since >= within
+
+    def lease_since(self, held_since: float) -> Lease:
+        """Return the lease as it is for who counts from another moment."""
+        lease = self.lease
+        if lease.expires_in is None:
+            return lease
+        return lease._replace(expires_in=lease.expires_in + self.held_since - held_since)
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the job has run for longer than its timeout."""
+        run = self.run
+        return (
+            run.timeout is not None
+            and run.started is not None
+            and not (self.fate.ended or run.committing_since is not None)
+            and time.monotonic() - run.started > run.timeout
+        )
+
+    @property
+    def untold_progress(self) -> Progress | None:
+        """How far the job says that it is, if its row does not say so yet."""
+        said = self.run.progress
+        return None if said is self.trust.progress else said
+
+    def found_ended(self) -> None:
+        """Note that the row says that this very claim has ended the job as done; for the heartbeat."""
+        if self.trust.ended_since is None:
+            self.trust.ended_since = time.monotonic()
+
+    @property
+    def is_found_ended(self) -> bool:
+        """Whether that was found long ago, and the job's thread has still not heard of it."""
+        since = self.trust.ended_since
+        return (
+            since is not None
+            and not (self.fate.ended or self.run.completed)
+            and time.monotonic() - since > 2 * STUCK_SECONDS
+        )
+
+    def look_if_stuck(self) -> None:
+        """If a commit of its own does not return, look on a thread of its own whether the server is still at it."""
+        since = self.run.committing_since
+        if since is not None and time.monotonic() - since > STUCK_SECONDS:
+            self.run.committing_since = time.monotonic()
+            with suppress(RuntimeError):  # no thread can be started now: the next look comes in as long again
+                threading.Thread(target=self._cut_if_stuck, name="pgqueue-look", daemon=True).start()
+
+    def _cut_if_stuck(self) -> None:
+        """Cut the job's sessions if the server waits, or has answered: its thread then asks the row.
+
+        While the server is away that is for TCP to find out, and the next look.
+        """
+        lease = self.lease
+        try:
+            if self.sessions is None or is_at_work(self.using, *self.sessions.marks()):
+                return
+        except (DatabaseError, InterfaceError):
+            return
+        if self.run.committing_since is None:
+            return  # it has come meanwhile
+        logger.warning(
+            "Job %s (%s): the reply to its own commit has not come for %.0f s; cutting its session",
+            *(lease.job_id, lease.task, STUCK_SECONDS),
+            extra=about("commit_stuck", lease),
+        )
+        self.cut_sessions()
+
+    def cut_sessions(self, *, for_good: bool = False) -> None:
+        """End a wait of the job's thread for a database: its blocked call returns with an error."""
+        if self.sessions is not None:
+            self.sessions.cut(for_good=for_good)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether an ending of this lease is decided or under way: a refused renewal then means nothing."""
+        return self.fate.ended or self.run.closing or self.run.completed

@@ -1,0 +1,96 @@
+"""Progress that a running task reports through its context.
+
+A report is kept in memory and saved with the next heartbeat. It applies only to the current attempt.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from django.db import connections
+
+from ..db.connections import fitted_json
+from ..db.sql import CLAIMS, claimed_at, rows_of
+from ..models import Job
+from ..serialization import storable
+from .claim import OWNED
+from .lease import Key, Lease, columns
+
+MAX_NOTE = 500
+# A sum of shares may end a little beyond the whole.
+_ROUNDING = 1e-6
+
+
+class Progress(NamedTuple):
+    """How far a job is: `fraction` is from 0 to 1, `note` says what of."""
+
+    fraction: float
+    note: str = ""
+
+
+# Whose word, and what it was.
+Report = tuple[Lease, Progress]
+
+
+def reported(fraction: float, note: str = "") -> Progress:
+    """Return what a job says, its note cut to MAX_NOTE characters. Raises ValueError for no share of a whole."""
+    try:
+        is_share = -_ROUNDING <= fraction <= 1 + _ROUNDING  # NaN is none
+    except (TypeError, ArithmeticError):  # a text; a Decimal's NaN
+        is_share = False
+    if not is_share:
+        raise ValueError(
+            f"progress must be from 0 to 1, not {fraction!r}: divide what is done by the whole, as in"
+            " context.progress(rows_read / all_rows)"
+        )
+    return Progress(min(max(float(fraction), 0.0), 1.0), str(note)[:MAX_NOTE])
+
+
+# Writes how far the jobs of the claims given are: raw, because it is fenced as a renewal is, and as such never waits. A
+# HOT update, for no index has the column.
+PROGRESS = f"""
+    WITH {OWNED}
+    UPDATE django_pgqueue_job AS j SET progress = w.progress::jsonb
+    FROM {rows_of(*CLAIMS, "%(progress)s::text[]")} AS w (id, generation, claimed, progress)
+    WHERE j.id = ANY (ARRAY(SELECT id FROM held)) AND j.state = 'running' AND w.id = j.id
+      AND w.generation = j.generation AND j.last_attempted_at = {claimed_at("w")}
+    RETURNING w.id, w.generation, w.claimed
+"""
+
+
+def write(reports: Sequence[Report], *, using: str) -> set[Key]:
+    """Write what these jobs have said, as far as the leases still own them; return whose rows have it now.
+
+    One statement, which leaves out the rows that others have locked.
+    """
+    ordered = sorted(reports, key=lambda report: report[0].job_id)
+    leases = [lease for lease, _ in ordered]
+    given = {
+        **columns(leases),
+        "stricts": [lease.is_strict for lease in leases],
+        "progress": [
+            fitted_json(json.dumps(column(*report), ensure_ascii=False), using=using) for report in ordered
+        ],
+    }
+    with connections[using].cursor() as cursor:
+        cursor.execute(PROGRESS, given)
+        return {(row[0], row[1], row[2]) for row in cursor.fetchall()}
+
+
+def progress_of(job: Job) -> Progress | None:
+    """Return what the job's last attempt has said; None if nothing, or for what plain SQL has written."""
+    match job.progress:
+        case {"generation": job.generation, "fraction": int() | float() as fraction, "note": str(note)}:
+            return Progress(fraction, note)
+    return None
+
+
+def column(lease: Lease, progress: Progress) -> dict[str, Any]:
+    """Return what the job's row keeps of it: with the generation, so that a later claim does not pass for as far."""
+    return {
+        "generation": lease.generation,
+        "fraction": progress.fraction,
+        "note": storable(progress.note, MAX_NOTE),
+    }

@@ -1,0 +1,507 @@
+"""`JobResult`, which the backend returns for a job, and the functions that build it.
+
+A result can be built even if its task or queue no longer exists. `wait()` polls the job's row at increasing
+intervals.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import MISSING, fields
+from datetime import timedelta
+from functools import lru_cache
+from types import FunctionType
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
+
+from asgiref.sync import sync_to_async
+from django.core.exceptions import ImproperlyConfigured
+from django.core.signals import setting_changed
+from django.db import connections
+from django.utils.asyncio import async_unsafe
+from django.utils.module_loading import import_string
+
+from ..compat import (
+    InvalidTask,
+    Task,
+    TaskError,
+    TaskResult,
+    TaskResultDoesNotExist,
+    TaskResultStatus,
+    task_backends,
+)
+from ..conf import BACKEND_PATH, raw_options, read_options
+from ..constants import FINISHED_STATES, State, as_id
+from ..db.routing import queue_database
+from ..models import Failure, Job
+from ..serialization import arguments_in, readable, shown, times_in
+from ..tasks.arguments import KeyRule, key_of
+from ..tasks.base import PgTask, carried_in
+from ..tasks.registry import import_named, imported_task_at, task_at
+from .lease import Lease
+from .progress import Progress, progress_of
+
+if TYPE_CHECKING:
+    from ..backend import PgQueueBackend
+    from ..operations.base import Reply
+
+R_co = TypeVar("R_co", covariant=True)
+
+Made = TypeVar("Made")
+STATUS = {
+    State.SCHEDULED: TaskResultStatus.READY,
+    State.BLOCKED: TaskResultStatus.READY,
+    State.READY: TaskResultStatus.READY,
+    State.RUNNING: TaskResultStatus.RUNNING,
+    State.DONE: TaskResultStatus.SUCCESSFUL,
+    State.FAILED: TaskResultStatus.FAILED,
+    State.CANCELLED: TaskResultStatus.FAILED,
+}
+
+FIRST_PAUSE_SECONDS = 0.02
+LONGEST_PAUSE_SECONDS = 1.0
+
+
+class LastWorkers(list[str]):
+    """The workers of a job's last claims; `claims` is the number of all.
+
+    With the job's `progress`, for `refresh()` copies a fixed list of fields, of which this is one.
+    """
+
+    def __init__(
+        self, workers: Iterable[str] = (), *, claims: int = 0, progress: Progress | None = None
+    ) -> None:
+        super().__init__(workers)
+        self.claims = claims
+        self.progress = progress
+
+
+class JobResult(TaskResult, Generic[R_co]):
+    """The result of a job, which can also be waited for and cancelled.
+
+    Its `attempts` count every claim, also those whose workers the row no longer tells.
+    """
+
+    __slots__ = ("_existing",)  # set where it is true
+
+    if TYPE_CHECKING:  # of the function, also for who has no stubs of Django
+
+        @property
+        def return_value(self) -> R_co: ...
+
+    def __repr__(self) -> str:
+        """Name the job and its state, never the arguments."""
+        return f"<JobResult {self.id}: {self.task.name} is {self.status}>"
+
+    @property
+    def attempts(self) -> int:
+        """How often the job was claimed."""
+        return getattr(self.worker_ids, "claims", len(self.worker_ids))
+
+    @property
+    def existing(self) -> bool:
+        """Whether this job was there already, and stands for the one that was to be enqueued with its unique key."""
+        return getattr(self, "_existing", False)
+
+    @property
+    def progress(self) -> Progress | None:
+        """How far the job's last attempt said that it was, as `refresh()` found it; None if it has said nothing."""
+        return getattr(self.worker_ids, "progress", None)
+
+    @property
+    def headers(self) -> Mapping[str, Any]:
+        """What `using(headers=…)` gave the job, read-only; empty if nothing."""
+        return shown(getattr(self.task, "headers", None))
+
+    @async_unsafe("In async code write `await result.acancel()`, not `result.cancel()`.")
+    def cancel(self, *, force: bool = False, by: str = "") -> Reply:
+        """Cancel the job, or ask it to stop if it is running.
+
+        Args:
+            force: Interrupt a running job, as a timeout does.
+            by: The actor to record in the job's events.
+
+        Returns:
+            A `Reply` that says what was done, or why the job could not be cancelled.
+        """
+        return _get_queue_backend(self.backend).cancel(self, force=force, by=by)
+
+    async def acancel(self, *, force: bool = False, by: str = "") -> Reply:
+        """Do as `cancel`."""
+        return await sync_to_async(self.cancel)(force=force, by=by)
+
+    @async_unsafe("In async code write `await result.await_()`, not `result.wait()`.")
+    def wait(self, timeout: timedelta | float | None = None) -> Self:
+        """Return this result, refreshed, once the job has ended in whatever way; None waits for as long as it takes.
+
+        `timeout` is a timedelta or a number of seconds. Raises TimeoutError, which names the job's state;
+        RuntimeError inside the transaction that enqueued the job, where no worker can see it; and
+        TaskResultDoesNotExist if the job was deleted.
+        """
+        watch = self._watch(timeout)
+        while (pause := watch.look()) is not None:
+            threading.Event().wait(pause)
+        self.refresh()
+        return self
+
+    async def await_(self, timeout: timedelta | float | None = None) -> Self:
+        """Do as `wait`, in a coroutine; with an underscore, for `await` is a word of Python's own."""
+        watch = self._watch(timeout)
+        while (pause := await sync_to_async(watch.look)()) is not None:
+            await asyncio.sleep(pause)
+        await self.arefresh()
+        return self
+
+    def _watch(self, timeout: timedelta | float | None) -> Watch:
+        job_id = as_id(self.id)
+        if job_id is None:
+            raise TaskResultDoesNotExist(self.id)
+        return Watch(job_id, timeout=timeout, using=database_of(self))
+
+
+def database_of(job: TaskResult | Job) -> str:
+    """Return the alias of the database that holds a job, by its backend."""
+    known = job.backend in task_backends
+    return queue_database(getattr(task_backends[job.backend], "database", None) if known else None)
+
+
+def _get_queue_backend(alias: str) -> PgQueueBackend:
+    """Return the backend for `alias`, or a default one if the alias was removed or now names another queue."""
+    backend_class: type[PgQueueBackend] = import_string(BACKEND_PATH)
+    if alias in task_backends and isinstance(backend := task_backends[alias], backend_class):
+        return backend
+    return backend_class(alias, {})
+
+
+class JobError(TaskError):
+    """An error whose class is imported only from where a task may be: its path has come from a row."""
+
+    __slots__ = ()
+
+    @property
+    def exception_class(self) -> type[BaseException]:
+        """The class. Raises ImportError, naming TASK_MODULES, for one of a module that is not imported here."""
+        found = import_named(self.exception_class_path)
+        if not (isinstance(found, type) and issubclass(found, BaseException)):
+            raise ValueError(f"{self.exception_class_path!r} does not reference a valid exception.")
+        return found
+
+
+_NOTHING_YET = {"enqueued_at": None, "started_at": None, "finished_at": None, "last_attempted_at": None}
+
+
+def result_of(
+    job: Job,
+    failures: Iterable[Failure] = (),
+    kind: type[JobResult[Any]] = JobResult,
+    *,
+    import_task: bool = True,
+) -> TaskResult:
+    """Return the job as a TaskResult of that kind, with one TaskError per failed attempt.
+
+    A state that a newer version wrote counts as not finished. See `task_of()` for `import_task`.
+    """
+    args, kwargs = arguments_in(job.payload)
+    return make_result(
+        task_of(job, import_task=import_task),
+        job.pk,
+        args,
+        kwargs,
+        status=STATUS.get(job.state, TaskResultStatus.READY),  # type: ignore[call-overload]  # a State is a str
+        enqueued_at=job.enqueued_at,
+        started_at=job.started_at,
+        finished_at=job.finished_at,
+        last_attempted_at=job.last_attempted_at,
+        errors=[
+            JobError(
+                exception_class_path=failure.exception_class or "django_pgqueue.exceptions.LeaseLost",
+                traceback=failure.traceback or failure.message,
+            )
+            for failure in failures
+        ],
+        worker_ids=LastWorkers(job.worker_ids, claims=job.generation, progress=progress_of(job)),
+        value=job.result,
+        kind=kind,
+    )
+
+
+def task_of(job: Job, *, import_task: bool = True) -> Task:
+    """Return the job's task as it was enqueued: with the job's queue, priority and time, unchecked.
+
+    The task has a placeholder function if it no longer exists, or if `import_task` is false and its module has
+    not been imported.
+    """
+    task = task_at(job.task) if import_task else imported_task_at(job.task)
+    # Without a time in its payload only plain SQL has scheduled a job; later the row's time is that of a retry.
+    at = job.run_after if job.state == State.SCHEDULED and not job.generation else None
+    changes: dict[str, Any] = {
+        "priority": job.priority,
+        "queue_name": job.queue,
+        "backend": job.backend,
+        "unique_key": _key_rule(job, task),
+        "unique_until": "start" if job.unique_until_start else "end",
+        "headers": job.headers,
+        **(times_in(job.payload) or {"run_after": at, "run_in": None}),
+        **carried_in(job.payload),
+    }
+    if not isinstance(task, PgTask) or job.max_attempts != (task.max_attempts or _attempts(job.backend)):
+        changes["max_attempts"] = job.max_attempts
+    return unchecked(task, **changes) if task else unchecked(None, func=_lost_function(job.task), **changes)
+
+
+def _key_rule(job: Job, task: Task | None) -> KeyRule | None:
+    """Return the task's own rule if that makes the job's key: for other arguments it makes others.
+
+    Not if it is a function: whoever reads a row would run a user's code.
+    """
+    if isinstance(task, PgTask) and isinstance(task.unique_key, str):
+        with suppress(InvalidTask):
+            if key_of(task.unique_key, task, *arguments_in(job.payload)) == job.unique_key:
+                return task.unique_key
+    return job.unique_key
+
+
+@lru_cache(maxsize=32)
+def _attempts(alias: str) -> int | None:
+    """Return the MAX_ATTEMPTS of a backend, None if its options cannot be read."""
+    try:
+        return read_options(alias, raw_options(alias)).max_attempts
+    except (ImproperlyConfigured, LookupError):
+        return None
+
+
+def unchecked(task: Task | None, **changes: Any) -> Task:
+    """Copy a task with changes, without asking the backend whether it may be enqueued that way today."""
+    cls = type(task) if task is not None else PgTask
+    values = {}
+    for item in fields(cls):
+        if item.name in changes:
+            value = changes[item.name]
+        elif task is not None:
+            value = getattr(task, item.name)
+        else:
+            value = None if item.default is MISSING else item.default
+        values[item.name] = value
+    return _made(cls, values)
+
+
+def _lost_function(path: str) -> FunctionType:
+    def lost(*args: Any, **kwargs: Any) -> None:
+        raise ImportError(f"the task {path} no longer exists")
+
+    module, _, name = path.rpartition(".")
+    lost.__module__, lost.__qualname__, lost.__name__ = module, name, name
+    return lost  # type: ignore[return-value]
+
+
+@lru_cache(maxsize=32)
+def sender_of(alias: str) -> type | None:
+    """Return the backend class of an alias, the sender of the signals of `django.tasks`; None if it is gone."""
+    return type(task_backends[alias]) if alias in task_backends else None
+
+
+def _forget_senders(*, setting: str, **kwargs: Any) -> None:
+    if setting == "TASKS":
+        sender_of.cache_clear()
+        _attempts.cache_clear()
+
+
+setting_changed.connect(_forget_senders, dispatch_uid="django_pgqueue.jobs.results")
+
+
+def result_of_lease(lease: Lease, *, task: Task | None = None, **more: Any) -> TaskResult:
+    """Return a leased job as a TaskResult without asking the database; `more` is as for `make_result`."""
+    payload = readable(lease.payload)
+    args, kwargs = arguments_in(payload)
+    changes = {
+        "priority": lease.priority,
+        "queue_name": lease.queue,
+        "backend": lease.backend,
+        "headers": None if lease.headers is None else readable(lease.headers),
+        **(times_in(payload) or {}),
+        **carried_in(payload),
+    }
+    return make_result(
+        unchecked(task, **changes) if task else unchecked(None, func=_lost_function(lease.task), **changes),
+        lease.job_id,
+        args,
+        kwargs,
+        enqueued_at=lease.enqueued_at,
+        started_at=lease.started_at,
+        last_attempted_at=lease.claimed_at,
+        worker_ids=LastWorkers(lease.worker_ids, claims=lease.generation),
+        **more,
+    )
+
+
+def make_result(
+    task: Task,
+    job_id: int,
+    args: list[Any],
+    kwargs: dict[str, Any],
+    *,
+    status: TaskResultStatus,
+    value: Any = None,
+    kind: type[JobResult[Any]] = JobResult,
+    **more: Any,
+) -> TaskResult:
+    """Return a TaskResult; `more` are its times, errors and workers, as far as there are any.
+
+    The arguments are plain already: `django.tasks` would walk through them again.
+    """
+    given = {"task": task, "id": str(job_id), "status": status, "backend": task.backend}
+    given |= {"args": args, "kwargs": kwargs, "_return_value": value, "errors": [], "worker_ids": []}
+    return _made(kind, given | _NOTHING_YET | more)
+
+
+def _made(kind: type[Made], values: Mapping[str, Any]) -> Made:
+    """Return a frozen dataclass of these values, as they are."""
+    made = object.__new__(kind)
+    for name, value in values.items():
+        object.__setattr__(made, name, value)
+    return made
+
+
+def standing(result: TaskResult) -> TaskResult:
+    """Say of a result that its job was there already, and return it."""
+    object.__setattr__(result, "_existing", True)
+    return result
+
+
+class EnqueuedMany(Sequence[JobResult[R_co]]):
+    """The results of jobs that were enqueued together, in order; each is read when it is looked at.
+
+    In async code: `async for result in results`.
+    """
+
+    def __init__(self, ids: Sequence[int], existing: Sequence[int], get_result: Callable[[str], Any]) -> None:
+        self._ids = ids
+        self._existing = existing  # a 1 for each job that was there already; empty if none was
+        self._get_result = get_result
+
+    def __len__(self) -> int:
+        return len(self._ids)
+
+    @property
+    def ids(self) -> Sequence[int]:
+        """The ids of the jobs, in order."""
+        return self._ids
+
+    def new(self) -> Iterator[JobResult[R_co]]:
+        """Give the results of those that were not there already."""
+        return (self[index] for index in range(len(self)) if not (self._existing and self._existing[index]))
+
+    async def __aiter__(self) -> AsyncIterator[JobResult[R_co]]:
+        for index in range(len(self)):
+            yield await sync_to_async(self.__getitem__, thread_sensitive=True)(index)
+
+    @overload
+    def __getitem__(self, index: int) -> JobResult[R_co]: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> EnqueuedMany[R_co]: ...
+
+    def __getitem__(self, index: int | slice) -> JobResult[R_co] | EnqueuedMany[R_co]:
+        if isinstance(index, slice):
+            return EnqueuedMany(self._ids[index], self._existing[index], self._get_result)
+        result: JobResult[R_co] = self._get_result(str(self._ids[index]))
+        if self._existing and self._existing[index]:
+            standing(result)
+        return result
+
+
+class FlowResults(EnqueuedMany[Any]):
+    """The results of a flow's jobs in the order of its steps."""
+
+    @property
+    def last(self) -> JobResult[Any]:
+        """The result of the last step."""
+        return self[len(self) - 1]
+
+
+# Raw, for it asks the row's system column. No lock. Primary key.
+WATCH = "SELECT state, queue FROM django_pgqueue_job WHERE id = %(id)s"
+
+# Inside a transaction: whether the row as it is now is that transaction's own work, which nobody else sees, and whether
+# the transaction sees what others commit. `xmin` is the writer's number without its epoch, that of a present one.
+_EPOCHLESS = "(xmin::text::bigint - newest + 2147483648 & 4294967295) - 2147483648"
+WATCH_INSIDE = f"""
+    SELECT state, queue, CASE WHEN state IN ('scheduled', 'blocked', 'ready', 'running') THEN
+               COALESCE(pg_xact_status((newest + {_EPOCHLESS})::text::xid8) = 'in progress', false) ELSE false END,
+           current_setting('transaction_isolation') = 'read committed'
+    FROM django_pgqueue_job, LATERAL (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS newest) AS present
+    WHERE id = %(id)s
+"""
+
+
+class Watch:
+    """Looks at one job until it has ended, for at most `timeout`, a timedelta or seconds; None is for ever."""
+
+    def __init__(self, job_id: int, *, timeout: timedelta | float | None, using: str) -> None:
+        self._job_id = job_id
+        self._using = using
+        self._seconds = _seconds(timeout)
+        self._deadline = time.monotonic() + self._seconds
+        self._pause = FIRST_PAUSE_SECONDS
+
+    def look(self) -> float | None:
+        """Return after how many seconds to look again; None once the job has ended.
+
+        Raises TimeoutError, naming the state, when the time is over; RuntimeError if this transaction can never see the
+        end; TaskResultDoesNotExist if the job was deleted.
+        """
+        state, queue = self._ask()
+        if state in FINISHED_STATES:
+            return None
+        left = self._deadline - time.monotonic()
+        if left <= 0:
+            asked = f"; does a worker serve its queue {queue!r}?" if state == State.READY else ""
+            raise TimeoutError(f"job {self._job_id} is still {state} after {self._seconds:g} s{asked}")
+        pause, self._pause = self._pause, min(self._pause * 1.5, LONGEST_PAUSE_SECONDS)
+        return min(pause, left)
+
+    def _ask(self) -> tuple[str, str]:
+        connection = connections[self._using]
+        connection.ensure_connection()
+        is_inside = connection.in_atomic_block or not connection.get_autocommit()
+        with connection.cursor() as cursor:
+            cursor.execute(WATCH_INSIDE if is_inside else WATCH, {"id": self._job_id})
+            row = cursor.fetchone()
+        if row is None:
+            raise TaskResultDoesNotExist(str(self._job_id))
+        state, queue, *inside = row
+        if inside and state not in FINISHED_STATES:
+            self._refuse_in_vain(*inside)
+        return state, queue
+
+    def _refuse_in_vain(self, is_own: bool, sees_others: bool) -> None:
+        blocks: Any = connections[self._using].atomic_blocks
+        if is_own and any(block._from_testcase for block in blocks):
+            raise RuntimeError(
+                f"job {self._job_id} was enqueued in the test case's own transaction, where no worker sees it: run it"
+                " with django_pgqueue.testing.run_jobs(), or use TransactionTestCase and a worker."
+            )
+        if is_own:
+            raise RuntimeError(
+                f"job {self._job_id} was enqueued or changed in this transaction on {self._using!r}, so no worker sees"
+                " it before the commit: wait after the transaction.atomic() block."
+            )
+        if not sees_others:
+            raise RuntimeError(
+                f"this transaction on {self._using!r} sees the database as it was at its start, so it would never see"
+                f" the end of job {self._job_id}: wait outside of it."
+            )
+
+
+def _seconds(timeout: timedelta | float | None) -> float:
+    if timeout is None:
+        return math.inf
+    if isinstance(timeout, timedelta):
+        return timeout.total_seconds()
+    if isinstance(timeout, bool) or not isinstance(timeout, int | float) or math.isnan(timeout):
+        raise TypeError(f"timeout must be a timedelta, a number of seconds or None, not {timeout!r}")
+    return float(timeout)

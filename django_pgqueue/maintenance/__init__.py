@@ -1,0 +1,1 @@
+"""Periodic promotion, expiry and pruning. All workers can run these concurrently, without a leader."""

@@ -1,0 +1,186 @@
+"""Finish jobs that can no longer run. Every worker runs this periodically.
+
+`expire()` cancels jobs that did not start before their expiry time. `exhaust()` finishes jobs whose lease has
+expired and that cannot be attempted again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from django.db import DatabaseError, connections
+
+from ..constants import LAST_GENERATION
+from ..db.connections import patience
+from ..db.errors import Refusals, in_parts, is_outage
+from ..db.routing import queue_database
+from ..db.sql import CLAIMED
+from ..jobs import reporting
+from ..jobs.claim import AMONG, NOT_HELD, Grace
+from ..jobs.enqueue import EXPIRE, LATE
+from ..jobs.lease import Key, left_alone
+from ..jobs.outcomes import Spent
+from ..jobs.reporting import tell_spent
+from ..policies.workflows import follow_and_tell
+
+EXPIRE_BATCH = 500
+
+EXHAUST_BATCH = 500
+
+
+def expire(*, limit: int = EXPIRE_BATCH, using: str | None = None) -> int:
+    """Cancel up to `limit` waiting jobs whose time to begin is over by the database's clock; return how many."""
+    return Expire(using=queue_database(using)).run_once(limit)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Expire:
+    """Ends such jobs in batches, and tells who listens; `has_room` is told the keys of their limits."""
+
+    using: str
+    has_room: Callable[[Sequence[str]], object] = lambda keys: None
+    refused: Refusals[int] = field(
+        default_factory=lambda: Refusals("Job %s has expired and cannot be cancelled")
+    )
+
+    def run_once(self, limit: int = EXPIRE_BATCH) -> int:
+        """End one batch; return how many jobs ended."""
+        given = {"limit": limit, "passed_over": self.refused.passed_over(), "among": None}
+        try:
+            ended = self._ask(EXPIRE, given)
+        except DatabaseError as error:
+            if is_outage(error):
+                raise
+            ended = self._in_parts(given)
+        if keys := {row[6]: None for row in ended if row[6] is not None}:
+            self.has_room(list(keys))
+        jobs = [Spent.unbegun(row) for row in ended]
+        for job in jobs:
+            reporting.tell_expired(job)
+            tell_spent(job, using=self.using)
+        follow_and_tell(jobs, using=self.using)
+        return len(ended)
+
+    def _in_parts(self, given: dict[str, Any]) -> list[Any]:
+        """End what the database lets end, after it has refused a batch."""
+        ended: list[Any] = []
+
+        def end(part: Sequence[int]) -> None:
+            ended.extend(self._ask(EXPIRE, {**given, "among": list(part)}))
+
+        in_parts(end, [row[0] for row in self._ask(LATE, given)], self.refused.note)
+        return ended
+
+    def _ask(self, statement: str, given: dict[str, Any]) -> list[Any]:
+        with patience(self.using), connections[self.using].cursor() as cursor:
+            cursor.execute(statement, given)
+            return list(cursor.fetchall())
+
+
+# Expired jobs with nothing left to try: out of attempts (or of generations), or cancellation was requested.
+# Index and locks as RECLAIM.
+_SPENT = f"""
+        FROM django_pgqueue_job AS j
+        WHERE j.state = 'running' AND j.lease_until < statement_timestamp()
+          AND (j.attempts >= j.max_attempts OR j.cancel_requested_at IS NOT NULL
+               OR j.generation >= {LAST_GENERATION}) {NOT_HELD}
+"""
+EXHAUST = f"""
+    WITH spent AS MATERIALIZED (
+        SELECT j.id, j.generation, COALESCE(j.worker_ids[cardinality(j.worker_ids)], '') AS worker, j.lease_until,
+               j.task, j.last_attempted_at, j.cancel_requested_at IS NOT NULL AS cancelled,
+               j.attempts, j.attempts >= j.max_attempts AS tried {_SPENT} {AMONG}
+        ORDER BY j.id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
+    ), lost AS (
+        INSERT INTO django_pgqueue_failure (job_id, generation, claimed_at, kind, task, worker, exception_class,
+                                            message, traceback)
+        SELECT id, generation, last_attempted_at, 'lease_expired', task, worker, '',
+               'The lease expired at ' || lease_until ||
+               CASE WHEN cancelled THEN '; cancellation had been requested.'
+                    WHEN NOT tried THEN '; its generation is the last, so it cannot be claimed again.'
+                    ELSE '; this was the last of ' || attempts || ' attempts.' END, ''
+        FROM spent
+    )
+    UPDATE django_pgqueue_job AS j
+    SET state = CASE WHEN spent.cancelled THEN 'cancelled' ELSE 'failed' END,
+        lease_until = NULL, finished_at = clock_timestamp()
+    FROM spent WHERE j.id = spent.id
+    RETURNING j.id, j.generation, j.state, j.task, j.queue, j.backend, spent.worker, j.attempts,
+              extract(epoch FROM j.finished_at - spent.last_attempted_at)::float8, j.limit_key, j.has_dependents
+"""
+
+
+def exhaust(
+    *,
+    held: Collection[Key] = (),
+    among: Sequence[int] | None = None,
+    limit: int = EXHAUST_BATCH,
+    using: str | None = None,
+) -> list[Spent]:
+    """End up to `limit` expired jobs that are out of attempts (failed) or were to be cancelled (cancelled).
+
+    The lease keys in `held` are left alone: the caller runs these jobs itself and may still renew them. `among` are
+    the ids of those that it may be; None is all.
+    """
+    given = {"limit": limit, "among": None if among is None else list(among), **left_alone(held)}
+    with connections[queue_database(using)].cursor() as cursor:
+        cursor.execute(EXHAUST, given)
+        return [Spent(*row) for row in cursor.fetchall()]
+
+
+# What EXHAUST would end now; as RECLAIMABLE.
+SPENT = f"""
+    SELECT j.id, j.generation, {CLAIMED} {_SPENT} ORDER BY j.id LIMIT %(limit)s FOR SHARE OF j SKIP LOCKED
+"""
+
+
+@dataclass(slots=True, kw_only=True)
+class Exhaust:
+    """Ends spent jobs in batches and tells who listens; `held` gives the keys of what this process runs itself.
+
+    `freed` is told the limits that have a place more, `counted` of the jobs. Owners have a moment more, of `grace`
+    seconds. Waits for no lock of others: the failures are on record, or the jobs have not ended.
+    """
+
+    using: str
+    held: Callable[[], Collection[Key]] = tuple
+    grace: float = 0.0
+    freed: Callable[[Sequence[str]], object] | None = None
+    counted: Callable[[Sequence[Spent]], object] | None = None
+    refused: Refusals[Key] = field(
+        default_factory=lambda: Refusals("Job %s, whose lease has expired, cannot be ended")
+    )
+    _grace: Grace = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._grace = Grace(SPENT, using=self.using, seconds=self.grace)
+
+    def run_once(self) -> int:
+        """End one batch; return how many jobs ended."""
+        held = [*self.held(), *self.refused.passed_over()]
+        spent: list[Spent] = []
+
+        def end(part: Sequence[Key]) -> None:
+            with patience(self.using):
+                spent.extend(exhaust(held=held, among=[key[0] for key in part], using=self.using))
+
+        in_parts(end, self._grace.over({"limit": EXHAUST_BATCH, **left_alone(held)}), self.refused.note)
+        for job in spent:
+            reporting.log_exhausted_job(job)
+            tell_spent(job, using=self.using)
+        follow_and_tell(spent, using=self.using)
+        if self.counted is not None and spent:
+            self.counted(spent)
+        if self.freed is not None and (keys := {job.limit_key for job in spent if job.limit_key is not None}):
+            self.freed(list(keys))
+        return len(spent)
+
+    def next_in(self) -> float | None:
+        """Return in how many seconds the next grace is over; None without one."""
+        return self._grace.next_in
+
+    def note_outage(self) -> None:
+        """Note that the database was away: owners shall be back first."""
+        self._grace.note_outage()

@@ -1,0 +1,102 @@
+"""The threshold flags and the time-limited status query shared by `pgqueue_status` and `pgqueue_health`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from datetime import timedelta
+from queue import Empty, SimpleQueue
+from threading import Thread
+from typing import Any
+
+from django.core.management.base import CommandParser
+from django.utils import translation
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_noop
+
+from ..constants import ANSWER, FAILURES, THRESHOLD
+from ..db.connections import adopt, close_all, limited
+from ..db.sessions import cut
+from ..monitoring.health import Thresholds
+from ..monitoring.overview import Overview, overview
+from .base import add_database, seconds, whole_number
+
+_USUAL = Thresholds()
+_TIMES = {
+    "behind_after": gettext_noop(
+        "A queue is behind once a job has been due for so long (default: %(seconds)s)."
+    ),
+    "stuck_after": gettext_noop(
+        "A queue is stuck once a job has been due, and none was claimed, for so long (default: %(seconds)s)."
+    ),
+    "snapshot_after": gettext_noop(
+        "A snapshot that keeps old rows is a warning after so long (default: %(seconds)s)."
+    ),
+}
+
+
+def add_judging(parser: CommandParser) -> None:
+    """Add the database, how long it may take, and from when on something is wrong."""
+    add_database(parser)
+    times = {
+        "timeout": (ANSWER.default, _("How long the database may take (default: %(seconds)s).")),
+        **{name: (getattr(_USUAL, name), _(text)) for name, text in _TIMES.items()},
+    }
+    for name, (usual, text) in times.items():
+        length = usual.total_seconds()
+        parser.add_argument(
+            _flag(name), default=length, metavar="SECONDS", help=text % {"seconds": f"{length:g}"}
+        )
+    parser.add_argument(
+        "--failures",
+        default=_USUAL.failures,
+        metavar="N",
+        help=_("So many failures of one kind within an hour are a warning (default: %(count)s).")
+        % {"count": _USUAL.failures},
+    )
+
+
+def thresholds_given(options: dict[str, Any]) -> Thresholds:
+    """Return from when on something is wrong. Raises CommandError (exit code 2) for nonsense."""
+    times = {name: seconds(_flag(name), options[name], THRESHOLD) for name in _TIMES}
+    return Thresholds(**times, failures=whole_number("--failures", options["failures"], FAILURES))
+
+
+def look(
+    queues: Sequence[str] | None = None, /, *, thresholds: Thresholds, using: str, within: timedelta
+) -> Overview:
+    """Return how the queue fares, or these queues, in the caller's language.
+
+    Asks on a thread and a session of its own: neither a server that is gone without a word nor a table that somebody
+    has locked holds up the caller. Raises TimeoutError then, and else what the database raises.
+    """
+    answer: SimpleQueue[Overview | Exception] = SimpleQueue()
+    session = []
+    language = translation.get_language()
+
+    def ask() -> None:
+        try:
+            session.append(adopt(using, name="pgqueue look", opens_within=math.ceil(within.total_seconds())))
+            with limited(using, within), translation.override(language):
+                found = overview(queues, thresholds=thresholds, using=using)
+            answer.put(found)
+        except Exception as error:  # whatever it is, the caller's thread raises it
+            answer.put(error)
+        finally:
+            close_all()
+
+    Thread(target=ask, name="pgqueue-look", daemon=True).start()
+    try:
+        found = answer.get(timeout=within.total_seconds())
+    except Empty:
+        for connection in session:
+            cut(connection)
+        text = _("the database has not answered within %(seconds)s s")
+        raise TimeoutError(text % {"seconds": f"{within.total_seconds():g}"}) from None
+    if isinstance(found, Exception):
+        raise found
+    return found
+
+
+def _flag(name: str) -> str:
+    return f"--{name.replace('_', '-')}"

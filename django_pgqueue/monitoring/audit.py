@@ -1,0 +1,269 @@
+"""Check the queue's invariants with read-only queries, for the `pgqueue_audit` command.
+
+Each query selects the ids that violate one invariant. It reads a single snapshot and locks no rows, so it can
+run while workers are active. The queries scan tables, so run them off-peak on a large queue.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from django.db import connections, transaction
+from django.db.backends.utils import CursorWrapper
+from django.utils.translation import gettext_noop
+
+from ..constants import KEPT_CLAIMS
+from ..db.routing import queue_database
+from ..db.sql import HOLDS_KEY
+from ..policies.limits import WITH_ROOM
+from ..policies.queues import IS_PAUSED
+from ..policies.workflows import UNMET
+
+MOST_IDS = 100
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Invariant:
+    """What must hold, in English, and a statement that selects the ids of rows for which it does not."""
+
+    name: str
+    text: str
+    statement: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Finding:
+    """The reply for one invariant: the offending ids, at most MOST_IDS, smallest first."""
+
+    invariant: Invariant
+    ids: list[int] = field(default_factory=list)
+
+    @property
+    def holds(self) -> bool:
+        """Whether no row breaks the invariant."""
+        return not self.ids
+
+
+_JOBS = "SELECT j.id FROM django_pgqueue_job AS j WHERE"
+_NOT_PAUSED = f"""NOT EXISTS (
+                SELECT FROM django_pgqueue_queue AS q WHERE q.name IN (j.queue, '*') AND {IS_PAUSED})"""
+
+# Of one key the job admitted last was admitted with all others of its key in hand, since a job leaves the hand only
+# through its end or through `blocked`. So there are never more than the limit, unless that was lowered since then: and
+# a job was admitted after the change for sure if it was enqueued, or first became due, after it. One that is given back
+# becomes due anew, but keeps its place.
+OVER_LIMIT = """
+            SELECT max(j.id) AS id FROM django_pgqueue_job AS j JOIN django_pgqueue_limit AS l ON l.key = j.limit_key
+            WHERE j.state IN ('ready', 'running')
+            GROUP BY l.key HAVING count(*) > COALESCE(l.own_concurrency, l.concurrency)
+                AND max(GREATEST(j.enqueued_at, CASE WHEN j.run_after > j.started_at THEN NULL ELSE j.run_after END))
+                    > GREATEST(l.ruled_at, l.set_at)"""
+
+
+def _worker_since(moment: str) -> str:
+    """Return whether a worker has been at work since then."""
+    return f"""EXISTS (SELECT FROM django_pgqueue_worker
+                          WHERE started_at < {moment} AND seen_at > statement_timestamp() - interval '1 minute'
+                                AND NOT draining)"""
+
+
+# A sweep takes seconds, with very many keys a minute. Room counts if it has been there for longer than two: so long no
+# job of the key was claimed or ended and its rule did not change, the tokens were there, and a worker was at work. What
+# a job of a flow has needed must have been done for as long.
+_SINCE = "(statement_timestamp() - interval '5 minutes')"
+_HAD_ROOM = WITH_ROOM.replace(
+    "%(keys)s::text[]", "ARRAY(SELECT limit_key::text FROM django_pgqueue_job WHERE state = 'blocked')"
+).replace("statement_timestamp()", _SINCE)
+LIMIT_STANDS_STILL = f"""
+            SELECT min(j.id) AS id
+            FROM django_pgqueue_job AS j LEFT JOIN django_pgqueue_limit AS l ON l.key = j.limit_key
+            WHERE j.state = 'blocked' AND j.waiting IS NULL
+              AND GREATEST(j.enqueued_at, j.run_after, l.ruled_at, l.set_at) < {_SINCE}
+              AND NOT EXISTS (SELECT FROM django_pgqueue_prerequisite AS p
+                              JOIN django_pgqueue_job AS n ON n.id = p.needs_id
+                              WHERE p.job_id = j.id AND n.finished_at >= {_SINCE})
+              AND (l.key IS NULL OR l.key IN ({_HAD_ROOM}))
+              AND j.limit_key NOT IN (
+                  SELECT o.limit_key FROM django_pgqueue_job AS o
+                  WHERE o.limit_key IS NOT NULL AND (
+                      GREATEST(o.last_attempted_at, o.finished_at) >= {_SINCE}
+                      OR o.id IN (SELECT job_id FROM django_pgqueue_failure WHERE at >= {_SINCE}
+                                  UNION SELECT job_id FROM django_pgqueue_event WHERE at >= {_SINCE})))
+              AND {_worker_since(_SINCE)}
+            GROUP BY j.limit_key"""
+
+# Jobs that wait for others of which none is live: whoever ended the last one lets them go on or cancels them, and after
+# a crash the sweep does. That reads 2,500 of them a second at most, so two walks take 0.8 ms for each that waits. While
+# anything that it needs is live, the sweep lets a job wait, also if something else has failed. A deleted one has left
+# no time: for seconds after that, what needs it may be told too early.
+_TWO_WALKS = """(SELECT statement_timestamp() - interval '5 minutes' - count(*) * interval '1 millisecond'
+                 FROM django_pgqueue_job WHERE state = 'blocked' AND waiting IS NOT NULL)"""
+_NOBODY_LIVES = f"""
+            SELECT j.id FROM django_pgqueue_job AS j
+            WHERE j.state = 'blocked' AND j.waiting IS NOT NULL
+              AND GREATEST(j.enqueued_at, j.run_after) < {_TWO_WALKS}
+              AND NOT EXISTS (SELECT FROM django_pgqueue_prerequisite AS p
+                              JOIN django_pgqueue_job AS n ON n.id = p.needs_id
+                              WHERE p.job_id = j.id AND (n.finished_at IS NULL OR n.finished_at >= {_TWO_WALKS}))
+              AND {_worker_since(_TWO_WALKS)}"""
+HAS_ALL_IT_NEEDS = f"{_NOBODY_LIVES} AND NOT EXISTS ({UNMET})"
+WAITS_IN_VAIN = f"{_NOBODY_LIVES} AND EXISTS ({UNMET})"
+
+# Only jobs of the schedule's own task: these may hand their headers on to the jobs that they enqueue.
+TWO_OF_ONE_SLOT = """
+            SELECT unnest(array_agg(j.id)) AS id
+            FROM django_pgqueue_job AS j JOIN django_pgqueue_schedule AS s
+                ON s.name = j.headers ->> 'schedule' AND s.task = j.task
+            WHERE j.headers ? 'slot' GROUP BY s.id, j.headers -> 'slot' HAVING count(*) > 1"""
+
+INVARIANTS = (
+    Invariant(
+        name="running-has-lease",
+        text=gettext_noop("A job has a lease exactly while it is running"),
+        statement=f"{_JOBS} (j.state = 'running') <> (j.lease_until IS NOT NULL)",
+    ),
+    Invariant(
+        name="generation-counts-claims",
+        text=gettext_noop("The generation is the number of claims, of which the last 100 have their workers"),
+        statement=f"{_JOBS} LEAST(j.generation, {KEPT_CLAIMS}) <> cardinality(j.worker_ids)",
+    ),
+    Invariant(
+        name="attempts-within-generation",
+        text=gettext_noop("No job has been attempted more often than it was claimed"),
+        statement=f"{_JOBS} j.attempts > j.generation",
+    ),
+    Invariant(
+        name="waiting-has-attempts-left",
+        text=gettext_noop("No waiting job has spent its attempts"),
+        statement=f"{_JOBS} j.state IN ('ready', 'blocked', 'scheduled') AND j.attempts >= j.max_attempts",
+    ),
+    Invariant(
+        name="ended-was-claimed",
+        text=gettext_noop("No job is done or failed that was never claimed"),
+        statement=f"{_JOBS} j.state IN ('done', 'failed') AND (j.generation = 0 OR j.started_at IS NULL)",
+    ),
+    Invariant(
+        name="ended-has-end",
+        text=gettext_noop("A job has an end exactly when it is done, failed or cancelled"),
+        statement=f"{_JOBS} (j.state IN ('done', 'failed', 'cancelled')) <> (j.finished_at IS NOT NULL)",
+    ),
+    Invariant(
+        name="expired-is-recovered",
+        text=gettext_noop("No lease has been expired for more than an hour, but in paused queues"),
+        statement=f"""{_JOBS} j.state = 'running' AND j.lease_until < statement_timestamp() - interval '1 hour'
+            AND {_NOT_PAUSED}""",
+    ),
+    Invariant(
+        name="late-does-not-wait",
+        text=gettext_noop("No job waits that should have begun more than an hour ago or not at all"),
+        statement=f"""{_JOBS} j.state IN ('ready', 'blocked', 'scheduled') AND j.attempts = 0
+            AND j.expires_at < statement_timestamp() - interval '1 hour'""",
+    ),
+    Invariant(
+        name="blocked-has-reason",
+        text=gettext_noop("Every blocked job has a limit or other jobs that it waits for"),
+        statement=f"{_JOBS} j.state = 'blocked' AND j.limit_key IS NULL AND j.waiting IS NULL",
+    ),
+    Invariant(
+        name="within-limit",
+        text=gettext_noop(
+            "No limit has more jobs in hand than it allows, but those from before it was lowered"
+        ),
+        statement=OVER_LIMIT,
+    ),
+    Invariant(
+        name="no-limit-stands-still",
+        text=gettext_noop("No limit has had blocked jobs and room for them for minutes, with a worker there"),
+        statement=LIMIT_STANDS_STILL,
+    ),
+    Invariant(
+        name="flows-go-on",
+        text=gettext_noop("No job has waited for minutes that has all it needs, with a worker there"),
+        statement=HAS_ALL_IT_NEEDS,
+    ),
+    Invariant(
+        name="none-waits-in-vain",
+        text=gettext_noop(
+            "No job has waited for minutes for jobs that have failed or are gone, with a worker there"
+        ),
+        statement=WAITS_IN_VAIN,
+    ),
+    Invariant(
+        name="one-job-per-slot",
+        text=gettext_noop("No slot of a schedule has two jobs"),
+        statement=TWO_OF_ONE_SLOT,
+    ),
+    Invariant(
+        name="unique-keys",
+        text=gettext_noop("No two live jobs of a task hold the same unique key"),
+        statement=f"""SELECT unnest(array_agg(id)) AS id FROM django_pgqueue_job WHERE {HOLDS_KEY}
+            GROUP BY task, unique_key HAVING count(*) > 1""",
+    ),
+    Invariant(
+        name="one-ending-per-generation",
+        # One that was not claimed is cancelled with what it needs.
+        text=gettext_noop("No generation ended more than once"),
+        statement="""
+            SELECT f.job_id AS id FROM django_pgqueue_failure AS f
+            JOIN django_pgqueue_job AS j ON j.id = f.job_id
+            WHERE j.state = 'done' AND f.generation = j.generation AND f.kind <> 'prerequisite'
+            UNION
+            SELECT job_id FROM django_pgqueue_failure WHERE kind <> 'prerequisite'
+            GROUP BY job_id, generation HAVING count(*) > 1""",
+    ),
+    Invariant(
+        name="failures-of-claims",
+        text=gettext_noop("No failure belongs to a claim that was not made"),
+        statement="""
+            SELECT f.job_id AS id FROM django_pgqueue_failure AS f
+            LEFT JOIN django_pgqueue_job AS j ON j.id = f.job_id
+            WHERE j.id IS NULL OR f.generation > j.generation
+               OR f.generation < (f.kind <> 'prerequisite')::int""",
+    ),
+    Invariant(
+        name="effects-of-claims",
+        text=gettext_noop("No saved effect belongs to a claim that was not made"),
+        statement="""
+            SELECT e.job_id AS id FROM django_pgqueue_effect AS e
+            LEFT JOIN django_pgqueue_job AS j ON j.id = e.job_id
+            WHERE j.id IS NULL OR e.generation > j.generation OR e.generation < 1""",
+    ),
+    Invariant(
+        name="events-of-claims",
+        text=gettext_noop("No event of a job is of a claim that was not made"),
+        statement="""
+            SELECT e.job_id AS id FROM django_pgqueue_event AS e JOIN django_pgqueue_job AS j ON j.id = e.job_id
+            WHERE e.at >= j.enqueued_at  -- else of an earlier job of this id
+              AND (e.generation > j.generation
+                   OR e.generation < (e.what IN ('released', 'snoozed', 'conflict'))::int)""",
+    ),
+    Invariant(
+        name="superseded-by-newer",
+        text=gettext_noop(
+            "Every superseded write met another claim, and none came from a claim that was not made"
+        ),
+        statement="""
+            SELECT r.job_id AS id FROM django_pgqueue_rejection AS r
+            LEFT JOIN django_pgqueue_job AS j ON j.id = r.job_id
+            WHERE (r.verdict = 'superseded' AND (r.current_generation < r.generation
+                   OR r.current_generation = r.generation AND r.claimed_at IS NOT DISTINCT FROM r.seen_claimed_at))
+               OR r.verdict IN ('accepted', 'already_accepted')
+               OR (j.generation < r.current_generation AND j.enqueued_at <= r.at)""",
+    ),
+)
+
+
+def audit(*, using: str | None = None) -> list[Finding]:
+    """Check every invariant in one read-only snapshot of the queue's database."""
+    using = queue_database(using)
+    with transaction.atomic(using=using), connections[using].cursor() as cursor:
+        if not connections[using].savepoint_ids:
+            cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
+        return [_check(cursor, invariant) for invariant in INVARIANTS]
+
+
+def _check(cursor: CursorWrapper, invariant: Invariant) -> Finding:
+    cursor.execute(
+        f"SELECT DISTINCT id FROM ({invariant.statement}) AS offending ORDER BY id LIMIT {MOST_IDS}"
+    )
+    return Finding(invariant=invariant, ids=[row[0] for row in cursor.fetchall()])

@@ -1,0 +1,431 @@
+"""Compare the queue's status with thresholds, and describe each problem for `monitoring.overview`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from shlex import quote
+
+from django.db.models import TextChoices
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy, gettext_noop, ngettext
+
+from ..constants import Kind
+from ..formatting import spoken, translated
+from .stats import Rates
+from .status import FailureGroup, Health, QueueStatus, WorkerStatus, counted
+
+
+class Standing(TextChoices):
+    """How a queue fares."""
+
+    IDLE = "idle", gettext_lazy("idle")
+    BUSY = "busy", gettext_lazy("busy")
+    PAUSED = "paused", gettext_lazy("paused")
+    BEHIND = "behind", gettext_lazy("behind")
+    STUCK = "stuck", gettext_lazy("stuck")
+    UNSERVED = "unserved", gettext_lazy("nobody serves it")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Thresholds:
+    """From when on something is wrong.
+
+    A queue is behind once a job has been due for `behind_after`. It is stuck if a job has been due for `stuck_after`
+    and none was claimed for as long although a worker has free slots, or if nobody has taken over a job whose lease
+    expired `behind_after` ago. That nobody serves a queue is critical once a job of it has been due for `behind_after`.
+    So many `failures` of one kind within an hour are worth a word, and so is a snapshot held for `snapshot_after`.
+    """
+
+    behind_after: timedelta = timedelta(minutes=1)
+    stuck_after: timedelta = timedelta(minutes=5)
+    snapshot_after: timedelta = timedelta(minutes=10)
+    failures: int = 10
+
+
+def judge(
+    queue: QueueStatus,
+    *,
+    lately: Rates,
+    workers: Sequence[WorkerStatus],
+    thresholds: Thresholds,
+    every: QueueStatus | None = None,
+) -> tuple[Standing, str]:
+    """Return how a queue fares, and why, in the present language.
+
+    `lately` is its last hour at least; `every` is what all queues are told, if anything.
+    """
+    if queue.is_paused:
+        return Standing.PAUSED, _why_paused(queue, every)
+    # A job that is scheduled needs no worker yet, and one that runs has its own, which may be draining.
+    due, waits = queue.ready + queue.overdue, queue.waits or timedelta(0)
+    needs_worker = due or queue.expired or queue.blocked
+    if needs_worker and not any(worker.serves(queue.name) for worker in workers):
+        return Standing.UNSERVED, _why_unserved(due, waits, workers)
+    if queue.expired_for is not None and queue.expired_for > thresholds.behind_after:
+        return Standing.STUCK, _why_not_taken_over(queue)
+    if (
+        due
+        and waits > thresholds.stuck_after
+        and _silence(queue, lately) > thresholds.stuck_after
+        and _has_room(queue, workers)
+    ):
+        return Standing.STUCK, _("the oldest job has been due for %(time)s, and none was claimed lately") % {
+            "time": spoken(waits)
+        }
+    if due and waits > thresholds.behind_after:
+        return Standing.BEHIND, _("the oldest job has been due for %(time)s") % {"time": spoken(waits)}
+    if due or queue.running:
+        return Standing.BUSY, _("%(due)s due, %(running)s running") % {
+            "due": counted(due),
+            "running": counted(queue.running),
+        }
+    return Standing.IDLE, _("no job is due")
+
+
+def _has_room(queue: QueueStatus, workers: Sequence[WorkerStatus]) -> bool:
+    """Return whether a job of it could begin now: one that waits for a slot is not stuck, however long that takes."""
+    if queue.concurrency is not None and queue.running >= queue.concurrency:
+        return False
+    return any(worker.running < worker.concurrency for worker in workers if worker.serves(queue.name))
+
+
+def _silence(queue: QueueStatus, lately: Rates) -> timedelta:
+    """Return for how long nothing was claimed of a queue, counted from the end of that minute."""
+    if lately.claimed_at is None:
+        return timedelta.max
+    return queue.at - lately.claimed_at - timedelta(minutes=1)
+
+
+def _why_paused(queue: QueueStatus, every: QueueStatus | None) -> str:
+    told, parts = queue, []
+    if not queue.has_pause:
+        told, parts = every or queue, [_("every queue is paused")]
+    parts.append(_("by %(who)s") % {"who": told.paused_by} if told.paused_by else _("by an operator"))
+    if told.paused_at is not None:
+        parts.append(_("%(time)s ago") % {"time": spoken(queue.at - told.paused_at)})
+    if told.resume_at is not None:
+        parts.append(_("for another %(time)s") % {"time": spoken(told.resume_at - queue.at)})
+    return ", ".join(parts)
+
+
+def _why_unserved(due: int, waits: timedelta, workers: Sequence[WorkerStatus]) -> str:
+    if any(worker.health == Health.ALIVE for worker in workers):
+        reason = _("no worker that is alive has it among its queues")
+    else:
+        reason = _("no worker is alive")
+    if not due:
+        return reason
+    text = ngettext(
+        "%(reason)s; %(count)s job has been due for %(time)s",
+        "%(reason)s; %(count)s jobs are due, the oldest for %(time)s",
+        due,
+    )
+    return text % {"reason": reason, "count": counted(due), "time": spoken(waits)}
+
+
+def _why_not_taken_over(queue: QueueStatus) -> str:
+    text = ngettext(
+        "the lease of %(count)s job has expired, %(time)s ago, and nobody has taken it over",
+        "the leases of %(count)s jobs have expired, the first %(time)s ago, and nobody has taken them over",
+        queue.expired,
+    )
+    return text % {"count": counted(queue.expired), "time": spoken(queue.expired_for or timedelta(0))}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class QueueOverview:
+    """How a queue stands, what it did lately, which workers serve it, and what that makes in a word."""
+
+    status: QueueStatus
+    five_minutes: Rates
+    hour: Rates
+    served_by: tuple[str, ...]
+    standing: Standing
+    reason: str
+
+    @property
+    def name(self) -> str:
+        """The queue's name."""
+        return self.status.name
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rerun:
+    """A job that was begun again because `worker` had lost it under `generation`, to a later claim.
+
+    If that attempt came to an end it `is_refused`, `at` that time, `late_by` after the loss; else the next claim found
+    its lease expired then. `task` is empty for a job that is gone.
+    """
+
+    job_id: int
+    task: str
+    generation: int
+    current_generation: int | None
+    worker: str
+    is_refused: bool
+    late_by: timedelta | None
+    at: datetime
+
+    @property
+    def reason(self) -> str:
+        """Why it ran again, in the present language."""
+        if not self.is_refused:
+            text = _("generation %(generation)s never came to an end, and its lease expired")
+            return text % {"generation": self.generation}
+        text = _("generation %(generation)s lost it to generation %(current)s, and its late end was refused")
+        said = text % {"generation": self.generation, "current": self.current_generation}
+        return (
+            said
+            if self.late_by is None
+            else _("%(what)s %(time)s later") % {"what": said, "time": spoken(self.late_by)}
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Snapshot:
+    """The oldest snapshot of this database and who holds it: a session, prepared transaction, slot or standby.
+
+    VACUUM frees no row that was changed since, `transactions` ago. `is_all_seen`: the role may see everybody's; without
+    pg_read_all_stats there may be an older one. `holder` is empty if there is none.
+    """
+
+    holder: str
+    name: str
+    since: datetime | None
+    transactions: int
+    is_all_seen: bool
+
+    @property
+    def kind(self) -> str:
+        """What holds it, in the present language."""
+        return _(self.holder)
+
+
+# What the database says of them.
+HOLDERS = (
+    gettext_noop("session"),
+    gettext_noop("prepared transaction"),
+    gettext_noop("slot"),
+    gettext_noop("standby"),
+)
+
+
+class Level(TextChoices):
+    """How bad it is: jobs stand still, or somebody should look."""
+
+    CRITICAL = "critical", gettext_lazy("critical")
+    WARNING = "warning", gettext_lazy("warning")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Problem:
+    """One thing that is wrong, and its cure. `about` names its kind, `subject` the queue, task, worker or holder."""
+
+    level: Level
+    about: str
+    subject: str
+    text: str
+    cure: str
+
+
+# The kinds, beside the words of `Standing`.
+NO_WORKER, QUEUES = "no_worker", "queues"
+FAILURES, DEAD_WORKER, REJECTIONS, SNAPSHOT, SCHEDULE = (
+    "failures",
+    "dead",
+    "rejections",
+    "snapshot",
+    "schedule",
+)
+NAMED = 5
+HOUR = timedelta(hours=1)
+MEANT = (Kind.CANCELLED, Kind.PREREQUISITE)
+BAD = (Standing.UNSERVED, Standing.STUCK, Standing.BEHIND)
+NOTHING = timedelta(0)
+# For so long a worker that died is news, if others have taken over its jobs.
+NEWS = timedelta(minutes=10)
+# When the snapshot of a standby or slot was made is on no record: it is old after so many transactions.
+MANY_TRANSACTIONS = 1_000_000
+
+
+def of_queues(
+    queues: Sequence[QueueOverview], workers: Sequence[WorkerStatus], thresholds: Thresholds
+) -> Iterator[Problem]:
+    """Give the queues that do not fare well, the latest first, and attempts that had lost jobs.
+
+    While the only worker is being replaced nobody serves its queues: that is critical only once a job waits for long.
+    """
+    queues = sorted(queues, key=_lateness, reverse=True)
+    unserved = [queue.name for queue in queues if queue.standing == Standing.UNSERVED]
+    is_alone = not any(worker.health == Health.ALIVE for worker in workers)
+    if unserved and is_alone:
+        text = _("No worker is alive, and there are jobs in: %(queues)s")
+        is_late = any(
+            _lateness(queue) > thresholds.behind_after for queue in queues if queue.name in unserved
+        )
+        yield Problem(
+            level=Level.CRITICAL if is_late else Level.WARNING,
+            about=NO_WORKER,
+            subject="",
+            text=text % {"queues": _enumerated(unserved)},
+            cure=_("start a worker: %(command)s") % {"command": "manage.py runworker"},
+        )
+    for queue in queues:
+        if queue.standing == Standing.UNSERVED and is_alone:
+            continue
+        if queue.standing in BAD:
+            is_late = queue.standing == Standing.UNSERVED and _lateness(queue) > thresholds.behind_after
+            is_critical = is_late or queue.standing == Standing.STUCK
+            text = _("Queue %(queue)s: %(standing)s, %(reason)s")
+            yield Problem(
+                level=Level.CRITICAL if is_critical else Level.WARNING,
+                about=str(queue.standing),
+                subject=queue.name,
+                text=text % {"queue": queue.name, "standing": queue.standing.label, "reason": queue.reason},
+                cure=_cure_of_queue(queue),
+            )
+    for queue in queues:
+        if refused := queue.hour.rejected:
+            text = ngettext(
+                "Queue %(queue)s: %(count)s attempt of the last hour had lost its job to another by its end",
+                "Queue %(queue)s: %(count)s attempts of the last hour had lost their jobs to others by their end",
+                refused,
+            )
+            yield Problem(
+                level=Level.WARNING,
+                about=REJECTIONS,
+                subject=queue.name,
+                text=text % {"queue": queue.name, "count": refused},
+                cure=_(
+                    "see on the job's page why: a lease too short, a worker that stood still, or an operator"
+                ),
+            )
+
+
+def of_left_out(judged: int) -> Iterator[Problem]:
+    """Say that there are more queues than those that were `judged`; 0 if there are not."""
+    if judged:
+        text = _("There are more queues than the %(count)s that were looked at, the first by name")
+        yield Problem(
+            level=Level.WARNING,
+            about=QUEUES,
+            subject="",
+            text=text % {"count": judged},
+            cure=_("ask for the others by name: %(command)s")
+            % {"command": "manage.py pgqueue_health --queue-name …"},
+        )
+
+
+def _lateness(queue: QueueOverview) -> timedelta:
+    """Return for how long a job of the queue has been due, or its lease run out."""
+    return max(queue.status.waits or NOTHING, queue.status.expired_for or NOTHING)
+
+
+def of_failures(groups: Sequence[FailureGroup], thresholds: Thresholds) -> Iterator[Problem]:
+    """Give the kinds of failure that are frequent, unless their jobs are done meanwhile.
+
+    What people or flows have cancelled did not fail.
+    """
+    for group in groups:
+        if group.count >= thresholds.failures and group.is_open and group.kind not in MEANT:
+            text = _("%(task)s: %(count)s attempts of the last hour failed, all with %(what)s")
+            yield Problem(
+                level=Level.WARNING,
+                about=FAILURES,
+                subject=group.task,
+                text=text
+                % {"task": group.task or _("Unknown task"), "count": group.count, "what": group.what},
+                cure=_("mend the cause, then retry the group"),
+            )
+
+
+def of_workers(workers: Sequence[WorkerStatus], at: datetime, *, are_missed: bool) -> Iterator[Problem]:
+    """Give the workers that have gone without a word lately, as one problem.
+
+    `are_missed`: jobs wait to be taken over, now or once their leases expire, so that those of the last hour count.
+    """
+    news = HOUR if are_missed else NEWS
+    dead = [worker for worker in workers if worker.health == Health.DEAD and at - worker.seen_at <= news]
+    if dead:
+        text = ngettext(
+            "%(count)s worker has gone without a word, %(time)s ago: %(names)s",
+            "%(count)s workers have gone without a word, the last %(time)s ago: %(names)s",
+            len(dead),
+        )
+        names = _enumerated([worker.id for worker in dead])
+        cure = (
+            _("others take over what it had once the leases expire; see its log and its host")
+            if are_missed
+            else _("no job waits for it any more; see its log and its host")
+        )
+        yield Problem(
+            level=Level.WARNING,
+            about=DEAD_WORKER,
+            subject=dead[0].id,
+            text=text % {"count": len(dead), "time": spoken(at - dead[0].seen_at), "names": names},
+            cure=cure,
+        )
+
+
+def of_snapshot(snapshot: Snapshot, at: datetime, thresholds: Thresholds) -> Iterator[Problem]:
+    """Give the oldest snapshot, if it is held for too long: each claim takes longer meanwhile."""
+    if snapshot.since is None:
+        is_old = snapshot.transactions >= MANY_TRANSACTIONS
+        span = _("%(count)s transactions") % {"count": snapshot.transactions}
+    else:
+        is_old = at - snapshot.since > thresholds.snapshot_after
+        span = spoken(at - snapshot.since)
+    if is_old:
+        text = _(
+            "The %(holder)s %(name)s has kept old rows from being removed for %(time)s: claims take longer"
+        )
+        yield Problem(
+            level=Level.WARNING,
+            about=SNAPSHOT,
+            subject=snapshot.name,
+            text=text % {"holder": snapshot.kind, "name": snapshot.name, "time": span},
+            cure=_("end it: %(how)s") % {"how": _ending_of(snapshot)},
+        )
+
+
+def of_schedules(broken: Sequence[tuple[str, str]]) -> Iterator[Problem]:
+    """Give the schedules, by name and error, that were disabled because they could not be followed."""
+    for name, error in broken:
+        text = _("Schedule %(name)s makes no jobs: %(error)s")
+        yield Problem(
+            level=Level.WARNING,
+            about=SCHEDULE,
+            subject=name,
+            text=text % {"name": name, "error": translated(error)},
+            cure=_("mend that, then enable the schedule"),
+        )
+
+
+def worst_first(problems: Iterator[Problem]) -> tuple[Problem, ...]:
+    """Return the problems, those for which jobs stand still first."""
+    return tuple(sorted(problems, key=lambda problem: problem.level != Level.CRITICAL))
+
+
+def _cure_of_queue(queue: QueueOverview) -> str:
+    if queue.standing == Standing.BEHIND:
+        return _("start more workers, or give them a higher --concurrency")
+    return _("start a worker: %(command)s") % {
+        "command": f"manage.py runworker --queue-name {quote(queue.name)}"
+    }
+
+
+def _ending_of(snapshot: Snapshot) -> str:
+    """Return the statement that ends what holds a snapshot."""
+    name = snapshot.name.replace("'", "''")
+    if snapshot.holder == "prepared transaction":
+        return f"ROLLBACK PREPARED '{name}'"
+    if snapshot.holder == "slot":
+        return f"SELECT pg_drop_replication_slot('{name}')"
+    return f"SELECT pg_terminate_backend({snapshot.name.partition(' ')[0]})"
+
+
+def _enumerated(names: Sequence[str]) -> str:
+    """Return the first of the names, and that there are more."""
+    return ", ".join([*names[:NAMED], *(["…"] if len(names) > NAMED else [])])

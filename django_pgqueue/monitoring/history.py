@@ -1,0 +1,482 @@
+"""Reconstruct one job's attempts and timeline from bounded queries, for `monitoring.explain`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from typing import Any, TypeAlias
+
+from django.db.models import Exists, F, Func, OuterRef, Q, QuerySet, TextChoices, TextField
+from django.db.models.functions import Left, Now, Right
+from django.utils import timezone
+from django.utils.text import capfirst
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy, ngettext
+
+from ..constants import EVERY_QUEUE, FINISHED_STATES, LIVE_STATES, Action, Happening, Kind, State, Verdict
+from ..formatting import event_note, failure_message, showable, spoken
+from ..models import Event, Failure, Job, Prerequisite, Queue, Rejection
+from ..models.fields import TextArrayField
+from ..models.querysets import IS_PAUSED
+
+# The newest of each that are read; the admin's lists have the rest.
+SHOWN = 50
+MESSAGE_CHARS = 2_000
+TRACEBACK_CHARS = 8_000
+# Payload, headers and result may be large, and say nothing of what happened.
+_COLUMNS = (
+    *("id", "task", "queue", "state", "generation", "attempts", "max_attempts", "waiting", "limit_key"),
+    *("enqueued_at", "run_after", "started_at", "last_attempted_at", "finished_at", "lease_until"),
+    *("cancel_requested_at", "expires_at"),
+)
+
+GIVES_BACK = (Happening.RELEASED, Happening.SNOOZED, Happening.CONFLICT, Happening.UNKNOWN_TASK)
+# As RECLAIM and EXHAUST write it, in the server's own form of a time.
+_LEASE_END = re.compile(r"The lease expired at ([^;]+);")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Named:
+    """Something else that a sentence speaks of: the `key` of a job, limit or queue, and a word about it."""
+
+    what: str
+    key: str
+    state: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.key} ({_(self.state)})" if self.state else self.key
+
+
+Part: TypeAlias = "str | int | datetime | Named | Sentence | tuple[Sentence, ...]"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sentence:
+    """Words for people with {places}, and what stands there; `str()` is the whole as plain text."""
+
+    form: str
+    parts: Mapping[str, Part] = field(default_factory=dict)
+
+    def __str__(self) -> str:
+        return self.form.format(**{name: plain(part) for name, part in self.parts.items()})
+
+
+class Outcome(TextChoices):
+    """What became of an attempt."""
+
+    RUNNING = "running", gettext_lazy("running")
+    DONE = "done", gettext_lazy("done")
+    FAILED = "failed", gettext_lazy("failed")
+    CANCELLED = "cancelled", gettext_lazy("cancelled")
+    LOST = "lost", gettext_lazy("lease expired")
+    RETURNED = "returned", gettext_lazy("given back")
+    TAKEN = "taken", gettext_lazy("taken away")
+    UNKNOWN = "unknown", gettext_lazy("not on record")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Refusal:
+    """A write that an attempt tried when the job was no longer its own."""
+
+    at: datetime
+    action: str
+    verdict: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Attempt:
+    """One claim of the job. A time is None where no row tells it.
+
+    `waited_since` is when the job began to wait for this claim, `ended_at` when the attempt lost or gave up the job.
+    `refusals` came later, from a worker that did not know yet.
+    """
+
+    generation: int
+    worker: str
+    outcome: Outcome
+    waited_since: datetime | None
+    claimed_at: datetime | None
+    ended_at: datetime | None
+    refusals: tuple[Refusal, ...] = ()
+
+    @property
+    def heard_until(self) -> datetime | None:
+        """When the last refused write came: at least so long it went on beside the next attempt."""
+        return max((refusal.at for refusal in self.refusals), default=None)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Entry:
+    """One thing that happened; `at` is None where the database does not tell."""
+
+    at: datetime | None
+    tone: str
+    title: str
+    detail: str = ""
+    worker: str = ""
+    traceback: str = ""
+
+
+def plain(part: Part) -> str:
+    """Return a part of a sentence as text."""
+    if isinstance(part, tuple):
+        return "; ".join(map(str, part))
+    return moment(part) if isinstance(part, datetime) else str(part)
+
+
+def moment(at: datetime) -> str:
+    """Return a moment in the current time zone, which it names."""
+    at = showable(at)
+    return f"{timezone.localtime(at) if timezone.is_aware(at) else at:%Y-%m-%d %H:%M:%S %Z}".rstrip()
+
+
+class LastItem(Func):
+    """The last item of a text[]."""
+
+    template = "(%(expressions)s)[cardinality(%(expressions)s)]"
+    arity = 1
+    output_field = TextField()
+
+
+class LastItems(Func):
+    """The last SHOWN items of a text[]."""
+
+    template = f"(%(expressions)s)[GREATEST(cardinality(%(expressions)s) - {SHOWN - 1}, 1):]"
+    arity = 1
+    output_field = TextArrayField()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Records:
+    """The rows about one job, the newest SHOWN of each kind, oldest first.
+
+    `workers` had the last claims. What the reader may not see is empty, and `sees_…` says so. `has_more` names
+    the kinds of which there are more.
+    """
+
+    job: Any
+    workers: Sequence[str]
+    failures: Sequence[Any]
+    rejections: Sequence[Any]
+    events: Sequence[Any]
+    sees_failures: bool
+    sees_events: bool
+    has_more: frozenset[str]
+
+
+def records_of(job: Any, *, failures: bool, rejections: bool, events: bool, using: str) -> Records:
+    """Return the rows about a job of `job_row()`; nothing is read of what shall not be seen."""
+    found = {
+        "failures": _failures(job.pk, using) if failures else [],
+        "rejections": _rejections(job.pk, using) if rejections else [],
+        "events": _events(job.pk, using) if events else [],
+    }
+    return Records(
+        job=job,
+        workers=job.last_workers or [],
+        sees_failures=failures,
+        sees_events=events,
+        has_more=frozenset(name for name, rows in found.items() if len(rows) > SHOWN),
+        **{name: rows[:SHOWN][::-1] for name, rows in found.items()},
+    )
+
+
+def job_row(job_id: int, *, using: str, **more: Any) -> Any:
+    """Return the job with what its history needs, and `more` expressions of the caller's; None if there is none."""
+    told = Queue.objects.using(using).filter(IS_PAUSED, Q(name=OuterRef("queue")) | Q(name=EVERY_QUEUE))
+    rows = Job.objects.using(using).filter(pk=job_id).only(*_COLUMNS)
+    return rows.annotate(
+        **more,
+        clock=Now(),
+        last_workers=LastItems(F("worker_ids")),
+        is_queue_paused=Exists(told),
+        has_needs=Exists(Prerequisite.objects.using(using).filter(job_id=OuterRef("pk"))),
+    ).first()
+
+
+def _failures(job_id: int, using: str) -> list[Any]:
+    rows = _newest(Failure.objects.using(using).filter(job_id=job_id), Failure.objects.using(using))
+    return list(
+        rows.defer("message", "traceback").annotate(
+            message_start=Left("message", MESSAGE_CHARS), traceback_end=Right("traceback", TRACEBACK_CHARS)
+        )
+    )
+
+
+def _rejections(job_id: int, using: str) -> list[Any]:
+    """Return the refused writes to the job; none to an earlier job of its id."""
+    rows = Rejection.objects.using(using).filter(job_id=job_id, at__gte=_enqueueing(job_id))
+    return list(_newest(rows, Rejection.objects.using(using)))
+
+
+def _newest(of_job: QuerySet[Any], every: QuerySet[Any]) -> QuerySet[Any]:
+    """Return the newest of a job's records, found by the index on the job alone.
+
+    By `id + 0`: else the planner may walk the primary key through the newer records of all other jobs. Their texts are
+    read afterwards, of these few.
+    """
+    ids = of_job.order_by((F("id") + 0).desc()).values("id")[: SHOWN + 1]
+    return every.filter(pk__in=ids).order_by("-pk")
+
+
+def _events(job_id: int, using: str) -> list[Any]:
+    rows = Event.objects.using(using).filter(job_id=job_id, at__gte=_enqueueing(job_id)).order_by("-pk")
+    return list(rows.defer("note").annotate(note_start=Left("note", MESSAGE_CHARS))[: SHOWN + 1])
+
+
+def _enqueueing(job_id: int) -> QuerySet[Any, Any]:
+    """Return when the job was enqueued, for the database to compare: naive times repeat themselves once a year."""
+    return Job.objects.filter(pk=job_id).values("enqueued_at")
+
+
+def attempts_of(records: Records) -> tuple[Attempt, ...]:
+    """Return the newest attempts, oldest first."""
+    claims = records.job.generation
+    # A row may name more workers than it has had claims; the last is the newest claim's in any case.
+    workers = records.workers[max(len(records.workers) - claims, 0) :]
+    return tuple(
+        _attempt(records, generation, worker)
+        for generation, worker in enumerate(workers, start=claims - len(workers) + 1)
+    )
+
+
+def failure_of(records: Records, generation: int) -> Any:
+    """Return the failure that ended an attempt, None if there is none on record."""
+    return next(
+        (
+            failure
+            for failure in reversed(records.failures)
+            if failure.generation == generation and failure.kind != Kind.PREREQUISITE
+        ),
+        None,
+    )
+
+
+def events_of(records: Records, generation: int) -> list[Any]:
+    """Return what happened in an attempt and up to the next claim, oldest first."""
+    return [event for event in records.events if event.generation == generation]
+
+
+def ending_event_of(records: Records, generation: int) -> Any:
+    """Return the event that ended an attempt, None if there is none on record."""
+    for event in events_of(records, generation):
+        # One that expired has a worker if it had been claimed.
+        if event.what in (*GIVES_BACK, Happening.TAKEN_AWAY) or (
+            event.what == Happening.EXPIRED and event.by
+        ):
+            return event
+    return None
+
+
+def lease_end(failure: Any) -> datetime | None:
+    """Return when the lease of a lost attempt ended; None if the record does not tell."""
+    found = _LEASE_END.match(failure.message_start)
+    try:
+        at = datetime.fromisoformat(found[1]) if found else None
+    except ValueError:  # another DateStyle
+        return None
+    if at is None or timezone.is_aware(at) == timezone.is_aware(failure.at):
+        return at
+    return timezone.make_naive(at) if timezone.is_aware(at) else None
+
+
+def waits_since(records: Records, generation: int) -> datetime | None:
+    """Return since when the job had waited to be claimed as this generation."""
+    since: datetime | None = records.job.enqueued_at
+    if generation > 1:
+        since = _end(records, generation - 1)[1]
+        for event in events_of(records, generation - 1):
+            if event.what in (Happening.RETRIED, Happening.REPLACED):
+                since = event.at
+    return since
+
+
+def _attempt(records: Records, generation: int, worker: str | None) -> Attempt:
+    outcome, ended_at = _end(records, generation)
+    return Attempt(
+        generation=generation,
+        worker=worker or "",
+        outcome=outcome,
+        waited_since=waits_since(records, generation),
+        claimed_at=next(filter(None, _claim_times(records, generation)), None),
+        ended_at=ended_at,
+        refusals=tuple(
+            Refusal(at=item.at, action=item.action, verdict=item.verdict)
+            for item in records.rejections
+            if item.generation == generation
+            # After a failover the server gives a number again: that writer was of another claim.
+            and not (item.verdict == Verdict.SUPERSEDED and item.current_generation == generation)
+        ),
+    )
+
+
+def _claim_times(records: Records, generation: int) -> Iterator[datetime | None]:
+    """Give what the rows say of when the attempt was claimed, the surest first."""
+    job = records.job
+    if generation == job.generation:
+        yield job.last_attempted_at
+    if failure := failure_of(records, generation):
+        yield failure.claimed_at
+    for item in records.rejections:
+        if item.generation == generation < (item.current_generation or 0):
+            yield item.claimed_at
+        if item.current_generation == generation:
+            yield item.seen_claimed_at
+    lost = failure_of(records, generation - 1)
+    is_retried = any(event.what == Happening.RETRIED for event in events_of(records, generation - 1))
+    if lost is not None and lost.kind == Kind.LEASE_EXPIRED and not is_retried:
+        yield lost.at  # written by the reclaim itself
+    # One that expired unbegun, and was retried, has the time of a later claim.
+    if generation == 1 and (job.generation == 1 or job.started_at != job.last_attempted_at):
+        yield job.started_at
+
+
+def _end(records: Records, generation: int) -> tuple[Outcome, datetime | None]:
+    job = records.job
+    is_last = generation == job.generation
+    if is_last and job.state == State.RUNNING:
+        is_lost = job.lease_until < job.clock
+        return (Outcome.LOST, job.lease_until) if is_lost else (Outcome.RUNNING, None)
+    if is_last and job.state == State.DONE:
+        return Outcome.DONE, job.finished_at
+    if failure := failure_of(records, generation):
+        if failure.kind == Kind.LEASE_EXPIRED:
+            return Outcome.LOST, lease_end(failure) or failure.at
+        return (Outcome.CANCELLED if failure.kind == Kind.CANCELLED else Outcome.FAILED), failure.at
+    if event := ending_event_of(records, generation):
+        return (Outcome.TAKEN if event.what == Happening.TAKEN_AWAY else Outcome.RETURNED), event.at
+    events = events_of(records, generation)
+    for event in events:
+        if event.what == Happening.RETRIED:
+            state = event.note_start.removeprefix("it was ")
+            return (Outcome(state) if state in FINISHED_STATES else Outcome.UNKNOWN), None
+    has_waited = any(event.note_start == "cancelled at once" for event in events)
+    if is_last and job.state in FINISHED_STATES and not has_waited:
+        return Outcome(job.state), job.finished_at
+    return Outcome.UNKNOWN, None
+
+
+def entries_of(records: Records, attempts: Sequence[Attempt]) -> tuple[Entry, ...]:
+    """Return what happened, oldest first.
+
+    A claim whose time nobody has kept stands after the last failure or event of the generation before.
+    """
+    job, claims = records.job, records.job.generation
+    over_at: dict[int, datetime] = {}
+    for record in (*records.failures, *records.events):
+        over_at[record.generation] = max(record.at, over_at.get(record.generation, record.at))
+    placed: list[tuple[datetime, int, int, Entry]] = [(job.enqueued_at, 0, 0, _enqueued(job))]
+    position = job.enqueued_at
+    if claims > len(attempts):
+        placed.append((position, 1, 0, _left_out(claims - len(attempts))))
+    for attempt in attempts:
+        generation = attempt.generation
+        position = max(position, attempt.claimed_at or over_at.get(generation - 1, position))
+        placed.append((position, 3, generation, _claimed(attempt)))
+    placed += [(item.at, 2, item.generation, _failed(item)) for item in records.failures]
+    placed += [(item.at, 5, item.pk, _rejected(item)) for item in records.rejections]
+    placed += [(item.at, 2, item.generation, _happened(item)) for item in records.events]
+    if job.cancel_requested_at and not _is_told_by(records.events, job.cancel_requested_at):
+        placed.append((job.cancel_requested_at, 4, 0, _cancel_requested(job)))
+    if job.state not in LIVE_STATES:
+        position = max(position, job.finished_at or position, over_at.get(claims, position))
+        placed.append((position, 4, 1, _ended(job)))
+    return tuple(item for *_key, item in sorted(placed, key=lambda entry: entry[:3]))
+
+
+def _enqueued(job: Any) -> Entry:
+    delay = job.run_after - job.enqueued_at
+    waits = delay > timedelta(seconds=1) and not job.generation
+    return Entry(
+        at=job.enqueued_at,
+        tone="plain",
+        title=_("Enqueued"),
+        detail=_("to run %(delay)s later") % {"delay": spoken(delay)} if waits else "",
+    )
+
+
+def _claimed(attempt: Attempt) -> Entry:
+    title = _("Claimed as generation %(generation)s") % {"generation": attempt.generation}
+    return Entry(at=attempt.claimed_at, tone="running", title=title, worker=attempt.worker)
+
+
+def _failed(failure: Any) -> Entry:
+    if failure.kind == Kind.PREREQUISITE:  # there was no attempt
+        return Entry(
+            at=failure.at,
+            tone="failed",
+            title=_("A prerequisite is not done"),
+            detail=failure_message(failure.message_start, failure.exception_class),
+        )
+    label = Kind(failure.kind).label if failure.kind in Kind.values else failure.kind
+    text = ": ".join(
+        filter(
+            None, (failure.exception_class, failure_message(failure.message_start, failure.exception_class))
+        )
+    )
+    return Entry(
+        at=failure.at,
+        tone="failed",
+        title=_("Attempt of generation %(generation)s failed: %(kind)s")
+        % {"generation": failure.generation, "kind": label},
+        detail=text,
+        worker=failure.worker,
+        traceback=failure.traceback_end,
+    )
+
+
+def _rejected(rejection: Rejection) -> Entry:
+    action = Action(rejection.action).label if rejection.action in Action.values else rejection.action
+    verdict = Verdict(rejection.verdict).label if rejection.verdict in Verdict.values else rejection.verdict
+    detail = []
+    if rejection.verdict == Verdict.SUPERSEDED and rejection.current_generation == rejection.generation:
+        detail.append(_("the number had been given to another claim"))
+    elif rejection.current_generation is not None:
+        detail.append(_("the job was at generation %(current)s") % {"current": rejection.current_generation})
+    if rejection.late_by is not None:
+        detail.append(_("%(time)s too late") % {"time": spoken(rejection.late_by)})
+    return Entry(
+        at=rejection.at,
+        tone="rejected",
+        title=_("Refused: %(action)s by generation %(generation)s, %(verdict)s")
+        % {"action": action, "generation": rejection.generation, "verdict": verdict},
+        detail=", ".join(detail),
+        worker=rejection.worker,
+    )
+
+
+def _happened(event: Any) -> Entry:
+    label = Happening(event.what).label if event.what in Happening.values else event.what
+    return Entry(
+        at=event.at,
+        tone="cancelled" if event.what == Happening.CANCEL_REQUESTED else "plain",
+        title=_("%(what)s, generation %(generation)s")
+        % {"what": capfirst(label), "generation": event.generation},
+        detail=event_note(event.note_start),
+        worker=event.by,
+    )
+
+
+def _is_told_by(events: Iterable[Any], requested_at: datetime) -> bool:
+    """Whether an event tells of this request; one that plain SQL made has its column only."""
+    return any(event.what == Happening.CANCEL_REQUESTED and event.at >= requested_at for event in events)
+
+
+def _left_out(count: int) -> Entry:
+    title = ngettext(
+        "%(count)s earlier attempt is not shown", "%(count)s earlier attempts are not shown", count
+    )
+    return Entry(at=None, tone="plain", title=title % {"count": count})
+
+
+def _cancel_requested(job: Any) -> Entry:
+    return Entry(at=job.cancel_requested_at, tone="cancelled", title=_("Cancellation requested"))
+
+
+def _ended(job: Any) -> Entry:
+    known = job.state in State.values
+    label = State(job.state).label if known else job.state
+    tone = job.state if known else "plain"
+    return Entry(at=job.finished_at, tone=tone, title=_("Ended as %(state)s") % {"state": label})

@@ -1,0 +1,184 @@
+"""Build the `Overview` of the whole queue, which the admin, commands, health checks and metrics share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from itertools import chain
+from typing import Any
+
+from django.db import connections
+
+from ..constants import EVERY_QUEUE
+from ..db.routing import queue_database
+from ..models import Schedule
+from . import health
+from .health import Problem, QueueOverview, Rerun, Snapshot, Thresholds, judge
+from .stats import Rates, rates
+from .status import (
+    LISTED,
+    LOOKED_AT,
+    FailureGroup,
+    WorkerStatus,
+    dead_ones_hold_jobs,
+    failure_groups,
+    queue_status,
+    workers,
+)
+
+HOUR = timedelta(hours=1)
+FIVE_MINUTES = timedelta(minutes=5)
+MAX_RERUNS = 5
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Overview:
+    """How the queue fares at the time `at`, by the database's clock.
+
+    With `more_queues` only the first by name were judged. `failures` are of the last hour, of the newest `LOOKED_AT`
+    if there are `more_failures`; so are `reruns`.
+    """
+
+    at: datetime
+    queues: tuple[QueueOverview, ...]
+    more_queues: bool
+    workers: tuple[WorkerStatus, ...]
+    failures: tuple[FailureGroup, ...]
+    more_failures: bool
+    reruns: tuple[Rerun, ...]
+    snapshot: Snapshot
+    thresholds: Thresholds
+    problems: tuple[Problem, ...]
+
+
+def overview(
+    names: Sequence[str] | None = None, /, *, thresholds: Thresholds | None = None, using: str | None = None
+) -> Overview:
+    """Return how the queue fares now: from the workers' own numbers, and from probes whose cost has a bound.
+
+    With the names of queues only of these; workers, failures, schedules and the snapshot are the same then.
+    """
+    using, thresholds = queue_database(using), thresholds or Thresholds()
+    hour, five_minutes = rates(HOUR, using=using), rates(FIVE_MINUTES, using=using)
+    asked = None if names is None else [*names, EVERY_QUEUE]
+    statuses = {status.name: status for status in queue_status(asked, using=using)}
+    every = statuses.pop(EVERY_QUEUE, None)
+    if names is None and (emptied := sorted(hour.keys() - statuses.keys() - {""})):
+        statuses |= {status.name: status for status in queue_status(emptied, using=using)}
+    at = _now(using)
+    processes = workers(using=using)
+    more_queues = names is None and len(statuses) >= LISTED
+    queues = []
+    for _name, status in sorted(statuses.items()):
+        lately = hour.get(status.name, Rates(over=HOUR))
+        standing, reason = judge(status, lately=lately, workers=processes, thresholds=thresholds, every=every)
+        queues.append(
+            QueueOverview(
+                status=status,
+                five_minutes=five_minutes.get(status.name, Rates(over=FIVE_MINUTES)),
+                hour=lately,
+                served_by=tuple(worker.id for worker in processes if worker.serves(status.name)),
+                standing=standing,
+                reason=reason,
+            )
+        )
+    failures, looked_at = failure_groups(HOUR, using=using)
+    snapshot = _snapshot(using)
+    broken = Schedule.objects.using(using).exclude(error="").order_by("name").values_list("name", "error")
+    are_missed = any(status.expired for status in statuses.values()) or dead_ones_hold_jobs(
+        processes, using=using
+    )
+    found = chain(
+        health.of_queues(queues, processes, thresholds),
+        health.of_left_out(len(queues) if more_queues else 0),
+        health.of_failures(failures, thresholds),
+        health.of_workers(processes, at, are_missed=are_missed),
+        health.of_schedules(list(broken[:LOOKED_AT])),
+        health.of_snapshot(snapshot, at, thresholds),
+    )
+    return Overview(
+        at=at,
+        queues=tuple(queues),
+        more_queues=more_queues,
+        workers=tuple(processes),
+        failures=tuple(failures),
+        more_failures=looked_at >= LOOKED_AT,
+        reruns=tuple(_reruns(using)),
+        snapshot=snapshot,
+        thresholds=thresholds,
+        problems=health.worst_first(found),
+    )
+
+
+# The newest jobs that were claimed again after their worker had lost its lease: known from the end that it was refused,
+# or, where it never came to one, from the failure that the next claim wrote. Of the newest %(most)s refused writes and
+# failures, by their primary keys backwards; of a few jobs the rows, as far as there are any.
+RERUNS = """
+    SELECT lost.job_id, COALESCE(j.task, lost.task), lost.generation, lost.current_generation, lost.worker,
+           lost.is_refused, lost.late_by, lost.at
+    FROM (SELECT * FROM (
+              SELECT DISTINCT ON (job_id) * FROM (
+                  (SELECT job_id, '' AS task, generation, current_generation, worker, true AS is_refused, late_by, at
+                   FROM (SELECT * FROM django_pgqueue_rejection ORDER BY id DESC LIMIT %(most)s) AS refused
+                   WHERE action IN ('complete', 'fail') AND verdict = 'superseded')
+                  UNION ALL
+                  (SELECT job_id, task, generation, generation + 1, worker, false, NULL, at
+                   FROM (SELECT * FROM django_pgqueue_failure ORDER BY id DESC LIMIT %(most)s) AS failed
+                   WHERE kind = 'lease_expired')
+              ) AS every
+              WHERE at > statement_timestamp() - %(over)s::interval ORDER BY job_id, is_refused DESC, at DESC
+          ) AS jobs ORDER BY is_refused DESC, at DESC LIMIT 4 * %(jobs)s) AS lost
+    LEFT JOIN django_pgqueue_job AS j ON j.id = lost.job_id
+    WHERE lost.is_refused OR j.generation > lost.generation
+    ORDER BY lost.is_refused DESC, lost.at DESC LIMIT %(jobs)s
+"""
+
+
+def _reruns(using: str) -> Iterator[Rerun]:
+    given: dict[str, Any] = {"over": HOUR, "most": LOOKED_AT, "jobs": MAX_RERUNS}
+    with connections[using].cursor() as cursor:
+        cursor.execute(RERUNS, given)
+        for row in cursor.fetchall():
+            yield Rerun(**dict(zip(Rerun.__dataclass_fields__, row, strict=True)))
+
+
+def _now(using: str) -> Any:
+    with connections[using].cursor() as cursor:
+        cursor.execute("SELECT statement_timestamp()")
+        return cursor.fetchone()[0]
+
+
+# Who has kept the oldest snapshot, and for how long: until it ends VACUUM frees no row that was changed since, and
+# every claim has to pass by them. Of sessions in other databases only those that hold all of them back. Whether all of
+# this can be seen is the last column: other people's sessions say nothing without pg_read_all_stats.
+SNAPSHOT = """
+    SELECT held.*, pg_has_role(current_user, 'pg_read_all_stats', 'USAGE') FROM (SELECT 1) AS always LEFT JOIN (
+        SELECT * FROM (
+            SELECT CASE WHEN backend_type = 'walsender' THEN 'standby' ELSE 'session' END AS holder,
+                   concat_ws(' ', pid, usename, NULLIF(application_name, '')) AS name, xact_start AS since,
+                   GREATEST(age(backend_xmin), age(backend_xid)) AS transactions
+            FROM pg_stat_activity
+            WHERE pid <> pg_backend_pid() AND (datname = current_database() OR datname IS NULL)
+              AND backend_type IN ('client backend', 'walsender')
+            UNION ALL
+            SELECT 'prepared transaction', gid, prepared, age(transaction) FROM pg_prepared_xacts
+            WHERE database = current_database()
+            UNION ALL
+            SELECT 'slot', slot_name, NULL, age(xmin) FROM pg_replication_slots
+        ) AS every WHERE transactions IS NOT NULL ORDER BY transactions DESC, since LIMIT 1
+    ) AS held ON true
+"""
+
+
+def _snapshot(using: str) -> Snapshot:
+    with connections[using].cursor() as cursor:
+        cursor.execute(SNAPSHOT)
+        holder, name, since, transactions, is_all_seen = cursor.fetchone()
+    return Snapshot(
+        holder=holder or "",
+        name=name or "",
+        since=since,
+        transactions=transactions or 0,
+        is_all_seen=is_all_seen,
+    )

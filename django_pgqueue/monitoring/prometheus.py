@@ -1,0 +1,219 @@
+"""Prometheus collectors for a worker's metrics port and for `MetricsView`.
+
+Import this module only where metrics are served: `prometheus_client` is optional and takes 50 to 100 ms to
+load.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from datetime import timedelta
+from itertools import accumulate
+
+from prometheus_client import REGISTRY, CollectorRegistry
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.exposition import choose_encoder
+from prometheus_client.registry import Collector
+
+from ..constants import Action, Verdict
+from ..jobs.rejections import RECORDED
+from .health import QueueOverview
+from .overview import Overview
+from .stats import BOUNDS, MOST_ATTEMPTS, REST, Count, Counting, Counts, Histogram
+
+# Pairs of queue and task that have series of their own, some 30 each; those that come later share one.
+MOST_SERIES = 200
+OTHERS = "(others)"
+OUTCOMES = ("done", "failed", "cancelled", "retried", "released", "rejected")
+# From the start: `increase()` does not see the first of a series that begins with it.
+NONE_REFUSED = {
+    (str(action), str(verdict)): 0 for action in Action for verdict in Verdict if verdict.is_rejection
+}
+ATTEMPTS = tuple(map(float, range(1, MOST_ATTEMPTS)))
+
+
+def exposition(collector: Collector, *, accept: str) -> tuple[bytes, str]:
+    """Return the text of what is collected, in the form that `accept` asks for, and its content type."""
+    registry = CollectorRegistry(auto_describe=False)
+    registry.register(collector)
+    encode, content_type = choose_encoder(accept)
+    return encode(registry), content_type
+
+
+class WorkerMetrics(Collector):
+    """What one worker has counted since its start, and whatever else its process has in the default registry.
+
+    `free` gives how many of the `slots` have no job.
+    """
+
+    def __init__(self, counting: Counting, *, slots: int, free: Callable[[], int]) -> None:
+        self._counting = counting
+        self._slots = slots
+        self._free = free
+
+    def collect(self) -> Iterator[Metric]:
+        """Give each metric."""
+        counts = self._counting.counts()
+        yield from _of_tasks(_grouped(counts, ("queue", "task")))
+        yield from _of_queues(_grouped(counts, ("queue",)))
+        yield _histogram_of(
+            "pgqueue_claim_latency_seconds",
+            "How long the statements took that claimed jobs.",
+            self._counting.claims,
+        )
+        yield _histogram_of(
+            "pgqueue_renewal_margin_ratio",
+            "Which share of a lease was left when it was renewed.",
+            self._counting.renewals,
+        )
+        refused = CounterMetricFamily(
+            "pgqueue_rejections",
+            "Writes that were refused because the writer no longer owned the job.",
+            labels=("action", "verdict"),
+        )
+        for labels, count in {**NONE_REFUSED, **RECORDED.counts()}.items():
+            refused.add_metric(labels, count)
+        yield refused
+        free = min(max(self._free(), 0), self._slots)
+        slots = GaugeMetricFamily("pgqueue_slots", "Jobs that can run at a time.", labels=("state",))
+        slots.add_metric(("busy",), self._slots - free)
+        slots.add_metric(("free",), free)
+        yield slots
+        yield from REGISTRY.collect()
+
+
+class QueueMetrics(Collector):
+    """How the whole queue fares: the same from every process."""
+
+    def __init__(self, overview: Overview) -> None:
+        self._overview = overview
+
+    def collect(self) -> Iterator[Metric]:
+        """Give each metric."""
+        seen = self._overview
+        yield from _of_overview(seen.queues)
+        workers = GaugeMetricFamily("pgqueue_workers", "Worker processes.", labels=("health",))
+        for health in ("alive", "draining", "dead"):
+            workers.add_metric((health,), sum(worker.health == health for worker in seen.workers))
+        yield workers
+        problems = GaugeMetricFamily(
+            "pgqueue_problems", "What is wrong, as the overview says.", labels=("level",)
+        )
+        for level in ("critical", "warning"):
+            problems.add_metric((level,), sum(problem.level == level for problem in seen.problems))
+        yield problems
+        since = seen.snapshot.since
+        yield GaugeMetricFamily(
+            "pgqueue_oldest_snapshot_seconds",
+            "For how long the oldest snapshot has kept old rows from being removed.",
+            value=(seen.at - since).total_seconds() if since is not None else 0.0,
+        )
+        yield GaugeMetricFamily(
+            "pgqueue_oldest_snapshot_transactions",
+            "How many transactions have begun since the oldest snapshot.",
+            value=seen.snapshot.transactions,
+        )
+
+
+def _of_overview(queues: Sequence[QueueOverview]) -> Iterator[Metric]:
+    jobs = GaugeMetricFamily("pgqueue_jobs", "Jobs that have not ended.", labels=("queue", "state"))
+    age = GaugeMetricFamily(
+        "pgqueue_ready_job_age_seconds", "For how long the oldest job has been due.", labels=("queue",)
+    )
+    expired = GaugeMetricFamily(
+        "pgqueue_expired_running", "Running jobs whose lease has expired.", labels=("queue",)
+    )
+    standing = GaugeMetricFamily(
+        "pgqueue_standing", "1 for the word that says how the queue fares.", labels=("queue", "standing")
+    )
+    ended = GaugeMetricFamily(
+        "pgqueue_five_minutes_endings",
+        "Attempts that ended within the last five minutes.",
+        labels=("queue", "outcome"),
+    )
+    waits = GaugeMetricFamily(
+        "pgqueue_five_minutes_wait_seconds",
+        "For how long jobs that were claimed within the last five minutes had been due.",
+        labels=("queue", "quantile"),
+    )
+    for queue in queues:
+        status, lately = queue.status, queue.five_minutes
+        for state in ("ready", "running", "scheduled", "blocked"):
+            jobs.add_metric((queue.name, state), getattr(status, state))
+        age.add_metric((queue.name,), (status.waits or timedelta(0)).total_seconds())
+        expired.add_metric((queue.name,), status.expired)
+        standing.add_metric((queue.name, str(queue.standing)), 1)
+        for outcome in OUTCOMES:
+            ended.add_metric((queue.name, outcome), getattr(lately, outcome))
+        for quantile, wait in (("0.5", lately.wait_p50), ("0.95", lately.wait_p95)):
+            if wait is not None:
+                waits.add_metric((queue.name, quantile), wait.total_seconds())
+    yield from (jobs, age, expired, standing, ended, waits)
+
+
+Groups = dict[tuple[str, ...], list[Count]]
+
+
+def _grouped(counts: Counts, labels: Sequence[str]) -> Groups:
+    """Return the counts by queue, or by queue and task.
+
+    The first to be counted keep their own labels, so that no series ever goes down.
+    """
+    groups: Groups = {}
+    others = (OTHERS,) * len(labels)
+    for key, count in counts.items():
+        own = key[: len(labels)]
+        if key == REST or (own not in groups and len(groups) >= MOST_SERIES):
+            own = others
+        groups.setdefault(own, []).append(count)
+    return groups
+
+
+def _of_tasks(groups: Groups) -> Iterator[Metric]:
+    claimed = CounterMetricFamily("pgqueue_claimed", "Jobs that were claimed.", labels=("queue", "task"))
+    reclaimed = CounterMetricFamily(
+        "pgqueue_reclaimed",
+        "Those of them that another worker had let expire.",
+        labels=("queue", "task"),
+    )
+    endings = CounterMetricFamily(
+        "pgqueue_endings",
+        "Attempts that have ended, by what became of the job.",
+        labels=("queue", "task", "outcome"),
+    )
+    runs = HistogramMetricFamily("pgqueue_run_seconds", "How long attempts ran.", labels=("queue", "task"))
+    for labels, counts in groups.items():
+        claimed.add_metric(labels, sum(count.claimed for count in counts))
+        reclaimed.add_metric(labels, sum(count.reclaimed for count in counts))
+        for outcome in OUTCOMES:
+            endings.add_metric((*labels, outcome), sum(getattr(count, outcome) for count in counts))
+        total = sum(count.run_seconds for count in counts)
+        runs.add_metric(labels, _buckets(BOUNDS, [count.runs for count in counts]), total)
+    yield from (claimed, reclaimed, endings, runs)
+
+
+def _of_queues(groups: Groups) -> Iterator[Metric]:
+    waits = HistogramMetricFamily(
+        "pgqueue_wait_seconds", "How long jobs had been due when they were claimed.", labels=("queue",)
+    )
+    attempts = HistogramMetricFamily(
+        "pgqueue_attempts_per_job", "Attempts that jobs had needed by their end.", labels=("queue",)
+    )
+    for labels, counts in groups.items():
+        total = sum(count.wait_seconds for count in counts)
+        waits.add_metric(labels, _buckets(BOUNDS, [count.waits for count in counts]), total)
+        total = sum(count.attempts_sum for count in counts)
+        attempts.add_metric(labels, _buckets(ATTEMPTS, [count.attempts for count in counts]), total)
+    yield from (waits, attempts)
+
+
+def _histogram_of(name: str, text: str, histogram: Histogram) -> Metric:
+    buckets = _buckets(histogram.bounds, [histogram.counts])
+    return HistogramMetricFamily(name, text, buckets=buckets, sum_value=histogram.total)
+
+
+def _buckets(bounds: Iterable[float], counts: Sequence[Sequence[int]]) -> list[tuple[str, float]]:
+    """Return the sums of these histograms in buckets as Prometheus has them: each with all that is below it."""
+    names = [*map(str, bounds), "+Inf"]
+    sums = accumulate(sum(column) for column in zip(*counts, strict=True))
+    return list(zip(names, sums, strict=True))

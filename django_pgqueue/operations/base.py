@@ -1,0 +1,150 @@
+"""Result types and argument validation shared by the operations on jobs."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from typing import Any, TypeAlias, cast
+
+from django.db.models import QuerySet
+from django.utils import timezone
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from ..compat import TaskResult
+from ..constants import FINISHED_STATES, RUN_AFTER, State, as_id
+from ..db.routing import queue_database, queue_databases
+from ..jobs.results import database_of
+from ..models import Job
+
+# What the reasons of most refusals begin with, and these numbers leave out.
+THE_JOB = "the job "
+
+JobName: TypeAlias = "int | str | TaskResult | Job"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Reply:
+    """Whether the job was changed, and what to tell whoever asked: the new state, or why not. True if it was.
+
+    `state` is the job's state now, as far as it is known; empty for a job that no longer exists. `holder` is the job
+    that holds the unique key, where that is why; the text of the reply names it.
+    """
+
+    accepted: bool
+    message: str
+    state: str = ""
+    holder: int | None = None
+
+    def __bool__(self) -> bool:
+        return self.accepted
+
+    def __str__(self) -> str:
+        said = _(self.message)  # programs compare it in English: see `wording`
+        return said if self.holder is None else _("%(why)s: job %(job)s") % {"why": said, "job": self.holder}
+
+
+GONE = Reply(accepted=False, message="the job no longer exists")
+# Held by a session of somebody else: in `context.fence()`, or for the whole run of a transactional task.
+IN_USE = Reply(accepted=False, message="the job's row is in use; try again")
+
+
+def changed(state: str) -> Reply:
+    """Say that the job is in `state` now; a running one was only asked to stop."""
+    message = "cancellation requested" if state == State.RUNNING else str(state)
+    return Reply(accepted=True, message=message, state=str(state))
+
+
+def refused(message: str, state: str, *, holder: int | None = None) -> Reply:
+    """Say why the job was left as it is."""
+    return Reply(accepted=False, message=message, state=state, holder=holder)
+
+
+def wrong_state(state: str) -> Reply:
+    """Say that nothing of the kind can be done to a job in `state`."""
+    ended = "has already ended as" if state in FINISHED_STATES else "is"
+    return refused(f"the job {ended} {state}", state)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Changes:
+    """How many jobs were `changed`, into what (`became`), and how many were `refused`, by reason."""
+
+    changed: int = 0
+    refused: Mapping[str, int] = field(default_factory=dict)
+    became: Mapping[str, int] = field(default_factory=dict)
+
+    def __str__(self) -> str:
+        text = ngettext("%(count)s job changed", "%(count)s jobs changed", self.changed)
+        text %= {"count": self.changed}
+        if self.became:
+            text += f" ({', '.join(f'{count} {_(what)}' for what, count in self.became.items())})"
+        return "; ".join([text, *(_refused(count, why) for why, count in self.refused.items())])
+
+
+def counted(replies: Iterable[Reply]) -> Changes:
+    """Count the replies; the most frequent come first."""
+    became: Counter[str] = Counter()
+    refused: Counter[str] = Counter()
+    for reply in replies:
+        if reply.accepted:
+            became[reply.message] += 1
+        else:
+            refused[reply.message.removeprefix(THE_JOB)] += 1
+    return Changes(
+        changed=became.total(), refused=dict(refused.most_common()), became=dict(became.most_common())
+    )
+
+
+def _refused(count: int, why: str) -> str:
+    """Say how many were refused for a reason, which other languages have as a whole sentence only."""
+    whole = f"{THE_JOB}{why}"
+    said = _(why) if _(whole) == whole else _(whole)
+    text = ngettext("%(count)s refused: %(why)s", "%(count)s refused: %(why)s", count)
+    return text % {"count": count, "why": said}
+
+
+def named(job: JobName, using: str | None) -> tuple[int | None, str]:
+    """Return the id of a job and the alias of its database; None for an id that no job can have.
+
+    Raises TypeError for what is neither an id, nor a result, nor a Job.
+    """
+    if isinstance(job, Job):
+        read_from = job._state.db  # which may be a replica
+        return job.pk, using or (read_from if read_from in {*queue_databases()} else None) or database_of(job)
+    if isinstance(job, bool) or not isinstance(job, (int, str, cast(type, TaskResult))):
+        raise TypeError(f"a job is named by its id, its result or its row, not by {job!r:.100}")
+    if isinstance(job, int | str):
+        return as_id(job), queue_database(using)
+    return as_id(job.id), using or database_of(job)
+
+
+def database_of_all(jobs: QuerySet[Job, Any]) -> str:
+    """Return the alias of the database that holds the jobs of a queryset. Raises TypeError for anything else."""
+    if not (isinstance(jobs, QuerySet) and issubclass(jobs.model, Job)):
+        raise TypeError(
+            f"this takes a queryset of jobs, as Job.objects.filter(queue='emails'), not {jobs!r:.100}; for one job"
+            " there is the function without _many"
+        )
+    chosen: str | None = getattr(jobs, "_db", None)  # not `db`, where the routers read: that may be a replica
+    return chosen or queue_database()
+
+
+def time_given(run_after: datetime | timedelta, *, name: str = "run_after") -> datetime | timedelta:
+    """Return the time as the database takes it; a naive datetime is in the current time zone, as in `enqueue`.
+
+    Raises TypeError or ValueError, naming the value, for what is no time or too far away.
+    """
+    if isinstance(run_after, timedelta):
+        if not RUN_AFTER.holds(run_after):
+            raise ValueError(f"{name} must be at least 0 and at most {RUN_AFTER.most}, not {run_after}")
+        return run_after
+    if not isinstance(run_after, datetime):
+        raise TypeError(f"{name} must be a datetime or a timedelta, not {run_after!r:.100}")
+    try:
+        aware = run_after if timezone.is_aware(run_after) else timezone.make_aware(run_after)
+        return aware.astimezone(UTC)
+    except OverflowError:
+        raise ValueError(f"{name} is outside the years 1 to 9999 of UTC: {run_after!r}") from None

@@ -1,0 +1,513 @@
+"""Convert job arguments, results, headers and exceptions to and from their stored form.
+
+The backend and the worker use this module. Values are normalized as in `django.tasks`, and rejected if
+PostgreSQL cannot store them. Exceptions are always rendered as text that can be stored.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import traceback
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from decimal import Decimal
+from types import CodeType, MappingProxyType, TracebackType
+from typing import Any, NoReturn
+
+from .exceptions import InvalidPayload, UnsupportedType
+
+MAX_PAYLOAD_BYTES = 1024 * 1024
+UNRENDERABLE = "<could not be rendered>"
+MAX_MESSAGE_CHARS = 4_000
+MAX_TRACEBACK_CHARS = 40_000
+# Python refuses to read more than 4300.
+LONGEST_INT = 4000
+
+_LARGE_FLOAT = 1e16
+_SPELLED = re.compile(r'"\\u0000(-?[0-9]+\.0)"')
+_JSON_NAMES = {
+    dict: "an object",
+    list: "an array",
+    str: "a string",
+    int: "a number",
+    float: "a number",
+    bool: "a boolean",
+    type(None): "null",
+}
+# Made once: json.dumps makes one for every call with arguments like these.
+_SCAN: Any = vars(json.JSONDecoder())["scan_once"]  # what `json.loads` does, without what it does around it
+_ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+
+MAX_DEPTH = 100
+MAX_ITEMS = 1024 * 1024  # each takes a byte of JSON at least
+MAX_WAY = 200
+
+SURROGATE = re.compile("[\ud800-\udfff]")
+_KINDS = "JSON holds str, int, float, bool, None, list and dict. Pass a reference (a primary key) or convert it first"
+
+MAX_HEADERS_BYTES = 4096
+NONE: Mapping[str, Any] = MappingProxyType({})
+
+# Jobs that fail do so in few places, again and again. To look up the source of each frame, and to mark what in its line
+# has failed, takes Python 3.13 a millisecond.
+MOST_KEPT = 500
+LONGEST_KEPT = 50  # frames
+_kept: dict[tuple[int, ...], tuple[list[CodeType], _Lines]] = {}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ErrorText:
+    """A rendering of an exception that PostgreSQL can store."""
+
+    exception_class: str
+    message: str
+    traceback: str
+    is_fallback: bool = False  # Whether formatting the exception raised an error.
+
+
+def plain_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+    """Return the arguments as the task will get them: normalised as `django.tasks` does, in the types of JSON.
+
+    Raises InvalidPayload, naming the argument, for what JSON or PostgreSQL cannot hold: NUL, lone surrogates, NaN and
+    Infinity; for another type UnsupportedType, which is a TypeError too.
+    """
+    try:
+        named = dict(**kwargs)
+    except TypeError as error:  # "keywords must be strings"
+        raise UnsupportedType(
+            f"{error}, not {', '.join(sorted({name_of(name) for name in kwargs}))}"
+        ) from None
+    for name in named:
+        if not name.isascii() or "\x00" in name:
+            plain(name, f"the name of kwargs[{name!r}]")
+    return plain(args, "args", depth=-1), plain(named, "kwargs", depth=-1)
+
+
+def encode_payload(args: Sequence[Any], kwargs: Mapping[str, Any], **more: Any) -> str:
+    """Return the JSON text of a job's arguments, and of its `run_after`, `run_in` or `using` if there is one.
+
+    Raises InvalidPayload as `plain_arguments` does, and for more than MAX_PAYLOAD_BYTES bytes of JSON. PostgreSQL
+    does not keep the order of the keys of a dict, nor the sign of -0.0.
+    """
+    return write_payload(*plain_arguments(args, kwargs), **more)
+
+
+def write_payload(
+    args: list[Any],
+    kwargs: dict[str, Any],
+    *,
+    run_after: datetime | None = None,
+    run_in: timedelta | None = None,
+    using: dict[str, Any] | None = None,
+) -> str:
+    """Do as `encode_payload` with arguments that are plain already."""
+    payload: dict[str, Any] = {"args": args, "kwargs": kwargs}
+    # For results, which name the task as it was enqueued: the row's own time moves with each retry.
+    if run_after is not None:
+        payload["run_after"] = run_after.isoformat()
+    if run_in is not None:
+        payload["delay"] = run_in.total_seconds()
+    if using is not None:
+        payload["using"] = using
+    return _dump(payload, "the arguments")
+
+
+def decode_payload(text: str) -> tuple[list[Any], dict[str, Any]]:
+    """Return the positional and keyword arguments in a payload.
+
+    Raises InvalidPayload for another shape, which plain SQL may have written, and for what Python cannot read. It says
+    what is wrong, never what was in it.
+    """
+    try:
+        payload, end = _SCAN(text, 0)
+        if end == len(text) and type(payload) is dict:
+            args, kwargs = payload.get("args"), payload.get("kwargs")
+            if type(args) is list and type(kwargs) is dict:
+                return args, kwargs  # almost every payload
+    except (StopIteration, ValueError, RecursionError):
+        pass  # it says why below
+    try:
+        payload = json.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise InvalidPayload(f"the payload cannot be read: {error}") from None
+    args, kwargs = arguments_in(payload)
+    if (
+        type(payload) is dict
+        and payload.get("args", args) is args
+        and payload.get("kwargs", kwargs) is kwargs
+    ):
+        return args, kwargs
+    raise InvalidPayload(f'the payload must be {{"args": [...], "kwargs": {{...}}}}, not {_shape(payload)}')
+
+
+def _shape(payload: object) -> str:
+    """Say of which types a payload is."""
+    if not isinstance(payload, dict):
+        return _JSON_NAMES[type(payload)]
+    parts = [
+        f'"{name}": {_JSON_NAMES[type(payload[name])]}' for name in ("args", "kwargs") if name in payload
+    ]
+    return f"{{{', '.join(parts)}}}"
+
+
+def readable(text: str) -> Any:
+    """Return the value of a JSON text, for showing: the text itself where that has more levels than Python reads.
+
+    A number with more digits than Python reads is the text of them. Plain SQL may have written either.
+    """
+    try:
+        return json.loads(text)
+    except RecursionError:
+        return text
+    except ValueError:
+        return json.loads(
+            text, parse_int=lambda digits: int(digits) if len(digits) <= LONGEST_INT else digits
+        )
+
+
+def times_in(payload: object) -> dict[str, datetime | timedelta | None] | None:
+    """Return `run_after` and `run_in` as a task was enqueued with them; None if the payload tells of neither."""
+    parts = payload if isinstance(payload, dict) else {}
+    run_after, delay = parts.get("run_after"), parts.get("delay")
+    try:
+        if isinstance(run_after, str):
+            return {"run_after": datetime.fromisoformat(run_after), "run_in": None}
+        if isinstance(delay, int | float):
+            return {"run_after": None, "run_in": timedelta(seconds=delay)}
+    except (ValueError, OverflowError):
+        pass
+    return None
+
+
+def arguments_in(payload: object) -> tuple[list[Any], dict[str, Any]]:
+    """Return the arguments in a decoded payload, for showing: empty ones where it has another shape."""
+    parts = payload if isinstance(payload, dict) else {}
+    args, kwargs = parts.get("args"), parts.get("kwargs")
+    return args if isinstance(args, list) else [], kwargs if isinstance(kwargs, dict) else {}
+
+
+def encode_result(value: Any) -> str | None:
+    """Return the JSON text of a task's return value, None for None; normalised as arguments are.
+
+    Raises InvalidPayload as `encode_payload` does.
+    """
+    return None if value is None else encode(value, "the return value")
+
+
+def encode(value: Any, what: str) -> str:
+    """Return the JSON text of any value; `what` names it in errors. Raises InvalidPayload as `encode_payload` does."""
+    return _dump(plain(value, what), what)
+
+
+def _dump(value: Any, what: str) -> str:
+    try:
+        text = _json(value)
+        if "e+" in text:
+            text = _SPELLED.sub(r"\1", _json(_spelled(value)))
+    except (TypeError, ValueError, RecursionError) as error:
+        raise InvalidPayload(f"{what} cannot be written as JSON: {error}") from error
+    size = len(text.encode())
+    if size > MAX_PAYLOAD_BYTES:
+        raise InvalidPayload(
+            f"{what}: {size} bytes as JSON are more than {MAX_PAYLOAD_BYTES}; pass a reference instead"
+        )
+    return text
+
+
+def _json(value: Any) -> str:
+    return _ENCODER.encode(value)
+
+
+def _spelled(value: Any) -> Any:
+    """Mark the large floats: jsonb keeps 1e+23 as a whole number, but 100000000000000000000000.0 as it is.
+
+    The mark is a NUL, which no text that got this far contains.
+    """
+    if isinstance(value, float) and abs(value) >= _LARGE_FLOAT:
+        return f"\x00{Decimal(float.__repr__(value)):f}.0"
+    if isinstance(value, list | tuple):
+        return [_spelled(item) for item in value]
+    if isinstance(value, dict):
+        return {key: _spelled(item) for key, item in value.items()}
+    return value
+
+
+def render_exception(error: BaseException) -> ErrorText:
+    """Return a bounded rendering of an exception that PostgreSQL can store. Never raises.
+
+    If the traceback cannot be formatted, a plain list of frames is used, without chained exceptions or notes.
+    """
+    # django.tasks records an unsupported type as a TypeError.
+    recorded = TypeError() if issubclass(type(error), UnsupportedType) else error
+    name = _rendered(lambda: name_of(recorded), 500)
+    message = _rendered(lambda: str(error), MAX_MESSAGE_CHARS)
+    traceback = _rendered(lambda: text_of(error), MAX_TRACEBACK_CHARS)
+    is_fallback = UNRENDERABLE in (name, message, traceback)
+    if traceback == UNRENDERABLE:
+        traceback = _rendered(lambda: f"{format_plain_stack(error)}{name}: {message}\n", MAX_TRACEBACK_CHARS)
+    return ErrorText(exception_class=name, message=message, traceback=traceback, is_fallback=is_fallback)
+
+
+def get_loggable_exception(error: BaseException | None, text: ErrorText | None) -> BaseException | None:
+    """Return `error`, or a placeholder with the same frames if its rendering `text` needed a fallback.
+
+    Log handlers format the exception again. They would hit the same error and lose the record.
+    """
+    if error is None or text is None or not text.is_fallback:
+        return error
+    placeholder = RuntimeError(f"{text.exception_class}: {text.message}")
+    return placeholder.with_traceback(get_builtin_attribute(error, "__traceback__"))
+
+
+def storable(text: str, limit: int) -> str:
+    """Return `text` as PostgreSQL can hold it: NUL shown as U+2400, lone surrogates as U+FFFD, the middle cut."""
+    if len(text) > limit:
+        half = limit // 2
+        text = f"{text[:half]}\n… {len(text) - 2 * half} characters left out …\n{text[-half:]}"
+    return SURROGATE.sub("\ufffd", text.replace("\x00", "\u2400"))
+
+
+def _rendered(render: Any, limit: int) -> str:
+    try:
+        return storable(str.__str__(render()), limit)
+    except BaseException:  # a __str__ of the user's may raise anything; the outcome must still be stored
+        return UNRENDERABLE
+
+
+class _Misfit(Exception):
+    """What is wrong somewhere in a value; `inside` gathers the way to it from the innermost step outwards."""
+
+    def __init__(self, text: str, kind: type[InvalidPayload] = InvalidPayload) -> None:
+        super().__init__(text)
+        self.text = text  # {} stands for the place
+        self.kind = kind
+        self.inside: list[str] = []
+
+    def at(self, path: str) -> InvalidPayload:
+        """Return the error for people, now that the whole way is known."""
+        way = path + "".join(reversed(self.inside))
+        return self.kind(self.text.replace("{}", way if len(way) <= MAX_WAY else f"{way[:MAX_WAY]}…", 1))
+
+
+def plain(value: Any, path: str, *, depth: int = 0) -> Any:
+    """Return `value` as str, int, float, bool, None, lists and dicts with str keys: as a reader of its JSON gets it.
+
+    Mappings become dicts, sequences lists, and bytes the text that they are in UTF-8. `path` names the value in
+    errors. Raises UnsupportedType for any other type, and InvalidPayload for NUL, lone surrogates, NaN, Infinity,
+    too many levels, and keys that are one in JSON.
+    """
+    try:
+        return _plain(value, depth)
+    except _Misfit as misfit:
+        raise misfit.at(path) from None
+
+
+def _plain(value: Any, depth: int) -> Any:
+    kind = type(value)
+    if kind is str:
+        return value if value.isascii() and "\x00" not in value else _text(value)
+    if kind is int or value is None or kind is bool:
+        return value
+    if kind is dict:
+        return _dict(value, depth)
+    if kind is list or kind is tuple:
+        return _list(value, depth)
+    match value:  # in the order of `django.tasks`
+        case Mapping():
+            return _dict(value, depth)
+        case bytes():
+            return _text(_decoded(value))
+        case str():
+            return _text(value)
+        case float():
+            return _number(value)
+        case int():
+            return value
+        case Sequence():
+            if len(value) > MAX_ITEMS:
+                raise _Misfit(f"{{}} has more than {MAX_ITEMS} items; pass a reference instead")
+            return _list(value, depth)
+    raise _Misfit(f"Unsupported type: {type(value)}: {{}} is a {name_of(value)}; {_KINDS}", UnsupportedType)
+
+
+def _list(value: Sequence[Any], depth: int) -> list[Any]:
+    _check_depth(depth)
+    made: list[Any] = []
+    try:
+        for item in value:
+            made.append(_plain(item, depth + 1))
+    except _Misfit as misfit:
+        misfit.inside.append(f"[{len(made)}]")
+        raise
+    return made
+
+
+def _dict(value: Mapping[Any, Any], depth: int) -> dict[str, Any]:
+    _check_depth(depth)
+    made: dict[str, Any] = {}
+    for key, item in value.items():
+        if type(key) is not str or not key.isascii() or "\x00" in key:
+            key = _key(key)
+        try:
+            made[key] = _plain(item, depth + 1)
+        except _Misfit as misfit:
+            misfit.inside.append(f"[{key!r}]")
+            raise
+    if len(made) != len(value):
+        raise _Misfit("{} has two keys that are the same text in JSON, such as 1 and '1'")
+    return made
+
+
+def _key(key: Any) -> str:
+    """Return a key as JSON writes it: numbers, booleans and None are text there."""
+    match key:
+        case bytes():
+            key = _decoded(key)
+        case None | bool() | int() | float():
+            try:
+                return json.dumps(key, allow_nan=False)
+            except ValueError as error:
+                raise _Misfit(f"{{}} has a key that JSON cannot hold: {error}") from None
+        case Mapping() | Sequence() if not isinstance(key, str):
+            made = "dict" if isinstance(key, Mapping) else "list"
+            _refuse_key(key, f"unhashable type: '{made}'")
+    if not isinstance(key, str):
+        _refuse_key(key, f"Unsupported type: {type(key)}")
+    return _text(key, "a key of {}")
+
+
+def _refuse_key(key: Any, why: str) -> NoReturn:
+    raise _Misfit(f"{why}: {{}} has the key {key!r}; JSON keys are str, not {name_of(key)}", UnsupportedType)
+
+
+def _check_depth(depth: int) -> None:
+    if depth > MAX_DEPTH:
+        raise _Misfit(f"{{}} is nested more than {MAX_DEPTH} levels deep")
+
+
+def _decoded(value: bytes) -> str:
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        raise _Misfit(
+            f"Unsupported value: {type(value)}: {{}} is not UTF-8; encode it as text first"
+        ) from None
+
+
+def _number(value: float) -> float:
+    if not math.isfinite(value):
+        raise _Misfit(f"{{}} is {value}, which JSON cannot hold")
+    return value
+
+
+def _text(text: str, where: str = "{}") -> str:
+    if "\x00" in text:
+        raise _Misfit(f"{where} contains a NUL character, which PostgreSQL cannot store")
+    if not text.isascii() and SURROGATE.search(text):
+        raise _Misfit(f"{where} contains a lone surrogate, which is not valid Unicode text")
+    return text
+
+
+def name_of(value: object) -> str:
+    """Return the full name of a value's class."""
+    return f"{type(value).__module__}.{type(value).__qualname__}"
+
+
+def merged(first: Mapping[str, Any] | None, second: Mapping[str, Any] | None) -> Any:
+    """Return the headers of both; of two with one name the second's. What is no mapping is left to `encode_headers`."""
+    if second is None or not isinstance(second, Mapping):
+        return second
+    return {**(first or {}), **second}
+
+
+def encode_headers(headers: object) -> str:
+    """Return the JSON text of headers.
+
+    Raises InvalidPayload, which never tells a value, for what is no mapping, what JSON cannot hold, and for more than
+    MAX_HEADERS_BYTES bytes of it.
+    """
+    if not isinstance(headers, Mapping):
+        raise InvalidPayload(f"headers must be a dict, as {{'tenant': 42}}, not a {name_of(headers)}")
+    text = encode(headers, "headers")
+    size = len(text.encode())
+    if size > MAX_HEADERS_BYTES:
+        raise InvalidPayload(
+            f"headers take {size} bytes as JSON, more than {MAX_HEADERS_BYTES}: give what is large as an argument"
+        )
+    return text
+
+
+def decode_headers(text: str | None) -> Mapping[str, Any]:
+    """Return the headers in a row's JSON text; none for a row without, or where plain SQL wrote another shape."""
+    return NONE if text is None else shown(readable(text))
+
+
+def shown(headers: object) -> Mapping[str, Any]:
+    """Return headers as a mapping that cannot be changed."""
+    return MappingProxyType(headers) if isinstance(headers, dict) else NONE
+
+
+class _Lines(traceback.StackSummary):
+    """The frames of one traceback, as the text that they have: one item."""
+
+    def format(self, **kwargs: Any) -> list[str]:
+        return list(self)  # type: ignore[arg-type]
+
+
+def text_of(error: BaseException) -> str:
+    """Return what `traceback.format_exception` does, as one text. Raises whatever the exception's own methods do."""
+    whole = traceback.TracebackException(type(error), error, error.__traceback__, limit=0, compact=True)
+    todo: list[tuple[Any, Any]] = [(whole, error)]
+    while todo:
+        shown, one = todo.pop()
+        if one.__traceback__ is not None:
+            shown.stack = _lines_of(one.__traceback__)
+        if shown.__cause__ is not None:
+            todo.append((shown.__cause__, one.__cause__))
+        if shown.__context__ is not None:
+            todo.append((shown.__context__, one.__context__))
+        if shown.exceptions is not None:
+            todo += zip(shown.exceptions, one.exceptions, strict=True)
+    return "".join(whole.format())
+
+
+def get_builtin_attribute(error: BaseException, name: str) -> Any:
+    """Return `__traceback__`, `__cause__` or `__context__` as Python stored it, bypassing any override."""
+    return getattr(BaseException, name).__get__(error)
+
+
+def get_group_members(error: BaseException) -> tuple[BaseException, ...]:
+    """Return the members of an exception group, bypassing any override. Other exceptions have none."""
+    descriptor: Any = BaseExceptionGroup.exceptions
+    return descriptor.__get__(error) if issubclass(type(error), BaseExceptionGroup) else ()
+
+
+def format_plain_stack(error: BaseException) -> str:
+    """Return the file, line number and function of each frame, without calling the exception or reading source."""
+    return "Traceback (most recent call last):\n" + "".join(
+        f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}\n'
+        for frame, line in traceback.walk_tb(get_builtin_attribute(error, "__traceback__"))
+    )
+
+
+def _lines_of(first: TracebackType) -> _Lines:
+    codes: list[CodeType] = []
+    places: list[int] = []
+    each: TracebackType | None = first
+    while each is not None:
+        code = each.tb_frame.f_code
+        codes.append(code)
+        places += id(code), each.tb_lasti
+        each = each.tb_next
+    known = _kept.get(key := tuple(places))
+    if known is not None:
+        return known[1]
+    lines = _Lines(["".join(traceback.extract_tb(first).format())])  # type: ignore[list-item]
+    if len(codes) <= LONGEST_KEPT:
+        if len(_kept) >= MOST_KEPT:
+            _kept.clear()
+        _kept[key] = codes, lines  # with the code, or its id may be that of another one later
+    return lines

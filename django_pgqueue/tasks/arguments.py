@@ -1,0 +1,208 @@
+"""Check a call against its task's signature, and build unique keys and limit keys from its arguments.
+
+Both happen during enqueueing, before the job is stored.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from inspect import Parameter
+from typing import Any, NamedTuple
+
+from ..compat import InvalidTask, Task, get_signature
+from ..constants import MAX_LIMIT_KEY, MAX_UNIQUE_KEY
+from ..serialization import storable
+
+_BY_PLACE = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+_BY_NAME = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
+
+# A text in which `{name}` stands for the argument of that name; or a function of the job's arguments, whose None means
+# that this job has no key.
+KeyRule = str | Callable[..., str | None]
+MAX_KEY = min(MAX_UNIQUE_KEY, MAX_LIMIT_KEY)
+_NAMED = re.compile(r"\{(\w+)\}")
+_BRACES = re.compile(r"\{([^{}]*)\}")
+_UNNAMED = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+
+
+class Signature(NamedTuple):
+    """What callers may give.
+
+    `named[n]` is of a call with n arguments by place: the names that it must give, and those that it may.
+    """
+
+    parameters: tuple[Parameter, ...]
+    named: tuple[tuple[frozenset[str], frozenset[str]], ...]
+
+    def fits(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+        """Whether a call surely fits; of a rare shape `misfit` knows more."""
+        if len(args) >= len(self.named):
+            return False
+        needed, allowed = self.named[len(args)]
+        if not kwargs:
+            return not needed
+        names = kwargs.keys()
+        return needed <= names <= allowed
+
+    def misfit(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+        """Say what is wrong with a call, naming the parameter; None if it fits."""
+        kinds = {item.kind for item in self.parameters}
+        places = [item for item in self.parameters if item.kind in _BY_PLACE]
+        if len(args) > len(places) and Parameter.VAR_POSITIONAL not in kinds:
+            names = f" ({', '.join(item.name for item in places)})" if places else ""
+            return f"takes {len(places)} positional arguments{names}, not {len(args)}"
+        given = {item.name for item in places[: len(args)]}
+        rest = set(kwargs)
+        for item in self.parameters:
+            if item.name not in rest:
+                continue
+            if item.kind in _BY_NAME:
+                if item.name in given:
+                    return f"got argument {item.name!r} twice, by its place and by its name"
+                rest.discard(item.name)
+                given.add(item.name)
+            elif item.kind is Parameter.POSITIONAL_ONLY and Parameter.VAR_KEYWORD not in kinds:
+                return f"takes argument {item.name!r} by its place only, not by its name"
+        if rest and Parameter.VAR_KEYWORD not in kinds:  # first, for it may be a missing one, misspelled
+            return f"has no argument {min(rest, key=str)!r}"
+        for item in self.parameters:
+            if _is_needed(item) and item.name not in given:
+                return f"missing argument {item.name!r}"
+        return None
+
+
+def _is_needed(item: Parameter) -> bool:
+    return item.default is item.empty and item.kind in (*_BY_PLACE, *_BY_NAME)
+
+
+@lru_cache(maxsize=4096)
+def signature_of(func: Callable[..., Any], takes_context: bool = False) -> Signature | None:
+    """Return what callers may give `func`, less the context that the worker gives; None if it takes anything.
+
+    So does one whose signature cannot be read, or that a decorator wraps: that one may give it arguments too.
+    """
+    try:
+        parameters = tuple(get_signature(func, follow_wrapped=False).parameters.values())
+    except (TypeError, ValueError):
+        return None
+    if takes_context and parameters and parameters[0].kind in _BY_PLACE:
+        parameters = parameters[1:]
+    if [item.kind for item in parameters] == [Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD]:
+        return None
+    places = [item for item in parameters if item.kind in _BY_PLACE]
+    named = []
+    for count in range(len(places) + 1):
+        left = parameters[count:]  # places come first
+        named.append(
+            (
+                frozenset(item.name for item in left if _is_needed(item)),
+                frozenset(item.name for item in left if item.kind in _BY_NAME),
+            )
+        )
+    return Signature(parameters, tuple(named))
+
+
+def check_call(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    """Refuse a call that the task's function cannot take. Raises TypeError, naming the task and the parameter."""
+    signature = signature_of(task.func, task.takes_context)
+    if signature is None or signature.fits(args, kwargs):
+        return
+    misfit = signature.misfit(args, kwargs)
+    if misfit is not None:
+        raise TypeError(f"{task.name}() {misfit}")
+
+
+def checked(task: Task, calls: Iterable[Any]) -> Iterator[Any]:
+    """Give on the calls of `enqueue_many` as they come. Raises TypeError as `check_call`, naming the call."""
+    if isinstance(calls, str | bytes | Mapping):  # which are iterables too, of letters or keys
+        raise TypeError(
+            f"enqueue_many takes a list of calls, not one {type(calls).__name__}: put that in a list"
+        )
+    for index, call in enumerate(calls):
+        try:
+            check_call(task, *spread(call))
+        except TypeError as error:
+            raise TypeError(f"calls[{index}]: {error}") from None
+        yield call
+
+
+def spread(call: Any) -> tuple[Sequence[Any], Mapping[str, Any]]:
+    """Return the arguments of one call: a tuple of positional ones, a dict of named ones, or a single one."""
+    if isinstance(call, tuple):
+        return call, {}
+    if isinstance(call, dict):
+        return (), call
+    return (call,), {}
+
+
+def key_of(
+    rule: KeyRule, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], *, option: str = "unique_key"
+) -> str | None:
+    """Return the key of one call; None for none. Raises InvalidTask, naming the option, for what can be no key."""
+    if isinstance(rule, str):
+        key: object = rule if "{" not in rule else _filled(rule, task, args, kwargs)
+    else:
+        try:
+            key = rule(*args, **kwargs)
+        except Exception as error:
+            raise InvalidTask(
+                f"The function that is {option} of {task.name} raised {type(error).__name__}: {error}. It is called"
+                " with the job's arguments, and must return a text for any of them, or None for no key."
+            ) from error
+        if key is None:
+            return None
+    return _checked(key, option, task)
+
+
+def check_template(option: str, rule: object, task: Task) -> None:
+    """Refuse a text of `@task` with braces around anything but a parameter. Raises InvalidTask, naming it."""
+    if not isinstance(rule, str):
+        return
+    for name in _BRACES.findall(rule):
+        named = _named_parameters(task)
+        if name in named:
+            continue
+        cure = f"give a function of the job's arguments, as {option}=lambda order_id: f'order-{{order_id}}'"
+        has = f"it has {', '.join(named)}" if named else "it has none that can be told"
+        raise InvalidTask(
+            f"{option}={rule!r}: {{{name}}} is no parameter of {task.name} ({has}). For anything else {cure}."
+        )
+
+
+def _named_parameters(task: Task) -> list[str]:
+    """Return the names of what callers give; none if they cannot be told, since a decorator wraps the function."""
+    signature = signature_of(task.func, task.takes_context)
+    return [] if signature is None else [item.name for item in signature.parameters if _is_named(item)]
+
+
+def _is_named(item: Parameter) -> bool:
+    return item.kind not in _UNNAMED
+
+
+def _filled(rule: str, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """Put the arguments in their places. What no parameter has named stays as it is: it may be anybody's text."""
+    signature = signature_of(task.func, task.takes_context)
+    if signature is None:
+        return rule
+    parameters = [item for item in signature.parameters if _is_named(item)]
+    given = {item.name: item.default for item in parameters if item.default is not item.empty}
+    given |= zip((item.name for item in parameters), args, strict=False)
+    given |= {item.name: kwargs[item.name] for item in parameters if item.name in kwargs}
+    return _NAMED.sub(lambda found: str(given.get(found[1], found[0])), rule)
+
+
+def _checked(key: object, option: str, task: Task) -> str:
+    if not isinstance(key, str):
+        raise InvalidTask(f"{option} of {task.name} must make a str, or None for no key, not {key!r:.100}.")
+    if not key:
+        raise InvalidTask(
+            f"{option} of {task.name} made an empty key: return None where there is to be none."
+        )
+    if len(key) > MAX_KEY or storable(key, MAX_KEY) != key:
+        raise InvalidTask(
+            f"{option} of {task.name} made a key of {len(key)} characters, {key[:60]!r}…: it must be at most {MAX_KEY}"
+            " that PostgreSQL can store. Make it of an id, or of a hash."
+        )
+    return key

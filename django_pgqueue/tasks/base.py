@@ -1,0 +1,605 @@
+"""`PgTask`, the `@task` decorator, and the validation of task options that the backend calls.
+
+Some options given to `using()` apply to a single job. They are stored in its payload and read by the worker.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from datetime import date, datetime, timedelta
+from pickle import PicklingError
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Generic,
+    Literal,
+    ParamSpec,
+    Protocol,
+    SupportsInt,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    overload,
+)
+
+from asgiref.sync import sync_to_async
+from django.utils.module_loading import import_string
+
+from ..compat import (
+    DEFAULT_TASK_BACKEND_ALIAS,
+    DEFAULT_TASK_PRIORITY,
+    DEFAULT_TASK_QUEUE_NAME,
+    InvalidTask,
+    Task,
+    task_backends,
+)
+from ..constants import (
+    EXPIRES,
+    LEASE,
+    MAX_ATTEMPTS,
+    MAX_LIMIT_KEY,
+    MAX_QUEUE_NAME,
+    MAX_TASK_PATH,
+    MAX_UNIQUE_KEY,
+    RUN_AFTER,
+    TIMEOUT,
+    Fencing,
+)
+from ..exceptions import InvalidPayload
+from ..retry import Backoff, RetryPolicy, problem_with
+from ..serialization import encode_headers, merged, readable, storable
+from .arguments import KeyRule, check_call, check_template, checked
+from .limits import Limit, Rate, check_numbers, note_shared
+from .registry import checked_aliases, note_aliases
+from .schedules import Cron, Every, as_schedules, note_declared
+from .workflows import Step
+
+if TYPE_CHECKING:
+    from ..jobs.context import JobContext
+    from ..jobs.results import EnqueuedMany, JobResult
+
+P = ParamSpec("P")
+R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+
+# What those who come from another queue call, and what does it here.
+_SPOKEN_ELSEWHERE = {"delay": "enqueue(…)", "apply_async": "using(run_after=…, queue_name=…).enqueue(…)"}
+
+# What its worker heeds. The others are in the row too, as they came out for this job: here they are as they were given,
+# for its result.
+HEEDED = ("lease", "retry", "timeout")
+CARRIED = (*HEEDED, "expires", "limit", "on_duplicate")
+_BOUNDS = {"lease": LEASE, "timeout": TIMEOUT, "expires": EXPIRES}
+
+# Where functions say they are from that no other process can import: the program that was started, also as
+# multiprocessing spawns it, and what is typed into a shell.
+_HERE_ONLY = (
+    "__main__",
+    "__mp_main__",
+    "__console__",
+    "builtins",
+    "django.core.management.commands.shell",
+    None,
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PgTask(Task, Generic[P, R_co]):
+    """A task of `django.tasks` with the options of this queue; None means the backend's option.
+
+    `P` are the parameters that callers give, `R_co` is what the function returns. `max_attempts` counts all starts, the
+    first included. `no_retry` names exceptions that end the job at once. `lease`, `timeout` and `run_in` are durations;
+    `run_in` is what `using(run_after=timedelta)` sets and is added to the database's clock. While a job with the same
+    `unique_key` is scheduled, ready or running, enqueueing again returns that job. `carried` names the options that
+    `using` gave, which hold for the task's next jobs wherever they run. Jobs under one of the `aliases`, the former
+    paths of a renamed task, run it too.
+    """
+
+    max_attempts: int | None = None
+    retry: RetryPolicy | None = field(default=None, hash=False)  # it may be a dict
+    no_retry: tuple[type[BaseException], ...] = ()
+    timeout: timedelta | None = None
+    lease: timedelta | None = None
+    fencing: str | None = None
+    transactional: bool = False
+    unique_key: KeyRule | None = None
+    unique_until: Literal["end", "start"] = "end"
+    on_duplicate: Literal["existing", "replace"] = "existing"
+    limit: KeyRule | Limit | None = None
+    concurrency: int | None = None
+    rate: Rate | None = None
+    expires: timedelta | None = None
+    headers: Mapping[str, Any] | None = field(default=None, hash=False, repr=False)  # a log may show the task
+    run_in: timedelta | None = None
+    aliases: tuple[str, ...] = ()
+    schedule: tuple[Cron | Every, ...] = ()
+    carried: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        Task.__post_init__(self)
+        if self.run_in is not None and not self.get_backend().supports_defer:
+            raise InvalidTask("Backend does not support run_after.")
+
+    def __reduce__(self) -> Any:
+        """Pickle what differs from the task at this path, whose own options may be functions without a name."""
+        declared = import_string(self.module_path)
+        if not isinstance(declared, PgTask):
+            raise PicklingError(
+                f"{self.module_path} is no task: only one that stands at its path can be pickled"
+            )
+        items = ((item.name, getattr(self, item.name)) for item in fields(self) if item.name != "func")
+        return _unpickled, (
+            self.module_path,
+            {name: value for name, value in items if value != getattr(declared, name)},
+        )
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether its jobs have only what every job has."""
+        return self.headers is None and self.is_plain_but_for_headers
+
+    @property
+    def is_plain_but_for_headers(self) -> bool:
+        """Whether its jobs may have headers, which all that are enqueued together share, and nothing else."""
+        return (
+            self.unique_key is None
+            and self.limit is None
+            and self.concurrency is None
+            and self.rate is None
+            and self.expires is None
+        )
+
+    def using(
+        self,
+        *,
+        priority: int | None = None,
+        queue_name: str | None = None,
+        run_after: datetime | timedelta | None = None,
+        backend: str | None = None,
+        max_attempts: int | None = None,
+        unique_key: KeyRule | None = None,
+        unique_until: Literal["end", "start"] | None = None,
+        on_duplicate: Literal["existing", "replace"] | None = None,
+        limit: KeyRule | Limit | None = None,
+        expires: timedelta | None = None,
+        headers: Mapping[str, Any] | None = None,
+        timeout: timedelta | None = None,
+        lease: timedelta | None = None,
+        retry: Backoff | None = None,
+    ) -> PgTask[P, R_co]:
+        """Return a copy with other defaults; `run_after` is an aware datetime or a timedelta from now.
+
+        `timeout`, `lease` and `retry` travel with the job. `headers` are added to those that the task has. Raises
+        InvalidTask if a value is out of its domain.
+        """
+        given = {
+            "priority": priority,
+            "queue_name": queue_name,
+            "backend": backend,
+            "max_attempts": max_attempts,
+            "unique_key": unique_key,
+            "unique_until": unique_until,
+            "on_duplicate": on_duplicate,
+            "limit": limit,
+            "expires": expires,
+            "headers": merged(self.headers, headers),
+            "timeout": timeout,
+            "lease": lease,
+            "retry": retry,
+        }
+        changes: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
+        if isinstance(run_after, timedelta):
+            changes.update(run_in=run_after, run_after=None)
+        elif run_after is not None:
+            changes.update(run_after=run_after, run_in=None)
+        changes["carried"] = tuple(name for name in CARRIED if name in changes or name in self.carried)
+        return replace(self, **changes)
+
+    def s(self, *args: P.args, **kwargs: P.kwargs) -> Step:
+        """Return this call as a step of a flow: see `chain` and `group`. Raises TypeError as `enqueue` does."""
+        return Step(self, args, kwargs)
+
+    def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> JobResult[R_co]:
+        """Enqueue a job for this call in the caller's transaction.
+
+        Raises TypeError, naming the parameter, for a call that the function cannot take, and InvalidPayload for an
+        argument that JSON cannot hold.
+        """
+        check_call(self, args, kwargs)
+        backend: Any = self.get_backend()
+        result: JobResult[R_co] = backend.enqueue(self, args, kwargs)
+        return result
+
+    async def aenqueue(self, *args: P.args, **kwargs: P.kwargs) -> JobResult[R_co]:
+        """Do as `enqueue`, on the thread that holds the caller's transaction."""
+        check_call(self, args, kwargs)
+        backend: Any = self.get_backend()
+        result: JobResult[R_co] = await backend.aenqueue(self, args, kwargs)
+        return result
+
+    def enqueue_many(self, calls: Iterable[Any]) -> EnqueuedMany[R_co]:
+        """Enqueue a job for each call: a tuple of positional arguments, a dict of keyword ones, or one argument.
+
+        One round trip per few thousand jobs, all or nothing, in the caller's transaction. Raises TypeError and
+        InvalidPayload as `enqueue` does, naming the call. Where a unique key is held stands the result of its holder.
+        """
+        backend: Any = self.get_backend()
+        results: EnqueuedMany[R_co] = backend.enqueue_many(self, checked(self, calls))
+        return results
+
+    async def aenqueue_many(self, calls: Iterable[Any]) -> EnqueuedMany[R_co]:
+        """Do as `enqueue_many`, on the thread that holds the caller's transaction."""
+        return await sync_to_async(self.enqueue_many, thread_sensitive=True)(calls)
+
+    if TYPE_CHECKING:  # Django's, with the types of the function
+
+        def call(self, *args: Any, **kwargs: Any) -> R_co: ...
+        async def acall(self, *args: Any, **kwargs: Any) -> R_co: ...
+        def get_result(self, result_id: str) -> JobResult[R_co]: ...
+        async def aget_result(self, result_id: str) -> JobResult[R_co]: ...
+
+    else:  # unseen by type checkers, which would take every name for one of the task's
+
+        def __getattr__(self, name):
+            if name in _SPOKEN_ELSEWHERE:
+                raise AttributeError(f"a task has no {name}(): call {self.name}.{_SPOKEN_ELSEWHERE[name]}")
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+
+
+def _unpickled(path: str, changes: dict[str, Any]) -> PgTask[..., Any]:
+    declared: PgTask[..., Any] = import_string(path)
+    return replace(declared, **changes)
+
+
+_OWN_OPTIONS = (
+    frozenset(item.name for item in fields(PgTask))
+    - {item.name for item in fields(Task)}
+    - {"carried", "headers"}
+)
+
+
+@overload
+def task(function: Callable[P, Coroutine[Any, Any, R]], /) -> PgTask[P, R]: ...
+
+
+@overload
+def task(function: Callable[P, R], /) -> PgTask[P, R]: ...
+
+
+@overload
+def task(*, takes_context: Literal[True], **options: Unpack[TaskOptions]) -> ContextDecorator: ...
+
+
+@overload
+def task(*, takes_context: Literal[False] = ..., **options: Unpack[TaskOptions]) -> Decorator: ...
+
+
+def task(
+    function: Callable[..., Any] | None = None,
+    /,
+    *,
+    priority: int = DEFAULT_TASK_PRIORITY,
+    queue_name: str = DEFAULT_TASK_QUEUE_NAME,
+    backend: str = DEFAULT_TASK_BACKEND_ALIAS,
+    takes_context: bool = False,
+    **options: Any,
+) -> Any:
+    """Make a task of a module-level function, as `django.tasks.task` does, with this queue's options typed.
+
+    Under a backend that has no task class of its own (Django's ImmediateBackend or DummyBackend in tests) the
+    options are kept, so that the same code runs, and have no effect; one with another class gets none of them.
+    Raises TypeError for an option that nobody knows and InvalidTask for a value out of its domain.
+    """
+    unknown = sorted(options.keys() - _OWN_OPTIONS)
+    if unknown:
+        known = ", ".join(sorted({*TaskOptions.__annotations__, "takes_context"}))
+        raise TypeError(f"@task has no option {', '.join(unknown)}; it has {known}")
+
+    if "aliases" in options:
+        options["aliases"] = checked_aliases(options["aliases"])
+    if "schedule" in options:
+        options["schedule"] = as_schedules(options["schedule"])
+
+    def wrap(function: Callable[..., Any]) -> Any:
+        task_class = task_backends[backend].task_class
+        if task_class is Task:
+            task_class = PgTask
+        own = options if issubclass(task_class, PgTask) else {}
+        made = task_class(
+            func=function,
+            priority=priority,
+            queue_name=queue_name,
+            backend=backend,
+            takes_context=takes_context,
+            run_after=None,  # has no default in Django 6.0
+            **own,
+        )
+        if options.get("aliases"):
+            note_aliases(made.module_path, options["aliases"])
+        if isinstance(made, PgTask):
+            _check_declared(made)
+        return made
+
+    return wrap(function) if function is not None else wrap
+
+
+def _check_declared(made: PgTask[..., Any]) -> None:
+    """Check what holds for `@task` alone: a text given to `using` may be anybody's, with any braces."""
+    limit = made.limit
+    check_template("unique_key", made.unique_key, made)
+    check_template("limit", limit.key if isinstance(limit, Limit) else limit, made)
+    if isinstance(limit, Limit) and not (made.concurrency is None and made.rate is None):
+        raise InvalidTask(
+            f"{made.name} has a Limit, whose rule all its tasks share: give concurrency and rate there, not to @task."
+        )
+    note_shared(made.module_path, limit)
+    note_declared(made, made.schedule)
+
+
+class TaskOptions(TypedDict, total=False):
+    """What `@task` takes, but for `takes_context`."""
+
+    #: From -100 to 100; higher runs first.
+    priority: int
+    #: The queue of its jobs.
+    queue_name: str
+    #: Alias in `TASKS`.
+    backend: str
+    #: All runs of a job, the first included; else `MAX_ATTEMPTS`.
+    max_attempts: int | None
+    #: Wait before the next attempt, like `BACKOFF`; a dict: by exception.
+    retry: RetryPolicy | None
+    #: Exceptions that fail the job at once.
+    no_retry: tuple[type[BaseException], ...]
+    #: How long one run may take; else `TIMEOUT`.
+    timeout: timedelta | None
+    #: How long a claim of its jobs holds without a renewal; else the worker's.
+    lease: timedelta | None
+    #: `"token"` or `"strict"`; else `FENCING`.
+    fencing: str | None
+    #: The whole body and the completion are one transaction.
+    transactional: bool
+    #: Former paths of a task that was renamed or moved: their jobs run it too.
+    aliases: Sequence[str]
+    #: What its jobs are limited by: a template or function of the arguments, or a `Limit` shared with other tasks.
+    limit: KeyRule | Limit | None
+    #: How many jobs of one limit key are in hand at once, over all workers.
+    concurrency: int | None
+    #: How many jobs of one limit key start per time, over all workers.
+    rate: Rate | None
+    #: One live job for each key: a template or function of the arguments.
+    unique_key: KeyRule | None
+    #: Until when a job holds its unique key.
+    unique_until: Literal["end", "start"]
+    #: What an enqueue gets while its key is taken: the job that is there, or that one with the new arguments.
+    on_duplicate: Literal["existing", "replace"]
+    #: A job that has not begun by then is cancelled.
+    expires: timedelta | None
+    #: When it starts by itself.
+    schedule: Cron | Every | Sequence[Cron | Every] | None
+
+
+class Decorator(Protocol):
+    """Makes a task of a function."""
+
+    @overload
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> PgTask[P, R]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> PgTask[P, R]: ...
+
+
+class ContextDecorator(Protocol):
+    """Makes a task of a function whose first argument is the context."""
+
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[JobContext, P], Coroutine[Any, Any, R]], /
+    ) -> PgTask[P, R]: ...
+    @overload
+    def __call__(self, function: Callable[Concatenate[JobContext, P], R], /) -> PgTask[P, R]: ...
+
+
+def to_carry(task: Any) -> dict[str, Any] | None:
+    """Return the options that the task's job carries, as JSON holds them; None if it has those of `@task`.
+
+    A limit whose key is a function is left out.
+    """
+    names: tuple[str, ...] = getattr(task, "carried", ())
+    written = {name: _written(getattr(task, name)) for name in names}
+    return {name: value for name, value in written.items() if value is not None} or None
+
+
+def has_carried(payload: str) -> bool:
+    """Whether the JSON text of a payload may have such changes: not, for almost every job."""
+    return '"using"' in payload
+
+
+def carried_by(payload: str) -> dict[str, Any]:
+    """Return the changes to a task that the JSON text of a payload has for its worker: none for almost every job."""
+    return carried_in(readable(payload), HEEDED) if has_carried(payload) else {}
+
+
+def carried_in(payload: object, names: Sequence[str] = CARRIED) -> dict[str, Any]:
+    """Return the changes to a task that a decoded payload carries, of those named.
+
+    What this version cannot read, because a newer one or plain SQL wrote it, is left out.
+    """
+    using = payload.get("using") if isinstance(payload, dict) else None
+    if not isinstance(using, dict):
+        return {}
+    read = {name: _read(name, using[name]) for name in names if name in using}
+    known = {name: value for name, value in read.items() if value is not None}
+    return {**known, "carried": tuple(known)} if known else {}
+
+
+def _written(value: object) -> Any:
+    match value:
+        case str():
+            return value
+        case timedelta():
+            return value.total_seconds()
+        case Backoff():
+            times = {"base": value.base.total_seconds(), "cap": value.cap.total_seconds()}
+            return {**times, "factor": value.factor, "jitter": value.jitter}
+        case Limit(key=str(key), concurrency=concurrency, rate=rate):
+            spread = rate and [rate.count, rate.per.total_seconds(), rate.burst]
+            return {"key": key, "concurrency": concurrency, "rate": spread}
+    return None
+
+
+def _read(name: str, value: Any) -> Any:
+    """Return the option, None for what is none."""
+    try:
+        if name in _BOUNDS:
+            length = timedelta(seconds=value)
+            return length if _BOUNDS[name].holds(length) else None
+        if name == "retry":
+            times = {key: timedelta(seconds=value[key]) for key in ("base", "cap")}
+            return Backoff(**times, factor=value["factor"], jitter=value["jitter"])
+        if name == "on_duplicate":
+            return value if value in ("existing", "replace") else None
+        return value if isinstance(value, str) else _read_limit(**value)
+    except (KeyError, TypeError, ValueError, OverflowError):
+        return None
+
+
+def _read_limit(key: str, concurrency: int | None, rate: list[Any] | None) -> Limit:
+    if rate is None:
+        return Limit(key, concurrency)
+    count, seconds, burst = rate
+    return Limit(key, concurrency, Rate(count, timedelta(seconds=seconds), burst))
+
+
+def check_task(task: Task) -> None:
+    """Refuse a task that the queue cannot run. Raises InvalidTask, naming the option and its value."""
+    _check_priority(task.priority)
+    _check_run_after(task.run_after)
+    _check_length("queue_name", task.queue_name, MAX_QUEUE_NAME)
+    if isinstance(task, PgTask):
+        _check_own_options(task)
+
+
+def check_path(task: Task) -> None:
+    """Refuse a task that no worker could import, or whose path does not fit its column. Raises InvalidTask."""
+    if task.func.__module__ in _HERE_ONLY:
+        raise InvalidTask(
+            f"The task {task.name} is defined in the program that was started, or in a shell ({task.func.__module__}),"
+            " where no worker can import it. Move it to a module, such as the tasks.py of an app, and import it."
+        )
+    _check_length("the task's path", task.module_path, MAX_TASK_PATH)
+
+
+def _check_priority(value: object) -> None:
+    """Refuse what is no number: `django.tasks` compares it, and judges numbers itself."""
+    if type(value) is int:  # a protocol takes microseconds to ask for, and each enqueue comes this way
+        return
+    if isinstance(value, str) or not isinstance(value, SupportsInt) or value != value:
+        raise InvalidTask(f"priority must be a whole number, not {value!r}.")
+
+
+def _check_run_after(value: object) -> None:
+    if value is None:
+        return
+    if not isinstance(value, datetime):
+        cure = (
+            " (a day is not an instant: give the time and the time zone)" if isinstance(value, date) else ""
+        )
+        raise InvalidTask(f"run_after must be an aware datetime or a timedelta, not {value!r}{cure}.")
+
+
+def _check_length(name: str, value: object, limit: int) -> None:
+    if not isinstance(value, str) or not value:
+        raise InvalidTask(f"{name} must be a non-empty string, not {value!r}.")
+    if len(value) > limit or storable(value, limit) != value:
+        raise InvalidTask(f"{name} must be at most {limit} storable characters, not {value[:60]!r}….")
+
+
+def _check_own_options(task: PgTask[..., Any]) -> None:
+    attempts = task.max_attempts
+    if attempts is not None and (
+        isinstance(attempts, bool) or not isinstance(attempts, int) or not MAX_ATTEMPTS.holds(attempts)
+    ):
+        raise InvalidTask(f"max_attempts must be between 1 and {MAX_ATTEMPTS.most}, not {attempts!r}.")
+    if not (task.lease is task.timeout is task.expires is task.run_in is None):
+        _check_durations(task)
+    if task.no_retry != () and not (
+        isinstance(task.no_retry, tuple) and all(_is_exception_class(item) for item in task.no_retry)
+    ):
+        raise InvalidTask(f"no_retry must be a tuple of exception classes, not {task.no_retry!r}.")
+    if task.fencing is not None and task.fencing not in Fencing.values:
+        raise InvalidTask(f"fencing must be one of {', '.join(Fencing.values)}, not {task.fencing!r}.")
+    if task.unique_until not in ("end", "start"):
+        raise InvalidTask(f"unique_until must be end or start, not {task.unique_until!r:.100}.")
+    if task.on_duplicate not in ("existing", "replace"):
+        raise InvalidTask(f"on_duplicate must be existing or replace, not {task.on_duplicate!r:.100}.")
+    if not task.is_plain:
+        _check_policies(task)
+    if "retry" in task.carried and type(task.retry) is not Backoff:
+        raise InvalidTask(
+            f"using(retry=…) takes a Backoff, which a job can carry, not {task.retry!r}:"
+            " give anything else to @task(retry=…)."
+        )
+    if task.retry is not None and (problem := problem_with(task.retry)) is not None:
+        raise InvalidTask(f"retry {problem}.")
+
+
+def _check_durations(task: PgTask[..., Any]) -> None:
+    for name, value, bound in (
+        ("lease", task.lease, LEASE),
+        ("timeout", task.timeout, TIMEOUT),
+        ("expires", task.expires, EXPIRES),
+        ("run_after", task.run_in, RUN_AFTER),
+    ):
+        if value is None:
+            continue
+        if not isinstance(value, timedelta) or value > bound.most:
+            raise InvalidTask(f"{name} must be a timedelta of at most {bound.most.days} days, not {value!r}.")
+        if name != "run_after" and value < bound.least:
+            raise InvalidTask(
+                f"{name} must be at least {bound.least.total_seconds():g} seconds, not {value!r}."
+            )
+
+
+def _check_policies(task: PgTask[..., Any]) -> None:
+    """Check what only some tasks have: the others are not to pay for it at each enqueue."""
+    if task.unique_key is not None and not callable(task.unique_key):
+        _check_length("unique_key", task.unique_key, MAX_UNIQUE_KEY)
+    _check_limit(task)
+    if task.expires is not None and task.run_in is not None and task.run_in >= task.expires:
+        raise InvalidTask(
+            f"expires ({task.expires}, from the enqueue on) must be longer than run_after ({task.run_in}): the job"
+            " could never begin."
+        )
+    if task.headers is not None:
+        try:
+            encode_headers(task.headers)
+        except InvalidPayload as error:
+            raise InvalidTask(f"{error}.") from None
+
+
+def _check_limit(task: PgTask[..., Any]) -> None:
+    """Check what is not in a Limit, which has checked itself."""
+    try:
+        check_numbers(task.concurrency, task.rate)
+    except (TypeError, ValueError) as error:
+        raise InvalidTask(f"{error}.") from None
+    if task.limit is None or isinstance(task.limit, Limit):
+        return
+    if not callable(task.limit):
+        if not isinstance(task.limit, str):
+            raise InvalidTask(
+                f"limit must be a string, a function of the arguments or a Limit, not {task.limit!r}:"
+                " a task has one limit."
+            )
+        _check_length("limit", task.limit, MAX_LIMIT_KEY)
+    if task.concurrency is None and task.rate is None:
+        raise InvalidTask(
+            f"limit={task.limit!r:.100} limits nothing: give @task concurrency=… or rate=Rate(…) beside it, or a"
+            " Limit that has them."
+        )
+
+
+def _is_exception_class(value: object) -> bool:
+    return isinstance(value, type) and issubclass(value, BaseException)

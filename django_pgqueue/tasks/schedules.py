@@ -1,0 +1,330 @@
+"""`Cron` and `Every`, which declare periodic tasks, and the parsing of their rules.
+
+`policies.schedules` uses the parsed rules to find each occurrence and enqueue its job.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Iterator, Mapping
+from dataclasses import KW_ONLY, dataclass, field
+from datetime import UTC, datetime, timedelta
+from itertools import takewhile
+from typing import Any, Literal
+from zoneinfo import ZoneInfo
+
+from cronsim import CronSim, CronSimError
+from django.utils.timezone import get_default_timezone
+
+from ..compat import InvalidTask, Task
+from ..constants import INTERVAL, MAX_RULE, MAX_SCHEDULE_NAME, CatchUp, Overlap
+from ..serialization import plain_arguments, storable
+from .arguments import check_call
+
+__all__ = [
+    "Cron",
+    "Declaration",
+    "Every",
+    "Rule",
+    "as_schedules",
+    "declared",
+    "note_declared",
+    "parse",
+    "sharing_names",
+]
+
+_DAY = timedelta(days=1)
+_SECOND = timedelta(seconds=1)
+_UNITS = {"day": _DAY, "hour": 3600 * _SECOND, "minute": 60 * _SECOND, "second": _SECOND}
+_INTERVAL = re.compile(r"every (?:([0-9]{1,9}) )?(second|minute|hour|day)s?", re.IGNORECASE)
+_WRITE = (
+    "Write minute, hour, day, month and weekday, as '0 3 * * *'; or an interval, as 'every 15 minutes' or"
+    " 'every 10 seconds'."
+)
+# What cronsim calls the fields, and what may stand there.
+_FIELDS = {
+    "minute": "the minute must be 0 to 59",
+    "hour": "the hour must be 0 to 23",
+    "day-of-month": "the day must be 1 to 31, and one that its month has",
+    "month": "the month must be 1 to 12, or JAN to DEC",
+    "day-of-week": "the weekday must be 0 to 7, or SUN to SAT",
+}
+# A rule without a slot from here on has none. It is no clock's time: a rule is right or wrong whenever it is asked.
+_START = datetime(2026, 1, 1, tzinfo=UTC)
+_YEARS = 50  # as far as cronsim looks: even a 29 February on one weekday comes every 40 years
+
+
+@dataclass(frozen=True, slots=True)
+class Cron:
+    """A schedule by cron's five fields, on the clocks of `tz`; empty is the project's TIME_ZONE.
+
+    `catch_up` says which of the slots that passed while no worker ran get a job, `overlap` whether a slot gets one
+    while the job before has not ended. `name` is by default the task's path; the jobs are called with `kwargs`.
+    """
+
+    rule: str
+    _: KW_ONLY
+    tz: str = ""
+    catch_up: Literal["none", "one", "all"] = "one"
+    overlap: Literal["allow", "skip"] = "allow"
+    name: str = ""
+    kwargs: Mapping[str, Any] = field(default_factory=dict, hash=False, repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Every:
+    """A schedule by an interval of whole seconds, at least one; the rest is as `Cron` has it."""
+
+    interval: timedelta
+    _: KW_ONLY
+    catch_up: Literal["none", "one", "all"] = "one"
+    overlap: Literal["allow", "skip"] = "allow"
+    name: str = ""
+    kwargs: Mapping[str, Any] = field(default_factory=dict, hash=False, repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Declaration:
+    """A schedule as the code has it: `task` is the path, `rule` and `time_zone` are what `parse` takes."""
+
+    name: str
+    task: str
+    rule: str
+    time_zone: str
+    kwargs: dict[str, Any] = field(hash=False, repr=False)
+    catch_up: str
+    overlap: str
+
+
+# The schedules of each task that has some, by its path.
+_DECLARED: dict[str, tuple[Declaration, ...]] = {}
+
+
+def as_schedules(given: object) -> tuple[Cron | Every, ...]:
+    """Return what `@task(schedule=…)` was given as a tuple. Raises InvalidTask for what is neither Cron nor Every."""
+    schedules = tuple(given) if isinstance(given, list | tuple) else () if given is None else (given,)
+    for each in schedules:
+        if not isinstance(each, Cron | Every):
+            raise InvalidTask(
+                f"schedule must be a Cron or an Every, or a list of them, not {each!r:.100}: write"
+                " Cron('0 3 * * *') or Every(timedelta(minutes=15))."
+            )
+    return schedules
+
+
+def note_declared(task: Task, schedules: tuple[Cron | Every, ...]) -> None:
+    """Remember the schedules of a task, in place of those that it had. Raises InvalidTask for one that cannot be."""
+    made: dict[str, Declaration] = {}
+    for each in schedules:
+        declaration = _declaration(task, each)
+        if declaration.name in made:
+            raise InvalidTask(
+                f"{task.name} has two schedules with the name {declaration.name!r}: give each a name of its own, as"
+                " name='nightly'."
+            )
+        made[declaration.name] = declaration
+    _DECLARED.pop(task.module_path, None)
+    if made:
+        _DECLARED[task.module_path] = tuple(made.values())
+
+
+def _declaration(task: Task, schedule: Cron | Every) -> Declaration:
+    name = task.module_path if schedule.name == "" else schedule.name
+    if not isinstance(name, str) or len(name) > MAX_SCHEDULE_NAME or storable(name, len(name)) != name:
+        raise InvalidTask(
+            f"The name of a schedule of {task.name} must be at most {MAX_SCHEDULE_NAME} storable characters, not"
+            f" {name!r:.100}: give it a shorter one, as name='nightly'."
+        )
+    for option, value, words in (
+        ("catch_up", schedule.catch_up, CatchUp.values),
+        ("overlap", schedule.overlap, Overlap.values),
+    ):
+        if value not in words:
+            raise InvalidTask(
+                f"{option} of the schedule {name} must be one of {', '.join(words)}, not {value!r:.100}."
+            )
+    try:
+        rule, time_zone = _rule_of(schedule)
+        if not isinstance(schedule.kwargs, Mapping):
+            raise TypeError(f"kwargs must be a dict, not {schedule.kwargs!r:.100}")
+        check_call(task, (), schedule.kwargs)
+        _args, kwargs = plain_arguments((), schedule.kwargs)
+    except (TypeError, ValueError) as error:
+        raise InvalidTask(f"The schedule {name} cannot be: {str(error).rstrip('.')}.") from None
+    return Declaration(name, task.module_path, rule, time_zone, kwargs, schedule.catch_up, schedule.overlap)
+
+
+def _rule_of(schedule: Cron | Every) -> tuple[str, str]:
+    """Return the text and the time zone that `parse` takes. Raises ValueError as it does."""
+    if isinstance(schedule, Cron):
+        return parse(schedule.rule, schedule.tz).text, schedule.tz
+    interval = schedule.interval
+    if not isinstance(interval, timedelta) or interval % timedelta(seconds=1):
+        raise ValueError(
+            f"Every takes a timedelta of whole seconds, as timedelta(minutes=15), not {interval!r}."
+        )
+    return parse(in_words(interval)).text, ""
+
+
+def sharing_names() -> Iterator[tuple[str, str, str]]:
+    """Give each name that schedules of two tasks have, after both paths: first the one that `declared` keeps."""
+    kept = declared()
+    for path, declarations in sorted(_DECLARED.items()):
+        for each in declarations:
+            if kept[each.name].task != path:
+                yield kept[each.name].task, path, each.name
+
+
+def declared() -> dict[str, Declaration]:
+    """Return the schedules that the tasks of all imported modules declare, by name."""
+    found: dict[str, Declaration] = {}
+    for _path, declarations in sorted(_DECLARED.items()):
+        for each in declarations:
+            found.setdefault(each.name, each)
+    return found
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """When a schedule is due: by cron's fields on the clocks of `zone`, or by an interval of real time."""
+
+    text: str
+    zone: ZoneInfo
+    interval: timedelta | None = None
+
+    @property
+    def words(self) -> str:
+        """The rule for people, as "at 03:00 every day, Europe/Berlin time"."""
+        if self.interval is not None:
+            return self.text
+        words = CronSim(self.text, _START).explain()
+        return f"{words[0].lower()}{words[1:]}, {self.zone} time"
+
+    def after(self, moment: datetime) -> datetime:
+        """Return the first slot later than an aware `moment`, in UTC; of an interval, the moment that much later.
+
+        Raises ValueError for a naive moment, and if there is no slot before the years of datetime end.
+        """
+        if moment.utcoffset() is None:
+            raise ValueError(
+                f"a slot is looked for after an aware datetime, not {moment!r}: give it a tzinfo"
+            )
+        try:
+            start = moment.astimezone(UTC)
+            if self.interval is not None:
+                return start + self.interval
+            slot = self._at_fixed_times(start) if self._has_fixed_times else self._by_the_clocks(start)
+        except (OverflowError, ValueError):  # of datetime, at either end of its years
+            slot = None
+        if slot is None:
+            raise ValueError(f"{self.text!r} has no slot after {moment}")
+        return slot
+
+    def slots(self, moment: datetime) -> Iterator[datetime]:
+        """Give the slots after an aware `moment`, ever later and without end. Raises ValueError as `after` does."""
+        while True:
+            moment = self.after(moment)
+            yield moment
+
+    @property
+    def _has_fixed_times(self) -> bool:
+        """Whether neither minute nor hour begins with a star: then, as Debian's cron has it, no shift drops a slot."""
+        return not any(part.startswith("*") for part in self.text.split()[:2])
+
+    def _at_fixed_times(self, start: datetime) -> datetime | None:
+        """Return the next slot where one in a skipped hour comes right after it, and one in a repeated hour once."""
+        for local in CronSim(self.text, start.astimezone(self.zone)):
+            slot = local.astimezone(UTC)
+            if slot > start:  # asked from inside the second pass of an hour, cronsim begins with the first
+                return slot
+        return None
+
+    def _by_the_clocks(self, start: datetime) -> datetime | None:
+        """Return the next instant at which the clocks show what the rule says.
+
+        cronsim hears of one offset at a time: it moves by whole hours, and loses slots where clocks are shifted by 30
+        minutes.
+        """
+        since, offset = start, self._offset(start)
+        while since.year < start.year + _YEARS:
+            local = next(CronSim(self.text, (since + offset).replace(tzinfo=None)), None)
+            if local is None:
+                break
+            slot = local.replace(tzinfo=UTC) - offset
+            if slot - since > 2 * _DAY:  # the clocks may have been shifted there and back
+                since = slot - _DAY
+                offset = self._offset(since)
+            elif self._offset(slot) == offset:
+                return slot
+            elif self._offset(since) == offset:  # they are shifted before this slot
+                offset = self._offset(slot)
+            else:  # they are not yet shifted
+                since = slot
+        return None
+
+    def _offset(self, moment: datetime) -> timedelta:
+        return moment.astimezone(self.zone).utcoffset() or timedelta()
+
+
+def parse(rule: str, time_zone: str = "") -> Rule:
+    """Return the rule that a text such as "0 3 * * *" or "every 15 minutes" means.
+
+    Raises ValueError, in a sentence for people, for a text that is no rule, a rule that never occurs, and a time zone
+    that nobody knows.
+    """
+    zone = _zone(time_zone)
+    text = " ".join(rule.split()) if isinstance(rule, str) else ""
+    if found := _INTERVAL.fullmatch(text):
+        interval = int(found[1] or 1) * _UNITS[found[2].lower()]
+        if not INTERVAL.holds(interval):
+            raise ValueError(f"{rule!r}: an interval must be 1 second to {INTERVAL.most.days} days.")
+        return Rule(in_words(interval), zone, interval)
+    if len(text) > MAX_RULE or len(text.split()) != 5:
+        raise ValueError(f"{rule!r:.100} is no rule of a schedule. {_WRITE}")
+    made = Rule(text, zone)
+    try:
+        CronSim(text, _START)
+    except CronSimError as error:
+        raise ValueError(f"{rule!r}: {_FIELDS[str(error).removeprefix('Bad ')]}.") from None
+    try:
+        made.after(_START)
+    except ValueError:
+        raise ValueError(f"{rule!r} never occurs: no day fits its day, month and weekday.") from None
+    return made
+
+
+def _zone(name: str) -> ZoneInfo:
+    if name == "":
+        return get_default_timezone()
+    try:
+        return ZoneInfo(name)
+    except (KeyError, ValueError, TypeError, OSError):  # OSError: of a folder, such as Europe
+        raise ValueError(
+            f"{name!r:.100} is no time zone that is known here. Write it as 'Europe/Berlin'."
+        ) from None
+
+
+def in_words(interval: timedelta) -> str:
+    """Return an interval of whole seconds as `parse` takes it, in the largest unit that it is a multiple of."""
+    unit = next(name for name, length in _UNITS.items() if not interval % length)
+    count = interval // _UNITS[unit]
+    return f"every {unit}" if count == 1 else f"every {count} {unit}s"
+
+
+def last_slots(rule: Rule, first: datetime, now: datetime, most: int) -> list[datetime]:
+    """Return the slots from `first`, which is one, to `now`, in UTC; of more than `most` the last.
+
+    Its work is bounded however long ago the first one was.
+    """
+    if rule.interval is not None:
+        count = (now - first) // rule.interval + 1
+        return [first + number * rule.interval for number in range(max(count - most, 0), count)]
+    length = timedelta(hours=1)
+    while True:
+        start = max(first - _SECOND, now - length)
+        found = deque(takewhile(lambda slot: slot <= now, rule.slots(start)), maxlen=most)
+        if len(found) == most or start < first:
+            return [*found]
+        # As long as those that were found say; the rule may be due more often there.
+        length *= min(1.2 * most / len(found), 32) if found else 4

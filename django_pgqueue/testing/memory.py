@@ -1,0 +1,459 @@
+"""The in-memory jobs and results of `ImmediateBackend`.
+
+Jobs run one after another on the thread that enqueued them. Their attributes match the columns of the job
+table.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import threading
+from collections import OrderedDict, deque
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from copy import deepcopy
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from itertools import count
+from typing import Any, NamedTuple
+
+from django.db import connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.utils import timezone
+
+from .. import signals
+from ..compat import TaskResultDoesNotExist, task_finished
+from ..conf import Options
+from ..constants import KEPT_CLAIMS, LIVE_STATES, Action, State, Verdict, as_id
+from ..jobs import reporting
+from ..jobs.enqueue import Enqueued, Request
+from ..jobs.finish import Accepted
+from ..jobs.lease import Holding, Lease, Trust, microseconds
+from ..jobs.outcomes import Ending, Settled, Spent
+from ..jobs.progress import column
+from ..jobs.results import JobResult, Watch, result_of, sender_of
+from ..jobs.store import RowLock, Rows, get_transaction_id
+from ..log import about, logger
+from ..operations.base import GONE, Reply, changed, wrong_state
+from ..serialization import ErrorText
+from ..worker.executor import Execution
+from .transactions import unready_rows
+from .worker import run, tell
+
+# A job that waits for something else, by `Snooze`, would wait for ever: nothing happens between its attempts.
+MOST_GIVEN_BACK = 100
+
+_here = threading.local()
+
+WORKER = "immediate"
+# Of a long run of tests the newest are kept, for `get_result`.
+MOST_KEPT = 10_000
+
+_LONG = timedelta(days=36500)
+
+
+class Line:
+    """What comes of one `enqueue`: its job, whatever that one enqueues, and so on."""
+
+    def __init__(self) -> None:
+        self._waiting: deque[MemoryJob] = deque()
+        self._live: list[MemoryJob] = []
+        self._uncommitted: list[MemoryJob] = []
+        self._running: MemoryJob | None = None
+
+    def insert(self, request: Request, *, options: Options, using: str) -> Enqueued:
+        """Let a new job have its turn, once the block of the running job that enqueues it is committed.
+
+        A live one with the same unique key stands for it: the running one, or another that waits here.
+        """
+        is_inside = self._running is not None and connections[using].in_atomic_block
+        if not is_inside:
+            self._forget_uncommitted()
+        holder = self._holder(request)
+        if holder is not None:
+            if request.replaces and holder.state != State.RUNNING:
+                holder.become(request)
+            return Enqueued(
+                job_id=holder.job_id, state=holder.state, enqueued_at=holder.enqueued_at, existing=True
+            )
+        job = JOBS.add(request, options=options, using=using, parent=self._running)
+        self._live.append(job)
+        if is_inside:
+            self._uncommitted.append(job)
+            transaction.on_commit(partial(self._commit, job), using=using)
+        else:
+            self._admit(job)
+        return Enqueued(job_id=job.job_id, state=job.state, enqueued_at=job.enqueued_at)
+
+    def _holder(self, request: Request) -> MemoryJob | None:
+        if request.unique_key is None:
+            return None
+        key = (request.task, request.unique_key)
+        return next((job for job in self._live if (job.task, job.unique_key) == key and job.holds_key), None)
+
+    def _commit(self, job: MemoryJob) -> None:
+        self._uncommitted.remove(job)
+        self._admit(job)
+
+    def _admit(self, job: MemoryJob) -> None:
+        if job.is_too_late:
+            job.cancel()
+            self._live.remove(job)
+        elif job.due_in and job.task in job.forebears:
+            self._leave(job, "it comes of a job of the same task, and would go on for ever")
+        else:
+            self._waiting.append(job)
+
+    def _leave(self, job: MemoryJob, why: str) -> None:
+        job.is_left = True
+        self._live.remove(job)
+        logger.warning(
+            "Job %s (%s): left waiting, as %s; a worker runs it when it is due",
+            *(job.job_id, job.task, why),
+            extra=about("left_waiting", job),
+        )
+
+    def _forget_uncommitted(self) -> None:
+        """Forget the jobs whose block was rolled back."""
+        for job in self._uncommitted:
+            self._live.remove(job)
+            job.cancel()  # nobody waits for it any more
+            JOBS.forget(job)
+        self._uncommitted.clear()
+
+    def run(self) -> None:
+        """Run the jobs in turn; one that has attempts left goes to the end of the line."""
+        while self._waiting:
+            job = self._running = self._waiting.popleft()
+            if job.is_live and (needed := job.needs.unended()):
+                if needed.is_left:
+                    self._leave(job, f"it needs job {needed.pk}, which is left waiting")
+                else:
+                    self._waiting.append(job)
+                continue
+            if job.is_live:  # else it was cancelled meanwhile
+                if lost := job.needs.lost():
+                    job.give_up(lost)
+                    _tell_doomed(job)
+                else:
+                    self._attempt(job)
+            self._forget_uncommitted()
+            if not job.is_live:
+                self._live.remove(job)
+            elif job.state == State.RUNNING:
+                self._leave(job, "it has raised LeaseLost by itself")
+            elif job.given_back >= MOST_GIVEN_BACK:
+                self._leave(job, f"it was put off {MOST_GIVEN_BACK} times")
+            else:
+                self._waiting.append(job)
+
+    def _attempt(self, job: MemoryJob) -> None:
+        execution = Execution(job.options, on_options=lambda holding: None)
+        holding = MemoryHolding(job.claim(), sent_at=math.inf, stopping=threading.Event(), using=job.using)
+        job.trust = holding.trust
+        ending = run(execution, holding)
+        if ending is not None:
+            tell(job.end(ending))
+
+    def close(self) -> None:
+        """Let go of the jobs that are left after an interrupt."""
+        for job in self._live:
+            job.is_left = True
+
+
+def _tell_doomed(job: MemoryJob) -> None:
+    """Log and send `task_finished` for a job that was cancelled because a prerequisite failed."""
+    reporting.tell_doomed(Spent(job.pk, job.generation, job.state, job.task, job.queue, job.backend))
+    if signals.has_receivers(task_finished):
+        row: Any = job
+        result = result_of(row, row.failures, MemoryResult)
+        signals.tell(task_finished, sender_of(job.backend), task_result=result)
+
+
+@contextmanager
+def line() -> Iterator[Line]:
+    """Give the line that a block's new jobs stand in, and run them at its end; inside a job that one's, after it."""
+    inside: Line | None = getattr(_here, "line", None)
+    if inside is not None:
+        yield inside
+        return
+    mine = _here.line = Line()
+    try:
+        yield mine
+        with unready_rows():
+            mine.run()
+    finally:
+        _here.line = None
+        mine.close()
+
+
+class MemoryJob:
+    """What the row of a job would say."""
+
+    def __init__(
+        self, job_id: int, request: Request, *, options: Options, using: str, parent: MemoryJob | None
+    ) -> None:
+        self.pk = self.job_id = job_id
+        self.state = State.READY
+        self.generation = 0
+        self.worker_ids: list[str] = []
+        self.started_at: datetime | None = None
+        self.last_attempted_at: datetime | None = None
+        self.finished_at: datetime | None = None
+        self.result: Any = None
+        self.failures: list[ErrorText] = []
+        self.trust: Trust | None = None  # of its running attempt
+        self.given_back = 0
+        self.is_left = False  # it waits, but will have no turn
+        self.needs = Needs()
+        self.options = options
+        self.using = using
+        # The tasks of the jobs that it comes of.
+        self.forebears: frozenset[str] = parent.forebears | {parent.task} if parent else frozenset()
+        self.become(request)
+
+    def become(self, request: Request) -> None:
+        """Let the job be what is asked for, whatever it was."""
+        self.task = request.task
+        self.payload = json.loads(request.payload)
+        self.queue = request.queue
+        self.priority = request.priority
+        self.max_attempts = request.max_attempts
+        self.backend = request.backend
+        self.unique_key = request.unique_key
+        self.unique_until_start = request.unique_until_start
+        self.limit_key = request.limit_key
+        self.headers = None if request.headers is None else json.loads(request.headers)
+        self.expires_in = request.expires_in
+        self.run_after = request.run_after
+        self.due_in = max(_time_until(request), timedelta(0))  # it runs at once all the same
+        self.enqueued_at = timezone.now()
+        self.attempts = 0
+        self.effects: dict[str, Any] = {}
+        self.progress: Any = None
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the job has not ended."""
+        return self.state in LIVE_STATES
+
+    @property
+    def holds_key(self) -> bool:
+        """Whether a duplicate would be this job."""
+        return self.is_live and not (self.unique_until_start and self.started_at)
+
+    @property
+    def is_too_late(self) -> bool:
+        """Whether it would have expired before its time had come."""
+        return self.expires_in is not None and self.expires_in <= self.due_in
+
+    def claim(self) -> Lease:
+        """Begin an attempt."""
+        now = datetime.now(UTC)
+        self.last_attempted_at = timezone.now()
+        self.started_at = self.started_at or self.last_attempted_at
+        self.state = State.RUNNING
+        self.generation += 1
+        self.attempts += 1
+        self.worker_ids = [*self.worker_ids, WORKER][-KEPT_CLAIMS:]
+        return Lease(
+            job_id=self.pk,
+            generation=self.generation,
+            claimed=microseconds(now),
+            attempt=self.attempts,
+            max_attempts=self.max_attempts,
+            task=self.task,
+            queue=self.queue,
+            priority=self.priority,
+            backend=self.backend,
+            payload=json.dumps(self.payload),
+            workers=self.worker_ids,
+            enqueued=microseconds(self.enqueued_at),
+            started=microseconds(self.started_at),
+            limit_key=self.limit_key,
+            headers=None if self.headers is None else json.dumps(self.headers),
+            expires_in=None,
+            has_dependents=None,
+            waited=None,
+            worker=WORKER,
+            duration=self.options.lease,
+            fencing=self.options.fencing,
+        )
+
+    def cancel(self) -> Reply:
+        """Cancel the job if it waits; ask it to stop if it is running."""
+        if not self.is_live:
+            return wrong_state(self.state)
+        if self.state == State.RUNNING and self.trust is not None:
+            self.trust.cancel_requested = True
+        else:
+            self.state, self.finished_at = State.CANCELLED, timezone.now()
+        return changed(self.state)
+
+    def give_up(self, needed: MemoryJob) -> None:
+        """Cancel the job, as one that it needs is not done."""
+        how = "has failed" if needed.state == State.FAILED else "was cancelled"
+        message = f"Job {needed.pk} ({needed.task}), which it needs, {how}."
+        path = "django_pgqueue.exceptions.PrerequisiteFailed"
+        self.failures.append(ErrorText(exception_class=path, message=message, traceback=""))
+        self.cancel()
+
+    def end(self, ending: Ending) -> Settled:
+        """End the attempt; a job that was asked to stop does not run again."""
+        self.state = ending.state
+        if self.is_live and self.trust is not None and self.trust.cancel_requested:
+            self.state = State.CANCELLED
+        self.attempts -= ending.gives_back
+        self.given_back += ending.gives_back
+        self.result = None if ending.result is None else json.loads(ending.result)
+        self.finished_at = None if self.is_live else (ending.finished_at or timezone.now())
+        if ending.progress is not None:
+            self.progress = column(ending.lease, ending.progress)
+        if ending.error is not None:
+            self.failures.append(ending.error)
+        return Settled(ending, Verdict.ACCEPTED, str(self.state), self.finished_at)
+
+
+def _time_until(request: Request) -> timedelta:
+    if request.run_after is not None:
+        return request.run_after - datetime.now(UTC)
+    return request.delay or timedelta(0)
+
+
+class MemoryJobs:
+    """The jobs of this process, on whatever thread they were enqueued."""
+
+    def __init__(self) -> None:
+        self._ids = count(1)
+        self._jobs: OrderedDict[int, MemoryJob] = OrderedDict()
+        self._lock = threading.Lock()
+
+    def add(
+        self, request: Request, *, options: Options, using: str, parent: MemoryJob | None = None
+    ) -> MemoryJob:
+        """Keep a new job; the oldest that have ended are forgotten, once there are very many."""
+        job = MemoryJob(next(self._ids), request, options=options, using=using, parent=parent)
+        with self._lock:
+            self._jobs[job.pk] = job
+            while len(self._jobs) > MOST_KEPT:
+                oldest = next(iter(self._jobs.values()))
+                if oldest.is_live and not oldest.is_left:
+                    break
+                del self._jobs[oldest.job_id]
+        return job
+
+    def forget(self, job: MemoryJob) -> None:
+        """Forget a job whose transaction was rolled back."""
+        with self._lock:
+            self._jobs.pop(job.pk, None)
+
+    def get(self, job_id: int) -> MemoryJob | None:
+        """Return the job with this id."""
+        return self._jobs.get(job_id)
+
+
+class Needs(NamedTuple):
+    """The jobs that another one needs done; with `any_end` it is enough that they have ended."""
+
+    jobs: Sequence[MemoryJob] = ()
+    any_end: bool = False
+    has_results: bool = True
+
+    def unended(self) -> MemoryJob | None:
+        """Return the first that has not ended."""
+        return next((job for job in self.jobs if job.is_live), None)
+
+    def lost(self) -> MemoryJob | None:
+        """Return the first that has ended in a way that will not do."""
+        if self.any_end:
+            return None
+        return next((job for job in self.jobs if not job.is_live and job.state != State.DONE), None)
+
+    def results(self) -> list[Any]:
+        """Return the results of the jobs, None for one that is not done."""
+        return [deepcopy(job.result) for job in self.jobs] if self.has_results else []
+
+
+JOBS = MemoryJobs()
+
+
+class MemoryResult(JobResult[Any]):
+    """The result of a job in memory."""
+
+    __slots__ = ()
+
+    def cancel(self, *, force: bool = False, by: str = "") -> Reply:
+        """Cancel the job if it still waits for its turn, or ask it to stop if it is the running one."""
+        job = _job(self.id)
+        return GONE if job is None else job.cancel()
+
+    def _watch(self, timeout: timedelta | float | None) -> Watch:
+        return MemoryWatch(as_id(self.id) or 0, timeout=timeout, using="")
+
+
+class MemoryWatch(Watch):
+    """Sees at the first look whether a job has ended: later ones would show the same."""
+
+    def _ask(self) -> tuple[str, str]:
+        job = _job(self._job_id)
+        if job is None:
+            raise TaskResultDoesNotExist(str(self._job_id))
+        if job.is_live:
+            raise RuntimeError(
+                f"job {job.job_id} ({job.task}) is {job.state}, and would be so for ever: the ImmediateBackend runs it "
+                "after the job that has enqueued it, or has left it waiting, as the log says."
+            )
+        return job.state, job.queue
+
+
+def _job(result_id: object) -> MemoryJob | None:
+    return JOBS.get(as_id(result_id) or 0)
+
+
+class MemoryRows(Rows):
+    """Stands for the tables. The transactions of the blocks are real ones."""
+
+    def hold(self, holding: Holding, connection: BaseDatabaseWrapper) -> RowLock | None:
+        """Return a lock whose lease never needs renewal, or None if the job is already completed."""
+        return None if holding.run.completed else RowLock(_LONG, get_transaction_id(connection))
+
+    def end(self, ending: Ending, connection: BaseDatabaseWrapper, transaction_id: int) -> Accepted:
+        """Accept the completion, provided that the connection is still in transaction `transaction_id`."""
+        if get_transaction_id(connection) != transaction_id:
+            return {}
+        return {ending.lease.key: (str(ending.state), timezone.now())}
+
+    def refused(self, holding: Holding, action: Action) -> Verdict | None:
+        """Refuse what a job writes that has completed itself."""
+        return Verdict.NOT_RUNNING if holding.run.completed else None
+
+    def committer(self, holding: Holding) -> int:
+        """Return 0: there is no row that could tell of a lost reply."""
+        return 0
+
+    def results(self, holding: Holding) -> list[Any]:
+        """Return the results of the jobs that this one needed, in order."""
+        return _get_claimed_job(holding).needs.results()
+
+    def effect(self, holding: Holding, key: str) -> tuple[bool, Any, bool]:
+        """Return what is kept of an effect."""
+        effects = _get_claimed_job(holding).effects
+        return key in effects, effects.get(key), not holding.run.completed
+
+    def keep_effect(self, holding: Holding, key: str, result: Any) -> None:
+        """Keep the result of an effect."""
+        _get_claimed_job(holding).effects[key] = result
+
+
+def _get_claimed_job(holding: Holding) -> MemoryJob:
+    job = JOBS.get(holding.lease.job_id)
+    assert job is not None, "a job that runs is not forgotten"
+    return job
+
+
+class MemoryHolding(Holding):
+    """The lease of a job in memory."""
+
+    __slots__ = ()
+    rows = MemoryRows()

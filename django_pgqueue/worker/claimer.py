@@ -1,0 +1,478 @@
+"""Decide how many jobs the worker loop takes, and obtain them through `jobs.claim`.
+
+This covers ready jobs, expired leases, and the worker's own claims that committed but whose response was
+lost. Everything here uses the loop's thread and connection.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+from collections.abc import Sequence
+from itertools import islice, takewhile
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+from django.db import DatabaseError, connections
+
+from ..constants import LAST_GENERATION, PREFETCH, State
+from ..db.connections import patience
+from ..db.errors import MOST_REFUSED, Refusals, in_parts, is_conflict, is_locked
+from ..db.notify import hint_after_commit
+from ..jobs.claim import AFTER_LOCK_SECONDS, RECLAIMABLE, Grace, orphans, reclaim
+from ..jobs.lease import Key, Lease, Position, left_alone
+from ..jobs.outcomes import Ending
+from ..log import about, logger
+from ..policies.queues import ClaimCursor, Selection, claim_as_told, claim_in_parts_as_told, full
+from .executor import UnknownTasks
+from .leases import Registry
+from .options import WorkerSettings
+from .pools.base import Pool
+
+DOUBT_SECONDS = 0.5
+CONTENDED_SECONDS = 0.02
+# The maximum number of job IDs that one reclaim statement chooses from.
+MAX_RECLAIM_CANDIDATES = 1000
+
+# For how long jobs that are done may wait for others, to be written with them.
+GATHER_SECONDS = 0.01
+SHORTEST_GATHER_SECONDS = 0.001
+
+# Prefetch enough jobs to keep every slot busy for this long, which is many times the duration of a claim.
+AHEAD_SECONDS = 0.05
+# A prefetched job that has waited this long for a slot is released, so that another worker can run it.
+LONGEST_WAIT_SECONDS = 0.5
+
+_DUE = f"""
+            SELECT FROM django_pgqueue_job AS j
+            WHERE j.state = '{{state}}' AND j.run_after <= statement_timestamp() AND j.generation < {LAST_GENERATION}
+              AND (%(queues)s::text[] IS NULL OR j.queue = ANY (%(queues)s::text[]))
+              AND NOT j.queue = ANY (%(excluded)s::text[]) AND NOT j.id = ANY (%(passed_over)s::bigint[])
+              AND NOT j.task = ANY (%(unknown)s::text[])
+"""
+# Whether a job is due, locked by others or not. For a worker that has found none, so partial indexes of few rows.
+IS_DUE = f"SELECT EXISTS ({_DUE.format(state='ready')}) OR EXISTS ({_DUE.format(state='scheduled')})"
+
+
+class Claimer:
+    """Claims under this worker's id. Used by the loop only, on the loop's connection."""
+
+    def __init__(self, settings: WorkerSettings, registry: Registry, unknown: UnknownTasks) -> None:
+        self._settings = settings
+        self._registry = registry
+        self._unknown = unknown
+        self._selection = Selection(settings.queues, settings.excluded, using=settings.using)
+        self._cursor = ClaimCursor(using=settings.using)
+        self.reclaimer = Reclaimer(settings, registry, self._selection)
+        self._prefetch_suspended = False
+        self._is_contended = False
+        self._refused: Refusals[int] = Refusals("Job %s cannot be claimed")
+        self._newest = 0  # the time of the last claim received, as a lease carries it
+        # The same, and since when, of the last failure: a claim of before may have gone through, or may still.
+        self._newest_before = 0
+        self._in_doubt_since: float | None = None
+        self._look_at = 0.0
+
+    def claim(self, size: ClaimSize) -> list[Lease]:
+        """Claim up to `size.limit` ready jobs, in the caller's transaction."""
+        if not size.limit or (self._prefetch_suspended and not size.free_slots):
+            return []
+        selection, settings, started_at = self._selection, self._settings, time.monotonic()
+        leases, self._is_contended = claim_as_told(
+            selection.queues(),
+            selection.told,
+            limit=size.limit,
+            free_slots=size.free_slots,
+            worker=settings.id,
+            lease=settings.lease,
+            after=self._cursor.begin_claim(),
+            skip_ids=self._refused.passed_over(),
+            skip_tasks=self._unknown.passed_over(),
+            using=settings.using,
+        )
+        if leases:
+            self._registry.counting.claims.add(time.monotonic() - started_at)
+        selection.claimed(leases, size.limit)
+        self._cursor.advance(leases, size.limit)
+        # A prefetch comes up short if the queues are empty or the next job requires a free slot. Keep the next
+        # slot for that job's queue, or jobs prefetched from other queues would starve it.
+        self._prefetch_suspended = not size.free_slots and len(leases) < size.limit
+        if self._prefetch_suspended:
+            selection.repeat_turn()
+        return leases
+
+    def hint(self, *, retold: bool = False) -> None:
+        """Take note that there may be new jobs or, `retold`, that a queue was told something; for any thread."""
+        self._selection.hint(retold=retold)
+
+    def take_pause(self) -> bool:
+        """Return whether a queue was paused since the last call: jobs that have not begun go back then."""
+        return self._selection.take_pause()
+
+    @property
+    def again_in(self) -> float | None:
+        """In how many seconds to ask again for a queue with a concurrency, which somebody had locked; or None."""
+        return CONTENDED_SECONDS if self._is_contended else None
+
+    def admitted(self, jobs: Sequence[tuple[str, Position]]) -> None:
+        """Take note of jobs that have just become ready, each its queue and position."""
+        self._cursor.rewind(jobs)
+
+    def claim_in_parts(self, free: int) -> list[Lease]:
+        """Do as `claim`, in transactions of its own, after the database has refused that: find out for which jobs."""
+        settings, queues = self._settings, self._selection.queues()
+        return claim_in_parts_as_told(
+            queues,
+            self._selection.told,
+            worker=settings.id,
+            limit=free,
+            lease=settings.lease,
+            refused=self._refused,
+            skip_tasks=self._unknown.passed_over(),
+            using=settings.using,
+        )
+
+    def received(self, leases: Sequence[Lease]) -> None:
+        """Note claims that are committed, and known to be."""
+        if leases:
+            self._registry.counting.claimed(leases)
+            self._newest = max(self._newest, *(lease.claimed for lease in leases))
+
+    def note_failure(self) -> None:
+        """Note that the database was away: a claim may have gone through, and owners shall be back first."""
+        self._newest_before = self._newest
+        self._in_doubt_since = self._look_at = time.monotonic()
+        self.reclaimer.note_outage()
+
+    def orphans(self) -> list[Ending]:
+        """Return how to give back jobs that the table says are this worker's, and that it does not hold.
+
+        Their claims went through although the reply was lost; a commit may also arrive late, through a pooler, say. So
+        it looks for a whole lease after a failure, less and less often. One that it had received has run, and had its
+        end: that was committed, and the server has lost it.
+        """
+        now, since = time.monotonic(), self._in_doubt_since
+        if since is None or now < self._look_at:
+            return []
+        self._look_at = now + max(DOUBT_SECONDS, (now - since) / 4)
+        found = orphans(
+            worker=self._settings.id,
+            known=frozenset(self._registry.keys()),
+            lease=self._settings.lease,
+            using=self._settings.using,
+        )
+        if now - since > self._settings.lease.total_seconds():
+            self._in_doubt_since = None
+        self._registry.counting.claimed(found)
+        return [self._given_back(lease) for lease in found]
+
+    def _given_back(self, lease: Lease) -> Ending:
+        has_run = lease.claimed <= self._newest_before
+        how = (
+            "the server has lost its end"
+            if has_run
+            else "its claim had gone through although the reply was lost"
+        )
+        logger.warning(
+            "Job %s (%s): %s; given back, to run again" if has_run else "Job %s (%s): %s; given back, to run",
+            *(lease.job_id, lease.task, how),
+            extra=about("claim_recovered", lease),
+        )
+        return Ending.released(lease, started=has_run, note=how if has_run else "")
+
+    def scope(self) -> dict[str, Any]:
+        """Return which queues it may claim from now, as statements are given them: none that is paused or full."""
+        scope, limited = self._selection.scope(), self._selection.told.limited
+        if limited:
+            scope["excluded"] = sorted({*scope["excluded"], *full(limited, using=self._settings.using)})
+        return scope
+
+    def has_left(self, passed_over: Sequence[int]) -> bool:
+        """Whether jobs are due that could not be had, because others have locked them; but for those `passed_over`."""
+        if len(self._refused) >= MOST_REFUSED:
+            return False  # more than it can tell from the others
+        settings = self._settings
+        given = {
+            **self.scope(),
+            "passed_over": [*passed_over, *self._refused.passed_over()],
+            "unknown": self._unknown.passed_over(),
+        }
+        with connections[settings.using].cursor() as cursor:
+            cursor.execute(IS_DUE, given)
+            return bool(cursor.fetchone()[0])
+
+    @property
+    def limited_queues(self) -> frozenset[str]:
+        """The names of the queues that have a concurrency limit."""
+        return self._selection.told.limited
+
+    def requires_free_slot(self, lease: Lease) -> bool:
+        """Return whether the job is of a kind that is never prefetched."""
+        return lease.is_last_attempt or lease.queue in self.limited_queues
+
+    def tell_of_room(self, ended: Sequence[Ending], claimed: Sequence[Lease]) -> None:
+        """Wake other workers if jobs have ended of a queue with a concurrency, and this one had no use for the room."""
+        limited = self._selection.told.limited
+        if limited and {ending.lease.queue for ending in ended} & limited - {
+            lease.queue for lease in claimed
+        }:
+            hint_after_commit(State.READY, using=self._settings.using)
+
+
+class ExpiredJob(NamedTuple):
+    """A job that waits to be reclaimed."""
+
+    key: Key
+    needs_isolation: bool  # The job has lost two leases, including the expired one.
+    is_last_attempt: bool  # Reclaiming the job starts its last attempt.
+
+
+class Reclaimer:
+    """Finds jobs whose lease has expired, and reclaims them as the worker has capacity.
+
+    A scan reads all running jobs, so it runs only every few seconds and its result is kept. The loop claims no
+    ready jobs while `has_reclaimable_jobs` is true, so that a full queue cannot delay recovery.
+
+    A job that has lost two leases may be what kills its workers, or may only have been running next to such a
+    job. A worker holds one of these jobs at a time, so that only the crashing job uses up its attempts.
+    """
+
+    def __init__(self, settings: WorkerSettings, registry: Registry, selection: Selection) -> None:
+        self._settings = settings
+        self._registry = registry
+        self._selection = selection
+        self._grace = Grace(RECLAIMABLE, using=settings.using)
+        self._row_errors: Refusals[Key] = Refusals("Job %s, whose lease has expired, cannot be claimed again")
+        self._expired: list[ExpiredJob] = []
+        self._isolated_lease: Key | None = None
+        self._scan_at = 0.0
+        self._needs_rescan = False  # The latest scan or reclaim failed, so expired jobs may remain.
+
+    def scan_if_due(self) -> None:
+        """Refresh the list of expired jobs. Raises DatabaseError instead of waiting for a table lock."""
+        if time.monotonic() < self._scan_at:
+            return
+        self._scan_at = time.monotonic() + self._settings.reclaim_seconds * random.uniform(0.8, 1.0)
+        self._expired, self._needs_rescan = [], True
+        skipped = [*self._registry.keys(), *self._row_errors.passed_over()]
+        keys = self._grace.over({**self._selection.scope(), **left_alone(skipped)})
+        if (seconds := self._grace.next_in) is not None:
+            self._scan_within(seconds)
+        if keys:
+            self._expired = self._classify(keys)
+        self._needs_rescan = False
+
+    def reclaim(self, size: ClaimSize) -> list[Lease]:
+        """Reclaim the next batch of expired jobs. Raises DatabaseError instead of waiting for a table lock."""
+        jobs = self._get_next_batch()
+        if not jobs:
+            return []
+        limit = size.limit
+        if jobs[0].needs_isolation:
+            limit = min(size.free_slots, 1)
+        elif jobs[0].is_last_attempt:
+            limit = size.free_slots
+        if not limit:
+            return []
+        leases = self._reclaim_rows([job.key for job in jobs], limit)
+        handled_ids = {lease.job_id for lease in leases}
+        if len(leases) < min(limit, len(jobs)):
+            # The others were renewed, reclaimed by another worker, or locked. The next scan shows which.
+            handled_ids = {job.key[0] for job in jobs}
+            self._scan_within(AFTER_LOCK_SECONDS)
+        self._expired = [job for job in self._expired if job.key[0] not in handled_ids]
+        if leases and jobs[0].needs_isolation:
+            self._isolated_lease = leases[0].key
+        self._report(leases)
+        return leases
+
+    def note_finished(self, endings: Sequence[Ending]) -> None:
+        """If the isolated job is among these outcomes, let the next one have its slot."""
+        if self._isolated_lease and any(ending.lease.key == self._isolated_lease for ending in endings):
+            self._isolated_lease = None
+
+    def note_outage(self) -> None:
+        """Give the owners of expired leases more time, because they could not reach the database either."""
+        if self._expired:
+            self._expired, self._needs_rescan = [], True
+            self._scan_within(0)
+        self._grace.note_outage()
+
+    @property
+    def has_reclaimable_jobs(self) -> bool:
+        """Whether an expired job is waiting only for this worker to have capacity."""
+        return bool(self._get_next_batch())
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the latest scan left nothing to reclaim, now or after a grace period."""
+        return not self._expired and not self._needs_rescan and self.grace_seconds is None
+
+    @property
+    def grace_seconds(self) -> float | None:
+        """The seconds until the next grace period ends, or None if no expired job is in one."""
+        return self._grace.next_in
+
+    def _scan_within(self, seconds: float) -> None:
+        self._scan_at = min(self._scan_at, time.monotonic() + seconds)
+
+    def _get_next_batch(self) -> list[ExpiredJob]:
+        """Return the next jobs that may be reclaimed now and that have the same restrictions."""
+        jobs = self._expired
+        if self._isolated_lease in self._registry:
+            jobs = [job for job in jobs if not job.needs_isolation]
+        get_restrictions = attrgetter("needs_isolation", "is_last_attempt")
+        batch = takewhile(lambda job: get_restrictions(job) == get_restrictions(jobs[0]), jobs)
+        return list(islice(batch, MAX_RECLAIM_CANDIDATES))
+
+    def _classify(self, keys: Sequence[Key]) -> list[ExpiredJob]:
+        # Raw, so that the IDs are one parameter and the statement is prepared once. It uses the primary key of the
+        # jobs and the foreign key index of the failures, and locks no rows.
+        sql = """
+            SELECT j.id,
+                   j.attempts > 1 AND (SELECT count(*) > 0 FROM django_pgqueue_failure AS f
+                                       WHERE f.job_id = j.id AND f.kind = 'lease_expired') AS needs_isolation,
+                   j.attempts >= j.max_attempts - 1 AS is_last_attempt
+            FROM django_pgqueue_job AS j WHERE j.id = ANY (%s::bigint[])
+            ORDER BY j.priority DESC, needs_isolation, is_last_attempt DESC, j.id
+        """
+        keys_by_id = {key[0]: key for key in keys}
+        using = self._settings.using
+        with patience(using), connections[using].cursor() as cursor:
+            cursor.execute(sql, [list(keys_by_id)])
+            return [ExpiredJob(keys_by_id[job_id], *flags) for job_id, *flags in cursor.fetchall()]
+
+    def _reclaim_rows(self, keys: Sequence[Key], limit: int) -> list[Lease]:
+        settings = self._settings
+        leases: list[Lease] = []
+
+        def reclaim_part(part: Sequence[Key]) -> None:
+            with patience(settings.using):
+                batch = reclaim(
+                    **self._selection.scope(),
+                    worker=settings.id,
+                    among=[key[0] for key in part],
+                    limit=limit - len(leases),
+                    lease=settings.lease,
+                    using=settings.using,
+                )
+            leases.extend(batch)
+
+        try:
+            in_parts(reclaim_part, keys, self._row_errors.note)
+        except DatabaseError as error:
+            self._expired, self._needs_rescan = [], True  # Ready jobs proceed until the next scan.
+            if not (leases and (is_locked(error) or is_conflict(error))):
+                raise  # After an outage, Claimer.orphans() finds the jobs that were already reclaimed.
+        return leases
+
+    def _report(self, leases: Sequence[Lease]) -> None:
+        self._registry.counting.reclaimed(leases)
+        for lease in leases:
+            logger.warning(
+                "Job %s (%s): reclaimed as generation %s; the lease of worker %s had expired",
+                lease.job_id,
+                lease.task,
+                lease.generation,
+                lease.worker_ids[-2] if len(lease.worker_ids) > 1 else "?",
+                extra=about("reclaimed", lease),
+            )
+
+
+class ClaimSize(NamedTuple):
+    """The maximum number of jobs to claim, and how many of them can start immediately."""
+
+    limit: int = 0
+    free_slots: int = 0
+
+
+class Room:
+    """Computes the size of each claim from the free slots, the prefetch and --max-tasks, on the loop thread."""
+
+    def __init__(self, pool: Pool, *, slots: int, prefetch: int, max_tasks: int | None) -> None:
+        self._pool = pool
+        self._slots = slots
+        self._prefetch = Prefetch(slots, prefetch)
+        self._max_tasks = max_tasks
+        self.claimed = 0  # Excludes jobs that were released without starting. Also read by the main thread.
+        self.may_gather = False  # True if no other job was waiting for the last saved outcomes.
+
+    def get_claim_size(self, *, held: int) -> ClaimSize:
+        """Return the size of the next claim, if the worker will still hold `held` other leases when it commits.
+
+        A slot is not free until its last job's outcome is saved. Otherwise a crash could fail both jobs.
+        """
+        self._prefetch.note(*self._pool.take_measure())
+        free = self._pool.free
+        limit = min(self._prefetch.room(free), self._slots + self._prefetch.maximum - held)
+        if self._max_tasks is not None:
+            limit = min(limit, self._max_tasks - self.claimed)
+        return ClaimSize(max(limit, 0), max(min(limit, free, self._slots - held), 0))
+
+    def is_stalled(self) -> bool:
+        """Whether jobs have waited for a slot for too long."""
+        return self._pool.longest_wait() > LONGEST_WAIT_SECONDS
+
+    def reset_prefetch(self) -> None:
+        """Claim only for free slots, until the prefetch has grown again."""
+        self._prefetch.reset()
+
+    @property
+    def is_full(self) -> bool:
+        """Whether --max-tasks jobs were claimed."""
+        return self._max_tasks is not None and self.claimed >= self._max_tasks
+
+    def gather(self, stopping: threading.Event) -> None:
+        """Let more jobs end, for a moment, while there are enough for the slots."""
+        lasts = self._prefetch.lasts(self._pool.free) if self.may_gather else 0.0
+        if lasts > SHORTEST_GATHER_SECONDS:
+            stopping.wait(min(lasts, GATHER_SECONDS))
+
+
+class Prefetch:
+    """Sizes the prefetch from the measured duration of jobs: many for very short jobs, none for long ones.
+
+    The size grows by at most one per finished job, so that a few short jobs do not cause many long ones to be
+    claimed. It never exceeds `maximum`.
+    """
+
+    def __init__(self, slots: int, maximum: int = PREFETCH.default) -> None:
+        self._slots = slots
+        self.maximum = maximum
+        self._mean: float | None = None
+        self._ceiling = 0
+
+    def note(self, jobs: int, seconds: float) -> None:
+        """Record the number of jobs finished since the last call, and their total run time."""
+        if not jobs:
+            return
+        mean = seconds / jobs
+        share = min(jobs / 20, 0.5)
+        self._mean = mean if self._mean is None else self._mean + (mean - self._mean) * share
+        self._ceiling = min(self._ceiling + jobs, self.maximum)
+
+    def reset(self) -> None:
+        """Stop prefetching until one job per slot has finished, then grow from zero."""
+        self._ceiling = -self._slots
+
+    def room(self, free: int) -> int:
+        """Return how many jobs to claim, given `Pool.free`.
+
+        A small claim costs almost as much as a large one, so this is 0 until half of the prefetched jobs started.
+        """
+        size = self.size
+        return 0 if -free * 2 > size else free + size
+
+    def lasts(self, free: int) -> float:
+        """Return the estimated seconds until the next claim is needed, given `Pool.free`."""
+        return max(-free - self.size / 2, 0) * (self._mean or 0.0) / self._slots
+
+    @property
+    def size(self) -> int:
+        """The number of claimed jobs that may wait for a slot."""
+        if self._mean is None or self._ceiling <= 0:
+            return 0
+        if self._mean * self._ceiling <= AHEAD_SECONDS * self._slots:
+            return self._ceiling
+        return int(self._slots * AHEAD_SECONDS / self._mean)

@@ -1,0 +1,380 @@
+"""Clean up after each job that a pool runs, and reuse its PostgreSQL connections.
+
+After a job, its psycopg connections are reset, detached from Django's wrappers and stored in
+`IDLE_CONNECTIONS`. The next job that calls Django's `connect()` receives one of them. Django's own setup and
+`connection_created` receivers therefore run for every job that uses the database, and other jobs pay nothing.
+
+A wrapper and its `Connector` belong to one thread. Idle connections are shared by all threads of the process,
+so sync and async jobs together need only one connection per slot.
+
+Blocks that a job left open are closed on the job's own thread. Otherwise they could be finalized later on
+another thread, inside an unrelated transaction.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import threading
+import time
+import traceback
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from copy import copy, deepcopy
+from math import inf
+from typing import Any, NamedTuple
+from weakref import WeakSet
+
+from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from ..db.connections import close_all, discard, end_session, is_spoilt, name_connections
+from ..db.driver import Raw, has_news, make_new, ping_and_rename
+from ..db.sessions import CONNECTOR, PREDECESSOR, Sessions
+from ..serialization import get_builtin_attribute, get_group_members
+
+IDLE_TIMEOUT_SECONDS = 60.0
+# A failover or a firewall can drop a connection without closing its socket. Only a round trip detects that.
+PING_AFTER_SECONDS = 1.0
+PING_TIMEOUT_SECONDS = 2.0
+# A connection opened during a failover may have reached a read-only server. A busy worker must not keep it forever.
+READ_ONLY_MAX_AGE_SECONDS = 5.0
+# Limits idle connections in projects with many databases, such as one per tenant.
+MAX_IDLE_PER_SLOT = 4
+
+_COLLECTIONS = (list, set, deque)
+
+
+class Cleaning:
+    """The connections of one thread that runs jobs. Costs next to nothing for a job that has used none."""
+
+    def __init__(self, *, name: str, sessions: Sessions) -> None:
+        name_connections(name)
+        self._sessions = sessions
+        self._kept: dict[str, Kept] = {}
+        self._others: set[str] = set()  # aliases that are not on PostgreSQL
+        for alias in connections:
+            self._adopt(alias)
+
+    def after(self) -> None:
+        """Release or close every connection that the job used."""
+        if self._is_untouched():
+            return
+        end_blocks()
+        for alias in self._kept.keys() - set(connections):  # made by a job, and given up by one
+            end_session(self._kept.pop(alias).connection)
+        for alias in connections:
+            if alias in self._kept:
+                self._kept[alias].make_new()
+            elif alias in self._others:
+                _tidy(alias)
+            else:  # made by the job
+                discard(alias)
+                self._adopt(alias)
+        self._sessions.is_unopened = True
+
+    def close(self) -> None:
+        """Close the thread's connections, at its end."""
+        close_all()
+
+    def _adopt(self, alias: str) -> None:
+        if connections[alias].vendor == "postgresql":
+            self._kept[alias] = Kept(connections[alias], self._sessions)
+        else:
+            self._others.add(alias)
+
+    def _is_untouched(self) -> bool:
+        """Whether the job has opened no connection, and made no alias: then there is nothing to look at."""
+        if not self._sessions.is_unopened or len(connections.settings) != len(self._kept):
+            return False
+        for kept in self._kept.values():  # noqa: SIM110 - a generator takes twice as long, in every job
+            if not kept.is_unused:
+                return False
+        return True
+
+
+def _tidy(alias: str) -> None:
+    """Close a connection to a database other than PostgreSQL, because there is no portable way to reset it."""
+    connection = connections[alias]
+    try:
+        if is_spoilt(connection):
+            discard(alias)
+        elif connection.connection is not None:
+            connection.close()
+    except Exception:  # a job can break a connection in any way; the next job must not care
+        discard(alias)
+    connection.queries_log.clear()
+
+
+class _Entry(NamedTuple):
+    """A psycopg connection and the facts needed to reuse it. Times are from `time.monotonic()`."""
+
+    raw: Raw
+    key: object  # Connections with equal keys are interchangeable.
+    name: str
+    isolation_level: object
+    expires_at: float
+    idle_since: float = 0.0
+
+
+class IdleConnections:
+    """The reset connections of this process that no job is using. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._entries: list[_Entry] = []  # Longest idle first.
+        self._capacity = 0
+        self._pid = 0
+        self.default_name = ""
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether connections are reused. A process forked by a job must not use its parent's sockets."""
+        return self._capacity > 0 and self._pid == os.getpid()
+
+    @contextmanager
+    def reusing(self, *, name: str, slots: int = 1, enabled: bool = True) -> Iterator[None]:
+        """Reuse job connections inside the block, and close the idle connections on exit.
+
+        Args:
+            name: The `application_name` for jobs whose thread has no name of its own.
+            slots: The number of jobs that run concurrently in this process.
+            enabled: If false, the block has no effect.
+        """
+        if not enabled:
+            yield
+            return
+        stop = threading.Event()
+        closer = threading.Thread(target=self._close_expired, args=(stop,), name="pgqueue-idle", daemon=True)
+        closer.start()
+        with self._lock:
+            self._capacity += slots * MAX_IDLE_PER_SLOT
+            self._pid, self.default_name = os.getpid(), name[:63]
+        try:
+            yield
+        finally:
+            stop.set()
+            with self._lock:
+                self._capacity -= slots * MAX_IDLE_PER_SLOT
+                self._close_excess()
+            closer.join()
+
+    def take(self, key: object, name: str) -> _Entry | None:
+        """Remove and return a connection for `key`: preferably one called `name`, otherwise the last one used."""
+        with self._lock:
+            found = None
+            for index in reversed(range(len(self._entries))):
+                entry = self._entries[index]
+                if entry.name == name and entry.key == key:
+                    return self._entries.pop(index)
+                if found is None and entry.key == key:
+                    found = index
+            return None if found is None else self._entries.pop(found)
+
+    def put(self, entry: _Entry) -> None:
+        """Store a connection that has been reset."""
+        with self._lock:
+            self._entries.append(entry._replace(idle_since=time.monotonic()))
+            self._close_excess()
+
+    def _close_excess(self) -> None:
+        while len(self._entries) > self._capacity:
+            self._entries.pop(0).raw.close()
+
+    def _close_expired(self, stop: threading.Event) -> None:
+        delay = IDLE_TIMEOUT_SECONDS
+        while not stop.wait(delay):
+            with self._lock:
+                cutoff = time.monotonic() - IDLE_TIMEOUT_SECONDS
+                while self._entries and self._entries[0].idle_since <= cutoff:
+                    self._entries.pop(0).raw.close()
+                delay = self._entries[0].idle_since - cutoff if self._entries else IDLE_TIMEOUT_SECONDS
+
+
+IDLE_CONNECTIONS = IdleConnections()
+
+
+class Connector:
+    """Make one Django wrapper take its connections from `IDLE_CONNECTIONS`, and return them there."""
+
+    def __init__(self, wrapper: BaseDatabaseWrapper, sessions: Sessions) -> None:
+        self._wrapper: Any = wrapper
+        self._sessions = sessions
+        self._entry: _Entry | None = None
+        self._server_cursors: WeakSet[Any] = WeakSet()
+        # The backend of a lost connection. The next connection terminates it.
+        self.lost_pid: int | None = None
+        self._open_connection: Callable[[dict[str, Any]], Raw] = wrapper.get_new_connection
+        self._open_cursor: Callable[[], Any] = wrapper.chunked_cursor
+        vars(wrapper).update(
+            {CONNECTOR: self, "get_new_connection": self._connect, "chunked_cursor": self._chunked_cursor}
+        )
+
+    @property
+    def is_reusable(self) -> bool:
+        """Whether the wrapper's current connection is a candidate for reuse."""
+        return self._entry is not None and self._entry.raw is self._wrapper.connection
+
+    def release(self) -> bool:
+        """Make the open connection available to other jobs. Return False if the caller must close it instead."""
+        wrapper, entry = self._wrapper, self._entry
+        with suppress(Exception):  # A job can break its connection in any way.
+            # An iterator that outlives its job would close its cursor inside another job's transaction.
+            if is_spoilt(wrapper) or any(not cursor.closed for cursor in self._server_cursors):
+                return False
+            if wrapper.settings_dict["OPTIONS"].get("pool"):
+                wrapper.close()  # Django's pool calls the reset.
+                return True
+            if entry is None or not self.is_reusable or time.monotonic() >= entry.expires_at:
+                return False
+            if make_new(entry.raw) and self._sessions.detach(wrapper):
+                self._entry = None
+                IDLE_CONNECTIONS.put(entry)
+                return True
+        return False
+
+    def _connect(self, params: dict[str, Any]) -> Raw:
+        wrapper = self._wrapper
+        options = wrapper.settings_dict["OPTIONS"]
+        self._entry = None
+        self._server_cursors.clear()
+        if self.lost_pid is not None:
+            wrapper.settings_dict[PREDECESSOR], self.lost_pid = self.lost_pid, None
+        if options.get("pool") or not IDLE_CONNECTIONS.is_enabled:
+            return self._open_connection(params)
+        name = str(params.get("application_name"))
+        if not name.startswith("pgqueue "):
+            name = IDLE_CONNECTIONS.default_name
+        # A job can point an alias at another database. Token authentication changes the password on every call.
+        target = {**params, "application_name": None, "password": None}
+        key = (wrapper.alias, target, options.get("isolation_level"))
+        self._entry = self._take_idle(key, name) or self._open_new(params, key, name)
+        wrapper.isolation_level = self._entry.isolation_level  # Django sets this in get_new_connection().
+        return self._entry.raw
+
+    def _take_idle(self, key: object, name: str) -> _Entry | None:
+        entry = IDLE_CONNECTIONS.take(key, name)
+        if entry is None:
+            return None
+        now = time.monotonic()
+        needs_ping = (
+            entry.name != name
+            or now - entry.idle_since >= PING_AFTER_SECONDS
+            or self._wrapper.settings_dict["CONN_HEALTH_CHECKS"]
+        )
+        is_usable = False
+        try:
+            if now < entry.expires_at and not has_news(entry.raw):
+                is_usable = not needs_ping or ping_and_rename(entry.raw, name, timeout=PING_TIMEOUT_SECONDS)
+        finally:  # The job's timeout can interrupt the ping.
+            if not is_usable:
+                entry.raw.close()
+        return entry._replace(name=name) if is_usable else None
+
+    def _open_new(self, params: dict[str, Any], key: object, name: str) -> _Entry:
+        raw = self._open_connection(params)
+        max_age = self._wrapper.settings_dict["CONN_MAX_AGE"] or inf
+        if "on" in map(raw.info.parameter_status, ("in_hot_standby", "default_transaction_read_only")):
+            max_age = min(max_age, READ_ONLY_MAX_AGE_SECONDS)
+        isolation_level = getattr(self._wrapper, "isolation_level", None)
+        return _Entry(raw, key, name, isolation_level, expires_at=time.monotonic() + max_age)
+
+    def _chunked_cursor(self) -> Any:
+        cursor = self._open_cursor()
+        self._server_cursors.add(cursor)
+        return cursor
+
+
+def enable_reuse(sessions: Sessions | None) -> None:
+    """Let the current thread take idle connections, before it runs sync code for the async job with `sessions`."""
+    if sessions is None or not IDLE_CONNECTIONS.is_enabled:
+        return
+    for wrapper in connections.all():
+        if wrapper.vendor == "postgresql" and not hasattr(wrapper, CONNECTOR):
+            Connector(wrapper, sessions)
+
+
+def release_connections() -> None:
+    """Release the reusable connections of a thread that ran sync code for an async job."""
+    for wrapper in connections.all(initialized_only=True):
+        connector = getattr(wrapper, CONNECTOR, None)
+        if connector is not None and connector.is_reusable:
+            connector.release()
+
+
+class Kept:
+    """A job thread's Django wrapper for one PostgreSQL alias, restored to its initial state after each job."""
+
+    def __init__(self, connection: BaseDatabaseWrapper, sessions: Sessions) -> None:
+        self.connection = connection
+        self._settings = deepcopy(connection.settings_dict)
+        self._connector = Connector(connection, sessions)
+        # What a job can change of the connection itself: a backend like that of django-tenants keeps the schema there,
+        # also for a session that is yet to be opened.
+        self._has_state = not type(connection).__module__.startswith("django.")
+        self._state = _copied(vars(connection))
+        self._size = len(self._state)
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether no job has opened it, or changed it for the next: its database, its wrappers, what is kept there.
+
+        Asked after every job, so it looks at little.
+        """
+        own = self.connection
+        return not (
+            own.connection is not None
+            or self._has_state
+            or own.execute_wrappers
+            or own.settings_dict["NAME"] != self._settings["NAME"]
+            or len(own.__dict__) != self._size
+        )
+
+    def make_new(self) -> None:
+        """Release or close the connection, and undo the job's changes to the wrapper."""
+        own, connector = self.connection, self._connector
+        current = connections[own.alias]
+        if current is not own:  # Replaced by the job, or by a fenced block that lost its connection.
+            connector.lost_pid = end_session(current) or connector.lost_pid
+            connections[own.alias] = own
+        is_unchanged = current is own and own.settings_dict == self._settings
+        if own.connection is not None and not (is_unchanged and connector.release()):
+            connector.lost_pid = end_session(own) or connector.lost_pid
+        own.connection, own.closed_in_transaction = None, False
+        own.close()  # there is nothing to close: backends of others forget here what they have set on the session
+        for name in vars(own).keys() - self._state.keys():
+            if not hasattr(type(own), name):  # what Django has found out of the server stays
+                delattr(own, name)
+        vars(own).update(_copied(self._state))
+        if own.settings_dict != self._settings:
+            own.settings_dict = deepcopy(self._settings)
+        self._size = len(vars(own))
+
+
+def _copied(state: dict[str, Any]) -> dict[str, Any]:
+    return {name: copy(value) if isinstance(value, _COLLECTIONS) else value for name, value in state.items()}
+
+
+def unwind(error: BaseException) -> None:
+    """Clear the local variables in the traceback frames of an exception and of the exceptions chained to it.
+
+    A local generator may be suspended inside an atomic block or hold a server-side cursor. Otherwise it would be
+    closed when the exception is freed, possibly on another thread, where it would roll back an unrelated transaction.
+    """
+    seen: set[int] = set()
+    todo: list[BaseException | None] = [error]
+    while todo:
+        one = todo.pop()
+        if one is None or id(one) in seen:
+            continue
+        seen.add(id(one))
+        traceback.clear_frames(get_builtin_attribute(one, "__traceback__"))
+        todo += [get_builtin_attribute(one, "__cause__"), get_builtin_attribute(one, "__context__")]
+        todo += get_group_members(one)
+
+
+def end_blocks() -> None:
+    """Free generators that stand inside an atomic block, and that only a reference cycle keeps alive."""
+    if any(connection.in_atomic_block for connection in connections.all(initialized_only=True)):
+        gc.collect()

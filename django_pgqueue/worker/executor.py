@@ -1,0 +1,573 @@
+"""Run one attempt of a job: find the task, call it, and turn its result or exception into an outcome.
+
+The pools and the test helpers use `Execution`, which catches everything that a task raises. A job can be
+released without using an attempt after a transaction conflict, when no connection is available, or when its
+task is unknown. During a deployment, another worker may know that task.
+"""
+
+from __future__ import annotations
+
+import importlib
+import random
+import sys
+import threading
+import time
+from asyncio import CancelledError
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import Context
+from datetime import timedelta
+from functools import partial
+from inspect import iscoroutinefunction
+from traceback import extract_tb
+from typing import Any
+
+from asgiref.sync import async_to_sync, sync_to_async
+from django.db import Error
+from django.db.models import Exists, ExpressionWrapper, F, OuterRef
+from django.db.models.fields import DurationField
+from django.utils import module_loading
+
+from ..compat import Task, TaskResultStatus
+from ..conf import Options
+from ..constants import Fencing, Happening, Kind, State
+from ..db.errors import first_line, has_no_session
+from ..db.sessions import OPENED_BY
+from ..exceptions import (
+    INTERRUPTIONS,
+    JobCancelled,
+    JobCrashed,
+    JobTimeout,
+    LeaseLost,
+    Retry,
+    Snooze,
+    word_in,
+)
+from ..jobs.context import JobContext
+from ..jobs.fence import Block, completing
+from ..jobs.lease import Holding, Lease
+from ..jobs.outcomes import Ending
+from ..jobs.reporting import is_start_received, tell_failed, tell_started
+from ..jobs.results import result_of_lease, unchecked
+from ..log import about, logger, one_line
+from ..models import Event, Failure, Job
+from ..models.querysets import ClockTimestamp
+from ..monitoring import tracing
+from ..retry import next_delay
+from ..serialization import (
+    decode_payload,
+    encode_result,
+    get_builtin_attribute,
+    get_loggable_exception,
+    render_exception,
+)
+from ..tasks import registry
+from ..tasks.base import PgTask, carried_by, has_carried
+from ..tasks.registry import find_task, is_path
+from .cleanup import IDLE_CONNECTIONS, enable_reuse, unwind
+
+# A module that raises is not run again for each of a thousand jobs.
+LOOK_AGAIN_SECONDS = 5.0
+MOST_MISSED = 1000
+
+# For how long the jobs of an unknown task are left to others, before some are looked at again.
+FIRST_PAUSE_SECONDS = 1.0
+LONGEST_PAUSE_SECONDS = 10.0
+MOST_TASKS = 1000
+# For how long one that was looked at is put off: a quarter of the time for which its task has been unknown.
+SHORTEST_DELAY = timedelta(seconds=1)
+LONGEST_DELAY = timedelta(minutes=1)
+
+# After one of these its task was known to somebody.
+_HAS_RUN = (Happening.RELEASED, Happening.SNOOZED, Happening.CONFLICT, Happening.TAKEN_AWAY)
+
+# What looks for a task: an error from there is no module's.
+_LOOKING = {registry.__file__, module_loading.__file__, importlib.__file__}
+
+# A job that finds no session for its first statement is given back with its attempt, after a delay in this range, until
+# it was given back so many times in all.
+PUT_OFF_SECONDS = (1.0, 5.0)
+MOST_GIVEN_BACK = 20
+# After a conflict: apart from the job that it met.
+CONFLICT_SECONDS = (0.5, 1.0)
+
+
+class Execution:
+    """Runs jobs and says how each shall end. Shared by the threads of a pool; keeps no state of a job.
+
+    `on_options` is called once the task's own options hold for a job, `on_unknown` with each task that is not known
+    here, and why.
+    """
+
+    def __init__(
+        self,
+        options: Options,
+        *,
+        on_options: Callable[[Holding], object],
+        on_unknown: Callable[[str, str], object] | None = None,
+    ) -> None:
+        self.unknown = UnknownTasks()
+        self._on_unknown = on_unknown or self.unknown.note
+        self._options = options
+        self._on_options = on_options
+        self._finder = Finder(options, on_options=on_options)
+        self._async: dict[str, bool] = {}
+        # Reusing a connection costs an async job a thread, so it is skipped for tasks whose jobs have never connected.
+        self._uses_database: dict[str, bool] = {}
+        # The functions of tasks whose jobs need nothing but a call, by path.
+        self._functions: dict[str, Callable[..., Any]] = {}
+        # Whether anybody hears that an attempt begins; None: not known, and asked for each. The loop asks for a batch.
+        self.is_start_heard: bool | None = None
+
+    def run(self, holding: Holding) -> Ending | None:
+        """Run the job of a lease in a context of its own, and return its ending. Raises nothing.
+
+        None if a fenced write of the job was refused: that refusal is on record, and there is nothing to end.
+
+        Language, time zone and every context variable that the job sets end with the context.
+        """
+        return Context().run(self._run, holding)
+
+    def _run(self, holding: Holding) -> Ending | None:
+        if holding.trust.cancel_requested or not holding.may_start:
+            return Ending.released(holding.lease)
+        if holding.has_expired:
+            return Ending.expired(holding.lease)
+        if tracing.installed is not None:
+            return tracing.installed.run(self._attempt, holding)
+        return self._attempt(holding)
+
+    def _attempt(self, holding: Holding) -> Ending | None:
+        lease = holding.lease
+        try:
+            function = None if self.is_start_heard is not False else self._functions.get(lease.task)
+            if function is not None and not has_carried(lease.payload):
+                OPENED_BY.set(holding.sessions)
+                run = holding.run
+                run.started = time.monotonic()
+                args, kwargs = decode_payload(lease.payload)
+                value = function(*args, **kwargs)
+                if value is None and not run.completed:
+                    return Ending(lease, time.monotonic() - run.started)
+                return _done(holding, value)
+            task = self._begin(holding)
+            return _done(holding, _call(task, holding))
+        except BaseException as error:  # SystemExit and CancelledError end the job, not the worker
+            ending = self._after(error, holding)
+            unwind(error)
+            return ending
+
+    def is_known_as_async(self, holding: Holding) -> bool:
+        """Return whether the job's task was found to be a coroutine function before."""
+        return self._async.get(holding.lease.task, False)
+
+    def is_async(self, holding: Holding) -> bool:
+        """Return whether the job's task is a coroutine function; not, if it cannot even be found."""
+        known = self._async.get(holding.lease.task)
+        if known is not None:
+            return known
+        try:
+            found = iscoroutinefunction(self._finder.find(holding).func)
+        except BaseException:  # whatever the module raises when imported: `run` meets and records it
+            return False
+        self._async[holding.lease.task] = found
+        return found
+
+    async def arun(self, holding: Holding) -> Ending | None:
+        """Do as `run` for a coroutine function, on the running event loop."""
+        if not holding.may_start:
+            return Ending.released(holding.lease)
+        if holding.has_expired:
+            return Ending.expired(holding.lease)
+        if tracing.installed is not None:
+            return await tracing.installed.arun(self._aattempt, holding)
+        return await self._aattempt(holding)
+
+    async def _aattempt(self, holding: Holding) -> Ending | None:
+        try:
+            if IDLE_CONNECTIONS.is_enabled and self._uses_database.get(holding.lease.task, True):
+                await sync_to_async(enable_reuse)(holding.sessions)
+            # A receiver may use the database, which Django refuses on an event loop.
+            if is_start_received():
+                task = await sync_to_async(self._begin)(holding)
+            else:
+                task = self._begin(holding)
+            return _done(holding, await _acall(task, holding))
+        except BaseException as error:
+            return self._after(error, holding)
+        finally:
+            if holding.sessions is not None and not holding.sessions.is_unopened:
+                self._uses_database[holding.lease.task] = True
+            else:
+                self._uses_database.setdefault(holding.lease.task, False)
+
+    def _begin(self, holding: Holding) -> Task:
+        OPENED_BY.set(holding.sessions)
+        task = self._finder.find(holding)
+        self._heed(holding, task)
+        if self.is_start_heard is not False:
+            tell_started(holding.lease, task)
+        if not (task.takes_context or _is_transactional(task) or self._functions.get(holding.lease.task)):
+            self._note_function(holding, task)
+        return task
+
+    def _note_function(self, holding: Holding, task: Task) -> None:
+        """Remember the function of a task that has no options which a job would have to heed."""
+        run, lease = holding.run, holding.lease
+        has_options = run.timeout or run.retry or run.no_retry or lease.is_strict
+        is_called = type(task).call is Task.call and not iscoroutinefunction(task.func)
+        if is_called and not has_options and getattr(task, "lease", None) is None:
+            self._functions[lease.task] = task.func
+
+    def _after(self, error: BaseException, holding: Holding) -> Ending | None:
+        """Return the outcome of an attempt that raised `error`, and log it if the failure is permanent."""
+        lease = holding.lease
+        if holding.run.completed:  # The job has already committed its completion.
+            text = render_exception(error)
+            logger.warning(
+                "Job %s (%s): done, and then raised %s: %s",
+                *(lease.job_id, lease.task, text.exception_class.rpartition(".")[2], first_line(error)),
+                exc_info=get_loggable_exception(error, text),
+                extra=about("raised_after_completion", lease),
+            )
+            return Ending.of_itself(holding)
+        try:
+            ending = self._classify(word_in(error), holding)
+        # Any attribute access on the exception, even isinstance(), can run the job's code.
+        except BaseException:
+            ending = None if holding.fate.abandoned else self._build_failure(error, holding, Kind.ERROR)
+        if ending is None or ending.state != State.FAILED or holding.may_be_lost or holding.fate.ended:
+            return ending  # Logged after the outcome is saved.
+        # Logged here, where the context that the job gave to a tool like Sentry still applies.
+        tell_failed(ending)
+        return ending._replace(is_told=True)
+
+    def _classify(self, error: BaseException, holding: Holding) -> Ending | None:
+        """Return the outcome for `error`, or None if there is no outcome to save."""
+        lease = holding.lease
+        if isinstance(error, LeaseLost) and error.verdict and error.job_id == lease.job_id:
+            return None  # refused and recorded
+        if holding.fate.abandoned:
+            return None  # timed out: its ending is already on its way
+        if found_no_session(error, holding):
+            return put_off_unopened(error, lease)
+        if isinstance(error, Unfound):
+            why = say_why(error.cause)
+            self._on_unknown(lease.task, why)
+            grace = self._options.unknown_task_grace
+            if ending := put_off(lease, why, grace=grace, using=holding.using):
+                return ending
+            error, holding.run.no_retry = error.cause, (BaseException,)
+        return self._ending_of(error, holding)
+
+    def timed_out(self, holding: Holding) -> Ending:
+        """Return the ending of a job that has run for longer than its timeout; it may have completed itself before."""
+        if holding.run.completed:
+            logger.warning(
+                "Job %s (%s): completed, and given up: it ran on for longer than its timeout of %g s",
+                *(holding.lease.job_id, holding.lease.task, holding.run.timeout),
+                extra=about("timed_out_after_completion", holding.lease),
+            )
+            return Ending.of_itself(holding)
+        error = JobTimeout(f"the job ran for longer than its timeout of {holding.run.timeout:g} s")
+        return self._ending_of(error, holding)
+
+    def crashed(self, holding: Holding, how: str) -> Ending:
+        """Return the ending of a job whose process died; `how` is for its record."""
+        return self._ending_of(JobCrashed(how), holding)
+
+    def _heed(self, holding: Holding, task: Task) -> None:
+        """Let the task's own options hold for this job; the next heartbeat writes the lease."""
+        lease, run = holding.lease, holding.run
+        duration, fencing, timeout = lease.duration, self._options.fencing, self._options.timeout
+        if isinstance(task, PgTask):
+            own = carried_by(lease.payload)  # empty for almost every job
+            options: Any = unchecked(task, **own) if own else task
+            duration = options.lease or duration
+            if options.fencing is not None and options.fencing in Fencing.values:
+                fencing = Fencing(options.fencing)
+            timeout = options.timeout or timeout
+            run.retry, run.no_retry = options.retry, options.no_retry
+        run.timeout = timeout.total_seconds() if timeout else None
+        if (duration, fencing) != (lease.duration, lease.fencing):
+            holding.lease = lease._replace(duration=duration, fencing=fencing)
+        elif not (run.timeout or run.retry or run.no_retry):
+            return
+        self._on_options(holding)
+
+    def _ending_of(self, error: BaseException, holding: Holding) -> Ending:
+        lease = holding.lease
+        if isinstance(error, Snooze) and isinstance(getattr(error, "delay", None), timedelta):
+            return Ending.snoozed(lease, error.delay)
+        if error is holding.run.conflict:
+            return given_way(lease, error)
+        kind = Kind.ERROR
+        if isinstance(error, JobCancelled) or (
+            isinstance(error, CancelledError) and holding.trust.cancel_requested
+        ):
+            kind = Kind.CANCELLED
+        elif isinstance(error, JobTimeout):
+            kind = Kind.TIMEOUT
+        elif isinstance(error, JobCrashed):
+            kind = Kind.CRASHED
+        return self._build_failure(error, holding, kind)
+
+    def _build_failure(self, error: BaseException, holding: Holding, kind: Kind) -> Ending:
+        """Return a failed outcome with its retry delay. Never raises, whatever `error` overrides."""
+        lease = holding.lease
+        delay = next_delay(
+            attempt=lease.attempt,
+            max_attempts=lease.max_attempts,
+            exception=error,
+            policies=(holding.run.retry, self._options.backoff),
+            no_retry=holding.run.no_retry,
+            # After these no thread of the job is left: the loop asks, which a slow function would hold up.
+            may_call=kind not in (Kind.TIMEOUT, Kind.CRASHED),
+        )
+        cause = get_builtin_attribute(error, "__cause__")
+        if issubclass(type(error), Retry) and cause is not None:
+            error = cause
+        ending = Ending.failed(lease, render_exception(error), delay, kind, error)
+        return ending._replace(seconds=holding.run.seconds)
+
+
+def _done(holding: Holding, value: Any) -> Ending:
+    if holding.run.completed:
+        return Ending.of_itself(holding)
+    return Ending.done(holding.lease, encode_result(value), holding.run.seconds)
+
+
+def _arguments(task: Task, holding: Holding) -> tuple[list[Any], dict[str, Any]]:
+    holding.run.started = time.monotonic()
+    args, kwargs = holding.lease.arguments()
+    if task.takes_context:
+        result = partial(result_of_lease, holding.lease, status=TaskResultStatus.RUNNING, task=task)
+        args = [JobContext(task_result=result, holding=holding), *args]
+    return args, kwargs
+
+
+def _is_transactional(task: Task) -> bool:
+    return isinstance(task, PgTask) and task.transactional
+
+
+def _call(task: Task, holding: Holding) -> Any:
+    args, kwargs = _arguments(task, holding)
+    if not _is_transactional(task):
+        return _call_sync(task, args, kwargs)
+    # The whole body and the fenced completion are one transaction, which holds the job's row all the while.
+    with completing(holding) as completion:
+        completion.result = _call_sync(task, args, kwargs)
+    return None
+
+
+def _call_sync(task: Task, args: list[Any], kwargs: dict[str, Any]) -> Any:
+    """Call a sync or async task from synchronous code."""
+    if not iscoroutinefunction(task.func):
+        return task.call(*args, **kwargs)
+
+    # Task.call() passes the exception through a Future, which tests its truth value. A falsy exception,
+    # such as one whose __len__() returns 0, would be dropped and the job recorded as done.
+    async def capture() -> tuple[Any, Exception | None]:
+        try:
+            return await task.func(*args, **kwargs), None
+        except Exception as error:
+            return None, error
+
+    value, error = async_to_sync(capture)()
+    if error is not None:
+        raise error
+    return value
+
+
+async def _acall(task: Task, holding: Holding) -> Any:
+    args, kwargs = _arguments(task, holding)
+    if not _is_transactional(task):
+        return await task.func(*args, **kwargs)
+    async with Block(lambda: completing(holding)) as completion:
+        completion.result = await task.func(*args, **kwargs)
+    return None
+
+
+class Unfound(Exception):
+    """The task is not to be had in this process, but maybe in another; its cause says why."""
+
+    def __init__(self, cause: BaseException) -> None:
+        super().__init__()
+        self.__cause__ = self.cause = cause
+
+
+class Finder:
+    """Imports each task once. Shared by the threads of a pool.
+
+    `on_options` is called once TIMEOUT holds for an import.
+    """
+
+    def __init__(self, options: Options, *, on_options: Callable[[Holding], object]) -> None:
+        self._options = options
+        self._on_options = on_options
+        self._tasks: dict[str, Task] = {}
+        self._missed: dict[str, tuple[BaseException, float]] = {}  # what was raised, and when
+
+    def find(self, holding: Holding) -> Task:
+        """Return the task of a job. Raises Unfound if another worker may have it, whatever this one's code raises."""
+        path = holding.lease.task
+        task = self._tasks.get(path)
+        if task is None:
+            task = self._tasks[path] = self._import(path, holding)
+        return task
+
+    def _import(self, path: str, holding: Holding) -> Task:
+        """Import a task. The TIMEOUT setting applies, because the task's own timeout is not known yet."""
+        if not is_path(path):  # a row may hold anything, and no worker ever has such a task
+            raise ImportError(f"{path!r} is no path of a task")
+        error, missed_at = self._missed.get(path, (None, 0.0))
+        if error is not None and time.monotonic() < missed_at + LOOK_AGAIN_SECONDS:
+            raise Unfound(error)
+        run = holding.run
+        if self._options.timeout is not None:
+            run.timeout, run.started = self._options.timeout.total_seconds(), time.monotonic()
+            self._on_options(holding)
+        try:
+            found = find_task(path)
+        except BaseException as error:
+            with suppress(BaseException):  # A frozen dataclass, for example, rejects notes.
+                error.add_note(f"This came up while importing the task {path}.")
+            if issubclass(type(error), INTERRUPTIONS) or has_no_session(error):
+                raise
+            self._miss(path, error)
+            raise Unfound(error) from error
+        finally:
+            run.started = None  # its own time has not begun
+        if are_threads_greenlets() and iscoroutinefunction(found.func):
+            raise RuntimeError(
+                f"{path} is async, which a worker under gevent cannot run: start one without it"
+            )
+        return found
+
+    def _miss(self, path: str, error: BaseException) -> None:
+        self._missed[path] = (error, time.monotonic())
+        if len(self._missed) > MOST_MISSED:
+            self._missed.pop(next(iter(self._missed)), None)
+
+
+class UnknownTasks:
+    """The tasks that this worker does not know. Written by any thread, read by the loop, which leaves their jobs alone.
+
+    Else thousands of them would stand before all others, and those who know the task would not get them at once.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._pauses: dict[str, tuple[float, float]] = {}  # until when, and how long that is; oldest first
+
+    def note(self, task: str, why: str) -> None:
+        """Leave the jobs of this task alone for a while, ever longer; the first time with a line in the log."""
+        with self._lock:
+            now, known = time.monotonic(), self._pauses.get(task)
+            until, pause = known or (0.0, 0.0)
+            if until > now:
+                return
+            self._pauses.pop(task, None)
+            pause = min(max(2 * pause, FIRST_PAUSE_SECONDS), LONGEST_PAUSE_SECONDS)
+            self._pauses[task] = now + pause * random.uniform(0.8, 1.2), pause
+            if len(self._pauses) > MOST_TASKS:
+                del self._pauses[next(iter(self._pauses))]
+        if known is None:
+            logger.warning(
+                "The task %s is unknown to this worker, which leaves its jobs to others: %s",
+                *(task, why),
+                extra={**about("unknown_task"), "task": one_line(task)},
+            )
+
+    def passed_over(self) -> list[str]:
+        """Return those whose jobs are not to be claimed now."""
+        if not self._pauses:
+            return []
+        with self._lock:
+            now = time.monotonic()
+            return [task for task, (until, _) in self._pauses.items() if until > now]
+
+
+def say_why(error: BaseException) -> str:
+    """Return a one-line description of an import error, with its location if the task's module raised it."""
+    stack = extract_tb(get_builtin_attribute(error, "__traceback__"))
+    frames = [frame for frame in stack if not frame.filename.startswith("<frozen")]
+    last = frames[-1] if frames else None
+    place = f" ({last.filename}, line {last.lineno})" if last and last.filename not in _LOOKING else ""
+    return f"{type(error).__name__}: {first_line(error)}{place}"
+
+
+def put_off(lease: Lease, why: str, *, grace: timedelta, using: str) -> Ending | None:
+    """Return the ending that gives the job back, with its attempt; None if it was first found unknown `grace` ago.
+
+    That is remembered by an event, one for each time that the job has become unknown.
+    """
+    if not grace:
+        return None
+    try:
+        since = _unknown_for(lease, using)
+    except Error:  # the next look will tell
+        since = timedelta(0)
+    known_for = since or timedelta(0)
+    if known_for >= grace:
+        return None
+    delay = min(max(known_for / 4, SHORTEST_DELAY), LONGEST_DELAY) * random.uniform(1, 1.5)
+    ending = Ending.put_off(lease, delay, why, Happening.UNKNOWN_TASK)
+    return ending if since is None else ending._replace(event=None, note="")
+
+
+def _unknown_for(lease: Lease, using: str) -> timedelta | None:
+    """Return how long ago the job was first found unknown, None if it was not since it was last run or retried."""
+    failed_since = Failure.objects.filter(job_id=OuterRef("job_id"), generation__gt=OuterRef("generation"))
+    age = ExpressionWrapper(ClockTimestamp() - F("at"), output_field=DurationField())
+    events = Event.objects.using(using).filter(
+        job_id=lease.job_id,
+        what__in=[Happening.UNKNOWN_TASK, Happening.RETRIED, *_HAS_RUN],
+        at__gte=Job.objects.filter(pk=lease.job_id).values("enqueued_at"),  # not an earlier job of its id
+    )
+    newest = events.order_by("-id").values_list("what", age, Exists(failed_since)).first()
+    if newest is None or newest[0] != Happening.UNKNOWN_TASK or newest[2]:
+        return None
+    since: timedelta = newest[1]
+    return since
+
+
+def given_way(lease: Lease, error: BaseException) -> Ending:
+    """Return the ending of a job whose block was rolled back for the sake of another transaction, and say so."""
+    what = first_line(error)
+    logger.info(
+        "Job %s (%s): rolled back in a conflict with another transaction (%s); again soon",
+        *(lease.job_id, lease.task, what),
+        extra=about("conflict", lease),
+    )
+    delay = timedelta(seconds=random.uniform(*CONFLICT_SECONDS))
+    return Ending.put_off(lease, delay, what, Happening.CONFLICT)
+
+
+def found_no_session(error: BaseException, holding: Holding) -> bool:
+    """Whether the job has failed for want of its first session; not for ever, or nobody would hear of it."""
+    lease, sessions = holding.lease, holding.sessions
+    return (
+        has_no_session(error)
+        and sessions is not None
+        and sessions.is_unopened
+        and lease.generation - lease.attempt < MOST_GIVEN_BACK
+    )
+
+
+def put_off_unopened(error: BaseException, lease: Lease) -> Ending:
+    """Return the ending of a job that found no session, and say so."""
+    delay = timedelta(seconds=random.uniform(*PUT_OFF_SECONDS))
+    why = f"no session to be had: {first_line(error)}"
+    logger.warning(
+        "Job %s (%s): %s; given back, again in %.1f s",
+        *(lease.job_id, lease.task, why, delay.total_seconds()),
+        extra=about("no_session", lease),
+    )
+    return Ending.put_off(lease, delay, why)
+
+
+def are_threads_greenlets() -> bool:
+    """Whether gevent has replaced threads: then all share one, and no event loop can run beside them."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))

@@ -1,1 +1,0 @@
-"""The spine of a worker: read `cycle.py` from the top."""

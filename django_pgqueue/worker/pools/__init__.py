@@ -1,0 +1,1 @@
+"""The thread and process pools that run jobs for the worker loop. `base` defines their interface."""

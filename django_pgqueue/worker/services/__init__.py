@@ -1,1 +1,0 @@
-"""The threads beside the loop, each on a service of its own."""
