@@ -17,10 +17,10 @@ from django.test import TransactionTestCase
 from django_pgqueue.jobs.lease import Lease
 from testproject import MANAGE
 from testproject.lab.processes import WorkerProcess
-from tests.databases import address_of, names_of_databases, number_of_its_own
-from tests.processes.stage import Stage
-from tests.races.tools import claim_one, new_job
-from tests.tables import empty
+from tests.support.databases import address_of, names_of_databases, number_of_its_own
+from tests.support.stage import Stage
+from tests.support.tables import empty
+from tests.support.tools import claim_one, new_job
 
 # Hundreds of the processes under test would each compile the project anew.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

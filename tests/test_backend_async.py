@@ -7,8 +7,8 @@ from asgiref.sync import async_to_sync
 from django.core.exceptions import SynchronousOnlyOperation
 
 from django_pgqueue.models import Job
-from tests.context.holding import context_of
-from tests.races.tools import claim_one, new_job
+from tests.support.holding import context_of
+from tests.support.tools import claim_one, new_job
 from tests.worker.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)

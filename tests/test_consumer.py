@@ -8,7 +8,7 @@ import pytest
 
 from django_pgqueue import consumer
 from django_pgqueue.models import Failure, Job, Rejection
-from tests.races.tools import expire, new_job
+from tests.support.tools import expire, new_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -14,7 +14,7 @@ from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.outcomes import Spent
 from django_pgqueue.log import about, logger
 from django_pgqueue.models import Job
-from tests.races.tools import new_job
+from tests.support.tools import new_job
 
 
 @pytest.mark.django_db

@@ -13,7 +13,7 @@ from django.urls import reverse
 
 from django_pgqueue.admin import overview
 from django_pgqueue.models import Failure, Job, Rejection, Worker
-from tests.databases import address_of
+from tests.support.databases import address_of
 
 pytestmark = pytest.mark.django_db
 ADDRESS = "/admin/django_pgqueue/"

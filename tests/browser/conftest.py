@@ -11,8 +11,8 @@ from django.contrib.auth.models import User
 from django.test import Client, override_settings
 
 from django_pgqueue.admin.base import ReadOnlyAdmin
-from tests import incident
-from tests.incident import Incident
+from tests.support import incident
+from tests.support.incident import Incident
 
 from .visitor import Visitor, open_browser
 

@@ -12,7 +12,7 @@ import pytest
 from PIL import Image
 
 from django_pgqueue.admin.base import ReadOnlyAdmin
-from tests.incident import Incident
+from tests.support.incident import Incident
 
 from .visitor import DESKTOP, Visitor
 

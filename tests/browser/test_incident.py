@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.incident import BEHIND, DEAD, SAME_FAILURES, STUCK, SYNC, UNSERVED, Incident
+from tests.support.incident import BEHIND, DEAD, SAME_FAILURES, STUCK, SYNC, UNSERVED, Incident
 
 from .visitor import DESKTOP, Visitor
 

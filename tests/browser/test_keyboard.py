@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from django_pgqueue.models import Job, Queue
-from tests.incident import BEHIND, Incident
+from tests.support.incident import BEHIND, Incident
 
 from .visitor import Visitor
 

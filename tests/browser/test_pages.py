@@ -9,7 +9,7 @@ from django.db.models import Model
 from django.test import Client
 
 from django_pgqueue.models import Job
-from tests.incident import Incident
+from tests.support.incident import Incident
 
 from .pages import MODELS, pages_of, questions_of
 from .visitor import Visitor

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.incident import Incident
+from tests.support.incident import Incident
 
 from .visitor import Visitor
 

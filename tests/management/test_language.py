@@ -27,8 +27,8 @@ from django_pgqueue.models import Failure, Job, Rejection, Schedule, Worker
 from django_pgqueue.monitoring import overview
 from django_pgqueue.monitoring.audit import INVARIANTS
 from django_pgqueue.monitoring.health import Snapshot
-from tests.languages import PACKAGE, Wide, wide
-from tests.races.tools import new_job, new_jobs
+from tests.support.languages import PACKAGE, Wide, wide
+from tests.support.tools import new_job, new_jobs
 
 COMMANDS = sorted(find_commands(str(PACKAGE / "management")))
 FLAG = re.compile(r"(?<![\w-])--?[a-z][\w-]*")

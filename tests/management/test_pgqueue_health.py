@@ -17,8 +17,8 @@ from django.test import override_settings
 
 from django_pgqueue.management.commands.pgqueue_health import Command
 from django_pgqueue.models import Job, Worker
-from tests.races.tools import new_job, session
-from tests.test_docs import ROOT
+from tests.project.docs.test_references import ROOT
+from tests.support.tools import new_job, session
 
 pytestmark = pytest.mark.django_db(transaction=True)
 PAGE = (ROOT / "docs/monitoring.md").read_text()

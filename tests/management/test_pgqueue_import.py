@@ -28,7 +28,7 @@ from django_pgqueue.testing import run_jobs
 from testproject import MANAGE
 from testproject.lab.waiting import until
 from testproject.shop.tasks import echo, send_receipt, summarize_orders
-from tests.databases import address_of
+from tests.support.databases import address_of
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

@@ -14,7 +14,7 @@ from django.utils import timezone
 
 from django_pgqueue import consumer
 from django_pgqueue.models import Effect, Event, Failure, Job, Rejection
-from tests.races.tools import claim_one, new_job, reclaimed, row
+from tests.support.tools import claim_one, new_job, reclaimed, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

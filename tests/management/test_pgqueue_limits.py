@@ -10,7 +10,7 @@ from django.core.management import call_command
 from django.core.management.base import CommandError
 
 from django_pgqueue.models import Limit
-from tests.races.tools import new_job
+from tests.support.tools import new_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -11,7 +11,7 @@ from django.db import connection
 from django.db.models.functions import Now
 
 from django_pgqueue.models import Event, Job
-from tests.upkeep.rows import DAY, ended, left
+from tests.support.rows import DAY, ended, left
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -23,7 +23,7 @@ from django_pgqueue.models import Failure, Job, Minute, Rejection, Worker
 from django_pgqueue.monitoring.health import Snapshot
 from django_pgqueue.monitoring.overview import Overview
 from django_pgqueue.monitoring.stats import BUCKETS, bucket
-from tests.races.tools import new_job, new_jobs
+from tests.support.tools import new_job, new_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
 MINUTE = timedelta(minutes=1)

@@ -19,7 +19,7 @@ from django_pgqueue import task
 from django_pgqueue import task as our_task
 from django_pgqueue.models import Job
 from testproject.shop.models import Order
-from tests.processes.stage import Stage
+from tests.support.stage import Stage
 
 OURS = "django_pgqueue.backend.PgQueueBackend"
 IMMEDIATE = (
@@ -137,7 +137,7 @@ def test_a_batch_inside_another_process_leaves_the_transactions_of_its_threads_a
     Order.objects.using("other").count()
     connections["other"].close()
     monkeypatch.setitem(connections.settings["other"], "AUTOCOMMIT", False)
-    Job.objects.bulk_create([Job(task="tests.processes.tasks.noop") for _ in range(500)])
+    Job.objects.bulk_create([Job(task="tests.integration.processes.tasks.noop") for _ in range(500)])
     over = threading.Event()
 
     def roll_back() -> None:

@@ -20,7 +20,7 @@ from django_pgqueue.operations import transitions
 from django_pgqueue.policies.limits import Admission, PruneLimits, Sweep, admit, write_rules
 from django_pgqueue.tasks.limits import Limit as Shared
 from django_pgqueue.tasks.limits import Rate
-from tests.races.tools import claim_one, expire, new_job, session
+from tests.support.tools import claim_one, expire, new_job, session
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -13,8 +13,8 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue import consumer, operations
 from django_pgqueue.models import Job, Queue
 from django_pgqueue.policies.queues import Told, claim_as_told, look_up
-from tests.databases import address_of
-from tests.races.tools import claim_one, expire, new_job, new_jobs
+from tests.support.databases import address_of
+from tests.support.tools import claim_one, expire, new_job, new_jobs
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -19,7 +19,7 @@ from django_pgqueue.compat import task_enqueued
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.policies.schedules import MOST_DUE, Fire
 from django_pgqueue.serialization import MAX_HEADERS_BYTES
-from tests.races.tools import session
+from tests.support.tools import session
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)

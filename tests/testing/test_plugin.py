@@ -18,7 +18,7 @@ from django_pgqueue.testing.plugin import (  # noqa: F401 - also where the packa
     _run_jobs,
 )
 from tests.testing.tasks import order
-from tests.testing.test_nested import orders
+from tests.testing.test_transactions import orders
 
 ROOT = Path(__file__).parents[2]
 

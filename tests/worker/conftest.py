@@ -7,7 +7,7 @@ from typing import Any
 import psutil
 import pytest
 
-from tests.processes.stage import Stage, Worker
+from tests.support.stage import Stage, Worker
 from tests.worker.tools import Start
 
 

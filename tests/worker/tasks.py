@@ -15,7 +15,7 @@ from django.db import connection
 
 from django_pgqueue import Backoff, JobContext, Retry, task
 from django_pgqueue.exceptions import JobTimeout, Snooze
-from tests.processes.notes import note, wait_for_gate
+from tests.integration.processes.notes import note, wait_for_gate
 
 AT_ONCE = Backoff(base=timedelta(0), cap=timedelta(0))
 SHORT = timedelta(seconds=0.5)

@@ -16,8 +16,8 @@ from django.core.management import call_command
 
 from django_pgqueue.worker.os_signals import OsSignals
 from testproject import MANAGE
-from tests.processes import tasks
-from tests.processes.stage import DEFAULT_FLAGS, Stage
+from tests.integration.processes import tasks
+from tests.support.stage import DEFAULT_FLAGS, Stage
 
 TERM, INT, KILL = signal.SIGTERM, signal.SIGINT, signal.SIGKILL
 

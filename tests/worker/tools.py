@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import psutil
 
-from tests.processes.stage import Stage, Worker
+from tests.support.stage import Stage, Worker
 
 TASKS = "tests.worker.tasks"
 LONG = ("--lease", "60")  # far more than a test takes
@@ -28,8 +28,8 @@ def enqueue_behind_one(stage: Stage, task: str, args: list[object], *, behind: i
         " SELECT CASE n WHEN 0 THEN %s ELSE %s END,"
         "        jsonb_build_object('args', CASE n WHEN 0 THEN %s::jsonb ELSE '[]' END, 'kwargs', '{}'::jsonb), -n"
         " FROM generate_series(0, %s) AS n RETURNING id",
-        f"tests.processes.tasks.{task}",
-        "tests.processes.tasks.mark",
+        f"tests.integration.processes.tasks.{task}",
+        "tests.integration.processes.tasks.mark",
         json.dumps(args),
         behind,
     )

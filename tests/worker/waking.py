@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from django_pgqueue.db import notify
-from tests.processes.stage import Stage
-from tests.processes.tasks import noop
+from tests.integration.processes.tasks import noop
+from tests.support.stage import Stage
 
 IDLE_SECONDS = 3.0
 QUICK_SECONDS = 1.0  # a few milliseconds on an idle machine

@@ -1,4 +1,5 @@
-"""What the ImmediateBackend does by itself; what it has in common with a worker is in tests/three_ways."""
+"""What the ImmediateBackend does by itself; what it has in common with a worker is in
+tests/integration/backend_parity."""
 
 from __future__ import annotations
 

@@ -1,0 +1,174 @@
+"""What happened to one job, in order."""
+
+import re
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+from django.test import Client
+from django.utils import timezone
+
+from django_pgqueue import consumer
+from django_pgqueue.constants import Happening
+from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.models import Event, Failure, Job, Rejection
+from django_pgqueue.operations import transitions
+from tests.support.tools import claim_one, end_batch, new_job, reclaimed
+
+BASE = "/admin/django_pgqueue/"
+JOBS = f"{BASE}job/"
+MakeJob = Callable[..., Job]
+
+
+def events(page: Any) -> list[str]:
+    """Return the timeline's entries without their times."""
+    return [event.title for event in page.context["timeline"]]
+
+
+def test_the_timeline_tells_the_story_of_a_late_worker(boss: Client, make_job: MakeJob) -> None:
+    start = timezone.now() - timedelta(minutes=10)
+
+    def after(seconds: float) -> Any:
+        return start + timedelta(seconds=seconds)
+
+    job = make_job(
+        "done",
+        enqueued_at=start,
+        run_after=start,
+        started_at=after(1),
+        last_attempted_at=after(65),
+        finished_at=after(70),
+        generation=3,
+        attempts=3,
+        worker_ids=["box-1:1", "box-2:2", "box-3:3"],
+    )
+    Failure.objects.create(
+        job=job,
+        generation=1,
+        kind="error",
+        worker="box-1:1",
+        at=after(5),
+        exception_class="builtins.ValueError",
+        message="no such order",
+        traceback="Traceback (most recent call last): ...",
+    )
+    Failure.objects.create(job=job, generation=2, kind="lease_expired", worker="box-2:2", at=after(65))
+    Rejection.objects.create(
+        job_id=job.pk,
+        generation=2,
+        current_generation=3,
+        action="complete",
+        verdict="superseded",
+        worker="box-2:2",
+        at=after(265),
+        late_by=timedelta(seconds=200),
+    )
+    page = boss.get(f"{JOBS}{job.pk}/change/")
+    assert events(page) == [
+        "Enqueued",
+        "Claimed as generation 1",
+        "Attempt of generation 1 failed: error",
+        "Claimed as generation 2",
+        "Attempt of generation 2 failed: lease expired",
+        "Claimed as generation 3",
+        "Ended as done",
+        "Refused: complete by generation 2, superseded",
+    ]
+    html = page.content.decode()
+    assert "the job was at generation 3, 3 min 20 s too late" in html
+    assert "builtins.ValueError: no such order" in html
+    assert re.search(r"<details><summary>Traceback</summary><pre[^>]*>Traceback \(most recent", html)
+    assert html.count("time not recorded") == 1  # of the claim as generation 2; a retry leaves no time
+
+
+def test_a_reclaim_has_the_time_of_the_lost_lease(boss: Client, make_job: MakeJob) -> None:
+    now = timezone.now()
+    job = make_job("running", generation=3, attempts=3, worker_ids=["a", "b", "c"], last_attempted_at=now)
+    at = now - timedelta(seconds=60)
+    Failure.objects.create(job=job, generation=1, kind="lease_expired", at=at)
+    page = boss.get(f"{JOBS}{job.pk}/change/")
+    (claim,) = [event for event in page.context["timeline"] if event.title == "Claimed as generation 2"]
+    assert claim.at == at
+
+
+def test_events_say_why_a_job_was_claimed_again(boss: Client) -> None:
+    """Real writes in their real order; claims between, whose time nobody kept, stand behind what led to them."""
+    job_id = new_job()
+    stopped = Ending.released(claim_one("box-1"), started=True, note="still running at the shutdown timeout")
+    end_batch([stopped])
+    consumer.release(claim_one("box-2"), delay=timedelta(hours=1))
+    transitions.run_now(job_id, by="anna")
+    consumer.fail(claim_one("box-3"), ValueError("wrong"))
+    transitions.retry(job_id, by="ben")
+    consumer.complete(claim_one("box-4"))
+    transitions.retry(job_id, by="cleo")
+    lease = claim_one("box-5")
+    transitions.cancel(job_id, by="dora")
+    consumer.release(lease)
+    page = boss.get(f"{JOBS}{job_id}/change/")
+    assert events(page) == [
+        "Enqueued",
+        "Claimed as generation 1",
+        "Released, generation 1",
+        "Claimed as generation 2",
+        "Snoozed, generation 2",
+        "Run now, generation 2",
+        "Claimed as generation 3",
+        "Attempt of generation 3 failed: error",
+        "Retried, generation 3",
+        "Claimed as generation 4",
+        "Retried, generation 4",
+        "Claimed as generation 5",
+        "Cancellation requested, generation 5",
+        "Ended as cancelled",
+    ]
+    html = page.content.decode()
+    for text in ("still running at the shutdown timeout", "for 1:00:00", "anna", "ben", "cleo", "dora"):
+        assert text in html
+
+
+def test_a_waiting_job_that_is_cancelled_is_told_so_once_and_in_order(boss: Client) -> None:
+    job_id = new_job()
+    transitions.cancel(job_id, by="anna")
+    page = boss.get(f"{JOBS}{job_id}/change/")
+    assert events(page) == ["Enqueued", "Cancellation requested, generation 0", "Ended as cancelled"]
+    assert "cancelled at once" in page.content.decode()
+
+
+def test_the_timeline_says_that_a_worker_did_not_know_the_task_and_why(boss: Client) -> None:
+    job_id = new_job()
+    why = "ModuleNotFoundError: No module named 'shop.new'"
+    end_batch([Ending.put_off(claim_one("A"), timedelta(seconds=1), why, Happening.UNKNOWN_TASK)])
+    page = boss.get(f"{JOBS}{job_id}/change/")
+    assert "Unknown task, generation 1" in events(page)
+    assert "No module named" in page.content.decode()
+
+
+def test_a_request_that_no_event_tells_of_is_shown_all_the_same(boss: Client, make_job: MakeJob) -> None:
+    """Plain SQL leaves none, and that of an earlier life is not about it."""
+    now = timezone.now()
+    job = make_job("running", cancel_requested_at=now, enqueued_at=now - timedelta(minutes=5))
+    Event.objects.create(
+        job_id=job.pk, generation=0, what="cancel_requested", at=now - timedelta(minutes=1), by="anna"
+    )
+    told = events(boss.get(f"{JOBS}{job.pk}/change/"))
+    assert [title for title in told if "Cancellation" in title] == [
+        "Cancellation requested, generation 0",
+        "Cancellation requested",
+    ]
+
+
+def test_a_job_that_got_the_id_of_an_earlier_one_has_none_of_its_history(boss: Client) -> None:
+    """After TRUNCATE ... RESTART IDENTITY: events and refused writes outlive their job."""
+    job = new_job()
+    transitions.cancel(job, by="anna")
+    transitions.retry(job, by="anna")
+    old = claim_one("A")
+    reclaimed(old)
+    consumer.complete(old)
+    assert len(events(boss.get(f"{JOBS}{job}/change/"))) > 5
+    Job.objects.all().delete()
+    Job.objects.create(pk=job, task="another")
+    assert events(boss.get(f"{JOBS}{job}/change/")) == ["Enqueued"]
+    (listed,) = boss.get(JOBS).context["cl"].result_list
+    assert listed.refused_endings == 0

@@ -1,0 +1,236 @@
+"""A warm session survives a change of the tables that its kept statements read."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import psycopg
+import pytest
+from django.db import NotSupportedError, connection, connections, transaction
+
+from django_pgqueue import JobContext, task
+from django_pgqueue.compat import Task
+from django_pgqueue.conf import Options
+from django_pgqueue.db.connections import adopt, keep_statements
+from django_pgqueue.db.driver import is_outdated
+from django_pgqueue.db.errors import is_conflict, retry_conflicts
+from django_pgqueue.models import Event, Failure, Job
+from django_pgqueue.worker import executor
+from django_pgqueue.worker.main import Worker
+from django_pgqueue.worker.options import WorkerSettings
+from testproject.lab.waiting import until
+from tests.support.stage import Stage
+from tests.support.tools import PATIENCE, InThread
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+READ = "SELECT * FROM pantry"
+Alter = Callable[[], None]
+
+
+@pytest.fixture
+def alter(stage: Stage) -> Iterator[Alter]:
+    """Make a table of the project's own; give what adds a column to it, on a session apart."""
+    stage.sql("DROP TABLE IF EXISTS pantry")
+    stage.sql("CREATE TABLE pantry (jars int)")
+    stage.sql("INSERT INTO pantry VALUES (3)")
+    numbers = iter(range(100))
+    yield lambda: stage.sql(f"ALTER TABLE pantry ADD COLUMN c{next(numbers)} int") and None
+    stage.sql("DROP TABLE pantry")
+
+
+def read() -> int:
+    with connection.cursor() as cursor:
+        cursor.execute(READ)
+        return len(cursor.fetchone())
+
+
+def on_kept_session(work: Callable[[], Any]) -> Any:
+    """Do `work` on a thread whose session keeps its statements, as the worker's loop does."""
+
+    def body() -> Any:
+        adopt("default", name="pgqueue test loop")
+        try:
+            assert keep_statements("default")
+            return work()
+        finally:
+            connection.close()
+
+    return InThread(body).result()
+
+
+def test_a_statement_outside_a_transaction_is_prepared_anew(alter: Alter) -> None:
+    def work() -> list[int]:
+        widths = [read(), read()]
+        for _ in range(2):
+            alter()
+            widths += [read(), read()]
+        return widths
+
+    assert on_kept_session(work) == [1, 1, 2, 2, 3, 3]
+
+
+def test_so_is_the_first_one_in_a_transaction(alter: Alter) -> None:
+    def work() -> list[int]:
+        widths = [read()]
+        alter()
+        with transaction.atomic():
+            widths += [read(), read()]
+        return widths
+
+    assert on_kept_session(work) == [1, 2, 2]
+
+
+def test_a_later_one_is_a_conflict_and_its_transaction_runs_again(alter: Alter) -> None:
+    runs: list[int] = []
+
+    def block() -> int:
+        with transaction.atomic(), connection.cursor() as cursor:
+            runs.append(1)
+            cursor.execute("SELECT 1")
+            return read()
+
+    def work() -> int:
+        read()
+        alter()
+        with pytest.raises(NotSupportedError) as caught:
+            block()
+        assert is_conflict(caught.value)
+        read()
+        alter()
+        return retry_conflicts(block)
+
+    assert on_kept_session(work) == 3
+    assert len(runs) == 3
+
+
+def test_a_statement_that_somebody_made_the_server_forget_is_prepared_anew(alter: Alter) -> None:
+    def work() -> int:
+        read()
+        connection.connection.pgconn.exec_(b"DEALLOCATE ALL")  # the driver does not hear of it
+        return read()
+
+    assert on_kept_session(work) == 1
+
+
+def test_what_the_server_cannot_do_at_all_is_no_outdated_statement() -> None:
+    with pytest.raises(NotSupportedError) as caught, connection.cursor() as cursor:
+        cursor.execute("SELECT count(*) FROM django_pgqueue_job FOR UPDATE")
+    assert not is_outdated(caught.value)
+    assert not is_outdated(ValueError("cached plan must not change result type"))
+    with pytest.raises(psycopg.errors.InvalidSqlStatementName) as own, connection.cursor() as cursor:
+        cursor.connection.execute("EXECUTE of_my_own")
+    assert not is_outdated(own.value)
+
+
+@task
+def look_into_pantry() -> int:
+    """Read on the job's own session, which lasts."""
+    return read()
+
+
+@task(takes_context=True)
+def look_within_block(context: JobContext) -> int:
+    """Read in a block that the job's row guards."""
+    with context.fence():
+        return read()
+
+
+@task(transactional=True)
+def look_in_transaction() -> int:
+    """Read in the transaction that ends the job."""
+    return read()
+
+
+CHANGES = [
+    "ALTER TABLE django_pgqueue_job ADD COLUMN later text",
+    "ALTER TABLE django_pgqueue_worker ADD COLUMN later int DEFAULT 7",
+    "ALTER TABLE django_pgqueue_job ALTER COLUMN queue TYPE varchar(120), ALTER COLUMN task TYPE text",
+    "CREATE INDEX passing ON django_pgqueue_job (task, queue)",
+    "DROP INDEX passing",
+    "ANALYZE django_pgqueue_job",
+]
+
+
+@pytest.fixture
+def restored(stage: Stage) -> Iterator[None]:
+    """Put the queue's tables back as they were."""
+    types = {name: Job._meta.get_field(name).db_type(connection) for name in ("queue", "task")}
+    yield
+    stage.sql("DROP INDEX IF EXISTS passing")
+    stage.sql("ALTER TABLE django_pgqueue_worker DROP COLUMN IF EXISTS later")
+    stage.sql(
+        "ALTER TABLE django_pgqueue_job DROP COLUMN IF EXISTS later,"
+        f" ALTER COLUMN queue TYPE {types['queue']}, ALTER COLUMN task TYPE {types['task']}"
+    )
+
+
+@pytest.fixture
+def keeping(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Let jobs' sessions last, and the server keep each of their statements at once."""
+    connection.ensure_connection()  # the test's own one is as ever
+    configured = connections.settings["default"]
+    options = {**configured["OPTIONS"], "server_side_binding": True, "prepare_threshold": 0}
+    with monkeypatch.context() as patch:
+        patch.setitem(configured, "OPTIONS", options)
+        patch.setitem(configured, "CONN_MAX_AGE", None)
+        yield
+
+
+@pytest.fixture
+def run(keeping: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Task], None]]:
+    """Give a function that lets one warm worker run a job."""
+    monkeypatch.setattr(executor, "CONFLICT_SECONDS", (0.0, 0.01))
+    worker = Worker(WorkerSettings(using="default", options=Options(), concurrency=1, listen=False))
+    running = InThread(worker.run)
+
+    def run(each: Task) -> None:
+        each.enqueue()
+        worker._cycle.hints.jobs()
+        until(lambda: not Job.objects.live().exists(), f"{each.name} is done", within=PATIENCE)
+
+    yield run
+    worker.stop()
+    assert running.result() == 0
+
+
+@pytest.mark.usefixtures("restored")
+def test_a_warm_worker_goes_on_while_its_tables_and_those_of_its_jobs_change(
+    run: Callable[[Task], None], alter: Alter, stage: Stage, caplog: pytest.LogCaptureFixture
+) -> None:
+    run(look_into_pantry)
+    for change in CHANGES:
+        stage.sql(change)
+        alter()
+        run(look_into_pantry)
+    assert Job.objects.filter(state="done", attempts=1, generation=1).count() == len(CHANGES) + 1
+    assert [record.getMessage() for record in caplog.records if record.levelname != "INFO"] == []
+
+
+def test_a_block_that_meets_a_changed_table_runs_again_with_its_attempt(
+    run: Callable[[Task], None], alter: Alter
+) -> None:
+    for each in (look_within_block, look_in_transaction):
+        run(each)
+        alter()
+        run(each)
+    assert Job.objects.filter(state="done", attempts=1).count() == 4
+    assert list(Event.objects.values_list("what", flat=True)) == ["conflict"] * 2
+    assert not Failure.objects.exists()
+
+
+@pytest.mark.slow
+def test_a_child_process_survives_it_too(alter: Alter, stage: Stage) -> None:
+    settings = {
+        "database": {"CONN_MAX_AGE": None},
+        "options": {"server_side_binding": True, "prepare_threshold": 0},
+    }
+    stage.worker("--pool", "processes", "--concurrency", "1", settings=settings)
+    rows = []
+    for _ in range(3):
+        rows.append(stage.wait_state(stage.enqueue("read", READ), "done", seconds=60))
+        alter()
+    (_, process), *_ = (row["result"] for row in rows)
+    assert [row["result"] for row in rows] == [[1, process], [2, process], [3, process]]
+    assert [row["attempts"] for row in rows] == [1, 1, 1]

@@ -1,0 +1,89 @@
+"""The same behaviours with `run_jobs`, with a real worker, and with the ImmediateBackend: on SQLite too."""
+
+from __future__ import annotations
+
+import copy
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from django.db.models import F
+
+from django_pgqueue.constants import State
+from django_pgqueue.models import Job, Limit
+from django_pgqueue.testing import run_jobs
+from testproject.lab.processes import ROOT, WorkerProcess
+from testproject.lab.waiting import pause
+
+from . import cases, flows, policies  # noqa: F401  they fill the table
+from .table import CASES, finish, start
+
+IMMEDIATE = "django_pgqueue.testing.ImmediateBackend"
+PATIENCE = timedelta(seconds=80)
+LONG_AGO = "2000-01-01T00:00Z"
+
+
+@pytest.fixture
+def immediate(settings) -> None:
+    tasks = copy.deepcopy(settings.TASKS)
+    tasks["default"]["BACKEND"] = IMMEDIATE
+    settings.TASKS = tasks
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("name", CASES)
+def test_with_run_jobs(name: str) -> None:
+    case = start(name)
+    run_jobs(until_idle=True, at=timedelta(days=1))
+    finish(case)
+
+
+@pytest.mark.django_db
+@pytest.mark.usefixtures("immediate")
+@pytest.mark.parametrize("name", CASES)
+def test_with_the_immediate_backend(name: str) -> None:
+    finish(start(name))
+    assert not Job.objects.exists()
+
+
+@pytest.mark.slow
+def test_with_a_real_worker(worker_process: Callable[..., WorkerProcess]) -> None:
+    """One process runs the jobs of all cases."""
+    running: dict[str, Iterator[None]] = {name: start(name) for name in CASES}
+    settings = {"DJANGO_SETTINGS_MODULE": "tests.integration.backend_parity.worker_settings"}
+    worker = worker_process("--concurrency", "1", "--interval", "0.1", env=settings)
+
+    def have_all_ended() -> bool:
+        pause(0.1)  # leaves the machine to the worker
+        scheduled = Job.objects.filter(state=State.SCHEDULED)
+        scheduled.filter(expires_at__lt=F("run_after")).update(expires_at=LONG_AGO)
+        scheduled.update(run_after=LONG_AGO)
+        Limit.objects.update(refilled_at=LONG_AGO)
+        return not Job.objects.live().exists()
+
+    worker.wait_for(have_all_ended, PATIENCE.total_seconds(), "all jobs have ended")
+    disagreeing: dict[str, Any] = {}
+    for name, case in running.items():
+        try:
+            finish(case)
+        except AssertionError as error:
+            disagreeing[name] = error
+    assert disagreeing == {}
+
+
+@pytest.mark.slow
+def test_with_the_immediate_backend_on_sqlite() -> None:
+    env = {**os.environ, "DJANGO_SETTINGS_MODULE": "tests.integration.backend_parity.sqlite_settings"}
+    done = subprocess.run(
+        [sys.executable, "-W", "error", "-m", "tests.integration.backend_parity.on_sqlite"],
+        env=env,
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=100,
+    )
+    assert done.stdout.endswith(f"{len(CASES)} cases agree\n"), done.stdout + done.stderr[-5000:]

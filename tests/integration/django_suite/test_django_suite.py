@@ -1,0 +1,123 @@
+"""Django's own tests of `django.tasks`, with this package's backend in the place of Django's."""
+
+from __future__ import annotations
+
+import unittest
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from unittest.mock import patch
+
+import django
+import pytest
+
+from django_pgqueue import conf
+from tests.integration.django_suite.archive import fetch_tests
+
+# The end of a test's name; what its failure says; why it is not about a backend in general.
+CANNOT_APPLY = {
+    "CustomBackendTestCase.test_backend_does_not_support_priority": (
+        "InvalidTask not raised",
+        "of a backend without priorities",
+    ),
+    "CustomBackendTestCase.test_no_enqueue": ("TypeError not raised", "of a backend without enqueue()"),
+    "DummyBackendTestCase.test_refresh_result": (
+        "READY != TaskResultStatus.SUCCESSFUL",
+        "changes a result in the DummyBackend's memory",
+    ),
+    "DummyBackendTestCase.test_refresh_result_async": (
+        "READY != TaskResultStatus.SUCCESSFUL",
+        "changes a result in the DummyBackend's memory",
+    ),
+    "ImmediateBackendTestCase.test_cannot_get_result": (
+        "SynchronousOnlyOperation",
+        "of a backend that keeps no results",
+    ),
+    "ImmediateBackendTestCase.test_cannot_refresh_result": (
+        "NotImplementedError not raised",
+        "of a backend that keeps no results",
+    ),
+    "ImmediateBackendTestCase.test_cannot_pass_run_after": (
+        "InvalidTask not raised",
+        "of a backend that cannot defer",
+    ),
+    "ImmediateBackendTestCase.test_throws_keyboard_interrupt": (
+        "Unexpected logs found",
+        "the caller runs the job there, and Ctrl-C is the caller's; here it ends the job, not its worker",
+    ),
+    "ImmediateBackendTransactionTestCase.test_doesnt_wait_until_transaction_commit_by_default": (
+        "a worker cannot see the jobs of the open transaction",
+        "runs a job inside the transaction that enqueues it; here no worker sees it before the commit",
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)  # the first run fetches 11 MB
+@pytest.mark.skipif(
+    django.VERSION < (6, 0), reason="Django 5.2 has no such tests, nor has the source archive of the backport"
+)
+@pytest.mark.django_db(transaction=True)
+def test_django_s_own_tests_pass_where_they_are_about_any_backend(
+    pytestconfig: pytest.Config, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = fetch_tests(pytestconfig.cache.mkdir("django-suite"))
+    monkeypatch.syspath_prepend(str(folder))
+    names, failures = run_on_this_backend(folder)
+    assert len(names) > 70
+    wrong = {name: text for name, text in failures.items() if name not in CANNOT_APPLY}
+    assert not wrong, "\n".join(f"{name}: {text}" for name, text in wrong.items())
+    # An entry whose test is gone, passes, or fails for another reason has no place there.
+    assert [name for name, (text, _) in CANNOT_APPLY.items() if text not in failures.get(name, "")] == []
+
+
+def run_on_this_backend(folder: Path) -> tuple[list[str], dict[str, str]]:
+    """Run the tests of the package `tasks` in a folder; return the names of all, and the texts of failures."""
+    from tests.integration.django_suite.backends import (
+        KeepsJobs,  # Django 5.2 cannot import it
+        PgQueueBackend,  # Django 5.2 cannot import it
+        RunsJobs,  # Django 5.2 cannot import it
+    )
+
+    with (
+        patch("django.tasks.backends.base.BaseTaskBackend", PgQueueBackend),
+        patch("django.tasks.backends.dummy.DummyBackend", KeepsJobs),
+        patch("django.tasks.backends.immediate.ImmediateBackend", RunsJobs),
+        whose_backends_are_asked_anew(),
+    ):
+        suite = unittest.defaultTestLoader.discover(str(folder / "tasks"), top_level_dir=str(folder))
+        names = []
+        for test in each_test(suite):
+            names.append(name_of(test))
+            # They ask for no database and no app, for Django's backends need neither.
+            type(test).databases, type(test).available_apps = {"default"}, None
+        result = suite.run(unittest.TestResult())
+    failures: dict[str, str] = {}
+    for test, text in result.failures + result.errors:
+        name = name_of(getattr(test, "test_case", test))  # of a subtest
+        failures[name] = failures.get(name, "") + text
+    return names, failures
+
+
+@contextmanager
+def whose_backends_are_asked_anew() -> Iterator[None]:
+    """Forget which paths name this package's backend: other tests have asked for Django's own."""
+    conf._is_ours.cache_clear()
+    try:
+        yield
+    finally:
+        conf._is_ours.cache_clear()
+
+
+def each_test(suite: unittest.TestSuite) -> Iterator[unittest.TestCase]:
+    """Give the single tests of a suite."""
+    for part in suite:
+        if isinstance(part, unittest.TestSuite):
+            yield from each_test(part)
+        else:
+            yield part
+
+
+def name_of(test: unittest.TestCase) -> str:
+    """Return the names of class and method."""
+    return ".".join(test.id().split(".")[-2:])

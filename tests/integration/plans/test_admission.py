@@ -1,0 +1,67 @@
+"""A million blocked jobs of one key: they cost neither the claim of other jobs nor the admission of their own key."""
+
+import pytest
+from django.db import connection
+
+from django_pgqueue.jobs import claim as jobs_claim
+from django_pgqueue.models import Limit
+from django_pgqueue.policies.limits import ADMIT, WITH_ROOM, WRITE_RULES, admit, blocked_keys, write_rules
+from tests.integration.plans.explaining import Plan, explain
+
+BLOCKED, KEYS, READY = 1_000_000, 1000, 200
+# First an index without what earlier tests have left in it.
+FILL = f"""
+    REINDEX TABLE django_pgqueue_job;
+    INSERT INTO django_pgqueue_job (task, payload, state, limit_key, limit_concurrency)
+    SELECT 'shop.tasks.send_receipt', '{{"args": [], "kwargs": {{}}}}', 'blocked', 'crowded', 5
+    FROM generate_series(1, {BLOCKED});
+    INSERT INTO django_pgqueue_job (task, payload, state, limit_key, limit_concurrency)
+    SELECT 'shop.tasks.send_receipt', '{{"args": [], "kwargs": {{}}}}', 'blocked', 'key ' || n % {KEYS}, 2
+    FROM generate_series(1, {KEYS} * 5) AS n;
+    INSERT INTO django_pgqueue_job (task, payload) SELECT 'shop.tasks.send_receipt', '{{"args": [], "kwargs": {{}}}}'
+    FROM generate_series(1, {READY});
+    ANALYZE django_pgqueue_job
+"""
+
+
+def plan_of(statement: str, keys: list[str], *, kept: bool = False) -> Plan:
+    """Explain one of the statements that take keys."""
+
+    def run() -> None:
+        with connection.cursor() as cursor:
+            cursor.execute(statement, {"keys": keys})
+
+    return explain(run, using="default", kept=kept)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.django_db
+def test_a_million_blocked_jobs_of_one_key_slow_nobody_down() -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(FILL)
+    for kept in (False, True):
+        claim = explain(lambda: jobs_claim.claim(worker="A", queues=["default"]), using="default", kept=kept)
+        assert claim.buffers <= 40, claim
+    assert explain(lambda: jobs_claim.ready_queues(using="default"), using="default").buffers <= 12
+
+    keys = blocked_keys(limit=500, using="default")
+    assert keys[0] == "crowded"
+    look = explain(lambda: blocked_keys(limit=500, using="default"), using="default")
+    assert look.buffers <= 500 * 6, look
+    write = plan_of(WRITE_RULES, keys)
+    assert write.buffers <= 500 * 40, write
+    write_rules(keys, using="default")
+    assert Limit.objects.get(pk="crowded").concurrency == 5
+    assert plan_of(WRITE_RULES, keys).buffers <= 500 * 25  # as a sweep finds them mostly: nothing has changed
+    assert plan_of(WITH_ROOM, keys).buffers <= 500 * 8
+
+    for kept in (False, True):
+        one, fifty = plan_of(ADMIT, ["crowded"], kept=kept), plan_of(ADMIT, keys[:50], kept=kept)
+        assert one.buffers <= 150, one
+        assert fifty.buffers <= 3000, fifty
+        for plan in (one, fifty):
+            assert {"pgqueue_job_blocked", "pgqueue_job_limited"} <= plan.indexes
+            scanned = {node["Relation Name"] for node in plan.nodes() if node["Node Type"] == "Seq Scan"}
+            assert scanned <= {"django_pgqueue_limit"}  # which is small
+    assert len(admit(["crowded"], using="default").jobs) == 5

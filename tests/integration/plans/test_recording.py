@@ -1,0 +1,24 @@
+"""What it costs to keep the records of a batch of failed attempts."""
+
+from __future__ import annotations
+
+import pytest
+
+from django_pgqueue.jobs import claim, outcomes
+from django_pgqueue.jobs.finish import keep_records
+from django_pgqueue.serialization import render_exception
+from tests.integration.plans.explaining import explain
+from tests.support.tools import new_job
+
+JOBS = 50
+
+
+@pytest.mark.django_db
+def test_the_records_of_a_batch_are_one_insert_that_reads_no_table() -> None:
+    for _ in range(JOBS):
+        new_job()
+    error = render_exception(LookupError("no such order"))
+    ended = [outcomes.Ending.failed(lease, error, None) for lease in claim.claim(worker="w", limit=JOBS)]
+    plan = explain(lambda: keep_records(ended, using="default"), using="default")
+    assert {node["Node Type"] for node in plan.nodes()} == {"ModifyTable", "Function Scan"}
+    assert plan.buffers < 10 * JOBS, plan

@@ -1,0 +1,118 @@
+"""What flows and schedules ask, beside many other jobs: what they touch, whatever else there is."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+
+from django_pgqueue import chain, group, task
+from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.policies.schedules import Fire
+from django_pgqueue.policies.workflows import WAITING, doom, release
+from tests.integration.plans.explaining import explain
+from tests.integration.property.hands import Hands
+
+GROUP, OTHERS, SCHEDULES = 10_000, 300_000, 10_000
+FIRST, GROUPED, AFTER_GROUP, NEEDED = 1_000_000, 2_000_000, 3_000_000, 4_000_000
+JOB = """'shop.tasks.send_receipt', '{"args": [], "kwargs": {}}'"""
+# Jobs and their prerequisites of other flows: chains of two whose first is ready. Then a group, half of it done, with
+# one job after it; and one that many wait for.
+FILL = f"""
+    REINDEX TABLE django_pgqueue_job;
+    INSERT INTO django_pgqueue_job (id, task, payload, state, waiting, has_dependents)
+    SELECT {FIRST} + n, {JOB}, CASE WHEN n % 2 = 0 THEN 'ready' ELSE 'blocked' END,
+           CASE WHEN n % 2 = 1 THEN true END, CASE WHEN n % 2 = 0 THEN true END
+    FROM generate_series(1, {OTHERS}) AS n;
+    INSERT INTO django_pgqueue_prerequisite (job_id, needs_id, position)
+    SELECT {FIRST} + n, {FIRST} + n - 1, 0 FROM generate_series(3, {OTHERS}, 2) AS n;
+
+    INSERT INTO django_pgqueue_job (id, task, payload, state, has_dependents, generation, attempts, worker_ids,
+                                    started_at)
+    SELECT {GROUPED} + n, {JOB}, CASE WHEN n <= {GROUP} / 2 THEN 'done' ELSE 'ready' END, true, 1, 1, '{{A}}',
+           now()
+    FROM generate_series(1, {GROUP}) AS n;
+    INSERT INTO django_pgqueue_job (id, task, payload, state, waiting) VALUES ({AFTER_GROUP}, {JOB}, 'blocked', true);
+    INSERT INTO django_pgqueue_prerequisite (job_id, needs_id, position)
+    SELECT {AFTER_GROUP}, {GROUPED} + n, n FROM generate_series(1, {GROUP}) AS n;
+
+    INSERT INTO django_pgqueue_job (id, task, payload, state, has_dependents) VALUES ({NEEDED}, {JOB}, 'done', true);
+    INSERT INTO django_pgqueue_job (id, task, payload, state, waiting)
+    SELECT {NEEDED} + n, {JOB}, 'blocked', true FROM generate_series(1, {GROUP}) AS n;
+    INSERT INTO django_pgqueue_prerequisite (job_id, needs_id, position)
+    SELECT {NEEDED} + n, {NEEDED}, 0 FROM generate_series(1, {GROUP}) AS n;
+
+    INSERT INTO django_pgqueue_schedule (name, task, rule, next_slot)
+    SELECT 'schedule ' || n, 'shop.tasks.send_receipt', '0 3 * * *', now() + interval '1 hour' + n * interval '1 second'
+    FROM generate_series(1, {SCHEDULES}) AS n;
+    ANALYZE django_pgqueue_job, django_pgqueue_prerequisite, django_pgqueue_schedule
+"""
+
+
+@task
+def nothing() -> None:
+    """Do nothing."""
+
+
+def buffers_of(work: Callable[[], Any], *, kept: bool = False) -> int:
+    plan = explain(work, using="default", kept=kept)
+    assert not plan.scans_the_table, plan
+    return plan.buffers
+
+
+def sweep_after(job_id: int) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(WAITING, {"after": job_id, "limit": 500})
+
+
+@pytest.mark.django_db
+def test_a_job_of_a_flow_is_ended_with_one_statement_more_and_what_follows_begins_at_once() -> None:
+    counts = []
+    for flow in (group(nothing.s(), nothing.s()), chain(nothing.s(), nothing.s())):
+        *_, last = flow.enqueue()
+        worker = Hands("worker")
+        worker.exchange(1)
+        worker.conclude()
+        (holding,) = worker.running
+        worker.registry.end(holding, Ending.done(holding.lease))
+        with CaptureQueriesContext(connection) as queries:
+            worker.exchange(1)
+        counts.append(len(queries))
+        worker.conclude()
+    assert [str(holding.lease.job_id) for holding in worker.running] == [last.id]
+    assert counts[1] == counts[0] + 1
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.django_db
+def test_flows_and_schedules_cost_nobody_more_than_what_concerns_him() -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(FILL)
+    last_done = GROUPED + GROUP // 2
+    for kept in (False, True):
+        budgets: dict[str, tuple[Callable[[], Any], int]] = {
+            "release after one of a chain": (lambda: release([FIRST + 2], using="default"), 30),
+            "release after one of a group": (lambda: release([last_done], using="default"), 30),
+            "release after 50 of a group": (
+                lambda: release(range(last_done - 49, last_done + 1), using="default"),
+                60,
+            ),
+            "release of 500 that need one job": (
+                lambda: release([NEEDED], using="default"),
+                500 * 30,
+            ),
+            "cancelling for a job that nobody needs": (
+                lambda: doom([NEEDED + 1], using="default"),
+                20,
+            ),
+            "a page of the sweep, with nobody": (lambda: sweep_after(NEEDED + GROUP), 6),
+            "a page of the sweep, with 500": (lambda: sweep_after(0), 500 * 16),
+        }
+        measured = {name: buffers_of(work, kept=kept) for name, (work, _) in budgets.items()}
+        over = {name: count for name, count in measured.items() if count > budgets[name][1]}
+        assert not over, measured
+    assert buffers_of(Fire(using="default").run_once) <= 8  # none is due

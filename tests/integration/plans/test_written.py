@@ -1,0 +1,41 @@
+"""What a change of a job writes to the server's log: the columns that it changes, and not the arguments once more.
+
+A new version of a row on the same page is logged without what it has in common with the old one at its beginning and
+its end. So a column that is filled at each claim costs the length of the arguments if it stands after them, where every
+new column stands.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from django_pgqueue.jobs import claim, finish, outcomes
+from django_pgqueue.jobs.enqueue import Request, enqueue
+from tests.integration.plans.explaining import Plan, explain
+
+ARGUMENTS = 600  # bytes, more than all else that is written
+JOBS = (
+    12  # of which some have room for all their versions on their page, whatever other tests have left there
+)
+pytestmark = pytest.mark.django_db
+
+
+def test_neither_claim_nor_renewal_nor_end_writes_the_arguments_again() -> None:
+    each = [written_by_one() for _ in range(JOBS)]
+    least = {name: min(written[name] for written in each) for name in each[0]}
+    assert max(least.values()) < ARGUMENTS, least
+
+
+def written_by_one() -> dict[str, int]:
+    payload = f'{{"args": ["{"x" * ARGUMENTS}"], "kwargs": {{}}}}'
+    one = Request(task="t", payload=payload, queue="default", priority=0, max_attempts=5, backend="default")
+    enqueue(one, hint=False, using="default")
+    plans: dict[str, Plan] = {
+        "claim": explain(lambda: claim.claim(worker="w", queues=["default"]), using="default")
+    }
+    held = claim.claim(worker="w", queues=["default"])
+    plans["renew"] = explain(lambda: claim.push(held, using="default"), using="default")
+    ending = [outcomes.Ending.done(lease) for lease in held]
+    plans["end"] = explain(lambda: finish.end(ending, using="default"), using="default")
+    assert {name: plan.rows for name, plan in plans.items()} == dict.fromkeys(plans, 1)
+    return {name: plan.wal_bytes for name, plan in plans.items()}

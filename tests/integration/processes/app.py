@@ -1,0 +1,212 @@
+"""The app of the worker processes under test: receivers that take notes, and faults on demand.
+
+PROCESS_FAULTS, comma-separated: `ready-query` (a query in `ready`), `receivers` and `handler` (they raise),
+`impatient` and `patient` (a statement is stuck after two seconds, or ten minutes, not twenty seconds),
+`block-lease_lost` and `block-completion_rejected` (their receivers wait for the gate `receivers`), `finished` and
+`finished-late` (a receiver of `task_finished` that takes its time, then a note), `no-children` (the system refuses
+new processes until the gate `children` opens), `slow-announcer` (every announcement takes the loop a moment),
+`no-thread-for-children` (no thread can be started for one until the gate `threads` opens), `break-pgqueue-children`
+and `break-pgqueue-job` (that thread breaks once the gate `break` is open), `no-watcher` (there is no program to start
+one with), `hasty-NAME` (that limit of a child process is one second), `no-birth` (a child process never gets through
+its start), `no-sweep` (nobody looks for limits that a crash has left, or for new ones that no hint was about),
+`quick-flushes` (what it has counted is written several times a second), `short-idle-timeout` (idle job connections
+are closed after half a second).
+"""
+
+import errno
+import logging
+import multiprocessing
+import os
+import sys
+import threading
+from pathlib import Path
+from typing import Any
+
+from django.apps import AppConfig
+
+FAULTS = frozenset(os.environ.get("PROCESS_FAULTS", "").split(","))
+
+
+class ProcessesConfig(AppConfig):
+    name = "tests.integration.processes"
+    path = str(Path(__file__).parent)
+
+    def ready(self) -> None:
+        from django_pgqueue import signals
+        from django_pgqueue.compat import task_finished, task_started
+
+        every = {
+            "job_failed": signals.job_failed,
+            "completion_rejected": signals.completion_rejected,
+            "lease_lost": signals.lease_lost,
+            "task_started": task_started,
+            "task_finished": task_finished,
+        }
+        if "receivers" in FAULTS:
+            for signal in every.values():
+                signal.connect(raise_error)
+        for name in ("job_failed", "completion_rejected", "lease_lost"):
+            every[name].connect(note_signal(name), weak=False)
+            if f"block-{name}" in FAULTS:
+                every[name].connect(block, weak=False)
+        if "handler" in FAULTS:
+            logging.getLogger("django_pgqueue").addHandler(RaisingHandler())
+        if "runworker" in sys.argv:
+            from django_pgqueue.worker import claimer
+
+            # On a busy machine a job may wait for its slot, and would be given back: a claim more, without a start.
+            claimer.LONGEST_WAIT_SECONDS = 5.0
+        if FAULTS & {"impatient", "patient"}:
+            from django_pgqueue.jobs import lease
+            from django_pgqueue.worker import service
+
+            service.STUCK_SECONDS = lease.STUCK_SECONDS = 2.0 if "impatient" in FAULTS else 600.0
+        if FAULTS & {"finished", "finished-late"}:
+            task_finished.connect(note_finished_slowly)
+        if "no-children" in FAULTS:
+            refuse_children()
+        if "no-thread-for-children" in FAULTS:
+            refuse_threads()
+        for thread in ("pgqueue-children", "pgqueue-job"):
+            if f"break-{thread}" in FAULTS:
+                break_thread(thread)
+        if "no-birth" in FAULTS and multiprocessing.parent_process() is not None:
+            threading.Event().wait()
+        for fault in FAULTS:
+            if fault.startswith("hasty-"):
+                from django_pgqueue.worker.pools import ipc
+                from django_pgqueue.worker.pools import processes as pools_processes
+
+                name = fault.removeprefix("hasty-")
+                setattr(pools_processes if hasattr(pools_processes, name) else ipc, name, 1.0)
+        if "slow-announcer" in FAULTS:
+            announce_slowly()
+        if "no-watcher" in FAULTS:
+            sys.executable = "/nonexistent/python"
+        if "no-sweep" in FAULTS:
+            from django_pgqueue.policies.limits import Sweep
+
+            Sweep.run_once = lambda self: 0  # type: ignore[method-assign]
+        if "quick-flushes" in FAULTS:
+            from django_pgqueue.worker import maintenance
+
+            maintenance.FLUSH_SECONDS = 0.2
+        if "short-idle-timeout" in FAULTS:
+            from django_pgqueue.worker import cleanup
+
+            cleanup.IDLE_TIMEOUT_SECONDS = 0.5
+        if "ready-query" in FAULTS:
+            query()
+
+
+def raise_error(**kwargs: Any) -> None:
+    raise RuntimeError("a receiver that raises")
+
+
+def block(**kwargs: Any) -> None:
+    from .notes import note, wait_for_gate
+
+    note("blocks")
+    wait_for_gate("receivers")
+
+
+def note_signal(name: str) -> Any:
+    from .notes import note
+
+    def receive(**facts: Any) -> None:
+        shown = {key: value if isinstance(value, int) else str(value) for key, value in facts.items()}
+        note(name, job=facts.get("job_id"), facts=shown)
+
+    return receive
+
+
+def note_finished_slowly(task_result: Any, **kwargs: Any) -> None:
+    from .notes import note
+
+    threading.Event().wait(2.5 if "finished-late" in FAULTS else 0.4)
+    note("finished", job=int(task_result.id), status=str(task_result.status))
+
+
+def announce_slowly() -> None:
+    from django_pgqueue.worker.reporter import Announcer
+
+    announce = Announcer.announce
+
+    def slowly(self: Announcer, ended: Any) -> None:
+        threading.Event().wait(0.2)
+        announce(self, ended)
+
+    Announcer.announce = slowly
+
+
+def is_open(gate: str) -> bool:
+    from .notes import wait_for_gate
+
+    try:
+        wait_for_gate(gate, seconds=0)
+    except TimeoutError:
+        return False
+    return True
+
+
+def refuse_threads() -> None:
+    from .notes import note
+
+    start = threading.Thread.start
+
+    def refuse(thread: threading.Thread) -> None:
+        if thread.name == "pgqueue-child-line" and not is_open("threads"):
+            note("refused a thread")
+            raise RuntimeError("can't start new thread")
+        start(thread)
+
+    threading.Thread.start = refuse  # type: ignore[method-assign]
+
+
+def break_thread(name: str) -> None:
+    from django_pgqueue.worker.pools import base, processes
+
+    def fail_when_told(whole: Any) -> Any:
+        def work(*args: Any) -> Any:
+            if is_open("break"):
+                raise ZeroDivisionError("broken on purpose")
+            return whole(*args)
+
+        return work
+
+    if name == "pgqueue-children":
+        processes.ProcessPool._hand_out = fail_when_told(processes.ProcessPool._hand_out)
+    else:
+        base.Bench.run = fail_when_told(base.Bench.run)
+
+
+def refuse_children() -> None:
+    from django_pgqueue.worker.pools import processes
+    from django_pgqueue.worker.pools import spawn as pools_spawn
+
+    from .notes import note, wait_for_gate
+
+    spawn = pools_spawn.spawn
+
+    def refuse(settings: Any) -> Any:
+        try:
+            wait_for_gate("children", seconds=0)
+        except TimeoutError:
+            note("refused")
+            raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN)) from None
+        return spawn(settings)
+
+    processes.spawn = refuse
+
+
+def query() -> int:
+    from django.db import connection
+
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_backend_pid()")
+        return cursor.fetchone()[0]
+
+
+class RaisingHandler(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        raise RuntimeError("a log handler that raises")

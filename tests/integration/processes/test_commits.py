@@ -1,0 +1,88 @@
+"""A job's own commit, and what it does after that: neither is cut while it works, nor keeps its slot for ever."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.stage import Stage
+
+BLOCKS = ["complete", "fence"]
+SECONDS = 5.0  # more than a stuck statement of an impatient worker may take
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("block", BLOCKS)
+def test_a_commit_is_not_cut_while_the_server_is_at_it(stage: Stage, block: str) -> None:
+    """As when it checks the foreign keys of a large import."""
+    stage.sql("DROP TABLE IF EXISTS checked_late")
+    stage.sql("CREATE TABLE checked_late (n int)")
+    stage.sql(
+        "CREATE OR REPLACE FUNCTION check_slowly() RETURNS trigger LANGUAGE plpgsql AS"
+        f" $$ BEGIN PERFORM pg_sleep({SECONDS}); RETURN NULL; END $$"
+    )
+    stage.sql(
+        "CREATE CONSTRAINT TRIGGER late AFTER INSERT ON checked_late DEFERRABLE INITIALLY DEFERRED"
+        " FOR EACH ROW EXECUTE FUNCTION check_slowly()"
+    )
+    worker = stage.worker("--lease", "30", faults="impatient")
+    job = stage.enqueue("insert_under_a_block", block, "checked_late")
+    stage.wait_state(job, "done")
+    assert stage.brief(job) == ("done", 1, 1)
+    assert stage.count("checked_late") == 1
+    assert "cutting its session" not in worker.output
+
+
+@pytest.mark.slow
+def test_a_child_killed_for_its_time_limit_in_its_own_commit_is_not_said_to_have_failed(stage: Stage) -> None:
+    """The server goes on with the commit, and the job is done."""
+    stage.sql("DROP TABLE IF EXISTS checked_late")
+    stage.sql("CREATE TABLE checked_late (n int)")
+    stage.sql(
+        "CREATE OR REPLACE FUNCTION check_slowly() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN"
+        " PERFORM set_config('client_connection_check_interval', '0', true), pg_sleep(5); RETURN NULL; END $$"
+    )
+    stage.sql(
+        "CREATE CONSTRAINT TRIGGER late AFTER INSERT ON checked_late DEFERRABLE INITIALLY DEFERRED"
+        " FOR EACH ROW EXECUTE FUNCTION check_slowly()"
+    )
+    flags = ("--lease", "30", "--pool", "processes", "--concurrency", "1")
+    worker = stage.worker(*flags, settings={"tasks": {"TIMEOUT": 1}})
+    job = stage.enqueue("insert_under_a_block", "complete", "checked_late", max_attempts=1)
+    stage.wait_state(job, "done", seconds=60)
+    hung = stage.enqueue("hold", "never", max_attempts=1)  # and one that has failed for it is said to have
+    stage.wait_state(hung, "failed", seconds=60)
+    worker.wait_for(lambda: f"Job {hung} " in worker.output, what="the failure is logged")
+    assert "A child process was killed for job" in worker.output
+    assert f"Job {job} " not in worker.output
+    assert stage.failures(job) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("block", BLOCKS)
+def test_a_callback_of_the_commit_may_use_its_session_for_long(stage: Stage, block: str) -> None:
+    stage.worker("--lease", "30", faults="impatient")
+    job = stage.enqueue("work_after_the_commit", block, SECONDS)
+    stage.wait_note("through", job)
+    stage.wait_state(job, "done")
+    assert stage.brief(job) == ("done", 1, 1)
+
+
+@pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("block", "state"),
+    [("complete", "done"), pytest.param("fence", "failed", marks=pytest.mark.slow)],
+)
+def test_a_job_that_hangs_after_its_commit_loses_its_slot_to_its_time_limit(
+    stage: Stage, pool: str, block: str, state: str
+) -> None:
+    worker = stage.worker(
+        "--lease", "30", "--concurrency", "1", "--pool", pool, settings={"tasks": {"TIMEOUT": 1}}
+    )
+    job = stage.enqueue("hang_after_the_commit", block, "never", max_attempts=1)
+    stage.wait_note("committed", job)
+    stage.wait_state(stage.enqueue("noop"), "done")
+    assert stage.wait_state(job, state)["generation"] == 1
+    assert [kind for _, kind, _ in stage.failures(job)] == (["timeout"] if state == "failed" else [])
+    assert stage.rejections(job) == []
+    worker.stop()
+    assert worker.wait() == 0, worker.output

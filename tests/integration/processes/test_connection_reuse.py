@@ -1,0 +1,72 @@
+"""Workers reuse job connections on Django's default database settings."""
+
+from typing import Any
+
+import pytest
+
+from django_pgqueue.worker.cleanup import PING_AFTER_SECONDS
+from testproject.lab.proxy import Proxy
+from tests.integration.processes.test_darkness import behind
+from tests.support.stage import Stage
+
+FLAGS = ("--concurrency", "1", "--lease", "60")
+both_pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
+
+
+def run(stage: Stage, task: str, *args: object) -> Any:
+    """Run a job that must succeed on its only attempt, and return its result."""
+    return stage.wait_state(stage.enqueue(task, *args, max_attempts=1), "done")["result"]
+
+
+@both_pools
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_sync_and_async_jobs_share_connections_and_replace_terminated_ones(stage: Stage, pool: str) -> None:
+    worker = stage.worker(*FLAGS, "--pool", pool)
+    tasks = ["touch_two_databases", "atouch_two_databases"]
+    pids = run(stage, tasks[0])
+    assert [run(stage, task) for task in tasks * 2] == [pids] * 4
+    for task in tasks:
+        assert stage.terminate(worker, "job") == 2
+        run(stage, task)
+
+
+def test_async_job_gets_reset_connection_with_its_own_name(stage: Stage) -> None:
+    worker = stage.worker(*FLAGS)
+    first = run(stage, "change_search_path")
+    for how in ("sync_to_async", "to_thread") * 2:
+        assert run(stage, "achange_search_path", how) == {**first, "name": f"pgqueue {worker.id} job"}
+    assert [run(stage, "change_search_path") for _ in range(2)] == [first] * 2
+
+
+@both_pools
+def test_idle_worker_closes_job_connections(stage: Stage, pool: str) -> None:
+    settings = {"database": {"CONN_MAX_AGE": None}}
+    worker = stage.worker(*FLAGS, "--pool", pool, faults="short-idle-timeout", settings=settings)
+    for task in ("change_search_path", "achange_search_path"):
+        run(stage, task)
+        stage.wait(lambda: not stage.sessions(worker, "job"), "the idle connection is closed")
+
+
+@both_pools
+def test_reuse_can_be_disabled(stage: Stage, pool: str) -> None:
+    worker = stage.worker(*FLAGS, "--pool", pool, settings={"tasks": {"REUSE_CONNECTIONS": False}})
+    assert len({run(stage, task)["pid"] for task in ("change_search_path", "achange_search_path") * 2}) == 4
+    stage.wait(lambda: not stage.sessions(worker, "job"), "the last connection is closed")
+
+
+def test_forked_process_does_not_take_idle_connection(stage: Stage) -> None:
+    stage.worker(*FLAGS)
+    pid = run(stage, "ask")
+    assert run(stage, "query_in_fork") != pid
+    assert run(stage, "ask") == pid
+
+
+@pytest.mark.slow
+def test_silently_dropped_connection_costs_no_attempt(lonely: Stage, proxy: Proxy) -> None:
+    worker = behind(lonely, proxy, *FLAGS)
+    pid = run(lonely, "ask")
+    assert proxy.darken("job 0") == 1
+    lonely.stays(
+        lambda: bool(lonely.sessions(worker, "job")), PING_AFTER_SECONDS, "the connection stays open"
+    )
+    assert run(lonely, "ask") != pid

@@ -1,0 +1,147 @@
+"""Many workers, many jobs, and no job twice."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.stage import Stage, Worker
+
+LEDGER = """
+    CREATE TABLE process_ledger (
+        id bigint GENERATED ALWAYS AS IDENTITY, job_id bigint, old_state text, new_state text,
+        old_generation bigint, new_generation bigint
+    );
+    CREATE FUNCTION process_ledger_note() RETURNS trigger LANGUAGE plpgsql AS $$
+    BEGIN
+        INSERT INTO process_ledger (job_id, old_state, new_state, old_generation, new_generation)
+        VALUES (NEW.id, OLD.state, NEW.state, OLD.generation, NEW.generation);
+        RETURN NULL;
+    END $$;
+    CREATE TRIGGER process_ledger AFTER UPDATE ON django_pgqueue_job FOR EACH ROW
+    WHEN ((OLD.state, OLD.generation) IS DISTINCT FROM (NEW.state, NEW.generation))
+    EXECUTE FUNCTION process_ledger_note();
+"""
+
+
+@pytest.fixture
+def ledger(stage: Stage) -> Iterator[None]:
+    """Keep every transition of every job, as the database saw it."""
+    stage.sql("DROP TABLE IF EXISTS process_ledger")
+    stage.sql("DROP FUNCTION IF EXISTS process_ledger_note CASCADE")
+    with stage.connect() as session:
+        session.execute(LEDGER)
+    yield
+    stage.close()
+    stage.sql("DROP FUNCTION process_ledger_note CASCADE")
+    stage.sql("DROP TABLE process_ledger")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("audit_table")
+def test_every_job_starts_exactly_once_among_three_workers(stage: Stage) -> None:
+    """Report 25."""
+    kept = {"database": {"CONN_MAX_AGE": None}}
+    workers = [stage.worker("--lease", "30", settings=kept, wait=False) for _ in range(3)]
+    stage.wait_working(*workers)
+    stage.enqueue_many("audit", 3000)
+
+    stage.wait_all_done(3000)
+
+    # Each start has a row. A job that waited too long for a slot was given back unbegun, and has a higher generation.
+    (starts,) = stage.sql("SELECT count(*) AS all, count(DISTINCT job_id) AS jobs FROM process_audit")
+    assert starts == {"all": 3000, "jobs": 3000}
+    assert stage.count("django_pgqueue_job", "attempts = 1") == 3000
+    assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
+    shares = stage.sql("SELECT count(*) AS n FROM process_audit GROUP BY pid")
+    assert len(shares) == 3
+    for worker in workers:
+        assert len(worker.output.splitlines()) == 1, worker.output  # its greeting, and no error
+
+
+@pytest.mark.parametrize("isolation", ["REPEATABLE_READ", "SERIALIZABLE"])
+def test_the_isolation_level_of_the_project_neither_loses_nor_repeats_a_job(
+    stage: Stage, isolation: str
+) -> None:
+    """Report 134."""
+    workers = [stage.worker("--lease", "30", settings={"isolation": isolation}, wait=False) for _ in range(2)]
+    stage.wait_working(*workers)
+    stage.enqueue_many("noop", 500)
+
+    stage.wait_all_done(500)
+
+    assert stage.count("django_pgqueue_job", "generation = 1 AND attempts = 1") == 500
+    for worker in workers:
+        assert len(worker.output.splitlines()) == 1, worker.output
+
+
+@pytest.mark.slow
+def test_jobs_that_conflict_under_serializable_are_all_done_once_with_one_attempt_each(stage: Stage) -> None:
+    stage.sql("DROP TABLE IF EXISTS counted")
+    stage.sql("CREATE TABLE counted AS SELECT 0 AS n")
+    strict = {"options": {"options": "-c default_transaction_isolation=serializable"}}
+    for pool in ("threads", "processes"):
+        stage.worker("--lease", "30", "--pool", pool, "--concurrency", "2", settings=strict)
+    stage.enqueue_many("count_up", 40)
+    stage.wait_all_done(40)
+    assert stage.sql("SELECT n FROM counted") == [{"n": 40}]
+    assert stage.count("django_pgqueue_event", "what = 'conflict'") > 0
+    assert stage.count("django_pgqueue_event", "what <> 'conflict'") == 0
+    assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
+
+
+def is_frozen_with_jobs(stage: Stage, worker: Worker) -> bool:
+    """Freeze the worker in a moment in which it holds jobs; False if all were done before."""
+    while stage.count("django_pgqueue_job", "state <> 'done'"):
+        worker.freeze()
+        if held_by(stage, worker):
+            return True
+        worker.thaw()
+    return False
+
+
+def held_by(stage: Stage, worker: Worker) -> int:
+    return stage.count("django_pgqueue_job", "state = 'running' AND worker_ids[generation] = %s", worker.id)
+
+
+@pytest.mark.usefixtures("ledger")
+@pytest.mark.slow
+def test_ten_thousand_jobs_through_two_workers_one_of_them_killed_three_times(stage: Stage) -> None:
+    portion, portions, number = 2500, 4, 0
+    flags = ("--concurrency", "20", "--lease", "3")
+    doomed, survivor = (stage.worker(*flags, name=name, wait=False) for name in ("doomed", "survivor"))
+    lost = 0
+    for kill in range(portions):
+        stage.wait_working(doomed, survivor)
+        stage.enqueue_many("noop", portion)
+        number += portion
+        if kill == 0:
+            continue
+        while not is_frozen_with_jobs(stage, doomed):
+            stage.enqueue_many("noop", portion)
+            number += portion
+        doomed.kill()
+        stage.wait(lambda worker=doomed: not stage.sessions(worker), "the server has noticed")
+        lost += held_by(stage, doomed)
+        doomed = stage.worker(*flags, name="doomed", wait=False)
+    stage.wait_all_done(number)
+
+    assert stage.states() == {"done": number}
+    # No job has two accepted endings, and every one has one.
+    endings = stage.sql(
+        "SELECT job_id, count(*) AS n FROM process_ledger WHERE new_state = 'done' GROUP BY job_id"
+    )
+    assert len(endings) == number
+    assert {row["n"] for row in endings} == {1}
+    assert stage.count("process_ledger", "new_state IN ('failed', 'cancelled')") == 0
+    # Every claim is one generation and one attempt; what was lost, and nothing else, was claimed again.
+    assert lost > 0
+    assert stage.count("process_ledger", "new_generation NOT IN (old_generation, old_generation + 1)") == 0
+    assert stage.count("process_ledger", "new_generation > old_generation") == number + lost
+    assert stage.count("process_ledger", "old_state = 'running' AND new_state = 'running'") == lost
+    totals = stage.sql(
+        "SELECT sum(generation) AS generations, sum(attempts) AS attempts FROM django_pgqueue_job"
+    )
+    assert totals == [{"generations": number + lost, "attempts": number + lost}]
+    assert stage.count("django_pgqueue_job", "cardinality(worker_ids) <> generation") == 0
+    assert stage.count("django_pgqueue_failure") == lost
+    assert stage.count("django_pgqueue_failure", "kind = 'lease_expired'") == lost

@@ -1,0 +1,94 @@
+"""Real workers and one limit: never more jobs in hand than it allows, and none stands still."""
+
+import pytest
+
+from tests.support.stage import Stage
+
+KEYED = {"state": "blocked", "limit_key": "key", "limit_concurrency": 1}
+
+
+def enqueue(stage: Stage, number: int, concurrency: int, *, of: int | None = None, key: str = "key") -> None:
+    """Insert blocked jobs of one key, which hold one of `of` places each."""
+    stage.sql(
+        "INSERT INTO django_pgqueue_job (task, payload, state, limit_key, limit_concurrency)"
+        " SELECT 'tests.integration.processes.tasks.take_a_place',"
+        " jsonb_build_object('args', jsonb_build_array(%s::int), 'kwargs', '{}'::jsonb), 'blocked', %s, %s::int"
+        " FROM generate_series(1, %s)",
+        of or concurrency,
+        key,
+        concurrency,
+        number,
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_twelve_workers_never_have_more_jobs_of_a_key_in_hand_than_its_limit(stage: Stage) -> None:
+    """The jobs check it themselves: each takes one of N advisory locks."""
+    with stage.forks() as forks:
+        for number in range(12):
+            forks.start(f"w{number}", "--concurrency", "4", "--lease", "60")
+        stage.wait(lambda: stage.count("django_pgqueue_worker") == 12, "all work", 300)
+        for done, concurrency in enumerate((1, 2, 5), 1):
+            enqueue(stage, 300, concurrency, key=f"key {concurrency}")
+            stage.sql("NOTIFY django_pgqueue_blocked")
+            stage.wait_all_done(done * 300, 300)
+    assert stage.notes("too many") == []
+    assert len(stage.notes("started")) == 900
+    logs = {log.name: log.read_text().splitlines() for log in stage.folder.glob("w*.log")}
+    assert {name: len(lines) for name, lines in logs.items()} == dict.fromkeys(logs, 1), (
+        logs
+    )  # their greetings
+
+
+@pytest.mark.slow
+def test_a_killed_holder_frees_its_place_with_its_lease(stage: Stage) -> None:
+    """Nothing counts places but the jobs themselves, so none can be lost with a worker."""
+    first = stage.worker("--lease", "2")
+    held = stage.enqueue("hold_first", "never", **KEYED)
+    stage.sql("NOTIFY django_pgqueue_blocked")
+    stage.wait_note("started", held)
+    after = stage.enqueue("mark", **KEYED)
+    stage.worker("--lease", "2")
+    assert stage.brief(after)[0] == "blocked"
+    first.kill()
+    stage.wait_state(after, "done")
+    assert stage.brief(held)[0] == "done"  # taken over first: it kept its place
+    assert stage.notes("ended", held)[0]["at"] < stage.notes("ran", after)[0]["at"]
+
+
+def test_a_limit_is_lowered_and_raised_while_its_jobs_run(stage: Stage) -> None:
+    stage.worker("--concurrency", "8", "--lease", "60")
+    for number in range(12):
+        stage.enqueue("hold", f"gate {number}", **{**KEYED, "limit_concurrency": 3})
+    stage.sql("NOTIFY django_pgqueue_blocked")
+
+    def running() -> int:
+        return stage.count("django_pgqueue_job", "state IN ('ready', 'running')")
+
+    stage.wait(lambda: len(stage.notes("started")) == 3, "three run")
+    stage.sql("UPDATE django_pgqueue_limit SET own_concurrency = 6")
+    stage.wait(lambda: len(stage.notes("started")) == 6, "six run")
+    stage.sql("UPDATE django_pgqueue_limit SET own_concurrency = 1")
+    for number in range(5):
+        stage.open(f"gate {number}")
+    stage.wait(lambda: running() == 1, "one is left")
+    stage.open("gate 5")
+    stage.wait(lambda: len(stage.notes("started")) == 7, "the next one runs")
+    assert running() == 1
+    for number in range(6, 12):
+        stage.open(f"gate {number}")
+    stage.wait_all_done(12)
+
+
+@pytest.mark.slow
+def test_a_limit_holds_whatever_isolation_level_the_project_has(stage: Stage) -> None:
+    """Under REPEATABLE READ a count does not see what others have just admitted: workers ask for READ COMMITTED."""
+    flags = ("--concurrency", "4", "--lease", "60")
+    workers = [stage.worker(*flags, settings={"isolation": "REPEATABLE_READ"}, wait=False) for _ in range(3)]
+    stage.wait_working(*workers)
+    enqueue(stage, 300, 2)
+    stage.wait_all_done(300)
+    assert stage.notes("too many") == []
+    for worker in workers:
+        assert len(worker.output.splitlines()) == 1, worker.output

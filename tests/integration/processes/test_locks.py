@@ -1,0 +1,117 @@
+"""Locks of others, a person's transaction or an index being built: they decide about no lease, and hold up no job."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+
+from tests.support.stage import Stage
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+LEASE_SECONDS = 2.0
+FLAGS = ("--lease", str(LEASE_SECONDS), "--concurrency", "8")
+
+
+def two_leases() -> None:
+    threading.Event().wait(2 * LEASE_SECONDS)
+
+
+@pytest.mark.parametrize(
+    "lock",
+    [
+        "SELECT FROM django_pgqueue_worker FOR UPDATE",
+        pytest.param("LOCK TABLE django_pgqueue_worker IN SHARE MODE", marks=pytest.mark.slow),
+        pytest.param("LOCK TABLE django_pgqueue_rejection IN SHARE MODE", marks=pytest.mark.slow),
+        pytest.param("LOCK TABLE django_pgqueue_event IN SHARE MODE", marks=pytest.mark.slow),
+        pytest.param("LOCK TABLE django_pgqueue_failure IN SHARE MODE", marks=pytest.mark.slow),
+    ],
+)
+def test_a_locked_table_of_records_holds_up_neither_renewals_nor_claims_nor_ends(
+    stage: Stage, lock: str
+) -> None:
+    stage.worker(*FLAGS)
+    stage.worker(*FLAGS)
+    held = stage.enqueue("hold", "end")
+    stage.wait_note("started", held)
+    with stage.connect() as outsider, outsider.transaction():
+        outsider.execute(lock)
+        failing = [stage.enqueue("one_argument", max_attempts=1) for _ in range(3)]
+        snoozing = stage.enqueue("snooze_once")
+        stage.sql(  # of a worker that is no more
+            "INSERT INTO django_pgqueue_job (task, state, generation, attempts, lease_until, last_attempted_at,"
+            " worker_ids) VALUES ('tests.integration.processes.tasks.mark', 'running', 1, 1, now(), now(), '{gone}')"
+        )
+        two_leases()
+        for _ in range(3):
+            stage.wait_state(stage.enqueue("noop"), "done", seconds=5)
+            stage.wait_state(stage.enqueue("noop", state="scheduled"), "done", seconds=5)
+        assert stage.brief(held) == ("running", 1, 1)
+    stage.open("end")
+    stage.wait_state(held, "done")
+    for job in failing:
+        stage.wait_state(job, "failed")
+        assert [kind for _, kind, _ in stage.failures(job)] == ["error"]
+    stage.wait_state(snoozing, "done")
+    stage.wait_note("ran")
+    assert stage.brief(held) == ("done", 1, 1)
+    assert stage.count("django_pgqueue_rejection") == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "lock",
+    [
+        "SELECT FROM django_pgqueue_job ORDER BY id FOR UPDATE",
+        "LOCK TABLE django_pgqueue_job IN SHARE MODE",
+        "LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE",
+    ],
+)
+def test_jobs_that_others_have_locked_for_longer_than_their_lease_stay_their_workers(
+    stage: Stage, lock: str
+) -> None:
+    """The owner is the first to come when the lock is gone, also of jobs on their last attempt.
+
+    A person's transaction, an index that is built, a column that is added. Heartbeats that were cut meanwhile wait a
+    moment before they come again, so the lock ends in another moment of that each time.
+    """
+    for _ in range(3):
+        stage.worker(*FLAGS)
+    jobs = [stage.enqueue("hold", "end", max_attempts=1 + number % 2) for number in range(12)]
+    for job in jobs:
+        stage.wait_note("started", job)
+
+    def are_all_kept() -> bool:
+        return {stage.brief(job) for job in jobs} == {("running", 1, 1)}
+
+    for number in range(4):
+        with stage.connect() as outsider, outsider.transaction():
+            outsider.execute(lock)
+            two_leases()
+            threading.Event().wait(number * 0.15)
+        stage.stays(are_all_kept, 2 * LEASE_SECONDS, "no job is taken from its worker")
+    stage.open("end")
+    for job in jobs:
+        stage.wait_state(job, "done")
+        assert stage.brief(job) == ("done", 1, 1)
+
+
+@pytest.mark.parametrize(
+    "lock",
+    [
+        "SELECT FROM django_pgqueue_job WHERE state <> 'running' FOR UPDATE",
+        pytest.param("LOCK TABLE django_pgqueue_failure IN SHARE MODE", marks=pytest.mark.slow),
+    ],
+)
+def test_a_batch_does_not_end_before_it_has_run_what_was_locked(stage: Stage, lock: str) -> None:
+    expired = {"state": "running", "generation": 1, "attempts": 1, "lease_until": "2020-01-01"}
+    jobs = [stage.enqueue("noop"), stage.enqueue("noop", state="scheduled"), stage.enqueue("noop", **expired)]
+    with stage.connect() as outsider, outsider.transaction():
+        outsider.execute(lock)
+        worker = stage.worker("--batch", "--lease", "4", wait=False)
+        worker.wait_for(lambda: worker.has_said_its_id, what="it has started")
+        threading.Event().wait(2.5)
+        assert worker.returncode is None
+    assert worker.wait() == 0
+    assert [stage.job(job)["state"] for job in jobs] == ["done"] * 3

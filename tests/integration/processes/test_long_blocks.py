@@ -1,0 +1,29 @@
+"""A job's own block that takes longer than its lease, beside a worker that waits for expired ones."""
+
+import pytest
+
+from tests.support.stage import LEASE, Stage
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["threads", "processes"])
+@pytest.mark.parametrize("fencing", ["token", "strict"])
+@pytest.mark.parametrize("block", ["fence", "complete"])
+def test_a_block_that_takes_longer_than_the_lease_neither_fails_nor_hands_the_job_to_another_worker(
+    stage: Stage, block: str, fencing: str, pool: str
+) -> None:
+    settings = {"tasks": {"FENCING": fencing}}
+    stage.worker("--pool", pool, "--concurrency", "1", name="owner", settings=settings)
+    job = stage.enqueue("outlast_the_lease_in_a_block", block, "first", "last")
+    stage.wait_note("in the block", job, seconds=60)
+    stage.worker(name="other", settings=settings)
+    expired = "id = %s AND lease_until < clock_timestamp() - interval '1 second'"
+    stage.wait(lambda: stage.count("django_pgqueue_job", expired, job) == 1, "the lease has run out")
+    stage.open("first")
+    stage.wait_note("out of the block", job)
+    if block == "fence":
+        stage.stays(lambda: stage.brief(job) == ("running", 1, 1), 2 * LEASE, "the job stays its owner's")
+    stage.open("last")
+    stage.wait_state(job, "done")
+    assert stage.brief(job) == ("done", 1, 1)
+    assert stage.rejections(job) == stage.failures(job) == []

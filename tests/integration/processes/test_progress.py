@@ -1,0 +1,25 @@
+"""What a running job says of its progress is seen from outside, whatever runs it."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.stage import Stage
+
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
+
+
+@pytest.mark.parametrize(
+    ("task", "pool"), [("report", "threads"), ("areport", "threads"), ("report", "processes")]
+)
+def test_progress_is_seen_while_the_job_runs_and_its_last_word_with_the_end(
+    stage: Stage, task: str, pool: str
+) -> None:
+    job = stage.enqueue(task, "end")
+    stage.worker("--pool", pool, "--lease", "3")
+    said = {"generation": 1, "fraction": 0.4, "note": "rows read"}
+    stage.wait(lambda: stage.job(job)["progress"] == said, "the row has it", seconds=60)
+    assert stage.job(job)["state"] == "running"
+    stage.open("end")
+    ended = stage.wait_state(job, "done", seconds=60)
+    assert ended["progress"] == {"generation": 1, "fraction": 1.0, "note": "all read"}

@@ -1,0 +1,74 @@
+"""Real workers and what their queues are told."""
+
+import os
+import signal
+
+import pytest
+
+from tests.support.stage import Stage
+
+
+def tell(stage: Stage, queue: str, **columns: object) -> None:
+    """Do as the operations: write the row, and tell whoever listens."""
+    changes = ", ".join(f"{name} = {value}" for name, value in columns.items())
+    stage.sql("INSERT INTO django_pgqueue_queue (name) VALUES (%s) ON CONFLICT DO NOTHING", queue)
+    stage.sql(f"UPDATE django_pgqueue_queue SET {changes} WHERE name = %s", queue)
+    stage.sql("NOTIFY django_pgqueue_retold")
+
+
+def enqueue(stage: Stage, number: int, places: int, queue: str) -> None:
+    """Insert jobs that hold one of so many places each."""
+    stage.sql(
+        "INSERT INTO django_pgqueue_job (task, payload, queue) SELECT 'tests.integration.processes.tasks.take_a_place',"
+        " jsonb_build_object('args', jsonb_build_array(%s::int), 'kwargs', '{}'::jsonb), %s"
+        " FROM generate_series(1, %s)",
+        places,
+        queue,
+        number,
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_ten_workers_never_run_more_jobs_of_a_queue_than_its_concurrency(stage: Stage) -> None:
+    """The jobs check it themselves: each takes one of N advisory locks. A killed worker's place comes free."""
+    for queue, concurrency in (("one", 1), ("two", 2), ("five", 5)):
+        tell(stage, queue, concurrency=concurrency)
+    with stage.forks() as forks:
+        workers = [
+            forks.start(f"w{number}", "--concurrency", "4", "--lease", "5", "--interval", "1")
+            for number in range(10)
+        ]
+        stage.wait(lambda: stage.count("django_pgqueue_worker") == 10, "all work", 300)
+        for done, (queue, concurrency) in enumerate((("one", 1), ("two", 2), ("five", 5)), 1):
+            enqueue(stage, 200, concurrency, queue)
+            stage.enqueue_many("noop", 100)  # in a queue that is told nothing
+            stage.sql("NOTIFY django_pgqueue_ready")
+            if queue == "two":
+                stage.wait(lambda: len(stage.notes("started")) > 250, "some have run", 300)
+                os.kill(workers[0], signal.SIGKILL)
+            stage.wait_all_done(done * 300, 300)
+    assert stage.notes("too many") == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("names", [[], ["--queue-name", "emails,other"]], ids=["every queue", "a list"])
+def test_a_worker_heeds_a_pause_and_its_end_at_once(stage: Stage, names: list[str]) -> None:
+    """It would poll again after a minute only."""
+    worker = stage.worker("--interval", "60", "--lease", "60", *names)
+    first = stage.enqueue("hold", "gate", queue="emails")
+    stage.sql("NOTIFY django_pgqueue_ready")
+    stage.wait_note("started", first)
+    tell(stage, "emails", paused_at="clock_timestamp()")
+    worker.wait_for(
+        lambda: "Paused, jobs wait there: queue emails" in stage.logs(), what="it has heard of it"
+    )
+    waiting = stage.enqueue("mark", queue="emails")
+    other = stage.enqueue("mark", queue="other")
+    stage.sql("NOTIFY django_pgqueue_ready")
+    stage.wait_state(other, "done")
+    stage.open("gate")
+    stage.wait_state(first, "done")
+    assert stage.brief(waiting) == ("ready", 0, 0)
+    tell(stage, "emails", paused_at="NULL")
+    stage.wait_state(waiting, "done")

@@ -1,0 +1,79 @@
+"""Operations against workers, against enqueuing code and against each other: one of them has each job."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from django_pgqueue import consumer, operations
+from django_pgqueue.constants import LIVE_STATES, Verdict
+from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.enqueue import Request, enqueue
+from django_pgqueue.jobs.lease import Lease
+from django_pgqueue.models import Event, Job
+from django_pgqueue.operations import transitions
+from django_pgqueue.operations.transitions import RETRYING
+from tests.support.tools import at_once, claim_one, in_step, new_jobs, row
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+ROUNDS = 30
+
+
+def test_a_job_is_either_taken_away_or_completed() -> None:
+    job_ids = new_jobs(ROUNDS, max_attempts=3)
+    held = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
+    replies, verdicts = in_step(
+        ROUNDS,
+        lambda number: operations.take_away(job_ids[number], generation=1),
+        lambda number: consumer.complete(held[job_ids[number]]),
+    )
+    for job_id, reply, verdict in zip(job_ids, replies, verdicts, strict=True):
+        if reply.accepted:
+            assert (verdict, row(job_id).state) == (Verdict.NOT_RUNNING, "ready")
+        else:
+            assert (verdict, row(job_id).state) == (Verdict.ACCEPTED, "done")
+            assert reply.message == "the job has already ended as done"
+
+
+def test_retries_of_many_and_new_jobs_with_the_same_keys_leave_one_live_job_each(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(transitions, "BATCH", 10)
+    given: dict[str, Any] = {"task": "t", "payload": "{}", "queue": "default", "priority": 0}
+    for number in range(ROUNDS):
+        Job.objects.create(task="t", unique_key=f"k{number}", state="failed", finished_at="2026-01-01T00:00Z")
+
+    def enqueue_all() -> None:
+        for number in reversed(range(ROUNDS)):
+            enqueue(Request(**given, max_attempts=1, backend="default", unique_key=f"k{number}"))
+
+    changes, _ = at_once(lambda: operations.retry_many(Job.objects.filter(state="failed")), enqueue_all)
+    assert changes.changed + sum(changes.refused.values()) == ROUNDS
+    assert set(changes.refused) <= {"another live job holds its unique key"}
+    keys = list(Job.objects.filter(state__in=LIVE_STATES).values_list("unique_key", flat=True))
+    assert sorted(keys) == sorted({f"k{number}" for number in range(ROUNDS)})
+
+
+def test_two_who_cancel_the_same_jobs_at_once_share_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transitions, "BATCH", 7)
+    new_jobs(100)
+    jobs = Job.objects.all()
+    both = at_once(lambda: operations.cancel_many(jobs), lambda: operations.cancel_many(jobs.order_by("-pk")))
+    assert sum(changes.changed for changes in both) == 100
+    assert {reason for changes in both for reason in changes.refused} <= {"has already ended as cancelled"}
+    assert Event.objects.count() == 100
+
+
+def test_a_job_that_was_retried_and_is_done_again_is_not_retried_by_whoever_saw_it_failed(
+    lease: Lease,
+) -> None:
+    consumer.fail(lease, ValueError(), delay=None)
+    seen = list(transitions.seen_in(Job.objects.filter(state="failed"), "default"))
+    assert transitions.retry(lease.job_id)
+    assert consumer.complete(claim_one("B")) == "accepted"
+    (replies,) = transitions.operate_on(RETRYING, seen, by="", using="default")
+    assert str(replies[lease.job_id]) == "the job has been claimed again"
+    assert row(lease.job_id).state == "done"
+    assert transitions.retry(lease.job_id), "one job by its id is retried as it is"

@@ -1,0 +1,197 @@
+"""Unique keys under everything that happens at once: one job holds each, and no statement ever violates the index."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from django.db import IntegrityError, connection, transaction
+
+from django_pgqueue import consumer, operations, task
+from django_pgqueue.constants import State
+from django_pgqueue.jobs import bulk, claim
+from django_pgqueue.maintenance import expire, promote
+from django_pgqueue.models import Event, Job
+from tests.support.tools import InThread, at_once, row, wait_until_blocked
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+KEYS = 3
+
+
+@task(unique_key="{key}", max_attempts=3)
+def until_end(key: int, number: int = 0) -> None:
+    """Hold the key until the end."""
+
+
+@task(unique_key="{key}", unique_until="start", max_attempts=3)
+def until_start(key: int, number: int = 0) -> None:
+    """Hold the key until the first claim."""
+
+
+@contextmanager
+def no_violations() -> Iterator[None]:
+    """Fail at the first IntegrityError of this thread's connection, also one that the code under test would catch."""
+    violations: list[IntegrityError] = []
+
+    def note(execute: Callable[..., Any], *args: Any) -> Any:
+        try:
+            return execute(*args)
+        except IntegrityError as error:
+            violations.append(error)
+            raise
+
+    with connection.execute_wrapper(note):
+        yield
+    assert violations == []
+
+
+def repeated(count: int, *works: Callable[[], Any]) -> Callable[[], list[Any]]:
+    """Return what does one of these, drawn by chance, so many times."""
+
+    def run() -> list[Any]:
+        drawn = random.Random(count)
+        with no_violations():
+            return [drawn.choice(works)() for _ in range(count)]
+
+    return run
+
+
+def a_task() -> Any:
+    chosen = random.choice((until_end, until_start))
+    return chosen.using(
+        on_duplicate=random.choice(("existing", "replace")),
+        run_after=random.choice((None, timedelta(milliseconds=5))),
+    )
+
+
+def enqueue_one() -> list[tuple[int, bool]]:
+    result = a_task().enqueue(random.randrange(KEYS))
+    return [(int(result.id), result.existing)]
+
+
+def enqueue_some() -> list[tuple[int, bool]]:
+    results = a_task().enqueue_many([(random.randrange(KEYS), number) for number in range(5)])
+    return [(int(result.id), result.existing) for result in results]
+
+
+def work_on_some() -> None:
+    """Claim, and end in one of the ways in which a worker can; or die."""
+    for lease in claim.claim(worker="A", limit=2):
+        way = random.randrange(5)
+        if way == 0:
+            consumer.complete(lease)
+        elif way == 1:
+            consumer.fail(lease, ValueError(), delay=timedelta(0))
+        elif way == 2:
+            consumer.fail(lease, ValueError(), delay=None)
+        elif way == 3:
+            consumer.release(lease)
+        else:
+            Job.objects.held_by(lease).update(lease_until=lease.started_at)
+
+
+def keep_up() -> None:
+    promote.promote()
+    expire.exhaust()
+    for lease in claim.reclaim(worker="B"):
+        consumer.complete(lease)
+
+
+def operate_on_some() -> None:
+    ended = Job.objects.filter(state__in=(State.DONE, State.FAILED, State.CANCELLED))
+    random.choice(
+        (
+            lambda: operations.retry_many(ended),
+            lambda: [operations.retry(job) for job in ended.order_by("?")[:2]],
+            lambda: operations.run_now_many(Job.objects.all()),
+            lambda: operations.reschedule_many(Job.objects.all(), timedelta(milliseconds=5)),
+            lambda: operations.take_away_many(Job.objects.all()),
+            lambda: [operations.cancel(job) for job in Job.objects.order_by("?")[:1]],
+        )
+    )()
+
+
+@pytest.mark.slow
+def test_whatever_happens_at_once_no_unique_key_is_violated_and_every_job_is_somebodys() -> None:
+    """Reports 36, 37, 95, 96 and 97."""
+    replies = at_once(
+        repeated(70, enqueue_one, enqueue_some),
+        repeated(71, enqueue_one, enqueue_some),
+        repeated(72, work_on_some),
+        repeated(73, work_on_some, keep_up),
+        repeated(30, operate_on_some),
+        repeated(31, operate_on_some),
+    )
+    enqueued = [each for thread in replies[:2] for results in thread for each in results]
+    new = [job_id for job_id, existing in enqueued if not existing]
+    assert len(new) == len(set(new))
+    assert {job_id for job_id, _ in enqueued} == set(new)
+    # No row that only stood in for a job while its key was taken is left.
+    assert set(Job.objects.values_list("pk", flat=True)) == set(new)
+    assert Event.objects.filter(what="replaced").exists() and Event.objects.filter(what="retried").exists()
+
+
+@pytest.mark.parametrize("on_duplicate", ["existing", "replace"])
+def test_many_batches_with_the_same_keys_in_another_order_do_not_wait_for_each_other_for_ever(
+    on_duplicate: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bulk, "BATCH", 5)
+    many = until_end.using(on_duplicate=on_duplicate)
+    for turn in range(5):
+        keys = [1000 * turn + number for number in range(60)]
+        one, other = at_once(
+            lambda keys=keys: list(many.enqueue_many(keys).ids),
+            lambda keys=keys: list(many.enqueue_many(keys[::-1]).ids),
+        )
+        assert one == other[::-1]
+    assert Job.objects.count() == 300
+
+
+def test_a_duplicate_waits_for_a_retry_that_is_not_committed_and_gets_its_job() -> None:
+    job_id = int(until_end.enqueue(1).id)
+    assert operations.cancel(job_id)
+    with transaction.atomic():
+        assert operations.retry(job_id)
+        enqueuing = InThread(lambda: until_end.enqueue(1))
+        wait_until_blocked(enqueuing.pid)
+    result = enqueuing.result()
+    assert (int(result.id), result.existing) == (job_id, True)
+    assert Job.objects.count() == 1
+
+
+def test_a_duplicate_gets_a_job_of_its_own_when_the_retry_is_rolled_back() -> None:
+    job_id = int(until_end.enqueue(1).id)
+    assert operations.cancel(job_id)
+    with transaction.atomic():
+        assert operations.retry(job_id)
+        enqueuing = InThread(lambda: until_end.enqueue(1))
+        wait_until_blocked(enqueuing.pid)
+        transaction.set_rollback(True)
+    assert not enqueuing.result().existing
+    assert row(job_id).state == "cancelled"
+
+
+def test_a_duplicate_that_replaces_does_not_wait_for_the_fence_of_the_running_job() -> None:
+    first = until_end.enqueue(1)
+    (lease,) = claim.claim(worker="A")
+    with transaction.atomic():
+        Job.objects.select_for_update().get(pk=lease.job_id)
+        result = InThread(lambda: until_end.using(on_duplicate="replace").enqueue(1, 2)).result()
+    assert (result.id, result.existing, result.args) == (first.id, True, [1])
+
+
+def test_calls_that_meet_expired_jobs_take_their_keys_in_order_too() -> None:
+    """Else this one would hold the second row and want the first key, and the other one the reverse."""
+    until_end.using(expires=timedelta(hours=1)).enqueue(2)
+    Job.objects.update(expires_at="2000-01-01T00:00Z")
+    with transaction.atomic():
+        until_end.enqueue_many([1])
+        enqueuing = InThread(lambda: until_end.enqueue_many([(1, 5), (2, 5)]))
+        wait_until_blocked(enqueuing.pid)
+        assert until_end.enqueue_many([(2, 6)])[0].args == [2, 6]
+    assert [result.args for result in enqueuing.result()] == [[1], [2, 6]]

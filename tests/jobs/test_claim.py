@@ -1,0 +1,426 @@
+"""What a claim and a reclaim take: order, queues, limits, and rows at the edge of a counter's type."""
+
+from __future__ import annotations
+
+from collections import Counter
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from django.db import IntegrityError, OperationalError, connection, transaction
+
+from django_pgqueue import consumer
+from django_pgqueue.constants import LAST_GENERATION, State, Verdict
+from django_pgqueue.jobs import claim, finish, outcomes
+from django_pgqueue.maintenance import expire as maintenance_expire
+from django_pgqueue.models import Failure, Job
+from django_pgqueue.monitoring.audit import audit
+from django_pgqueue.operations import transitions
+from tests.integration.plans.explaining import explain
+from tests.support.holding import bad_line
+from tests.support.tools import LONG, claim_one, expire, new_job, new_jobs, reclaimed, row, session
+from tests.support.writes import renew
+from tests.worker.batches import run_worker, succeed
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+LAST_INTEGER = 2**31 - 1
+
+
+def claimed_ids(**given):
+    return [lease.job_id for lease in claim.claim(worker="A", **given)]
+
+
+def locked_ids():
+    """Return the ids that another session cannot lock now."""
+    with session() as other:
+        rows = other.execute("SELECT id FROM django_pgqueue_job FOR UPDATE SKIP LOCKED").fetchall()
+    return set(Job.objects.values_list("id", flat=True)) - {row[0] for row in rows}
+
+
+def test_a_higher_priority_is_claimed_first_and_equal_ones_by_id():
+    """Higher first, as in django.tasks. Report 122."""
+    low, middle, high, later_high = (new_job(priority=priority) for priority in (-100, 0, 100, 100))
+    assert [claim_one().job_id for _ in range(4)] == [high, later_high, middle, low]
+
+
+def test_a_batch_takes_the_best_and_is_returned_best_first():
+    jobs = {priority: new_job(priority=priority) for priority in (0, -100, 100, 50, -50)}
+    assert claimed_ids(limit=3) == [jobs[100], jobs[50], jobs[0]]
+
+
+@pytest.mark.parametrize("priority", [-101, 101, 32767])
+def test_the_database_refuses_a_priority_out_of_range(priority):
+    with pytest.raises(IntegrityError, match="pgqueue_job_priority"):
+        new_job(priority=priority)
+
+
+def test_only_ready_jobs_of_the_queues_asked_for_are_claimed():
+    a, b, _ = new_job(queue="a"), new_job(queue="b"), new_job(queue="c")
+    new_job(queue="a", state="scheduled")
+    assert claimed_ids(queues=["a", "b"], limit=10) == [a, b]
+    assert claimed_ids(queues=["nobody's"], limit=10) == []
+
+
+def test_no_queue_named_takes_nothing_and_none_takes_every_queue():
+    """An empty list is never "all" by accident. Report 124."""
+    a, b = new_job(queue="a"), new_job(queue="b")
+    assert claimed_ids(queues=[], limit=10) == []
+    assert claimed_ids(limit=0) == []
+    assert claimed_ids(queues=None, limit=10) == [a, b]
+
+
+@pytest.mark.parametrize(
+    "name", ["a,b", "%", "_", "*", "queue with 'quotes'", 'a"b', "файл", "{x}", "%s", "x" * 100]
+)
+def test_a_queue_of_any_name_is_itself_and_no_pattern(name):
+    """Neither LIKE nor array syntax nor formatting touches a name. Report 124."""
+    new_job(queue="other")
+    job_id = new_job(queue=name)
+    assert set(claim.ready_queues(using="default")) == {"other", name}
+    assert claimed_ids(queues=[name], limit=10) == [job_id]
+
+
+def test_queues_are_taken_in_the_order_given():
+    a, b = new_jobs(3, queue="a"), new_jobs(3, queue="b")
+    assert claimed_ids(queues=["b", "a"], limit=4) == sorted([*b, a[0]])
+
+
+@pytest.mark.parametrize("queues", [["a"], ["a", "b"], ["b", "a", "c"], None])
+def test_a_claim_locks_exactly_the_rows_it_takes(queues):
+    """The limit is in each queue's walk and over all of them: no row is locked in passing."""
+    for queue in "abc":
+        new_jobs(20, queue=queue)
+    with transaction.atomic():
+        taken = claimed_ids(queues=queues, limit=7)
+        assert len(taken) == 7
+        assert locked_ids() == set(taken)
+
+
+@pytest.mark.slow
+def test_the_limit_holds_under_stale_statistics_where_a_plain_subquery_takes_far_more():
+    """Django's own form for a sliced update claimed 201 rows instead of 5: the sub-select ran once per row.
+
+    The planner believes the table to be nearly empty, and is left with nested loops only, as it chose there.
+    """
+    new_job(state="cancelled")
+    Job.objects.all().delete()
+    with connection.cursor() as cursor:
+        cursor.execute("VACUUM ANALYZE django_pgqueue_job")
+    new_jobs(400)
+    sliced = Job.objects.ready().order_by("id").select_for_update(skip_locked=True)
+    with transaction.atomic(), connection.cursor() as cursor:
+        for node in ("hashjoin", "mergejoin", "hashagg", "material", "sort", "memoize", "indexscan"):
+            cursor.execute(f"SET LOCAL enable_{node} = off")
+        cursor.execute("SAVEPOINT before")
+        plain = sliced.filter(pk__in=sliced.values("pk")[:5]).update(queue="taken")
+        cursor.execute("ROLLBACK TO SAVEPOINT before")
+        assert plain > 5  # what this test guards against can happen here
+
+        assert len(claim.claim(worker="A", limit=5)) == 5
+        assert len(claim.claim(worker="A", limit=5, queues=["default", "other"])) == 5
+        assert Job.objects.running().count() == 10
+        expire(*Job.objects.running().values_list("pk", flat=True))
+        assert len(claim.reclaim(worker="B", limit=5)) == 5
+        Job.objects.running().update(max_attempts=1)
+        expire(*Job.objects.running().values_list("pk", flat=True))
+        assert len(maintenance_expire.exhaust(limit=5)) == 5
+
+
+def test_a_reclaim_takes_expired_jobs_of_its_queues_and_not_of_excluded_ones():
+    """Exclusion holds for expired jobs too. Report 124."""
+    ids = {queue: new_job(queue=queue) for queue in "abc"}
+    claim.claim(worker="A", limit=3)
+    expire(*ids.values())
+    assert claim.reclaim(worker="B", queues=["a", "b"], excluded=["b"], limit=10)[0].job_id == ids["a"]
+    assert claim.reclaim(worker="B", excluded=["b", "c"], limit=10) == []
+    assert [lease.job_id for lease in claim.reclaim(worker="B", excluded=["b"], limit=10)] == [ids["c"]]
+    assert [lease.job_id for lease in claim.reclaim(worker="B", queues=["b"], limit=10)] == [ids["b"]]
+
+
+def test_a_reclaim_passes_over_rows_that_need_nothing():
+    """Long healthy jobs, spent ones and ones to be cancelled in front do not hide an orphan behind.
+
+    Report 9.
+    """
+    healthy, spent, stopping = new_jobs(50), new_jobs(50, max_attempts=1), new_jobs(50)
+    orphan = new_job()
+    assert len(claim.claim(worker="A", limit=151)) == 151
+    for job_id in stopping:
+        transitions.cancel(job_id)
+    expire(*spent, *stopping, orphan)
+    assert [lease.job_id for lease in claim.reclaim(worker="B", limit=10)] == [orphan]
+    assert row(healthy[0]).generation == 1
+
+
+def test_a_reclaim_needs_neither_a_worker_row_nor_any_other_table():
+    """Recovery depends on the job's own lease only, and other orphans occupy nothing.
+
+    Reports 1, 2, 5 and 13.
+    """
+    orphans = new_jobs(20)
+    claim.claim(worker="same name", limit=20)
+    expire(*orphans)
+    taken = claim.reclaim(worker="same name", limit=20)
+    assert Counter(lease.generation for lease in taken) == {2: 20}
+
+
+def test_a_heartbeat_of_a_worker_with_the_same_name_does_not_keep_an_old_process_s_lease_alive():
+    """Renewals name (job, generation) pairs, never a worker. Report 2."""
+    old, own = new_job(), new_job()
+    claim_one("same name")
+    lease = claim_one("same name")
+    assert lease.job_id == own
+    before = row(old).lease_until
+    claim.renew([lease])
+    assert row(old).lease_until == before
+
+
+def test_a_lease_setting_of_one_worker_does_not_judge_the_rows_of_another():
+    """The deadline is stored in the row by the claimer. Report 136."""
+    new_job()
+    claim_one("A", lease=timedelta(seconds=60))
+    assert claim.reclaim(worker="B", lease=timedelta(milliseconds=1)) == []
+
+
+def test_an_expired_job_is_claimed_by_a_reclaim_only():
+    new_job()
+    lease = claim_one()
+    expire(lease.job_id)
+    assert claim.claim(worker="B") == []
+    assert len(claim.reclaim(worker="B")) == 1
+
+
+def test_a_row_at_the_last_generation_is_left_alone_and_stops_no_other():
+    """An overflow in one row cannot stop the others. Report 160."""
+    last = new_job(priority=100, generation=LAST_GENERATION)
+    last_but_one = new_job(priority=100, generation=LAST_GENERATION - 1)
+    usual = new_job()
+    assert claimed_ids(limit=10) == [last_but_one, usual]
+    assert row(last).state == "ready"
+    expire(last_but_one, usual)
+    assert [lease.job_id for lease in claim.reclaim(worker="B", limit=10)] == [usual]
+    (reply,) = claim.renew([claim_again(last_but_one)._replace(generation=1)]).lost
+    assert reply.verdict == Verdict.SUPERSEDED
+
+
+def claim_again(job_id):
+    (lease,) = claim.orphans(worker="A", known=(), lease=timedelta(seconds=30), using="default")
+    assert lease.job_id == job_id
+    assert lease.generation == LAST_GENERATION
+    return lease
+
+
+def test_an_expired_row_at_the_last_generation_ends_instead_of_running_for_ever():
+    """No row is both unfinished and never again claimable. Reports 46 and 160."""
+    job_id = new_job(generation=LAST_GENERATION - 1, max_attempts=5)
+    claim_one()
+    expire(job_id)
+    assert claim.reclaim(worker="B") == []
+    assert [spent.state for spent in maintenance_expire.exhaust()] == ["failed"]
+    assert "cannot be claimed again" in Failure.objects.get().message
+
+
+def test_attempts_at_the_edge_of_their_type_stop_no_other_row():
+    """The last start is counted, not overflown; the next failure ends the job. Reports 44 and 160."""
+    edge = new_job(attempts=LAST_INTEGER - 1, max_attempts=LAST_INTEGER, priority=100)
+    usual = new_job()
+    held = claim.claim(worker="A", limit=2)
+    assert [(lease.job_id, lease.attempt) for lease in held] == [(edge, LAST_INTEGER), (usual, 1)]
+    assert consumer.fail(held[0], ValueError(), delay=timedelta(0)) == Verdict.ACCEPTED
+    assert row(edge).state == "failed"
+
+
+def test_ids_and_generations_past_32_bits_work():
+    """Reports 78 and 160."""
+    job_id = new_job(id=2**31 + 5, generation=2**40)
+    lease = claim_one()
+    assert (lease.job_id, lease.generation) == (job_id, 2**40 + 1)
+    assert claim.renew([lease]).renewed == {lease.key}
+    assert consumer.complete(lease) == Verdict.ACCEPTED
+
+
+def test_an_insert_in_plain_sql_is_a_valid_enqueue():
+    """From any language: every natural default is in the database."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "INSERT INTO django_pgqueue_job (task, payload) VALUES ('shop.tasks.x', "
+            '\'{"args": [1], "kwargs": {"a": 2}}\')'
+        )
+    lease = claim_one()
+    assert (lease.task, lease.queue, lease.priority, lease.max_attempts) == ("shop.tasks.x", "default", 0, 5)
+    assert lease.arguments() == ([1], {"a": 2})
+
+
+def test_no_more_than_one_round_trip_claims_and_one_renews(django_assert_num_queries):
+    new_jobs(50)
+    with django_assert_num_queries(3):  # BEGIN, the statement, COMMIT
+        held = claim.claim(worker="A", queues=["default"], limit=50)
+    with django_assert_num_queries(1):
+        claim.renew(held)
+    with django_assert_num_queries(3), transaction.atomic():
+        finish.end([outcomes.Ending.done(lease) for lease in held], using="default")
+
+
+@pytest.fixture
+def lease():
+    new_job(max_attempts=3)
+    return claim_one("A")
+
+
+def test_a_reclaim_records_the_lost_attempt(lease):
+    """A lost lease is one used attempt; its failure names the lost worker and generation.
+
+    Reports 14 and 41.
+    """
+    lost_until = row(lease.job_id)
+    reclaimed(lease, "B")
+    failure = Failure.objects.get()
+    assert (failure.generation, failure.worker, failure.kind) == (1, "A", "lease_expired")
+    assert "The lease expired at " in failure.message
+    assert lost_until.attempts == 1
+
+
+def test_renewal_counts_from_now_by_the_lease_s_own_duration(lease):
+    longer = lease._replace(duration=timedelta(hours=1))
+    before = row(lease.job_id)
+    assert renew(longer) == Verdict.ACCEPTED
+    after = row(lease.job_id)
+    assert after.lease_until - before.lease_until > timedelta(hours=1) - LONG
+    assert (after.generation, after.attempts, after.worker_ids) == (1, 1, ["A"])
+
+
+@pytest.mark.django_db
+def test_a_ready_job_written_by_hand_for_later_waits_for_its_time() -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "INSERT INTO django_pgqueue_job (task, payload, run_after)"
+            " VALUES ('x', '{}', now() + interval '1 hour'), ('y', '{}', now() - interval '1 hour')"
+        )
+    assert [lease.task for lease in claim.claim(worker="A", limit=5)] == ["y"]
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("at", ["reply", "request"])
+def test_a_claim_whose_reply_was_lost_is_known_by_the_workers_id(at: str) -> None:
+    new_job()
+    find = {"worker": "A", "known": (), "lease": timedelta(seconds=30), "using": "default"}
+    with bad_line(at=at, marker="UPDATE django_pgqueue_job"), pytest.raises(OperationalError):
+        claim.claim(worker="A")
+    found = claim.orphans(**find)
+    assert [item.key[:2] for item in found] == ([(Job.objects.get().pk, 1)] if at == "reply" else [])
+    if at == "request":
+        claim.claim(worker="B")  # the same number, and not this worker's
+        assert claim.orphans(**find) == []
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_row_at_the_edge_of_its_counters_stops_no_other_job() -> None:
+    """Report 160."""
+    good = succeed.enqueue("good")
+    columns: list[dict[str, Any]] = [
+        {"generation": 2**63 - 1},
+        {"generation": 2**63 - 2},
+        {"attempts": 2**31 - 2, "max_attempts": 2**31 - 1},
+        {"pk": 2**63 - 1},
+        {"priority": 100},
+        {"priority": -100},
+    ]
+    jobs = [
+        Job.objects.create(task=f"{__name__}.succeed", **{"max_attempts": 1, **values}) for values in columns
+    ]
+    run_worker("--concurrency", "2")
+    good.refresh()
+    assert good.return_value == "good"
+    states = [Job.objects.get(pk=job.pk).state for job in jobs]
+    assert states == [State.READY] * 2 + [State.DONE] * 4
+
+
+@pytest.mark.django_db
+def test_ids_and_generations_are_64_bits_wide() -> None:
+    """Report 160."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT table_name, column_name FROM information_schema.columns"
+            " WHERE table_name LIKE 'django_pgqueue_%%' AND data_type IN ('integer', 'smallint')"
+        )
+        narrow = set(cursor.fetchall())
+    assert narrow == {
+        ("django_pgqueue_job", "attempts"),
+        ("django_pgqueue_job", "max_attempts"),
+        ("django_pgqueue_job", "priority"),
+        ("django_pgqueue_job", "limit_concurrency"),
+        ("django_pgqueue_prerequisite", "position"),
+        ("django_pgqueue_limit", "concurrency"),
+        ("django_pgqueue_limit", "own_concurrency"),
+        ("django_pgqueue_queue", "concurrency"),
+        ("django_pgqueue_worker", "pid"),
+        ("django_pgqueue_worker", "concurrency"),
+        ("django_pgqueue_worker", "running"),
+    }
+
+
+# A job of many claims
+
+CLAIMED_AGAIN = """
+    SET synchronous_commit = off;
+    DO $$ BEGIN FOR n IN 1..%s LOOP
+        EXECUTE $claim${claim}$claim$;
+        UPDATE django_pgqueue_job SET state = 'ready', lease_until = NULL, attempts = 0;
+        COMMIT;
+    END LOOP; END $$
+"""
+
+
+def claim_and_give_back(times: int) -> None:
+    """Do so on the server, with the statement that workers send."""
+    statements = []
+
+    def keep(execute, statement, params, many, context):
+        if "FROM candidate" in statement:
+            statements.append(context["cursor"].cursor.mogrify(statement, params))
+        return execute(statement, params, many, context)
+
+    with connection.execute_wrapper(keep):
+        consumer.release(claim_one("A"))
+    with connection.cursor() as cursor:
+        for statement in (
+            CLAIMED_AGAIN.format(claim=statements[0]).replace("%s", str(times - 1)).split(";\n", 1)
+        ):
+            cursor.execute(statement)
+        cursor.execute("RESET synchronous_commit")
+
+
+def written_by_a_claim() -> int:
+    """Return how many bytes of WAL a claim writes, at the least.
+
+    The first change of a page after a checkpoint writes all of it, and other tests on the server cause some. A page
+    that is full of old versions sends the new one to another page, with an entry in each index.
+    """
+    with connection.cursor() as cursor:
+        cursor.execute("VACUUM django_pgqueue_job")
+    costs = (explain(lambda: claim_one("A", queues=["default"]), using="default") for _ in range(8))
+    return min(cost.wal_bytes for cost in costs)
+
+
+def test_a_job_keeps_the_workers_of_its_last_hundred_claims() -> None:
+    job_id = new_job()
+    for number in range(1, 104):
+        lease = claim_one(f"w{number}")
+        consumer.release(lease)
+    assert lease.worker_ids == row(job_id).worker_ids == [f"w{number}" for number in range(4, 104)]
+    (finding,) = [each for each in audit() if each.invariant.name == "generation-counts-claims"]
+    assert finding.holds
+
+
+@pytest.mark.slow
+def test_a_claims_cost_does_not_grow_with_the_claims_of_its_job() -> None:
+    job_id = new_job()
+    claim_and_give_back(200)
+    early = written_by_a_claim()
+    claim_and_give_back(9_800)
+    assert written_by_a_claim() < early * 1.5
+    lease = claim_one("B")
+    job = row(job_id)
+    assert (job.generation, len(job.worker_ids), job.worker_ids[-2:]) == (10_001, 100, ["A", "B"])
+    assert lease.worker_ids == job.worker_ids

@@ -1,0 +1,205 @@
+"""The same fence in async tasks: `async with`, `aonce`."""
+
+import asyncio
+import threading
+
+import pytest
+from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
+from django.core.exceptions import SynchronousOnlyOperation
+from django.db import connections
+
+from django_pgqueue import LeaseLost
+from django_pgqueue.db.connections import close_all
+from django_pgqueue.exceptions import ForeignWrite
+from django_pgqueue.jobs import claim, fence
+from django_pgqueue.models import Rejection
+from django_pgqueue.serialization import encode_result
+from testproject.shop.models import Order
+from tests.support.holding import MOVES, context_of
+from tests.support.tools import claim_one, new_job, new_jobs, only_rejection, row, session
+
+pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+
+both_blocks = pytest.mark.parametrize("block", ["fence", "complete"])
+
+
+@pytest.fixture
+def context():
+    new_job()
+    return context_of(claim_one("A"))
+
+
+async def write(number="1", using="default"):
+    await Order.objects.using(using).acreate(number=number, customer="c", email="c@example.com", amount=1)
+
+
+def numbers():
+    return set(Order.objects.values_list("number", flat=True))
+
+
+@both_blocks
+def test_a_plain_with_on_the_event_loop_says_what_to_write(block, context):
+    @async_to_sync
+    async def body():
+        with getattr(context, block)():
+            raise AssertionError("it was entered")
+
+    with pytest.raises(SynchronousOnlyOperation, match="`async with`, not by `with`"):
+        body()
+
+
+@both_blocks
+def test_the_owners_block_commits(block, context):
+    @async_to_sync
+    async def body():
+        async with getattr(context, block)():
+            await write()
+
+    body()
+    assert numbers() == {"1"}
+    assert row(context.job_id).state == ("done" if block == "complete" else "running")
+
+
+def test_the_result_is_set_on_what_the_completion_yields(context):
+    @async_to_sync
+    async def body():
+        async with context.complete() as completion:
+            completion.result = [1, 2]
+
+    body()
+    assert row(context.job_id).result == [1, 2]
+    assert context.holding.run.completed
+
+
+@both_blocks
+@pytest.mark.parametrize("move", MOVES)
+def test_the_block_of_a_worker_whose_job_has_moved_on_is_not_entered(block, move, context):
+    moved, verdict = MOVES[move]
+    moved(context.holding.lease)
+
+    @async_to_sync
+    async def body():
+        async with getattr(context, block)():
+            pytest.fail("the block was entered")
+
+    with pytest.raises(LeaseLost) as caught:
+        body()
+    assert caught.value.verdict == verdict
+    assert (only_rejection(context.job_id).action, only_rejection(context.job_id).verdict) == (block, verdict)
+
+
+@both_blocks
+def test_a_block_that_raises_leaves_nothing(block, context):
+    @async_to_sync
+    async def body():
+        async with getattr(context, block)():
+            await write()
+            raise asyncio.CancelledError
+
+    with pytest.raises(asyncio.CancelledError):
+        body()
+    assert numbers() == set()
+    assert row(context.job_id).state == "running"
+    assert not Rejection.objects.exists()
+
+
+@both_blocks
+def test_a_block_that_is_cancelled_on_its_way_in_is_no_transaction_around_the_rest(block, context):
+    """Its thread waits for the job's row, and has that only afterwards."""
+
+    async def job():
+        try:
+            async with getattr(context, block)():
+                pytest.fail("the block was entered")
+        except asyncio.CancelledError:
+            await write()  # the exception is still there, and with it the block
+
+    async def body(let_go):
+        async with ThreadSensitiveContext():
+            task = asyncio.ensure_future(job())
+            await asyncio.sleep(0.1)
+            task.cancel()
+            await asyncio.sleep(0.1)
+            let_go()
+            await task
+            await sync_to_async(close_all)()
+
+    with session() as other:
+        other.autocommit = False
+        other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [context.job_id])
+        asyncio.run(body(other.rollback))
+    assert numbers() == {"1"}
+    assert row(context.job_id).state == "running"
+    assert not (context.holding.run.closing or context.holding.run.fenced)
+
+
+def test_a_completion_that_is_cancelled_during_its_commit_is_known(context, monkeypatch):
+    """The commit happens, so that the attempt must not end as cancelled."""
+    committing = threading.Event()
+
+    async def body():
+        async with ThreadSensitiveContext():
+            task = asyncio.ensure_future(complete())
+            await asyncio.to_thread(committing.wait, 60)
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+            assert context.holding.run.completed
+            await sync_to_async(close_all)()
+
+    async def complete():
+        async with context.complete():
+            await write()
+
+    def encode_slowly(result):
+        committing.set()
+        threading.Event().wait(0.3)
+        return encode_result(result)
+
+    monkeypatch.setattr(fence, "encode_result", encode_slowly)
+    asyncio.run(body())
+    assert numbers() == {"1"}
+    assert row(context.job_id).state == "done"
+
+
+def test_a_write_to_another_database_is_an_error(context):
+    @async_to_sync
+    async def body():
+        async with context.fence():
+            await write()
+            await write("2", using="other")
+
+    with pytest.raises(ForeignWrite):
+        body()
+    assert numbers() == set()
+
+
+def test_two_jobs_of_one_event_loop_do_not_share_a_transaction():
+    """Both are inside their blocks at once; one rolls back, the other commits."""
+    new_jobs(2)
+    good, bad = (context_of(lease) for lease in claim.claim(worker="A", limit=2))
+
+    async def job(context, number, both_inside, fails):
+        async with ThreadSensitiveContext():
+            try:
+                async with context.complete(number):
+                    await write(number)
+                    await asyncio.wait_for(both_inside.wait(), 20)
+                    if fails:
+                        raise ZeroDivisionError
+            finally:
+                await sync_to_async(close_all)()
+
+    async def body():
+        both_inside = asyncio.Barrier(2)
+        return await asyncio.gather(
+            job(good, "good", both_inside, fails=False),
+            job(bad, "bad", both_inside, fails=True),
+            return_exceptions=True,
+        )
+
+    replies = asyncio.run(body())  # as in a worker: there is no thread above that asked for it
+    assert [type(reply) for reply in replies] == [type(None), ZeroDivisionError]
+    assert numbers() == {"good"}
+    assert (row(good.job_id).state, row(bad.job_id).state) == ("done", "running")
+    assert connections["default"].in_atomic_block is False

@@ -1,0 +1,166 @@
+"""A fenced block reads other databases than the queue's, and writes to none."""
+
+import pytest
+from django.core.management import call_command
+from django.db import connections
+from django.db.backends.signals import connection_created
+from psycopg import sql
+
+from django_pgqueue import task
+from django_pgqueue.exceptions import ForeignWrite
+from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.fence import is_read
+from django_pgqueue.models import Failure, Job
+from testproject.shop.models import Order
+from tests.jobs.test_fence import both_blocks, numbers, write
+from tests.support.holding import context_of
+from tests.support.tools import claim_one, new_job, row
+
+pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+
+
+@pytest.fixture
+def context():
+    new_job()
+    return context_of(claim_one("A"))
+
+
+@both_blocks
+def test_a_write_to_another_database_is_an_error_that_names_both_and_rolls_the_block_back(block, context):
+    with pytest.raises(ForeignWrite, match=r"'other'.*queue is in 'default'"), getattr(context, block)():
+        write()
+        write("2", using="other")
+    assert numbers() == numbers("other") == set()
+    assert row(context.job_id).state == "running"
+    write("3", using="other")  # outside the block it is nobody's business
+    assert numbers("other") == {"3"}
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "INSERT INTO shop_order (number) VALUES ('x')",
+        "  \n update shop_order SET number = 'x'",
+        "WITH x AS (DELETE FROM shop_order RETURNING 1) SELECT * FROM x",
+        "SELECT id FROM shop_order FOR UPDATE",
+        "SELECT id FROM shop_order FOR NO KEY UPDATE",
+        "TRUNCATE shop_order CASCADE",
+        "EXPLAIN ANALYZE DELETE FROM shop_order",
+        "/* a comment */ DELETE FROM shop_order",
+        "SAVEPOINT s",
+    ],
+)
+def test_whatever_could_write_to_another_database_is_refused_before_it_is_sent(statement, context):
+    with pytest.raises(ForeignWrite), context.fence(), connections["other"].cursor() as cursor:
+        cursor.execute(statement)
+
+
+def test_reads_of_another_database_are_allowed(context):
+    write("far", using="other")
+    with context.complete():
+        write(Order.objects.using("other").get().number)
+    assert numbers() == {"far"}
+
+
+def test_a_queue_on_another_alias_fences_that_alias_and_refuses_the_default_one():
+    job_id = Job.objects.using("other").create(task="shop.tasks.nothing").pk
+    (lease,) = claim.claim(worker="A", using="other")
+    context = context_of(lease, using="other")
+    with pytest.raises(ForeignWrite, match=r"'default'.*queue is in 'other'"), context.fence():
+        write()
+    with context.complete():
+        write("2", using="other")
+    assert (numbers(), numbers("other")) == (set(), {"2"})
+    assert Job.objects.using("other").get(pk=job_id).state == "done"
+
+
+READS = [
+    "SELECT 1",
+    "/* a comment; */ SELECT 1",
+    "-- a comment's quote\nSELECT 1",
+    "WITH x AS (SELECT 1 AS n) SELECT n FROM x",
+    "VALUES (1), (2)",
+    "(SELECT 1) UNION (SELECT 2)",
+    "TABLE shop_order",
+    "SHOW server_version",
+    "EXPLAIN (COSTS OFF) SELECT 1",
+    "SELECT 'it''s no; DELETE' AS \"update\", $$ DELETE $$, $x$ ' $x$;",
+    b"SELECT 1",
+    sql.SQL("SELECT {}").format(sql.Literal("an UPDATE")),
+    sql.SQL("TABLE ") + sql.Identifier("shop_order"),
+]
+
+
+@pytest.mark.parametrize("statement", READS, ids=str)
+def test_whatever_can_only_read_is_sent_however_it_is_written(statement, context):
+    with context.fence(), connections["other"].cursor() as cursor:
+        cursor.execute(statement)
+        cursor.fetchall()
+
+
+def test_a_read_opens_another_database_whose_sessions_a_receiver_prepares(context):
+    def prepare(sender, connection, **kwargs):
+        with connection.cursor() as cursor:
+            cursor.execute("SET search_path TO public")
+
+    connections["other"].close()
+    connection_created.connect(prepare)
+    try:
+        with context.complete():
+            assert not Order.objects.using("other").exists()
+    finally:
+        connection_created.disconnect(prepare)
+
+
+def test_querysets_read_another_database_in_every_form(context):
+    write("far", using="other")
+    orders = Order.objects.using("other").values_list("number", flat=True)
+    with context.complete():
+        assert list(orders.union(orders.filter(number="near")).order_by()) == ["far"]
+        assert list(orders.iterator()) == ["far"]
+        assert orders.explain()
+        assert orders.filter(number="far").exists()
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        b"DELETE FROM shop_order",
+        sql.SQL("DELETE FROM {}").format(sql.Identifier("shop_order")),
+        "SELECT 1; DELETE FROM shop_order",
+        "SELECT * INTO another FROM shop_order",
+        "(WITH x AS (INSERT INTO shop_order (number) VALUES ('1') RETURNING 1) SELECT 1)",
+        "SELECT '' /* ' */; DELETE FROM shop_order WHERE number <> ''",
+        "SELECT 'without an end",
+        "EXPLAIN ANALYZE CREATE TABLE another AS SELECT 1",
+    ],
+    ids=str,
+)
+def test_a_write_in_disguise_is_refused(statement, context):
+    with (
+        pytest.raises(ForeignWrite, match="'other'"),
+        context.fence(),
+        connections["other"].cursor() as cursor,
+    ):
+        cursor.execute(statement)
+
+
+def test_the_begin_that_django_sends_to_sqlite_is_no_write():
+    assert is_read("BEGIN")
+    assert not is_read("BEGIN; DELETE FROM shop_order")
+
+
+@task(transactional=True, max_attempts=5)
+def lock_elsewhere():
+    list(Order.objects.using("other").select_for_update())
+
+
+def test_rows_locked_in_another_database_are_an_error_that_says_so_once():
+    """Django's own says that there is no transaction, and the task would be tried again four times."""
+    job_id = int(lock_elsewhere.enqueue().id)
+    call_command("runworker", "--batch", verbosity=0)
+    assert (row(job_id).state, row(job_id).attempts) == ("failed", 1)
+    failure = Failure.objects.get()
+    assert failure.exception_class == "django_pgqueue.exceptions.ForeignWrite"
+    assert "select_for_update" in failure.message
+    assert "another database than the queue's, 'default'" in failure.message

@@ -1,0 +1,188 @@
+"""The queue logs one record for the outcome of each attempt."""
+
+from __future__ import annotations
+
+import logging
+from datetime import timedelta
+
+import pytest
+from django.core.management import call_command
+from django.db import transaction
+from django.test import override_settings
+
+from django_pgqueue import Backoff, JobContext, task
+from django_pgqueue.compat import TASKS_PACKAGE, task_finished
+from django_pgqueue.constants import State
+from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.outcomes import Ending, Settled
+from django_pgqueue.jobs.reporting import has_line
+from django_pgqueue.maintenance.expire import Exhaust
+from django_pgqueue.models import Job
+from tests.support.tools import claim_one, new_job
+
+pytestmark = pytest.mark.django_db(transaction=True)
+SOON = Backoff(base=timedelta(milliseconds=10), cap=timedelta(milliseconds=10), jitter=0)
+
+
+@task(max_attempts=1)
+def fail() -> None:
+    raise LookupError("no such order\nand a second line")
+
+
+@task(max_attempts=1)
+async def afail() -> None:
+    raise LookupError("no such order")
+
+
+@task(max_attempts=2, retry=SOON)
+def fail_twice() -> None:
+    raise LookupError("not yet")
+
+
+@task(max_attempts=1, timeout=timedelta(milliseconds=100))
+def run_too_long() -> None:
+    while True:
+        sum(range(100))
+
+
+@task
+def succeed() -> None:
+    pass
+
+
+@task(max_attempts=1, takes_context=True)
+def fail_once_it_has_failed(context: JobContext) -> None:
+    """Raise after the lease has expired, and somebody else has ended the job."""
+    with transaction.atomic():  # or this worker's heartbeat may renew it in between
+        Job.objects.filter(pk=context.job_id).update(lease_until="2000-01-01T00:00Z")
+        assert Exhaust(using="default").run_once() == 1
+    context.holding.trust.lost = True
+    raise LookupError("too late")
+
+
+def run_worker() -> None:
+    call_command("runworker", "--batch", verbosity=0)
+
+
+@pytest.fixture
+def heard(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
+    """Capture every logger except Django's task logger, with a `task_finished` receiver connected."""
+
+    def listen(**kwargs: object) -> None:
+        pass
+
+    task_finished.connect(listen)
+    with caplog.at_level(logging.CRITICAL, TASKS_PACKAGE), caplog.at_level(logging.INFO):
+        yield caplog
+    task_finished.disconnect(listen)
+
+
+@pytest.mark.parametrize(
+    ("job", "kind", "cause"),
+    [
+        (fail, "error", "LookupError"),
+        (afail, "error", "LookupError"),
+        (run_too_long, "timeout", "JobTimeout"),
+    ],
+    ids=["task", "async task", "timeout"],
+)
+def test_a_job_that_has_failed_is_one_error_with_its_traceback(heard, job, kind: str, cause: str) -> None:
+    result = job.enqueue()
+    run_worker()
+    (record,) = [record for record in heard.records if record.levelno >= logging.ERROR]
+    assert record.name == "django_pgqueue"
+    assert record.exc_info[0].__name__ == cause
+    assert (record.event, record.kind, record.job_id) == ("failed", kind, int(result.id))
+    assert (record.task, record.queue, record.attempt) == (job.module_path, "default", 1)
+    assert 0 < record.duration < 60
+    assert "\n" not in record.getMessage()
+
+
+def test_an_attempt_that_is_tried_again_is_one_warning_that_says_when(heard) -> None:
+    fail_twice.enqueue()
+    run_worker()
+    first, last = (record for record in heard.records if record.levelno >= logging.WARNING)
+    assert (first.levelname, first.event, first.attempt) == ("WARNING", "attempt_failed", 1)
+    assert first.getMessage().endswith("attempt 1 of 2 failed: LookupError: not yet; again in 0.0 s")
+    assert (last.levelname, last.event, last.attempt) == ("ERROR", "failed", 2)
+
+
+def test_a_job_that_is_done_is_one_line_with_its_duration(heard) -> None:
+    result = succeed.enqueue()
+    run_worker()
+    ended = [
+        record for record in heard.records if "done" in record.getMessage() or "SUCC" in record.getMessage()
+    ]
+    (record,) = ended
+    assert (record.levelname, record.event, record.job_id) == ("INFO", "done", int(result.id))
+    assert (record.task, record.attempt) == (succeed.module_path, 1)
+    assert 0 <= record.duration < 60
+
+
+def test_a_job_that_is_done_makes_no_line_that_nobody_reads(caplog) -> None:
+    new_job()
+    done = Settled(ending=Ending.done(claim_one("A")), state=State.DONE)
+    with caplog.at_level(logging.INFO, "django_pgqueue"):
+        assert has_line(done)
+        with caplog.at_level(logging.WARNING, "django_pgqueue.jobs"):
+            assert not has_line(done)
+
+
+def test_without_a_line_of_the_queues_own_that_of_django_appears(caplog) -> None:
+    with caplog.at_level(logging.INFO, TASKS_PACKAGE):
+        succeed.enqueue()
+        run_worker()
+    assert len([record for record in caplog.records if "state=SUCCESSFUL" in record.getMessage()]) == 1
+
+
+def test_a_job_whose_last_lease_has_expired_is_one_error(heard) -> None:
+    job = new_job(max_attempts=1)
+    claim.claim(worker="A")
+    Job.objects.update(lease_until="2020-01-01T00:00:00Z")
+    Exhaust(using="default").run_once()
+    (record,) = [record for record in heard.records if record.levelno >= logging.WARNING]
+    assert (record.levelname, record.event, record.kind) == ("ERROR", "failed", "lease_expired")
+    assert (record.job_id, record.worker, record.attempt) == (job, "A", 1)
+    assert record.duration >= 0
+
+
+def test_an_attempt_that_fails_once_its_job_has_failed_is_no_second_error(heard) -> None:
+    """Its worker was frozen, or cut off: another one has ended the job, and said so."""
+    fail_once_it_has_failed.enqueue()
+    run_worker()
+    errors = [record for record in heard.records if record.levelno >= logging.ERROR]
+    assert [(record.event, record.kind) for record in errors] == [("failed", "lease_expired")]
+
+
+def test_a_cancelled_job_is_no_error(heard) -> None:
+    from django_pgqueue.operations import transitions
+
+    new_job(task=f"{__name__}.succeed")
+    lease = claim_one("A")
+    transitions.cancel(lease.job_id)
+    Job.objects.update(lease_until="2020-01-01T00:00:00Z")
+    Exhaust(using="default").run_once()
+    (record,) = [record for record in heard.records if record.levelno >= logging.WARNING]
+    assert (record.levelname, record.event) == ("WARNING", "cancelled")
+
+
+@pytest.mark.parametrize("debug", [False, True])
+def test_a_worker_shows_each_job_that_is_done_only_with_debug_or_if_asked_for_more(debug: bool) -> None:
+    from django_pgqueue.management.commands.runworker import levels_shown
+
+    with override_settings(DEBUG=debug):
+        assert levels_shown(1) == (logging.INFO, logging.INFO if debug else logging.WARNING)
+        assert levels_shown(2) == (logging.INFO, logging.INFO)
+        assert levels_shown(0) == (logging.ERROR, logging.ERROR)
+
+
+def test_django_logs_an_expired_last_lease_without_importing_the_task(caplog, monkeypatch) -> None:
+    caplog.set_level(logging.ERROR, TASKS_PACKAGE)
+    imported: list[str] = []
+    monkeypatch.setattr("django_pgqueue.tasks.registry.find_task", imported.append)
+    job = new_job(task="shop.crashing.task", max_attempts=1)
+    claim.claim(worker="A")
+    Job.objects.update(lease_until="2020-01-01T00:00:00Z")
+    Exhaust(using="default").run_once()
+    assert f"Task id={job} path=shop.crashing.task state=FAILED" in caplog.messages
+    assert imported == []

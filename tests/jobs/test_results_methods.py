@@ -1,0 +1,153 @@
+"""A job in the hands of whoever enqueued it: cancelled, or waited for."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.core.exceptions import SynchronousOnlyOperation
+from django.db import connection, transaction
+
+from django_pgqueue import consumer
+from django_pgqueue.compat import TaskResult, TaskResultDoesNotExist, TaskResultStatus, task_backends
+from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.results import JobResult
+from django_pgqueue.models import Event, Job
+from tests.support.tools import InThread, claim_one
+from tests.worker.batches import run_worker, succeed
+
+anywhere = pytest.mark.django_db
+committed = pytest.mark.django_db(transaction=True)
+
+
+@committed
+def test_a_result_is_cancelled_with_an_honest_answer() -> None:
+    result = succeed.enqueue()
+    assert isinstance(result, JobResult)
+    claim_one()
+    assert str(result.cancel(by="anna")) == "cancellation requested"
+    assert Event.objects.get().by == "anna"
+    assert str(succeed.get_result(succeed.enqueue().id).cancel()) == "cancelled"
+
+
+@committed
+def test_a_finished_job_is_returned_with_its_value_and_the_result_is_the_same_object() -> None:
+    result = succeed.enqueue(7)
+    run_worker()
+    assert result.wait(timeout=0) is result
+    assert (result.return_value, result.status) == (7, TaskResultStatus.SUCCESSFUL)
+
+
+@committed
+def test_a_wait_ends_with_the_job_in_whatever_way() -> None:
+    result = succeed.enqueue()
+    lease = claim_one()
+    waiting = InThread(lambda: result.wait(timeout=timedelta(seconds=60)))
+    consumer.fail(lease, ValueError("no"))
+    assert waiting.result().errors[0].exception_class is ValueError
+
+
+@committed
+def test_a_wait_that_is_over_names_the_state_and_what_to_look_at() -> None:
+    result = succeed.enqueue()
+    with pytest.raises(
+        TimeoutError, match=r"still ready after 0\.05 s; does a worker serve its queue 'default'"
+    ):
+        result.wait(timeout=0.05)
+    claim_one()
+    with pytest.raises(TimeoutError, match=f"job {result.id} is still running after 0 s$"):
+        result.wait(timedelta(0))
+
+
+@committed
+def test_a_deleted_job_is_not_waited_for() -> None:
+    result = succeed.enqueue()
+    Job.objects.all().delete()
+    with pytest.raises(TaskResultDoesNotExist):
+        result.wait()
+
+
+@committed
+def test_nobody_waits_for_what_no_worker_can_see() -> None:
+    with transaction.atomic():
+        result = succeed.enqueue()
+        with transaction.atomic(), pytest.raises(RuntimeError, match="no worker sees it before the commit"):
+            result.wait()
+        with transaction.atomic():
+            nested = succeed.enqueue()
+        with pytest.raises(
+            RuntimeError, match=f"job {nested.id} was enqueued or changed in this transaction"
+        ):
+            nested.wait(timeout=5)
+    with transaction.atomic(), pytest.raises(TimeoutError):  # of an earlier one it is allowed
+        result.wait(timeout=0)
+    with transaction.atomic():
+        succeed.enqueue()  # its own number is a new one
+        with pytest.raises(TimeoutError):
+            result.wait(timeout=0)
+
+
+@committed
+def test_a_transaction_that_sees_no_news_waits_for_none() -> None:
+    result = succeed.enqueue()
+    with transaction.atomic():
+        with connection.cursor() as cursor:
+            cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        with pytest.raises(RuntimeError, match="sees the database as it was at its start"):
+            result.wait(timeout=5)
+
+
+@anywhere
+def test_in_a_test_case_s_own_transaction_the_cure_is_run_jobs() -> None:
+    result = succeed.enqueue()
+    with pytest.raises(RuntimeError, match=r"django_pgqueue\.testing\.run_jobs\(\)"):
+        result.wait(timeout=5)
+    consumer.complete(claim.claim(worker="A")[0], 3)
+    assert result.wait(timeout=5).return_value == 3
+
+
+@committed
+@pytest.mark.parametrize("timeout", ["5", True, float("nan")])
+def test_a_timeout_that_is_no_time_is_named(timeout: object) -> None:
+    with pytest.raises(TypeError, match="timeout must be a timedelta, a number of seconds or None"):
+        succeed.enqueue().wait(timeout=timeout)
+
+
+@committed
+def test_a_coroutine_waits_and_cancels_too() -> None:
+    result = succeed.enqueue()
+
+    async def use() -> tuple[str, str]:
+        with pytest.raises(TimeoutError):
+            await result.await_(timeout=0.01)
+        reply = await result.acancel(by="anna")
+        return str(reply), (await result.await_(timeout=60)).status
+
+    assert async_to_sync(use)() == ("cancelled", TaskResultStatus.FAILED)
+
+
+@anywhere
+def test_on_an_event_loop_the_plain_form_names_its_twin() -> None:
+    result = succeed.enqueue()
+
+    async def use() -> None:
+        with pytest.raises(SynchronousOnlyOperation, match=r"await result\.await_\(\)"):
+            result.wait()
+        with pytest.raises(SynchronousOnlyOperation, match=r"await result\.acancel\(\)"):
+            result.cancel()
+
+    async_to_sync(use)()
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("alias", ["removed", "replaced"])
+def test_a_job_can_be_cancelled_after_its_backend_has_left_the_settings(alias: str, settings) -> None:
+    dummy = TaskResult.__module__.removesuffix(".base") + ".backends.dummy.DummyBackend"
+    settings.TASKS = {**settings.TASKS, "replaced": {"BACKEND": dummy}}
+    job = Job.objects.create(task="shop.gone", backend=alias)
+    result = task_backends["default"].get_result(str(job.pk))
+    assert result.backend == alias
+    assert result.cancel()
+    job.refresh_from_db()
+    assert job.state == "cancelled"

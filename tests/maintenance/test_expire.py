@@ -1,0 +1,172 @@
+"""Jobs that were to begin by a time, and have not."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from django.db import connection
+from django.utils import timezone
+
+from django_pgqueue import consumer, operations, task
+from django_pgqueue.compat import InvalidTask, TaskResultStatus, task_finished
+from django_pgqueue.jobs import claim
+from django_pgqueue.maintenance import expire
+from django_pgqueue.models import Event, Job
+from tests.support.tools import claim_one, new_job, row, session
+
+pytestmark = pytest.mark.django_db(transaction=True)
+PAST = "2000-01-01T00:00Z"
+HOUR = timedelta(hours=1)
+
+
+@task(expires=HOUR, unique_key="only")
+def greet() -> None:
+    """Do nothing."""
+
+
+@task(expires=HOUR, unique_key="{key}")
+def write(key: str, text: str | int) -> None:
+    """Do nothing."""
+
+
+def test_a_job_that_waits_in_whatever_way_ends_as_cancelled_with_an_event() -> None:
+    waiting = {
+        "ready": new_job(expires_at=PAST),
+        "scheduled": new_job(expires_at=PAST, state="scheduled", run_after=timezone.now() + HOUR),
+        "blocked": new_job(expires_at=PAST, state="blocked", limit_key="k", limit_concurrency=1),
+    }
+    others = [new_job(), new_job(expires_at=timezone.now() + HOUR), new_job(expires_at=PAST, state="done")]
+    told: list[list[str]] = []
+    chore = expire.Expire(using="default", has_room=lambda keys: told.append(list(keys)))
+    assert (chore.run_once(), chore.run_once()) == (3, 0)
+    assert {row(job_id).state for job_id in waiting.values()} == {"cancelled"}
+    assert all(row(job_id).finished_at for job_id in waiting.values())
+    assert [row(job_id).state for job_id in others] == ["ready", "ready", "done"]
+    assert sorted(Event.objects.values_list("job_id", "what")) == [
+        (pk, "expired") for pk in sorted(waiting.values())
+    ]
+    assert told == [["k"]]  # the place in its limit is somebody else's now
+
+
+def test_what_the_task_says_counts_from_the_enqueue_and_using_says_it_for_one_job() -> None:
+    for result, expected in (
+        (greet.enqueue(), HOUR),
+        (greet.using(unique_key="b", expires=2 * HOUR).enqueue(), 2 * HOUR),
+    ):
+        job = Job.objects.get(pk=result.id)
+        assert job.expires_at - job.enqueued_at == expected
+
+
+def test_its_key_is_free_and_receivers_hear_of_it_as_of_other_cancellations() -> None:
+    result, heard = greet.enqueue(), []
+
+    def hear(sender: Any, task_result: Any, **kwargs: Any) -> None:
+        heard.append((task_result.id, task_result.status))
+
+    Job.objects.update(expires_at=PAST)
+    task_finished.connect(hear)
+    try:
+        assert expire.expire() == 1
+    finally:
+        task_finished.disconnect(hear)
+    assert heard == [(result.id, TaskResultStatus.FAILED)]
+    assert not greet.enqueue().existing
+
+
+def test_an_expired_job_that_still_waits_stands_for_no_new_one() -> None:
+    """No worker runs that could have cancelled it; once one does, the new request must not go with the old."""
+    first = write.enqueue("a", "old")
+    assert write.enqueue("a", "too soon").args == ["a", "old"]
+    Job.objects.update(expires_at=PAST)
+    second = write.enqueue("a", "new")
+    assert (second.id, second.existing, second.args) == (first.id, True, ["a", "new"])
+    assert Event.objects.get().note == "it had expired"
+    Job.objects.update(expires_at=PAST)
+    many = write.enqueue_many([("b", 1), ("a", 2), ("a", 3)])
+    assert [result.args for result in many] == [["b", 1], ["a", 2], ["a", 2]]
+    assert expire.expire() == 0
+
+
+def test_one_that_has_begun_does_not_expire_and_goes_on_standing_for_others() -> None:
+    first = write.enqueue("a", "old")
+    consumer.fail(claim_one(), ValueError(), delay=timedelta(0))
+    Job.objects.update(expires_at=PAST)
+    assert write.enqueue("a", "new").args == ["a", "old"]
+    assert Job.objects.get().pk == int(first.id)
+
+
+@pytest.mark.parametrize("how", ["fail", "snooze", "reclaim"])
+def test_a_job_that_has_begun_once_is_not_ended_by_it(how: str) -> None:
+    job_id = new_job(expires_at=timezone.now() + HOUR)
+    lease = claim_one()
+    if how == "fail":
+        consumer.fail(lease, ValueError(), delay=timedelta(0))
+    elif how == "snooze":
+        consumer.release(lease, delay=HOUR)
+    else:
+        Job.objects.update(lease_until=PAST)
+        (again,) = claim.reclaim(worker="B")
+        consumer.release(again)
+    Job.objects.filter(expires_at__isnull=False).update(expires_at=PAST)
+    assert expire.expire() == 0
+    assert row(job_id).state in ("ready", "scheduled")
+
+
+def test_a_job_that_was_given_back_unbegun_still_expires() -> None:
+    job_id = new_job(expires_at=timezone.now() + HOUR)
+    consumer.release(claim_one())
+    Job.objects.update(expires_at=PAST)
+    assert expire.expire() == 1
+    assert (row(job_id).state, row(job_id).generation, row(job_id).started_at) == ("cancelled", 1, None)
+
+
+def test_an_operators_retry_lets_it_run_whenever_that_is() -> None:
+    job_id = new_job(expires_at=PAST)
+    expire.expire()
+    assert operations.retry(job_id)
+    assert expire.expire() == 0
+    assert claim_one().expires_in is None
+
+
+def test_one_that_an_operator_puts_off_beyond_its_time_runs_all_the_same() -> None:
+    sooner, later = (new_job(expires_at=timezone.now() + 2 * HOUR) for _ in range(2))
+    assert operations.reschedule(sooner, run_after=HOUR)
+    assert operations.reschedule(later, run_after=3 * HOUR)
+    assert (row(sooner).expires_at is None, row(later).expires_at) == (False, None)
+
+
+@pytest.mark.parametrize("how", ["run_now", "reschedule"])
+def test_one_that_has_expired_and_that_an_operator_lets_run_now_does(how: str) -> None:
+    job_id = new_job(state="scheduled", run_after=timezone.now() + HOUR, expires_at=PAST)
+    now = {} if how == "run_now" else {"run_after": timezone.now() - HOUR}
+    assert getattr(operations, how)(job_id, **now).state == "ready"
+    assert expire.expire() == 0
+
+
+def test_a_row_that_somebody_holds_or_the_database_refuses_holds_up_no_other() -> None:
+    held, refused, free = (new_job(expires_at=PAST) for _ in range(3))
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "CREATE FUNCTION stay() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN"
+            f" IF NEW.id = {refused} THEN RAISE 'it stays'; END IF; RETURN NEW; END $$;"
+            "CREATE TRIGGER stay BEFORE UPDATE ON django_pgqueue_job FOR EACH ROW EXECUTE FUNCTION stay()"
+        )
+    try:
+        with session() as other:
+            other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [held])
+            assert expire.expire() == 1
+    finally:
+        with connection.cursor() as cursor:
+            cursor.execute("DROP FUNCTION stay CASCADE")
+    assert [row(job_id).state for job_id in (held, refused, free)] == ["ready", "ready", "cancelled"]
+
+
+def test_a_time_that_no_job_could_keep_is_refused() -> None:
+    with pytest.raises(
+        InvalidTask, match=r"expires \(1:00:00, from the enqueue on\) must be longer than run_after"
+    ):
+        greet.using(run_after=HOUR)
+    with pytest.raises(InvalidTask, match="expires must be a timedelta"):
+        greet.using(expires=60)  # type: ignore[arg-type]

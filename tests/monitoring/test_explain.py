@@ -1,0 +1,111 @@
+"""How a job stands, in a sentence: what it waits for, who runs it, or how it ended."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+from django.utils import timezone
+
+from django_pgqueue import chain, consumer, operations, task
+from django_pgqueue.constants import Happening
+from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.models import Event, Failure, Limit, Worker
+from tests.support.history import said
+from tests.support.tools import claim_one, end_batch, expire, new_job
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+@task
+def step() -> None:
+    """Do nothing."""
+
+
+def test_a_waiting_job_says_for_what_it_waits() -> None:
+    job_id = new_job(queue="emails")
+    assert said(job_id) == ["Ready: waits for a worker of queue emails."]
+    operations.pause("emails", by="anna", until=timedelta(hours=1))
+    operations.pause("*", by="ben")
+    assert said(job_id)[1:] == [
+        "Queue emails is paused, by anna since T.",
+        "It goes on at T.",
+        "Every queue is paused, by ben since T.",
+    ]
+    operations.reschedule(job_id, timedelta(hours=3))
+    assert said(job_id)[0] == "Waits for its time: T, in N s."
+    due = new_job(state="scheduled")
+    assert said(due)[0] == "Was due at T: any worker makes it ready."
+
+
+def test_a_blocked_job_names_its_prerequisite_or_its_limit() -> None:
+    first, second = chain(step.s(), step.s()).enqueue()
+    assert said(int(second.id)) == [f"blocked: waits for job {first.id} (ready)"]
+    Limit.objects.create(key="k", concurrency=1)
+    new_job(limit_key="k")
+    assert said(new_job(state="blocked", limit_key="k")) == ["blocked: 1 of 1 jobs of limit k are in hand"]
+
+
+def test_a_job_whose_task_no_worker_knows_says_so() -> None:
+    job_id = new_job()
+    end_batch(
+        [Ending.put_off(claim_one(), timedelta(hours=1), "No module named 'x'", Happening.UNKNOWN_TASK)]
+    )
+    assert said(job_id)[0] == "No worker that took it since T knew its task: No module named 'x'."
+
+
+def test_a_running_job_says_where_and_who_wants_it_to_stop() -> None:
+    job_id = new_job()
+    claim_one("box-1")
+    assert said(job_id) == ["Runs on box-1, whose lease ends at T unless it is renewed."]
+    operations.cancel(job_id, by="anna")
+    assert said(job_id)[1] == "anna asked at T to cancel it: it is told at its next check."
+    expire(job_id)
+    assert said(job_id)[0] == "Held by box-1, whose lease expired at T; no worker has reclaimed the job yet."
+
+
+def test_an_ended_job_says_how() -> None:
+    last, given_up = new_job(max_attempts=1), new_job()
+    consumer.fail(claim_one(), ValueError("no"))
+    consumer.fail(claim_one(), ValueError("no"))
+    assert said(last) == ["Failed at T in the last of 1 attempts (ValueError)."]
+    assert said(given_up) == ["Failed at T, not to be tried again (ValueError)."]
+    assert said(given_up, failures=False) == ["Failed at T."]
+    cancelled = new_job()
+    operations.cancel(cancelled, by="anna")
+    assert said(cancelled) == ["Cancelled at T, as anna had asked at T."]
+    Event.objects.all().delete()
+    assert said(cancelled) == ["Cancelled at T, as somebody had asked at T."]
+
+
+def test_a_job_that_was_cancelled_by_nobody_says_why_where_that_is_on_record() -> None:
+    job_id = new_job(state="cancelled", finished_at=timezone.now())
+    assert said(job_id) == ["Cancelled at T; why is not on record."]
+    assert said(job_id, failures=False) == [
+        "Cancelled at T; why is only shown to those who may see failures."
+    ]
+    Failure.objects.create(job_id=job_id, generation=0, kind="prerequisite")
+    assert said(job_id) == ["Cancelled at T: a job that it needs was not done."]
+    Event.objects.create(job_id=job_id, generation=0, what="expired", note="not begun by noon")
+    assert said(job_id) == ["Cancelled at T: it had expired (not begun by noon)."]
+
+
+def test_a_job_that_is_ready_for_long_says_whether_anybody_serves_its_queue() -> None:
+    job_id = new_job(queue="emails", run_after=timezone.now() - timedelta(minutes=5))
+    assert said(job_id) == ["Ready, and due since T: no worker that is alive serves queue emails."]
+    Worker.objects.create(id="w", host="h", pid=1, concurrency=1, queues=["emails"])
+    assert said(job_id) == [
+        "Ready, and due since T: all workers of queue emails are busy, or have others before it."
+    ]
+
+
+def test_a_job_that_waits_again_says_what_its_last_attempt_came_to_and_who_has_changed_it() -> None:
+    job_id = new_job()
+    operations.reschedule(job_id, timedelta(hours=1), by="anna")
+    assert said(job_id)[-1] == "anna rescheduled it at T."
+    operations.run_now(job_id, by="ben")
+    consumer.fail(claim_one(), ValueError("no"), delay=timedelta(hours=1))
+    assert said(job_id) == [
+        "Waits for its time: T, in N s.",
+        "Waits again: generation 1 failed at T (ValueError) and was retried by its policy.",
+    ]

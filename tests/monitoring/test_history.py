@@ -1,0 +1,63 @@
+"""When each attempt had the job, and what it tried afterwards."""
+
+from __future__ import annotations
+
+import pytest
+
+from django_pgqueue import consumer, operations
+from django_pgqueue.models import Failure, Job, Rejection
+from django_pgqueue.monitoring.history import Outcome
+from tests.support.history import read
+from tests.support.tools import claim_one, new_job, reclaimed, row
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def test_each_attempt_has_the_times_that_the_rows_tell() -> None:
+    job_id = new_job()
+    late = claim_one("A")
+    first_claim = row(job_id).last_attempted_at
+    newer = reclaimed(late, "B")
+    consumer.complete(late)
+    consumer.complete(newer)
+    job, (lost, done) = row(job_id), read(job_id).attempts
+    assert (lost.outcome, lost.worker, lost.waited_since) == (Outcome.LOST, "A", job.enqueued_at)
+    assert lost.claimed_at == first_claim
+    assert lost.ended_at is not None
+    assert lost.ended_at < Failure.objects.get().at  # the lease's end, not the moment at which it was found
+    assert lost.heard_until == Rejection.objects.get().at
+    assert (done.outcome, done.waited_since) == (Outcome.DONE, lost.ended_at)
+    assert (done.claimed_at, done.ended_at, done.refusals) == (job.last_attempted_at, job.finished_at, ())
+
+
+def test_a_retried_job_waits_since_its_retry_and_an_unknown_time_stays_unknown() -> None:
+    job_id = new_job()
+    consumer.complete(claim_one())
+    operations.retry(job_id)
+    consumer.complete(claim_one())
+    operations.retry(job_id)
+    claim_one()
+    first, second, third = read(job_id).attempts
+    assert (first.outcome, first.ended_at) == (Outcome.DONE, None)
+    assert (second.outcome, second.claimed_at) == (Outcome.DONE, None)
+    assert second.waited_since is not None
+    assert third.outcome == Outcome.RUNNING
+
+
+def test_a_write_of_another_claim_with_the_same_number_is_not_of_this_attempt() -> None:
+    """After a failover the server gives numbers again."""
+    job_id = new_job()
+    claim_one()
+    Rejection.objects.create(
+        job_id=job_id, generation=1, current_generation=1, action="complete", verdict="superseded"
+    )
+    (attempt,) = read(job_id).attempts
+    assert attempt.refusals == ()
+
+
+def test_no_attempt_comes_before_the_first() -> None:
+    job_id = new_job()
+    claim_one("newest")
+    Job.objects.update(worker_ids=["a", "b", "c", "newest"])
+    (attempt,) = read(job_id).attempts
+    assert (attempt.generation, attempt.worker) == (1, "newest")

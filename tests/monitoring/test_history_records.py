@@ -1,0 +1,31 @@
+"""What a job's history costs: statements that others' records do not slow down."""
+
+from __future__ import annotations
+
+import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+
+from tests.admin.test_speed import buffers_of
+from tests.support.history import read
+from tests.support.tools import new_job
+
+FAILURES = """
+    INSERT INTO django_pgqueue_failure (job_id, generation, kind, worker, exception_class, message, traceback)
+    SELECT %s, i, 'error', 'w', 'E', repeat('m', %s), 't' FROM generate_series(1, %s) AS i
+"""
+
+
+@pytest.mark.django_db
+def test_newer_failures_of_other_jobs_are_not_read() -> None:
+    job_id = new_job(generation=60, worker_ids=["w"] * 60)
+    with connection.cursor() as cursor:
+        cursor.execute(FAILURES, [job_id, 100, 5_000])
+        cursor.execute(FAILURES, [new_job(), 100, 40_000])
+        cursor.execute("ANALYZE django_pgqueue_failure")
+    with CaptureQueriesContext(connection) as captured:
+        history = read(job_id)
+    assert len(captured) == 4
+    assert len(history.attempts) == 50
+    assert history.has_more == {"failures"}
+    assert buffers_of([each["sql"] for each in captured.captured_queries]) < 500

@@ -1,0 +1,85 @@
+"""Who keeps old rows from being removed, and when that is a problem."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from django_pgqueue.monitoring.health import MANY_TRANSACTIONS, Snapshot, Thresholds, of_snapshot
+from django_pgqueue.monitoring.overview import SNAPSHOT
+from testproject.lab.servers import Server
+from testproject.lab.waiting import until
+from tests.support.server import throwaway_server
+
+NOW = datetime(2026, 3, 4, 5, 6, tzinfo=UTC)
+
+
+def holder_on(server: Server) -> tuple[str | None, str | None]:
+    """Return who holds the oldest snapshot: of which kind, and its name."""
+    with server.target().connect() as session:
+        kind, name, *_ = session.execute(SNAPSHOT).fetchone() or ()
+        return kind, name
+
+
+@pytest.mark.slow
+def test_whoever_holds_the_oldest_snapshot_is_named() -> None:
+    with throwaway_server() as primary:
+        with primary.target().connect() as session:
+            session.execute("ALTER SYSTEM SET max_prepared_transactions = 2")
+            session.execute("SELECT pg_create_physical_replication_slot('left')")
+        primary.stop()
+        primary.start()
+        assert holder_on(primary) == (None, None)
+
+        with primary.target().connect() as session:
+            session.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
+            session.execute("SELECT")
+            assert holder_on(primary) == ("session", f"{session.info.backend_pid} postgres pgqueue-lab")
+            session.execute("ROLLBACK")
+            session.execute("BEGIN")
+            session.execute("SELECT pg_current_xact_id()")
+            session.execute("PREPARE TRANSACTION 'forgotten'")
+            assert holder_on(primary) == ("prepared transaction", "forgotten")
+            session.execute("ROLLBACK PREPARED 'forgotten'")
+
+        standby = primary.standby("reader")
+        with (standby.data / "postgresql.auto.conf").open("a") as conf:
+            conf.write("hot_standby_feedback = on\nwal_receiver_status_interval = 1\n")
+        try:
+            standby.start()
+            with standby.target().connect() as reading:
+                reading.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
+                reading.execute("SELECT")
+                until(lambda: holder_on(primary)[0] == "standby", "the standby tells of its reader")
+                assert str(holder_on(primary)[1]).endswith(" postgres reader")
+                with standby.target().connect() as other:
+                    other.execute("ALTER SYSTEM SET primary_slot_name = 'left'")
+                    other.execute("SELECT pg_reload_conf()")
+                until(lambda: holder_on(primary) == ("slot", "left"), "the slot keeps what the standby needs")
+        finally:
+            standby.close()
+        assert holder_on(primary) == ("slot", "left")
+
+
+@pytest.mark.parametrize(
+    ("since", "transactions", "span"),
+    [
+        pytest.param(NOW - timedelta(minutes=11), 5, "11 min 0 s", id="for long"),
+        pytest.param(NOW - timedelta(minutes=9), MANY_TRANSACTIONS, None, id="not yet for long"),
+        pytest.param(None, MANY_TRANSACTIONS, "1000000 transactions", id="over many transactions"),
+        pytest.param(None, MANY_TRANSACTIONS - 1, None, id="not yet over many"),
+    ],
+)
+def test_a_snapshot_is_a_problem_once_it_is_old(
+    since: datetime | None, transactions: int, span: str | None
+) -> None:
+    snapshot = Snapshot(holder="slot", name="left", since=since, transactions=transactions, is_all_seen=True)
+    found = [(problem.text, problem.cure) for problem in of_snapshot(snapshot, NOW, Thresholds())]
+    text = f"The slot left has kept old rows from being removed for {span}: claims take longer"
+    assert found == ([(text, "end it: SELECT pg_drop_replication_slot('left')")] if span else [])
+
+
+def test_nobody_s_snapshot_is_no_problem() -> None:
+    nobody = Snapshot(holder="", name="", since=None, transactions=0, is_all_seen=True)
+    assert list(of_snapshot(nobody, NOW, Thresholds())) == []

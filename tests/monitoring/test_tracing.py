@@ -1,0 +1,315 @@
+"""Spans of the calls that enqueue jobs and of each attempt, and what they cost where there are none."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+from opentelemetry import trace
+from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.trace import SpanKind, StatusCode
+
+from django_pgqueue import JobContext, PgQueueInstrumentor, chain, group, operations, task
+from django_pgqueue.exceptions import JobTimeout
+from django_pgqueue.models import Job, Schedule
+from django_pgqueue.serialization import MAX_HEADERS_BYTES
+from django_pgqueue.testing import run_jobs
+from tests.project.test_package import ROOT, run_python
+from tests.support.stage import Stage
+
+pytestmark = pytest.mark.django_db
+
+
+class Traces:
+    """What a process has traced."""
+
+    def __init__(self) -> None:
+        self.provider = TracerProvider()
+        self._exporter = InMemorySpanExporter()
+        self.provider.add_span_processor(SimpleSpanProcessor(self._exporter))
+        self.span = self.provider.get_tracer("tests").start_as_current_span
+
+    def __call__(self, name: str) -> list[ReadableSpan]:
+        """Return the spans of this name, in the order of their ends."""
+        return [span for span in self._exporter.get_finished_spans() if span.name == name]
+
+
+@pytest.fixture
+def traces() -> Iterator[Traces]:
+    made = Traces()
+    PgQueueInstrumentor().instrument(tracer_provider=made.provider)
+    yield made
+    PgQueueInstrumentor().uninstrument()
+
+
+def query(name: str) -> None:
+    with trace.get_tracer("tests", tracer_provider=PROVIDER[0]).start_as_current_span(name):
+        pass
+
+
+PROVIDER: list[TracerProvider] = []
+
+
+@task(queue_name="receipts", max_attempts=2)
+def fail(word: str) -> None:
+    raise ValueError(word)
+
+
+@task
+def greet(name: str = "") -> None:
+    query("query")
+
+
+@task
+async def greet_soon(name: str = "") -> None:
+    query("query")
+
+
+@task(transactional=True)
+def greet_at_once(name: str = "") -> None:
+    query("query")
+
+
+@task(takes_context=True)
+def lose(context: JobContext) -> None:
+    Job.objects.update(generation=context.generation + 1)
+    with context.fence():
+        raise AssertionError
+
+
+@task(takes_context=True)
+def overrun(context: JobContext) -> None:
+    context.holding.fate.abandoned = True
+    raise JobTimeout
+
+
+@pytest.fixture(autouse=True)
+def provider(traces: Traces) -> Iterator[None]:
+    PROVIDER[:] = [traces.provider]
+    yield
+    PROVIDER.clear()
+
+
+def links_of(spans: list[ReadableSpan]) -> list[Any]:
+    return [[link.context.span_id for link in span.links] for span in spans]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_job_enqueued_in_async_code_carries_the_trace_too(traces: Traces) -> None:
+    async def request() -> None:
+        with traces.span("request"):
+            await greet.aenqueue("Ada")
+
+    async_to_sync(request)()
+    (enqueue,) = traces("enqueue default")
+    assert f"{enqueue.context.span_id:016x}" in str(Job.objects.get().headers)
+
+
+def test_each_attempt_is_a_trace_of_its_own_linked_to_the_call_that_enqueued_the_job(traces: Traces) -> None:
+    with traces.span("request"):
+        result = fail.enqueue("s3cret")
+    run_jobs(until_idle=True)
+    (request,), (enqueue,), runs = traces("request"), traces("enqueue receipts"), traces("run receipts")
+    assert enqueue.kind == SpanKind.PRODUCER and enqueue.parent == request.context
+    job = {
+        "messaging.system": "pgqueue",
+        "messaging.destination.name": "receipts",
+        "messaging.message.id": result.id,
+        "pgqueue.job.id": int(result.id),
+        "pgqueue.task": fail.module_path,
+    }
+    assert enqueue.attributes == {
+        **job,
+        "messaging.operation.name": "enqueue",
+        "messaging.operation.type": "send",
+    }
+    assert links_of(runs) == 2 * [[enqueue.context.span_id]]
+    for attempt, (run, state) in enumerate(zip(runs, ["scheduled", "failed"], strict=True), 1):
+        assert run.kind == SpanKind.CONSUMER and run.parent is None
+        assert run.attributes == {
+            **job,
+            "messaging.operation.name": "run",
+            "messaging.operation.type": "process",
+            "messaging.client.id": run.attributes["messaging.client.id"],
+            "pgqueue.generation": attempt,
+            "pgqueue.attempt": attempt,
+            "pgqueue.state": state,
+            "error.type": "ValueError",
+        }
+        assert run.status.status_code == StatusCode.ERROR
+    assert "s3cret" not in "".join(span.to_json() for span in [enqueue, *runs])
+
+
+@pytest.mark.parametrize("kind", [greet, greet_soon, greet_at_once])
+def test_spans_that_a_job_makes_are_within_its_run(traces: Traces, kind: Any) -> None:
+    kind.enqueue()
+    run_jobs()
+    (run,), (inner,) = traces("run default"), traces("query")
+    assert inner.parent == run.context
+    assert run.attributes["pgqueue.state"] == "done" and run.status.status_code == StatusCode.UNSET
+
+
+def test_jobs_that_are_enqueued_together_share_one_span(traces: Traces) -> None:
+    with traces.span("request"):
+        greet.enqueue_many([("Ann",), ("Bob",)])
+        chain(greet.s(), group(greet.s(), fail.using(headers={"tenant": 42}).s("x"))).enqueue()
+    (many,), (flow,) = traces("enqueue default"), traces("enqueue")
+    assert many.attributes["messaging.batch.message_count"] == 2
+    assert flow.attributes["messaging.batch.message_count"] == 3
+    carried = [job.headers["traceparent"].split("-")[2] for job in Job.objects.order_by("pk")]
+    assert carried == [f"{span.context.span_id:016x}" for span in (many, many, flow, flow, flow)]
+    assert Job.objects.get(headers__contains={"tenant": 42}).task == fail.module_path
+
+
+def enqueue_statement() -> str:
+    with CaptureQueriesContext(
+        connection,
+    ) as queries:
+        greet.enqueue("Ann")
+    (query,) = queries
+    return str(query["sql"])
+
+
+def test_a_job_outside_any_trace_carries_nothing_and_is_enqueued_as_without_tracing(traces: Traces) -> None:
+    traced = enqueue_statement()
+    PgQueueInstrumentor().uninstrument()
+    with traces.span("request"):
+        assert enqueue_statement() == traced
+    assert set(Job.objects.values_list("headers", flat=True)) == {None}
+    assert traces("enqueue default") == []
+
+
+def test_a_schedules_job_has_no_link_also_if_a_person_asks_for_it(traces: Traces) -> None:
+    Schedule.objects.create(name="nightly", task=greet.module_path, rule="0 3 * * *")
+    with traces.span("request"):
+        operations.run_schedule("nightly")
+    run_jobs()
+    assert links_of(traces("run default")) == [[]]
+
+
+def test_a_run_can_belong_to_the_trace_of_the_call(traces: Traces) -> None:
+    PgQueueInstrumentor().instrument(tracer_provider=traces.provider, same_trace=True)
+    with traces.span("request"):
+        greet.enqueue()
+    run_jobs()
+    assert traces("run default")[0].parent.span_id == traces("enqueue default")[0].context.span_id
+
+
+@pytest.mark.parametrize(("kind", "error"), [(lose, "LeaseLost"), (overrun, "JobTimeout")])
+def test_a_run_whose_end_no_longer_counts_says_why(traces: Traces, kind: Any, error: str) -> None:
+    kind.enqueue()
+    run_jobs()
+    (run,) = traces("run default")
+    assert run.attributes["error.type"] == f"django_pgqueue.exceptions.{error}"
+    assert "pgqueue.state" not in run.attributes
+
+
+@pytest.mark.parametrize(
+    "headers", [{"traceparent": 42}, {"traceparent": "x"}, {"note": "x" * (MAX_HEADERS_BYTES - 20)}]
+)
+def test_headers_without_room_or_sense_cost_the_link_and_nothing_else(traces: Traces, headers: Any) -> None:
+    own = greet.using(headers=headers)
+    if "note" in headers:
+        with traces.span("request"):
+            own.enqueue()
+    else:
+        own.enqueue()
+    run_jobs()
+    assert Job.objects.get().headers == headers
+    assert links_of(traces("run default")) == [[]]
+
+
+class BrokenSpan(trace.NonRecordingSpan):
+    """Raises whatever it is told."""
+
+    def is_recording(self) -> bool:
+        raise OSError("no disk")
+
+    def set_attribute(self, key: str, value: Any) -> None:
+        raise OSError("no disk")
+
+    set_attributes = set_status = end = set_attribute  # type: ignore[assignment]
+
+
+class Broken(trace.Tracer, trace.TracerProvider):
+    """Makes no spans, or `spans` that are broken."""
+
+    def __init__(self, *spans: trace.Span) -> None:
+        self._spans = spans
+
+    def get_tracer(self, *args: Any, **kwargs: Any) -> trace.Tracer:
+        return self
+
+    def start_span(self, *args: Any, **kwargs: Any) -> trace.Span:
+        (span,) = self._spans
+        return span
+
+    start_as_current_span = start_span  # type: ignore[assignment]
+
+
+@pytest.mark.parametrize("spans", [[], [BrokenSpan(trace.INVALID_SPAN_CONTEXT)]])
+def test_a_broken_tracer_harms_no_job_and_is_one_line_in_the_log(
+    traces: Traces, caplog: pytest.LogCaptureFixture, spans: list[trace.Span]
+) -> None:
+    PgQueueInstrumentor().instrument(tracer_provider=Broken(*spans))
+    with traces.span("request"):
+        greet.enqueue()
+        fail.enqueue("x")
+    assert set(Job.objects.values_list("headers", flat=True)) == {None}
+    run_jobs()
+    assert set(Job.objects.values_list("state", flat=True)) == {"done", "scheduled"}
+    (line,) = [record for record in caplog.records if getattr(record, "event", "") == "tracing_failed"]
+    assert line.getMessage().startswith("Spans are missing, for OpenTelemetry raised ")
+
+
+def test_nothing_of_opentelemetry_is_imported_before_it_is_switched_on() -> None:
+    code = (
+        "import sys, django; django.setup(); from django_pgqueue import PgQueueInstrumentor, backend\n"
+        "from django_pgqueue.worker import main as worker\n"
+        "print([name for name in sys.modules if name.startswith('opentelemetry')])"
+    )
+    assert run_python(code) == "[]"
+
+
+def test_where_opentelemetry_is_missing_the_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "opentelemetry", None)
+    with pytest.raises(ModuleNotFoundError, match=r"pip install 'django-pgqueue-leases\[otel\]'"):
+        PgQueueInstrumentor().instrument()
+
+
+PAGE = ROOT / "docs/tracing.md"
+
+
+@pytest.mark.slow
+@pytest.mark.django_db(transaction=True)
+def test_the_example_of_the_docs_traces_the_jobs_of_child_processes_to_the_last(
+    stage: Stage, tmp_path: Path
+) -> None:
+    (example,) = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.S)
+    (tmp_path / "traced_settings.py").write_text(
+        f"from tests.integration.processes.settings import *\n{example}"
+    )
+    origin = "4bf92f3577b34da6a3ce929d0e0e4736"
+    job = stage.enqueue("noop", headers=json.dumps({"traceparent": f"00-{origin}-00f067aa0ba902b7-01"}))
+    worker = stage.worker(
+        *("--batch", "--pool", "processes", "--concurrency", "1"),
+        wait=False,
+        env={
+            "DJANGO_SETTINGS_MODULE": "traced_settings",
+            "PYTHONPATH": f"{tmp_path}:{ROOT}",
+            "OTEL_BSP_SCHEDULE_DELAY": "600000",  # nothing is sent before the end
+        },
+    )
+    assert worker.wait() == 0, worker.output
+    assert '"name": "run default"' in worker.output
+    assert f'"messaging.message.id": "{job}"' in worker.output and origin in worker.output

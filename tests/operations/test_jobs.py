@@ -1,0 +1,327 @@
+"""Operations from code: on one job, however it is named, and on many."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+from django.db import connection, transaction
+from django.db.models import QuerySet, Window
+from django.db.models.functions import RowNumber
+from django.utils import timezone
+
+import django_pgqueue
+from django_pgqueue import consumer, operations
+from django_pgqueue.constants import MAX_BY, Verdict
+from django_pgqueue.jobs import claim
+from django_pgqueue.models import Event, Job
+from django_pgqueue.operations import jobs as operations_jobs
+from django_pgqueue.operations import transitions
+from tests.support.tools import claim_one, expire, new_job, new_jobs, row, session
+from tests.worker.batches import succeed
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+HOUR = timedelta(hours=1)
+
+
+def test_the_room_is_found_from_the_package() -> None:
+    assert django_pgqueue.operations is operations
+    assert "operations" in dir(django_pgqueue)
+
+
+def test_a_job_is_named_by_id_digits_result_or_row() -> None:
+    result = succeed.enqueue()
+    for name in (int(result.id), result.id, result, row(int(result.id))):
+        reply = operations.cancel(name, by="anna")
+        assert (str(reply), reply.state) in {
+            ("cancelled", "cancelled"),
+            ("the job has already ended as cancelled", "cancelled"),
+        }
+    assert Event.objects.get().by == "anna"
+
+
+def test_a_row_that_was_read_from_a_replica_is_changed_where_the_queue_is() -> None:
+    job = row(new_job())
+    job._state.db = "replica"
+    assert str(operations.cancel(job)) == "cancelled"
+
+
+def test_what_names_no_job_is_refused_and_what_can_name_none_is_an_error() -> None:
+    for name in (987654321, "987654321", "5b1f-no-number", 2**70):
+        reply = operations.retry(name)
+        assert (bool(reply), str(reply), reply.state) == (False, "the job no longer exists", "")
+    with pytest.raises(TypeError, match="by its id, its result or its row, not by None"):
+        operations.retry(None)  # type: ignore[arg-type]
+
+
+def test_who_did_it_is_cut_to_what_an_event_holds() -> None:
+    operations.cancel(new_job(), by="x" * (MAX_BY + 5))
+    assert Event.objects.get().by == "x" * MAX_BY
+
+
+def test_reschedule_moves_waiting_jobs_and_a_past_time_means_now() -> None:
+    job_id = new_job()
+    assert operations.reschedule(job_id, run_after=HOUR).message == "scheduled"
+    assert HOUR - timedelta(minutes=5) < row(job_id).run_after - timezone.now() <= HOUR
+    at = datetime(2200, 1, 1, tzinfo=UTC)
+    assert operations.reschedule(job_id, at, by="anna").state == "scheduled"
+    assert row(job_id).run_after == at
+    event = Event.objects.latest("pk")
+    assert (event.what, event.by, event.note[:13]) == ("rescheduled", "anna", "to 2200-01-01")
+    assert operations.reschedule(job_id, datetime(2000, 1, 1, tzinfo=UTC)).message == "ready"
+    claim_one()
+    assert operations.reschedule(job_id, HOUR).message == "the job is running"
+
+
+@pytest.mark.parametrize(
+    ("time", "error"),
+    [
+        (-HOUR, ValueError),
+        (timedelta(days=10**8), ValueError),
+        (datetime.max.replace(tzinfo=UTC) - timedelta(days=1), None),
+        ("tomorrow", TypeError),
+        (5, TypeError),
+    ],
+)
+def test_a_time_that_is_none_is_named(time: object, error: type[Exception] | None) -> None:
+    job_id = new_job()
+    if error is None:
+        assert operations.reschedule(job_id, time)  # type: ignore[arg-type]
+        return
+    with pytest.raises(error, match="run_after must be"):
+        operations.reschedule(job_id, time)  # type: ignore[arg-type]
+
+
+def test_a_job_taken_away_is_ready_at_once_and_its_owner_is_refused() -> None:
+    job_id = new_job(max_attempts=3)
+    lease = claim_one("A")
+    reply = operations.take_away(job_id, generation=lease.generation, by="anna")
+    assert (reply.accepted, reply.message) == (True, "ready")
+    job = row(job_id)
+    assert (job.state, job.generation, job.attempts, job.lease_until) == ("ready", 1, 1, None)
+    event = Event.objects.get()
+    assert (event.what, event.generation, event.by, event.note) == ("taken_away", 1, "anna", "from A")
+    assert consumer.complete(lease) == Verdict.NOT_RUNNING
+    assert claim.renew([lease]).lost
+    assert claim_one("B").attempt == 2
+    assert consumer.complete(lease) == Verdict.SUPERSEDED
+
+
+def test_only_the_claim_that_was_seen_is_taken_away() -> None:
+    job_id = new_job()
+    claim_one("A")
+    expire(job_id)
+    (newer,) = claim.reclaim(worker="B")
+    reply = operations.take_away(job_id, generation=1)
+    assert (reply.accepted, reply.message) == (False, "the job has been claimed again")
+    assert consumer.complete(newer) == Verdict.ACCEPTED
+    assert operations.take_away(job_id, generation=2).message == "the job has already ended as done"
+
+
+def test_a_job_in_its_last_attempt_is_not_taken_away_but_one_to_be_cancelled_is() -> None:
+    """It may not be run again, so there is nobody to give it to."""
+    job_id = new_job(max_attempts=1)
+    claim_one()
+    reply = operations.take_away(job_id, generation=1)
+    assert (reply.accepted, reply.message) == (False, "the job is in its last attempt; cancel it instead")
+    assert operations.cancel(job_id).message == "cancellation requested"
+    assert operations.take_away(job_id, generation=1).message == "cancelled"
+    job = row(job_id)
+    assert job.finished_at >= job.cancel_requested_at
+
+
+def test_a_waiting_job_is_moved_to_another_queue_and_priority_and_its_event_says_so() -> None:
+    job_id = new_job(priority=1)
+    assert operations.move(job_id, queue="receipts", priority=5, by="anna").message == "ready"
+    assert operations.move(job_id, priority=-100).accepted
+    assert operations.move(job_id, queue="receipts").accepted
+    job = row(job_id)
+    assert (job.queue, job.priority, job.state) == ("receipts", -100, "ready")
+    events = Event.objects.order_by("pk").values_list("what", "by", "note")
+    assert list(events) == [
+        ("changed", "anna", "queue default -> receipts, priority 1 -> 5"),
+        ("changed", "", "priority 5 -> -100"),
+        ("changed", "", "to what it was"),
+    ]
+    assert claim_one(queues=["receipts"]).job_id == job_id
+    assert operations.move(job_id, priority=0).message == "the job is running"
+
+
+def test_a_moved_job_keeps_its_state_its_limit_and_its_unique_key() -> None:
+    blocked = new_job(state="blocked", limit_key="tenant-42", limit_concurrency=1)
+    later = new_job(state="scheduled", run_after=timezone.now() + HOUR, unique_key="k")
+    changes = operations.move_many(Job.objects.all(), queue="receipts", priority=7)
+    assert changes.became == {"blocked": 1, "scheduled": 1}
+    assert (row(blocked).limit_key, row(later).unique_key) == ("tenant-42", "k")
+    assert set(Job.objects.values_list("queue", "priority")) == {("receipts", 7)}
+
+
+def test_listening_workers_hear_that_a_job_waits_in_another_queue() -> None:
+    job_id = new_job()
+    with connection.cursor() as cursor:
+        cursor.execute("LISTEN django_pgqueue_ready")
+        operations.move(job_id, queue="receipts")
+        (heard,) = connection.connection.notifies(timeout=60, stop_after=1)
+        cursor.execute("UNLISTEN *")
+    assert heard.channel == "django_pgqueue_ready"
+
+
+@pytest.mark.parametrize(
+    ("given", "error", "said"),
+    [
+        ({}, TypeError, "Give a queue, a priority or both"),
+        ({"priority": 101}, ValueError, "priority must be between -100 and 100, not 101"),
+        ({"priority": "5"}, TypeError, "priority must be a whole number, not '5'"),
+        ({"priority": True}, TypeError, "priority must be a whole number, not True"),
+        ({"queue": ""}, TypeError, "non-empty str"),
+        ({"queue": "*"}, ValueError, "name the one"),
+        ({"queue": "mail*"}, ValueError, "no wildcards"),
+    ],
+)
+def test_a_job_is_moved_to_no_queue_and_no_priority_that_enqueue_would_refuse(
+    given: dict[str, object], error: type[Exception], said: str
+) -> None:
+    with pytest.raises(error, match=said):
+        operations.move(new_job(), **given)  # type: ignore[arg-type]
+
+
+def test_a_queue_that_no_backend_lists_is_refused_by_its_name(settings: Any) -> None:
+    tasks = {alias: {**params, "QUEUES": ["default", "emails"]} for alias, params in settings.TASKS.items()}
+    settings.TASKS = tasks
+    job_id = new_job()
+    with pytest.raises(
+        ValueError, match="queue 'emials' is not in QUEUES of TASKS, which has default, emails"
+    ):
+        operations.move(job_id, queue="emials")
+    assert operations.move(job_id, queue="emails").accepted
+
+
+def test_force_is_kept_for_a_running_job_alone_and_a_retry_forgets_it() -> None:
+    waiting, running = new_job(), new_job(priority=5)
+    lease = claim_one()
+    assert lease.job_id == running
+    operations.cancel(running)
+    assert row(running).cancel_forced is None
+    operations.cancel(running, force=True)
+    operations.cancel(running)
+    operations.cancel(waiting, force=True)
+    assert (row(running).cancel_forced, row(waiting).cancel_forced) == (True, None)
+    assert list(Event.objects.order_by("pk").values_list("note", flat=True)) == [
+        "", "by force", "", "cancelled at once",
+    ]  # fmt: skip
+    consumer.release(lease)
+    operations.retry(running)
+    assert row(running).cancel_forced is None
+
+
+def test_a_row_that_somebody_holds_for_long_is_said_to_be_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("django_pgqueue.operations.jobs.LOCK_WAIT", timedelta(milliseconds=50))
+    job_id = new_job()
+    with session() as other, transaction.atomic():
+        other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [job_id])
+        assert operations.cancel(job_id).message == "the job's row is in use; try again"
+        with connection.cursor() as cursor:  # the caller's transaction goes on, and waits as long as it did
+            cursor.execute("SHOW lock_timeout")
+            assert cursor.fetchone() == ("0",)
+        assert operations.cancel(new_job()).accepted
+        with connection.cursor() as cursor:
+            cursor.execute("SHOW lock_timeout")
+            assert cursor.fetchone() == ("0",)
+    assert operations.cancel(job_id).accepted
+
+
+def test_many_are_changed_in_batches_and_the_refused_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transitions, "BATCH", 4)
+    monkeypatch.setattr(transitions, "PAGE", 7)
+    new_jobs(3, queue="held")
+    held = claim.claim(worker="A", limit=3)
+    consumer.complete(held[0])
+    new_jobs(20)
+    new_jobs(2, task="other")
+    changes = operations.cancel_many(Job.objects.exclude(task="other"), by="anna")
+    assert (changes.changed, changes.refused) == (22, {"has already ended as done": 1})
+    assert changes.became == {"cancelled": 20, "cancellation requested": 2}
+    assert str(changes) == (
+        "22 jobs changed (20 cancelled, 2 cancellation requested); 1 refused: has already ended as done"
+    )
+    assert Event.objects.filter(by="anna").count() == 22
+    assert Job.objects.ready().count() == 2
+    assert str(operations.run_now_many(Job.objects.none())) == "0 jobs changed"
+
+
+def test_each_operation_has_a_form_for_many() -> None:
+    new_jobs(2, max_attempts=2)
+    jobs = Job.objects.all()
+    assert operations.reschedule_many(jobs, run_after=HOUR).became == {"scheduled": 2}
+    assert operations.run_now_many(jobs).became == {"ready": 2}
+    assert operations.move_many(jobs, priority=5).became == {"ready": 2}
+    claim.claim(worker="A", limit=2)
+    assert operations.take_away_many(jobs).became == {"ready": 2}
+    assert operations.cancel_many(jobs).became == {"cancelled": 2}
+    assert operations.retry_many(jobs).became == {"ready": 2}
+    assert operations.retry_many(jobs).refused == {"is ready": 2}
+    assert operations.delete_many(jobs).became == {"deleted": 2}
+
+
+def test_a_slice_is_the_jobs_that_it_was_when_the_operation_began(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each cancelled job leaves the queryset, so that its first four are others then."""
+    monkeypatch.setattr(transitions, "BATCH", 2)
+    ids = new_jobs(6)
+    assert operations.cancel_many(Job.objects.ready().order_by("-pk")[:4]).changed == 4
+    assert set(Job.objects.ready().values_list("pk", flat=True)) == set(ids[:2])
+
+
+@pytest.mark.parametrize(
+    ("jobs", "count"),
+    [
+        (lambda: Job.objects.filter(pk__in=Job.objects.ready().order_by("pk")[:4].values("pk")), 4),
+        (lambda: Job.objects.annotate(place=Window(RowNumber(), order_by="pk")).filter(place__lte=4), 4),
+        (lambda: Job.objects.filter(pk__in=Job.objects.ready().values("pk")), 9),
+        (lambda: Job.objects.reverse(), 9),
+    ],
+    ids=["slice-inside", "window", "subquery", "reversed"],
+)
+def test_what_is_done_to_some_jobs_does_not_change_which_the_others_are(
+    jobs: Callable[[], QuerySet[Job]], count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transitions, "BATCH", 2)
+    monkeypatch.setattr(transitions, "PAGE", 2)
+    ids = new_jobs(9)
+    assert operations.cancel_many(jobs()).changed == count
+    assert set(Job.objects.ready().values_list("pk", flat=True)) == set(ids[count:])
+
+
+def test_only_a_queryset_of_jobs_is_many() -> None:
+    for wrong in ([1, 2], Event.objects.all()):
+        with pytest.raises(TypeError, match="takes a queryset of jobs"):
+            operations.cancel_many(wrong)  # type: ignore[arg-type]
+
+
+def test_a_job_is_deleted_unless_it_runs_is_held_or_is_referred_to(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(operations_jobs, "PAUSES", (0.0, 0.01))
+    ready, running, held = new_job(), new_job(priority=9), new_job()
+    claim_one(limit=1)
+    assert str(operations.delete(ready, by="anna")) == "deleted"
+    assert str(operations.delete(ready)) == "the job no longer exists"
+    assert str(operations.delete(running)) == "the job is running: cancel it, and delete it once it has ended"
+    with session() as other:
+        other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [held])
+        assert str(operations.delete(held)) == "the job's row is in use; try again"
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "CREATE TABLE upload (job_id bigint REFERENCES django_pgqueue_job DEFERRABLE INITIALLY DEFERRED);"
+            f"INSERT INTO upload VALUES ({held})"
+        )
+    try:
+        free = new_job()
+        changes = operations.delete_many(Job.objects.filter(pk__in=[held, free]))
+        assert (changes.changed, dict(changes.refused)) == (
+            1,
+            {"other rows refer to the job and forbid it": 1},
+        )
+    finally:
+        with connection.cursor() as cursor:
+            cursor.execute("DROP TABLE upload")

@@ -1,0 +1,101 @@
+"""What people tell queues from code, and what is refused."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+
+import pytest
+from django.db import connection
+
+from django_pgqueue import operations
+from django_pgqueue.constants import MAX_BY
+from django_pgqueue.models import Queue
+from tests.integration.plans.explaining import explain
+from tests.support.tools import new_job, new_jobs
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def test_a_queue_is_paused_for_a_time_or_until_it_is_resumed() -> None:
+    new_jobs(3, queue="emails")
+    new_job(queue="emails", state="scheduled")
+    status = operations.pause("emails", until=timedelta(hours=1), by="anna" * 100)
+    assert (status.is_paused, status.ready, status.scheduled) == (True, 3, 1)
+    assert status.resume_at is not None and status.paused_at is not None
+    assert status.resume_at - status.paused_at == timedelta(hours=1)
+    assert len(status.paused_by) <= MAX_BY
+    assert operations.pause("emails").resume_at is None
+    assert not operations.pause("emails", until=datetime(2020, 1, 1)).is_paused
+    assert not operations.resume("emails").is_paused
+
+
+def test_the_pause_of_every_queue_and_of_one_are_two() -> None:
+    operations.pause("emails")
+    operations.pause("*")
+    assert operations.resume("emails").is_paused  # with every queue
+    operations.pause("emails")
+    assert not operations.resume("*").is_paused
+    paused = {status.name: status.is_paused for status in operations.queue_status()}
+    assert paused["emails"] and not paused["default"]
+
+
+def test_the_list_has_queues_with_jobs_in_tasks_or_told_something() -> None:
+    new_job(queue="with a job")
+    operations.pause("paused, 100%")
+    operations.pause("resumed")
+    operations.resume("resumed")
+    found = {status.name: status.is_known for status in operations.queue_status()}
+    assert found["with a job"] and found["default"]
+    assert found["paused, 100%"] is False  # its name may be a mistake
+    assert "resumed" not in found
+    assert Queue.objects.filter(pk="resumed").exists()  # for its history in the admin
+
+
+def test_jobs_count_as_blocked_whether_they_wait_for_a_limit_or_for_other_jobs() -> None:
+    new_job(queue="emails", state="blocked", limit_key="key")
+    new_job(queue="emails", state="blocked", waiting=True)
+    new_job(queue="emails", state="blocked", waiting=True, limit_key="key")
+    assert operations.queue_status(["emails"])[0].blocked == 3
+    plan = explain(lambda: operations.queue_status(["emails"]), using="default", kept=True)
+    assert {"pgqueue_job_blocked", "pgqueue_job_waiting"} <= plan.indexes
+
+
+@pytest.mark.parametrize(
+    ("name", "error", "said"),
+    [
+        ("", TypeError, "non-empty str"),
+        (None, TypeError, "not by None"),
+        ("mail*", ValueError, "no wildcards"),
+        ("x" * 101, ValueError, "at most 100"),
+        ("nul\x00", ValueError, "storable"),
+    ],
+)
+def test_what_can_be_no_name_is_refused(name: str, error: type[Exception], said: str) -> None:
+    """Report 124."""
+    for tell in (operations.pause, operations.resume, lambda queue: operations.set_concurrency(queue, 1)):
+        with pytest.raises(error, match=said):
+            tell(name)
+    assert not Queue.objects.exists()
+
+
+def test_what_can_be_no_number_or_no_time_is_refused() -> None:
+    for number, said in ((0, "pause the queue"), (-1, "between 1 and"), (2**31, "between 1 and")):
+        with pytest.raises(ValueError, match=said):
+            operations.set_concurrency("reports", number)
+    for wrong in (True, "2"):
+        with pytest.raises(TypeError, match="whole number"):
+            operations.set_concurrency("reports", wrong)  # type: ignore[arg-type]
+    with pytest.raises(ValueError, match="for one queue"):
+        operations.set_concurrency("*", 1)
+    with pytest.raises(TypeError, match="until must be a datetime or a timedelta, not 3600"):
+        operations.pause("reports", until=3600)  # type: ignore[arg-type]
+
+
+def test_listening_workers_are_told_after_the_commit() -> None:
+    with connection.cursor() as cursor:
+        cursor.execute("LISTEN django_pgqueue_retold")
+        operations.pause("emails")
+        assert [each.channel for each in connection.connection.notifies(timeout=60, stop_after=1)] == [
+            "django_pgqueue_retold"
+        ]
+        cursor.execute("UNLISTEN *")

@@ -1,0 +1,96 @@
+"""Workers from code: which queues they serve, and how they are asked to drain."""
+
+from __future__ import annotations
+
+import threading
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from django.utils import timezone
+
+from django_pgqueue import operations, task
+from django_pgqueue.conf import Options
+from django_pgqueue.models import Job, Worker
+from django_pgqueue.monitoring.status import WORKERS, Health
+from django_pgqueue.worker.main import Worker as RunningWorker
+from django_pgqueue.worker.options import WorkerSettings
+from testproject.lab.waiting import until
+from tests.support.tools import PATIENCE, InThread
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+GATE = threading.Event()
+
+
+@task
+def hold() -> None:
+    GATE.wait(PATIENCE.total_seconds())
+
+
+def new_worker(name: str, **columns: Any) -> Worker:
+    return Worker.objects.create(**{"id": name, "host": "box", "pid": 1, "concurrency": 4, **columns})
+
+
+def test_a_queue_is_served_by_a_worker_that_names_it_or_takes_every_queue_and_is_there() -> None:
+    new_worker("dead", queues=["emails"], seen_at=timezone.now() - timedelta(hours=1))
+    new_worker("leaving", queues=["*"], draining=True)
+    assert not operations.is_served("emails")
+    new_worker("one", queues=["emails", "reports"])
+    assert operations.is_served("emails") and not operations.is_served("default")
+    new_worker("all", queues=["*"])
+    assert operations.is_served("default")
+
+
+def test_a_worker_is_there_by_the_databases_word_not_by_the_times_that_python_has(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Without USE_TZ they are an hour off after a change of the clocks."""
+    new_worker("one")
+    shifted = WORKERS.replace(" seen_at,", " seen_at - interval '1 hour',")
+    monkeypatch.setattr("django_pgqueue.monitoring.status.WORKERS", shifted)
+    (status,) = operations.worker_status()
+    assert timezone.now() - status.seen_at > timedelta(minutes=59) and status.health == Health.ALIVE
+
+
+def test_a_worker_that_is_asked_to_drain_takes_no_new_job_lets_the_running_one_end_and_exits_with_0(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    GATE.clear()
+    held = hold.enqueue()
+    settings = WorkerSettings(
+        using="default", options=Options(), concurrency=2, listen=False, lease=timedelta(seconds=2)
+    )
+    worker = RunningWorker(settings)
+    with caplog.at_level("INFO", logger="django_pgqueue"):
+        running = InThread(worker.run)
+        try:
+            until(lambda: Job.objects.running().exists(), "the job runs", within=PATIENCE)
+            until(lambda: Worker.objects.exists(), "the worker says so", within=PATIENCE)
+            assert operations.drain(settings.id, by="anna").is_to_drain
+            until(lambda: Worker.objects.get().draining, "it has read that", within=PATIENCE)
+            later = hold.enqueue()
+        finally:
+            GATE.set()
+            if not Worker.objects.filter(drain_requested_at__isnull=False).exists():
+                worker.stop()
+        assert running.result() == 0
+    assert (Job.objects.get(pk=held.id).state, Job.objects.get(pk=later.id).state) == ("done", "ready")
+    assert not Worker.objects.exists()
+    assert "Stopping, as anna has asked" in caplog.text
+
+
+def test_a_dead_worker_and_an_unknown_one_are_told_apart() -> None:
+    new_worker("dead", seen_at=timezone.now() - timedelta(hours=1))
+    status = operations.drain("dead", by="anna")
+    assert (status.health, status.is_to_drain) == (Health.DEAD, True)
+    first = Worker.objects.get().drain_requested_at
+    operations.drain("dead", by="ben")
+    assert (Worker.objects.get().drain_requested_at, Worker.objects.get().drain_requested_by) == (
+        first,
+        "anna",
+    )
+    for name in ("box-1", "", "nul\x00", None):
+        with pytest.raises(ValueError, match="there is no worker"):
+            operations.drain(name)  # type: ignore[arg-type]

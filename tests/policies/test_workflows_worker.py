@@ -1,0 +1,86 @@
+"""What a worker looks at for the sake of jobs that wait for those which it ends."""
+
+from __future__ import annotations
+
+import pytest
+from django.db import transaction
+
+from django_pgqueue import chain, consumer, group, task
+from django_pgqueue.constants import Verdict
+from django_pgqueue.jobs import finish
+from django_pgqueue.jobs.lease import Lease
+from django_pgqueue.jobs.outcomes import Ending, Settled
+from django_pgqueue.models import Job
+from django_pgqueue.policies.workflows import Asked, Following, Released, release
+from django_pgqueue.worker.reporter import Announcer
+from tests.support.tools import claim_one
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+@task
+def plain() -> None:
+    """Do nothing."""
+
+
+@pytest.fixture
+def following() -> Following:
+    return Following(using="default", send=Announcer(name="test").send)
+
+
+def exchange(following: Following, *endings: Ending) -> Released | None:
+    """End these jobs and look at what waits for them, as an exchange does; None if there was nothing to look at."""
+    asked = following.due(endings)
+    with transaction.atomic():
+        finish.end(endings, using="default")
+        released = asked and release(asked.ended, children=asked.children, using="default")
+    if asked and released:
+        following.note(asked, released)
+    return released or None
+
+
+def states() -> list[str]:
+    return list(Job.objects.order_by("pk").values_list("state", flat=True))
+
+
+def test_the_ends_of_plain_jobs_cost_nothing(following: Following, lease: Lease) -> None:
+    assert following.due([]) is following.due([Ending.done(lease)]) is None
+    assert not following.is_owed
+
+
+def test_a_child_that_still_needs_something_is_looked_at_once_more_after_the_commit(
+    following: Following,
+) -> None:
+    """Another worker may have ended the rest in the meantime: neither has seen the other's end."""
+    *_, child = group(plain.s(), plain.s()).then(plain.s()).enqueue().ids
+    first, second = claim_one(), claim_one()
+    exchange(following, Ending.done(first))
+    assert (following.is_owed, states()) == (True, ["done", "running", "blocked"])
+    with transaction.atomic():
+        finish.end([Ending.done(second)], using="default")  # the other worker's, which looks at nothing yet
+    assert following.due([]) == Asked([], [child])
+    exchange(following)
+    assert (following.is_owed, states()) == (False, ["done", "done", "ready"])
+
+
+def test_an_end_whose_reply_was_lost_is_made_up_for(following: Following) -> None:
+    chain(plain.s(), plain.s()).enqueue()
+    ending = Ending.done(claim_one())
+    with transaction.atomic():
+        finish.end([ending], using="default")
+    following.hear([Settled(ending, Verdict.ALREADY_ACCEPTED, "done")])
+    assert following.is_owed
+    exchange(following)
+    assert (following.is_owed, states()) == (False, ["done", "ready"])
+
+
+def test_what_needs_a_lost_job_is_cancelled_apart_from_the_exchange(following: Following) -> None:
+    chain(plain.s(), plain.s(), plain.s()).enqueue()
+    lease = claim_one()
+    assert consumer.fail(lease, ValueError("no")) == Verdict.ACCEPTED
+    ending = Ending.done(lease)._replace(state="failed")
+    assert following.due([ending]) is None
+    following.hear([Settled(ending, Verdict.ACCEPTED, "failed")])
+    assert following.is_owed
+    following.cancel()
+    assert (following.is_owed, states()) == (False, ["failed", "cancelled", "cancelled"])

@@ -1,0 +1,108 @@
+"""Use the built archives as somebody who has nothing else: the source runs its tests, the wheel runs a job.
+
+`python -m tests.project.nightly.archives dist` takes those of that folder; without it they are built first.
+The exit code is 1
+if something does not work.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tarfile
+import venv
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from psycopg.conninfo import conninfo_to_dict
+
+from testproject import embedded
+from testproject.lab.target import Target, disposable
+
+ROOT = Path(__file__).parents[3]
+# What depends on how it was installed; the README's command runs all.
+TESTS = ("tests/project/test_package.py", "tests/models")
+SETTINGS = """
+import json, os
+DATABASES = {"default": json.loads(os.environ["SITE_DATABASE"])}
+INSTALLED_APPS += ["django_pgqueue", "shop"]
+TASKS = {"default": {"BACKEND": "django_pgqueue.backend.PgQueueBackend"}}
+"""
+TASK = """
+from django_pgqueue import task
+
+@task
+def greet(name):
+    return f"Hello, {name}!"
+"""
+ENDS = "SELECT state, result FROM django_pgqueue_job"
+
+
+def main() -> None:
+    """Work in a temporary folder; nothing of it is left."""
+    with TemporaryDirectory(prefix="archives-") as name:
+        folder = Path(name)
+        built = Path(sys.argv[1]).resolve() if sys.argv[1:] else build(folder / "dist")
+        (source,), (wheel,) = built.glob("*.tar.gz"), built.glob("*.whl")
+        run_a_job(wheel, folder / "project")
+        run_the_tests(source, folder / "source")
+    sys.stdout.write(f"{wheel.name} runs a job, and {source.name} its tests\n")
+
+
+def build(folder: Path) -> Path:
+    """Build both archives there."""
+    subprocess.run([sys.executable, "-m", "hatchling", "build", "--directory", folder], cwd=ROOT, check=True)
+    return folder
+
+
+def run_a_job(wheel: Path, folder: Path) -> None:
+    """Install the wheel alone, and let a worker of a new project do a job. Raises AssertionError if it has not."""
+    programs = environment(folder / "venv", str(wheel))
+    server = embedded.database_url(ROOT / ".pgdata", os.environ.get("PGQUEUE_DATABASE_URL", ""))
+    with disposable(Target(params=conninfo_to_dict(server))) as database:
+        env = {**bare(), "SITE_DATABASE": json.dumps(database.settings())}
+
+        def run(*command: str) -> None:
+            subprocess.run([programs / command[0], *command[1:]], cwd=folder, env=env, check=True)
+
+        run("django-admin", "startproject", "mysite", ".")
+        run("python", "manage.py", "startapp", "shop")
+        with (folder / "mysite/settings.py").open("a") as settings:
+            settings.write(SETTINGS)
+        (folder / "shop/tasks.py").write_text(TASK)
+        run("python", "manage.py", "migrate", "--verbosity", "0")
+        run("python", "manage.py", "shell", "-c", "from shop.tasks import greet; greet.enqueue('Ada')")
+        run("python", "manage.py", "runworker", "--batch")
+        with database.connect() as session:
+            ends = session.execute(ENDS).fetchall()
+    assert ends == [("done", "Hello, Ada!")], ends
+
+
+def run_the_tests(source: Path, folder: Path) -> None:
+    """Unpack the source, and run its tests there. Raises CalledProcessError."""
+    with tarfile.open(source) as packed:
+        packed.extractall(folder, filter="data")
+    (unpacked,) = folder.iterdir()
+    programs = environment(unpacked / ".venv", "--editable", f"{unpacked}[dev]")
+    subprocess.run(
+        [programs / "python", "-m", "pytest", "-q", "-n0", *TESTS], cwd=unpacked, env=bare(), check=True
+    )
+
+
+def environment(folder: Path, *wanted: str) -> Path:
+    """Make an environment with what is wanted, and return where its programs are."""
+    venv.create(folder, with_pip=True)
+    subprocess.run([folder / "bin/python", "-m", "pip", "install", "--quiet", *wanted], check=True)
+    return folder / "bin"
+
+
+def bare() -> dict[str, str]:
+    """Return the environment without what would lead back to this checkout."""
+    own = ("PYTHON", "DJANGO_", "PGQUEUE_DATABASE_URL")
+    return {name: value for name, value in os.environ.items() if not name.startswith(own)}
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,82 @@
+"""Make a Wagtail site on this backend, as its guide says, and let an editor and a real worker at it.
+
+`python -m tests.project.nightly.wagtail_site`, for the Python and the Django that run it. The exit code is 1
+if a task was
+left over, or something that it should have done.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import venv
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import django
+from psycopg.conninfo import conninfo_to_dict
+
+from testproject import embedded
+from testproject.lab.processes import Process
+from testproject.lab.target import Target, disposable
+
+HERE = Path(__file__).parent
+ROOT = HERE.parents[3]
+
+
+def main() -> None:
+    """Make the site in a temporary folder and a database of its own; nothing of either is left."""
+    server = embedded.database_url(ROOT / ".pgdata", os.environ.get("PGQUEUE_DATABASE_URL", ""))
+    with (
+        TemporaryDirectory(prefix="wagtail-") as folder,
+        disposable(Target(params=conninfo_to_dict(server))) as database,
+    ):
+        programs = install(Path(folder, "venv"))
+        work(programs, make_site(programs, Path(folder, "site")), database)
+
+
+def install(folder: Path) -> Path:
+    """Install this package and the newest Wagtail for this Django; return where their programs are."""
+    venv.create(folder, with_pip=True)
+    programs = folder / "bin"
+    pip = [programs / "python", "-m", "pip", "install", "--quiet"]
+    subprocess.run([*pip, str(ROOT), "wagtail", f"Django=={django.get_version()}"], check=True)
+    return programs
+
+
+def make_site(programs: Path, folder: Path) -> Path:
+    """Make a site of Wagtail's own template, with settings for the queue."""
+    folder.mkdir()
+    subprocess.run([programs / "wagtail", "start", "cms", "."], cwd=folder, check=True)
+    for name in ("queue_settings.py", "editor.py"):
+        shutil.copy(HERE / name, folder)
+    return folder
+
+
+def work(programs: Path, site: Path, database: Target) -> None:
+    """Run a worker beside an editor. Raises CalledProcessError or AssertionError, with the worker's last lines."""
+    env = {
+        **{name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "DJANGO_"))},
+        "DJANGO_SETTINGS_MODULE": "queue_settings",
+        "SITE_DATABASE": json.dumps(database.settings()),
+    }
+    python = programs / "python"
+    for command in (["check", "--fail-level", "WARNING"], ["migrate", "--verbosity", "0"]):
+        subprocess.run([python, "manage.py", *command], cwd=site, env=env, check=True)
+    command = [python, "manage.py", "runworker"]
+    with Process("the worker", command, log=site / "worker.log", env=env, cwd=site) as worker:
+        worker.wait_for_output("; lease ")
+        editor = subprocess.run([python, "editor.py"], cwd=site, env=env)
+        worker.stop()
+        code = worker.wait(60)
+        if editor.returncode or code:
+            sys.exit(
+                f"the editor ended with {editor.returncode}, the worker with {code}:\n{worker.last_lines}"
+            )
+
+
+if __name__ == "__main__":
+    main()

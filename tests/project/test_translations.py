@@ -1,0 +1,208 @@
+"""Whatever the pages say can be translated."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from datetime import timedelta
+from itertools import product
+from typing import Any
+
+import pytest
+from django.apps import apps
+from django.contrib import admin
+from django.contrib.admin.utils import quote
+from django.contrib.auth.models import User
+from django.db import connection, models
+from django.test import Client
+from django.utils import timezone
+
+from django_pgqueue import operations
+from django_pgqueue.admin import JobAdmin
+from django_pgqueue.constants import Action, Happening, Kind, Verdict
+from django_pgqueue.models import Event, Failure, Job, Limit, Queue, Rejection, Schedule, Worker
+from testproject.shop.tasks import summarize_orders
+from tests.browser.pages import APP, MODELS, pages_of
+from tests.support import incident
+from tests.support.incident import Incident
+from tests.support.languages import WIDE, in_wide_letters, read, wide
+
+BASE = f"/admin/{APP}/"
+HOUR = timedelta(hours=1)
+# Columns that hold no names: rules, what the queue itself has written, a task that is looked up.
+NO_NAMES = {"rule", "time_zone", "declared", "note", "error"}
+# What has the same letters everywhere: a time zone, queues of TASKS, commands, and what Django never translates.
+SAME = re.compile(
+    r"\b(?:UTC|default|receipts|reports|manage\.py runworker|Search|True|False)\b|--queue-name|--concurrency"
+    r"|\d/[smhd]\b|'every 0 days'"
+)
+
+
+def put_into_wide_letters() -> None:
+    """Write all that people and programs have named into the tables anew, in wide letters."""
+    letters = "".join(map(chr, WIDE)), "".join(WIDE.values())
+    with connection.cursor() as cursor:
+        for model in apps.get_app_config(APP).get_models():
+            for field in model._meta.concrete_fields:
+                value = "translate({}, %s, %s)"
+                if field.db_type(connection) == "text[]":
+                    value = "string_to_array(translate(array_to_string({}, ','), %s, %s), ',')"
+                elif not isinstance(field, models.CharField | models.TextField) or field.choices:
+                    continue
+                if field.name not in NO_NAMES:
+                    new = value.format(field.column)
+                    cursor.execute(f"UPDATE {model._meta.db_table} SET {field.column} = {new}", letters)
+
+
+def record_everything(job: Job) -> None:
+    """Write one of each kind of record about a job."""
+    about: dict[str, Any] = {"job_id": job.pk, "generation": 1}
+    Event.objects.bulk_create(Event(**about, what=what, by=wide("anna")) for what in Happening)
+    Failure.objects.bulk_create(Failure(**about, kind=kind, task=job.task) for kind in Kind)
+    Rejection.objects.bulk_create(
+        Rejection(**about, action=action, verdict=verdict, current_generation=current, late_by=HOUR)
+        for action, verdict, current in product(Action, Verdict, (None, 1, 2))
+    )
+
+
+def tell_everything() -> None:
+    """Let people have said whatever can be said of queues, limits and schedules."""
+    now = timezone.now()
+    operations.pause("reports", until=HOUR, by=wide("anna"))
+    Queue.objects.create(name="*", paused_at=now)
+    Queue.objects.create(name="default", concurrency=3)
+    for number, told in enumerate([{"rate": 2.0, "burst": 5.0}, {"own_concurrency": 0}, {"concurrency": 1}]):
+        Limit.objects.create(key=f"{number}", set_at=now, set_by=wide("anna"), **told)
+    rules = [
+        "every 15 minutes",
+        "every day",
+        "5 * * * *",
+        "0 3 1 * *",
+        "0 3 * * 1-5",
+        "0 3 * * SUN",
+        "*/7 1 * * *",
+    ]
+    for number, rule in enumerate([*rules, "?", "every 0 days", "99 * * * *", "0 0 30 2 *"]):
+        Schedule.objects.create(name=f"{number}", task=wide("shop.remind"), rule=rule)
+
+
+def operate_on_jobs(by: str) -> None:
+    """Do to jobs whatever can be done to them."""
+    ready, scheduled, running, done = (
+        Job.objects.filter(state=state).order_by("pk") for state in ("ready", "scheduled", "running", "done")
+    )
+    assert operations.take_away(running[0], generation=1, by=by)
+    assert operations.cancel(running[0], force=True, by=by)
+    assert operations.retry(done[1], by=by)
+    assert operations.run_now(scheduled[0], by=by)
+    assert operations.reschedule(ready[0], HOUR, by=by)
+    assert operations.move(ready[0], queue="reports", priority=5, by=by)
+    assert operations.cancel(ready[0], by=by)
+
+
+@pytest.fixture
+def night(db: None) -> Incident:
+    """Write the incident, in which everything is named in wide letters, and more of which the pages speak."""
+    found = incident.happen()
+    put_into_wide_letters()
+    operate_on_jobs(wide("anna"))
+    record_everything(Job.objects.get(pk=found.ran_twice))
+    tell_everything()
+    return found
+
+
+class Reader(Client):
+    """Notes what its pages say in other letters than wide ones."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.said: dict[str, set[str]] = {}
+
+    def request(self, **request: Any) -> Any:
+        """Open a page and read it."""
+        response = super().request(**request)
+        if response.status_code == 200 and response["Content-Type"].startswith("text/html"):
+            texts = read(response.content.decode())
+            self.said[request["PATH_INFO"]] = {text for text in texts if is_untranslated(text)}
+        return response
+
+    @property
+    def untranslated(self) -> dict[str, set[str]]:
+        """What was found, by page."""
+        return {page: texts for page, texts in self.said.items() if texts}
+
+
+def is_untranslated(text: str) -> bool:
+    """Whether there are words in it that nobody can translate."""
+    return bool(re.search("[A-Za-z]", SAME.sub("", text)))
+
+
+@pytest.fixture
+def reader(db: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Reader]:
+    """Give a superuser with a name in wide letters, who reads these and sees no other apps' models."""
+    monkeypatch.setattr(admin.site, "enable_nav_sidebar", False)
+    client = Reader()
+    client.force_login(User.objects.create(username=wide("boss"), is_staff=True, is_superuser=True))
+    with in_wide_letters():
+        yield client
+
+
+# Of each table the rows that differ in this: of the others one page says what the next one does.
+DIFFERENCE = {Job: "state", Event: "what", Failure: "kind", Rejection: "verdict"}
+
+
+def rows_of(model: type[models.Model]) -> list[Any]:
+    """Return the keys of the rows whose pages are read."""
+    rows = model._default_manager.order_by("pk")
+    if model in DIFFERENCE:
+        rows = rows.order_by(DIFFERENCE[model], "pk").distinct(DIFFERENCE[model])
+    return list(rows.values_list("pk", flat=True))
+
+
+@pytest.mark.parametrize("model", MODELS, ids=lambda model: model.__name__)
+def test_all_that_pages_say_can_be_translated(
+    model: type[models.Model], night: Incident, reader: Reader
+) -> None:
+    first, *others = rows_of(model)
+    pages_of(model, first, reader)
+    for row in others:
+        assert reader.get(f"{BASE}{model._meta.model_name}/{quote(row)}/change/").status_code == 200
+    assert len(reader.said) > 1
+    assert reader.untranslated == {}
+
+
+def test_all_that_the_overview_says_can_be_translated(night: Incident, reader: Reader) -> None:
+    assert reader.get(BASE).status_code == 200
+    assert reader.untranslated == {}
+
+
+def test_a_text_that_nobody_has_marked_is_found(
+    night: Incident, reader: Reader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The tests above would pass too if nothing was read."""
+    monkeypatch.setattr(JobAdmin, "search_help_text", "A job's id.")
+    reader.get(f"{BASE}job/")
+    assert reader.untranslated == {f"{BASE}job/": {"A job's id."}}
+
+
+# What people add to an answer, where the page has a form; and what it refuses.
+ANSWERS = {"run_after": "2200-01-01T08:00", "queue": "reports", "priority": "7", "post": "yes"}
+WRONG = {"run_after": "?", "queue": "*", "priority": "1"}
+
+
+@pytest.mark.parametrize("model", [Job, Queue, Schedule, Worker])
+def test_all_that_is_asked_and_replied_can_be_translated(
+    model: type[models.Model], night: Incident, reader: Reader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """All actions in turn, on one row of each kind: most are refused for some."""
+    monkeypatch.setattr("django_pgqueue.operations.schedules.find_task", lambda path: summarize_orders)
+    replies = set()
+    rows = rows_of(model)
+    for action in admin.site.get_model_admin(model).actions:
+        sent = {"action": action.__name__, "index": "0", "_selected_action": rows}
+        for answer in ({}, WRONG, ANSWERS):
+            response = reader.post(f"{BASE}{model._meta.model_name}/", {**sent, **answer}, follow=True)
+            replies |= {str(message) for message in response.context["messages"]}
+    assert len(replies) > 1
+    assert [reply for reply in replies if any(map(is_untranslated, read(reply)))] == []
+    assert reader.untranslated == {}

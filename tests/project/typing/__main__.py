@@ -1,0 +1,82 @@
+"""Ask mypy and pyright about `uses.py`, as projects would: they must find its wrong calls, and nothing else.
+
+With Django's stubs and without them; mypy with its Django plugin too. Neither asks the network for anything.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tempfile
+import venv
+from collections.abc import Iterator
+from pathlib import Path
+
+ROOT = Path(__file__).parents[3]
+USES = Path(__file__).with_name("uses.py")
+# What a project without stubs has installed, as far as types go.
+WITHOUT_STUBS = ("django", "django_tasks", "asgiref", "psycopg", "typing_extensions.py")
+_ERROR = re.compile(r"^\s*(\S+?):(\d+):.*\berror\b", re.MULTILINE)
+
+
+def lines_of(function: str) -> list[int]:
+    """Return where the statements of a function of `uses.py` begin."""
+    body = ast.parse(USES.read_text()).body
+    (found,) = (
+        node
+        for node in body
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name == function
+    )
+    return [statement.lineno for statement in found.body]
+
+
+def python_without_stubs(folder: Path) -> Path:
+    """Make an environment that has the package and Django, but no stubs; return its interpreter."""
+    venv.create(folder, with_pip=False, symlinks=True)
+    site = next(folder.glob("lib/python*/site-packages"))
+    here = Path(sysconfig.get_path("purelib"))
+    for name in WITHOUT_STUBS:
+        if (here / name).exists():
+            (site / name).symlink_to(here / name)
+    (site / "django_pgqueue").symlink_to(ROOT / "django_pgqueue")
+    return folder / "bin" / "python"
+
+
+def checkers(folder: Path) -> Iterator[tuple[str, list[str]]]:
+    """Give each way to ask, by its name for people."""
+    bare = python_without_stubs(folder / "bare")
+    mypy = [sys.executable, "-m", "mypy", "--strict", f"--cache-dir={folder / 'cache'}"]
+    pyright = [sys.executable, "-m", "pyright", "--pythonpath"]
+    yield "mypy with its Django plugin", [*mypy, f"--config-file={ROOT / 'pyproject.toml'}"]
+    yield "mypy with Django's stubs", [*mypy, "--config-file="]
+    yield "mypy without stubs", [*mypy, "--config-file=", f"--python-executable={bare}"]
+    yield "pyright with Django's stubs", [*pyright, sys.executable]
+    yield "pyright without stubs", [*pyright, str(bare)]
+
+
+def main() -> None:
+    expected = [(USES.name, line) for line in lines_of("wrong")]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}
+    with tempfile.TemporaryDirectory() as name:
+        project = Path(name) / "project"
+        project.mkdir()
+        shutil.copy(USES, project)
+        for who, command in checkers(Path(name)):
+            run = subprocess.run(
+                [*command, USES.name], cwd=project, env=environment, capture_output=True, text=True
+            )
+            found = [(Path(file).name, int(line)) for file, line in _ERROR.findall(run.stdout)]
+            if found != expected:
+                sys.exit(
+                    f"{who} should find the {len(expected)} wrong calls, and found:\n{run.stdout}{run.stderr}"
+                )
+            sys.stdout.write(f"{who}: the {len(expected)} wrong calls, and nothing else\n")
+
+
+if __name__ == "__main__":
+    main()

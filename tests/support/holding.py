@@ -1,0 +1,133 @@
+"""What the tests of the job's own fence share: a context without a worker, a beating heart, and a bad line."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from django.db import connection, connections
+
+from django_pgqueue import consumer
+from django_pgqueue.jobs.context import JobContext
+from django_pgqueue.jobs.lease import Holding, Lease, uptime
+from django_pgqueue.maintenance import expire as maintenance_expire
+from django_pgqueue.models import Job
+from django_pgqueue.operations import transitions
+from django_pgqueue.worker.heartbeat import Heartbeat
+from testproject.lab.proxy import Proxy, Trap
+from testproject.lab.target import Target
+from tests.support.tools import PATIENCE, expire, reclaimed
+
+BEAT_SECONDS = 0.05
+
+
+def holding_of(lease: Lease, using: str = "default") -> Holding:
+    return Holding(lease, sent_at=uptime(), stopping=threading.Event(), using=using)
+
+
+def context_of(lease: Lease, using: str = "default") -> JobContext:
+    """Return what the job of this lease gets as its first argument."""
+    return JobContext(task_result=None, holding=holding_of(lease, using))
+
+
+def spend(lease: Lease) -> None:
+    """Let the lease of a last attempt run out, and the job end of it."""
+    Job.objects.filter(pk=lease.job_id).update(max_attempts=lease.attempt)
+    expire(lease.job_id)
+    maintenance_expire.exhaust()
+
+
+def confirm_cancel(lease: Lease) -> None:
+    transitions.cancel(lease.job_id)
+    expire(lease.job_id)
+    maintenance_expire.exhaust()
+
+
+# How a job moves on under its worker, and the verdict on whatever that worker then writes.
+MOVES: dict[str, tuple[Callable[[Lease], object], str]] = {
+    "reclaimed": (reclaimed, "superseded"),
+    "reclaimed and done": (lambda lease: consumer.complete(reclaimed(lease)), "superseded"),
+    "released": (consumer.release, "not_running"),
+    "cancelled": (confirm_cancel, "not_running"),
+    "spent": (spend, "not_running"),
+    "deleted": (lambda lease: Job.objects.filter(pk=lease.job_id).delete(), "missing"),
+}
+
+
+@contextmanager
+def beating(*holdings: Holding, beat_seconds: float = BEAT_SECONDS) -> Iterator[Heartbeat]:
+    """Let a worker's real heartbeat renew these leases, on a thread of its own."""
+    heart = Heartbeat(
+        using="default",
+        name="heartbeat of a test",
+        beat_seconds=beat_seconds,
+        holdings=lambda: list(holdings),
+        row=lambda: {
+            "id": "worker of a test",
+            "host": "here",
+            "pid": 1,
+            "queues": ["*"],
+            "excluded": [],
+            "concurrency": 1,
+            "running": len(holdings),
+            "draining": False,
+        },
+    )
+    thread = threading.Thread(target=heart.run, name="heartbeat of a test")
+    thread.start()
+    try:
+        yield heart
+    finally:
+        heart.stop()
+        thread.join(PATIENCE.total_seconds())
+        assert not thread.is_alive()
+
+
+@contextmanager
+def conflicting(table: str, *, times: int, code: str = "40001") -> Iterator[None]:
+    """Let the server refuse the first so many rows for this table as it does in a conflict with another transaction."""
+    with connection.cursor() as cursor:
+        cursor.execute("CREATE SEQUENCE conflicts")
+        cursor.execute(
+            "CREATE FUNCTION conflict() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN"
+            f" IF nextval('conflicts') <= {times} THEN RAISE 'a conflict' USING ERRCODE = '{code}'; END IF;"
+            " RETURN NEW; END $$"
+        )
+        cursor.execute(
+            f"CREATE TRIGGER conflict BEFORE INSERT ON {table} FOR EACH ROW EXECUTE FUNCTION conflict()"
+        )
+    try:
+        yield
+    finally:
+        with connection.cursor() as cursor:
+            cursor.execute("DROP FUNCTION conflict CASCADE")
+            cursor.execute("DROP SEQUENCE conflicts")
+
+
+@contextmanager
+def bad_line(*, at: str, marker: str = "UPDATE django_pgqueue_job") -> Iterator[Trap]:
+    """Lead this thread's connection through a proxy that cuts it at the COMMIT of a transaction with `marker`.
+
+    `at` "request": the server never sees the COMMIT; "reply": it has committed, and nobody is told.
+    """
+    connection.ensure_connection()
+    parameters = {**connection.connection.info.get_parameters(), "dbname": connection.settings_dict["NAME"]}
+    direct = connections["default"]
+    with Proxy(Target(params=parameters)) as proxy:
+        trap = proxy.set_trap(marker, at=at)
+        cutter = threading.Thread(target=lambda: trap.caught.wait(60) and trap.drop(), daemon=True)
+        cutter.start()
+        through = connections["default"] = direct.copy()
+        settings: dict[str, Any] = through.settings_dict
+        options = {**settings["OPTIONS"], "sslmode": "disable", "gssencmode": "disable"}
+        through.settings_dict = {**settings, "OPTIONS": options}
+        through.settings_dict.update(HOST="127.0.0.1", PORT=proxy.target.params["port"])
+        try:
+            yield trap
+        finally:
+            connections["default"].close()
+            connections["default"] = direct
+            trap.caught.set()
+            cutter.join()

@@ -1,0 +1,40 @@
+"""Jobs that ended so long ago."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+from django.db.models.functions import Now
+
+from django_pgqueue.conf import Options
+from django_pgqueue.maintenance.prune import Prune, rules_of
+from django_pgqueue.models import Job
+from tests.support.tools import new_jobs
+
+DAY = timedelta(days=1)
+
+
+def pruner(done: timedelta | None = DAY, failed: timedelta | None = DAY, page: int = 2000) -> Prune:
+    """Return the chore that keeps done jobs, and failed and cancelled ones, for so long."""
+    options = Options(keep_done=done, keep_failed=failed, keep_cancelled=failed)
+    return Prune(using="default", rules=rules_of(options), page=page)
+
+
+def walk(chore: Prune) -> int:
+    """Prune all the way; return how many jobs were deleted."""
+    deleted = 0
+    while (count := chore.run_once()) or chore.is_walking:
+        deleted += count
+    return deleted
+
+
+def ended(state: str, ago: timedelta, count: int = 1) -> list[int]:
+    """Insert jobs that were enqueued and ended so long ago."""
+    ids = new_jobs(count, state=state, generation=1, attempts=1, worker_ids=["A"])
+    then = Now() - ago
+    Job.objects.filter(pk__in=ids).update(enqueued_at=then, started_at=then, finished_at=then)
+    return ids
+
+
+def left() -> set[int]:
+    return set(Job.objects.values_list("pk", flat=True))

@@ -1,0 +1,42 @@
+"""A throw-away PostgreSQL server of a test's own, which it may stop, start and freeze."""
+
+import os
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from testproject import MANAGE, embedded
+from testproject.lab.servers import Server, get_server_user, make_shared_directory
+
+
+@contextmanager
+def throwaway_server(*, tcp: bool = False) -> Iterator[Server]:
+    """Give a migrated server that is gone afterwards, with its files; with `tcp` it has a port of this machine too.
+
+    Not below pytest's own folder: every start of another pytest closes that to other users, the server's among them.
+    """
+    folder = make_shared_directory(get_server_user())
+    server = embedded.server_in(folder / "data")
+    if tcp:
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            server.tcp = free.getsockname()[1]
+    try:
+        server.start()
+        _migrate(server)
+        yield server
+    finally:
+        server.close()
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def _migrate(server: Server) -> None:
+    settings = {
+        "PGQUEUE_DATABASE_URL": server.url,
+        "DJANGO_SETTINGS_MODULE": "tests.integration.processes.settings",
+    }
+    subprocess.run(
+        [sys.executable, str(MANAGE), "migrate", "-v0"], env={**os.environ, **settings}, check=True
+    )

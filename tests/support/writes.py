@@ -1,0 +1,125 @@
+"""What workers write about their jobs, and how a job moves on under them."""
+
+from datetime import timedelta
+
+import pytest
+
+from django_pgqueue import consumer
+from django_pgqueue.constants import Verdict
+from django_pgqueue.jobs import claim
+from django_pgqueue.maintenance import expire as maintenance_expire
+from django_pgqueue.models import Job
+from django_pgqueue.operations import transitions
+from tests.support.tools import claim_one, expire, reclaimed, row
+
+SECOND = timedelta(seconds=1)
+
+
+def complete(lease):
+    return consumer.complete(lease, "result")
+
+
+def fail(lease):
+    return consumer.fail(lease, ValueError("wrong"))
+
+
+def fail_and_retry(lease):
+    return consumer.fail(lease, ValueError("wrong"), delay=SECOND)
+
+
+def retry_at_once(lease):
+    return consumer.fail(lease, ValueError("wrong"), delay=timedelta(0))
+
+
+def release(lease):
+    return consumer.release(lease)
+
+
+def snooze(lease):
+    return consumer.release(lease, delay=SECOND)
+
+
+def renew(lease):
+    reply = claim.renew([lease])
+    if reply.renewed:
+        return Verdict.ACCEPTED
+    (refused,) = reply.lost
+    return refused.verdict
+
+
+WRITES = {"complete": complete, "fail": fail, "release": release, "renew": renew}
+every_write = pytest.mark.parametrize("action", WRITES)
+
+
+def spend(lease):
+    """Let the lease of a last attempt run out and the job end of it."""
+    Job.objects.filter(pk=lease.job_id).update(max_attempts=lease.attempt)
+    expire(lease.job_id)
+    (spent,) = maintenance_expire.exhaust()
+    return spent
+
+
+def forgotten(lease, to="B", then=None):
+    """Let the server lose the claim, as a failover does, and give the number out again."""
+    Job.objects.filter(pk=lease.job_id).update(
+        state="ready",
+        generation=0,
+        attempts=0,
+        worker_ids=[],
+        lease_until=None,
+        last_attempted_at=None,
+        started_at=None,
+    )
+    again = claim_one(to)
+    assert (again.job_id, again.generation) == (lease.job_id, lease.generation)
+    if then is not None:
+        then(again)
+    return again
+
+
+# How a job moves on under its old worker, and what each of that worker's writes gets then.
+MOVES = {
+    "reclaimed": (lambda lease: reclaimed(lease), "superseded", "running"),
+    "reclaimed and done": (lambda lease: complete(reclaimed(lease)), "superseded", "done"),
+    "reclaimed and failed": (lambda lease: fail(reclaimed(lease)), "superseded", "failed"),
+    "reclaimed and released": (lambda lease: release(reclaimed(lease)), "superseded", "ready"),
+    "exhausted": (spend, "not_running", "failed"),
+    "claimed again under the same number": (forgotten, "superseded", "running"),
+    "claimed again by the same worker": (lambda lease: forgotten(lease, to="A"), "superseded", "running"),
+    "claimed again and done": (lambda lease: forgotten(lease, then=complete), "superseded", "done"),
+    "claimed again and failed": (lambda lease: forgotten(lease, then=fail), "superseded", "failed"),
+    "claimed again, failed, and once more": (
+        lambda lease: (forgotten(lease, then=retry_at_once), claim_one("C")),
+        "superseded",
+        "running",
+    ),
+    "claimed again, given back, and once more": (
+        lambda lease: (forgotten(lease, then=release), claim_one("C")),
+        "superseded",
+        "running",
+    ),
+    "claimed again by the same worker, given back, and once more": (
+        lambda lease: (forgotten(lease, to="A", then=release), claim_one("C")),
+        "superseded",
+        "running",
+    ),
+    "done and retried by an operator": (
+        lambda lease: (complete(lease), transitions.retry(lease.job_id)),
+        "not_running",
+        "ready",
+    ),
+    "done, retried by an operator and claimed": (
+        lambda lease: (complete(lease), transitions.retry(lease.job_id), claim_one("B")),
+        "superseded",
+        "running",
+    ),
+    "deleted": (lambda lease: row(lease.job_id).delete(), "missing", ""),
+}
+
+ENDINGS = {
+    "complete": complete,
+    "fail": fail,
+    "fail_and_retry": fail_and_retry,
+    "release": release,
+    "snooze": snooze,
+}

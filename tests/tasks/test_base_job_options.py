@@ -1,0 +1,153 @@
+"""Options that `using(...)` gives a single job: they travel in its payload, and hold wherever it runs."""
+
+from __future__ import annotations
+
+import json
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from django.db import connection
+
+from django_pgqueue import Backoff, Limit, Rate, task
+from django_pgqueue.compat import InvalidTask
+from django_pgqueue.conf import Options
+from django_pgqueue.models import Job
+from django_pgqueue.operations import transitions
+from django_pgqueue.tasks.base import carried_by
+from django_pgqueue.worker.executor import Execution
+from tests.support.tools import claim_one
+from tests.worker.held import hold
+
+HOUR = timedelta(hours=1)
+SLOWLY = Backoff(base=timedelta(minutes=7), cap=timedelta(days=1), factor=3, jitter=0)
+
+
+@task(timeout=timedelta(seconds=5), lease=timedelta(seconds=40))
+def fail(text: str = "") -> None:
+    raise ValueError(text)
+
+
+def payload() -> dict[str, Any]:
+    found: dict[str, Any] = Job.objects.get().payload
+    return found
+
+
+@pytest.mark.django_db
+def test_a_job_carries_only_what_using_gave() -> None:
+    fail.using(priority=3).enqueue()
+    assert payload() == {"args": [], "kwargs": {}}
+    Job.objects.all().delete()
+    fail.using(timeout=HOUR).using(priority=3).enqueue()
+    assert payload()["using"] == {"timeout": 3600}
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("many", [False, True])
+def test_a_result_names_the_task_as_it_was_enqueued(many: bool) -> None:
+    changed = fail.using(timeout=HOUR, lease=timedelta(minutes=2), retry=SLOWLY)
+    result = changed.enqueue_many(["text"])[0] if many else changed.enqueue("text")
+    read = fail.get_result(result.id).task
+    assert read == result.task == changed
+    assert (read.timeout, read.lease, read.retry) == (HOUR, timedelta(minutes=2), SLOWLY)
+
+
+@task(unique_key="order-{order_id}", on_duplicate="replace", concurrency=2, expires=HOUR)
+def bill(order_id: int) -> None:
+    """Do nothing."""
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"unique_key": "again"},
+        {"expires": timedelta(days=9, microseconds=1), "on_duplicate": "existing"},
+        {"limit": "bank-{order_id}"},
+        {"limit": Limit("bank", concurrency=3)},
+        {"limit": Limit("bank", rate=Rate(100, per=timedelta(minutes=7), burst=5))},
+    ],
+    ids=str,
+)
+def test_it_also_names_what_held_the_job_back(changes: dict[str, Any]) -> None:
+    """As it was given, not as it came out for these arguments: the result's task can be enqueued with others."""
+    changed = bill.using(**changes)
+    result = changed.enqueue(42)
+    assert carried_by(json.dumps(payload())) == {}  # its worker has no use for them
+    Job.objects.update(expires_at=None)  # it has begun once
+    assert bill.get_result(result.id).task == result.task == changed
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_worker_heeds_them_also_after_an_operators_retry() -> None:
+    result = fail.using(timeout=HOUR, lease=timedelta(minutes=2), retry=SLOWLY).enqueue()
+    execution = Execution(Options(), on_options=lambda holding: None)
+    for _ in range(2):
+        holding = hold(claim_one())
+        ending = execution.run(holding)
+        assert (holding.run.timeout, holding.lease.duration) == (3600, timedelta(minutes=2))
+        assert ending is not None and ending.delay == timedelta(minutes=7)
+        Job.objects.update(state="failed", finished_at="2030-01-01T00:00Z", lease_until=None)
+        assert transitions.retry(int(result.id)).accepted
+
+
+@pytest.mark.django_db(transaction=True)
+def test_another_job_of_the_task_has_the_tasks_own() -> None:
+    fail.enqueue('"using"')
+    holding = hold(claim_one())
+    Execution(Options(), on_options=lambda holding: None).run(holding)
+    assert (holding.run.timeout, holding.lease.duration) == (5, timedelta(seconds=40))
+    assert holding.run.retry is None
+
+
+@pytest.mark.parametrize(
+    ("changes", "said"),
+    [
+        ({"timeout": 5}, "timeout must be a timedelta"),
+        ({"timeout": timedelta(0)}, "timeout must be at least 0.1 seconds"),
+        ({"lease": timedelta(days=999)}, "lease must be a timedelta of at most 365 days"),
+        ({"retry": print}, r"using\(retry=…\) takes a Backoff.*@task\(retry=…\)"),
+        ({"retry": 3}, r"using\(retry=…\) takes a Backoff"),
+    ],
+    ids=str,
+)
+def test_what_a_job_cannot_carry_is_refused(changes: dict[str, Any], said: str) -> None:
+    with pytest.raises(InvalidTask, match=said):
+        fail.using(**changes)
+
+
+@pytest.mark.parametrize(
+    "using",
+    [
+        None,
+        [],
+        {"timeout": "long"},
+        {"timeout": 1e300},
+        {"timeout": -1},
+        {"lease": None},
+        {"retry": {"base": 1}},
+        {"retry": {"base": 9, "cap": 1, "factor": 1, "jitter": 0}},
+        {"colour": "red"},
+        {"expires": 0},
+        {"on_duplicate": "explode"},
+        {"on_duplicate": []},
+        {"limit": {"key": "k"}},
+        {"limit": {"key": "k", "concurrency": 0, "rate": None}},
+        {"limit": {"key": "k", "concurrency": None, "rate": [1]}},
+    ],
+    ids=str,
+)
+def test_what_cannot_be_read_is_left_out(using: object) -> None:
+    """A newer version, or plain SQL, may have written it."""
+    text = json.dumps({"args": [], "kwargs": {}, "using": using})
+    assert carried_by(text) == {}
+
+
+@pytest.mark.django_db
+def test_the_text_that_a_claim_returns_tells_of_them() -> None:
+    fail.using(retry=SLOWLY).enqueue()
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT payload::text FROM django_pgqueue_job")
+        (text,) = cursor.fetchone()
+    assert carried_by(text) == {"retry": SLOWLY, "carried": ("retry",)}

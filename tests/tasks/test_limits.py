@@ -1,0 +1,159 @@
+"""Limits as tasks declare them: what a job carries of its limit, and what is refused."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from django_pgqueue import Backoff, Limit, Rate, task
+from django_pgqueue.checks import check_queue
+from django_pgqueue.compat import InvalidTask
+from django_pgqueue.models import Job
+from django_pgqueue.tasks import limits
+from django_pgqueue.tasks.limits import Rule, rule_of
+
+MINUTE = timedelta(minutes=1)
+HERE = "tests.tasks.test_limits"
+BANK = Limit("bank-{tenant_id}", concurrency=2, rate=Rate(30, per=MINUTE, burst=3))
+
+
+@task(limit="tenant-{tenant_id}", concurrency=2, rate=Rate(100, per=MINUTE))
+def send(tenant_id: int) -> None: ...
+
+
+@task(limit=lambda tenant_id: None if tenant_id == 0 else f"t{tenant_id % 10}", concurrency=1)
+def spread(tenant_id: int) -> None: ...
+
+
+@task(concurrency=3)
+def alone(tenant_id: int) -> None: ...
+
+
+@task(retry={OSError: Backoff()})
+def patient(tenant_id: int) -> None: ...
+
+
+@task(limit=BANK)
+def pay(tenant_id: int) -> None: ...
+
+
+@task(limit=BANK)
+def refund(tenant_id: int) -> None: ...
+
+
+@task
+def plain(tenant_id: int) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("declared", "rule"),
+    [
+        (send, Rule(f"{HERE}.send:tenant-42", 2, pytest.approx(100 / 60), 1)),
+        (
+            send.using(limit="anna {x} {tenant_id}"),
+            (f"{HERE}.send:anna {{x}} 42", 2, pytest.approx(100 / 60), 1),
+        ),
+        (send.using(limit=Limit("one", concurrency=9)), Rule("one", 9)),
+        (plain.using(limit=Limit("one", concurrency=9)), Rule("one", 9)),
+        (spread, Rule(f"{HERE}.spread:t2", 1)),
+        (alone, Rule(f"{HERE}.alone", 3)),
+        (pay, Rule("bank-42", 2, 0.5, 3)),
+        (refund, Rule("bank-42", 2, 0.5, 3)),
+        (plain, None),
+    ],
+)
+def test_a_job_carries_its_key_and_its_rule(declared: Any, rule: Rule | None) -> None:
+    assert rule_of(declared, (42,), {}) == rule
+
+
+def test_a_job_whose_function_gives_no_key_has_no_limit() -> None:
+    assert rule_of(spread, (0,), {}) is None
+
+
+@pytest.mark.django_db
+def test_a_job_with_a_limit_enters_as_blocked_with_its_rule() -> None:
+    pay.enqueue(42)
+    job = Job.objects.get()
+    assert (job.state, job.limit_key, job.limit_concurrency) == ("blocked", "bank-42", 2)
+    assert (job.limit_rate, job.limit_burst) == (0.5, 3)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"limit": "a"}, r"^limit='a' limits nothing: give @task concurrency=… or rate=Rate\(…\) beside it"),
+        ({"limit": "", "concurrency": 1}, "^limit must be a non-empty string, not ''"),
+        ({"limit": "x" * 256, "concurrency": 1}, "^limit must be at most 255 storable characters"),
+        (
+            {"limit": ["a"], "concurrency": 1},
+            r"^limit must be a string, .* or a Limit, not \['a'\]: a task has one",
+        ),
+        ({"concurrency": 0}, "^concurrency must be between 1 and 2147483647, not 0"),
+        ({"concurrency": True}, "^concurrency must be a whole number, not True"),
+        ({"concurrency": "2"}, "^concurrency must be a whole number, not '2'"),
+        ({"rate": 5}, r"^rate must be a Rate, not 5: write Rate\(100, per=timedelta\(minutes=1\)\)"),
+        ({"limit": BANK, "concurrency": 1}, "has a Limit, whose rule all its tasks share"),
+    ],
+)
+def test_a_limit_out_of_its_domain_is_refused_where_the_task_is_defined(options: Any, message: str) -> None:
+    with pytest.raises(InvalidTask, match=message):
+        task(**options)(plain.func)
+
+
+@pytest.mark.parametrize(
+    ("make", "message"),
+    [
+        (lambda: Rate(0), "^Rate count must be between 1 and"),
+        (lambda: Rate(1.5), "^Rate count must be a whole number, not 1.5"),  # type: ignore[arg-type]
+        (lambda: Rate(1, per=60), r"^Rate per must be a datetime.timedelta, not 60: write"),  # type: ignore[arg-type]
+        (lambda: Rate(1, per=-MINUTE), "^Rate per must be between 0:00:00.001000 and"),
+        (lambda: Rate(1, burst=0), "^Rate burst must be between 1 and"),
+        (lambda: Limit("a"), r"^Limit\('a'\) limits nothing"),
+        (lambda: Limit("", concurrency=1), "^Limit key must be a non-empty str"),
+        (lambda: Limit("a", concurrency=0), "^concurrency must be between 1"),
+    ],
+)
+def test_a_rate_or_limit_that_lets_nothing_start_cannot_be_made(make: Any, message: str) -> None:
+    with pytest.raises((TypeError, ValueError), match=message):
+        make()
+
+
+def test_using_cannot_give_a_key_where_there_is_no_rule() -> None:
+    with pytest.raises(InvalidTask, match="limits nothing"):
+        plain.using(limit="tenant-42")
+
+
+def test_a_key_that_does_not_fit_beside_the_tasks_path_is_refused() -> None:
+    with pytest.raises(InvalidTask, match=r"of 279 characters with the task's path, and at most 255 fit"):
+        rule_of(send.using(limit="x" * 250), (1,), {})
+
+
+def test_a_task_with_any_option_can_be_hashed_and_pickled() -> None:
+    """Frozen dataclasses hash and pickle all their fields, of which some are functions or dicts."""
+    headers = {"tenant": [1]}
+    for declared in (send, spread, pay, patient, plain.using(headers=headers)):
+        assert hash(declared) == hash(copy.copy(declared))
+        assert pickle.loads(pickle.dumps(declared)) == declared
+        assert pickle.loads(pickle.dumps(declared.using(priority=3))).priority == 3
+
+
+def test_what_becomes_of_a_dict_that_was_given_is_nothing_to_the_task() -> None:
+    headers = {"tenant": 1}
+    changed = plain.using(headers=headers)
+    headers["tenant"] = 2
+    assert changed.headers == {"tenant": 1}
+
+
+def test_one_shared_key_with_two_rules_is_an_error_of_the_system_check(monkeypatch: Any) -> None:
+    monkeypatch.setattr(limits, "_SHARED", dict(limits._SHARED))
+    assert [message.id for message in check_queue()] == []
+    task(limit=Limit("bank-{tenant_id}", concurrency=5))(plain.func)
+    (message,) = check_queue()
+    assert message.id == "django_pgqueue.E013"
+    assert f"{HERE}.pay and {HERE}.plain share the limit 'bank-{{tenant_id}}' with two rules" in message.msg
+    task(plain.func)
+    assert check_queue() == []

@@ -1,0 +1,173 @@
+"""Schedules as tasks declare them: what is kept of them, and what is refused."""
+
+from __future__ import annotations
+
+import pickle
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+from django.utils.module_loading import import_string
+
+from django_pgqueue import Cron, Every, task
+from django_pgqueue.checks import check_queue
+from django_pgqueue.compat import InvalidTask, Task
+from django_pgqueue.tasks import schedules
+from django_pgqueue.tasks.schedules import Declaration, declared, parse
+from tests.test_checks import IMMEDIATE
+
+HERE = "tests.tasks.test_schedules"
+MINUTES = timedelta(minutes=15)
+NIGHTLY = Cron("0 3 * * *", tz="Europe/Berlin")
+
+
+def clean(days: int = 7, *, folder: str = "tmp") -> None: ...
+
+
+def other() -> None: ...
+
+
+def report(context: Any, day: str) -> None: ...
+
+
+class ForeignTask(Task):
+    """The task of another queue."""
+
+
+class ForeignBackend(import_string(IMMEDIATE)):  # type: ignore[misc]
+    """The backend of another queue."""
+
+    task_class = ForeignTask
+
+
+@pytest.fixture(autouse=True)
+def nothing_declared(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(schedules, "_DECLARED", {})
+
+
+@task
+def plain() -> None: ...
+
+
+def test_a_schedule_has_the_name_of_its_task_unless_it_is_given_one() -> None:
+    task(schedule=NIGHTLY)(clean)
+    often = Every(MINUTES, name="often", catch_up="none", overlap="skip", kwargs={"day": "today"})
+    task(schedule=[often], takes_context=True)(report)
+    assert declared() == {
+        f"{HERE}.clean": Declaration(
+            f"{HERE}.clean", f"{HERE}.clean", "0 3 * * *", "Europe/Berlin", {}, "one", "allow"
+        ),
+        "often": Declaration(
+            "often", f"{HERE}.report", "every 15 minutes", "", {"day": "today"}, "none", "skip"
+        ),
+    }
+
+
+@pytest.mark.parametrize(
+    ("interval", "rule"),
+    [
+        (timedelta(seconds=1), "every second"),
+        (timedelta(seconds=90), "every 90 seconds"),
+        (timedelta(hours=1), "every hour"),
+        (timedelta(days=7), "every 7 days"),
+        (timedelta(days=3650), "every 3650 days"),
+    ],
+)
+def test_the_text_of_an_interval_means_that_interval(interval: timedelta, rule: str) -> None:
+    task(schedule=Every(interval))(clean)
+    (declaration,) = declared().values()
+    assert declaration.rule == rule
+    start = datetime(2026, 1, 1, tzinfo=UTC)
+    assert parse(rule).after(start) == start + interval
+
+
+def test_arguments_are_kept_as_the_job_will_get_them() -> None:
+    given = {"days": 30, "folder": ("a", "b")}
+    task(schedule=Cron("0 3 * * *", kwargs=given))(clean)
+    given["days"] = 1
+    assert [each.kwargs for each in declared().values()] == [{"days": 30, "folder": ["a", "b"]}]
+
+
+def test_a_task_that_is_declared_again_has_only_its_new_schedules() -> None:
+    task(schedule=[NIGHTLY, Every(MINUTES, name="often")])(clean)
+    task(schedule=Every(MINUTES, name="seldom"))(clean)
+    assert list(declared()) == ["seldom"]
+    task(clean)
+    assert declared() == {}
+
+
+@pytest.mark.parametrize(
+    ("schedule", "message"),
+    [
+        (
+            "0 3 * * *",
+            r"^schedule must be a Cron or an Every, or a list of them, not '0 3 \* \* \*': write Cron\(",
+        ),
+        ([NIGHTLY, 5], "^schedule must be a Cron or an Every, or a list of them, not 5"),
+        (
+            [NIGHTLY, NIGHTLY],
+            f"^clean has two schedules with the name '{HERE}.clean': give each a name of its own",
+        ),
+        (
+            Cron("0 0 31 2 *"),
+            r"^The schedule \S+clean cannot be: '0 0 31 2 \*': the day must be 1 to 31, and one",
+        ),
+        (Cron("0 0 */10 2 MON#5", name="x"), r"^The schedule x cannot be: '0 0 \*/10 2 MON#5' never occurs"),
+        (Cron("0 3 * * *", tz="Mars"), "'Mars' is no time zone that is known here"),
+        (Cron("0 3 * * *", tz=None), "None is no time zone"),  # type: ignore[arg-type]
+        (Cron("0 3 * * *", catch_up="last"), "^catch_up of .* must be one of none, one, all, not 'last'"),  # type: ignore[arg-type]
+        (Cron("0 3 * * *", overlap=True), "^overlap of .* must be one of allow, skip, not True"),  # type: ignore[arg-type]
+        (Cron("0 3 * * *", name="x" * 201), "^The name of a schedule of clean must be at most 200 storable"),
+        (Cron("0 3 * * *", name="a\x00"), "must be at most 200 storable characters, not 'a"),
+        (Cron("0 3 * * *", name=None), "must be at most 200 storable characters, not None"),  # type: ignore[arg-type]
+        (Cron("0 3 * * *", kwargs={"day": 1}), r"cannot be: clean\(\) has no argument 'day'\.$"),
+        (Cron("0 3 * * *", kwargs={"days": {1}}), r"kwargs\['days'\] is a builtins.set; JSON holds"),
+        (Cron("0 3 * * *", kwargs=[1]), r"kwargs must be a dict, not \[1\]"),  # type: ignore[arg-type]
+        (Every(15), r"Every takes a timedelta of whole seconds, as timedelta\(minutes=15\), not 15"),  # type: ignore[arg-type]
+        (Every(timedelta(milliseconds=1500)), "Every takes a timedelta of whole seconds"),
+        (Every(timedelta()), "an interval must be 1 second to 3650 days"),
+        (Every(-MINUTES), "is no rule of a schedule"),
+        (Every(timedelta(days=3651)), "an interval must be 1 second to 3650 days"),
+    ],
+)
+def test_a_schedule_that_cannot_be_is_refused_where_the_task_is_defined(schedule: Any, message: str) -> None:
+    """Report 88."""
+    with pytest.raises(InvalidTask, match=message):
+        task(schedule=schedule)(clean)
+    assert declared() == {}
+
+
+def test_a_task_that_needs_arguments_is_refused_without_them() -> None:
+    with pytest.raises(InvalidTask, match=r"cannot be: report\(\) missing argument 'day'\.$"):
+        task(schedule=NIGHTLY, takes_context=True)(report)
+
+
+def test_a_schedule_is_nothing_to_the_jobs_that_are_enqueued() -> None:
+    declaring = task(schedule=Cron("0 3 * * *", kwargs={"folder": "kept-quiet"}))(clean)
+    assert declaring.is_plain
+    assert isinstance(hash(declaring), int)
+    assert "kept-quiet" not in repr(declaring)
+    with pytest.raises(TypeError, match="schedule"):
+        plain.using(schedule=NIGHTLY)  # type: ignore[call-arg]
+
+
+def test_a_task_with_a_schedule_can_be_pickled(monkeypatch: pytest.MonkeyPatch) -> None:
+    declaring = task(schedule=Cron("0 3 * * *", kwargs={"days": 30}))(clean)
+    monkeypatch.setattr(f"{HERE}.clean", declaring)
+    assert pickle.loads(pickle.dumps(declaring.using(priority=3))).schedule == declaring.schedule
+
+
+def test_one_name_for_schedules_of_two_tasks_is_an_error_of_the_system_check() -> None:
+    task(schedule=Every(MINUTES, name="often"))(clean)
+    assert check_queue() == []
+    task(schedule=[NIGHTLY, Every(MINUTES, name="often")])(other)
+    (message,) = check_queue()
+    assert message.id == "django_pgqueue.E014"
+    assert f"{HERE}.clean and {HERE}.other both have a schedule with the name 'often'" in message.msg
+    assert declared()["often"].task == f"{HERE}.clean"
+
+
+def test_under_a_backend_with_another_task_class_nothing_is_scheduled(settings: Any) -> None:
+    settings.TASKS = {"default": {"BACKEND": f"{HERE}.ForeignBackend"}}
+    assert type(task(schedule=NIGHTLY)(other)) is ForeignTask
+    assert declared() == {}

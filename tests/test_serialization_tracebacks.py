@@ -1,0 +1,158 @@
+"""The text of a traceback: what Python writes, though the source of each place is looked up once."""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+from django.core.management import call_command
+
+from django_pgqueue import serialization
+from django_pgqueue.compat import TASKS_PACKAGE
+from django_pgqueue.log import logger
+from django_pgqueue.models import Failure
+from django_pgqueue.serialization import render_exception
+from tests.jobs.test_reporting_logs import fail
+from tests.test_serialization import OUTRAGES
+
+
+def fall(depth: int) -> None:
+    if depth:
+        fall(depth - 1)
+    raise LookupError("at the bottom")
+
+
+def handled() -> None:
+    try:
+        fall(2)
+    except LookupError:
+        raise ValueError("while that was handled")  # noqa: B904
+
+
+def hidden() -> None:
+    try:
+        fall(2)
+    except LookupError:
+        raise ValueError("alone") from None
+
+
+def grouped() -> None:
+    try:
+        fall(2)
+    except LookupError as error:
+        raise ExceptionGroup("some", [error, ValueError("never raised")]) from error
+
+
+def misspelt() -> None:
+    logging.getLoger()
+
+
+def caught(raises: Callable[[], object]) -> BaseException:
+    try:
+        raises()
+    except BaseException as error:
+        return error
+    raise AssertionError("nothing was raised")
+
+
+def throw(error: BaseException) -> None:
+    raise error
+
+
+PLAIN = {
+    "one": lambda: fall(0),
+    "the same line again": lambda: fall(20),
+    "deeper than what is kept": lambda: fall(serialization.LONGEST_KEPT),
+    "a context": handled,
+    "none": hidden,
+    "a group": grouped,
+    "with a suggestion": misspelt,
+}
+CASES = {**PLAIN, **{name: lambda make=make: throw(make()) for name, make in OUTRAGES.items()}}
+
+
+def written(render: Callable[[], str]) -> str:
+    """Return a rendering, or what it raises."""
+    try:
+        return render()
+    except BaseException as error:
+        return repr(type(error))
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_the_text_is_that_of_python_the_first_time_and_later(case: str) -> None:
+    serialization._kept.clear()
+    error = caught(CASES[case])
+    expected = written(lambda: "".join(traceback.format_exception(error)))
+    assert [written(lambda: serialization.text_of(error)) for _ in range(2)] == [expected] * 2
+
+
+def test_what_is_kept_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(serialization, "MOST_KEPT", 3)
+    for depth in range(10):
+        serialization.text_of(caught(lambda depth=depth: fall(depth)))
+        assert len(serialization._kept) <= 3
+    serialization._kept.clear()
+    serialization.text_of(caught(lambda: fall(serialization.LONGEST_KEPT)))
+    assert not serialization._kept
+
+
+class Hiding(logging.Formatter):
+    """What a project may have, so that no password is in its log."""
+
+    def formatException(self, info: object) -> str:
+        return "a traceback"
+
+
+class Noting(logging.Handler):
+    """Keeps what comes, and the text of it."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.seen = record, self.format(record)
+
+
+@pytest.mark.parametrize("formatter", [None, logging.Formatter(), Hiding()], ids=["none", "usual", "own"])
+def test_the_log_has_the_text_that_is_there_unless_a_formatter_makes_one_of_its_own(
+    monkeypatch: pytest.MonkeyPatch, formatter: logging.Formatter | None
+) -> None:
+    error = caught(lambda: fall(1))
+    rendered = render_exception(error).traceback
+    handler = Noting()
+    handler.setFormatter(formatter)
+    logger.logger.addHandler(handler)
+    with monkeypatch.context() as patch:
+        patch.setattr(traceback, "print_exception", None)  # with which `logging` renders
+        logger.error("It failed", exc_info=error, exc_text=rendered)
+    logger.logger.removeHandler(handler)
+    record, text = handler.seen
+    assert record.exc_info == (LookupError, error, error.__traceback__)  # for Sentry
+    expected = "a traceback" if isinstance(formatter, Hiding) else rendered.rstrip()
+    assert text == f"It failed\n{expected}"
+    assert record.pathname == __file__
+
+
+@pytest.mark.django_db(transaction=True)
+def test_the_traceback_of_a_failure_is_rendered_once_for_its_record_and_the_log(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Each rendering takes longer than many a job."""
+    monkeypatch.setattr(logging.getLogger(TASKS_PACKAGE), "disabled", True)
+    rendered: list[str] = []
+    render = traceback.TracebackException.format
+
+    def count(self: traceback.TracebackException, **kwargs: Any) -> Iterator[str]:
+        rendered.append(str(self))
+        return render(self, **kwargs)
+
+    monkeypatch.setattr(traceback.TracebackException, "format", count)
+    handler = Noting()
+    logger.logger.addHandler(handler)
+    fail.enqueue()
+    call_command("runworker", "--batch", verbosity=0)
+    logger.logger.removeHandler(handler)
+    _, text = handler.seen
+    assert text.endswith(Failure.objects.get().traceback.rstrip())
+    assert rendered == ["no such order\nand a second line"]

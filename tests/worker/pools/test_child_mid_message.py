@@ -1,0 +1,168 @@
+"""Children that are stopped or die in the middle of a message, or say what is none; and threads that break."""
+
+from __future__ import annotations
+
+import signal
+from collections import Counter
+from contextlib import suppress
+
+import psutil
+import pytest
+
+from testproject.lab.waiting import pause
+from tests.support.stage import Stage, Worker
+from tests.worker.tools import children, enqueue_behind_one, start_processes
+
+CRASHED = "django_pgqueue.exceptions.JobCrashed"
+LARGE = 1_000_000  # several times what fits in the line
+
+
+def stop_in_a_message(stage: Stage, worker: Worker, job: int) -> psutil.Process:
+    """Stop the child that is in the job while it says what the job returned, and its parent goes on."""
+    note = stage.wait_note("started", job)
+    child = psutil.Process(int(note["pid"]))
+    worker.freeze()  # so that nobody reads
+    stage.open("return")
+    stage.wait_note("returns", job)
+    pause(0.5)  # it fills the buffer, and waits
+    child.suspend()
+    worker.thaw()
+    return child
+
+
+@pytest.mark.parametrize(
+    "end", ["go on", *(pytest.param(end, marks=pytest.mark.slow) for end in ("killed", "time-out"))]
+)
+def test_a_child_stopped_in_the_middle_of_a_large_message_holds_up_nobody(stage: Stage, end: str) -> None:
+    worker = start_processes(
+        stage, "--lease", "30", settings={"tasks": {"TIMEOUT": 6}} if end == "time-out" else {}
+    )
+    job = stage.enqueue("return_behind_gate", "return", LARGE, max_attempts=2)
+    child = stop_in_a_message(stage, worker, job)
+    stage.enqueue_many("noop", 200)
+    stage.wait_all_done(200, seconds=5)
+    if end == "go on":
+        child.resume()
+        row = stage.wait_state(job, "done")
+        assert (row["generation"], len(row["result"])) == (1, LARGE)
+        return
+    if end == "killed":
+        child.kill()
+    stage.wait(lambda: len(stage.failures(job)) == 1, "the attempt has ended at once", seconds=10)
+    kind = ("crashed", CRASHED) if end == "killed" else ("timeout", "django_pgqueue.exceptions.JobTimeout")
+    assert stage.failures(job) == [(1, *kind)]
+    row = stage.wait_state(job, "done", seconds=30)
+    assert row["generation"] == 2
+    assert len(children(worker)) == 2
+
+
+@pytest.mark.slow
+def test_the_pool_ends_in_time_while_a_child_is_stopped_in_the_middle_of_a_message(stage: Stage) -> None:
+    worker = start_processes(stage, "--lease", "30", "--shutdown-timeout", "1")
+    job = stage.enqueue("return_behind_gate", "return", LARGE)
+    child = stop_in_a_message(stage, worker, job)
+    worker.stop()
+    assert worker.wait(15) == 0
+    stage.wait(lambda: not child.is_running() or child.status() == psutil.STATUS_ZOMBIE, "the child is gone")
+    assert stage.job(job)["state"] == "ready"
+
+
+@pytest.mark.slow
+def test_a_parent_stopped_while_a_child_speaks_hears_it_all_when_it_goes_on(stage: Stage) -> None:
+    worker = start_processes(stage, "--lease", "30")
+    job = stage.enqueue("return_behind_gate", "return", LARGE)
+    stage.wait_note("started", job)
+    worker.freeze()
+    stage.open("return")
+    stage.wait_note("returns", job)
+    pause(1.0)
+    worker.thaw()
+    assert len(stage.wait_state(job, "done")["result"]) == LARGE
+
+
+@pytest.mark.slow
+def test_what_a_child_says_that_is_no_message_is_that_childs_death(stage: Stage) -> None:
+    """And only its own: the job it was in has crashed, and the other child goes on."""
+    worker = start_processes(stage, "--lease", "30")
+    other = stage.enqueue("hold", "other")
+    stage.wait_note("started", other)
+    for what in ("junk", "a class that its parent has not", "no message"):
+        job = stage.enqueue("say_to_the_parent", what, max_attempts=1)
+        stage.wait_state(job, "failed")
+        ((_, kind, exception),) = stage.failures(job)
+        assert (kind, exception) == ("crashed", CRASHED)
+        (row,) = stage.sql("SELECT message FROM django_pgqueue_failure WHERE job_id = %s", job)
+        assert "could not be understood" in row["message"]
+    stage.open("other")
+    stage.wait_state(other, "done")
+    assert stage.brief(other) == ("done", 1, 1)
+    assert worker.returncode is None
+
+
+@pytest.mark.slow
+def test_what_a_child_has_run_since_it_was_last_understood_is_run_again_and_an_event_says_why(
+    stage: Stage,
+) -> None:
+    start_processes(stage, "--concurrency", "1", "--lease", "30")
+    stage.enqueue_many("noop", 300)  # so short that a child gets several jobs at once
+    stage.wait_all_done(300)
+    enqueue_behind_one(stage, "say_to_the_parent", ["and go on"], behind=10)
+    stage.wait_all_done(311)
+    ran = Counter(note["job"] for note in stage.notes("ran"))
+    again = {job for job, count in ran.items() if count > 1}
+    explained = {row["job_id"] for row in stage.sql("SELECT job_id FROM django_pgqueue_event")}
+    assert len(ran) == 10
+    assert again <= explained
+    assert stage.count("django_pgqueue_rejection") == 0
+
+
+@pytest.mark.parametrize("thread", ["pgqueue-children", "pgqueue-job"])
+def test_a_thread_of_a_pool_that_breaks_ends_the_worker_which_gives_its_jobs_back(
+    stage: Stage, thread: str
+) -> None:
+    """A live worker that renews leases and runs nothing would be the worst of all."""
+    start = start_processes if thread == "pgqueue-children" else Stage.worker
+    worker = start(stage, "--lease", "30", "--shutdown-timeout", "1", faults=f"break-{thread}")
+    waiting = [stage.enqueue("hold", "never") for _ in range(3)]
+    with suppress(AssertionError):
+        stage.wait_note("started", waiting[0], seconds=2)
+    stage.open("break")
+    stage.enqueue("noop")
+    assert worker.wait(60) == 1
+    assert "thread of the worker broke" in worker.output
+    assert "broken on purpose" in worker.output
+    assert stage.count("django_pgqueue_job", "state = 'running'") == 0
+
+
+@pytest.mark.slow
+def test_a_child_for_which_no_thread_can_be_started_is_tried_again_and_leaves_no_process(
+    stage: Stage,
+) -> None:
+    worker = start_processes(stage, faults="no-thread-for-children", wait=False)
+    stage.wait_note("refused a thread", count=2)
+    assert children(worker) == []
+    stage.open("threads")
+    stage.wait_state(stage.enqueue("noop"), "done")
+    assert worker.returncode is None
+
+
+@pytest.mark.slow
+def test_a_child_that_breaks_outside_a_job_says_why_and_another_takes_its_place(stage: Stage) -> None:
+    worker = start_processes(stage)
+    job = stage.enqueue("break_the_ear_of_the_child", max_attempts=2)
+    stage.wait_state(job, "done", seconds=30)
+    assert stage.failures(job) == [(1, "crashed", CRASHED)]
+    assert "A child process of the worker broke." in worker.output
+    assert len(children(worker)) == 2
+    worker.send(signal.SIGTERM)
+    assert worker.wait() == 0
+
+
+@pytest.mark.slow
+def test_children_killed_for_their_jobs_timeouts_are_replaced_at_once(stage: Stage) -> None:
+    """Only a child that dies young by itself makes the pool wait."""
+    start_processes(stage, "--concurrency", "1", settings={"tasks": {"TIMEOUT": 0.3}})
+    jobs = [stage.enqueue("nap", 30.0, max_attempts=1) for _ in range(8)]
+    for job in jobs:
+        stage.wait_state(job, "failed", seconds=15)
+    assert {kind for job in jobs for _, kind, _ in stage.failures(job)} == {"timeout"}

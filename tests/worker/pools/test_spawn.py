@@ -1,0 +1,40 @@
+"""A child process ends with the worker that started it, whatever it is in."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+from tests.support.stage import Stage
+from tests.worker.tools import children, enqueue, is_running, start_processes
+
+
+@pytest.mark.parametrize(
+    "state",
+    [
+        pytest.param("at rest", marks=pytest.mark.slow),
+        pytest.param("in a job", marks=pytest.mark.slow),
+        "in a job that holds the interpreter",
+        "stopped",
+    ],
+)
+def test_a_child_is_gone_when_its_worker_is_killed(stage: Stage, state: str) -> None:
+    """Else it would compute for ever, or wait for ever to be continued, with a session of the server."""
+    worker = start_processes(stage, "--lease", "30")
+    held = [stage.enqueue("hold", "end") for _ in range(2)]
+    for job in held:
+        stage.wait_note("started", job)
+    pids = [child.pid for child in children(worker)]
+    assert len(pids) == 2
+    if state != "in a job":
+        stage.open("end")
+        stage.wait_all_done(2)
+    if state == "in a job that holds the interpreter":
+        stage.wait_note("started", enqueue(stage, "match_for_ever"))
+    elif state == "stopped":
+        for pid in pids:
+            os.kill(pid, signal.SIGSTOP)
+    worker.kill()
+    stage.wait(lambda: not any(map(is_running, pids)), "they are gone", 5)

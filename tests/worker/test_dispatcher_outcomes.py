@@ -1,0 +1,70 @@
+"""What becomes of endings once their verdicts are known."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+
+from django_pgqueue.jobs import finish
+from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.policies.workflows import Following
+from django_pgqueue.worker.dispatcher import Concluding, SetApart
+from django_pgqueue.worker.leases import Registry
+from django_pgqueue.worker.reporter import Announcer
+from tests.support.tools import claim_one, new_job, reclaimed, session
+from tests.worker.held import hold
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+class Stage:
+    """The parts that meet there."""
+
+    def __init__(self) -> None:
+        announcer = Announcer(name="test")
+        self.registry = Registry(threading.Event())
+        self.concluding = Concluding(
+            using="default",
+            registry=self.registry,
+            apart=SetApart(self.registry),
+            following=Following(using="default", send=announcer.send),
+            announcer=announcer,
+        )
+
+    def take(self) -> Ending:
+        """Return the ending of a job that was claimed and has run."""
+        new_job()
+        holding = hold(claim_one())
+        self.registry.add([holding])
+        self.registry.end(holding, Ending.done(holding.lease))
+        (ending,) = self.registry.take_endings()
+        return ending
+
+
+def test_a_lease_is_forgotten_once_its_end_is_accepted() -> None:
+    stage = Stage()
+    endings = [stage.take(), stage.take()]
+    accepted = finish.end(endings[:1], using="default")
+    assert stage.concluding.accepted(endings, accepted) == 0
+    assert stage.registry.keys() == [endings[1].lease.key]
+
+
+def test_a_refused_end_is_forgotten_too_and_not_asked_again() -> None:
+    stage = Stage()
+    ending = stage.take()
+    reclaimed(ending.lease)
+    accepted = finish.end([ending], using="default")
+    assert stage.concluding.rest([ending], accepted, is_last=False) == 0
+    assert (stage.registry.keys(), stage.registry.take_endings()) == ([], [])
+
+
+def test_an_end_whose_row_is_locked_is_asked_again() -> None:
+    stage = Stage()
+    ending = stage.take()
+    with session() as other:
+        other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [ending.lease.job_id])
+        accepted = finish.end([ending], using="default")
+        stage.concluding.rest([ending], accepted, is_last=False)
+    assert stage.registry.keys() == [ending.lease.key]
+    assert stage.registry.take_endings() == [ending]

@@ -1,0 +1,81 @@
+"""An exception that cannot be inspected or formatted fails its job and nothing else."""
+
+from itertools import product
+from pathlib import Path
+
+import pytest
+
+from django_pgqueue.compat import task_finished
+from django_pgqueue.testing import run_jobs
+from tests.support.stage import Stage
+from tests.worker import hostile
+from tests.worker.tools import LONG, Start
+
+# The exception class that each task's failure records. Python's own context managers assign to __traceback__,
+# so an exception that leaves a transaction may be replaced by the error from that assignment.
+RECORDED = {
+    "raise_directly": "Hostile",
+    "raise_async": "Hostile",
+    "raise_retry": "Hostile",
+    "raise_in_group": "ExceptionGroup",
+    "raise_as_cause": "ValueError",
+    "raise_in_transaction": "",
+    "raise_in_async_transaction": "",
+}
+
+
+def test_worker_records_and_logs_hostile_exceptions(stage: Stage, start: Start) -> None:
+    jobs = {
+        (name, *args): stage.enqueue(f"{hostile.__name__}.{name}", *args, max_attempts=1)
+        for name, *args in product([*RECORDED, "raise_after_completion"], hostile.MEMBERS, [False, True])
+    }
+    worker = start(*LONG, "--batch", "--concurrency", "2", wait=False)
+    assert worker.wait(100) == 0, worker.last_lines
+    output = worker.output
+    for case, job in jobs.items():
+        name = case[0]
+        assert output.count(f"Job {job} (") == 1, case
+        assert stage.brief(job) == ("failed" if name in RECORDED else "done", 1, 1), case
+        if name in RECORDED:
+            (failure,) = stage.sql("SELECT * FROM django_pgqueue_failure WHERE job_id = %s", job)
+            assert failure["kind"] == "error", case
+            assert failure["exception_class"].endswith(RECORDED[name]), case
+            assert RECORDED[name] in failure["traceback"], case
+            if RECORDED[name] and name != "raise_retry":
+                assert f"in {name}" in failure["traceback"], case
+    assert "--- Logging error ---" not in output
+
+
+def test_hostile_import_error_postpones_the_job(stage: Stage, start: Start, tmp_path: Path) -> None:
+    jobs = []
+    (tmp_path / "broken").mkdir()
+    for number, member in enumerate(hostile.MEMBERS):
+        source = f"from tests.worker.hostile import make_error\nraise make_error({member!r}, True)\n"
+        (tmp_path / "broken" / f"hostile_{number}.py").write_text(source)
+        jobs.append(stage.enqueue(f"broken.hostile_{number}.task", max_attempts=1))
+    settings = {"tasks": {"TASK_MODULES": ["broken"]}}
+    worker = start(*LONG, "--concurrency", "1", settings=settings, env={"PYTHONPATH": str(tmp_path)})
+    worker.wait_for(
+        lambda: all(stage.events(job) or stage.failures(job) for job in jobs), what="all jobs are tried"
+    )
+    assert [stage.failures(job) for job in jobs] == [[]] * len(jobs)
+    assert all("Hostile" in str(stage.events(job)) for job in jobs)
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("member", hostile.MEMBERS)
+@pytest.mark.parametrize("task", [hostile.raise_directly, hostile.raise_async], ids=["sync", "async"])
+def test_hostile_exception_is_retried_and_reaches_receivers(member: str, task) -> None:
+    finished = []
+
+    def receiver(task_result, **kwargs) -> None:
+        finished.append(task_result.id)
+
+    result = task.using(max_attempts=2).enqueue(member, True)
+    task_finished.connect(receiver)
+    try:
+        attempts = run_jobs(until_idle=True)
+    finally:
+        task_finished.disconnect(receiver)
+    assert [attempt.outcome for attempt in attempts] == ["retried", "failed"]
+    assert finished == [result.id]

@@ -1,0 +1,203 @@
+"""Jobs of tasks that a worker does not know: they are left to others, and fail only after a while."""
+
+from __future__ import annotations
+
+import sys
+from datetime import timedelta
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from django.db.models import F
+
+from django_pgqueue.constants import LIVE_STATES, Happening, State
+from django_pgqueue.consumer import complete, fail, release
+from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.finish import end
+from django_pgqueue.jobs.lease import Lease
+from django_pgqueue.models import Event, Failure, Job
+from django_pgqueue.operations.transitions import retry
+from django_pgqueue.worker import executor
+from django_pgqueue.worker.executor import UnknownTasks, put_off
+from tests.support.tools import claim_one, new_job, new_jobs
+from tests.worker.batches import run_worker, succeed
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+HERE = __name__
+MISSING = f"{HERE}.not_written_yet"
+HOUR = timedelta(hours=1)
+
+
+def warnings(caplog) -> list[str]:
+    return [
+        record.getMessage() for record in caplog.records if getattr(record, "event", "") == "unknown_task"
+    ]
+
+
+def move_on(time: timedelta = timedelta(0)) -> None:
+    """Let so much time have passed, and every scheduled job be due."""
+    Job.objects.update(enqueued_at=F("enqueued_at") - time)
+    Event.objects.update(at=F("at") - time)
+    Job.objects.filter(state=State.SCHEDULED).update(state=State.READY, run_after="2000-01-01T00:00Z")
+
+
+def look(lease: Lease, grace: timedelta = HOUR) -> bool:
+    """Find the task of a claimed job unknown; return whether the job was given back."""
+    ending = put_off(lease, "not here", grace=grace, using="default")
+    if ending is not None:
+        assert end([ending], using="default", wait=True)
+        move_on()
+    return ending is not None
+
+
+# Through a worker
+
+
+def test_a_job_of_an_unknown_task_is_given_back_with_its_attempt(caplog) -> None:
+    paths = ["gone_module.send", "testproject.shop.gone.send", MISSING, f"{HERE}.HOUR"]
+    jobs = [Job.objects.create(task=path, max_attempts=1) for path in paths]
+    for workers in (1, 2):
+        run_worker()
+        for job in jobs:
+            claims = job.generation
+            job.refresh_from_db()
+            assert job.state in LIVE_STATES and job.attempts == 0 and job.generation > claims
+        assert len(warnings(caplog)) == len(paths) * workers  # one for each task and worker
+        move_on()
+    events = Event.objects.filter(what=Happening.UNKNOWN_TASK).values_list("job_id", flat=True)
+    assert sorted(events) == [job.pk for job in jobs]  # one for each job
+    assert not Failure.objects.exists()
+
+
+def test_thousands_of_jobs_of_one_unknown_task_hold_up_no_other_and_are_left_to_those_who_know_it(
+    monkeypatch, caplog
+) -> None:
+    unknown_jobs = new_jobs(1000, task=MISSING, priority=5, max_attempts=1)
+    known = [succeed.enqueue(number) for number in range(5)]
+    run_worker()
+    for result in known:
+        result.refresh()
+        assert result.is_finished
+    assert len(warnings(caplog)) == 1
+    untouched = Job.objects.filter(pk__in=unknown_jobs, state=State.READY, generation=0)
+    assert untouched.count() > 500
+
+    monkeypatch.setattr(sys.modules[HERE], "not_written_yet", succeed, raising=False)
+    run_worker()
+    assert not untouched.exists()
+
+
+def test_a_module_that_raises_is_told_with_its_place_and_its_jobs_wait_too(
+    tmp_path: Path, settings, monkeypatch, caplog
+) -> None:
+    """Another worker may have the settings that it misses, or an older version of it."""
+    (tmp_path / "raising_jobs.py").write_text(
+        "with open(__file__ + '.log', 'a') as log:\n    log.write('x')\n1 / 0\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    options = {"TASK_MODULES": ["raising_jobs"], "UNKNOWN_TASK_GRACE": HOUR}
+    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": options}}
+    jobs = new_jobs(20, task="raising_jobs.send", max_attempts=1)
+    run_worker()
+    assert Event.objects.filter(job_id=jobs[0]).count() == 1
+    assert Job.objects.live().filter(attempts=0).count() == len(jobs)
+    (line,) = warnings(caplog)
+    assert "ZeroDivisionError: division by zero" in line and "raising_jobs.py, line 3" in line
+    assert len((tmp_path / "raising_jobs.py.log").read_text()) < len(jobs)  # not imported for each job
+
+    move_on(HOUR)
+    run_worker()
+    failure = Failure.objects.filter(job_id=jobs[0]).get()
+    assert failure.exception_class == "builtins.ZeroDivisionError"
+    assert Job.objects.get(pk=jobs[0]).state == State.FAILED
+
+
+# One look after the other
+
+
+def test_it_fails_once_it_has_been_unknown_for_the_grace_and_a_retry_starts_that_anew() -> None:
+    job_id = new_job()
+    assert look(claim_one())
+    move_on(0.9 * HOUR)
+    assert look(claim_one())
+    move_on(0.2 * HOUR)
+    lease = claim_one()
+    assert not look(lease)
+    fail(lease, ImportError("gone"))
+    assert retry(job_id).accepted
+    assert look(claim_one())
+    assert Event.objects.filter(job_id=job_id, what=Happening.UNKNOWN_TASK).count() == 2
+
+
+@pytest.mark.parametrize("how", ["failed", "snoozed", "released"])
+def test_the_grace_starts_anew_once_somebody_has_run_the_job(how: str) -> None:
+    new_job()
+    assert look(claim_one())
+    move_on(2 * HOUR)
+    lease = claim_one()
+    if how == "failed":
+        fail(lease, ValueError("it ran"), delay=timedelta(0))
+    elif how == "snoozed":
+        release(lease, delay=timedelta(0))
+    else:
+        release(lease, started=True)
+    move_on()
+    assert look(claim_one())
+
+
+def test_events_of_an_earlier_job_of_the_same_id_count_for_nothing() -> None:
+    """As after TRUNCATE … RESTART IDENTITY."""
+    job_id = new_job()
+    event = Event.objects.create(job_id=job_id, generation=1, what=Happening.UNKNOWN_TASK)
+    Event.objects.filter(pk=event.pk).update(at=F("at") - 2 * HOUR)
+    assert look(claim_one())
+
+
+def test_without_a_grace_it_fails_at_once() -> None:
+    new_job()
+    assert not look(claim_one(), grace=timedelta(0))
+
+
+def test_the_delay_grows_with_the_time_for_which_the_task_has_been_unknown(monkeypatch) -> None:
+    monkeypatch.setattr(executor, "random", SimpleNamespace(uniform=lambda least, most: least))
+    new_job()
+    delays = []
+    for _ in range(4):
+        lease = claim_one()
+        ending = put_off(lease, "", grace=HOUR, using="default")
+        assert ending is not None and ending.delay is not None
+        delays.append(ending.delay)
+        assert look(lease)
+        move_on(timedelta(seconds=30))
+    assert delays == sorted(delays)
+    assert delays[0] < timedelta(seconds=2) < delays[1] < delays[-1] < timedelta(minutes=2)
+
+
+# What the claims leave alone
+
+
+def test_an_unknown_task_is_passed_over_for_ever_longer_and_told_once(monkeypatch, caplog) -> None:
+    now = 1000.0
+    monkeypatch.setattr(executor, "time", SimpleNamespace(monotonic=lambda: now))
+    tasks = UnknownTasks()
+    assert tasks.passed_over() == []
+    pauses = []
+    for _ in range(8):
+        tasks.note("shop.new", "why")
+        tasks.note("shop.new", "why")
+        began = now
+        while tasks.passed_over():
+            now += 0.1
+        pauses.append(now - began)
+    assert pauses[0] < 2 < pauses[3] and 7 < pauses[-1] < 13  # with jitter
+    assert len(warnings(caplog)) == 1
+
+
+def test_a_claim_leaves_the_jobs_of_unknown_tasks_alone() -> None:
+    new_jobs(3, task="shop.new", priority=9)
+    known = new_job(task="shop.old")
+    (lease,) = claim.claim(worker="A", limit=4, skip_tasks=["shop.new"])
+    assert lease.job_id == known
+    complete(lease)
+    assert len(claim.claim(worker="A", limit=4)) == 3

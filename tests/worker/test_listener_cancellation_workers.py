@@ -1,0 +1,77 @@
+"""Real workers hear of a cancellation, and their next jobs do not."""
+
+from __future__ import annotations
+
+import pytest
+
+from django_pgqueue.operations import transitions
+from tests.support.stage import Stage, Worker
+from tests.worker.tools import LONG, children, enqueue, start_processes
+
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
+
+# Of a lease of 60 s the next heartbeat may be 20 s away: what comes sooner was a hint.
+SECONDS = 60.0
+JOB_CANCELLED = "django_pgqueue.exceptions.JobCancelled"
+
+
+def cancel(job: int, *, by_force: bool = False) -> None:
+    assert transitions.cancel(job, force=by_force).message == "cancellation requested"
+
+
+def assert_works(stage: Stage, worker: Worker) -> None:
+    """Every slot still works, and nothing was written in vain."""
+    jobs = [enqueue(stage, "hold", "end") for _ in range(2)]
+    for job in jobs:
+        stage.wait_note("started", job, seconds=SECONDS)
+    stage.open("end")
+    for job in jobs:
+        assert stage.wait_state(job, "done", SECONDS)["attempts"] == 1
+        assert stage.failures(job) == []
+    assert stage.count("django_pgqueue_rejection") == 0
+    worker.stop()
+    assert worker.wait() == 0, worker.output
+
+
+def test_a_job_that_never_asks_is_interrupted_by_force(stage: Stage) -> None:
+    worker = stage.worker("--concurrency", "2", *LONG)
+    job = enqueue(stage, "spin")
+    stage.wait_note("started", job, seconds=SECONDS)
+    cancel(job)
+    worker.wait_for(lambda: "is told at its next check()" in worker.output, what="it is told")
+    assert stage.job(job)["state"] == "running"
+    cancel(job, by_force=True)
+    stage.wait_state(job, "cancelled", SECONDS)
+    assert stage.failures(job) == [(1, "cancelled", JOB_CANCELLED)]
+    assert_works(stage, worker)
+
+
+def test_an_async_job_is_cancelled_in_its_coroutine(stage: Stage) -> None:
+    worker = stage.worker("--concurrency", "2", *LONG)
+    job = enqueue(stage, "anap_for_long")
+    stage.wait_note("started", job, seconds=SECONDS)
+    cancel(job)
+    stage.wait_state(job, "cancelled", SECONDS)
+    stage.wait_note("cancelled", job, seconds=SECONDS)
+    assert stage.failures(job) == [(1, "cancelled", "asyncio.exceptions.CancelledError")]
+    assert_works(stage, worker)
+
+
+def test_the_child_process_of_a_cancelled_job_is_ended_and_replaced(stage: Stage) -> None:
+    worker = start_processes(stage, *LONG)
+    job = enqueue(stage, "spin")
+    pid = stage.wait_note("started", job, seconds=SECONDS)["pid"]
+    cancel(job)
+    stage.wait_state(job, "cancelled", SECONDS)
+    assert stage.failures(job) == [(1, "cancelled", JOB_CANCELLED)]
+    stage.wait(lambda: len({one.pid for one in children(worker)} - {pid}) == 2, "it is replaced", SECONDS)
+    assert_works(stage, worker)
+
+
+def test_without_listen_it_takes_a_heartbeat(stage: Stage) -> None:
+    worker = stage.worker("--concurrency", "2", "--no-listen", "--lease", "3")
+    job = enqueue(stage, "anap_for_long")
+    stage.wait_note("started", job, seconds=SECONDS)
+    cancel(job)
+    stage.wait_state(job, "cancelled", SECONDS)
+    assert_works(stage, worker)

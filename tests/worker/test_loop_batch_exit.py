@@ -1,0 +1,32 @@
+"""What a batch does before it leaves."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from django.db.models.functions import Now
+
+from django_pgqueue.jobs.claim import AFTER_LOCK_SECONDS
+from django_pgqueue.models import Job
+from django_pgqueue.worker.loop import LastLook
+from tests.support.tools import claim_one, new_job
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("was_away", [False, True])
+def test_owners_of_spent_jobs_have_longer_after_an_outage(was_away: bool) -> None:
+    new_job(max_attempts=1)
+    claim_one("A")
+    Job.objects.update(lease_until=Now() - timedelta(seconds=1))
+    room: Any = SimpleNamespace(reclaimer=SimpleNamespace(is_idle=True), hear=lambda *args, **kwargs: None)
+    registry: Any = SimpleNamespace(keys=tuple, counting=SimpleNamespace(spent=lambda jobs: None))
+    look = LastLook(using="default", registry=registry, claimer=room, admitting=room, locked=room)
+    if was_away:
+        look.note_outage()
+    assert not look.finds_nothing()
+    left = look._exhaust.next_in()
+    assert left is not None and (left > AFTER_LOCK_SECONDS) == was_away
+    assert Job.objects.get().state == "running"

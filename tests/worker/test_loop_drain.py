@@ -1,0 +1,167 @@
+"""A worker that stops: what still runs is awaited, then given back, or left to its lease."""
+
+from __future__ import annotations
+
+import signal
+import threading
+import time
+from typing import Any
+
+import pytest
+
+from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.worker.leases import Registry
+from django_pgqueue.worker.loop import Drain
+from tests.support.stage import Stage
+from tests.worker.held import claimed_from, hold
+from tests.worker.tools import LONG, TASKS, Start, enqueue, enqueue_behind_one
+
+LOCK = "SELECT 1 FROM django_pgqueue_job WHERE id = ANY(%s) FOR UPDATE"
+
+
+@pytest.mark.slow
+def test_a_worker_that_stops_leaves_jobs_whose_rows_are_locked_to_their_leases(
+    stage: Stage, start: Start
+) -> None:
+    """One runs on, one has ended; neither can be written, and neither is lost."""
+    worker = start("--lease", "3", "--shutdown-timeout", "1")
+    running, ended = enqueue(stage, "hold", "later"), enqueue(stage, "hold", "now")
+    for job in (running, ended):
+        stage.wait_note("started", job)
+    with stage.connect() as session, session.transaction():
+        session.execute(LOCK, [[running, ended]])
+        stage.open("now")
+        worker.send(signal.SIGTERM)
+        since = time.monotonic()
+        assert worker.wait(30) == 0, worker.output
+        took = time.monotonic() - since
+        assert 0.9 < took < 1 + 1 + 5
+        assert {stage.brief(job) for job in (running, ended)} == {("running", 1, 1)}
+        stage.wait(lambda: stage.sessions(worker) == [], "none of its sessions waits for the rows")
+    stage.open("later")
+    start("--lease", "3")
+    for job in (running, ended):
+        stage.wait_state(job, "done")
+        assert stage.brief(job) == ("done", 2, 2)
+        assert stage.failures(job) == [(1, "lease_expired", "")]
+    assert stage.count("django_pgqueue_rejection") == stage.count("django_pgqueue_event") == 0
+
+
+def test_a_stop_drains_what_runs_and_claims_nothing_more(stage: Stage, start: Start) -> None:
+    worker = start(*LONG, "--concurrency", "2")
+    job = enqueue(stage, "hold", "end")
+    stage.wait_note("started", job)
+    worker.stop()
+    worker.wait_for(lambda: "Stopping" in worker.output)
+    later = enqueue(stage, "add", 1, 2)
+    stage.stays(lambda: stage.brief(job) == ("running", 1, 1), 0.3, "it runs on")
+    stage.open("end")
+    assert worker.wait() == 0, worker.output
+    assert (stage.brief(job), stage.brief(later)) == (("done", 1, 1), ("ready", 0, 0))
+    assert stage.count("django_pgqueue_event") == 0
+
+
+def test_after_the_shutdown_timeout_the_rest_is_given_back(stage: Stage, start: Start) -> None:
+    worker = start(*LONG, "--concurrency", "2", "--shutdown-timeout", "0.5")
+    running = [enqueue(stage, "hold", "never") for _ in range(2)]
+    for job in running:
+        stage.wait_note("started", job)
+    worker.stop()
+    assert worker.wait(10) == 0, worker.output
+    assert {stage.brief(job) for job in running} == {("ready", 1, 0)}
+    assert stage.count("django_pgqueue_worker") == 0
+
+
+@pytest.mark.slow
+def test_what_was_given_back_while_it_ran_is_explained_when_it_starts_again(
+    stage: Stage, start: Start
+) -> None:
+    """A job started twice, no failure, no rejection: the event says who gave it back, and why."""
+    first = start(*LONG, "--shutdown-timeout", "0.5")
+    job = enqueue(stage, "hold", "end")
+    stage.wait_note("started", job)
+    first.stop()
+    assert first.wait(10) == 0, first.output
+    second = start(*LONG)
+    stage.wait_note("started", job, count=2)
+    stage.open("end")
+    assert stage.wait_state(job, "done")["worker_ids"] == [first.id, second.id]
+    assert stage.failures(job) == stage.rejections(job) == []
+    assert stage.events(job) == [(1, "released", first.id, "still running at the shutdown timeout")]
+    (event,) = stage.sql("SELECT at FROM django_pgqueue_event")
+    row = stage.job(job)
+    assert row["started_at"] < event["at"] < row["last_attempted_at"]
+
+
+def test_what_had_not_begun_is_given_back_without_an_event(stage: Stage, start: Start) -> None:
+    """Short jobs made the worker claim ahead; those that still wait for the one slot at the stop never ran."""
+    worker = start(*LONG, "--concurrency", "1", "--shutdown-timeout", "30")
+    stage.enqueue_many("noop", 200)
+    stage.wait_all_done(200)
+    stage.sql(
+        "INSERT INTO django_pgqueue_job (task, payload, priority)"
+        ' SELECT %s, \'{"args": ["end"], "kwargs": {}}\', -n FROM generate_series(1, 5) AS n',
+        f"{TASKS}.hold",
+    )
+    stage.wait(lambda: len(stage.notes("started")) == 1, "one of them runs")
+    worker.stop()
+    held = "state IN ('running', 'ready')"
+    stage.wait(
+        lambda: stage.states().get("running") == 1 and stage.count("django_pgqueue_job", held) == 5,
+        lambda: f"only it is held; {stage.states()}",
+    )
+    stage.open("end")
+    assert worker.wait(10) == 0, worker.output
+    assert stage.states() == {"done": 201, "ready": 4}
+    assert stage.count("django_pgqueue_job", "state = 'ready' AND generation = 1 AND attempts = 0") >= 1
+    assert stage.count("django_pgqueue_event") == 0
+
+
+@pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
+def test_a_job_that_still_tidies_up_after_its_own_completion_is_done(
+    stage: Stage, start: Start, pool: str
+) -> None:
+    worker = start(*LONG, "--pool", pool, "--shutdown-timeout", "0.5")
+    job = stage.enqueue("complete_and_linger", "never")
+    stage.wait_note("completed", job)
+    worker.stop()
+    assert worker.wait(10) == 0, worker.output
+    assert stage.brief(job) == ("done", 1, 1)
+    assert stage.rejections(job) == stage.events(job) == []
+    assert "given back" not in worker.output
+
+
+@pytest.mark.slow
+def test_what_waits_behind_another_job_in_a_child_process_is_given_back_without_an_event(
+    stage: Stage, start: Start
+) -> None:
+    worker = start(*LONG, "--pool", "processes", "--concurrency", "1", "--shutdown-timeout", "0")
+    stage.enqueue_many("noop", 300)
+    stage.wait_all_done(300)
+    held = enqueue_behind_one(stage, "hold", ["never"], behind=10)
+    stage.wait_note("started", held)
+    worker.stop()
+    assert worker.wait(10) == 0, worker.output
+    assert [row["job_id"] for row in stage.sql("SELECT job_id FROM django_pgqueue_event")] == [held]
+
+
+def test_a_patient_drain_waits_for_jobs_and_not_for_what_cannot_be_written() -> None:
+    registry = Registry(threading.Event())
+    drain = Drain(0.0, registry=registry, pool=Any)
+    holding = hold(claimed_from("default"))
+    registry.add([holding])
+    drain.be_patient()
+    assert not drain.is_over(during_outage=True)
+    assert not drain.is_time_up
+    registry.end(holding, Ending.done(holding.lease))
+    assert drain.is_over(during_outage=True)
+    assert drain.is_time_up
+
+
+def test_a_stop_ends_the_patience() -> None:
+    registry = Registry(threading.Event())
+    drain = Drain(0.0, registry=registry, pool=Any)
+    registry.add([hold(claimed_from("default"))])
+    drain.be_patient()
+    drain.begin()
+    assert drain.is_time_up

@@ -1,0 +1,166 @@
+"""What a worker says of itself by its ports and its file, and the probes in the docs that ask."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import urlopen
+
+import pytest
+from django.db import OperationalError
+
+from django_pgqueue import task
+from django_pgqueue.conf import Options
+from django_pgqueue.worker import probes
+from django_pgqueue.worker.main import Worker
+from django_pgqueue.worker.options import Address, WorkerSettings
+from testproject.lab.waiting import until
+from tests.management.test_worker_options import settings_of
+from tests.support.tools import PATIENCE, InThread
+
+DOCS = (Path(__file__).parents[2] / "docs/production.md").read_text()
+HTTP_PROBES = dict(re.findall(r"(\w+)Probe:\n +httpGet: \{path: (\S+), port: 8001\}", DOCS))
+(FILE_PROBE,) = re.findall(r"^HEALTHCHECK .*?CMD (.*)$", DOCS, re.MULTILINE)
+ANY_PORT = Address("127.0.0.1", 0)
+
+Start = Callable[..., Worker]
+
+
+@task
+def add(one: int, other: int) -> int:
+    return one + other
+
+
+@pytest.fixture
+def start(monkeypatch: pytest.MonkeyPatch, transactional_db: None) -> Iterator[Start]:
+    """Give a function that starts a worker in this process, whose loop is stuck after half a second."""
+    monkeypatch.setattr(probes, "STUCK_AFTER", timedelta(seconds=0.5))
+    monkeypatch.setattr(probes, "TOUCH_SECONDS", 0.02)
+    running: list[tuple[Worker, InThread]] = []
+
+    def start(**given: object) -> Worker:
+        worker = Worker(
+            WorkerSettings(
+                using="default", options=Options(), interval=timedelta(seconds=0.05), listen=False, **given
+            )
+        )
+        begun = threading.Event()
+        running.append((worker, InThread(lambda: worker.run(begun=begun.set))))
+        assert begun.wait(PATIENCE.total_seconds())
+        return worker
+
+    yield start
+    for worker, thread in running:
+        worker.stop()
+        assert thread.result() == 0
+
+
+def ask(url: str, **headers: str) -> tuple[int, str]:
+    """Return what a page answers."""
+    try:
+        with urlopen(url, timeout=10) as reply:
+            return reply.status, reply.read().decode()
+    except HTTPError as refusal:
+        with refusal:
+            return refusal.code, refusal.read().decode()
+
+
+def file_is_young(path: Path) -> bool:
+    """Return what the probe in the docs says of this file."""
+    command = FILE_PROBE.replace("/tmp/worker", str(path))
+    assert command != FILE_PROBE
+    return subprocess.run(["sh", "-c", command], stderr=subprocess.DEVNULL).returncode == 0
+
+
+def test_the_probes_of_the_docs_find_a_worker_whose_loop_is_stuck(start: Start, tmp_path: Path) -> None:
+    file, go_on = tmp_path / "worker", threading.Event()
+    worker = start(health_port=ANY_PORT, health_file=file)
+    origin = worker.urls[0].removesuffix("/healthz")
+    live, ready = (origin + HTTP_PROBES[kind] for kind in ("liveness", "readiness"))
+    until(lambda: ask(ready) == (200, "ok\n"), "the worker is ready", within=PATIENCE)
+    assert ask(live) == (200, "ok\n")
+    assert file_is_young(file)
+
+    worker._cycle._cycle = lambda: go_on.wait(PATIENCE.total_seconds())  # type: ignore[method-assign]
+    try:
+        until(lambda: ask(live)[0] == 503, "the loop is found stuck", within=PATIENCE)
+        assert re.fullmatch(r"the loop has been stuck for \d+ s\n", ask(live)[1])
+        long_ago = time.time() - 61
+        os.utime(file, (long_ago, long_ago))
+        threading.Event().wait(0.1)  # in which a worker that is alive would touch it
+        assert not file_is_young(file)
+    finally:
+        go_on.set()
+    until(lambda: ask(live)[0] == 200, "the loop comes round again", within=PATIENCE)
+    until(lambda: file_is_young(file), "the file is young again", within=PATIENCE)
+
+    worker.stop()
+    until(lambda: not file.exists(), "the file is gone with the worker", within=PATIENCE)
+    assert not file_is_young(file)
+
+
+def test_the_flags_beside_the_probes_are_the_workers() -> None:
+    (by_port,) = re.findall(r'"(--health-port)", "(\S+)"', DOCS)
+    (by_file,) = re.findall(r'"(--health-file)", "(\S+)"', DOCS)
+    assert settings_of(*by_port).health_port == ("0.0.0.0", 8001)
+    assert settings_of(*by_file).health_file == Path("/tmp/worker")
+
+
+def test_a_worker_without_its_database_is_alive_and_not_ready(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else an outage would have every worker started again and again."""
+    monkeypatch.setattr(probes, "STUCK_AFTER", timedelta(seconds=60))
+    worker = start(health_port=ANY_PORT)
+    live, ready = worker.urls
+    until(lambda: ask(ready)[0] == 200, "the worker is ready", within=PATIENCE)
+
+    def fail() -> None:
+        raise OperationalError("server closed the connection unexpectedly")
+
+    worker._cycle._cycle = fail  # type: ignore[method-assign]
+    until(lambda: ask(ready)[0] == 503, "the outage is seen", within=PATIENCE)
+    status, text = ask(live)
+    assert status == 200 and "the database does not answer" in text
+
+
+def test_a_worker_answers_with_what_it_has_counted(start: Start) -> None:
+    worker = start(metrics_port=ANY_PORT, concurrency=3)
+    (url,) = worker.urls
+    assert url.endswith("/metrics")
+    add.enqueue(1, 2)
+    done = 'pgqueue_endings_total{outcome="done",queue="default",task="tests.worker.test_probes.add"} 1.0'
+    until(lambda: done in ask(url)[1], "the job is counted", within=PATIENCE)
+    until(lambda: 'pgqueue_slots{state="free"} 3.0' in ask(url)[1], "the slot is free again", within=PATIENCE)
+
+
+def test_a_port_that_is_taken_keeps_the_worker_from_starting(start: Start, tmp_path: Path) -> None:
+    (url, _) = start(health_port=ANY_PORT).urls
+    port = int(url.split(":")[2].split("/")[0])
+    second = Worker(
+        WorkerSettings(
+            using="default",
+            options=Options(),
+            health_port=Address("127.0.0.1", port),
+            health_file=tmp_path / "f",
+        )
+    )
+    assert second.run() == 1
+    assert second.fatal == f"cannot listen on 127.0.0.1:{port}: Address already in use"
+    assert not (tmp_path / "f").exists()
+
+
+def test_a_health_file_that_cannot_be_written_keeps_the_worker_from_starting(tmp_path: Path) -> None:
+    file = tmp_path / "missing" / "worker"
+    worker = Worker(
+        WorkerSettings(using="default", options=Options(), health_port=ANY_PORT, health_file=file)
+    )
+    assert worker.run() == 1
+    assert worker.fatal == f"--health-file {file} cannot be written: No such file or directory"

@@ -1,0 +1,84 @@
+"""Receivers hear of every end, also of a worker that stops."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.stage import Stage
+from tests.worker.tools import LONG, Start, enqueue
+
+
+def test_receivers_hear_of_the_jobs_that_end_while_their_worker_stops(
+    stage: Stage, start: Start, pool: str
+) -> None:
+    """Also a slow receiver, and a job that failed; with child processes, one of them tells it."""
+    worker = start(*LONG, "--concurrency", "3", faults="finished")
+    done = [enqueue(stage, "hold", "end") for _ in range(2)]
+    failed = enqueue(stage, "hold_and_fail", "end", max_attempts=1)
+    for job in (*done, failed):
+        stage.wait_note("started", job)
+    worker.stop()
+    worker.wait_for(lambda: "Stopping" in worker.output)
+    stage.open("end")
+    assert worker.wait() == 0, worker.output
+    heard = stage.notes("finished")
+    assert {note["job"]: note["status"] for note in heard} == {
+        **dict.fromkeys(done, "SUCCESSFUL"),
+        failed: "FAILED",
+    }
+    assert len(heard) == 3
+    assert len(stage.notes("job_failed", failed)) == 1
+    assert {note["pid"] == worker.pid for note in heard} == {pool == "threads"}
+
+
+def test_the_end_of_a_job_is_heard_of_before_the_next_one_has_ended(stage: Stage, start: Start) -> None:
+    """That one may take hours, and be given back by a stop: the announcement would be lost."""
+    worker = start(*LONG, "--concurrency", "1", "--shutdown-timeout", "0", faults="finished,slow-announcer")
+    first, second = (enqueue(stage, "hold", gate) for gate in ("first", "never"))
+    stage.wait_note("started", first)
+    stage.open("first")
+    stage.wait_note("finished", first)
+    stage.wait_note("started", second)
+    worker.stop()
+    assert worker.wait() == 0, worker.output
+    assert stage.brief(second)[0] == "ready"
+    assert [note["job"] for note in stage.notes("finished")] == [first]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("signal", ["completion_rejected", "lease_lost"])
+def test_a_receiver_that_takes_for_ever_holds_up_neither_jobs_nor_leases(
+    stage: Stage, start: Start, signal: str
+) -> None:
+    start("--lease", "3", "--concurrency", "3", faults=f"block-{signal}")
+    lost, held = (enqueue(stage, "hold", gate) for gate in ("lost", "held"))
+    for job in (lost, held):
+        stage.wait_note("started", job)
+    stage.sql(
+        "UPDATE django_pgqueue_job SET generation = 2, worker_ids = worker_ids || 'b'::text,"
+        " last_attempted_at = clock_timestamp(), lease_until = clock_timestamp() + interval '1 hour' WHERE id = %s",
+        lost,
+    )
+    if signal == "completion_rejected":
+        stage.open("lost")
+    stage.wait_note("blocks")
+    before = stage.job(held)["lease_until"]
+    stage.wait_state(enqueue(stage, "add", 1, 2), "done")
+    stage.wait(lambda: stage.job(held)["lease_until"] > before, "its lease is renewed")
+    for gate in ("receivers", "lost", "held"):
+        stage.open(gate)
+    stage.wait_state(held, "done")
+
+
+@pytest.mark.slow
+def test_receivers_hear_of_what_upkeep_ends_while_a_batch_stops(stage: Stage, start: Start) -> None:
+    stage.sql(
+        "INSERT INTO django_pgqueue_job (task, state, generation, attempts, max_attempts, started_at,"
+        "                                last_attempted_at, lease_until, worker_ids)"
+        " SELECT 'tests.integration.processes.tasks.noop', 'running', 1, 1, 1,"
+        " now(), now(), now() - interval '1 minute',"
+        "        ARRAY['gone'] FROM generate_series(1, 100)"
+    )
+    worker = start("--batch", wait=False)
+    assert worker.wait(60) == 0, worker.output
+    assert len(stage.notes("job_failed")) == stage.count("django_pgqueue_job", "state = 'failed'")

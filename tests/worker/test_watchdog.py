@@ -1,0 +1,375 @@
+"""One job that holds the interpreter ends its worker, which says whose fault it was; no other worker is a victim."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import psutil
+import pytest
+
+from django_pgqueue.worker.watchdog import SHORTEST_ALLOWANCE
+from tests.support.stage import LEASE, Stage, Worker
+from tests.worker.tools import children, enqueue, is_running, start_processes
+
+THREADS = 4
+LEFT = "No process watches over this worker"
+
+
+def watcher_of(worker: Worker) -> psutil.Process:
+    """Return the process that watches over the worker."""
+    (watcher,) = [
+        child
+        for child in psutil.Process(worker.pid).children()
+        if "watchdog_process.py" in " ".join(child.cmdline())
+    ]
+    return watcher
+
+
+def silence_said_by(worker: Worker) -> float:
+    """Return for how many seconds the watcher saw no Python thread run."""
+    said = re.findall(
+        r"worker (\S+) \(process (\d+)\): no Python thread could run for ([\d.]+) s", worker.output
+    )
+    assert [(name, int(pid)) for name, pid, _ in said] == [(worker.id, worker.pid)], worker.output
+    return float(said[0][2])
+
+
+def assert_aborted(worker: Worker, task: str, lease: float) -> None:
+    """Assert that the worker has ended in time, and that the stack of the task is on its stderr."""
+    assert worker.wait(60) == -signal.SIGABRT, worker.output
+    assert lease <= silence_said_by(worker) < 2 * lease
+    assert re.search(rf'File ".*/tests/worker/tasks\.py", line \d+ in {task}$', worker.output, re.MULTILINE)
+    assert "--pool processes" in worker.output
+
+
+@pytest.mark.slow
+def test_a_job_that_holds_the_interpreter_ends_its_worker_and_the_other_worker_goes_on(stage: Stage) -> None:
+    """Another one finds that the lease of its last attempt has expired."""
+    first = stage.worker("--queue-name", "bad", "--lease", "3")
+    watcher = watcher_of(first)
+    second = stage.worker("--queue-name", "good,never", "--lease", "3")
+    bad = enqueue(stage, "match_for_ever", queue="bad", max_attempts=1)
+    stage.wait_note("started", bad)
+
+    stage.wait_state(bad, "failed")
+    good = stage.enqueue("mark", queue="good")
+
+    assert_aborted(first, "match_for_ever", 3)
+    stage.wait_state(good, "done")
+    assert stage.failures(bad) == [(1, "lease_expired", "")]
+    assert second.returncode is None
+    stage.wait(lambda: not is_running(watcher.pid), "its watcher is gone")
+    assert list(stage.folder.glob("core*")) == []
+    second.stop()
+    assert second.wait() == 0, second.output
+    assert "Fatal Python error" not in second.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("task", "arguments"),
+    [("match_for_ever", ()), ("amatch_for_ever", ()), ("hold_the_interpreter", (60,))],
+)
+def test_it_ends_well_before_two_leases_have_passed(
+    stage: Stage, task: str, arguments: tuple[object, ...]
+) -> None:
+    """Whatever holds it: a call that computes, also on the event loop, or one that sleeps."""
+    worker = stage.worker("--lease", "6")
+    other = stage.enqueue("nap", 60)
+    stage.wait_note("started", other)
+    job = enqueue(stage, task, *arguments)
+    stage.wait_note("started", job)
+    since = time.monotonic()
+    worker.stop()  # it does not hear that
+    assert_aborted(worker, task, 6)
+    assert time.monotonic() - since < 12
+
+
+@pytest.mark.slow
+def test_the_job_of_the_longest_lease_decides_how_long_it_may_take(stage: Stage) -> None:
+    """Up to then the heartbeat could still renew a lease of it."""
+    worker = stage.worker("--lease", "1.5")
+    longer = enqueue(stage, "hold_for_a_longer_lease", "never")
+    stage.wait(
+        lambda: stage.count("django_pgqueue_job", "lease_until > now() + interval '30 s'") == 1,
+        "it is renewed",
+    )
+    watcher = watcher_of(worker)
+    held = enqueue(stage, "hold_the_interpreter", SHORTEST_ALLOWANCE.total_seconds() + 2)
+    stage.wait_state(held, "done")
+    assert stage.brief(longer) == ("running", 1, 1)
+    assert watcher.is_running()
+    assert worker.returncode is None
+    assert "Fatal Python error" not in worker.output
+
+
+@pytest.mark.parametrize(
+    ("busy", "times", "seconds"),
+    [
+        pytest.param(True, 1, 4.5, id="busy"),
+        pytest.param(True, 3, 6.5, id="busy thrice", marks=pytest.mark.slow),
+        pytest.param(False, 3, 6.5, id="idle thrice", marks=pytest.mark.slow),
+    ],
+)
+def test_a_worker_that_was_stopped_and_continued_goes_on(
+    stage: Stage, busy: bool, times: int, seconds: float
+) -> None:
+    """For more than two leases, and for longer than it may be silent."""
+    assert seconds > max(2 * LEASE, SHORTEST_ALLOWANCE.total_seconds() + 1)
+    worker = stage.worker("--concurrency", str(THREADS))
+    lasts = times * (seconds + 2.0)
+    jobs = [stage.enqueue("spin" if busy else "nap", lasts) for _ in range(THREADS)]
+    for job in jobs:
+        stage.wait_note("started", job)
+
+    for _ in range(times):
+        worker.freeze()
+        stage.stays(lambda: psutil.Process(worker.pid).status() == "stopped", seconds, "it is stopped")
+        worker.thaw()
+        stage.wait(
+            lambda: stage.count("django_pgqueue_job", "lease_until > now()") > 0, "it renews its leases again"
+        )
+
+    for job in jobs:
+        stage.wait_state(job, "done", lasts)
+        assert stage.brief(job) == ("done", 1, 1)
+    assert watcher_of(worker).is_running()
+    worker.stop()
+    assert worker.wait() == 0, worker.output
+    assert "Fatal Python error" not in worker.output
+
+
+@pytest.fixture
+def freezer() -> Iterator[Path]:
+    """Give a group of the second version of cgroups, whose processes `cgroup.freeze` stops without a signal."""
+    mounts = [line.split() for line in Path("/proc/mounts").read_text().splitlines()]
+    roots = [Path(where) for _, where, kind, *_ in mounts if kind == "cgroup2"]
+    if not roots:
+        pytest.skip("no cgroup2 is mounted")
+    group = roots[0] / f"pgqueue-test-{os.getpid()}"
+    try:
+        group.mkdir()
+    except OSError as error:
+        pytest.skip(f"no cgroup can be made: {error}")
+    try:
+        yield group
+    finally:
+        (group / "cgroup.freeze").write_text("0")
+        for pid in (group / "cgroup.procs").read_text().split():
+            (roots[0] / "cgroup.procs").write_text(pid)
+        group.rmdir()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("task", ["spin", "nap"])
+def test_a_worker_that_is_frozen_without_its_watcher_goes_on(stage: Stage, freezer: Path, task: str) -> None:
+    """Its threads seem to sleep then."""
+    worker = stage.worker()
+    seconds = SHORTEST_ALLOWANCE.total_seconds() + 3
+    jobs = [stage.enqueue(task, seconds + 3) for _ in range(2)]
+    for job in jobs:
+        stage.wait_note("started", job)
+    (freezer / "cgroup.procs").write_text(str(worker.pid))
+
+    (freezer / "cgroup.freeze").write_text("1")
+    stage.wait(lambda: "frozen 1" in (freezer / "cgroup.events").read_text(), "it is frozen")
+    stage.stays(lambda: worker.returncode is None, seconds, "it lives")
+    (freezer / "cgroup.freeze").write_text("0")
+
+    for job in jobs:
+        stage.wait_state(job, "done")
+        assert stage.brief(job) == ("done", 1, 1)
+    assert watcher_of(worker).is_running()
+    assert "Fatal Python error" not in worker.output
+
+
+@contextmanager
+def crowded(pid: int, *, is_apart: bool = True) -> Iterator[None]:
+    """Give the process, and not its watcher, the least right to a core that others keep busy.
+
+    Linux shares a core among sessions first (autogroup), then among the threads of each: `is_apart` is the first.
+    """
+    core = {min(os.sched_getaffinity(0))}  # one: other tests may have the rest
+    command = [sys.executable, "-I", "-S", "-c", "while True: pass"]
+    hogs = [subprocess.Popen(command, start_new_session=is_apart) for _ in range(4)]
+    try:
+        for hog in hogs:
+            os.sched_setaffinity(hog.pid, core)
+        for thread in map(int, os.listdir(f"/proc/{pid}/task")):
+            os.setpriority(os.PRIO_PROCESS, thread, 19)
+            os.sched_setaffinity(thread, core)
+        group = Path(f"/proc/{pid}/autogroup")
+        if is_apart and group.exists():  # there the niceness of the whole session counts
+            group.write_text("19")
+        yield
+    finally:
+        for hog in hogs:
+            hog.kill()
+            hog.wait()
+
+
+@pytest.mark.slow
+def test_a_worker_that_gets_no_core_on_a_busy_machine_goes_on(stage: Stage) -> None:
+    """It is silent for longer than it may be, and its leases expire, but it does not run."""
+    worker = stage.worker("--concurrency", str(THREADS))
+    jobs = [stage.enqueue("spin", 10) for _ in range(THREADS)]
+    for job in jobs:
+        stage.wait_note("started", job)
+
+    with crowded(worker.pid):
+        stage.wait(lambda: stage.count("django_pgqueue_job", "lease_until < now()") > 0, "it cannot renew")
+        stage.stays(lambda: worker.returncode is None, 10, "it lives")
+
+    for job in jobs:
+        stage.wait_state(job, "done")
+        assert stage.brief(job) == ("done", 1, 1)
+    assert "Fatal Python error" not in worker.output
+
+
+@pytest.mark.slow
+def test_a_process_whose_short_call_gets_no_core_goes_on() -> None:
+    """Among threads of one session those that only wake for a moment do get one, the pulse's among them."""
+    code = """
+import re
+from datetime import timedelta
+from django_pgqueue.worker.watchdog import Pulse
+pulse = Pulse(worker="w", lease=timedelta(0), holdings=list)
+pulse.start(lambda run: run)
+input("started")
+re.match(r"(a+)+$", "a" * 22 + "b")
+pulse.stop()
+"""
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", code], **pipes) as process:
+        try:
+            assert process.stdout and process.stdout.read(7) == b"started"
+            with crowded(process.pid, is_apart=False), pytest.raises(subprocess.TimeoutExpired):
+                process.communicate(b"\n", timeout=3 * SHORTEST_ALLOWANCE.total_seconds())
+            assert process.wait(60) == 0
+        finally:
+            process.kill()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("effects")
+def test_in_a_child_process_such_a_job_freezes_nobody_else(stage: Stage) -> None:
+    worker = start_processes(stage, "--lease", "1.5")
+    stage.wait(lambda: len(children(worker)) == 2, "both children are there")
+    bad = enqueue(stage, "match_for_ever")
+    stage.wait_note("started", bad)
+    since = time.monotonic()
+    while time.monotonic() - since < SHORTEST_ALLOWANCE.total_seconds() + 2:
+        stage.wait_state(enqueue(stage, "add", 1, 2), "done")
+    assert stage.brief(bad) == ("running", 1, 1)
+    assert worker.returncode is None
+    assert "Fatal Python error" not in worker.output
+
+
+# The watcher's end
+
+
+@pytest.mark.slow
+def test_the_watcher_ends_with_its_worker_whatever_ends_that(stage: Stage) -> None:
+    """A stop, a second signal in the middle of a job, and kill -9."""
+    workers = {how: stage.worker("--queue-name", how, "--lease", "30") for how in ("stop", "leave", "kill")}
+    watchers = {how: watcher_of(worker) for how, worker in workers.items()}
+    job = stage.enqueue("hold", "never", queue="leave")
+    stage.wait_note("started", job)
+
+    workers["stop"].stop()
+    assert workers["stop"].wait() == 0
+    assert not is_running(watchers["stop"].pid)  # the worker has seen to it
+    workers["leave"].stop()
+    workers["leave"].wait_for_output("Stopping")
+    assert watchers["leave"].is_running()
+    workers["leave"].stop()
+    assert workers["leave"].wait() == 128 + signal.SIGTERM
+    workers["kill"].kill()
+    for watcher in watchers.values():
+        stage.wait(lambda watcher=watcher: not is_running(watcher.pid), "it is gone", 3)
+
+
+@pytest.mark.usefixtures("leftovers")
+@pytest.mark.parametrize("dies", [False, True])
+def test_a_process_that_a_job_left_does_not_keep_the_watcher(stage: Stage, dies: bool) -> None:
+    """It has the pulse's pipe too, which therefore does not end with the worker."""
+    worker = stage.worker("--lease", "30")
+    watcher = watcher_of(worker)
+    job = enqueue(stage, "leave_a_process", "end", dies)
+    left = stage.wait_note("started", job)["left"]
+    if not dies:
+        stage.wait_state(job, "done")
+        worker.stop()
+    assert worker.wait() == (-signal.SIGKILL if dies else 0), worker.output
+    stage.wait(lambda: not is_running(watcher.pid), "it is gone", 3)
+    assert is_running(left)
+
+
+def test_the_watcher_stays_when_every_process_is_told_to_stop(stage: Stage) -> None:
+    """As a service manager does: the worker drains, and a job may still come to hold the interpreter."""
+    worker = stage.worker("--lease", "30", "--shutdown-timeout", "60")
+    watcher = watcher_of(worker)
+    job = stage.enqueue("hold", "end")
+    stage.wait_note("started", job)
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        watcher.send_signal(number)
+    worker.stop()
+    worker.wait_for_output("Stopping")
+    stage.stays(lambda: is_running(watcher.pid), 1.0, "it watches")
+    stage.open("end")
+    assert worker.wait() == 0, worker.output
+    assert not is_running(watcher.pid)
+
+
+@pytest.mark.slow
+def test_a_worker_without_a_watcher_says_so_and_goes_on(stage: Stage) -> None:
+    worker = stage.worker()
+    assert LEFT not in worker.output
+    watcher_of(worker).kill()
+    worker.wait_for_output("The watcher of this worker is gone; going on without")
+    stage.wait_state(stage.enqueue("noop"), "done")
+    worker.stop()
+    assert worker.wait() == 0, worker.output
+
+    worker = stage.worker(faults="no-watcher")
+    assert LEFT in worker.output
+    stage.wait_state(stage.enqueue("noop"), "done")
+    worker.stop()
+    assert worker.wait() == 0, worker.output
+
+
+def test_where_proc_is_of_another_namespace_it_says_that_there_is_no_watcher() -> None:
+    """Its numbers are other processes' there: an innocent worker would look silent."""
+    apart = ["unshare", "--pid", "--fork"]
+    if shutil.which("unshare") is None or subprocess.run([*apart, "true"], capture_output=True).returncode:
+        pytest.skip("no PID namespace can be made")
+    code = "from django_pgqueue.worker.watchdog import what_hides_threads; print(what_hides_threads())"
+    for command, problem in (([], "None"), (apart, "/proc is that of another PID namespace")):
+        done = subprocess.run(
+            [*command, sys.executable, "-c", code], capture_output=True, text=True, timeout=60
+        )
+        assert done.stdout.strip() == problem, done.stderr
+
+
+def test_process_1_ends_with_its_stacks_too() -> None:
+    """The kernel spares it an abort's own end, as if SIGABRT were ignored."""
+    code = """
+import os, signal
+from django_pgqueue.worker.watchdog import let_abort_show_stacks
+let_abort_show_stacks(is_first=True)
+def guilty():
+    os.kill(os.getpid(), signal.SIGABRT)
+guilty()
+"""
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+    assert done.returncode == signal.SIGABRT, done.stderr
+    assert re.search(r"line \d+ in guilty$", done.stderr, re.MULTILINE)
