@@ -40,7 +40,6 @@ Item = TypeVar("Item")
 BATCH = 2000
 BATCH_CHARS = 4 * 1024 * 1024
 
-_NAMES = ", ".join(OWN)
 
 # Many jobs that differ only in their arguments: COPY, which returns no ids, so they are taken from the sequence
 # beforehand (USAGE on it is needed, which the table's owner has). No lock.
@@ -80,14 +79,16 @@ def enqueue_many(
                 cursor.execute(MANY_IDS, {"sequence": sequence, "count": len(batch)})
                 new = sorted(row[0] for row in cursor.fetchall())
                 with connection.wrap_database_errors, cursor.copy(statement) as copy:
-                    copy.write(_lines(request, new, batch, state, run_after))
+                    copy.write(_format_copy_rows(request, new, batch, state, run_after))
             ids.extend(new)
         if ids and hint:
             hint_after_commit(state, using=using)
     return ids
 
 
-def _lines(request: Request, ids: list[int], payloads: list[str], state: str, run_after: str) -> str:
+def _format_copy_rows(
+    request: Request, ids: list[int], payloads: list[str], state: str, run_after: str
+) -> str:
     """Return the rows in the text format of COPY."""
     shared = (
         request.task,
@@ -99,13 +100,14 @@ def _lines(request: Request, ids: list[int], payloads: list[str], state: str, ru
         request.backend,
         *(() if request.headers is None else (request.headers,)),
     )
-    rest = "\t".join(_escaped(str(value)) for value in shared)
+    rest = "\t".join(_escape_copy_text(str(value)) for value in shared)
     return "".join(
-        f"{job_id}\t{_escaped(payload)}\t{rest}\n" for job_id, payload in zip(ids, payloads, strict=True)
+        f"{job_id}\t{_escape_copy_text(payload)}\t{rest}\n"
+        for job_id, payload in zip(ids, payloads, strict=True)
     )
 
 
-def _escaped(text: str) -> str:
+def _escape_copy_text(text: str) -> str:
     return text.replace("\\", r"\\").replace("\t", r"\t").replace("\n", r"\n").replace("\r", r"\r")
 
 
@@ -114,6 +116,13 @@ class Many(NamedTuple):
 
     ids: array[int]
     existing: bytearray
+
+
+class Placed(NamedTuple):
+    """A request, and where it stood among those that were given."""
+
+    place: int
+    request: Request
 
 
 def enqueue_each(requests: Iterable[Request], *, hint: bool = True, using: str | None = None) -> Many:
@@ -213,8 +222,7 @@ def _insert(batch: list[Placed], many: Many, run_after: str, using: str) -> dict
         return dict(cursor.fetchall())
 
 
-# Many that may differ in everything, in the order in which they are given, but for unique keys. No lock but their rows.
-_TYPES = {
+_SQL_TYPES = {
     "task": "text",
     "payload": "text",
     "queue": "text",
@@ -234,11 +242,14 @@ _TYPES = {
     "waiting": "boolean",
     "has_dependents": "boolean",
 }
-_EACH = re.sub(r"%\((\w+)\)s", r"own.\1", f"SELECT {insert_values('%({})s')} FROM own, LATERAL {DUE_TIME}")
+_SELECT_VARIOUS = re.sub(
+    r"%\((\w+)\)s", r"own.\1", f"SELECT {insert_values('%({})s')} FROM own, LATERAL {DUE_TIME}"
+)
+# Inserts unrelated jobs that have no unique key, in the order given. Locks only the new rows.
 VARIOUS = f"""
-    WITH own ({", ".join(_TYPES)}, place) AS (
-        SELECT * FROM unnest({", ".join(f"%({name})s::{kind}[]" for name, kind in _TYPES.items())}) WITH ORDINALITY)
-    INSERT INTO django_pgqueue_job ({COLUMNS}) {_EACH} ORDER BY own.place {RETURNING_NEW}
+    WITH own ({", ".join(_SQL_TYPES)}, place) AS (
+        SELECT * FROM unnest({", ".join(f"%({name})s::{kind}[]" for name, kind in _SQL_TYPES.items())}) WITH ORDINALITY)
+    INSERT INTO django_pgqueue_job ({COLUMNS}) {_SELECT_VARIOUS} ORDER BY own.place {RETURNING_NEW}
 """
 
 
@@ -281,13 +292,6 @@ def batches(items: Iterable[Item], size_of: Callable[[Item], int]) -> Iterator[l
         yield batch
 
 
-class Placed(NamedTuple):
-    """A request, and where it stood among those that were given."""
-
-    place: int
-    request: Request
-
-
 class Sorted:
     """Takes requests that differ in nothing but `OWN`, and gives them by unique key, those with one key as they came.
 
@@ -305,9 +309,9 @@ class Sorted:
 
     def fill(self, requests: Iterable[Request]) -> None:
         """Take the requests, as they come."""
-        self._rows.execute(f"CREATE TABLE request (place INTEGER PRIMARY KEY, {_NAMES})")
+        self._rows.execute(f"CREATE TABLE request (place INTEGER PRIMARY KEY, {OWN_COLUMNS})")
         marks = ", ".join("?" * len(OWN))
-        self._rows.executemany(f"INSERT INTO request ({_NAMES}) VALUES ({marks})", self._own(requests))
+        self._rows.executemany(f"INSERT INTO request ({OWN_COLUMNS}) VALUES ({marks})", self._own(requests))
         (self.count,) = self._rows.execute("SELECT count(*) FROM request").fetchone()
 
     def _own(self, requests: Iterable[Request]) -> Iterator[tuple[object, ...]]:
@@ -323,7 +327,7 @@ class Sorted:
 
     def read(self) -> Iterator[Placed]:
         """Give them in order; places count from 0."""
-        rows = self._rows.execute(f"SELECT place - 1, {_NAMES} FROM request ORDER BY unique_key, place")
+        rows = self._rows.execute(f"SELECT place - 1, {OWN_COLUMNS} FROM request ORDER BY unique_key, place")
         for place, *own in rows:
             yield Placed(place, self.first._replace(**dict(zip(OWN, own, strict=True))))
 

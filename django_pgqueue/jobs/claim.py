@@ -27,10 +27,6 @@ from ..models import Job
 from .lease import NOWHERE, START, Key, Lease, Position, best_first, columns, leases_of, left_alone
 from .rejections import Refused, record, sort_out
 
-NO_QUEUES: tuple[str, ...] = ()
-# The minimum number of jobs that claim_in_parts() tries, to get past the rows that cannot be updated.
-MIN_JOBS_TO_TRY = 100
-
 # Conditions on the claim's candidates. They refer to the "wanted" row and the parameters of the outer statement.
 _IN_QUEUE_AFTER_CURSOR = RawSQL(
     "django_pgqueue_job.queue = wanted.queue"
@@ -171,6 +167,39 @@ def _compile(queryset: QuerySet[Job, Any]) -> str:
     return str(sql % tuple(Literal(value).as_string() for value in params))
 
 
+def _leases(
+    statement: str, given: Mapping[str, Any], worker: str, duration: timedelta, using: str
+) -> list[Lease]:
+    with connections[using].cursor() as cursor:
+        cursor.execute(statement, given)
+        rows = cursor.fetchall()
+    return leases_of(rows, worker, duration)
+
+
+# A loose index scan: one probe of pgqueue_job_ready per queue, instead of DISTINCT over every ready row.
+READY_QUEUES = """
+    WITH RECURSIVE names AS (
+        (SELECT queue FROM django_pgqueue_job WHERE state = 'ready' ORDER BY queue LIMIT 1)
+        UNION ALL
+        SELECT (SELECT j.queue FROM django_pgqueue_job AS j
+                WHERE j.state = 'ready' AND j.queue > names.queue ORDER BY j.queue LIMIT 1)
+        FROM names WHERE names.queue IS NOT NULL
+    )
+    SELECT queue FROM names WHERE queue IS NOT NULL
+"""
+
+
+def ready_queues(*, using: str) -> list[str]:
+    """Return the names of the queues that have ready jobs; the cost is per queue, not per job."""
+    with connections[using].cursor() as cursor:
+        cursor.execute(READY_QUEUES)
+        return [row[0] for row in cursor.fetchall()]
+
+
+# The minimum number of jobs that claim_in_parts() tries, to get past the rows that cannot be updated.
+MIN_JOBS_TO_TRY = 100
+
+
 def claim_in_parts(
     *,
     worker: str,
@@ -207,9 +236,30 @@ def claim_in_parts(
     return leases
 
 
-# Of given jobs, if any are named; and of given jobs instead of all.
+# Running jobs whose present generation belongs to this worker: among them claims whose reply was lost. Index:
+# pgqueue_job_running; only after a failed claim. No lock: nobody else may touch a live lease.
+ORPHANS = f"""
+    SELECT {LEASE_COLUMNS}, NULL::float8
+    FROM django_pgqueue_job AS j
+    WHERE j.state = 'running' AND j.worker_ids[cardinality(j.worker_ids)] = %(worker)s
+    ORDER BY j.id
+"""
+
+
+def orphans(*, worker: str, known: Collection[Key], lease: timedelta, using: str) -> list[Lease]:
+    """Return the leases that this worker holds in the table and whose keys are not among the known ones.
+
+    They are claims whose commit succeeded and whose reply was lost: the worker's id is unique to one run of a process.
+    Only the loop that claims may call this, and only between claims.
+    """
+    held = _leases(ORPHANS, {"worker": worker}, worker, lease, using)
+    return [item for item in held if item.key not in known]
+
+
+# Restricts a statement to the job IDs in `among`, unless that parameter is NULL.
 AMONG = "AND (%(among)s::bigint[] IS NULL OR j.id = ANY (%(among)s::bigint[]))"
 
+# Excludes the caller's own leases.
 NOT_HELD = f"""
           AND (j.id, j.generation, {CLAIMED}) NOT IN (
               SELECT * FROM unnest(%(held_ids)s::bigint[], %(held_generations)s::bigint[], %(held_claims)s::bigint[]))
@@ -249,7 +299,7 @@ def reclaim(
     *,
     worker: str,
     queues: Sequence[str] | None = None,
-    excluded: Sequence[str] = NO_QUEUES,
+    excluded: Sequence[str] = (),
     held: Collection[Key] = (),
     among: Sequence[int] | None = None,
     limit: int = 1,
@@ -277,44 +327,74 @@ def reclaim(
     return best_first(_leases(RECLAIM, given, worker, lease, using))
 
 
-# Running jobs whose present generation belongs to this worker: among them claims whose reply was lost. Index:
-# pgqueue_job_running; only after a failed claim. No lock: nobody else may touch a live lease.
-ORPHANS = f"""
-    SELECT {LEASE_COLUMNS}, NULL::float8
-    FROM django_pgqueue_job AS j
-    WHERE j.state = 'running' AND j.worker_ids[cardinality(j.worker_ids)] = %(worker)s
-    ORDER BY j.id
+# What RECLAIM would take now. SHARE, which a lock of any writer excludes, SKIP LOCKED: what is locked is not free.
+RECLAIMABLE = f"""
+    SELECT j.id, j.generation, {CLAIMED} {_RECLAIMABLE} ORDER BY j.id FOR SHARE OF j SKIP LOCKED
 """
 
-
-def orphans(*, worker: str, known: Collection[Key], lease: timedelta, using: str) -> list[Lease]:
-    """Return the leases that this worker holds in the table and whose keys are not among the known ones.
-
-    They are claims whose commit succeeded and whose reply was lost: the worker's id is unique to one run of a process.
-    Only the loop that claims may call this, and only between claims.
-    """
-    held = _leases(ORPHANS, {"worker": worker}, worker, lease, using)
-    return [item for item in held if item.key not in known]
+# An owner that meets a locked row asks again every 50 ms; one whose database was away, after 2 s at most.
+AFTER_LOCK_SECONDS = 0.5
+AFTER_OUTAGE_SECONDS = 3.0
+# Where every statement is slow, jobs of workers that are gone shall be taken all the same.
+MOST_OUTAGES = 3
 
 
-# A loose index scan: one probe of pgqueue_job_ready per queue, instead of DISTINCT over every ready row.
-READY_QUEUES = """
-    WITH RECURSIVE names AS (
-        (SELECT queue FROM django_pgqueue_job WHERE state = 'ready' ORDER BY queue LIMIT 1)
-        UNION ALL
-        SELECT (SELECT j.queue FROM django_pgqueue_job AS j
-                WHERE j.state = 'ready' AND j.queue > names.queue ORDER BY j.queue LIMIT 1)
-        FROM names WHERE names.queue IS NOT NULL
-    )
-    SELECT queue FROM names WHERE queue IS NOT NULL
-"""
+class Grace:
+    """Remembers since when expired jobs could be had, and gives those that nobody has renewed in the meantime."""
 
+    def __init__(self, statement: str, *, using: str, seconds: float = AFTER_LOCK_SECONDS) -> None:
+        self._statement = statement
+        self._using = using
+        self._seconds = seconds
+        self._since: dict[Key, float] = {}
+        self._keys_past_grace: set[Key] = set()
+        self._was_away = False
+        self._had_some = False  # when it was away: they are to be looked for again
+        self._outages = 0  # since a look found nothing, or something whose grace was over
+        self._all_until = 0.0  # what is found before then is left to its owner until then
 
-def ready_queues(*, using: str) -> list[str]:
-    """Return the names of the queues that have ready jobs; the cost is per queue, not per job."""
-    with connections[using].cursor() as cursor:
-        cursor.execute(READY_QUEUES)
-        return [row[0] for row in cursor.fetchall()]
+    def note_outage(self) -> None:
+        """Note that no owner could renew: the database was away, or their table locked. What is found has more time."""
+        if not self._was_away and self._outages < MOST_OUTAGES:
+            self._outages += 1
+            self._had_some = bool(self._since or self._keys_past_grace)
+            self._since, self._keys_past_grace = {}, set()
+            self._was_away = True
+
+    def over(self, given: dict[str, Any]) -> list[Key]:
+        """Scan for expired leases, and return the keys of those whose grace period is over.
+
+        Raises OperationalError if a table lock prevents renewals. That counts as an outage.
+        """
+        try:
+            with patience(self._using), connections[self._using].cursor() as cursor:
+                cursor.execute("LOCK TABLE django_pgqueue_job IN ROW EXCLUSIVE MODE")  # as a renewal does
+                cursor.execute(self._statement, given)
+                keys = cursor.fetchall()
+        except OperationalError as error:
+            if is_locked(error):
+                self.note_outage()
+            raise
+        now = time.monotonic()
+        self._had_some = False
+        if self._was_away:
+            self._all_until = now + AFTER_OUTAGE_SECONDS
+            self._was_away = False
+        found_at = max(now, self._all_until - self._seconds)
+        found = {key: self._since.get(key, found_at) for key in keys if key not in self._keys_past_grace}
+        self._since = {key: since for key, since in found.items() if now - since < self._seconds}
+        over = [key for key in keys if key not in self._since]
+        self._keys_past_grace = set(over)
+        if over or not keys:
+            self._outages = 0
+        return over
+
+    @property
+    def next_in(self) -> float | None:
+        """In how many seconds the next grace is over, or may be; None if there is none."""
+        if not self._since:
+            return self._seconds if self._had_some else None
+        return max(min(self._since.values()) + self._seconds - time.monotonic(), 0.0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -371,7 +451,8 @@ def push(leases: Sequence[Lease], *, using: str) -> Renewal:
     )
 
 
-# The claims given, as far as they own their jobs and nobody has the row. Walks and lock order as END.
+# Locks the jobs of the claims that are still current, in ID order, and skips locked rows.
+# Index: pgqueue_job_running or the primary key.
 OWNED = f"""held AS MATERIALIZED (
         SELECT j.id FROM django_pgqueue_job AS j
         JOIN {rows_of(*CLAIMS, "%(stricts)s::bool[]")} AS w (id, generation, claimed, strict)
@@ -418,83 +499,3 @@ def _let_locked_be(judged: list[Refused | None], using: str) -> list[Refused | N
         None if reply and reply.verdict == Verdict.EXPIRED and reply.job_id not in free else reply
         for reply in judged
     ]
-
-
-def _leases(
-    statement: str, given: Mapping[str, Any], worker: str, duration: timedelta, using: str
-) -> list[Lease]:
-    with connections[using].cursor() as cursor:
-        cursor.execute(statement, given)
-        rows = cursor.fetchall()
-    return leases_of(rows, worker, duration)
-
-
-# An owner that meets a locked row asks again every 50 ms; one whose database was away, after 2 s at most.
-AFTER_LOCK_SECONDS = 0.5
-AFTER_OUTAGE_SECONDS = 3.0
-# Where every statement is slow, jobs of workers that are gone shall be taken all the same.
-MOST_OUTAGES = 3
-
-
-class Grace:
-    """Remembers since when expired jobs could be had, and gives those that nobody has renewed in the meantime."""
-
-    def __init__(self, statement: str, *, using: str, seconds: float = AFTER_LOCK_SECONDS) -> None:
-        self._statement = statement
-        self._using = using
-        self._seconds = seconds
-        self._since: dict[tuple[int, int, int], float] = {}  # by the keys of their leases
-        self._keys_past_grace: set[tuple[int, int, int]] = set()
-        self._was_away = False
-        self._had_some = False  # when it was away: they are to be looked for again
-        self._outages = 0  # since a look found nothing, or something whose grace was over
-        self._all_until = 0.0  # what is found before then is left to its owner until then
-
-    def note_outage(self) -> None:
-        """Note that no owner could renew: the database was away, or their table locked. What is found has more time."""
-        if not self._was_away and self._outages < MOST_OUTAGES:
-            self._outages += 1
-            self._had_some = bool(self._since or self._keys_past_grace)
-            self._since, self._keys_past_grace = {}, set()
-            self._was_away = True
-
-    def over(self, given: dict[str, Any]) -> list[tuple[int, int, int]]:
-        """Scan for expired leases, and return the keys of those whose grace period is over.
-
-        Raises OperationalError if a table lock prevents renewals. That counts as an outage.
-        """
-        try:
-            with patience(self._using), connections[self._using].cursor() as cursor:
-                cursor.execute("LOCK TABLE django_pgqueue_job IN ROW EXCLUSIVE MODE")  # as a renewal does
-                cursor.execute(self._statement, given)
-                keys = cursor.fetchall()
-        except OperationalError as error:
-            if is_locked(error):
-                self.note_outage()
-            raise
-        now = time.monotonic()
-        self._had_some = False
-        if self._was_away:
-            self._all_until = now + AFTER_OUTAGE_SECONDS
-            self._was_away = False
-        found_at = max(now, self._all_until - self._seconds)
-        found = {key: self._since.get(key, found_at) for key in keys if key not in self._keys_past_grace}
-        self._since = {key: since for key, since in found.items() if now - since < self._seconds}
-        over = [key for key in keys if key not in self._since]
-        self._keys_past_grace = set(over)
-        if over or not keys:
-            self._outages = 0
-        return over
-
-    @property
-    def next_in(self) -> float | None:
-        """In how many seconds the next grace is over, or may be; None if there is none."""
-        if not self._since:
-            return self._seconds if self._had_some else None
-        return max(min(self._since.values()) + self._seconds - time.monotonic(), 0.0)
-
-
-# What RECLAIM would take now. SHARE, which a lock of any writer excludes, SKIP LOCKED: what is locked is not free.
-RECLAIMABLE = f"""
-    SELECT j.id, j.generation, {CLAIMED} {_RECLAIMABLE} ORDER BY j.id FOR SHARE OF j SKIP LOCKED
-"""

@@ -43,11 +43,7 @@ from .store import rows_of
 
 P = ParamSpec("P")
 R = TypeVar("R")
-_KEYS = uuid.UUID("5f0f2c34-5a43-4b7e-9d0f-0a8c3f3f6d11")
-
-# Those that jobs of this process are having now, on any thread or event loop.
-_under_way: set[tuple[Key, str]] = set()
-_lock = threading.Lock()
+_IDEMPOTENCY_KEY_NAMESPACE = uuid.UUID("5f0f2c34-5a43-4b7e-9d0f-0a8c3f3f6d11")
 
 
 class JobContext(TaskContext):
@@ -101,7 +97,11 @@ class JobContext(TaskContext):
         It contains the time of the enqueue, so that an id that is used again after a restore gets another key.
         """
         lease = self.holding.lease
-        return str(uuid.uuid5(_KEYS, f"{lease.task} {lease.job_id} {lease.enqueued / 1_000_000:.6f}"))
+        return str(
+            uuid.uuid5(
+                _IDEMPOTENCY_KEY_NAMESPACE, f"{lease.task} {lease.job_id} {lease.enqueued / 1_000_000:.6f}"
+            )
+        )
 
     @property
     def headers(self) -> Mapping[str, Any]:
@@ -240,6 +240,19 @@ class JobContext(TaskContext):
             return await run_cancellable(save, self.holding, name, value)
 
 
+@async_unsafe("In an async task write `await context.aonce(...)`, not `context.once(...)`.")
+def once(holding: Holding, key: str, func: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+    """Return the saved result of `key`, or call `func` outside any transaction and save what it returns."""
+    with having(holding, key) as look:
+        known, result = look()
+        return result if known else save(holding, key, func(*args, **kwargs))
+
+
+# The once() calls in progress in this process, on any thread or event loop.
+_running_effects: set[tuple[Key, str]] = set()
+_running_effects_lock = threading.Lock()
+
+
 @contextmanager
 def having(holding: Holding, key: str) -> Iterator[Callable[[], tuple[bool, Any]]]:
     """Keep this job from having the effect `key` twice at once; yield a function that says what is `saved` of it.
@@ -247,15 +260,15 @@ def having(holding: Holding, key: str) -> Iterator[Callable[[], tuple[bool, Any]
     That one raises RuntimeError if the effect is under way already, inside its own call or on another thread.
     """
     mark = (holding.lease.key, key)
-    with _lock:
-        is_first = mark not in _under_way
-        _under_way.add(mark)
+    with _running_effects_lock:
+        is_first = mark not in _running_effects
+        _running_effects.add(mark)
     try:
         yield partial(_saved, holding, key, is_first=is_first)
     finally:
         if is_first:
-            with _lock:
-                _under_way.discard(mark)
+            with _running_effects_lock:
+                _running_effects.discard(mark)
 
 
 def _saved(holding: Holding, key: str, *, is_first: bool) -> tuple[bool, Any]:
@@ -305,11 +318,3 @@ def save(holding: Holding, key: str, value: Any) -> Any:
 
     retry_conflicts(keep)
     return result
-
-
-@async_unsafe("In an async task write `await context.aonce(...)`, not `context.once(...)`.")
-def once(holding: Holding, key: str, func: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-    """Return the saved result of `key`, or call `func` outside any transaction and save what it returns."""
-    with having(holding, key) as look:
-        known, result = look()
-        return result if known else save(holding, key, func(*args, **kwargs))

@@ -28,6 +28,11 @@ COLUMNS = """task, queue, priority, max_attempts, backend, run_after, state, exp
 OWN = ("payload", "unique_key", "limit_key", "limit_concurrency", "limit_rate", "limit_burst")
 
 
+OWN_COLUMNS = ", ".join(OWN)
+OWN_ARRAYS = """%(payload)s::text[], %(unique_key)s::text[], %(limit_key)s::text[], %(limit_concurrency)s::int[],
+                  %(limit_rate)s::float8[], %(limit_burst)s::float8[]"""
+
+
 def insert_values(
     own: str,
     until_start: str = "%(unique_until_start)s::boolean",
@@ -66,7 +71,7 @@ def enqueue(request: Request, *, hint: bool = True, using: str | None = None) ->
     using = queue_database(using)
     given: Any
     if request.is_plain:
-        statement, given = _enqueue_now(request.task, *request[2:PLAIN]), [request.payload]
+        statement, given = _enqueue_now(request.task, *request[2:_FIRST_OPTIONAL_FIELD]), [request.payload]
     else:
         statement = ENQUEUE if request.unique_key is None else ENQUEUE_UNIQUE
         given = request._asdict()
@@ -133,15 +138,15 @@ class Request(NamedTuple):
     @property
     def is_plain(self) -> bool:
         """Whether the job has only what every job has, and may run at once."""
-        return self[PLAIN:] == NOTHING
+        return self[_FIRST_OPTIONAL_FIELD:] == _NO_OPTIONS
 
     def __repr__(self) -> str:
         """Name the task and its queue, never the arguments."""
         return f"<Request for {self.task!r} in {self.queue!r}>"
 
 
-PLAIN = Request._fields.index("run_after")
-NOTHING = (None,) * (len(Request._fields) - PLAIN)
+_FIRST_OPTIONAL_FIELD = Request._fields.index("run_after")
+_NO_OPTIONS = (None,) * (len(Request._fields) - _FIRST_OPTIONAL_FIELD)
 
 
 class Enqueued(NamedTuple):
@@ -195,7 +200,7 @@ def holders_of(
         with connections[using].cursor() as cursor:
             cursor.execute(HOLDERS, together(rest))
             rows = cursor.fetchall()
-        found |= _read(row[:-1] for row in rows if not row[-1])
+        found |= _holders_from_rows(row[:-1] for row in rows if not row[-1])
         if (rest[0].waiting or rest[0].has_dependents) and any(row[-1] for row in rows):
             _expire([row[1] for row in rows if row[-1]], using)
         elif late := {row[0] for row in rows if row[-1]}:
@@ -205,10 +210,6 @@ def holders_of(
             found |= _replace([*reversed(first.values())], hint=hint, using=using)
     return found
 
-
-OWN_COLUMNS = ", ".join(OWN)
-OWN_ARRAYS = """%(payload)s::text[], %(unique_key)s::text[], %(limit_key)s::text[], %(limit_concurrency)s::int[],
-                  %(limit_rate)s::float8[], %(limit_burst)s::float8[]"""
 
 # Gives waiting jobs that hold these keys all that a new one is given, and the same id; to a request that replaces
 # nothing only those that have expired. Those that have begun lose what belongs to their old arguments: saved effects,
@@ -254,7 +255,7 @@ def _replace(requests: Sequence[Request], *, hint: bool, using: str) -> dict[str
     """Let waiting jobs become what is asked for, by requests with a key each, in their order."""
     with connections[using].cursor() as cursor:
         cursor.execute(REPLACE, together(requests))
-        found = _read(cursor.fetchall())
+        found = _holders_from_rows(cursor.fetchall())
     for state in {holder.state for holder in found.values()} if hint else ():
         hint_after_commit(state, using=using)
     return found
@@ -307,7 +308,7 @@ def taken_and_freed(request: Request) -> RuntimeError:
     return RuntimeError(f"a unique key of {request.task} was taken and freed again and again: {TRIES} times")
 
 
-def _read(rows: Iterable[Sequence[Any]]) -> dict[str | None, Enqueued]:
+def _holders_from_rows(rows: Iterable[Sequence[Any]]) -> dict[str | None, Enqueued]:
     return {
         key: Enqueued(job_id=job_id, state=state, enqueued_at=enqueued_at, existing=True)
         for key, job_id, state, enqueued_at in rows

@@ -1,5 +1,8 @@
 """The transactions behind `context.fence()` and `context.complete()`.
 
+`fenced()` runs the transaction, `completing()` also marks the job as done, and `Block` adapts both for
+`async with`.
+
 A task's writes in these blocks commit only if its worker still owns the job. Writes to other databases raise
 an error, because the fence cannot protect them.
 """
@@ -41,165 +44,6 @@ from .store import get_transaction_id, renew_held, rows_of
 T = TypeVar("T")
 
 ASK_AGAIN_SECONDS = 0.5
-WAIT_LOG_INTERVAL_SECONDS = 60.0
-
-# The event loop sets this event when the awaiting coroutine is cancelled. The job's synchronous thread reads it.
-_caller_cancelled: ContextVar[threading.Event | None] = ContextVar("django_pgqueue_cancelled", default=None)
-
-# So many conflicts of one job in a row use up no attempt; the next one does.
-MOST_CONFLICTS = 10
-
-
-class Completion:
-    """What `complete()` yields: `result` may be set inside the block."""
-
-    def __init__(self, result: Any = None) -> None:
-        self.result = result
-
-
-class Block(Generic[T]):
-    """A context manager for `with`, and for `async with` in async tasks. Enter it once.
-
-    Under `async with` the transaction is a thread's, which hears of no cancellation (`asyncio.timeout()`, an operator):
-    that waits for the thread. Else the task would go on inside a transaction which nobody commits, or end before it
-    knows that its own commit has ended the job.
-    """
-
-    def __init__(self, make: Callable[[], AbstractContextManager[T]]) -> None:
-        self._manager = make()
-        self._is_open = False
-
-    @async_unsafe("A block of the job's context in an async task is entered by `async with`, not by `with`.")
-    def __enter__(self) -> T:
-        entered = self._manager.__enter__()
-        self._is_open = True
-        return entered
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> bool | None:
-        self._is_open = False
-        return self._manager.__exit__(kind, error, trace)
-
-    async def __aenter__(self) -> T:
-        try:
-            return await run_cancellable(self.__enter__)
-        except CancelledError as error:
-            await self._give_up(error)
-            raise
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> bool | None:
-        try:
-            return await sync_to_async(self.__exit__, thread_sensitive=True)(kind, error, trace)
-        except CancelledError as cancelled:
-            await self._give_up(cancelled)
-            raise
-
-    async def _give_up(self, error: CancelledError) -> None:
-        """Wait for what the thread is at, and roll back if the block is open then; also if cancelled once more."""
-        await shield(ensure_future(sync_to_async(self._roll_back, thread_sensitive=True)(error)))
-
-    def _roll_back(self, error: CancelledError) -> None:
-        if self._is_open:
-            with suppress(Exception, CancelledError):  # of a session that is gone, say
-                self.__exit__(CancelledError, error, error.__traceback__)
-
-
-async def run_cancellable(func: Callable[..., T], *args: Any) -> T:
-    """Call `func` on the job's synchronous thread. Cancelling the caller stops any wait for the database in `func`."""
-    cancelled = threading.Event()
-
-    def call() -> T:
-        token = _caller_cancelled.set(cancelled)
-        try:
-            return func(*args)
-        finally:
-            _caller_cancelled.reset(token)
-
-    try:
-        return await sync_to_async(call, thread_sensitive=True)()
-    except CancelledError:
-        cancelled.set()
-        raise
-
-
-def retry_while_unavailable(holding: Holding, operation: Callable[[], T]) -> T:
-    """Call `operation`, reconnecting and retrying while the database is unreachable or read-only.
-
-    The operation must be safe to repeat. It is not retried inside a transaction, whose earlier writes would be lost,
-    or outside a worker (in the testing helpers), where nothing would stop the wait.
-    """
-    connection = connections[holding.using]
-    if holding.sessions is None or _is_in_transaction(connection):
-        return operation()
-    lost_pid: int | None = None
-    is_retry = False
-    log_at = 0.0
-    while True:
-        pid = None
-        try:
-            connection.ensure_connection()
-            with connection.wrap_database_errors:
-                if lost_pid is not None:
-                    # If only the reply was lost, the previous server process still holds the lock on the job's row.
-                    end_predecessor(connection, lost_pid)
-                    lost_pid = None
-                pid = server_process(holding.using)
-            return operation()
-        except (DatabaseError, InterfaceError) as error:
-            if not is_unavailable(error) or holding.fate.abandoned:
-                raise
-            if pid is not None and sqlstate(error) is None:  # The server did not reply.
-                lost_pid = pid
-            # Close a read-only connection too, because a new connection may reach the new primary.
-            lost_pid = end_session(connection) or lost_pid
-            if not is_retry:  # The database may be back already, so the first retry is immediate.
-                is_retry = True
-                continue
-            if time.monotonic() >= log_at:
-                log_at = time.monotonic() + WAIT_LOG_INTERVAL_SECONDS
-                logger.warning(
-                    "Job %s (%s) is waiting for the database: %s",
-                    *(holding.lease.job_id, holding.lease.task, first_line(error)),
-                    extra=about("job_waiting_for_database", holding.lease),
-                )
-            _wait_before_retry(holding, error)
-
-
-def _is_in_transaction(connection: BaseDatabaseWrapper) -> bool:
-    raw: Any = connection.connection
-    if connection.in_atomic_block or raw is None:
-        return connection.in_atomic_block
-    # Django does not know about a transaction that was started with a raw BEGIN.
-    return not connection.autocommit or (
-        not raw.closed and raw.pgconn.transaction_status != TransactionStatus.IDLE
-    )
-
-
-def _wait_before_retry(holding: Holding, error: Exception) -> None:
-    """Pause between connection attempts, and raise an exception if the job must stop waiting."""
-    holding.stopping.wait(ASK_AGAIN_SECONDS)
-    cancelled = _caller_cancelled.get()
-    if holding.fate.ended or (cancelled is not None and cancelled.is_set()):
-        raise error
-    if holding.trust.cancel_requested:
-        raise JobCancelled(holding.lease.job_id) from error
-    # Not `may_be_lost`: a lease that expires during an outage still belongs to this worker until it is reclaimed.
-    if holding.trust.lost:
-        raise _lost(holding.lease) from error
-    if holding.is_overdue:
-        raise JobTimeout(f"the job ran for longer than its timeout of {holding.run.timeout:g} s") from error
-    if holding.stopping.is_set():
-        raise Snooze(timedelta(0)) from error
-
-
-@contextmanager
-def fence_block(holding: Holding) -> Iterator[None]:
-    """Implement `JobContext.fence()`."""
-    with fenced(holding, Action.FENCE):
-        yield
 
 
 @contextmanager
@@ -249,6 +93,20 @@ def fenced(holding: Holding, action: Action) -> Iterator[int]:
         raise
     finally:
         grip.let_go()
+
+
+@contextmanager
+def fence_block(holding: Holding) -> Iterator[None]:
+    """Implement `JobContext.fence()`."""
+    with fenced(holding, Action.FENCE):
+        yield
+
+
+class Completion:
+    """What `complete()` yields: `result` may be set inside the block."""
+
+    def __init__(self, result: Any = None) -> None:
+        self.result = result
 
 
 @contextmanager
@@ -380,6 +238,10 @@ class TransactionEnded(Exception):
     """The task ended a fenced block's transaction itself. `fenced()` converts this to a public exception."""
 
 
+# So many conflicts of one job in a row use up no attempt; the next one does.
+MOST_CONFLICTS = 10
+
+
 class Grip:
     """One transaction (a savepoint in an open one) under the lock of the job's row.
 
@@ -506,7 +368,196 @@ class Grip:
             self._renewed_at = now
 
 
-_CURE = "Keep the business tables on the queue's alias, or write outside the block with the idempotency key."
+class Block(Generic[T]):
+    """A context manager for `with`, and for `async with` in async tasks. Enter it once.
+
+    Under `async with` the transaction is a thread's, which hears of no cancellation (`asyncio.timeout()`, an operator):
+    that waits for the thread. Else the task would go on inside a transaction which nobody commits, or end before it
+    knows that its own commit has ended the job.
+    """
+
+    def __init__(self, make: Callable[[], AbstractContextManager[T]]) -> None:
+        self._manager = make()
+        self._is_open = False
+
+    @async_unsafe("A block of the job's context in an async task is entered by `async with`, not by `with`.")
+    def __enter__(self) -> T:
+        entered = self._manager.__enter__()
+        self._is_open = True
+        return entered
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool | None:
+        self._is_open = False
+        return self._manager.__exit__(kind, error, trace)
+
+    async def __aenter__(self) -> T:
+        try:
+            return await run_cancellable(self.__enter__)
+        except CancelledError as error:
+            await self._give_up(error)
+            raise
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool | None:
+        try:
+            return await sync_to_async(self.__exit__, thread_sensitive=True)(kind, error, trace)
+        except CancelledError as cancelled:
+            await self._give_up(cancelled)
+            raise
+
+    async def _give_up(self, error: CancelledError) -> None:
+        """Wait for what the thread is at, and roll back if the block is open then; also if cancelled once more."""
+        await shield(ensure_future(sync_to_async(self._roll_back, thread_sensitive=True)(error)))
+
+    def _roll_back(self, error: CancelledError) -> None:
+        if self._is_open:
+            with suppress(Exception, CancelledError):  # of a session that is gone, say
+                self.__exit__(CancelledError, error, error.__traceback__)
+
+
+# The event loop sets this event when the awaiting coroutine is cancelled. The job's synchronous thread reads it.
+_caller_cancelled: ContextVar[threading.Event | None] = ContextVar("django_pgqueue_cancelled", default=None)
+
+
+async def run_cancellable(func: Callable[..., T], *args: Any) -> T:
+    """Call `func` on the job's synchronous thread. Cancelling the caller stops any wait for the database in `func`."""
+    cancelled = threading.Event()
+
+    def call() -> T:
+        token = _caller_cancelled.set(cancelled)
+        try:
+            return func(*args)
+        finally:
+            _caller_cancelled.reset(token)
+
+    try:
+        return await sync_to_async(call, thread_sensitive=True)()
+    except CancelledError:
+        cancelled.set()
+        raise
+
+
+WAIT_LOG_INTERVAL_SECONDS = 60.0
+
+
+def retry_while_unavailable(holding: Holding, operation: Callable[[], T]) -> T:
+    """Call `operation`, reconnecting and retrying while the database is unreachable or read-only.
+
+    The operation must be safe to repeat. It is not retried inside a transaction, whose earlier writes would be lost,
+    or outside a worker (in the testing helpers), where nothing would stop the wait.
+    """
+    connection = connections[holding.using]
+    if holding.sessions is None or _is_in_transaction(connection):
+        return operation()
+    lost_pid: int | None = None
+    is_retry = False
+    log_at = 0.0
+    while True:
+        pid = None
+        try:
+            connection.ensure_connection()
+            with connection.wrap_database_errors:
+                if lost_pid is not None:
+                    # If only the reply was lost, the previous server process still holds the lock on the job's row.
+                    end_predecessor(connection, lost_pid)
+                    lost_pid = None
+                pid = server_process(holding.using)
+            return operation()
+        except (DatabaseError, InterfaceError) as error:
+            if not is_unavailable(error) or holding.fate.abandoned:
+                raise
+            if pid is not None and sqlstate(error) is None:  # The server did not reply.
+                lost_pid = pid
+            # Close a read-only connection too, because a new connection may reach the new primary.
+            lost_pid = end_session(connection) or lost_pid
+            if not is_retry:  # The database may be back already, so the first retry is immediate.
+                is_retry = True
+                continue
+            if time.monotonic() >= log_at:
+                log_at = time.monotonic() + WAIT_LOG_INTERVAL_SECONDS
+                logger.warning(
+                    "Job %s (%s) is waiting for the database: %s",
+                    *(holding.lease.job_id, holding.lease.task, first_line(error)),
+                    extra=about("job_waiting_for_database", holding.lease),
+                )
+            _wait_before_retry(holding, error)
+
+
+def _is_in_transaction(connection: BaseDatabaseWrapper) -> bool:
+    raw: Any = connection.connection
+    if connection.in_atomic_block or raw is None:
+        return connection.in_atomic_block
+    # Django does not know about a transaction that was started with a raw BEGIN.
+    return not connection.autocommit or (
+        not raw.closed and raw.pgconn.transaction_status != TransactionStatus.IDLE
+    )
+
+
+def _wait_before_retry(holding: Holding, error: Exception) -> None:
+    """Pause between connection attempts, and raise an exception if the job must stop waiting."""
+    holding.stopping.wait(ASK_AGAIN_SECONDS)
+    cancelled = _caller_cancelled.get()
+    if holding.fate.ended or (cancelled is not None and cancelled.is_set()):
+        raise error
+    if holding.trust.cancel_requested:
+        raise JobCancelled(holding.lease.job_id) from error
+    # Not `may_be_lost`: a lease that expires during an outage still belongs to this worker until it is reclaimed.
+    if holding.trust.lost:
+        raise _lost(holding.lease) from error
+    if holding.is_overdue:
+        raise JobTimeout(f"the job ran for longer than its timeout of {holding.run.timeout:g} s") from error
+    if holding.stopping.is_set():
+        raise Snooze(timedelta(0)) from error
+
+
+_FOREIGN_WRITE_HINT = (
+    "Keep the business tables on the queue's alias, or write outside the block with the idempotency key."
+)
+
+
+def no_writes_elsewhere(using: str) -> AbstractContextManager[None]:
+    """Raise ForeignWrite for what the block would write to, or lock in, another database than `using`."""
+    others = [alias for alias in connections if alias != using]
+    return _reject_writes(others, using) if others else nullcontext()
+
+
+@contextmanager
+def _reject_writes(others: list[str], using: str) -> Iterator[None]:
+    def watch(
+        execute: Callable[..., Any], statement: Any, params: Any, many: bool, context: dict[str, Any]
+    ) -> Any:
+        connection = context["connection"]
+        if not is_read(_get_sql_text(statement, connection.connection)):
+            raise ForeignWrite(
+                f"a fenced block writes to the database {connection.alias!r}, but the queue is in {using!r}: "
+                f"the fence cannot guard that write. {_FOREIGN_WRITE_HINT}"
+            )
+        return execute(statement, params, many, context)
+
+    with ExitStack() as stack:
+        for alias in others:
+            stack.enter_context(connections[alias].execute_wrapper(watch))
+        try:
+            yield
+        except TransactionManagementError as error:
+            if "select_for_update" not in str(error):
+                raise
+            # Django says "outside of a transaction": there is one, but on the queue's alias alone.
+            raise ForeignWrite(
+                f"a fenced block locks rows (select_for_update) in another database than the queue's, {using!r}: "
+                f"the fence cannot guard what depends on that lock. {_FOREIGN_WRITE_HINT}"
+            ) from error
+
+
+def _get_sql_text(statement: Any, raw: Any) -> str:
+    if isinstance(statement, bytes):
+        return statement.decode(errors="replace")
+    return statement.as_string(raw) if isinstance(statement, Composable) else str(statement)
+
+
 # What is no SQL: literals, quoted names, comments. A quote that has no end stays, and is no read.
 _QUOTED = re.compile(
     r"""'(?:[^']|'')*'|"(?:[^"]|"")*"|`[^`]*`|(\$\w*\$).*?\1|--[^\n]*|/\*.*?\*/""",
@@ -522,43 +573,3 @@ def is_read(statement: str) -> bool:
     """Whether this can only read, as far as its words tell; a function that it calls may do anything."""
     words = _QUOTED.sub(" ", statement)
     return bool(_READ.match(words)) and not _WRITE.search(words)
-
-
-def no_writes_elsewhere(using: str) -> AbstractContextManager[None]:
-    """Raise ForeignWrite for what the block would write to, or lock in, another database than `using`."""
-    others = [alias for alias in connections if alias != using]
-    return _watching(others, using) if others else nullcontext()
-
-
-@contextmanager
-def _watching(others: list[str], using: str) -> Iterator[None]:
-    def watch(
-        execute: Callable[..., Any], statement: Any, params: Any, many: bool, context: dict[str, Any]
-    ) -> Any:
-        connection = context["connection"]
-        if not is_read(_text(statement, connection.connection)):
-            raise ForeignWrite(
-                f"a fenced block writes to the database {connection.alias!r}, but the queue is in {using!r}: "
-                f"the fence cannot guard that write. {_CURE}"
-            )
-        return execute(statement, params, many, context)
-
-    with ExitStack() as stack:
-        for alias in others:
-            stack.enter_context(connections[alias].execute_wrapper(watch))
-        try:
-            yield
-        except TransactionManagementError as error:
-            if "select_for_update" not in str(error):
-                raise
-            # Django says "outside of a transaction": there is one, but on the queue's alias alone.
-            raise ForeignWrite(
-                f"a fenced block locks rows (select_for_update) in another database than the queue's, {using!r}: "
-                f"the fence cannot guard what depends on that lock. {_CURE}"
-            ) from error
-
-
-def _text(statement: Any, raw: Any) -> str:
-    if isinstance(statement, bytes):
-        return statement.decode(errors="replace")
-    return statement.as_string(raw) if isinstance(statement, Composable) else str(statement)

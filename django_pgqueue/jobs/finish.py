@@ -27,75 +27,6 @@ from .rejections import Refused, record, sort_out
 
 # The new state and the end of what was accepted.
 Accepted = dict[Key, tuple[str, datetime | None]]
-UNSTORABLE = ErrorText(
-    exception_class="django_pgqueue.exceptions.InvalidPayload",
-    message="The outcome of this attempt could not be stored.",
-    traceback="",
-)
-
-_NO_ERROR = ErrorText(exception_class="", message="", traceback="")
-
-
-def end(endings: Sequence[Ending], *, using: str, wait: bool = False) -> Accepted:
-    """End these jobs in one statement and record their failures and events; return the accepted ones.
-
-    With `wait` a locked row is waited for, else it is skipped, and a locked table of records is an error
-    (`db.errors.is_locked`). At most one ending per lease. The caller provides the transaction if failures or events are
-    among them, and settles the rest with `settle`.
-    """
-    # A job that called complete() has already committed its outcome.
-    accepted: Accepted = {
-        item.lease.key: (str(item.state), item.finished_at)
-        for item in endings
-        if item.finished_at is not None
-    }
-    ordered = sorted(endings, key=lambda ending: ending.lease.job_id)
-    if accepted:
-        ordered = [item for item in ordered if item.finished_at is None]
-    if not ordered:
-        return accepted
-    plain = all(item.is_plain for item in ordered)
-    given = _done(ordered, using) if plain else columns([item.lease for item in ordered])
-    if not plain:
-        given |= {
-            "states": [str(item.state) for item in ordered],
-            "stricts": [item.lease.is_strict for item in ordered],
-            "gives_back": [item.gives_back for item in ordered],
-            "delays": [item.delay for item in ordered],
-            "results": [item.result and fitted_json(item.result, using=using) for item in ordered],
-        }
-        if said := [(item.lease, item.progress) for item in ordered if item.progress]:
-            write(said, using=using)  # first: no row of an ended job is changed
-    with connections[using].cursor() as cursor:
-        cursor.execute(_STATEMENTS[plain, wait], given)
-        accepted |= {row[:3]: row[3:] for row in cursor.fetchall()}
-    if plain:
-        return accepted
-    if not wait and any(item.leaves_record for item in ordered):
-        wait_for_no_lock(using)
-    keep_records([item for item in ordered if item.lease.key in accepted], using=using)
-    _spare_begun(ordered, accepted, using)
-    return accepted
-
-
-def _spare_begun(endings: Sequence[Ending], accepted: Accepted, using: str) -> None:
-    """Let jobs that have begun, and wait to run again, expire no more; apart, for few have a time for that."""
-    ids = [
-        item.lease.job_id
-        for item in endings
-        if item.lease.expires_in is not None
-        and item.has_begun
-        and item.lease.key in accepted
-        and accepted[item.lease.key][0] in WAITING_STATES
-    ]
-    if ids:
-        Job.objects.using(using).filter(pk__in=ids).update(expires_at=None)
-
-
-def _done(endings: Sequence[Ending], using: str) -> dict[str, Any]:
-    """Return the parameters for jobs that are done."""
-    results = [item.result and fitted_json(item.result, using=using) for item in endings]
-    return {**columns([item.lease for item in endings]), "results": results if any(results) else []}
 
 
 _ENDS_AS = """CASE WHEN e.state NOT IN ('ready', 'scheduled') THEN e.state
@@ -138,75 +69,84 @@ END = f"""
       AND (NOT e.strict OR j.lease_until > clock_timestamp())
     RETURNING e.id, e.generation, e.claimed, j.state, j.finished_at
 """
-
-_HOW = "%(states)s::text[]", "%(stricts)s::bool[]", "%(gives_back)s::bool[]", "%(delays)s::interval[]"
-ENDINGS = f"MATERIALIZED (SELECT * FROM {rows_of(*CLAIMS, *_HOW, '%(results)s::text[]')})"
+_OUTCOME_ARRAYS = (
+    "%(states)s::text[]",
+    "%(stricts)s::bool[]",
+    "%(gives_back)s::bool[]",
+    "%(delays)s::interval[]",
+)
+ENDINGS = f"MATERIALIZED (SELECT * FROM {rows_of(*CLAIMS, *_OUTCOME_ARRAYS, '%(results)s::text[]')})"
 ENDINGS_DONE = f"""NOT MATERIALIZED (
         SELECT id, generation, claimed, 'done'::text, false, false, NULL::interval, result
         FROM {rows_of(*CLAIMS, "%(results)s::text[]")} AS e (id, generation, claimed, result)
         )"""
-
-_STATEMENTS = {
+_END_STATEMENTS = {
     (plain, wait): END.format(endings=ENDINGS_DONE if plain else ENDINGS, wait="" if wait else "SKIP LOCKED")
     for plain in (False, True)
     for wait in (False, True)
 }
 
 
-def end_singly(
-    endings: Sequence[Ending], *, using: str, refused: dict[Key, DatabaseError] | None = None
-) -> Accepted:
-    """End one by one, each in its own transaction, after the database refused something of the batch.
+def end(endings: Sequence[Ending], *, using: str, wait: bool = False) -> Accepted:
+    """End these jobs in one statement and record their failures and events; return the accepted ones.
 
-    What is refused again is left out bit by bit: a record that cannot be kept decides nothing about its job.
-    Raises DatabaseError in an outage or a conflict; also if the job's own row is refused, unless `refused` is given,
-    which then gets the lease's key and the first error.
+    With `wait` a locked row is waited for, else it is skipped, and a locked table of records is an error
+    (`db.errors.is_locked`). At most one ending per lease. The caller provides the transaction if failures or events are
+    among them, and settles the rest with `settle`.
     """
-    accepted: Accepted = {}
-    for item in endings:
-        first: DatabaseError | None = None
-        for ending in _ever_less(item):
-            try:
-                accepted |= _end_alone(ending, using)
-                break
-            except DatabaseError as error:
-                if is_locked(error):
-                    break  # another time
-                if is_outage(error):
-                    raise
-                first = first or error
-        else:
-            assert first is not None
-            if refused is None:
-                raise first
-            refused[item.lease.key] = first
-            continue
-        if first is not None:
-            logger.warning(
-                "Job %s (%s): something of its end could not be stored: %s",
-                *(item.lease.job_id, item.lease.task, first_line(first)),
-                exc_info=first,
-                extra=about("unstorable", item.lease),
-            )
+    # A job that called complete() has already committed its outcome.
+    accepted: Accepted = {
+        item.lease.key: (str(item.state), item.finished_at)
+        for item in endings
+        if item.finished_at is not None
+    }
+    ordered = sorted(endings, key=lambda ending: ending.lease.job_id)
+    if accepted:
+        ordered = [item for item in ordered if item.finished_at is None]
+    if not ordered:
+        return accepted
+    plain = all(item.is_plain for item in ordered)
+    given = _done(ordered, using) if plain else columns([item.lease for item in ordered])
+    if not plain:
+        given |= {
+            "states": [str(item.state) for item in ordered],
+            "stricts": [item.lease.is_strict for item in ordered],
+            "gives_back": [item.gives_back for item in ordered],
+            "delays": [item.delay for item in ordered],
+            "results": [item.result and fitted_json(item.result, using=using) for item in ordered],
+        }
+        if said := [(item.lease, item.progress) for item in ordered if item.progress]:
+            write(said, using=using)  # first: no row of an ended job is changed
+    with connections[using].cursor() as cursor:
+        cursor.execute(_END_STATEMENTS[plain, wait], given)
+        accepted |= {row[:3]: row[3:] for row in cursor.fetchall()}
+    if plain:
+        return accepted
+    if not wait and any(item.leaves_record for item in ordered):
+        wait_for_no_lock(using)
+    keep_records([item for item in ordered if item.lease.key in accepted], using=using)
+    _spare_begun(ordered, accepted, using)
     return accepted
 
 
-def _ever_less(ending: Ending) -> Iterator[Ending]:
-    """Give the ending; with a constant text for what it tells, failed if that was a result; and without a record."""
-    yield ending
-    if ending.progress is not None:
-        yield (ending := ending._replace(progress=None))
-    if ending.action == Action.COMPLETE:
-        ending = Ending.failed(ending.lease, UNSTORABLE, None)
-    elif ending.error is not None:
-        ending = ending._replace(error=UNSTORABLE)
-    yield ending
-    yield ending._replace(kind=None, event=None)
+def _spare_begun(endings: Sequence[Ending], accepted: Accepted, using: str) -> None:
+    """Let jobs that have begun, and wait to run again, expire no more; apart, for few have a time for that."""
+    ids = [
+        item.lease.job_id
+        for item in endings
+        if item.lease.expires_in is not None
+        and item.has_begun
+        and item.lease.key in accepted
+        and accepted[item.lease.key][0] in WAITING_STATES
+    ]
+    if ids:
+        Job.objects.using(using).filter(pk__in=ids).update(expires_at=None)
 
 
-def _end_alone(ending: Ending, using: str) -> Accepted:
-    with transaction.atomic(using=using):
-        return end([ending], using=using)
+def _done(endings: Sequence[Ending], using: str) -> dict[str, Any]:
+    """Return the parameters for jobs that are done."""
+    results = [item.result and fitted_json(item.result, using=using) for item in endings]
+    return {**columns([item.lease for item in endings]), "results": results if any(results) else []}
 
 
 def settle(
@@ -256,6 +196,69 @@ def settle(
     return replies
 
 
+def end_singly(
+    endings: Sequence[Ending], *, using: str, refused: dict[Key, DatabaseError] | None = None
+) -> Accepted:
+    """End one by one, each in its own transaction, after the database refused something of the batch.
+
+    What is refused again is left out bit by bit: a record that cannot be kept decides nothing about its job.
+    Raises DatabaseError in an outage or a conflict; also if the job's own row is refused, unless `refused` is given,
+    which then gets the lease's key and the first error.
+    """
+    accepted: Accepted = {}
+    for item in endings:
+        first: DatabaseError | None = None
+        for ending in _ever_less(item):
+            try:
+                accepted |= _end_alone(ending, using)
+                break
+            except DatabaseError as error:
+                if is_locked(error):
+                    break  # another time
+                if is_outage(error):
+                    raise
+                first = first or error
+        else:
+            assert first is not None
+            if refused is None:
+                raise first
+            refused[item.lease.key] = first
+            continue
+        if first is not None:
+            logger.warning(
+                "Job %s (%s): something of its end could not be stored: %s",
+                *(item.lease.job_id, item.lease.task, first_line(first)),
+                exc_info=first,
+                extra=about("unstorable", item.lease),
+            )
+    return accepted
+
+
+UNSTORABLE = ErrorText(
+    exception_class="django_pgqueue.exceptions.InvalidPayload",
+    message="The outcome of this attempt could not be stored.",
+    traceback="",
+)
+
+
+def _ever_less(ending: Ending) -> Iterator[Ending]:
+    """Give the ending; with a constant text for what it tells, failed if that was a result; and without a record."""
+    yield ending
+    if ending.progress is not None:
+        yield (ending := ending._replace(progress=None))
+    if ending.action == Action.COMPLETE:
+        ending = Ending.failed(ending.lease, UNSTORABLE, None)
+    elif ending.error is not None:
+        ending = ending._replace(error=UNSTORABLE)
+    yield ending
+    yield ending._replace(kind=None, event=None)
+
+
+def _end_alone(ending: Ending, using: str) -> Accepted:
+    with transaction.atomic(using=using):
+        return end([ending], using=using)
+
+
 # Keeps the records of failed attempts. Raw, because the ORM takes longer for them than their jobs have run: it asks
 # each field of each row for its value. One text for all: as arrays of texts they take psycopg five times as long. Locks
 # no more than the foreign key does: the jobs' rows, which END has changed.
@@ -278,6 +281,9 @@ def keep_records(endings: Sequence[Ending], *, using: str) -> None:
     events = [_event(item, item.event, using) for item in endings if item.event]
     if events:
         Event.objects.using(using).bulk_create(events)
+
+
+_NO_ERROR = ErrorText(exception_class="", message="", traceback="")
 
 
 def _failure(ending: Ending, using: str) -> dict[str, Any]:

@@ -38,11 +38,6 @@ START: Position = (-32768, 0)
 NOWHERE: Mapping[str, Position] = MappingProxyType({})
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
-# A commit of a job's own, or an end that the heartbeat has found, of which its thread has no word for so long.
-STUCK_SECONDS = 20.0
-# Leases run out while the host sleeps, and CLOCK_MONOTONIC stands still then (Linux).
-_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-
 
 class Lease(NamedTuple):
     """One claim of one job. `generation` is the fencing number that every later write must present.
@@ -179,6 +174,10 @@ def _array(numbers: list[int]) -> str:
     return f"{{{','.join(map(str, numbers))}}}"
 
 
+# Leases run out while the host sleeps, and CLOCK_MONOTONIC stands still then (Linux).
+_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
 def uptime() -> float:
     """Return the seconds since the host was started, by which leases are counted; also those for which it slept."""
     return time.clock_gettime(_CLOCK)
@@ -240,6 +239,10 @@ class Fate:
 
     abandoned = False  # its time has run out; read by the job's thread
     ended = False  # an ending is on its way; read by the loop and the heartbeat
+
+
+# A commit of a job's own, or an end that the heartbeat has found, of which its thread has no word for so long.
+STUCK_SECONDS = 20.0
 
 
 class Holding:

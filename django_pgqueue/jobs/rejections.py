@@ -24,8 +24,18 @@ from ..models.querysets import Microseconds
 from ..signals import completion_rejected, tell
 from .lease import Key, Lease, columns
 
-# How many, by action and verdict.
-ByVerdict = Mapping[tuple[str, str], int]
+
+def sort_out(leases: Sequence[Lease], action: Action, *, using: str) -> list[Refused | None]:
+    """Say of each lease whose write changed nothing how it was refused; None if it still owns its job."""
+    if not leases:
+        return []
+    seen = observe(leases, using=using)
+    return [_judged(lease, action, seen.get(lease.key)) for lease in leases]
+
+
+def _judged(lease: Lease, action: Action, row: Observed | None) -> Refused | None:
+    verdict = judge(row, lease, action)
+    return None if verdict is None else Refused(lease=lease, action=action, verdict=verdict, observed=row)
 
 
 class Observed(NamedTuple):
@@ -99,14 +109,6 @@ class Refused:
         return None if since is None else max(since, timedelta(0))
 
 
-def sort_out(leases: Sequence[Lease], action: Action, *, using: str) -> list[Refused | None]:
-    """Say of each lease whose write changed nothing how it was refused; None if it still owns its job."""
-    if not leases:
-        return []
-    seen = observe(leases, using=using)
-    return [_judged(lease, action, seen.get(lease.key)) for lease in leases]
-
-
 # What the rows of refused writes say now; how long ago the lease ran out, the last claim was made and the job ended, by
 # this clock alone (in Python naive times repeat themselves in the hour that a clock is set back); as what the writer's
 # own claim is known to have failed; to whom its generation was given: NULL where the row no longer tells, '' if even
@@ -175,38 +177,6 @@ def judge(observed: Observed | None, lease: Lease, action: Action) -> Verdict | 
         Action.RELEASE: observed.failed_as is None and given_back and not observed.was_retried,
     }.get(action, False)
     return Verdict.ALREADY_ACCEPTED if repeated else Verdict.NOT_RUNNING
-
-
-def _judged(lease: Lease, action: Action, row: Observed | None) -> Refused | None:
-    verdict = judge(row, lease, action)
-    return None if verdict is None else Refused(lease=lease, action=action, verdict=verdict, observed=row)
-
-
-class Recorded:
-    """How many writes of this process were refused since its start, or since `take`; for metrics. Thread-safe."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._counts: Counter[tuple[str, str]] = Counter()
-
-    def add(self, refused: ByVerdict) -> None:
-        """Count these too."""
-        with self._lock:
-            self._counts.update(refused)
-
-    def counts(self) -> ByVerdict:
-        """Return what was counted."""
-        with self._lock:
-            return dict(self._counts)
-
-    def take(self) -> ByVerdict:
-        """Return what was counted, and begin anew."""
-        with self._lock:
-            counts, self._counts = self._counts, Counter()
-            return counts
-
-
-RECORDED = Recorded()
 
 
 def record(refused: Sequence[Refused], *, using: str, wait: bool = True) -> None:
@@ -280,3 +250,34 @@ def _facts(item: Refused) -> dict[str, Any]:
         "late_by": item.late_by,
         "current_generation": item.observed.generation if item.observed else None,
     }
+
+
+# How many, by action and verdict.
+ByVerdict = Mapping[tuple[str, str], int]
+
+
+class Recorded:
+    """How many writes of this process were refused since its start, or since `take`; for metrics. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._counts: Counter[tuple[str, str]] = Counter()
+
+    def add(self, refused: ByVerdict) -> None:
+        """Count these too."""
+        with self._lock:
+            self._counts.update(refused)
+
+    def counts(self) -> ByVerdict:
+        """Return what was counted."""
+        with self._lock:
+            return dict(self._counts)
+
+    def take(self) -> ByVerdict:
+        """Return what was counted, and begin anew."""
+        with self._lock:
+            counts, self._counts = self._counts, Counter()
+            return counts
+
+
+RECORDED = Recorded()

@@ -23,8 +23,6 @@ from .lease import Lease
 from .outcomes import Ending, Settled, Spent
 from .results import JobError, result_of, result_of_lease, sender_of
 
-MOST_CHARS = 200
-
 
 def tell_enqueued(sender: type, results: Iterable[TaskResult]) -> None:
     """Tell of new jobs; their results are read only if somebody hears it."""
@@ -171,7 +169,7 @@ def tell_end(settled: Settled) -> None:
         logger.warning(
             "Job %s (%s): attempt %s of %s failed: %s; again in %.1f s",
             *(lease.job_id, lease.task, lease.attempt, lease.max_attempts),
-            *(_what(ending), delay.total_seconds()),
+            *(_summarize_error(ending), delay.total_seconds()),
             extra=_facts("attempt_failed", lease, ending.seconds, kind=ending.kind),
         )
 
@@ -181,7 +179,7 @@ def tell_failed(ending: Ending) -> None:
     lease = ending.lease
     logger.error(
         "Job %s (%s): attempt %s of %s failed, for good: %s",
-        *(lease.job_id, lease.task, lease.attempt, lease.max_attempts, _what(ending)),
+        *(lease.job_id, lease.task, lease.attempt, lease.max_attempts, _summarize_error(ending)),
         exc_info=get_loggable_exception(ending.cause, ending.error),
         exc_text=ending.error and ending.error.traceback,
         extra=_facts("failed", lease, ending.seconds, kind=ending.kind or Kind.ERROR),
@@ -223,11 +221,14 @@ def tell_doomed(job: Spent) -> None:
     )
 
 
-def _what(ending: Ending) -> str:
+MAX_ERROR_SUMMARY_CHARS = 200
+
+
+def _summarize_error(ending: Ending) -> str:
     if ending.error is None:
         return "its outcome could not be stored"
     name = ending.error.exception_class.removeprefix("builtins.")
-    first_line = ending.error.message.strip().partition("\n")[0][:MOST_CHARS]
+    first_line = ending.error.message.strip().partition("\n")[0][:MAX_ERROR_SUMMARY_CHARS]
     return f"{name}: {first_line}" if first_line else name
 
 

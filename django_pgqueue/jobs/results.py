@@ -50,34 +50,7 @@ if TYPE_CHECKING:
     from ..operations.base import Reply
 
 R_co = TypeVar("R_co", covariant=True)
-
 Made = TypeVar("Made")
-STATUS = {
-    State.SCHEDULED: TaskResultStatus.READY,
-    State.BLOCKED: TaskResultStatus.READY,
-    State.READY: TaskResultStatus.READY,
-    State.RUNNING: TaskResultStatus.RUNNING,
-    State.DONE: TaskResultStatus.SUCCESSFUL,
-    State.FAILED: TaskResultStatus.FAILED,
-    State.CANCELLED: TaskResultStatus.FAILED,
-}
-
-FIRST_PAUSE_SECONDS = 0.02
-LONGEST_PAUSE_SECONDS = 1.0
-
-
-class LastWorkers(list[str]):
-    """The workers of a job's last claims; `claims` is the number of all.
-
-    With the job's `progress`, for `refresh()` copies a fixed list of fields, of which this is one.
-    """
-
-    def __init__(
-        self, workers: Iterable[str] = (), *, claims: int = 0, progress: Progress | None = None
-    ) -> None:
-        super().__init__(workers)
-        self.claims = claims
-        self.progress = progress
 
 
 class JobResult(TaskResult, Generic[R_co]):
@@ -163,6 +136,20 @@ class JobResult(TaskResult, Generic[R_co]):
         return Watch(job_id, timeout=timeout, using=database_of(self))
 
 
+class LastWorkers(list[str]):
+    """The workers of a job's last claims; `claims` is the number of all.
+
+    With the job's `progress`, for `refresh()` copies a fixed list of fields, of which this is one.
+    """
+
+    def __init__(
+        self, workers: Iterable[str] = (), *, claims: int = 0, progress: Progress | None = None
+    ) -> None:
+        super().__init__(workers)
+        self.claims = claims
+        self.progress = progress
+
+
 def database_of(job: TaskResult | Job) -> str:
     """Return the alias of the database that holds a job, by its backend."""
     known = job.backend in task_backends
@@ -191,7 +178,15 @@ class JobError(TaskError):
         return found
 
 
-_NOTHING_YET = {"enqueued_at": None, "started_at": None, "finished_at": None, "last_attempted_at": None}
+STATUS = {
+    State.SCHEDULED: TaskResultStatus.READY,
+    State.BLOCKED: TaskResultStatus.READY,
+    State.READY: TaskResultStatus.READY,
+    State.RUNNING: TaskResultStatus.RUNNING,
+    State.DONE: TaskResultStatus.SUCCESSFUL,
+    State.FAILED: TaskResultStatus.FAILED,
+    State.CANCELLED: TaskResultStatus.FAILED,
+}
 
 
 def result_of(
@@ -226,6 +221,31 @@ def result_of(
         worker_ids=LastWorkers(job.worker_ids, claims=job.generation, progress=progress_of(job)),
         value=job.result,
         kind=kind,
+    )
+
+
+def result_of_lease(lease: Lease, *, task: Task | None = None, **more: Any) -> TaskResult:
+    """Return a leased job as a TaskResult without asking the database; `more` is as for `make_result`."""
+    payload = readable(lease.payload)
+    args, kwargs = arguments_in(payload)
+    changes = {
+        "priority": lease.priority,
+        "queue_name": lease.queue,
+        "backend": lease.backend,
+        "headers": None if lease.headers is None else readable(lease.headers),
+        **(times_in(payload) or {}),
+        **carried_in(payload),
+    }
+    return make_result(
+        unchecked(task, **changes) if task else unchecked(None, func=_lost_function(lease.task), **changes),
+        lease.job_id,
+        args,
+        kwargs,
+        enqueued_at=lease.enqueued_at,
+        started_at=lease.started_at,
+        last_attempted_at=lease.claimed_at,
+        worker_ids=LastWorkers(lease.worker_ids, claims=lease.generation),
+        **more,
     )
 
 
@@ -313,29 +333,7 @@ def _forget_senders(*, setting: str, **kwargs: Any) -> None:
 setting_changed.connect(_forget_senders, dispatch_uid="django_pgqueue.jobs.results")
 
 
-def result_of_lease(lease: Lease, *, task: Task | None = None, **more: Any) -> TaskResult:
-    """Return a leased job as a TaskResult without asking the database; `more` is as for `make_result`."""
-    payload = readable(lease.payload)
-    args, kwargs = arguments_in(payload)
-    changes = {
-        "priority": lease.priority,
-        "queue_name": lease.queue,
-        "backend": lease.backend,
-        "headers": None if lease.headers is None else readable(lease.headers),
-        **(times_in(payload) or {}),
-        **carried_in(payload),
-    }
-    return make_result(
-        unchecked(task, **changes) if task else unchecked(None, func=_lost_function(lease.task), **changes),
-        lease.job_id,
-        args,
-        kwargs,
-        enqueued_at=lease.enqueued_at,
-        started_at=lease.started_at,
-        last_attempted_at=lease.claimed_at,
-        worker_ids=LastWorkers(lease.worker_ids, claims=lease.generation),
-        **more,
-    )
+_NO_TIMESTAMPS = {"enqueued_at": None, "started_at": None, "finished_at": None, "last_attempted_at": None}
 
 
 def make_result(
@@ -355,7 +353,7 @@ def make_result(
     """
     given = {"task": task, "id": str(job_id), "status": status, "backend": task.backend}
     given |= {"args": args, "kwargs": kwargs, "_return_value": value, "errors": [], "worker_ids": []}
-    return _made(kind, given | _NOTHING_YET | more)
+    return _made(kind, given | _NO_TIMESTAMPS | more)
 
 
 def _made(kind: type[Made], values: Mapping[str, Any]) -> Made:
@@ -423,7 +421,10 @@ class FlowResults(EnqueuedMany[Any]):
         return self[len(self) - 1]
 
 
-# Raw, for it asks the row's system column. No lock. Primary key.
+FIRST_POLL_SECONDS = 0.02
+MAX_POLL_SECONDS = 1.0
+
+# Takes no lock. Index: primary key.
 WATCH = "SELECT state, queue FROM django_pgqueue_job WHERE id = %(id)s"
 
 # Inside a transaction: whether the row as it is now is that transaction's own work, which nobody else sees, and whether
@@ -444,9 +445,9 @@ class Watch:
     def __init__(self, job_id: int, *, timeout: timedelta | float | None, using: str) -> None:
         self._job_id = job_id
         self._using = using
-        self._seconds = _seconds(timeout)
-        self._deadline = time.monotonic() + self._seconds
-        self._pause = FIRST_PAUSE_SECONDS
+        self._timeout_seconds = _timeout_seconds(timeout)
+        self._deadline = time.monotonic() + self._timeout_seconds
+        self._pause = FIRST_POLL_SECONDS
 
     def look(self) -> float | None:
         """Return after how many seconds to look again; None once the job has ended.
@@ -460,8 +461,10 @@ class Watch:
         left = self._deadline - time.monotonic()
         if left <= 0:
             asked = f"; does a worker serve its queue {queue!r}?" if state == State.READY else ""
-            raise TimeoutError(f"job {self._job_id} is still {state} after {self._seconds:g} s{asked}")
-        pause, self._pause = self._pause, min(self._pause * 1.5, LONGEST_PAUSE_SECONDS)
+            raise TimeoutError(
+                f"job {self._job_id} is still {state} after {self._timeout_seconds:g} s{asked}"
+            )
+        pause, self._pause = self._pause, min(self._pause * 1.5, MAX_POLL_SECONDS)
         return min(pause, left)
 
     def _ask(self) -> tuple[str, str]:
@@ -497,7 +500,7 @@ class Watch:
             )
 
 
-def _seconds(timeout: timedelta | float | None) -> float:
+def _timeout_seconds(timeout: timedelta | float | None) -> float:
     if timeout is None:
         return math.inf
     if isinstance(timeout, timedelta):

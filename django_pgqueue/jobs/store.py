@@ -30,6 +30,11 @@ from .outcomes import Ending
 from .rejections import record, sort_out
 
 
+def rows_of(holding: Holding) -> Rows:
+    """Return where the job of this lease has its row."""
+    return holding.rows or _DATABASE_ROWS
+
+
 class Rows:
     """The rows of the queue's tables. A job that has none there brings others, as `Holding.rows`."""
 
@@ -92,21 +97,16 @@ class Rows:
         )
 
 
-_NUMBERED = {"id": "$1", "generation": "$2", "claimed": "$3", "result": "$4", "transaction_id": "$5"}
+_DATABASE_ROWS = Rows()
 
-# Marks one job as done and returns the finish time in microseconds since 1970. Matches no row unless it runs in the
-# transaction in which HOLD locked the row. END, which handles batches, takes several times as long. Index: primary key.
-END_HELD = f"""
-    WITH ending (id, generation, claimed, result) AS NOT MATERIALIZED (
-        SELECT %(id)s::bigint, %(generation)s::bigint, %(claimed)s::bigint, %(result)s::jsonb
-    )
-    UPDATE django_pgqueue_job AS j
-    SET state = 'done', lease_until = NULL, finished_at = clock_timestamp(), result = e.result
-    FROM ending AS e
-    WHERE j.id = e.id AND j.generation = e.generation AND j.last_attempted_at = {claimed_at("e")}
-      AND j.state = 'running' AND pg_current_xact_id()::text::bigint = %(transaction_id)s::bigint
-    RETURNING (extract(epoch FROM j.finished_at) * 1000000)::bigint
-"""
+
+@dataclass(frozen=True, slots=True)
+class RowLock:
+    """A lock on a job's row. `lease_remaining` is negative if the lease had expired when the lock was acquired."""
+
+    lease_remaining: timedelta
+    transaction_id: int
+
 
 # Locks the row of one claim until the caller commits. Returns the remaining lease time and the transaction ID. The CTE
 # makes PostgreSQL read the clock after waiting for the lock, because the lease can expire during that wait.
@@ -122,31 +122,34 @@ HOLD = f"""
     SELECT lease_until - clock_timestamp(), pg_current_xact_id()::text::bigint FROM held
 """
 
-_STATEMENTS = {
-    "pgqueue_hold": f"SELECT date_part('epoch', lasts), xid FROM ({HOLD % _NUMBERED}) AS held (lasts, xid)",
+# Marks one job as done and returns the finish time in microseconds since 1970. Matches no row unless it runs in the
+# transaction in which HOLD locked the row. `finish.END`, which handles batches, takes several times as long.
+# Index: primary key.
+END_HELD = f"""
+    WITH ending (id, generation, claimed, result) AS NOT MATERIALIZED (
+        SELECT %(id)s::bigint, %(generation)s::bigint, %(claimed)s::bigint, %(result)s::jsonb
+    )
+    UPDATE django_pgqueue_job AS j
+    SET state = 'done', lease_until = NULL, finished_at = clock_timestamp(), result = e.result
+    FROM ending AS e
+    WHERE j.id = e.id AND j.generation = e.generation AND j.last_attempted_at = {claimed_at("e")}
+      AND j.state = 'running' AND pg_current_xact_id()::text::bigint = %(transaction_id)s::bigint
+    RETURNING (extract(epoch FROM j.finished_at) * 1000000)::bigint
+"""
+
+
+_NUMBERED_PARAMS = {"id": "$1", "generation": "$2", "claimed": "$3", "result": "$4", "transaction_id": "$5"}
+
+_PREPARED_STATEMENTS = {
+    "pgqueue_hold": f"SELECT date_part('epoch', lasts), xid FROM ({HOLD % _NUMBERED_PARAMS}) AS held (lasts, xid)",
     # How many it has ended: less than one divided by that is an error, so that no COMMIT after it is done.
-    "pgqueue_end": f"WITH ended (at) AS ({END_HELD % _NUMBERED}) SELECT max(at), 1 / count(*) FROM ended",
+    "pgqueue_end": f"WITH ended (at) AS ({END_HELD % _NUMBERED_PARAMS}) SELECT max(at), 1 / count(*) FROM ended",
 }
-_NOTHING = "EXPLAIN EXECUTE pgqueue_hold(0, 0, 0); EXPLAIN EXECUTE pgqueue_end(0, 0, 0, NULL, 0)"
+_PLAN_PREPARED_STATEMENTS = (
+    "EXPLAIN EXECUTE pgqueue_hold(0, 0, 0); EXPLAIN EXECUTE pgqueue_end(0, 0, 0, NULL, 0)"
+)
 # Tasks that make the server forget what it keeps in the middle of a block, which is lost by that.
 _forgetful: set[str] = set()
-
-
-@dataclass(frozen=True, slots=True)
-class RowLock:
-    """A lock on a job's row. `lease_remaining` is negative if the lease had expired when the lock was acquired."""
-
-    lease_remaining: timedelta
-    transaction_id: int
-
-
-def get_transaction_id(connection: BaseDatabaseWrapper) -> int:
-    """Return the ID of the current top-level transaction, or 0 if the database is not PostgreSQL."""
-    if connection.vendor != "postgresql":  # The immediate backend runs on any database.
-        return 0
-    # Like BEGIN and COMMIT, this bypasses execute wrappers. Fault injection would mistake it for a read by the task.
-    with connection.wrap_database_errors, connection.connection.cursor(row_factory=tuple_row) as cursor:
-        return int(cursor.execute("SELECT pg_current_xact_id()::text").fetchone()[0])
 
 
 def hold(lease: Lease, connection: BaseDatabaseWrapper) -> RowLock | None:
@@ -156,7 +159,7 @@ def hold(lease: Lease, connection: BaseDatabaseWrapper) -> RowLock | None:
     if not (is_usual and raw.pgconn.transaction_status == TransactionStatus.IDLE):
         return hold_plainly(lease, using=connection.alias)
     with connection.wrap_database_errors:
-        if keep(raw, _STATEMENTS, planned=_NOTHING):
+        if keep(raw, _PREPARED_STATEMENTS, planned=_PLAN_PREPARED_STATEMENTS):
             try:
                 row = ask(raw, b"BEGIN; EXECUTE pgqueue_hold(%d, %d, %d)" % lease.key)
                 if row.ntuples:
@@ -191,7 +194,7 @@ def end(ended: Ending, connection: BaseDatabaseWrapper, transaction_id: int) -> 
     result = None if ended.result is None else fitted_json(ended.result, using=connection.alias)
     is_outermost = not connection.savepoint_ids
     is_ascii = result is None or result.isascii()  # so the same in any encoding that the job may have set
-    if is_outermost and is_ascii and lease.task not in _forgetful and keep(raw, _STATEMENTS):
+    if is_outermost and is_ascii and lease.task not in _forgetful and keep(raw, _PREPARED_STATEMENTS):
         with connection.wrap_database_errors:
             at = _end_and_commit(lease, result, raw, transaction_id)
     else:
@@ -225,14 +228,6 @@ def _end_and_commit(lease: Lease, result: str | None, raw: Raw, transaction_id: 
     return ended.get_value(0, 0)
 
 
-_TABLES = Rows()
-
-
-def rows_of(holding: Holding) -> Rows:
-    """Return where the job of this lease has its row."""
-    return holding.rows or _TABLES
-
-
 def renew_held(lease: Lease, *, using: str) -> None:
     """Push the lease of a job ahead whose row the caller holds, or held a moment ago: also one that has expired since.
 
@@ -240,3 +235,12 @@ def renew_held(lease: Lease, *, using: str) -> None:
     """
     duration = Value(lease.duration, DurationField())
     Job.objects.using(using).held_by(lease).update(lease_until=ClockTimestamp() + duration)
+
+
+def get_transaction_id(connection: BaseDatabaseWrapper) -> int:
+    """Return the ID of the current top-level transaction, or 0 if the database is not PostgreSQL."""
+    if connection.vendor != "postgresql":  # The immediate backend runs on any database.
+        return 0
+    # Like BEGIN and COMMIT, this bypasses execute wrappers. Fault injection would mistake it for a read by the task.
+    with connection.wrap_database_errors, connection.connection.cursor(row_factory=tuple_row) as cursor:
+        return int(cursor.execute("SELECT pg_current_xact_id()::text").fetchone()[0])
