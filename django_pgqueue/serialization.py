@@ -20,52 +20,22 @@ from typing import Any, NoReturn
 from .exceptions import InvalidPayload, UnsupportedType
 
 MAX_PAYLOAD_BYTES = 1024 * 1024
-UNRENDERABLE = "<could not be rendered>"
-MAX_MESSAGE_CHARS = 4_000
-MAX_TRACEBACK_CHARS = 40_000
-# Python refuses to read more than 4300.
-LONGEST_INT = 4000
 
-_LARGE_FLOAT = 1e16
-_SPELLED = re.compile(r'"\\u0000(-?[0-9]+\.0)"')
-_JSON_NAMES = {
-    dict: "an object",
-    list: "an array",
-    str: "a string",
-    int: "a number",
-    float: "a number",
-    bool: "a boolean",
-    type(None): "null",
-}
 # Made once: json.dumps makes one for every call with arguments like these.
 _SCAN: Any = vars(json.JSONDecoder())["scan_once"]  # what `json.loads` does, without what it does around it
 _ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
-MAX_DEPTH = 100
-MAX_ITEMS = 1024 * 1024  # each takes a byte of JSON at least
-MAX_WAY = 200
 
 SURROGATE = re.compile("[\ud800-\udfff]")
-_KINDS = "JSON holds str, int, float, bool, None, list and dict. Pass a reference (a primary key) or convert it first"
-
-MAX_HEADERS_BYTES = 4096
-NONE: Mapping[str, Any] = MappingProxyType({})
-
-# Jobs that fail do so in few places, again and again. To look up the source of each frame, and to mark what in its line
-# has failed, takes Python 3.13 a millisecond.
-MOST_KEPT = 500
-LONGEST_KEPT = 50  # frames
-_kept: dict[tuple[int, ...], tuple[list[CodeType], _Lines]] = {}
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ErrorText:
-    """A rendering of an exception that PostgreSQL can store."""
+def encode_payload(args: Sequence[Any], kwargs: Mapping[str, Any], **more: Any) -> str:
+    """Return the JSON text of a job's arguments, and of its `run_after`, `run_in` or `using` if there is one.
 
-    exception_class: str
-    message: str
-    traceback: str
-    is_fallback: bool = False  # Whether formatting the exception raised an error.
+    Raises InvalidPayload as `plain_arguments` does, and for more than MAX_PAYLOAD_BYTES bytes of JSON. PostgreSQL
+    does not keep the order of the keys of a dict, nor the sign of -0.0.
+    """
+    return write_payload(*plain_arguments(args, kwargs), **more)
 
 
 def plain_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
@@ -84,15 +54,6 @@ def plain_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[lis
         if not name.isascii() or "\x00" in name:
             plain(name, f"the name of kwargs[{name!r}]")
     return plain(args, "args", depth=-1), plain(named, "kwargs", depth=-1)
-
-
-def encode_payload(args: Sequence[Any], kwargs: Mapping[str, Any], **more: Any) -> str:
-    """Return the JSON text of a job's arguments, and of its `run_after`, `run_in` or `using` if there is one.
-
-    Raises InvalidPayload as `plain_arguments` does, and for more than MAX_PAYLOAD_BYTES bytes of JSON. PostgreSQL
-    does not keep the order of the keys of a dict, nor the sign of -0.0.
-    """
-    return write_payload(*plain_arguments(args, kwargs), **more)
 
 
 def write_payload(
@@ -143,6 +104,17 @@ def decode_payload(text: str) -> tuple[list[Any], dict[str, Any]]:
     raise InvalidPayload(f'the payload must be {{"args": [...], "kwargs": {{...}}}}, not {_shape(payload)}')
 
 
+_JSON_NAMES = {
+    dict: "an object",
+    list: "an array",
+    str: "a string",
+    int: "a number",
+    float: "a number",
+    bool: "a boolean",
+    type(None): "null",
+}
+
+
 def _shape(payload: object) -> str:
     """Say of which types a payload is."""
     if not isinstance(payload, dict):
@@ -151,6 +123,10 @@ def _shape(payload: object) -> str:
         f'"{name}": {_JSON_NAMES[type(payload[name])]}' for name in ("args", "kwargs") if name in payload
     ]
     return f"{{{', '.join(parts)}}}"
+
+
+# Python refuses to read more than 4300.
+LONGEST_INT = 4000
 
 
 def readable(text: str) -> Any:
@@ -202,6 +178,10 @@ def encode(value: Any, what: str) -> str:
     return _dump(plain(value, what), what)
 
 
+_LARGE_FLOAT = 1e16
+_SPELLED = re.compile(r'"\\u0000(-?[0-9]+\.0)"')
+
+
 def _dump(value: Any, what: str) -> str:
     try:
         text = _json(value)
@@ -235,33 +215,6 @@ def _spelled(value: Any) -> Any:
     return value
 
 
-def render_exception(error: BaseException) -> ErrorText:
-    """Return a bounded rendering of an exception that PostgreSQL can store. Never raises.
-
-    If the traceback cannot be formatted, a plain list of frames is used, without chained exceptions or notes.
-    """
-    # django.tasks records an unsupported type as a TypeError.
-    recorded = TypeError() if issubclass(type(error), UnsupportedType) else error
-    name = _rendered(lambda: name_of(recorded), 500)
-    message = _rendered(lambda: str(error), MAX_MESSAGE_CHARS)
-    traceback = _rendered(lambda: text_of(error), MAX_TRACEBACK_CHARS)
-    is_fallback = UNRENDERABLE in (name, message, traceback)
-    if traceback == UNRENDERABLE:
-        traceback = _rendered(lambda: f"{format_plain_stack(error)}{name}: {message}\n", MAX_TRACEBACK_CHARS)
-    return ErrorText(exception_class=name, message=message, traceback=traceback, is_fallback=is_fallback)
-
-
-def get_loggable_exception(error: BaseException | None, text: ErrorText | None) -> BaseException | None:
-    """Return `error`, or a placeholder with the same frames if its rendering `text` needed a fallback.
-
-    Log handlers format the exception again. They would hit the same error and lose the record.
-    """
-    if error is None or text is None or not text.is_fallback:
-        return error
-    placeholder = RuntimeError(f"{text.exception_class}: {text.message}")
-    return placeholder.with_traceback(get_builtin_attribute(error, "__traceback__"))
-
-
 def storable(text: str, limit: int) -> str:
     """Return `text` as PostgreSQL can hold it: NUL shown as U+2400, lone surrogates as U+FFFD, the middle cut."""
     if len(text) > limit:
@@ -270,11 +223,10 @@ def storable(text: str, limit: int) -> str:
     return SURROGATE.sub("\ufffd", text.replace("\x00", "\u2400"))
 
 
-def _rendered(render: Any, limit: int) -> str:
-    try:
-        return storable(str.__str__(render()), limit)
-    except BaseException:  # a __str__ of the user's may raise anything; the outcome must still be stored
-        return UNRENDERABLE
+MAX_DEPTH = 100
+MAX_ITEMS = 1024 * 1024  # each takes a byte of JSON at least
+MAX_ERROR_PATH_CHARS = 200
+_KINDS = "JSON holds str, int, float, bool, None, list and dict. Pass a reference (a primary key) or convert it first"
 
 
 class _Misfit(Exception):
@@ -289,7 +241,11 @@ class _Misfit(Exception):
     def at(self, path: str) -> InvalidPayload:
         """Return the error for people, now that the whole way is known."""
         way = path + "".join(reversed(self.inside))
-        return self.kind(self.text.replace("{}", way if len(way) <= MAX_WAY else f"{way[:MAX_WAY]}…", 1))
+        return self.kind(
+            self.text.replace(
+                "{}", way if len(way) <= MAX_ERROR_PATH_CHARS else f"{way[:MAX_ERROR_PATH_CHARS]}…", 1
+            )
+        )
 
 
 def plain(value: Any, path: str, *, depth: int = 0) -> Any:
@@ -416,6 +372,10 @@ def name_of(value: object) -> str:
     return f"{type(value).__module__}.{type(value).__qualname__}"
 
 
+MAX_HEADERS_BYTES = 4096
+NO_HEADERS: Mapping[str, Any] = MappingProxyType({})
+
+
 def merged(first: Mapping[str, Any] | None, second: Mapping[str, Any] | None) -> Any:
     """Return the headers of both; of two with one name the second's. What is no mapping is left to `encode_headers`."""
     if second is None or not isinstance(second, Mapping):
@@ -442,19 +402,61 @@ def encode_headers(headers: object) -> str:
 
 def decode_headers(text: str | None) -> Mapping[str, Any]:
     """Return the headers in a row's JSON text; none for a row without, or where plain SQL wrote another shape."""
-    return NONE if text is None else shown(readable(text))
+    return NO_HEADERS if text is None else shown(readable(text))
 
 
 def shown(headers: object) -> Mapping[str, Any]:
     """Return headers as a mapping that cannot be changed."""
-    return MappingProxyType(headers) if isinstance(headers, dict) else NONE
+    return MappingProxyType(headers) if isinstance(headers, dict) else NO_HEADERS
 
 
-class _Lines(traceback.StackSummary):
-    """The frames of one traceback, as the text that they have: one item."""
+UNRENDERABLE = "<could not be rendered>"
+MAX_MESSAGE_CHARS = 4_000
+MAX_TRACEBACK_CHARS = 40_000
 
-    def format(self, **kwargs: Any) -> list[str]:
-        return list(self)  # type: ignore[arg-type]
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ErrorText:
+    """A rendering of an exception that PostgreSQL can store."""
+
+    exception_class: str
+    message: str
+    traceback: str
+    is_fallback: bool = False  # Whether formatting the exception raised an error.
+
+
+def render_exception(error: BaseException) -> ErrorText:
+    """Return a bounded rendering of an exception that PostgreSQL can store. Never raises.
+
+    If the traceback cannot be formatted, a plain list of frames is used, without chained exceptions or notes.
+    """
+    # django.tasks records an unsupported type as a TypeError.
+    recorded = TypeError() if issubclass(type(error), UnsupportedType) else error
+    name = _rendered(lambda: name_of(recorded), 500)
+    message = _rendered(lambda: str(error), MAX_MESSAGE_CHARS)
+    traceback = _rendered(lambda: text_of(error), MAX_TRACEBACK_CHARS)
+    is_fallback = UNRENDERABLE in (name, message, traceback)
+    if traceback == UNRENDERABLE:
+        traceback = _rendered(lambda: f"{format_plain_stack(error)}{name}: {message}\n", MAX_TRACEBACK_CHARS)
+    return ErrorText(exception_class=name, message=message, traceback=traceback, is_fallback=is_fallback)
+
+
+def _rendered(render: Any, limit: int) -> str:
+    try:
+        return storable(str.__str__(render()), limit)
+    except BaseException:  # a __str__ of the user's may raise anything; the outcome must still be stored
+        return UNRENDERABLE
+
+
+def get_loggable_exception(error: BaseException | None, text: ErrorText | None) -> BaseException | None:
+    """Return `error`, or a placeholder with the same frames if its rendering `text` needed a fallback.
+
+    Log handlers format the exception again. They would hit the same error and lose the record.
+    """
+    if error is None or text is None or not text.is_fallback:
+        return error
+    placeholder = RuntimeError(f"{text.exception_class}: {text.message}")
+    return placeholder.with_traceback(get_builtin_attribute(error, "__traceback__"))
 
 
 def text_of(error: BaseException) -> str:
@@ -491,6 +493,20 @@ def format_plain_stack(error: BaseException) -> str:
         f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}\n'
         for frame, line in traceback.walk_tb(get_builtin_attribute(error, "__traceback__"))
     )
+
+
+# Jobs that fail do so in few places, again and again. To look up the source of each frame, and to mark what in its line
+# has failed, takes Python 3.13 a millisecond.
+MOST_KEPT = 500
+LONGEST_KEPT = 50  # frames
+_kept: dict[tuple[int, ...], tuple[list[CodeType], _Lines]] = {}
+
+
+class _Lines(traceback.StackSummary):
+    """The frames of one traceback, as the text that they have: one item."""
+
+    def format(self, **kwargs: Any) -> list[str]:
+        return list(self)  # type: ignore[arg-type]
 
 
 def _lines_of(first: TracebackType) -> _Lines:

@@ -24,32 +24,6 @@ from .sessions import PREDECESSOR, end_predecessor, lost_process
 # The second takes the bytes of any text as they are.
 _HOLD_ALL = ("UTF8", "SQL_ASCII")
 
-# Long enough for those of the server itself, which last for microseconds.
-LONGEST_LOCK_MILLISECONDS = "50"
-# The attribute of a connection that does by itself what `apart` does: one that stands for a worker's in a test.
-APART = "pgqueue_apart"
-
-# Without JIT, which PostgreSQL may take for a large statement, and which then takes longer than all of that.
-_LIMIT = "SELECT set_config('statement_timeout', %s, true), set_config('jit', 'off', true)"
-
-
-class BinaryCursor(RenewingCursor):
-    """Gets its rows in PostgreSQL's binary format: as text, a time costs more than all else in a claimed job's row."""
-
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self.format = Format.BINARY
-
-
-class JsonbAsText(Loader):
-    """Leaves jsonb to Django, which decodes it itself."""
-
-    format = Format.BINARY
-
-    def load(self, data: Buffer) -> str:
-        """Return the JSON text after the byte that says its version."""
-        return bytes(data)[1:].decode()
-
 
 def adopt(alias: str, *, name: str, opens_within: int | None = None) -> BaseDatabaseWrapper:
     """Give the current thread a direct connection of its own to `alias`, and return it.
@@ -104,6 +78,24 @@ def is_at_work(alias: str, processes: list[int], names: list[str]) -> bool:
             return bool(cursor.fetchone()[0])
     finally:
         close_all()
+
+
+class BinaryCursor(RenewingCursor):
+    """Gets its rows in PostgreSQL's binary format: as text, a time costs more than all else in a claimed job's row."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.format = Format.BINARY
+
+
+class JsonbAsText(Loader):
+    """Leaves jsonb to Django, which decodes it itself."""
+
+    format = Format.BINARY
+
+    def load(self, data: Buffer) -> str:
+        """Return the JSON text after the byte that says its version."""
+        return bytes(data)[1:].decode()
 
 
 def keep_statements(alias: str) -> bool:
@@ -224,10 +216,18 @@ def server_process(alias: str) -> int:
     return int(raw.info.backend_pid)
 
 
+# Long enough for those of the server itself, which last for microseconds.
+LONGEST_LOCK_MILLISECONDS = "50"
+
+
 def wait_for_no_lock(alias: str) -> None:
     """Let later statements of the current transaction fail instead of waiting for a lock: see `db.errors.is_locked`."""
     with connections[alias].cursor() as cursor:
         cursor.execute("SELECT set_config('lock_timeout', %s, true)", [LONGEST_LOCK_MILLISECONDS])
+
+
+# Without JIT, which PostgreSQL may take for a large statement, and which then takes longer than all of that.
+_SET_STATEMENT_TIMEOUT = "SELECT set_config('statement_timeout', %s, true), set_config('jit', 'off', true)"
 
 
 @contextmanager
@@ -241,10 +241,10 @@ def limited(alias: str, limit: timedelta) -> Iterator[None]:
         with connections[alias].cursor() as cursor:
             cursor.execute("SELECT setting::int FROM pg_settings WHERE name = 'statement_timeout'")
             (before,) = cursor.fetchone()
-            cursor.execute(_LIMIT, [str(min(before or milliseconds, milliseconds))])
+            cursor.execute(_SET_STATEMENT_TIMEOUT, [str(min(before or milliseconds, milliseconds))])
         yield
         with connections[alias].cursor() as cursor:  # an error has rolled it back with all else
-            cursor.execute(_LIMIT, [str(before)])
+            cursor.execute(_SET_STATEMENT_TIMEOUT, [str(before)])
 
 
 @contextmanager
@@ -263,6 +263,10 @@ def patience(alias: str, *, wait: bool = False) -> Iterator[None]:
         if not wait:
             wait_for_no_lock(alias)
         yield
+
+
+# The attribute of a connection that does by itself what `apart` does: one that stands for a worker's in a test.
+APART = "pgqueue_apart"
 
 
 @contextmanager

@@ -46,22 +46,6 @@ def is_outdated(error: BaseException) -> bool:
     )
 
 
-def prepare(raw: Raw, name: str, text: str) -> None:
-    """Let the server keep a statement that is sent past the driver's cursors. Raises psycopg.Error."""
-    with raw.lock:
-        raw.pgconn.send_prepare(name.encode(), text.encode())
-        check(raw.wait(execute(raw.pgconn)))
-
-
-def check(results: Sequence[PGresult]) -> None:
-    """Raise the psycopg.Error that is among these, if one is; OperationalError for a session that was lost."""
-    for result in results:
-        if result.status == ExecStatus.FATAL_ERROR:
-            if result.error_field(DiagnosticField.SQLSTATE) is None:  # not the server's, but libpq's own
-                raise psycopg.OperationalError(result.get_error_message())
-            raise psycopg.errors.error_from_result(result)
-
-
 class RenewingCursor(ServerBindingCursor, psycopg.Cursor[Any]):
     """Sends a statement once more whose kept form is outdated, if no transaction is lost by that.
 
@@ -99,20 +83,18 @@ def _forget(raw: Raw) -> None:
 
 # DISCARD ALL but for what psycopg, poolers and the queue have prepared, which they go on to use. In parts, because that
 # one is not allowed beside other statements, and each round trip counts.
-_FORGET = SQL(
+_RESET_SESSION = SQL(
     "CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; UNLISTEN *; DISCARD TEMP; DISCARD SEQUENCES"
 )
 _UNLOCK = "SELECT pg_advisory_unlock_all()"
 # The same, and whether there is anything to deallocate. Kept by the server: to plan it would take most of the time.
-_OWN = {"pgqueue_left": f"{_UNLOCK}, EXISTS (SELECT FROM pg_prepared_statements WHERE from_sql)"}
+_RESET_PREPARED = {"pgqueue_left": f"{_UNLOCK}, EXISTS (SELECT FROM pg_prepared_statements WHERE from_sql)"}
 # Takes as long as all else together.
 _DEALLOCATE = SQL(
     "DO $$ DECLARE own text; BEGIN"
     " FOR own IN SELECT name FROM pg_prepared_statements WHERE from_sql LOOP"
     " EXECUTE format('DEALLOCATE %I', own); END LOOP; END $$"
 )
-# In one transaction with what comes after it. The plans stay until a table is altered or analyzed.
-_ANY_SIZE = "SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL enable_seqscan = off"
 # What the driver keeps of a session at this end.
 _ATTRIBUTES = (
     *("isolation_level", "read_only", "deferrable", "prepare_threshold"),
@@ -144,11 +126,15 @@ def note_new(raw: Raw, settings: Mapping[str, str], *, role: str | None, is_dire
     _KNOWN[raw] = _New(
         _attributes(raw), AdaptersMap(raw.adapters), statements, set() if is_alone else None, settings, role
     )
-    keep(raw, _OWN)
+    keep(raw, _RESET_PREPARED)
+
+
+def _attributes(raw: Raw) -> tuple[object, ...]:
+    return tuple(getattr(raw, name) for name in _ATTRIBUTES)
 
 
 def _build_reset(raw: Raw, settings: Mapping[str, str], role: str | None, *, is_alone: bool) -> bytes:
-    parts: list[Composable] = [_FORGET]
+    parts: list[Composable] = [_RESET_SESSION]
     parts += [SQL("SET {} = {}").format(Identifier(name), Literal(value)) for name, value in settings.items()]
     if role:
         parts.append(SQL("SET ROLE {}").format(Identifier(role)))
@@ -200,7 +186,7 @@ def make_new(raw: Raw) -> bool:
     try:
         answer = ask(raw, new.statements)
     except psycopg.errors.InvalidSqlStatementName:
-        keep(raw, _OWN)
+        keep(raw, _RESET_PREPARED)
         answer = ask(raw, new.statements)
     if new.kept is not None and answer.get_value(0, 1) == b"t":
         ask(raw, _DEALLOCATE.as_bytes(raw))
@@ -209,6 +195,19 @@ def make_new(raw: Raw) -> bool:
     if backlog := vars(raw).get("_notifies_backlog"):
         backlog.clear()
     return True
+
+
+def make_new_in_pool(raw: Raw) -> None:
+    """Reset a connection that is returned to its pool. The pool discards the connection if this raises."""
+    if raw not in _KNOWN:
+        return  # no job has had it
+    raw.autocommit = True
+    if not make_new(raw):
+        raise psycopg.OperationalError("the session was changed in a way that cannot be undone")
+
+
+# In one transaction with what comes after it. The plans stay until a table is altered or analyzed.
+_USE_GENERIC_PLANS = "SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL enable_seqscan = off"
 
 
 def keep(raw: Raw, statements: Mapping[str, str], *, planned: str = "") -> bool:
@@ -229,9 +228,16 @@ def keep(raw: Raw, statements: Mapping[str, str], *, planned: str = "") -> bool:
         with suppress(psycopg.errors.DuplicatePreparedStatement):
             prepare(raw, name, text)
     if planned:
-        ask(raw, f"{_ANY_SIZE}; {planned}".encode())
+        ask(raw, f"{_USE_GENERIC_PLANS}; {planned}".encode())
     new.kept.update(statements)
     return True
+
+
+def prepare(raw: Raw, name: str, text: str) -> None:
+    """Let the server keep a statement that is sent past the driver's cursors. Raises psycopg.Error."""
+    with raw.lock:
+        raw.pgconn.send_prepare(name.encode(), text.encode())
+        check(raw.wait(execute(raw.pgconn)))
 
 
 def ask(raw: Raw, statements: bytes) -> PGresult:
@@ -254,6 +260,15 @@ def ask_each(raw: Raw, statements: bytes) -> list[PGresult]:
     return replies
 
 
+def check(results: Sequence[PGresult]) -> None:
+    """Raise the psycopg.Error that is among these, if one is; OperationalError for a session that was lost."""
+    for result in results:
+        if result.status == ExecStatus.FATAL_ERROR:
+            if result.error_field(DiagnosticField.SQLSTATE) is None:  # not the server's, but libpq's own
+                raise psycopg.OperationalError(result.get_error_message())
+            raise psycopg.errors.error_from_result(result)
+
+
 def _check(raw: Raw, replies: Sequence[PGresult]) -> None:
     try:
         check(replies)
@@ -262,15 +277,6 @@ def _check(raw: Raw, replies: Sequence[PGresult]) -> None:
         if known and known.kept:
             known.kept.clear()  # the job has made the server forget all
         raise
-
-
-def make_new_in_pool(raw: Raw) -> None:
-    """Do the same for a session that goes back to its pool, which drops it if this raises."""
-    if raw not in _KNOWN:
-        return  # no job has had it
-    raw.autocommit = True
-    if not make_new(raw):
-        raise psycopg.OperationalError("the session was changed in a way that cannot be undone")
 
 
 def has_news(raw: Raw) -> bool:
@@ -287,7 +293,3 @@ def refuse_ended(raw: Raw) -> None:
     if has_news(raw):
         raw.close()
         raise psycopg.OperationalError("the server has ended this session")
-
-
-def _attributes(raw: Raw) -> tuple[object, ...]:
-    return tuple(getattr(raw, name) for name in _ATTRIBUTES)

@@ -27,17 +27,6 @@ _OUTAGE_CLASSES = frozenset({"08", "25", "28", "40", "53", "57", "58"})
 LOCK_NOT_AVAILABLE = "55P03"
 # serialization_failure and deadlock_detected: PostgreSQL rolled the transaction back, so nothing of it happened.
 _CONFLICTS = frozenset({"40001", "40P01"})
-CONFLICT_TRIES = 6
-_LOCK_NOT_AVAILABLE = "55P03"
-MAX_LINE_CHARS = 300
-
-Item = TypeVar("Item")
-# A row's id, or the key of a lease, which begins with it.
-Mark = TypeVar("Mark", int, tuple[int, int, int])
-
-FIRST_PAUSE_SECONDS = 5.0
-LONGEST_PAUSE_SECONDS = 600.0
-MOST_REFUSED = 1000
 
 
 def sqlstate(error: BaseException) -> str | None:
@@ -56,6 +45,9 @@ def is_conflict(error: BaseException) -> bool:
     if not issubclass(type(error), Error | psycopg.Error):
         return False
     return (sqlstate(error) or getattr(error, "sqlstate", None)) in _CONFLICTS or is_outdated(error)
+
+
+MAX_LINE_CHARS = 300
 
 
 def first_line(error: BaseException) -> str:
@@ -108,7 +100,10 @@ def is_unavailable(error: BaseException) -> bool:
 
 def is_locked(error: BaseException) -> bool:
     """Whether a statement gave up on a lock of somebody else's instead of waiting for it."""
-    return sqlstate(error) == _LOCK_NOT_AVAILABLE
+    return sqlstate(error) == LOCK_NOT_AVAILABLE
+
+
+CONFLICT_TRIES = 6
 
 
 def retry_conflicts(work: Callable[[], T]) -> T:
@@ -124,6 +119,37 @@ def retry_conflicts(work: Callable[[], T]) -> T:
                 raise
             threading.Event().wait(random.uniform(0.005, 0.02) * 2**run)
     raise AssertionError("unreachable")
+
+
+def in_parts(
+    work: Callable[[Sequence[T]], object],
+    items: Sequence[T],
+    refused: Callable[[T, DatabaseError], object],
+) -> None:
+    """Do `work` on all items or, where the database refuses that, on ever smaller parts; tell of each refused alone.
+
+    Each call is a transaction of its own. Raises DatabaseError in an outage or a conflict.
+    """
+    if not items:
+        return
+    try:
+        work(items)
+    except DatabaseError as error:
+        if is_outage(error):
+            raise
+        if len(items) == 1:
+            refused(items[0], error)
+            return
+        middle = len(items) // 2
+        in_parts(work, items[:middle], refused)
+        in_parts(work, items[middle:], refused)
+
+
+# A row's id, or the key of a lease, which begins with it.
+Mark = TypeVar("Mark", int, tuple[int, int, int])
+FIRST_PAUSE_SECONDS = 5.0
+LONGEST_PAUSE_SECONDS = 600.0
+MOST_REFUSED = 1000
 
 
 class Refusals(Generic[Mark]):
@@ -165,27 +191,3 @@ class Refusals(Generic[Mark]):
             return []
         now = time.monotonic()
         return [mark for mark, (until, _) in self._pauses.items() if until > now]
-
-
-def in_parts(
-    work: Callable[[Sequence[Item]], object],
-    items: Sequence[Item],
-    refused: Callable[[Item, DatabaseError], object],
-) -> None:
-    """Do `work` on all items or, where the database refuses that, on ever smaller parts; tell of each refused alone.
-
-    Each call is a transaction of its own. Raises DatabaseError in an outage or a conflict.
-    """
-    if not items:
-        return
-    try:
-        work(items)
-    except DatabaseError as error:
-        if is_outage(error):
-            raise
-        if len(items) == 1:
-            refused(items[0], error)
-            return
-        middle = len(items) // 2
-        in_parts(work, items[:middle], refused)
-        in_parts(work, items[middle:], refused)

@@ -19,18 +19,6 @@ from .errors import is_outage
 APP = "django_pgqueue"
 
 
-class Table(NamedTuple):
-    """One of the queue's tables as this role sees it: the columns of LACKING."""
-
-    name: str
-    seen: str | None
-    columns: list[str]
-    rights: list[str]
-    sequence: str | None
-    schema: str | None
-    role: str
-
-
 def obstacle(using: str) -> str | None:
     """Return what keeps a worker from working there, in one line with what to do; None if nothing does.
 
@@ -81,6 +69,18 @@ def _grants(tables: list[Table]) -> list[str]:
     return grants + [
         f"GRANT USAGE ON SEQUENCE {table.sequence} TO {table.role}" for table in tables if table.sequence
     ]
+
+
+class Table(NamedTuple):
+    """One of the queue's tables as this role sees it: the columns of LACKING."""
+
+    name: str
+    seen: str | None
+    columns: list[str]
+    rights: list[str]
+    sequence: str | None
+    schema: str | None
+    role: str
 
 
 # For each of the tables (`name`, and `columns`): how SQL writes it, NULL if the role does not see it; which columns it

@@ -24,32 +24,81 @@ from django.db.backends.signals import connection_created
 from ..log import about, logger
 from .driver import Raw, make_new_in_pool, note_new, refuse_ended, renew_outdated
 
-# By which this end notices that the server's host is gone, unless DATABASES says otherwise.
-ALIVE = {
-    "connect_timeout": 10,
-    "keepalives_idle": 20,
-    "keepalives_interval": 5,
-    "keepalives_count": 4,
-    "tcp_user_timeout": 30_000,
-}
-# What psycopg_pool makes of `"pool": True`.
-USUAL_SIZE = 4
-
 SHORTEST_SILENCE = timedelta(seconds=10)
 LONGEST_SILENCE = timedelta(seconds=60)
 # How often a server process that is busy, or waits for a lock, looks whether its client is still there.
 LOOK_EVERY = timedelta(seconds=2)
 PROBES = 3
 
-# In one statement, so that behind a pooler, which answers from another process than it greets with, nothing is set: a
-# session there is shared with others.
-_SET = """
-    SELECT set_config(name, value, false) FROM unnest(%s::text[], %s::text[]) AS asked (name, value)
-    WHERE pg_backend_pid() = %s
-"""
-_LIMIT = """
-    SELECT setting::bigint FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout' AND setting <> '0'
-"""
+
+# The key in a connection's own settings under which its successor finds the server process to end.
+PREDECESSOR = "PGQUEUE_PREDECESSOR"
+# The attribute in which a job's Django wrapper stores its `Connector`.
+CONNECTOR = "pgqueue_connector"
+_PROCESSES: WeakKeyDictionary[Raw, int] = WeakKeyDictionary()
+# Whose session one is that is opened now: the job's thread, or the coroutine's.
+OPENED_BY: ContextVar[Sessions | None] = ContextVar("django_pgqueue_sessions", default=None)
+
+
+@contextmanager
+def guarding(*, lease: timedelta, name: str, slots: int = 1) -> Iterator[None]:
+    """Take care of every session that this process opens while the block runs, on any alias, and from a pool too.
+
+    `slots` is how many jobs want one at a time.
+
+    Each is noted; a job's is in autocommit whatever DATABASES says, or nothing of it would ever be committed. Those on
+    PostgreSQL are guarded, notice a dead peer, and say `name` in `application_name` if they have none of the worker's.
+    """
+    asked = guards(lease)
+    known: WeakSet[Raw] = WeakSet()  # those of a pool come again and again
+
+    def look(sender: object, connection: BaseDatabaseWrapper, **kwargs: object) -> None:
+        opened_by = OPENED_BY.get()
+        if opened_by is not None and not connection.get_autocommit():
+            connection.set_autocommit(True)
+        if connection.vendor != "postgresql":
+            return
+        raw: Raw = connection.connection
+        if opened_by is not None:
+            opened_by.add(connection)
+        if raw not in known:
+            known.add(raw)
+            own = str(connection.settings_dict["OPTIONS"].get("application_name", ""))
+            named = asked if own.startswith("pgqueue ") else {**asked, "application_name": name[:63]}
+            taken = _set_known(raw, named)
+            renew_outdated(raw)
+            _note_new(connection, taken)
+            if taken is not None:
+                _PROCESSES[raw] = raw.info.backend_pid
+        if PREDECESSOR in connection.settings_dict and raw in _PROCESSES:
+            end_predecessor(connection, connection.settings_dict.pop(PREDECESSOR))
+
+    connection_created.connect(look, weak=False)
+    OPENING.begin(slots)
+    try:
+        yield
+    finally:
+        OPENING.end()
+        connection_created.disconnect(look)
+
+
+def _note_new(connection: BaseDatabaseWrapper, taken: Mapping[str, str] | None) -> None:
+    """Record the initial state of a connection that may be reused. `taken` is None behind a pooler."""
+    configured, raw = connection.settings_dict, connection.connection
+    is_pooled = bool(configured["OPTIONS"].get("pool"))
+    connector = getattr(connection, CONNECTOR, None)
+    # A transaction pooler sends the reset to any backend, including those that other clients use. Reuse behind a
+    # pooler therefore requires an explicit CONN_MAX_AGE.
+    is_reused_by_default = taken is not None and connector is not None and connector.is_reusable
+    if configured["CONN_MAX_AGE"] == 0 and not (is_pooled or is_reused_by_default):
+        return
+    settings = {**(taken or {"client_encoding": "UTF8"})}
+    settings["application_name"] = raw.info.parameter_status("application_name") or ""
+    if connection.timezone_name:
+        settings["TimeZone"] = connection.timezone_name
+    # Whatever else is set at a connect is set again: for a session from a pool Django does not repeat that.
+    role = configured["OPTIONS"].get("assume_role") if is_pooled else None
+    note_new(raw, settings, role=role, is_direct=taken is not None)
 
 
 def silence(lease: timedelta) -> timedelta:
@@ -90,6 +139,11 @@ def _set_known(raw: Raw, asked: Mapping[str, str]) -> dict[str, str] | None:
         return known if _set(raw, {}) else None
 
 
+_GET_IDLE_TIMEOUT = """
+    SELECT setting::bigint FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout' AND setting <> '0'
+"""
+
+
 def guard_transactions(connection: BaseDatabaseWrapper, lease: timedelta) -> None:
     """Let the server end the session if it is left inside a transaction: its rows would be passed over for ever.
 
@@ -99,17 +153,25 @@ def guard_transactions(connection: BaseDatabaseWrapper, lease: timedelta) -> Non
     raw: Raw = connection.connection
     milliseconds = int(silence(lease) / timedelta(milliseconds=1))
     with raw.cursor() as cursor:
-        row = cursor.execute(_LIMIT, prepare=False).fetchone()
+        row = cursor.execute(_GET_IDLE_TIMEOUT, prepare=False).fetchone()
     asked = {"idle_session_timeout": "0"}
     if row is None or row[0] > milliseconds:
         asked["idle_in_transaction_session_timeout"] = str(milliseconds)
     _set(raw, asked)
 
 
+# In one statement, so that behind a pooler, which answers from another process than it greets with, nothing is set: a
+# session there is shared with others.
+_SET_CONFIG = """
+    SELECT set_config(name, value, false) FROM unnest(%s::text[], %s::text[]) AS asked (name, value)
+    WHERE pg_backend_pid() = %s
+"""
+
+
 def _set(raw: Raw, asked: Mapping[str, str]) -> bool:
     asked = {"application_name": raw.info.parameter_status("application_name") or "", **asked}
     with raw.cursor() as cursor:
-        cursor.execute(_SET, [list(asked), list(asked.values()), raw.info.backend_pid], prepare=False)
+        cursor.execute(_SET_CONFIG, [list(asked), list(asked.values()), raw.info.backend_pid], prepare=False)
         return bool(cursor.fetchall())
 
 
@@ -187,81 +249,10 @@ class Sessions:
                 pool.putconn(raw)
 
 
-# The key in a connection's own settings under which its successor finds the server process to end.
-PREDECESSOR = "PGQUEUE_PREDECESSOR"
-# The attribute in which a job's Django wrapper stores its `Connector`.
-CONNECTOR = "pgqueue_connector"
-_PROCESSES: WeakKeyDictionary[Raw, int] = WeakKeyDictionary()
-
-# Whose session one is that is opened now: the job's thread, or the coroutine's.
-OPENED_BY: ContextVar[Sessions | None] = ContextVar("django_pgqueue_sessions", default=None)
-
-
 def lost_process(connection: BaseDatabaseWrapper) -> int | None:
     """Return the server process of a watched session that was lost since; None if it was not, or was not watched."""
     raw: Raw | None = connection.connection
     return _PROCESSES.get(raw) if raw is not None and raw.broken else None
-
-
-@contextmanager
-def guarding(*, lease: timedelta, name: str, slots: int = 1) -> Iterator[None]:
-    """Take care of every session that this process opens while the block runs, on any alias, and from a pool too.
-
-    `slots` is how many jobs want one at a time.
-
-    Each is noted; a job's is in autocommit whatever DATABASES says, or nothing of it would ever be committed. Those on
-    PostgreSQL are guarded, notice a dead peer, and say `name` in `application_name` if they have none of the worker's.
-    """
-    asked = guards(lease)
-    known: WeakSet[Raw] = WeakSet()  # those of a pool come again and again
-
-    def look(sender: object, connection: BaseDatabaseWrapper, **kwargs: object) -> None:
-        opened_by = OPENED_BY.get()
-        if opened_by is not None and not connection.get_autocommit():
-            connection.set_autocommit(True)
-        if connection.vendor != "postgresql":
-            return
-        raw: Raw = connection.connection
-        if opened_by is not None:
-            opened_by.add(connection)
-        if raw not in known:
-            known.add(raw)
-            own = str(connection.settings_dict["OPTIONS"].get("application_name", ""))
-            named = asked if own.startswith("pgqueue ") else {**asked, "application_name": name[:63]}
-            taken = _set_known(raw, named)
-            renew_outdated(raw)
-            _note_new(connection, taken)
-            if taken is not None:
-                _PROCESSES[raw] = raw.info.backend_pid
-        if PREDECESSOR in connection.settings_dict and raw in _PROCESSES:
-            end_predecessor(connection, connection.settings_dict.pop(PREDECESSOR))
-
-    connection_created.connect(look, weak=False)
-    OPENING.begin(slots)
-    try:
-        yield
-    finally:
-        OPENING.end()
-        connection_created.disconnect(look)
-
-
-def _note_new(connection: BaseDatabaseWrapper, taken: Mapping[str, str] | None) -> None:
-    """Record the initial state of a connection that may be reused. `taken` is None behind a pooler."""
-    configured, raw = connection.settings_dict, connection.connection
-    is_pooled = bool(configured["OPTIONS"].get("pool"))
-    connector = getattr(connection, CONNECTOR, None)
-    # A transaction pooler sends the reset to any backend, including those that other clients use. Reuse behind a
-    # pooler therefore requires an explicit CONN_MAX_AGE.
-    is_reused_by_default = taken is not None and connector is not None and connector.is_reusable
-    if configured["CONN_MAX_AGE"] == 0 and not (is_pooled or is_reused_by_default):
-        return
-    settings = {**(taken or {"client_encoding": "UTF8"})}
-    settings["application_name"] = raw.info.parameter_status("application_name") or ""
-    if connection.timezone_name:
-        settings["TimeZone"] = connection.timezone_name
-    # Whatever else is set at a connect is set again: for a session from a pool Django does not repeat that.
-    role = configured["OPTIONS"].get("assume_role") if is_pooled else None
-    note_new(raw, settings, role=role, is_direct=taken is not None)
 
 
 def cut(connection: BaseDatabaseWrapper) -> None:
@@ -277,6 +268,14 @@ def _shut(raw: Raw) -> None:
             watched_socket.shutdown(socket.SHUT_RDWR)
         finally:
             watched_socket.detach()
+
+
+_END = """
+    SELECT CASE WHEN wait_event = 'SyncRep' THEN 'waits'
+                WHEN pg_terminate_backend(pid, %s) THEN 'ended' ELSE 'stays' END
+    FROM pg_stat_activity
+    WHERE pid = %s AND application_name = current_setting('application_name') AND pg_backend_pid() = %s
+"""
 
 
 def end_predecessor(connection: BaseDatabaseWrapper, pid: int, *, patience: float = 5.0) -> None:
@@ -305,14 +304,6 @@ def end_predecessor(connection: BaseDatabaseWrapper, pid: int, *, patience: floa
         )
 
 
-_END = """
-    SELECT CASE WHEN wait_event = 'SyncRep' THEN 'waits'
-                WHEN pg_terminate_backend(pid, %s) THEN 'ended' ELSE 'stays' END
-    FROM pg_stat_activity
-    WHERE pid = %s AND application_name = current_setting('application_name') AND pg_backend_pid() = %s
-"""
-
-
 def own_size(options: Mapping[str, Any]) -> int | None:
     """Return how many sessions the project allows the pool; None if it says nothing of that, or has no pool."""
     pool = options.get("pool")
@@ -328,6 +319,10 @@ def small_pools(slots: int) -> Iterator[tuple[str, int]]:
             yield alias, size
 
 
+# What psycopg_pool makes of `"pool": True`.
+DEFAULT_POOL_SIZE = 4
+
+
 def pooled(options: Mapping[str, Any], *, slots: int) -> dict[str, Any]:
     """Return OPTIONS whose pool, if they have one, makes each session new for the next job, and has room for `slots`.
 
@@ -338,7 +333,9 @@ def pooled(options: Mapping[str, Any], *, slots: int) -> dict[str, Any]:
         return dict(options)
     given: dict[str, Any] = {} if pool is True else dict(pool)
     if own_size(options) is None:
-        given["max_size"] = max(given.get("min_size", USUAL_SIZE), slots + 1)  # one for receivers of signals
+        given["max_size"] = max(
+            given.get("min_size", DEFAULT_POOL_SIZE), slots + 1
+        )  # one for receivers of signals
     return {**options, "pool": {**given, "reset": _followed_by(given.get("reset"))}}
 
 
@@ -357,6 +354,16 @@ def _check(connection: Any) -> None:
     """Let the pool give no session that the server has ended, without a round trip; Django has no option for that."""
     if connection.pool is not None and connection.pool._check is None:
         connection.pool._check = refuse_ended
+
+
+# By which this end notices that the server's host is gone, unless DATABASES says otherwise.
+ALIVE = {
+    "connect_timeout": 10,
+    "keepalives_idle": 20,
+    "keepalives_interval": 5,
+    "keepalives_count": 4,
+    "tcp_user_timeout": 30_000,
+}
 
 
 class _Opening:

@@ -14,10 +14,10 @@ of the same job and generation.
 
 from __future__ import annotations
 
-# What a Lease carries of it, in whole microseconds; -1 where plain SQL left no time, or one that no claim has.
+# A job's claim time in microseconds since the epoch, as in `Lease.claimed`. It is -1 for a NULL or infinite time.
 CLAIMED = """CASE WHEN isfinite(j.last_attempted_at) THEN (extract(epoch FROM j.last_attempted_at) * 1000000)::bigint
                    ELSE -1 END"""
-# By which a statement is given them.
+# The parallel arrays that pass claims to a statement.
 CLAIMS = "%(ids)s::bigint[]", "%(generations)s::bigint[]", "%(claims)s::bigint[]"
 
 
@@ -46,5 +46,3 @@ def enters(row: str, waiting: str = "") -> str:
 # The condition of the index pgqueue_job_unique_key, for a row whose columns stand by themselves.
 HOLDS_KEY = """unique_key IS NOT NULL AND state IN ('scheduled', 'blocked', 'ready', 'running')
                AND (unique_until_start IS NULL OR started_at IS NULL)"""
-
-THESE = "AND j.id = ANY (%(these)s::bigint[])"

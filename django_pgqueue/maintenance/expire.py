@@ -22,11 +22,9 @@ from ..jobs.claim import AMONG, NOT_HELD, Grace
 from ..jobs.enqueue import EXPIRE, LATE
 from ..jobs.lease import Key, left_alone
 from ..jobs.outcomes import Spent
-from ..jobs.reporting import tell_spent
 from ..policies.workflows import follow_and_tell
 
 EXPIRE_BATCH = 500
-
 EXHAUST_BATCH = 500
 
 
@@ -59,7 +57,7 @@ class Expire:
         jobs = [Spent.unbegun(row) for row in ended]
         for job in jobs:
             reporting.tell_expired(job)
-            tell_spent(job, using=self.using)
+            reporting.tell_spent(job, using=self.using)
         follow_and_tell(jobs, using=self.using)
         return len(ended)
 
@@ -80,7 +78,7 @@ class Expire:
 
 
 # Expired jobs with nothing left to try: out of attempts (or of generations), or cancellation was requested.
-# Index and locks as RECLAIM.
+# Index and locks as in `jobs.claim.RECLAIM`.
 _SPENT = f"""
         FROM django_pgqueue_job AS j
         WHERE j.state = 'running' AND j.lease_until < statement_timestamp()
@@ -130,7 +128,7 @@ def exhaust(
         return [Spent(*row) for row in cursor.fetchall()]
 
 
-# What EXHAUST would end now; as RECLAIMABLE.
+# What EXHAUST would end now. Locks as in `jobs.claim.RECLAIMABLE`.
 SPENT = f"""
     SELECT j.id, j.generation, {CLAIMED} {_SPENT} ORDER BY j.id LIMIT %(limit)s FOR SHARE OF j SKIP LOCKED
 """
@@ -169,7 +167,7 @@ class Exhaust:
         in_parts(end, self._grace.over({"limit": EXHAUST_BATCH, **left_alone(held)}), self.refused.note)
         for job in spent:
             reporting.log_exhausted_job(job)
-            tell_spent(job, using=self.using)
+            reporting.tell_spent(job, using=self.using)
         follow_and_tell(spent, using=self.using)
         if self.counted is not None and spent:
             self.counted(spent)

@@ -10,7 +10,7 @@ from django.db import DatabaseError, connections
 
 from ..db.errors import Refusals, in_parts, is_outage
 from ..db.routing import queue_database
-from ..db.sql import THESE, enters
+from ..db.sql import enters
 
 _SCHEDULED = "j.state = 'scheduled'"
 
@@ -60,7 +60,7 @@ _NOT_THESE = f"{_SCHEDULED} AND NOT j.id = ANY (%(passed_over)s::bigint[])"
 
 DUE_BUT = DUE.replace(_SCHEDULED, _NOT_THESE)
 PROMOTE_BUT = PROMOTE.replace(_SCHEDULED, _NOT_THESE)
-PROMOTE_THESE = PROMOTE.replace(_SCHEDULED, f"{_SCHEDULED} {THESE}")
+PROMOTE_THESE = PROMOTE.replace(_SCHEDULED, f"{_SCHEDULED} AND j.id = ANY (%(these)s::bigint[])")
 
 NEXT_DUE_BUT = NEXT_DUE.replace(_SCHEDULED, _NOT_THESE)
 

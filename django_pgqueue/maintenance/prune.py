@@ -32,10 +32,6 @@ BETWEEN_SECONDS = 2.0
 LATE_BY = 1 / 15
 JOBS = Job._meta.db_table
 
-PREVIEW_PAGE = 10_000
-
-# So many refused rows are looked for in one go: each takes a few statements to find.
-MOST_FOUND = 100
 
 # Whoever waits for a job's end still reads its row, and so does a worker to whom the reply to its ending was lost: it
 # asks for as long as it may believe in its lease, and a waiter looks once a second.
@@ -288,6 +284,8 @@ class PruneRecords:
         return self.after > 0
 
 
+PREVIEW_PAGE = 10_000
+
 # What PRUNE would delete from such a page, by state and queue. No lock.
 WOULD_PRUNE = f"""{_AGED}
     SELECT became, queue, count(*) FILTER (WHERE {_OLD} AND {_IS_NOT_NEEDED.format("became")} {{spared}}),
@@ -335,6 +333,10 @@ PAGE_IDS = f"SELECT id FROM {{table}} {_PAGE} ORDER BY id LIMIT %(limit)s"
 def for_these(statement: str) -> str:
     """Return PRUNE or PRUNE_RECORDS for the rows `these`."""
     return statement.replace(_PAGE, "WHERE id = ANY (%(these)s::bigint[])")
+
+
+# So many refused rows are looked for in one go: each takes a few statements to find.
+MOST_FOUND = 100
 
 
 def delete_page(

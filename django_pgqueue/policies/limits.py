@@ -26,22 +26,6 @@ from ..log import about, logger
 
 # Keys in one transaction, so that it stays short.
 MOST_KEYS = 100
-PAGE = 500
-# Between two pages, after one with room and one without: many keys may be full for long.
-PAUSE_SECONDS = 0.05
-FULL_PAUSE_SECONDS = 0.2
-
-# How soon to ask again for what is somebody else's now; ever later, for an outsider may keep it for long.
-LOCKED_SECONDS = 0.005
-LONGEST_LOCKED_SECONDS = 0.5
-# For how long to ask whether somebody has claimed a key's burst: nobody may want it, and a sweep will find the room.
-UNCLAIMED_SECONDS = 2.0
-RULE_LOCKED_SECONDS = 0.25
-REFUSED_SECONDS = 60.0
-# A batch waits for a token that comes so soon; later ones are as jobs scheduled for later.
-LONGEST_FOR_BATCH_SECONDS = 60.0
-# For how long a worker that leaves asks keys that others have.
-LONGEST_OWED_SECONDS = 1.0
 
 
 class Admission(NamedTuple):
@@ -283,6 +267,11 @@ def _ask(statement: str, given: Mapping[str, Any], using: str) -> list[Any]:
         return list(cursor.fetchall())
 
 
+PAGE = 500
+# Between two pages, after one with room and one without: many keys may be full for long.
+PAUSE_SECONDS = 0.05
+FULL_PAUSE_SECONDS = 0.2
+
 # Which of the given keys have room. No lock: only ADMIT decides.
 WITH_ROOM = f"WITH {_ROOM} SELECT key FROM room WHERE count > 0"
 
@@ -369,6 +358,19 @@ class PruneLimits:
         ((deleted, last, size),) = _ask(PRUNE_LIMITS, {"after": self.after, "limit": self.page}, self.using)
         self.after = last if size == self.page else ""
         return int(deleted)
+
+
+# How soon to ask again for what is somebody else's now; ever later, for an outsider may keep it for long.
+LOCKED_SECONDS = 0.005
+LONGEST_LOCKED_SECONDS = 0.5
+# For how long to ask whether somebody has claimed a key's burst: nobody may want it, and a sweep will find the room.
+UNCLAIMED_SECONDS = 2.0
+RULE_LOCKED_SECONDS = 0.25
+REFUSED_SECONDS = 60.0
+# A batch waits for a token that comes so soon; later ones are as jobs scheduled for later.
+LONGEST_FOR_BATCH_SECONDS = 60.0
+# For how long a worker that leaves asks keys that others have.
+LONGEST_OWED_SECONDS = 1.0
 
 
 class Admitting:

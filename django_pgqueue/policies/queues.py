@@ -16,17 +16,9 @@ from typing import Any, NamedTuple
 from django.db import connections, transaction
 
 from ..constants import EVERY_QUEUE
-from ..jobs import claim as jobs_claim
-from ..jobs.claim import READY_QUEUES
+from ..jobs.claim import READY_QUEUES, claim, claim_in_parts, ready_queues
 from ..jobs.lease import START, Lease, Position
 from ..log import about, logger
-
-CACHE_SECONDS = 1.0
-# The claim cursor is used while finding the first ready jobs takes the server longer than this.
-SLOW_SCAN = timedelta(milliseconds=2)
-# The cursor is dropped after this time or this many claims, to find the jobs that have appeared before it.
-CURSOR_SECONDS = 1.0
-CURSOR_CLAIMS = 50
 
 
 class Told(NamedTuple):
@@ -84,9 +76,7 @@ def claim_as_told(
     limited = [name for name in queues if name in told.limited]
     unlimited = [name for name in queues if name not in told.limited]
     if not limited:
-        return Taken(
-            jobs_claim.claim(queues=queues, limit=limit, free_slots=free_slots, using=using, **options)
-        )
+        return Taken(claim(queues=queues, limit=limit, free_slots=free_slots, using=using, **options))
     claimed: list[Lease] = []
     with transaction.atomic(using=using, savepoint=False):
         concurrency = lock(limited, using=using)
@@ -95,13 +85,13 @@ def claim_as_told(
                 break
             slots = max(free_slots - len(claimed), 0)
             if name in concurrency and (capacity := room(name, concurrency[name], using=using)) > 0:
-                batch = jobs_claim.claim(queues=[name], limit=min(capacity, slots), using=using, **options)
-                if batch or (not free_slots and name in jobs_claim.ready_queues(using=using)):
+                batch = claim(queues=[name], limit=min(capacity, slots), using=using, **options)
+                if batch or (not free_slots and name in ready_queues(using=using)):
                     # Prefetching from other queues would keep the next free slot from this one.
                     limit = free_slots
                 claimed += batch
             elif unlimited and name == unlimited[0]:  # One statement covers all unlimited queues.
-                claimed += jobs_claim.claim(
+                claimed += claim(
                     queues=unlimited, limit=limit - len(claimed), free_slots=slots, using=using, **options
                 )
     return Taken(claimed, is_contended=len(concurrency) < len(limited))
@@ -118,7 +108,7 @@ def claim_in_parts_as_told(
 
     claimed: list[Lease] = []
     for name in queues:
-        claimed += jobs_claim.claim_in_parts(
+        claimed += claim_in_parts(
             queue=name,
             limit=limit - len(claimed),
             get_capacity=partial(get_capacity, name) if name in told.limited else None,
@@ -166,6 +156,9 @@ def full(names: Collection[str], *, using: str) -> set[str]:
     with transaction.atomic(using=using, savepoint=False):
         free = lock(sorted(names), using=using)
         return {name for name, most in free.items() if room(name, most, using=using) <= 0}
+
+
+CACHE_SECONDS = 1.0
 
 
 class Selection:
@@ -266,6 +259,13 @@ class Selection:
 
 def _shown(names: frozenset[str]) -> str:
     return ", ".join("every queue" if name == EVERY_QUEUE else f"queue {name}" for name in sorted(names))
+
+
+# The claim cursor is used while finding the first ready jobs takes the server longer than this.
+SLOW_SCAN = timedelta(milliseconds=2)
+# The cursor is dropped after this time or this many claims, to find the jobs that have appeared before it.
+CURSOR_SECONDS = 1.0
+CURSOR_CLAIMS = 50
 
 
 class ClaimCursor:

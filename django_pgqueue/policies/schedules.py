@@ -43,25 +43,6 @@ LEFT_SECONDS = 30.0
 LOCKED_SECONDS = 0.5
 
 
-class Plan(NamedTuple):
-    """What a schedule is to do: jobs for these slots, and then to wait for the `following` one."""
-
-    seen: Seen
-    following: datetime
-    slots: Sequence[datetime] = ()
-    task: Task | None = None
-    request: Request | None = None
-
-    def requests(self) -> list[Request]:
-        """Return what the job of each slot is to be."""
-        if self.request is None:
-            return []
-        own = self.request.headers
-        return [self.request._replace(headers=with_slot(own, self.seen.name, slot)) for slot in self.slots]
-
-
-Fired = tuple[Plan, list[Enqueued]]
-
 EPOCH_MICROS = "(extract(epoch FROM {}) * 1000000)::bigint"
 
 # Those that are due, or will be within `soon`, or whose next slot nobody has worked out yet; with the version of the
@@ -292,6 +273,26 @@ class Seen(NamedTuple):
     last_slot: int | None
     next_slot: int | None
     now: int
+
+
+class Plan(NamedTuple):
+    """What a schedule is to do: jobs for these slots, and then to wait for the `following` one."""
+
+    seen: Seen
+    following: datetime
+    slots: Sequence[datetime] = ()
+    task: Task | None = None
+    request: Request | None = None
+
+    def requests(self) -> list[Request]:
+        """Return what the job of each slot is to be."""
+        if self.request is None:
+            return []
+        own = self.request.headers
+        return [self.request._replace(headers=with_slot(own, self.seen.name, slot)) for slot in self.slots]
+
+
+Fired = tuple[Plan, list[Enqueued]]
 
 
 class Broken(Exception):

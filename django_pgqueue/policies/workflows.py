@@ -29,20 +29,31 @@ from ..jobs.bulk import Many, enqueue_each, enqueue_many, enqueue_various
 from ..jobs.enqueue import OWN, Request, enqueue
 from ..jobs.lease import Position
 from ..jobs.outcomes import Ending, Settled, Spent
-from ..jobs.reporting import tell_spent
 
 # What one flow may need in all: each is a row.
 MOST_NEEDS = 1_000_000
-# COPY is faster for more, and takes four statements.
-FEW = 100
 
-# Jobs that are released or cancelled in one statement, so that it stays short.
-TURN = 500
-DOOMED = 5000
 
-PAGE = 500
-# Between two pages: of those that wait most wait rightly, and for long.
-PAUSE_SECONDS = 0.2
+def enqueue_flow(links: Sequence[Link], *, hint: bool = True, using: str | None = None) -> Many:
+    """Insert a job for each request, and what it needs, in one transaction, or in the caller's; return them in order.
+
+    Where a live job holds a unique key, it stands for the step: what follows waits for it, it waits for nobody new.
+    Raises InvalidTask for a flow that would need more than MOST_NEEDS rows for that, and for one that replaces jobs.
+    """
+    check_links(links)
+    using = queue_database(using)
+    line: list[Request] = []
+    filled = [link.requests for link in links if link.requests]
+    for number, requests in enumerate(filled):
+        waiting = True if number > 0 else None
+        needed = True if number < len(filled) - 1 else None
+        for request in requests:
+            delay = None if waiting else request.delay  # its payload has it, for whoever releases it
+            line.append(request._replace(waiting=waiting, has_dependents=needed, delay=delay))
+    with transaction.atomic(using=using):
+        many = _insert(line, hint=hint, using=using)
+        _connect(links, many, using)
+    return many
 
 
 class Link(NamedTuple):
@@ -77,28 +88,6 @@ def joints(links: Sequence[Link]) -> Iterator[Joint]:
         before, has_gap, any_end = places, False, False
 
 
-def enqueue_flow(links: Sequence[Link], *, hint: bool = True, using: str | None = None) -> Many:
-    """Insert a job for each request, and what it needs, in one transaction, or in the caller's; return them in order.
-
-    Where a live job holds a unique key, it stands for the step: what follows waits for it, it waits for nobody new.
-    Raises InvalidTask for a flow that would need more than MOST_NEEDS rows for that, and for one that replaces jobs.
-    """
-    check_links(links)
-    using = queue_database(using)
-    line: list[Request] = []
-    filled = [link.requests for link in links if link.requests]
-    for number, requests in enumerate(filled):
-        waiting = True if number > 0 else None
-        needed = True if number < len(filled) - 1 else None
-        for request in requests:
-            delay = None if waiting else request.delay  # its payload has it, for whoever releases it
-            line.append(request._replace(waiting=waiting, has_dependents=needed, delay=delay))
-    with transaction.atomic(using=using):
-        many = _insert(line, hint=hint, using=using)
-        _connect(links, many, using)
-    return many
-
-
 def check_links(links: Sequence[Link]) -> None:
     """Raise InvalidTask for links that make no flow: see `enqueue_flow`."""
     for request in (request for link in links for request in link.requests):
@@ -113,6 +102,10 @@ def check_links(links: Sequence[Link]) -> None:
             f"Groups of {' and '.join(map(str, sizes))} steps, one after the other, need each other in more than"
             f" {MOST_NEEDS} ways: put a single step between them"
         )
+
+
+# COPY is faster for more, and takes four statements.
+FEW = 100
 
 
 def _insert(line: Sequence[Request], *, hint: bool, using: str) -> Many:
@@ -137,6 +130,9 @@ def _insert(line: Sequence[Request], *, hint: bool, using: str) -> Many:
     return many
 
 
+_NOTHING_OF_ITS_OWN: dict[str, Any] = {name: "" if name == "payload" else None for name in OWN}
+
+
 def _alike(line: Sequence[Request]) -> Iterator[tuple[Request, list[int]]]:
     """Give what requests have in common, with their places; those with unique keys in the order of these.
 
@@ -153,8 +149,6 @@ def _alike(line: Sequence[Request]) -> Iterator[tuple[Request, list[int]]]:
     for common, run in groupby(sorted(keyed), lambda item: line[item[2]]._replace(**_NOTHING_OF_ITS_OWN)):
         yield common, [place for _, _, place in run]
 
-
-_NOTHING_OF_ITS_OWN: dict[str, Any] = {name: "" if name == "payload" else None for name in OWN}
 
 # What jobs of a flow need, each at a position of its own.
 NEEDS = """
@@ -186,6 +180,11 @@ def _connect(links: Sequence[Link], many: Many, using: str) -> None:
         if rows:
             names = ("jobs", "needs", "positions", "any_ends")
             cursor.execute(NEEDS, dict(zip(names, map(list, zip(*rows, strict=True)), strict=True)))
+
+
+# Jobs that are released or cancelled in one statement, so that it stays short.
+TURN = 500
+DOOMED = 5000
 
 
 class Released(NamedTuple):
@@ -382,8 +381,12 @@ def tell_doomed(cancelled: Collection[Spent], *, using: str) -> None:
     """Tell of jobs that were cancelled because they need one that is not done."""
     for job in cancelled:
         reporting.tell_doomed(job)
-        tell_spent(job, using=using)
+        reporting.tell_spent(job, using=using)
 
+
+PAGE = 500
+# Between two pages: of those that wait most wait rightly, and for long.
+PAUSE_SECONDS = 0.2
 
 # The next jobs that wait, by pgqueue_job_waiting, each with the first thing it needs and does not have. No lock.
 WAITING = f"""

@@ -18,14 +18,6 @@ from ..serialization import storable
 _BY_PLACE = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _BY_NAME = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 
-# A text in which `{name}` stands for the argument of that name; or a function of the job's arguments, whose None means
-# that this job has no key.
-KeyRule = str | Callable[..., str | None]
-MAX_KEY = min(MAX_UNIQUE_KEY, MAX_LIMIT_KEY)
-_NAMED = re.compile(r"\{(\w+)\}")
-_BRACES = re.compile(r"\{([^{}]*)\}")
-_UNNAMED = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
-
 
 class Signature(NamedTuple):
     """What callers may give.
@@ -137,6 +129,15 @@ def spread(call: Any) -> tuple[Sequence[Any], Mapping[str, Any]]:
     return (call,), {}
 
 
+# A text in which `{name}` stands for the argument of that name; or a function of the job's arguments, whose None means
+# that this job has no key.
+KeyRule = str | Callable[..., str | None]
+MAX_KEY = min(MAX_UNIQUE_KEY, MAX_LIMIT_KEY)
+_PLACEHOLDER = re.compile(r"\{(\w+)\}")
+_BRACES = re.compile(r"\{([^{}]*)\}")
+_UNNAMED = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+
+
 def key_of(
     rule: KeyRule, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], *, option: str = "unique_key"
 ) -> str | None:
@@ -153,7 +154,7 @@ def key_of(
             ) from error
         if key is None:
             return None
-    return _checked(key, option, task)
+    return _validate_key(key, option, task)
 
 
 def check_template(option: str, rule: object, task: Task) -> None:
@@ -190,10 +191,10 @@ def _filled(rule: str, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any
     given = {item.name: item.default for item in parameters if item.default is not item.empty}
     given |= zip((item.name for item in parameters), args, strict=False)
     given |= {item.name: kwargs[item.name] for item in parameters if item.name in kwargs}
-    return _NAMED.sub(lambda found: str(given.get(found[1], found[0])), rule)
+    return _PLACEHOLDER.sub(lambda found: str(given.get(found[1], found[0])), rule)
 
 
-def _checked(key: object, option: str, task: Task) -> str:
+def _validate_key(key: object, option: str, task: Task) -> str:
     if not isinstance(key, str):
         raise InvalidTask(f"{option} of {task.name} must make a str, or None for no key, not {key!r:.100}.")
     if not key:

@@ -67,23 +67,6 @@ R_co = TypeVar("R_co", covariant=True)
 # What those who come from another queue call, and what does it here.
 _SPOKEN_ELSEWHERE = {"delay": "enqueue(…)", "apply_async": "using(run_after=…, queue_name=…).enqueue(…)"}
 
-# What its worker heeds. The others are in the row too, as they came out for this job: here they are as they were given,
-# for its result.
-HEEDED = ("lease", "retry", "timeout")
-CARRIED = (*HEEDED, "expires", "limit", "on_duplicate")
-_BOUNDS = {"lease": LEASE, "timeout": TIMEOUT, "expires": EXPIRES}
-
-# Where functions say they are from that no other process can import: the program that was started, also as
-# multiprocessing spawns it, and what is typed into a shell.
-_HERE_ONLY = (
-    "__main__",
-    "__mp_main__",
-    "__console__",
-    "builtins",
-    "django.core.management.commands.shell",
-    None,
-)
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PgTask(Task, Generic[P, R_co]):
@@ -401,6 +384,13 @@ class ContextDecorator(Protocol):
     def __call__(self, function: Callable[Concatenate[JobContext, P], R], /) -> PgTask[P, R]: ...
 
 
+# What its worker heeds. The others are in the row too, as they came out for this job: here they are as they were given,
+# for its result.
+HEEDED = ("lease", "retry", "timeout")
+CARRIED = (*HEEDED, "expires", "limit", "on_duplicate")
+_BOUNDS = {"lease": LEASE, "timeout": TIMEOUT, "expires": EXPIRES}
+
+
 def to_carry(task: Any) -> dict[str, Any] | None:
     """Return the options that the task's job carries, as JSON holds them; None if it has those of `@task`.
 
@@ -479,6 +469,18 @@ def check_task(task: Task) -> None:
     _check_length("queue_name", task.queue_name, MAX_QUEUE_NAME)
     if isinstance(task, PgTask):
         _check_own_options(task)
+
+
+# Where functions say they are from that no other process can import: the program that was started, also as
+# multiprocessing spawns it, and what is typed into a shell.
+_HERE_ONLY = (
+    "__main__",
+    "__mp_main__",
+    "__console__",
+    "builtins",
+    "django.core.management.commands.shell",
+    None,
+)
 
 
 def check_path(task: Task) -> None:

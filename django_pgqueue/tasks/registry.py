@@ -75,6 +75,10 @@ def _is_of_project(module: str) -> bool:
     return any(module == root or module.startswith(f"{root}.") for root in roots)
 
 
+# The modules that `discover` has tried, with what they raised.
+_LOOKED_AT: dict[str, str] = {}
+
+
 def discover(*more: str) -> dict[str, str]:
     """Import the `tasks` module of each installed app, once: tasks have their aliases and schedules there.
 
@@ -105,10 +109,6 @@ def _problem_with(name: str) -> str:
         )
         return problem
     return ""
-
-
-# The modules that `discover` has tried, with what they raised.
-_LOOKED_AT: dict[str, str] = {}
 
 
 def task_at(path: str) -> Task | None:
