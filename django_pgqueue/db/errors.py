@@ -125,24 +125,34 @@ def in_parts(
     work: Callable[[Sequence[T]], object],
     items: Sequence[T],
     refused: Callable[[T, DatabaseError], object],
+    *,
+    split_on: Callable[[DatabaseError], bool] = lambda error: not is_outage(error),
 ) -> None:
-    """Do `work` on all items or, where the database refuses that, on ever smaller parts; tell of each refused alone.
+    """Process a batch, and bisect it after a database error to isolate the items that fail.
 
-    Each call is a transaction of its own. Raises DatabaseError in an outage or a conflict.
+    Args:
+        work: Processes some of the items. Each call must be a separate transaction.
+        items: The batch.
+        refused: Called with each item that fails on its own, and its error.
+        split_on: Returns whether an error may be caused by individual items. Defaults to every error
+            except outages, conflicts and lock timeouts.
+
+    Raises:
+        DatabaseError: If `split_on` returns false for the error.
     """
     if not items:
         return
     try:
         work(items)
     except DatabaseError as error:
-        if is_outage(error):
+        if not split_on(error):
             raise
         if len(items) == 1:
             refused(items[0], error)
             return
         middle = len(items) // 2
-        in_parts(work, items[:middle], refused)
-        in_parts(work, items[middle:], refused)
+        in_parts(work, items[:middle], refused, split_on=split_on)
+        in_parts(work, items[middle:], refused, split_on=split_on)
 
 
 # A row's id, or the key of a lease, which begins with it.

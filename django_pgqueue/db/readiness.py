@@ -8,13 +8,14 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from pkgutil import iter_modules
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from django.apps import apps
-from django.db import DatabaseError, connections
+from django.db import DatabaseError
 
 from ..conf import has_own_migrations
 from .errors import is_outage
+from .sql import fetch_all
 
 APP = "django_pgqueue"
 
@@ -114,7 +115,7 @@ def _tables(using: str) -> list[Table]:
         }
         for model in apps.get_app_config(APP).get_models()
     ]
-    return [Table(*row) for row in _ask(LACKING, {"tables": json.dumps(wanted)}, using)]
+    return [Table(*row) for row in fetch_all(LACKING, {"tables": json.dumps(wanted)}, using)]
 
 
 # Which migrations have been applied, by Django's own records.
@@ -126,7 +127,7 @@ def _applied(using: str) -> set[str]:
     if not has_own_migrations():
         return set()
     try:
-        return {row[0] for row in _ask(APPLIED, None, using)}
+        return {row[0] for row in fetch_all(APPLIED, None, using)}
     except DatabaseError as error:
         if is_outage(error):
             raise
@@ -136,9 +137,3 @@ def _applied(using: str) -> set[str]:
 def _on_disk() -> set[str]:
     folder = f"{apps.get_app_config(APP).path}/migrations"
     return {module.name for module in iter_modules([folder]) if module.name[0] not in "_~"}
-
-
-def _ask(statement: str, given: dict[str, Any] | None, using: str) -> list[Any]:
-    with connections[using].cursor() as cursor:
-        cursor.execute(statement, given)
-        return list(cursor.fetchall())

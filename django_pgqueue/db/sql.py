@@ -1,4 +1,4 @@
-"""SQL fragments shared by several modules, and the conventions for all of the queue's raw SQL.
+"""SQL fragments and helpers shared by several modules, and the conventions for all of the queue's raw SQL.
 
 Each statement is defined above the code that executes it, with a comment on its indexes and locks.
 
@@ -13,6 +13,19 @@ of the same job and generation.
 """
 
 from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from django.db import connections
+
+
+def fetch_all(sql: str, params: Mapping[str, Any] | None, using: str) -> list[Any]:
+    """Execute a statement on the database `using` and return its rows."""
+    with connections[using].cursor() as cursor:
+        cursor.execute(sql, params)
+        return list(cursor.fetchall())
+
 
 # A job's claim time in microseconds since the epoch, as in `Lease.claimed`. It is -1 for a NULL or infinite time.
 CLAIMED = """CASE WHEN isfinite(j.last_attempted_at) THEN (extract(epoch FROM j.last_attempted_at) * 1000000)::bigint

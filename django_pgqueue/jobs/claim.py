@@ -22,7 +22,7 @@ from ..constants import KEPT_CLAIMS, LAST_GENERATION, LEASE, Action, Verdict
 from ..db.connections import patience
 from ..db.errors import Refusals, in_parts, is_locked
 from ..db.routing import queue_database
-from ..db.sql import CLAIMED, CLAIMS, claimed_at, rows_of
+from ..db.sql import CLAIMED, CLAIMS, claimed_at, fetch_all, rows_of
 from ..models import Job
 from .lease import NOWHERE, START, Key, Lease, Position, best_first, columns, leases_of, left_alone
 from .rejections import Refused, record, sort_out
@@ -475,16 +475,12 @@ RENEW = f"""
 
 
 def _pushed(asked: Sequence[Lease], using: str) -> list[Any]:
-    with connections[using].cursor() as cursor:
-        cursor.execute(
-            RENEW,
-            {
-                **columns(asked),
-                "leases": [lease.duration for lease in asked],
-                "stricts": [lease.is_strict for lease in asked],
-            },
-        )
-        return list(cursor.fetchall())
+    params = {
+        **columns(asked),
+        "leases": [lease.duration for lease in asked],
+        "stricts": [lease.is_strict for lease in asked],
+    }
+    return fetch_all(RENEW, params, using)
 
 
 def _let_locked_be(judged: list[Refused | None], using: str) -> list[Refused | None]:

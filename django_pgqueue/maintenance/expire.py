@@ -16,7 +16,7 @@ from ..constants import LAST_GENERATION
 from ..db.connections import patience
 from ..db.errors import Refusals, in_parts, is_outage
 from ..db.routing import queue_database
-from ..db.sql import CLAIMED
+from ..db.sql import CLAIMED, fetch_all
 from ..jobs import reporting
 from ..jobs.claim import AMONG, NOT_HELD, Grace
 from ..jobs.enqueue import EXPIRE, LATE
@@ -44,14 +44,23 @@ class Expire:
     )
 
     def run_once(self, limit: int = EXPIRE_BATCH) -> int:
-        """End one batch; return how many jobs ended."""
-        given = {"limit": limit, "passed_over": self.refused.passed_over(), "among": None}
+        """Cancel up to `limit` expired jobs, skipping rows that cannot be updated. Return the number cancelled."""
+        params = {"limit": limit, "passed_over": self.refused.passed_over(), "among": None}
+        ended: list[Any] = []
+
+        def cancel(ids: Sequence[int] | None) -> None:
+            with patience(self.using):
+                rows = fetch_all(EXPIRE, {**params, "among": ids}, self.using)
+            ended.extend(rows)
+
         try:
-            ended = self._ask(EXPIRE, given)
+            cancel(None)
         except DatabaseError as error:
             if is_outage(error):
                 raise
-            ended = self._in_parts(given)
+            with patience(self.using):
+                expired_ids = [row[0] for row in fetch_all(LATE, params, self.using)]
+            in_parts(cancel, expired_ids, self.refused.note)
         if keys := {row[6]: None for row in ended if row[6] is not None}:
             self.has_room(list(keys))
         jobs = [Spent.unbegun(row) for row in ended]
@@ -60,21 +69,6 @@ class Expire:
             reporting.tell_spent(job, using=self.using)
         follow_and_tell(jobs, using=self.using)
         return len(ended)
-
-    def _in_parts(self, given: dict[str, Any]) -> list[Any]:
-        """End what the database lets end, after it has refused a batch."""
-        ended: list[Any] = []
-
-        def end(part: Sequence[int]) -> None:
-            ended.extend(self._ask(EXPIRE, {**given, "among": list(part)}))
-
-        in_parts(end, [row[0] for row in self._ask(LATE, given)], self.refused.note)
-        return ended
-
-    def _ask(self, statement: str, given: dict[str, Any]) -> list[Any]:
-        with patience(self.using), connections[self.using].cursor() as cursor:
-            cursor.execute(statement, given)
-            return list(cursor.fetchall())
 
 
 # Expired jobs with nothing left to try: out of attempts (or of generations), or cancellation was requested.

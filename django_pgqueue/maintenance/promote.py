@@ -6,11 +6,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from django.db import DatabaseError, connections
+from django.db import DatabaseError
 
 from ..db.errors import Refusals, in_parts, is_outage
 from ..db.routing import queue_database
-from ..db.sql import enters
+from ..db.sql import enters, fetch_all
 
 _SCHEDULED = "j.state = 'scheduled'"
 
@@ -30,7 +30,7 @@ PROMOTE = f"""
 
 def promote(*, limit: int = 1000, using: str | None = None) -> int:
     """Make up to `limit` scheduled jobs ready whose time has come by the database's clock; return how many."""
-    return len(_ask(PROMOTE, {"limit": limit}, queue_database(using)))
+    return len(fetch_all(PROMOTE, {"limit": limit}, queue_database(using)))
 
 
 # The first entry of pgqueue_job_scheduled.
@@ -42,13 +42,7 @@ NEXT_DUE = f"""
 
 def next_due(*, using: str | None = None) -> float | None:
     """Return in how many seconds the next scheduled job is due by the database's clock; None without one."""
-    return _seconds(_ask(NEXT_DUE, {}, queue_database(using)))
-
-
-def _ask(statement: str, given: dict[str, Any], using: str) -> list[Any]:
-    with connections[using].cursor() as cursor:
-        cursor.execute(statement, given)
-        return list(cursor.fetchall())
+    return _seconds(fetch_all(NEXT_DUE, {}, queue_database(using)))
 
 
 def _seconds(rows: list[Any]) -> float | None:
@@ -78,11 +72,11 @@ class Promote:
         passed_over = self.refused.passed_over()
         given = {"limit": limit, "passed_over": passed_over}
         try:
-            promoted = _ask(PROMOTE_BUT if passed_over else PROMOTE, given, self.using)
+            promoted = fetch_all(PROMOTE_BUT if passed_over else PROMOTE, given, self.using)
         except DatabaseError as error:
             if is_outage(error):
                 raise
-            promoted = self._in_parts(given)
+            promoted = self._promote_valid_rows(given)
         keys = {row[1]: None for row in promoted if row[1] is not None}
         if keys and self.blocked is not None:
             self.blocked(list(keys))
@@ -92,16 +86,16 @@ class Promote:
         """Return in how many seconds the next job is due, so that it starts on time; None without one."""
         passed_over = self.refused.passed_over()  # else it would be due again and again
         statement = NEXT_DUE_BUT if passed_over else NEXT_DUE
-        return _seconds(_ask(statement, {"passed_over": passed_over}, self.using))
+        return _seconds(fetch_all(statement, {"passed_over": passed_over}, self.using))
 
-    def _in_parts(self, given: dict[str, Any]) -> list[Any]:
-        """Promote what the database lets become ready, after it has refused a batch."""
+    def _promote_valid_rows(self, given: dict[str, Any]) -> list[Any]:
+        """Retry a failed batch, skipping the rows that cannot be updated."""
         promoted: list[Any] = []
 
         def promote_part(part: Sequence[int]) -> None:
             these = {"these": list(part), "limit": len(part)}
-            promoted.extend(_ask(PROMOTE_THESE, these, self.using))
+            promoted.extend(fetch_all(PROMOTE_THESE, these, self.using))
 
-        due = [row[0] for row in _ask(DUE_BUT, given, self.using)]
+        due = [row[0] for row in fetch_all(DUE_BUT, given, self.using)]
         in_parts(promote_part, due, self.refused.note)
         return promoted

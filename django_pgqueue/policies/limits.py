@@ -20,6 +20,7 @@ from django.db import DatabaseError, connections, transaction
 
 from ..db.connections import patience
 from ..db.errors import first_line, in_parts, is_locked
+from ..db.sql import fetch_all
 from ..jobs.lease import Position
 from ..jobs.outcomes import Ending
 from ..log import about, logger
@@ -130,9 +131,9 @@ def admit(keys: Sequence[str], *, using: str) -> Admission:
 
     That must be in READ COMMITTED. At most MOST_KEYS. Whoever drops a key that was locked may leave it standing still.
     """
-    had = dict(_ask(LOCK, {"keys": list(keys)}, using))
+    had = dict(fetch_all(LOCK, {"keys": list(keys)}, using))
     acquired_keys = [key for key, is_mine in had.items() if is_mine]
-    admitted = _ask(ADMIT, {"keys": acquired_keys}, using) if acquired_keys else []
+    admitted = fetch_all(ADMIT, {"keys": acquired_keys}, using) if acquired_keys else []
     jobs: list[tuple[str, Position]] = []
     again_in: dict[str, float] = {}
     unclaimed: list[str] = []
@@ -169,7 +170,7 @@ BLOCKED_KEYS = f"""
 
 def blocked_keys(*, after: str = "", limit: int, using: str) -> list[str]:
     """Return keys with blocked jobs in their order, from `after` on."""
-    return [row[0] for row in _ask(BLOCKED_KEYS, {"after": after, "limit": limit}, using)]
+    return [row[0] for row in fetch_all(BLOCKED_KEYS, {"after": after, "limit": limit}, using)]
 
 
 # Writes the rules of the given keys as the newest of their blocked jobs has them: its id is found by one probe for each
@@ -211,22 +212,18 @@ WRITE_RULES = f"""
 
 
 def write_rules(keys: Sequence[str], *, using: str) -> list[str]:
-    """Write the rules of these keys as the newest of their blocked jobs has them; not in a transaction of the caller's.
+    """Copy each key's limit from its newest blocked job. Call this outside any transaction.
 
-    Returns those keys without a rule that somebody else is just making, in a transaction that may be open for long:
-    they hold up none of the others.
+    Return the keys that were skipped because another open transaction is creating their row.
     """
-    try:
+    locked_keys: list[str] = []
+
+    def write(batch: Sequence[str]) -> None:
         with patience(using), connections[using].cursor() as cursor:
-            cursor.execute(WRITE_RULES, {"keys": list(keys)})
-    except DatabaseError as error:
-        if not is_locked(error):
-            raise
-        if len(keys) == 1:
-            return list(keys)
-        middle = len(keys) // 2
-        return write_rules(keys[:middle], using=using) + write_rules(keys[middle:], using=using)
-    return []
+            cursor.execute(WRITE_RULES, {"keys": list(batch)})
+
+    in_parts(write, keys, lambda key, error: locked_keys.append(key), split_on=is_locked)
+    return locked_keys
 
 
 # Which of the given keys will have room within so many seconds if nobody else comes, and in how many, for a blocked job
@@ -254,17 +251,11 @@ def room_soon(
     sweep = Sweep(using=using, found=lambda _: None)
     given = {"within": within, "queues": queues, "excluded": excluded}
     while keys := sweep.next_page():
-        if soon := dict(_ask(ROOM_SOON, {"keys": keys, **given}, using)):
+        if soon := dict(fetch_all(ROOM_SOON, {"keys": keys, **given}, using)):
             return soon
         if not sweep.after:
             break
     return {}
-
-
-def _ask(statement: str, given: Mapping[str, Any], using: str) -> list[Any]:
-    with connections[using].cursor() as cursor:
-        cursor.execute(statement, given)
-        return list(cursor.fetchall())
 
 
 PAGE = 500
@@ -295,7 +286,7 @@ class Sweep:
         keys = self.next_page()
         if not keys:
             return 0
-        with_room = [row[0] for row in _ask(WITH_ROOM, {"keys": keys}, self.using)]
+        with_room = [row[0] for row in fetch_all(WITH_ROOM, {"keys": keys}, self.using)]
         if with_room:
             self.has_found = True
             self.found(with_room)
@@ -355,7 +346,9 @@ class PruneLimits:
 
     def run_once(self) -> int:
         """Look at one page; return how many rules were deleted."""
-        ((deleted, last, size),) = _ask(PRUNE_LIMITS, {"after": self.after, "limit": self.page}, self.using)
+        ((deleted, last, size),) = fetch_all(
+            PRUNE_LIMITS, {"after": self.after, "limit": self.page}, self.using
+        )
         self.after = last if size == self.page else ""
         return int(deleted)
 

@@ -20,7 +20,7 @@ from django.db import DatabaseError, connections, transaction
 from ..compat import InvalidTask, Task, TaskResult, TaskResultDoesNotExist
 from ..constants import CatchUp, Overlap
 from ..db.connections import patience
-from ..db.errors import first_line, in_parts, is_locked
+from ..db.errors import first_line, in_parts, is_locked, is_outage
 from ..exceptions import InvalidPayload
 from ..jobs.bulk import enqueue_various
 from ..jobs.enqueue import Enqueued, Request
@@ -105,15 +105,20 @@ class Fire:
     _next_in: float | None = None
 
     def run_once(self) -> int:
-        """Make the jobs of up to MOST_DUE schedules; return how many have moved on to their next slot.
+        """Enqueue the jobs of up to MOST_DUE schedules, and return how many schedules advanced.
 
-        Those that come after MOST_SLOTS jobs have the next turn: the other upkeep must not wait for all of them.
+        After MOST_SLOTS jobs, the remaining schedules wait for the next call, so that other maintenance can run.
         """
         plans = None
         while plans is None:
             plans = self._plans()
         fired: list[Fired] = []
-        self._fire_in_parts(plans, fired)
+        in_parts(
+            lambda part: fired.extend(self._fire(part)),
+            plans,
+            self._postpone,
+            split_on=lambda error: is_locked(error) or not is_outage(error),
+        )
         for plan, jobs in fired:
             self._tell(plan, jobs)
         return len(fired)
@@ -169,20 +174,6 @@ class Fire:
             self._leave(seen, f"{type(error).__name__}: {first_line(error)}")
         return None
 
-    def _fire_in_parts(self, plans: Sequence[Plan], fired: list[Fired]) -> None:
-        """Fire what can be: a unique key that somebody is just taking holds up no other schedule."""
-        try:
-            in_parts(lambda part: fired.extend(self._fire(part)), plans, self._refused)
-        except DatabaseError as error:
-            if not is_locked(error):
-                raise
-            if len(plans) == 1:
-                self._left[plans[0].seen.id] = time.monotonic() + LOCKED_SECONDS
-                return
-            middle = len(plans) // 2
-            self._fire_in_parts(plans[:middle], fired)
-            self._fire_in_parts(plans[middle:], fired)
-
     def _fire(self, plans: Sequence[Plan]) -> list[Fired]:
         """Make the jobs of these schedules, as far as they are still as they were read, in one transaction."""
         with patience(self.using), transaction.atomic(using=self.using):
@@ -214,8 +205,12 @@ class Fire:
         with connections[self.using].cursor() as cursor:
             cursor.execute(ADVANCE, given)
 
-    def _refused(self, plan: Plan, error: DatabaseError) -> None:
-        self._leave(plan.seen, f"the database refuses its job: {first_line(error)}")
+    def _postpone(self, plan: Plan, error: DatabaseError) -> None:
+        """Skip a schedule whose job could not be inserted, so that it does not delay the other schedules."""
+        if is_locked(error):  # For example, another transaction is inserting the same unique key.
+            self._left[plan.seen.id] = time.monotonic() + LOCKED_SECONDS
+        else:
+            self._leave(plan.seen, f"the database refuses its job: {first_line(error)}")
 
     def _leave(self, seen: Seen, why: str, *, is_broken: bool = False) -> None:
         """Leave a schedule to others for a while, or disable it; say why in its row, and once in the log."""

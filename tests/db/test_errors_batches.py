@@ -9,7 +9,7 @@ import pytest
 from django.db import DatabaseError, OperationalError
 
 from django_pgqueue.db import errors
-from django_pgqueue.db.errors import Refusals, in_parts
+from django_pgqueue.db.errors import Refusals, in_parts, is_locked
 
 
 def test_the_refused_ones_are_found_in_a_few_steps_and_everything_else_is_done_once() -> None:
@@ -28,6 +28,20 @@ def test_the_refused_ones_are_found_in_a_few_steps_and_everything_else_is_done_o
     assert refused == [17, 400]
     assert done == [item for item in range(1000) if item not in refused]
     assert steps < 45
+
+
+def test_split_on_selects_the_errors_to_isolate() -> None:
+    locked: list[int] = []
+
+    def work(part: Sequence[int]) -> None:
+        if 2 in part:
+            raise OperationalError("locked") from psycopg.errors.LockNotAvailable()
+        if 7 in part:
+            raise DatabaseError("invalid row")
+
+    with pytest.raises(DatabaseError, match="invalid row"):
+        in_parts(work, range(8), lambda item, error: locked.append(item), split_on=is_locked)
+    assert locked == [2]
 
 
 def test_an_outage_is_nobodys_refusal() -> None:
