@@ -511,14 +511,13 @@ def _ask(using: str) -> Deployed:
 @register(Tags.database)
 def check_encoding(
     app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
-) -> list[Warning]:
-    """Check that the queue's databases hold every character; asks those that `check --database` and `migrate` name."""
+) -> list[Error]:
+    """Check that the queue's databases use UTF-8. This runs with `migrate` and `check --database`."""
     return [
-        Warning(
+        Error(
             f"DATABASES[{using!r}], which holds the queue's jobs, has the encoding {encoding}, not UTF8.",
-            hint="Keep the jobs in a UTF8 database (option DATABASE): this one refuses arguments with characters that"
-            " it does not have, and in results and errors they become marks.",
-            id="django_pgqueue.W008",
+            hint="Recreate the database with ENCODING 'UTF8', or set the DATABASE option to a UTF8 database.",
+            id="django_pgqueue.E008",
         )
         for using in sorted({*queue_databases()} & {*(databases or ())})
         if connections[using].vendor == "postgresql" and (encoding := server_encoding(using)) != "UTF8"

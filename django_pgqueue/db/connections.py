@@ -1,7 +1,6 @@
 """Open, name, replace and close the current thread's database connections.
 
-The worker and the job functions also use this module to limit lock waits, and to escape characters that a
-database with an encoding other than UTF-8 cannot store.
+The worker and the job functions also use this module to limit lock waits and statement durations.
 """
 
 from __future__ import annotations
@@ -20,9 +19,6 @@ from psycopg.pq import Format
 
 from .driver import RenewingCursor
 from .sessions import PREDECESSOR, end_predecessor, lost_process
-
-# The second takes the bytes of any text as they are.
-_HOLD_ALL = ("UTF8", "SQL_ASCII")
 
 
 def adopt(alias: str, *, name: str, opens_within: int | None = None) -> BaseDatabaseWrapper:
@@ -300,21 +296,3 @@ def server_encoding(using: str) -> str:
         return "UTF8"
     connection.ensure_connection()
     return connection.connection.info.parameter_status("server_encoding") or "UTF8"
-
-
-def fitted(text: str, *, using: str) -> str:
-    """Return a text that the database can hold: what is not in its encoding is written as `\\u2026`."""
-    return _marked(text, "backslashreplace", using)
-
-
-def fitted_json(text: str, *, using: str) -> str:
-    """Do the same for a JSON text, where a backslash has a meaning: with marks as `&#8230;`."""
-    return _marked(text, "xmlcharrefreplace", using)
-
-
-def _marked(text: str, marks: str, using: str) -> str:
-    encoding = "UTF8" if text.isascii() else server_encoding(using)
-    if encoding in _HOLD_ALL:
-        return text
-    codec = encoding if encoding.startswith("LATIN") else "ascii"  # other names are not Python's
-    return text.encode(codec, marks).decode(codec)

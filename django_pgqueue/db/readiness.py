@@ -1,4 +1,4 @@
-"""Check that a database has the tables, migrations and privileges that a worker needs.
+"""Check that a database has the encoding, tables, migrations and privileges that a worker needs.
 
 Worker startup and the deployment checks call `obstacle()`, which describes the problem and how to fix it.
 """
@@ -14,6 +14,7 @@ from django.apps import apps
 from django.db import DatabaseError
 
 from ..conf import has_own_migrations
+from .connections import server_encoding
 from .errors import is_outage
 from .sql import fetch_all
 
@@ -21,10 +22,12 @@ APP = "django_pgqueue"
 
 
 def obstacle(using: str) -> str | None:
-    """Return what keeps a worker from working there, in one line with what to do; None if nothing does.
+    """Return a one-line explanation of why a worker cannot use the database, or None if it can.
 
-    A schema that is newer than this code is none. Raises DatabaseError in an outage.
+    A schema that is newer than this code is accepted. Raise DatabaseError during an outage.
     """
+    if (encoding := server_encoding(using)) != "UTF8":
+        return f"Database {using!r} has the encoding {encoding}. The queue requires a UTF8 database."
     tables = _tables(using)
     hidden = next((table for table in tables if table.schema), None)
     if hidden:

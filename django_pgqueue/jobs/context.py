@@ -21,7 +21,6 @@ from django.utils.asyncio import async_unsafe
 
 from ..compat import TaskContext, TaskResult
 from ..constants import MAX_EFFECT_KEY, Action
-from ..db.connections import fitted_json
 from ..db.errors import retry_conflicts
 from ..exceptions import JobCancelled, LeaseLost
 from ..serialization import decode_headers, encode_result
@@ -310,7 +309,7 @@ def save(holding: Holding, key: str, value: Any) -> Any:
     cannot hold (the effect has happened, but will be repeated by a retry).
     """
     text = encode_result(value)
-    result = None if text is None else json.loads(fitted_json(text, using=holding.using))
+    result = None if text is None else json.loads(text)
 
     def keep() -> None:
         with fenced(holding, Action.EFFECT):

@@ -14,7 +14,7 @@ from typing import Any
 from django.db import DatabaseError, OperationalError, connections, transaction
 
 from ..constants import WAITING_STATES, Action, Happening, State, Verdict
-from ..db.connections import fitted, fitted_json, wait_for_no_lock
+from ..db.connections import wait_for_no_lock
 from ..db.errors import first_line, is_locked, is_outage
 from ..db.sql import CLAIMS, claimed_at, rows_of
 from ..log import about, logger
@@ -106,14 +106,14 @@ def end(endings: Sequence[Ending], *, using: str, wait: bool = False) -> Accepte
     if not ordered:
         return accepted
     plain = all(item.is_plain for item in ordered)
-    given = _done(ordered, using) if plain else columns([item.lease for item in ordered])
+    given = _done(ordered) if plain else columns([item.lease for item in ordered])
     if not plain:
         given |= {
             "states": [str(item.state) for item in ordered],
             "stricts": [item.lease.is_strict for item in ordered],
             "gives_back": [item.gives_back for item in ordered],
             "delays": [item.delay for item in ordered],
-            "results": [item.result and fitted_json(item.result, using=using) for item in ordered],
+            "results": [item.result for item in ordered],
         }
         if said := [(item.lease, item.progress) for item in ordered if item.progress]:
             write(said, using=using)  # first: no row of an ended job is changed
@@ -143,9 +143,9 @@ def _spare_begun(endings: Sequence[Ending], accepted: Accepted, using: str) -> N
         Job.objects.using(using).filter(pk__in=ids).update(expires_at=None)
 
 
-def _done(endings: Sequence[Ending], using: str) -> dict[str, Any]:
+def _done(endings: Sequence[Ending]) -> dict[str, Any]:
     """Return the parameters for jobs that are done."""
-    results = [item.result and fitted_json(item.result, using=using) for item in endings]
+    results = [item.result for item in endings]
     return {**columns([item.lease for item in endings]), "results": results if any(results) else []}
 
 
@@ -274,11 +274,11 @@ RECORD_FAILURES = f"""
 
 def keep_records(endings: Sequence[Ending], *, using: str) -> None:
     """Keep the failures and events of endings that were accepted, in the transaction of the caller."""
-    failures = [_failure(item, using) for item in endings if item.kind]
+    failures = [_failure(item) for item in endings if item.kind]
     if failures:
         with connections[using].cursor() as cursor:
             cursor.execute(RECORD_FAILURES, [json.dumps(failures, ensure_ascii=False)])
-    events = [_event(item, item.event, using) for item in endings if item.event]
+    events = [_event(item, item.event) for item in endings if item.event]
     if events:
         Event.objects.using(using).bulk_create(events)
 
@@ -286,7 +286,7 @@ def keep_records(endings: Sequence[Ending], *, using: str) -> None:
 _NO_ERROR = ErrorText(exception_class="", message="", traceback="")
 
 
-def _failure(ending: Ending, using: str) -> dict[str, Any]:
+def _failure(ending: Ending) -> dict[str, Any]:
     error, lease = ending.error or _NO_ERROR, ending.lease
     return {
         "job_id": lease.job_id,
@@ -295,18 +295,18 @@ def _failure(ending: Ending, using: str) -> dict[str, Any]:
         "kind": ending.kind,
         "task": lease.task,
         "worker": lease.worker,
-        "exception_class": fitted(error.exception_class, using=using),
-        "message": fitted(error.message, using=using),
-        "traceback": fitted(error.traceback, using=using),
+        "exception_class": error.exception_class,
+        "message": error.message,
+        "traceback": error.traceback,
     }
 
 
-def _event(ending: Ending, what: Happening, using: str) -> Event:
+def _event(ending: Ending, what: Happening) -> Event:
     lease = ending.lease
     return Event(
         job_id=lease.job_id,
         generation=lease.generation,
         what=what,
         by=lease.worker,
-        note=fitted(ending.note, using=using),
+        note=ending.note,
     )

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 from django.db import connections
 
-from ..db.connections import fitted_json
 from ..db.sql import CLAIMS, claimed_at, rows_of
 from ..models import Job
 from ..serialization import storable
@@ -70,9 +69,7 @@ def write(reports: Sequence[Report], *, using: str) -> set[Key]:
     given = {
         **columns(leases),
         "stricts": [lease.is_strict for lease in leases],
-        "progress": [
-            fitted_json(json.dumps(column(*report), ensure_ascii=False), using=using) for report in ordered
-        ],
+        "progress": [json.dumps(column(*report), ensure_ascii=False) for report in ordered],
     }
     with connections[using].cursor() as cursor:
         cursor.execute(PROGRESS, given)

@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any
 from django.db import DatabaseError, InterfaceError, connections, transaction
 
 from ..constants import FINISHED_STATES, LIVE_STATES, MAX_BY, WAITING_STATES, State
-from ..db.connections import fitted
 from ..db.errors import is_locked, retry_conflicts
 from ..db.notify import hint_after_commit, hint_cancellation
 from ..db.routing import queue_database
@@ -297,7 +296,7 @@ def operate(
     In a transaction. Without `wait`, rows that others have locked are skipped. A job without a reply is to be asked
     again: it was locked, or changed meanwhile.
     """
-    by = fitted(storable(by[:MAX_BY], MAX_BY), using=using)[:MAX_BY]
+    by = storable(by[:MAX_BY], MAX_BY)
     given = {**operation.given, "by": by, "stand_ins": []}
     keys: set[str] = set()  # of limits: a place may be free, or a job may wait for one
     with connections[using].cursor() as cursor:
