@@ -8,102 +8,47 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from inspect import Parameter
-from typing import Any, NamedTuple
+from inspect import Parameter, Signature
+from typing import Any
 
 from ..compat import InvalidTask, Task, get_signature
 from ..constants import MAX_LIMIT_KEY, MAX_UNIQUE_KEY
 from ..serialization import storable
 
-_BY_PLACE = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
-_BY_NAME = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
+_POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
 
-class Signature(NamedTuple):
-    """What callers may give.
-
-    `named[n]` is of a call with n arguments by place: the names that it must give, and those that it may.
-    """
-
-    parameters: tuple[Parameter, ...]
-    named: tuple[tuple[frozenset[str], frozenset[str]], ...]
-
-    def fits(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-        """Whether a call surely fits; of a rare shape `misfit` knows more."""
-        if len(args) >= len(self.named):
-            return False
-        needed, allowed = self.named[len(args)]
-        if not kwargs:
-            return not needed
-        names = kwargs.keys()
-        return needed <= names <= allowed
-
-    def misfit(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
-        """Say what is wrong with a call, naming the parameter; None if it fits."""
-        kinds = {item.kind for item in self.parameters}
-        places = [item for item in self.parameters if item.kind in _BY_PLACE]
-        if len(args) > len(places) and Parameter.VAR_POSITIONAL not in kinds:
-            names = f" ({', '.join(item.name for item in places)})" if places else ""
-            return f"takes {len(places)} positional arguments{names}, not {len(args)}"
-        given = {item.name for item in places[: len(args)]}
-        rest = set(kwargs)
-        for item in self.parameters:
-            if item.name not in rest:
-                continue
-            if item.kind in _BY_NAME:
-                if item.name in given:
-                    return f"got argument {item.name!r} twice, by its place and by its name"
-                rest.discard(item.name)
-                given.add(item.name)
-            elif item.kind is Parameter.POSITIONAL_ONLY and Parameter.VAR_KEYWORD not in kinds:
-                return f"takes argument {item.name!r} by its place only, not by its name"
-        if rest and Parameter.VAR_KEYWORD not in kinds:  # first, for it may be a missing one, misspelled
-            return f"has no argument {min(rest, key=str)!r}"
-        for item in self.parameters:
-            if _is_needed(item) and item.name not in given:
-                return f"missing argument {item.name!r}"
-        return None
-
-
-def _is_needed(item: Parameter) -> bool:
-    return item.default is item.empty and item.kind in (*_BY_PLACE, *_BY_NAME)
+def check_call(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    """Raise TypeError, naming the task, if its function does not accept these arguments."""
+    signature = signature_of(task.func, task.takes_context)
+    if signature is None:
+        return
+    try:
+        try:
+            signature.bind(*args, **kwargs)
+        except TypeError:
+            # Report a misspelled keyword in preference to the argument that it leaves missing.
+            signature.bind_partial(*args, **kwargs)
+            raise
+    except TypeError as error:
+        raise TypeError(f"{task.name}() {error}") from None
 
 
 @lru_cache(maxsize=4096)
 def signature_of(func: Callable[..., Any], takes_context: bool = False) -> Signature | None:
-    """Return what callers may give `func`, less the context that the worker gives; None if it takes anything.
+    """Return the signature of `func` without its context parameter, or None if calls cannot be checked.
 
-    So does one whose signature cannot be read, or that a decorator wraps: that one may give it arguments too.
+    A decorator may supply arguments itself, so the wrapper's signature is used instead of the wrapped function's.
     """
     try:
         parameters = tuple(get_signature(func, follow_wrapped=False).parameters.values())
     except (TypeError, ValueError):
         return None
-    if takes_context and parameters and parameters[0].kind in _BY_PLACE:
+    if takes_context and parameters and parameters[0].kind in _POSITIONAL:
         parameters = parameters[1:]
     if [item.kind for item in parameters] == [Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD]:
         return None
-    places = [item for item in parameters if item.kind in _BY_PLACE]
-    named = []
-    for count in range(len(places) + 1):
-        left = parameters[count:]  # places come first
-        named.append(
-            (
-                frozenset(item.name for item in left if _is_needed(item)),
-                frozenset(item.name for item in left if item.kind in _BY_NAME),
-            )
-        )
-    return Signature(parameters, tuple(named))
-
-
-def check_call(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-    """Refuse a call that the task's function cannot take. Raises TypeError, naming the task and the parameter."""
-    signature = signature_of(task.func, task.takes_context)
-    if signature is None or signature.fits(args, kwargs):
-        return
-    misfit = signature.misfit(args, kwargs)
-    if misfit is not None:
-        raise TypeError(f"{task.name}() {misfit}")
+    return Signature(parameters)
 
 
 def checked(task: Task, calls: Iterable[Any]) -> Iterator[Any]:
@@ -175,7 +120,9 @@ def check_template(option: str, rule: object, task: Task) -> None:
 def _named_parameters(task: Task) -> list[str]:
     """Return the names of what callers give; none if they cannot be told, since a decorator wraps the function."""
     signature = signature_of(task.func, task.takes_context)
-    return [] if signature is None else [item.name for item in signature.parameters if _is_named(item)]
+    return (
+        [] if signature is None else [item.name for item in signature.parameters.values() if _is_named(item)]
+    )
 
 
 def _is_named(item: Parameter) -> bool:
@@ -187,7 +134,7 @@ def _filled(rule: str, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any
     signature = signature_of(task.func, task.takes_context)
     if signature is None:
         return rule
-    parameters = [item for item in signature.parameters if _is_named(item)]
+    parameters = [item for item in signature.parameters.values() if _is_named(item)]
     given = {item.name: item.default for item in parameters if item.default is not item.empty}
     given |= zip((item.name for item in parameters), args, strict=False)
     given |= {item.name: kwargs[item.name] for item in parameters if item.name in kwargs}

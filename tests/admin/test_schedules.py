@@ -113,7 +113,7 @@ def test_a_schedule_is_added_and_its_rule_written_as_it_is_stored(staff: Staff) 
         ({"name": "other"}, "name", "There is a schedule with this name."),
         ({"arguments": '{"days": 7}'}, "arguments", "Write the arguments as"),
         ({"arguments": r'{"args": ["\u0000"]}'}, "arguments", "args[0] contains"),
-        ({"arguments": '{"kwargs": {"hours": 7}}'}, "__all__", "has no argument 'hours'"),
+        ({"arguments": '{"kwargs": {"hours": 7}}'}, "__all__", "got an unexpected keyword argument 'hours'"),
         ({"task": "tests.admin.test_schedules.gone"}, "__all__", "can make no job"),
         ({"queue": "unheard"}, "__all__", "Queue 'unheard' is not valid"),
     ],

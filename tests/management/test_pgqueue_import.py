@@ -193,7 +193,7 @@ def test_what_cannot_come_stays_and_is_told_with_its_reason(old: Any) -> None:
         'does not define a "gone" attribute',
         "os.path.join is a function, not a task",
         "Queue 'letters' is not valid for backend",
-        "echo() has no argument 'txt'",
+        "echo() got an unexpected keyword argument 'txt'",
         "a worker of the old queue runs it, or has died with it",
     ):
         assert [line for line in reasons if reason in line], said

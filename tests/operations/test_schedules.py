@@ -112,7 +112,7 @@ def test_a_job_now_of_a_task_whose_backend_has_another_database_has_a_result_too
     ("columns", "said"),
     [
         ({"task": f"{__name__}.gone"}, "can make no job: .*gone"),
-        ({"arguments": {"kwargs": {"which": 1}}}, "has no argument 'which'"),
+        ({"arguments": {"kwargs": {"which": 1}}}, "got an unexpected keyword argument 'which'"),
         ({"queue": "unheard"}, "Queue 'unheard' is not valid"),
     ],
 )

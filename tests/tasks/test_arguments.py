@@ -11,7 +11,7 @@ from asgiref.sync import async_to_sync
 
 from django_pgqueue import task
 from django_pgqueue.models import Job
-from django_pgqueue.tasks.arguments import Signature, signature_of
+from django_pgqueue.tasks.arguments import check_call, signature_of
 
 
 def plain(order_id, copy=False): ...
@@ -32,7 +32,7 @@ def nothing(): ...
 def place_and_rest(first, /, **rest): ...
 
 
-# Each with calls that Python takes, and calls that it does not, with what is said of them.
+# Valid calls, and invalid calls with a pattern for the error. Some messages depend on the Python version.
 RIGHT: list[tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]] = [
     (plain, (1,), {}),
     (plain, (1, 2), {}),
@@ -49,47 +49,35 @@ RIGHT: list[tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]] = [
     (nothing, (), {}),
 ]
 WRONG: list[tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any], str]] = [
-    (plain, (), {}, "missing argument 'order_id'"),
-    (plain, (), {"copy": True}, "missing argument 'order_id'"),
-    (plain, (1, 2, 3), {}, "takes 2 positional arguments (order_id, copy), not 3"),
-    (plain, (1,), {"order_id": 1}, "got argument 'order_id' twice, by its place and by its name"),
-    (plain, (1,), {"order": 1}, "has no argument 'order'"),
-    (by_name, (1,), {}, "missing argument 'urgent'"),
-    (by_name, (1, 2), {}, "takes 1 positional arguments (order_id), not 2"),
-    (by_place, (), {"order_id": 1}, "takes argument 'order_id' by its place only, not by its name"),
-    (by_place, (1,), {"size": 1}, "takes argument 'size' by its place only, not by its name"),
-    (open_ended, (), {"rest": 1}, "missing argument 'first'"),
-    (open_ended, (1,), {"first": 1}, "got argument 'first' twice, by its place and by its name"),
-    (place_and_rest, (), {"first": 1}, "missing argument 'first'"),
-    (nothing, (1,), {}, "takes 0 positional arguments, not 1"),
-    (nothing, (), {"a": 1}, "has no argument 'a'"),
+    (plain, (), {}, "missing a required argument: 'order_id'"),
+    (plain, (), {"copy": True}, "missing a required argument: 'order_id'"),
+    (plain, (1, 2, 3), {}, "too many positional arguments"),
+    (plain, (1,), {"order_id": 1}, "multiple values for argument 'order_id'"),
+    (plain, (1,), {"order": 1}, "got an unexpected keyword argument 'order'"),
+    (by_name, (1,), {}, "missing a required .*argument: 'urgent'"),
+    (by_name, (1, 2), {}, "too many positional arguments"),
+    (by_place, (), {"order_id": 1}, "'order_id'"),
+    (by_place, (1,), {"size": 1}, "'size'"),
+    (open_ended, (), {"rest": 1}, "missing a required argument: 'first'"),
+    (open_ended, (1,), {"first": 1}, "multiple values for argument 'first'"),
+    (place_and_rest, (), {"first": 1}, "'first'"),
+    (nothing, (1,), {}, "too many positional arguments"),
+    (nothing, (), {"a": 1}, "got an unexpected keyword argument 'a'"),
 ]
-
-
-def read(function: Callable[..., Any]) -> Signature:
-    signature = signature_of(function)
-    assert signature is not None
-    return signature
 
 
 @pytest.mark.parametrize(("function", "args", "kwargs"), RIGHT)
 def test_a_call_that_python_takes_fits(function: Any, args: Any, kwargs: Any) -> None:
     function(*args, **kwargs)
-    assert read(function).misfit(args, kwargs) is None
+    check_call(task(function), args, kwargs)
 
 
 @pytest.mark.parametrize(("function", "args", "kwargs", "said"), WRONG)
 def test_a_call_that_python_refuses_is_named(function: Any, args: Any, kwargs: Any, said: str) -> None:
     with pytest.raises(TypeError):
         function(*args, **kwargs)
-    assert not read(function).fits(args, kwargs)
-    assert read(function).misfit(args, kwargs) == said
-
-
-def test_what_surely_fits_is_known_without_a_search() -> None:
-    """Each enqueue pays for it; only functions of `*args` or `**kwargs` beside others go the long way."""
-    simple = [call for call in RIGHT if call[0] not in (open_ended, place_and_rest)]
-    assert all(read(function).fits(args, kwargs) for function, args, kwargs in simple)
+    with pytest.raises(TypeError, match=said):
+        check_call(task(function), args, kwargs)
 
 
 def gives_tenant(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -122,9 +110,11 @@ def report(context, day): ...
 @pytest.mark.django_db
 def test_a_wrong_call_leaves_no_job() -> None:
     for enqueue in (send_receipt.enqueue, async_to_sync(send_receipt.aenqueue)):
-        with pytest.raises(TypeError, match=r"^plain\(\) missing argument 'order_id'$"):
+        with pytest.raises(TypeError, match=r"^plain\(\) missing a required argument: 'order_id'$"):
             enqueue(copy=True)
-    with pytest.raises(TypeError, match=r"^calls\[2\]: plain\(\) has no argument 'order'$"):
+    with pytest.raises(
+        TypeError, match=r"^calls\[2\]: plain\(\) got an unexpected keyword argument 'order'$"
+    ):
         send_receipt.enqueue_many([1, (2, True), {"order": 3}])
     assert not Job.objects.exists()
 
@@ -132,9 +122,9 @@ def test_a_wrong_call_leaves_no_job() -> None:
 @pytest.mark.django_db
 def test_the_context_is_no_argument_of_the_callers() -> None:
     assert report.enqueue("monday").args == ["monday"]
-    with pytest.raises(TypeError, match=r"^report\(\) missing argument 'day'$"):
+    with pytest.raises(TypeError, match=r"^report\(\) missing a required argument: 'day'$"):
         report.enqueue()
-    with pytest.raises(TypeError, match=r"^report\(\) takes 1 positional arguments \(day\), not 2$"):
+    with pytest.raises(TypeError, match=r"^report\(\) too many positional arguments$"):
         report.enqueue("context", "monday")
-    with pytest.raises(TypeError, match=r"^report\(\) has no argument 'context'$"):
+    with pytest.raises(TypeError, match=r"^report\(\) got an unexpected keyword argument 'context'$"):
         report.enqueue("monday", context=1)

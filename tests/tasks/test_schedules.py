@@ -120,7 +120,10 @@ def test_a_task_that_is_declared_again_has_only_its_new_schedules() -> None:
         (Cron("0 3 * * *", name="x" * 201), "^The name of a schedule of clean must be at most 200 storable"),
         (Cron("0 3 * * *", name="a\x00"), "must be at most 200 storable characters, not 'a"),
         (Cron("0 3 * * *", name=None), "must be at most 200 storable characters, not None"),  # type: ignore[arg-type]
-        (Cron("0 3 * * *", kwargs={"day": 1}), r"cannot be: clean\(\) has no argument 'day'\.$"),
+        (
+            Cron("0 3 * * *", kwargs={"day": 1}),
+            r"cannot be: clean\(\) got an unexpected keyword argument 'day'\.$",
+        ),
         (Cron("0 3 * * *", kwargs={"days": {1}}), r"kwargs\['days'\] is a builtins.set; JSON holds"),
         (Cron("0 3 * * *", kwargs=[1]), r"kwargs must be a dict, not \[1\]"),  # type: ignore[arg-type]
         (Every(15), r"Every takes a timedelta of whole seconds, as timedelta\(minutes=15\), not 15"),  # type: ignore[arg-type]
@@ -138,7 +141,7 @@ def test_a_schedule_that_cannot_be_is_refused_where_the_task_is_defined(schedule
 
 
 def test_a_task_that_needs_arguments_is_refused_without_them() -> None:
-    with pytest.raises(InvalidTask, match=r"cannot be: report\(\) missing argument 'day'\.$"):
+    with pytest.raises(InvalidTask, match=r"cannot be: report\(\) missing a required argument: 'day'\.$"):
         task(schedule=NIGHTLY, takes_context=True)(report)
 
 

@@ -70,7 +70,7 @@ def test_a_step_of_djangos_own_task_is_made_with_step() -> None:
         (lambda: add.s(1).then(add.s(2), on_failure="go"), ValueError, "not 'go'"),
         (lambda: chain(add.s(1), on_failure="go"), ValueError, "not 'go'"),
         (lambda: step(len, []), TypeError, "decorate it with @task"),
-        (lambda: add.s(), TypeError, r"add\(\) missing argument 'a'"),
+        (lambda: add.s(), TypeError, r"add\(\) missing a required argument: 'a'"),
         (lambda: group().enqueue(), ValueError, "without a single step"),
     ],
 )

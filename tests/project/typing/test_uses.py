@@ -13,7 +13,7 @@ def test_there_are_44_right_uses_and_22_wrong_ones() -> None:
 
 
 def test_calls_that_type_checkers_find_are_refused_at_run_time_too() -> None:
-    with pytest.raises(TypeError, match=r"^send\(\) missing argument 'order_id'$"):
+    with pytest.raises(TypeError, match=r"^send\(\) missing a required argument: 'order_id'$"):
         uses.send.enqueue()
-    with pytest.raises(TypeError, match=r"^report\(\) has no argument 'copy'$"):
+    with pytest.raises(TypeError, match=r"^report\(\) got an unexpected keyword argument 'copy'$"):
         uses.report.enqueue("2030-01-01", copy=True)
