@@ -122,8 +122,9 @@ class PgQueueBackend(BaseTaskBackend):
         """Insert a job for each call, a few thousand per round trip, all or nothing; return results in order.
 
         A call is a tuple of positional arguments, a dict of keyword arguments, or a single argument. `calls`
-        may be a generator of any length: the results keep an id each, and are read when looked at. In the place of a
-        call whose unique key is held stands the result of the holder.
+        may be a generator. It is read in batches, unless the task has a unique key, a limit or an expiry time, in
+        which case all calls are held in memory. Results are fetched on access. A call whose unique key is already
+        held gets the result of the existing job.
         """
         from .jobs.reporting import tell_enqueued  # imports models
         from .jobs.results import EnqueuedMany  # imports models

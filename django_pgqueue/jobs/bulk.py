@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing
+from itertools import starmap
 from typing import NamedTuple, TypeVar
 
 from django.db import connections, transaction
@@ -19,7 +19,6 @@ from ..db.routing import queue_database
 from .enqueue import (
     COLUMNS,
     DUE_TIME,
-    OWN,
     OWN_ARRAYS,
     OWN_COLUMNS,
     RETURNING_NEW,
@@ -126,29 +125,33 @@ class Placed(NamedTuple):
 
 
 def enqueue_each(requests: Iterable[Request], *, hint: bool = True, using: str | None = None) -> Many:
-    """Insert a job for each request, a few thousand per round trip, but for those whose unique key is held.
+    """Insert a job for each request atomically, in the caller's transaction. All requests are held in memory.
 
-    Those, also by one of the same call, get the id of the holder as from `enqueue`. The requests are of one task, and
-    differ in payload, unique key and limit alone. All or nothing, in the caller's transaction, with 9 bytes a job.
+    The requests may differ only in their payload, unique key and limit. A request whose unique key is already
+    held, even by a job from the same call, gets the ID of the job that holds the key.
     """
     using = queue_database(using)
-    with transaction.atomic(using=using), closing(Sorted()) as line:
-        line.fill(requests)
-        if not line.count:
+    with transaction.atomic(using=using):
+        # Concurrent calls must insert keys in the same order, across all batches, or they could deadlock.
+        # The sort is stable, so requests with the same key keep their order.
+        ordered = sorted(
+            starmap(Placed, enumerate(requests)), key=lambda placed: placed.request.unique_key or ""
+        )
+        if not ordered:
             return Many(array("q"), bytearray())
         try:
-            return _enqueue(line, alone=bool(line.first.replaces), hint=hint, using=using)
+            return _enqueue(ordered, alone=bool(ordered[0].request.replaces), hint=hint, using=using)
         except HoldersExpired:
-            return _enqueue(line, alone=True, hint=hint, using=using)
+            return _enqueue(ordered, alone=True, hint=hint, using=using)
 
 
-def _enqueue(line: Sorted, *, alone: bool, hint: bool, using: str) -> Many:
-    """Do it beside other calls for the same task, or `alone`: only then may jobs that wait be replaced."""
-    many = Many(array("q", bytes(8 * line.count)), bytearray(line.count))
+def _enqueue(ordered: list[Placed], *, alone: bool, hint: bool, using: str) -> Many:
+    """Insert the sorted requests. Replacing jobs requires `alone`, which excludes other bulk calls for the task."""
+    many = Many(array("q", bytes(8 * len(ordered))), bytearray(len(ordered)))
     states: set[str] = set()
     with transaction.atomic(using=using, savepoint=not alone):
-        run_after = _begin(line, many, alone, using)
-        for batch in batches(line.read(), lambda placed: len(placed.request.payload)):
+        run_after = _begin(ordered, many, alone, using)
+        for batch in batches(ordered, lambda placed: len(placed.request.payload)):
             states |= _place(batch, many, run_after, alone=alone, hint=hint, using=using)
         for state in sorted(states) if hint else ():
             hint_after_commit(state, using=using)
@@ -165,14 +168,14 @@ MANY_TURN = """
 """
 
 
-def _begin(line: Sorted, many: Many, alone: bool, using: str) -> str:
-    """Give each job an id, in the order in which they were asked for; return when they are due."""
+def _begin(ordered: list[Placed], many: Many, alone: bool, using: str) -> str:
+    """Take the task's advisory lock, assign job IDs in the original order, and return the jobs' due time."""
     with connections[using].cursor() as cursor:
-        cursor.execute(MANY_TURN, {"alone": alone, "task": line.first.task})
-        cursor.execute(MANY_BEGIN, line.first._asdict())
+        cursor.execute(MANY_TURN, {"alone": alone, "task": ordered[0].request.task})
+        cursor.execute(MANY_BEGIN, ordered[0].request._asdict())
         (_, run_after, sequence) = cursor.fetchone()
-        for start in range(0, line.count, BATCH):
-            count = min(BATCH, line.count - start)
+        for start in range(0, len(ordered), BATCH):
+            count = min(BATCH, len(ordered) - start)
             cursor.execute(MANY_IDS, {"sequence": sequence, "count": count})
             many.ids[start : start + count] = array("q", sorted(row[0] for row in cursor.fetchall()))
     return str(run_after)
@@ -290,47 +293,3 @@ def batches(items: Iterable[Item], size_of: Callable[[Item], int]) -> Iterator[l
             batch, size = [], 0
     if batch:
         yield batch
-
-
-class Sorted:
-    """Takes requests that differ in nothing but `OWN`, and gives them by unique key, those with one key as they came.
-
-    Two sessions that take the same keys in another order would wait for each other for ever, and a batch sorted by
-    itself does not help the next one. They are sorted by SQLite, in a database that nobody else sees: it keeps little
-    in memory, and the rest in a temporary file that is gone when it is closed.
-    """
-
-    def __init__(self) -> None:
-        import sqlite3  # late: a Python may be built without it, and plain jobs do not need it
-
-        self._rows = sqlite3.connect("")
-        self._first: Request | None = None
-        self.count = 0
-
-    def fill(self, requests: Iterable[Request]) -> None:
-        """Take the requests, as they come."""
-        self._rows.execute(f"CREATE TABLE request (place INTEGER PRIMARY KEY, {OWN_COLUMNS})")
-        marks = ", ".join("?" * len(OWN))
-        self._rows.executemany(f"INSERT INTO request ({OWN_COLUMNS}) VALUES ({marks})", self._own(requests))
-        (self.count,) = self._rows.execute("SELECT count(*) FROM request").fetchone()
-
-    def _own(self, requests: Iterable[Request]) -> Iterator[tuple[object, ...]]:
-        for request in requests:
-            self._first = self._first or request
-            yield tuple(getattr(request, name) for name in OWN)
-
-    @property
-    def first(self) -> Request:
-        """The first that was given, for what all have in common."""
-        assert self._first is not None
-        return self._first
-
-    def read(self) -> Iterator[Placed]:
-        """Give them in order; places count from 0."""
-        rows = self._rows.execute(f"SELECT place - 1, {OWN_COLUMNS} FROM request ORDER BY unique_key, place")
-        for place, *own in rows:
-            yield Placed(place, self.first._replace(**dict(zip(OWN, own, strict=True))))
-
-    def close(self) -> None:
-        """Delete them."""
-        self._rows.close()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
 
@@ -149,21 +147,3 @@ def test_copy_is_refused_what_it_would_leave_out() -> None:
     with pytest.raises(ValueError, match="is not plain"):
         enqueue_many(request, ["{}"])
     assert enqueue_each([request]).existing == b"\0"
-
-
-@pytest.mark.slow
-def test_a_generator_of_50_000_is_never_in_memory_as_a_whole() -> None:
-    """Counted are the interpreter's memory blocks, while calls are read and while they are inserted."""
-    blocks = []
-
-    def calls() -> Iterator[int]:
-        for number in range(50_000):
-            if number % 499 == 0:
-                blocks.append(sys.getallocatedblocks())
-            yield number
-
-    with transaction.atomic():
-        assert len(bill.enqueue_many(calls())) == Job.objects.count() == 50_000
-        blocks.append(sys.getallocatedblocks())
-        transaction.set_rollback(True)
-    assert max(blocks) - blocks[0] < 20 * BATCH
