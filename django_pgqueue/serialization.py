@@ -22,7 +22,6 @@ from .exceptions import InvalidPayload, UnsupportedType
 MAX_PAYLOAD_BYTES = 1024 * 1024
 
 # Made once: json.dumps makes one for every call with arguments like these.
-_SCAN: Any = vars(json.JSONDecoder())["scan_once"]  # what `json.loads` does, without what it does around it
 _ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
 
@@ -79,17 +78,8 @@ def write_payload(
 def decode_payload(text: str) -> tuple[list[Any], dict[str, Any]]:
     """Return the positional and keyword arguments in a payload.
 
-    Raises InvalidPayload for another shape, which plain SQL may have written, and for what Python cannot read. It says
-    what is wrong, never what was in it.
+    Raise InvalidPayload if the JSON is unreadable or has the wrong structure. The message contains no arguments.
     """
-    try:
-        payload, end = _SCAN(text, 0)
-        if end == len(text) and type(payload) is dict:
-            args, kwargs = payload.get("args"), payload.get("kwargs")
-            if type(args) is list and type(kwargs) is dict:
-                return args, kwargs  # almost every payload
-    except (StopIteration, ValueError, RecursionError):
-        pass  # it says why below
     try:
         payload = json.loads(text)
     except (ValueError, RecursionError) as error:
