@@ -13,7 +13,6 @@ from typing import Any
 from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg import IsolationLevel
-from psycopg.abc import Buffer
 from psycopg.adapt import Loader
 from psycopg.pq import Format
 
@@ -89,7 +88,7 @@ class JsonbAsText(Loader):
 
     format = Format.BINARY
 
-    def load(self, data: Buffer) -> str:
+    def load(self, data: bytes | bytearray | memoryview) -> str:
         """Return the JSON text after the byte that says its version."""
         return bytes(data)[1:].decode()
 

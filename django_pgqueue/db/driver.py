@@ -2,6 +2,8 @@
 
 Prepared statements are renewed when a schema change invalidates them. The worker resets sessions between
 jobs, so that state set by one job does not affect the next.
+
+These functions use private psycopg APIs. Web processes import this module too, so it must use none at import time.
 """
 
 from __future__ import annotations
@@ -10,16 +12,17 @@ import select
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 import psycopg
 from django.db.backends.postgresql.base import ServerBindingCursor
 from psycopg.adapt import AdaptersMap
-from psycopg.generators import execute
 from psycopg.pq import DiagnosticField, ExecStatus, TransactionStatus
-from psycopg.pq.abc import PGresult
 from psycopg.sql import SQL, Composable, Identifier, Literal
+
+if TYPE_CHECKING:
+    from psycopg.pq.abc import PGresult
 
 Raw = psycopg.Connection[Any]
 
@@ -234,10 +237,10 @@ def keep(raw: Raw, statements: Mapping[str, str], *, planned: str = "") -> bool:
 
 
 def prepare(raw: Raw, name: str, text: str) -> None:
-    """Let the server keep a statement that is sent past the driver's cursors. Raises psycopg.Error."""
+    """Create a named prepared statement, bypassing psycopg's statement cache. Raise psycopg.Error on failure."""
     with raw.lock:
         raw.pgconn.send_prepare(name.encode(), text.encode())
-        check(raw.wait(execute(raw.pgconn)))
+        check(_wait_for_results(raw))
 
 
 def ask(raw: Raw, statements: bytes) -> PGresult:
@@ -252,12 +255,19 @@ def ask(raw: Raw, statements: bytes) -> PGresult:
 
 
 def ask_each(raw: Raw, statements: bytes) -> list[PGresult]:
-    """Do the same, and return the reply to each."""
+    """Execute statements like `ask()`, but return the result of each one."""
     with raw.lock:
         raw.pgconn.send_query(statements)
-        replies: list[PGresult] = raw.wait(execute(raw.pgconn))
+        replies = _wait_for_results(raw)
     _check(raw, replies)
     return replies
+
+
+def _wait_for_results(raw: Raw) -> list[PGresult]:
+    from psycopg.generators import execute  # Private, so it is imported only when a worker needs it.
+
+    results: list[PGresult] = raw.wait(execute(raw.pgconn))
+    return results
 
 
 def check(results: Sequence[PGresult]) -> None:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import json
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import psycopg
@@ -234,3 +238,54 @@ def test_a_child_process_survives_it_too(alter: Alter, stage: Stage) -> None:
     (_, process), *_ = (row["result"] for row in rows)
     assert [row["result"] for row in rows] == [[1, process], [2, process], [3, process]]
     assert [row["attempts"] for row in rows] == [1, 1, 1]
+
+
+WEB_PROCESS = """
+import json, sys
+import django, psycopg
+import django.db.backends.postgresql.base
+from django.conf import settings
+
+# psycopg and Django have already imported what they need from these modules.
+for name in list(sys.modules):
+    if name.startswith(("psycopg._", "psycopg.generators", "psycopg.waiting", "psycopg.pq.")):
+        sys.modules[name] = None
+del psycopg.generators, psycopg.waiting
+
+def get_public_attribute(self, name):
+    if sys._getframe(1).f_globals["__name__"].startswith("django_pgqueue"):
+        assert not name.startswith("_") and name not in ("lock", "wait"), name
+    return object.__getattribute__(self, name)
+
+psycopg.Connection.__getattribute__ = psycopg.Cursor.__getattribute__ = get_public_attribute
+
+settings.configure(
+    DATABASES={"default": json.load(sys.stdin)},
+    INSTALLED_APPS=["django.contrib.admin", "django.contrib.auth", "django.contrib.contenttypes", "django_pgqueue"],
+    TASKS={"default": {"BACKEND": "django_pgqueue.backend.PgQueueBackend"}},
+)
+django.setup()
+
+from django_pgqueue import *
+from django_pgqueue import operations, views
+from web_tasks import noop
+
+noop.enqueue(1).refresh()
+noop.enqueue_many([2, 3])
+noop.using(unique_key="{number}").enqueue_many([4, 4])
+chain(noop.s(5), noop.s(6)).enqueue()
+"""
+
+
+def test_import_and_enqueue_use_no_private_psycopg_api(tmp_path: Path) -> None:
+    (tmp_path / "web_tasks.py").write_text("from django_pgqueue import task\n@task\ndef noop(number): ...\n")
+    names = ("ENGINE", "NAME", "USER", "PASSWORD", "HOST", "PORT")
+    process = subprocess.run(
+        [sys.executable, "-c", f"import sys; sys.path.append({str(tmp_path)!r})\n{WEB_PROCESS}"],
+        input=json.dumps({name: connection.settings_dict[name] for name in names}),
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE.total_seconds(),
+    )
+    assert process.returncode == 0, process.stderr
+    assert Job.objects.count() == 6
