@@ -2,6 +2,7 @@
 
 import json
 import sys
+from dataclasses import fields
 from datetime import UTC, datetime, timedelta, timezone
 from typing import Any
 
@@ -10,6 +11,7 @@ from django.db import connection
 from django.test import override_settings
 from django.test.utils import CaptureQueriesContext
 
+from django_pgqueue import JobContext
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import TASKS_PACKAGE, TaskResult, TaskResultStatus, task_backends
 from django_pgqueue.constants import State, Verdict
@@ -339,3 +341,19 @@ def test_attempts_count_every_claim_also_those_whose_workers_are_forgotten() -> 
     result.refresh()
     assert (result.attempts, result.worker_ids) == (103, workers[3:])
     assert succeed.get_result(result.id).attempts == 103
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("task_exists", [True, False])
+def test_objects_built_without_init_have_every_dataclass_field(task_exists: bool) -> None:
+    """This fails if Django adds or renames a field of Task, TaskResult or TaskContext."""
+    enqueued = succeed.enqueue()
+    if not task_exists:
+        Job.objects.update(task=f"{__name__}.removed")
+    (lease,) = claim(worker=WORKER)
+    fetched = task_backends["default"].get_result(enqueued.id)
+    running = result_of_lease(lease, status=TaskResultStatus.RUNNING, task=succeed if task_exists else None)
+    for result in (enqueued, fetched, running):
+        for instance in (result, result.task):
+            assert [field.name for field in fields(instance) if not hasattr(instance, field.name)] == []
+    assert [field.name for field in fields(JobContext)] == ["task_result"]
