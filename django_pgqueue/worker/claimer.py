@@ -30,19 +30,22 @@ from .leases import Registry
 from .options import WorkerSettings
 from .pools.base import Pool
 
-DOUBT_SECONDS = 0.5
-CONTENDED_SECONDS = 0.02
+# The minimum interval between checks for lost claims after a database error.
+ORPHAN_CHECK_SECONDS = 0.5
+# How soon to claim again when another transaction has locked a queue that has a concurrency limit.
+CONTENDED_RETRY_SECONDS = 0.02
 # The maximum number of job IDs that one reclaim statement chooses from.
 MAX_RECLAIM_CANDIDATES = 1000
 
-# For how long jobs that are done may wait for others, to be written with them.
-GATHER_SECONDS = 0.01
-SHORTEST_GATHER_SECONDS = 0.001
+# The longest and shortest wait for more outcomes, so that one transaction can save them together.
+MAX_GATHER_SECONDS = 0.01
+MIN_GATHER_SECONDS = 0.001
 
 # Prefetch enough jobs to keep every slot busy for this long, which is many times the duration of a claim.
-AHEAD_SECONDS = 0.05
+PREFETCH_SECONDS = 0.05
 # A prefetched job that has waited this long for a slot is released, so that another worker can run it.
-LONGEST_WAIT_SECONDS = 0.5
+MAX_PREFETCH_WAIT_SECONDS = 0.5
+
 
 _DUE = f"""
             SELECT FROM django_pgqueue_job AS j
@@ -51,12 +54,13 @@ _DUE = f"""
               AND NOT j.queue = ANY (%(excluded)s::text[]) AND NOT j.id = ANY (%(passed_over)s::bigint[])
               AND NOT j.task = ANY (%(unknown)s::text[])
 """
-# Whether a job is due, locked by others or not. For a worker that has found none, so partial indexes of few rows.
+# IS_DUE takes no row locks, so it sees the jobs that a claim skips. It runs only after an empty claim, and
+# has one branch per state so that each can use that state's partial index.
 IS_DUE = f"SELECT EXISTS ({_DUE.format(state='ready')}) OR EXISTS ({_DUE.format(state='scheduled')})"
 
 
 class Claimer:
-    """Claims under this worker's id. Used by the loop only, on the loop's connection."""
+    """Claims ready jobs for this worker, and finds claims that were lost in a database error."""
 
     def __init__(self, settings: WorkerSettings, registry: Registry, unknown: UnknownTasks) -> None:
         self._settings = settings
@@ -67,12 +71,12 @@ class Claimer:
         self.reclaimer = Reclaimer(settings, registry, self._selection)
         self._prefetch_suspended = False
         self._is_contended = False
-        self._refused: Refusals[int] = Refusals("Job %s cannot be claimed")
-        self._newest = 0  # the time of the last claim received, as a lease carries it
-        # The same, and since when, of the last failure: a claim of before may have gone through, or may still.
-        self._newest_before = 0
-        self._in_doubt_since: float | None = None
-        self._look_at = 0.0
+        self._row_errors: Refusals[int] = Refusals("Job %s cannot be claimed")
+        self._latest_claim = 0  # The highest `Lease.claimed` that this worker has received.
+        # The same value at the latest database error, and the time of that error. See orphans().
+        self._latest_claim_before_error = 0
+        self._error_at: float | None = None
+        self._check_orphans_at = 0.0
 
     def claim(self, size: ClaimSize) -> list[Lease]:
         """Claim up to `size.limit` ready jobs, in the caller's transaction."""
@@ -87,7 +91,7 @@ class Claimer:
             worker=settings.id,
             lease=settings.lease,
             after=self._cursor.begin_claim(),
-            skip_ids=self._refused.passed_over(),
+            skip_ids=self._row_errors.passed_over(),
             skip_tasks=self._unknown.passed_over(),
             using=settings.using,
         )
@@ -103,24 +107,24 @@ class Claimer:
         return leases
 
     def hint(self, *, retold: bool = False) -> None:
-        """Take note that there may be new jobs or, `retold`, that a queue was told something; for any thread."""
+        """Record that there may be new jobs or, with `retold`, new queue settings. Any thread may call this."""
         self._selection.hint(retold=retold)
 
     def take_pause(self) -> bool:
-        """Return whether a queue was paused since the last call: jobs that have not begun go back then."""
+        """Return whether a queue was paused since the last call. The loop then releases its unstarted jobs."""
         return self._selection.take_pause()
 
     @property
     def again_in(self) -> float | None:
-        """In how many seconds to ask again for a queue with a concurrency, which somebody had locked; or None."""
-        return CONTENDED_SECONDS if self._is_contended else None
+        """The seconds until the next claim if the last one found a limited queue locked, otherwise None."""
+        return CONTENDED_RETRY_SECONDS if self._is_contended else None
 
-    def admitted(self, jobs: Sequence[tuple[str, Position]]) -> None:
-        """Take note of jobs that have just become ready, each its queue and position."""
+    def record_unblocked(self, jobs: Sequence[tuple[str, Position]]) -> None:
+        """Rewind the claim cursor to include newly ready jobs, given as (queue, position) pairs."""
         self._cursor.rewind(jobs)
 
     def claim_in_parts(self, free: int) -> list[Lease]:
-        """Do as `claim`, in transactions of its own, after the database has refused that: find out for which jobs."""
+        """Claim up to `free` jobs in separate transactions, to find and skip the rows that made `claim()` fail."""
         settings, queues = self._settings, self._selection.queues()
         return claim_in_parts_as_told(
             queues,
@@ -128,34 +132,37 @@ class Claimer:
             worker=settings.id,
             limit=free,
             lease=settings.lease,
-            refused=self._refused,
+            refused=self._row_errors,
             skip_tasks=self._unknown.passed_over(),
             using=settings.using,
         )
 
     def received(self, leases: Sequence[Lease]) -> None:
-        """Note claims that are committed, and known to be."""
+        """Record claims that are known to have committed."""
         if leases:
             self._registry.counting.claimed(leases)
-            self._newest = max(self._newest, *(lease.claimed for lease in leases))
+            self._latest_claim = max(self._latest_claim, *(lease.claimed for lease in leases))
 
     def note_failure(self) -> None:
-        """Note that the database was away: a claim may have gone through, and owners shall be back first."""
-        self._newest_before = self._newest
-        self._in_doubt_since = self._look_at = time.monotonic()
+        """After a database error, start checking for orphans and give other workers time to renew their leases."""
+        self._latest_claim_before_error = self._latest_claim
+        self._error_at = self._check_orphans_at = time.monotonic()
         self.reclaimer.note_outage()
 
     def orphans(self) -> list[Ending]:
-        """Return how to give back jobs that the table says are this worker's, and that it does not hold.
+        """Return outcomes that release jobs which the database assigns to this worker but the registry lacks.
 
-        Their claims went through although the reply was lost; a commit may also arrive late, through a pooler, say. So
-        it looks for a whole lease after a failure, less and less often. One that it had received has run, and had its
-        end: that was committed, and the server has lost it.
+        Usually the claim committed but its response was lost, so the job never started. A commit can also
+        arrive late, for example through a pooler. The check therefore repeats at growing intervals for one
+        lease duration after an error.
+
+        If the worker did receive the claim, the job has run and the server has lost its committed outcome, as
+        can happen in a failover.
         """
-        now, since = time.monotonic(), self._in_doubt_since
-        if since is None or now < self._look_at:
+        now, since = time.monotonic(), self._error_at
+        if since is None or now < self._check_orphans_at:
             return []
-        self._look_at = now + max(DOUBT_SECONDS, (now - since) / 4)
+        self._check_orphans_at = now + max(ORPHAN_CHECK_SECONDS, (now - since) / 4)
         found = orphans(
             worker=self._settings.id,
             known=frozenset(self._registry.keys()),
@@ -163,43 +170,43 @@ class Claimer:
             using=self._settings.using,
         )
         if now - since > self._settings.lease.total_seconds():
-            self._in_doubt_since = None
+            self._error_at = None
         self._registry.counting.claimed(found)
-        return [self._given_back(lease) for lease in found]
+        return [self._build_orphan_outcome(lease) for lease in found]
 
-    def _given_back(self, lease: Lease) -> Ending:
-        has_run = lease.claimed <= self._newest_before
-        how = (
+    def _build_orphan_outcome(self, lease: Lease) -> Ending:
+        has_run = lease.claimed <= self._latest_claim_before_error
+        reason = (
             "the server has lost its end"
             if has_run
             else "its claim had gone through although the reply was lost"
         )
         logger.warning(
             "Job %s (%s): %s; given back, to run again" if has_run else "Job %s (%s): %s; given back, to run",
-            *(lease.job_id, lease.task, how),
+            *(lease.job_id, lease.task, reason),
             extra=about("claim_recovered", lease),
         )
-        return Ending.released(lease, started=has_run, note=how if has_run else "")
+        return Ending.released(lease, started=has_run, note=reason if has_run else "")
 
     def scope(self) -> dict[str, Any]:
-        """Return which queues it may claim from now, as statements are given them: none that is paused or full."""
+        """Return the query parameters that select this worker's queues, excluding paused and full queues."""
         scope, limited = self._selection.scope(), self._selection.told.limited
         if limited:
             scope["excluded"] = sorted({*scope["excluded"], *full(limited, using=self._settings.using)})
         return scope
 
-    def has_left(self, passed_over: Sequence[int]) -> bool:
-        """Whether jobs are due that could not be had, because others have locked them; but for those `passed_over`."""
-        if len(self._refused) >= MOST_REFUSED:
-            return False  # more than it can tell from the others
+    def has_due_jobs(self, skip_ids: Sequence[int]) -> bool:
+        """Return whether any job other than `skip_ids` is due, even if another transaction has locked it."""
+        if len(self._row_errors) >= MOST_REFUSED:
+            return False  # Too many rows have errors to distinguish them from locked jobs.
         settings = self._settings
-        given = {
+        params = {
             **self.scope(),
-            "passed_over": [*passed_over, *self._refused.passed_over()],
+            "passed_over": [*skip_ids, *self._row_errors.passed_over()],
             "unknown": self._unknown.passed_over(),
         }
         with connections[settings.using].cursor() as cursor:
-            cursor.execute(IS_DUE, given)
+            cursor.execute(IS_DUE, params)
             return bool(cursor.fetchone()[0])
 
     @property
@@ -211,12 +218,13 @@ class Claimer:
         """Return whether the job is of a kind that is never prefetched."""
         return lease.is_last_attempt or lease.queue in self.limited_queues
 
-    def tell_of_room(self, ended: Sequence[Ending], claimed: Sequence[Lease]) -> None:
-        """Wake other workers if jobs have ended of a queue with a concurrency, and this one had no use for the room."""
+    def notify_unused_capacity(self, outcomes: Sequence[Ending], claimed: Sequence[Lease]) -> None:
+        """Notify other workers if this worker freed capacity in a limited queue and claimed no job from it."""
         limited = self._selection.told.limited
-        if limited and {ending.lease.queue for ending in ended} & limited - {
-            lease.queue for lease in claimed
-        }:
+        if not limited:
+            return
+        freed_queues = {outcome.lease.queue for outcome in outcomes} & limited
+        if freed_queues - {lease.queue for lease in claimed}:
             hint_after_commit(State.READY, using=self._settings.using)
 
 
@@ -387,7 +395,7 @@ class ClaimSize(NamedTuple):
     free_slots: int = 0
 
 
-class Room:
+class Capacity:
     """Computes the size of each claim from the free slots, the prefetch and --max-tasks, on the loop thread."""
 
     def __init__(self, pool: Pool, *, slots: int, prefetch: int, max_tasks: int | None) -> None:
@@ -412,7 +420,7 @@ class Room:
 
     def is_stalled(self) -> bool:
         """Whether jobs have waited for a slot for too long."""
-        return self._pool.longest_wait() > LONGEST_WAIT_SECONDS
+        return self._pool.longest_wait() > MAX_PREFETCH_WAIT_SECONDS
 
     def reset_prefetch(self) -> None:
         """Claim only for free slots, until the prefetch has grown again."""
@@ -424,10 +432,10 @@ class Room:
         return self._max_tasks is not None and self.claimed >= self._max_tasks
 
     def gather(self, stopping: threading.Event) -> None:
-        """Let more jobs end, for a moment, while there are enough for the slots."""
+        """Wait briefly for more outcomes to save together, while prefetched jobs keep the slots busy."""
         lasts = self._prefetch.lasts(self._pool.free) if self.may_gather else 0.0
-        if lasts > SHORTEST_GATHER_SECONDS:
-            stopping.wait(min(lasts, GATHER_SECONDS))
+        if lasts > MIN_GATHER_SECONDS:
+            stopping.wait(min(lasts, MAX_GATHER_SECONDS))
 
 
 class Prefetch:
@@ -473,6 +481,6 @@ class Prefetch:
         """The number of claimed jobs that may wait for a slot."""
         if self._mean is None or self._ceiling <= 0:
             return 0
-        if self._mean * self._ceiling <= AHEAD_SECONDS * self._slots:
+        if self._mean * self._ceiling <= PREFETCH_SECONDS * self._slots:
             return self._ceiling
-        return int(self._slots * AHEAD_SECONDS / self._mean)
+        return int(self._slots * PREFETCH_SECONDS / self._mean)

@@ -25,13 +25,163 @@ from .claimer import Claimer, ClaimSize
 from .leases import Registry
 from .reporter import Announcer
 
-ASKED_AT_ONCE = 10
+# After a lock timeout on the failure or event table, how long to postpone the outcomes that write there.
+TABLE_LOCK_PAUSE_SECONDS = 0.25
+TABLE_LOCK_LOG_INTERVAL_SECONDS = 30.0
+# The maximum number of unsaved outcomes to retry in one iteration of the loop.
+UNSAVED_RETRY_BATCH_SIZE = 10
 
-PAUSE_SECONDS = 0.25
-LOG_SECONDS = 30.0
+
+class Dispatcher:
+    """Saves outcomes and claims the next jobs with a single commit. Used only by the loop thread.
+
+    The loop calls `dispatch()`, `handle_accepted()`, `handle_unaccepted()` and `cancel_dependents()` in that
+    order. It starts the new jobs before the last two steps, which may run queries and therefore fail.
+    """
+
+    def __init__(
+        self, *, using: str, registry: Registry, claimer: Claimer, limits: Admitting, announcer: Announcer
+    ) -> None:
+        self._using = using
+        self._registry = registry
+        self._claimer = claimer
+        self._limits = limits
+        self._announcer = announcer
+        self._workflows = Following(using=using, send=announcer.send)
+        self._unsaved = UnsavedOutcomes(registry)
+        self._table_locked_until = 0.0
+        self._log_table_lock_at = 0.0
+
+    def dispatch(self, outcomes: list[Ending], size: ClaimSize) -> DispatchResult:
+        """Save `outcomes`, unblock the jobs that were waiting, and claim up to `size.limit` jobs.
+
+        If a row makes the transaction fail, repeat the work in smaller transactions so that the other jobs proceed.
+        Raises DatabaseError if the database is unavailable.
+        """
+        limit_keys = self._limits.due(outcomes)
+        dependents = self._workflows.due(outcomes)
+        if not outcomes and not size.limit and not limit_keys and not dependents:
+            return DispatchResult([], {})
+        if time.monotonic() < self._table_locked_until:
+            outcomes = [outcome for outcome in outcomes if not outcome.leaves_record]
+        try:
+            result, released, admission = retry_conflicts(
+                lambda: self._run_transaction(outcomes, dependents, limit_keys, size)
+            )
+        except DatabaseError as error:
+            if is_locked(error) and any(outcome.leaves_record for outcome in outcomes):
+                self.record_table_lock(error)
+                return self.dispatch(outcomes, size)
+            if is_outage(error):
+                raise
+            return self._run_separate_transactions(outcomes, dependents, limit_keys, size)
+        if dependents is not None and released is not None:
+            self._workflows.note(dependents, released)
+            self._limits.hear(released.keys, is_new=True)
+        if admission is not None:
+            self._limits.note(limit_keys, admission)
+        return result
+
+    def _run_transaction(
+        self, outcomes: list[Ending], dependents: Asked | None, limit_keys: list[str], size: ClaimSize
+    ) -> tuple[DispatchResult, Released | None, Admission | None]:
+        """Return the transaction's result, and the jobs that workflows and limits unblocked in it."""
+        with transaction.atomic(using=self._using):
+            accepted = end(outcomes, using=self._using)
+            released = None
+            if dependents is not None:
+                released = release(dependents.ended, children=dependents.children, using=self._using)
+            admission = admit(limit_keys, using=self._using) if limit_keys else None
+            unblocked = [*(released.ready if released else ()), *(admission.jobs if admission else ())]
+            if unblocked:
+                self._claimer.record_unblocked(unblocked)
+            leases = self._claimer.claim(size)
+            # Notify other workers of the unblocked jobs that this worker did not claim.
+            if unblocked and {job_id for _, (_, job_id) in unblocked} - {lease.job_id for lease in leases}:
+                hint_after_commit(State.READY, using=self._using)
+            if released is not None and released.is_scheduled:
+                hint_after_commit(State.SCHEDULED, using=self._using)
+        has_waiters = dependents is not None or bool(limit_keys) or bool(self._claimer.limited_queues)
+        is_plain = not has_waiters and all(outcome.state == State.DONE for outcome in outcomes)
+        return DispatchResult(leases, accepted, is_plain), released, admission
+
+    def _run_separate_transactions(
+        self, outcomes: list[Ending], dependents: Asked | None, limit_keys: list[str], size: ClaimSize
+    ) -> DispatchResult:
+        """Isolate the row that made the combined transaction fail. Claim only if there are no outcomes to save."""
+        if outcomes:
+            accepted = end_singly(outcomes, using=self._using, refused=self._unsaved.new_errors)
+            result = DispatchResult([], accepted)
+        else:
+            result = DispatchResult(self._claimer.claim_in_parts(size.free_slots), {})
+        self._limits.ask_apart(limit_keys)
+        if dependents is not None:
+            self._workflows.look_apart(dependents)
+        return result
+
+    def handle_accepted(self, outcomes: list[Ending], accepted: Accepted) -> int:
+        """Report the accepted outcomes, and return how many of these jobs were released without starting."""
+        saved = [outcome for outcome in outcomes if outcome.lease.key in accepted]
+        return self._finalize(settle(saved, accepted, using=self._using))
+
+    def handle_unaccepted(self, outcomes: list[Ending], accepted: Accepted, *, is_stopping: bool) -> int:
+        """Resolve the other outcomes, and return how many of these jobs were released without starting.
+
+        The job's row shows whether an outcome was rejected or had already been saved. An outcome that cannot be
+        resolved yet, for example because the row is locked, is retried later.
+        """
+        unaccepted = [outcome for outcome in outcomes if outcome.lease.key not in accepted]
+        try:
+            results = settle(unaccepted, accepted, using=self._using, of_jobs=True)
+        except BaseException:
+            self._registry.put_back(unaccepted)
+            raise
+        unresolved = [result.ending for result in results if result.busy]
+        self._registry.put_back(self._unsaved.set_aside(unresolved, is_stopping=is_stopping))
+        return self._finalize([result for result in results if not result.busy])
+
+    def _finalize(self, results: Sequence[Settled]) -> int:
+        """Drop the leases, report the results, and return how many jobs were released without starting."""
+        self._registry.forget([result.ending.lease for result in results])
+        saved_verdicts = (Verdict.ACCEPTED, Verdict.ALREADY_ACCEPTED)
+        if saved := [result for result in results if result.verdict in saved_verdicts]:
+            self._announcer.announce(saved)
+            self._workflows.hear(saved)
+        self._registry.counting.ended(results)
+        return sum(result.ending.is_released_unstarted for result in results)
+
+    def cancel_dependents(self) -> None:
+        """Cancel the dependents of failed and cancelled jobs, or unblock those that allow a failure."""
+        self._workflows.cancel()
+
+    @property
+    def has_pending_dependents(self) -> bool:
+        """Whether the dependents of a finished job still have to be checked."""
+        return self._workflows.is_owed
+
+    def requeue_unsaved(self, *, is_stopping: bool) -> None:
+        """Return the unsaved outcomes that are due for a retry to the registry."""
+        self._unsaved.requeue(is_stopping=is_stopping)
+
+    @property
+    def unsaved_count(self) -> int:
+        """The number of outcomes that are set aside. Their jobs have a lease but occupy no slot."""
+        return len(self._unsaved)
+
+    def record_table_lock(self, error: BaseException) -> None:
+        """After a lock timeout, briefly postpone the outcomes that insert a failure or an event."""
+        now = time.monotonic()
+        self._table_locked_until = now + TABLE_LOCK_PAUSE_SECONDS
+        if now >= self._log_table_lock_at:
+            self._log_table_lock_at = now + TABLE_LOCK_LOG_INTERVAL_SECONDS
+            logger.warning(
+                "Somebody has locked a table of records (%s): failed attempts and expired jobs wait for it",
+                first_line(error),
+                extra=about("records_locked"),
+            )
 
 
-class Exchanged(NamedTuple):
+class DispatchResult(NamedTuple):
     """The new leases and the accepted outcomes of one transaction.
 
     `is_plain` is true if all the jobs succeeded and no limit or workflow was waiting for them.
@@ -42,196 +192,50 @@ class Exchanged(NamedTuple):
     is_plain: bool = False
 
 
-class _Made(NamedTuple):
-    """What one transaction has come to."""
+class UnsavedOutcomes:
+    """Holds outcomes whose write raised an error, for example in a trigger, and retries them later.
 
-    exchanged: Exchanged
-    released: Released | None = None
-    admission: Admission | None = None
-
-
-class Exchange:
-    """Saves outcomes and claims the next jobs with a single commit. Used only by the loop thread."""
-
-    def __init__(
-        self,
-        *,
-        using: str,
-        claimer: Claimer,
-        admitting: Admitting,
-        following: Following,
-        apart: SetApart,
-        locked: LockedRecords,
-    ) -> None:
-        self._using = using
-        self._claimer = claimer
-        self._admitting = admitting
-        self._following = following
-        self._apart = apart
-        self._locked = locked
-
-    def run(self, endings: list[Ending], size: ClaimSize) -> Exchanged:
-        """Save the outcomes in `endings` and claim up to `size.limit` jobs.
-
-        If a row makes the transaction fail, repeat the work in smaller transactions so that the other jobs proceed.
-        Raises DatabaseError if the database is unavailable.
-        """
-        keys = self._admitting.due(endings)
-        asked = self._following.due(endings)
-        if not endings and not size.limit and not keys and not asked:
-            return Exchanged([], {})
-        if self._locked.is_on and any(ending.leaves_record for ending in endings):
-            endings = [ending for ending in endings if not ending.leaves_record]
-        try:
-            made = retry_conflicts(lambda: self._once(endings, asked, keys, size))
-        except DatabaseError as error:
-            if is_locked(error) and any(ending.leaves_record for ending in endings):
-                self._locked.note(error)
-                return self.run(endings, size)
-            if is_outage(error):
-                raise
-            if endings:
-                accepted = end_singly(endings, using=self._using, refused=self._apart.refused)
-                exchanged = Exchanged([], accepted)
-            else:
-                exchanged = Exchanged(self._claimer.claim_in_parts(size.free_slots), {})
-            self._admitting.ask_apart(keys)
-            if asked is not None:
-                self._following.look_apart(asked)
-            return exchanged
-        if asked is not None and made.released is not None:
-            self._following.note(asked, made.released)
-            self._admitting.hear(made.released.keys, is_new=True)
-        if made.admission is not None:
-            self._admitting.note(keys, made.admission)
-        return made.exchanged
-
-    def _once(self, endings: list[Ending], asked: Asked | None, keys: list[str], size: ClaimSize) -> _Made:
-        with transaction.atomic(using=self._using):
-            accepted = end(endings, using=self._using)
-            released = (
-                None if asked is None else release(asked.ended, children=asked.children, using=self._using)
-            )
-            admission = admit(keys, using=self._using) if keys else None
-            new = [*(released.ready if released else ()), *(admission.jobs if admission else ())]
-            if new:
-                self._claimer.admitted(new)
-            leases = self._claimer.claim(size)
-            if new and not {job_id for _, (_, job_id) in new} <= {lease.job_id for lease in leases}:
-                hint_after_commit(State.READY, using=self._using)
-            if released is not None and released.is_scheduled:
-                hint_after_commit(State.SCHEDULED, using=self._using)
-        has_waiters = asked is not None or bool(keys) or bool(self._claimer.limited_queues)
-        is_plain = not has_waiters and all(ending.state == State.DONE for ending in endings)
-        return _Made(Exchanged(leases, accepted, is_plain), released, admission)
-
-
-class Concluding:
-    """Takes the verdicts of endings; used by the loop only."""
-
-    def __init__(
-        self, *, using: str, registry: Registry, apart: SetApart, following: Following, announcer: Announcer
-    ) -> None:
-        self._using = using
-        self._registry = registry
-        self._apart = apart
-        self._following = following
-        self._announcer = announcer
-
-    def accepted(self, endings: list[Ending], accepted: Accepted) -> int:
-        """Process the accepted outcomes, and return how many of these jobs were released without starting."""
-        through = [ending for ending in endings if ending.lease.key in accepted]
-        return self._conclude(settle(through, accepted, using=self._using))
-
-    def rest(self, endings: list[Ending], accepted: Accepted, *, is_last: bool) -> int:
-        """Take the other verdicts, and do the same; an ending that cannot be judged now is asked again."""
-        rest = [ending for ending in endings if ending.lease.key not in accepted]
-        try:
-            replies = settle(rest, accepted, using=self._using, of_jobs=True)
-        except BaseException:
-            self._registry.put_back(rest)
-            raise
-        busy = [reply.ending for reply in replies if reply.busy]
-        self._registry.put_back(self._apart.keep(busy, is_last=is_last))
-        return self._conclude([reply for reply in replies if not reply.busy])
-
-    def _conclude(self, replies: Sequence[Settled]) -> int:
-        self._registry.forget([reply.ending.lease for reply in replies])
-        through = (Verdict.ACCEPTED, Verdict.ALREADY_ACCEPTED)
-        if accepted := [reply for reply in replies if reply.verdict in through]:
-            self._announcer.announce(accepted)
-            self._following.hear(accepted)
-        self._registry.counting.ended(replies)
-        return sum(reply.ending.is_released_unstarted for reply in replies)
-
-
-class SetApart:
-    """Keeps such endings, with their leases, and has each asked again now and then; the others go on. The loop's own.
-
-    Their jobs have run, and their slots are free. A worker that stops, or has too many of them, leaves them to the ends
-    of their leases.
+    The worker keeps renewing their leases, but their slots are free. If the worker is stopping or has too
+    many of these outcomes, it abandons them and lets their leases expire.
     """
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
-        self._endings: dict[Key, Ending] = {}
-        self._refusals: Refusals[Key] = Refusals("The end of job %s cannot be written")
-        self.refused: dict[Key, DatabaseError] = {}  # by the database just now
+        self._outcomes: dict[Key, Ending] = {}
+        self._backoff: Refusals[Key] = Refusals("The end of job %s cannot be written")
+        self.new_errors: dict[Key, DatabaseError] = {}  # Filled by end_singly(), consumed by set_aside().
 
     def __len__(self) -> int:
-        return len(self._endings)
+        return len(self._outcomes)
 
-    def ask_again(self, *, is_last: bool) -> None:
-        """Put those back into the registry whose time has come, a few each time; all if it is the last time."""
-        if not self._endings:
+    def requeue(self, *, is_stopping: bool) -> None:
+        """Return a batch of due outcomes to the registry, or all outcomes if the worker is stopping."""
+        if not self._outcomes:
             return
-        waiting = [] if is_last else self._refusals.passed_over()
-        due = [key for key in self._endings if key not in waiting]
-        self._registry.put_back([self._endings.pop(key) for key in (due if is_last else due[:ASKED_AT_ONCE])])
+        waiting = [] if is_stopping else self._backoff.passed_over()
+        due = [key for key in self._outcomes if key not in waiting]
+        if not is_stopping:
+            due = due[:UNSAVED_RETRY_BATCH_SIZE]
+        self._registry.put_back([self._outcomes.pop(key) for key in due])
 
-    def keep(self, endings: Sequence[Ending], *, is_last: bool) -> list[Ending]:
-        """Keep those that the database has refused just now; return the others."""
-        if not self.refused:
-            return list(endings)
-        for ending in endings:
-            if (error := self.refused.get(ending.lease.key)) is not None:
-                self._refusals.note(ending.lease.key, error)
-                self._endings[ending.lease.key] = ending
-        while len(self._endings) > (0 if is_last else MOST_REFUSED):
-            self._leave(self._endings.pop(next(iter(self._endings))))
-        others = [ending for ending in endings if ending.lease.key not in self.refused]
-        self.refused = {}
+    def set_aside(self, outcomes: Sequence[Ending], *, is_stopping: bool) -> list[Ending]:
+        """Keep the outcomes that have an entry in `new_errors`, and return the others."""
+        if not self.new_errors:
+            return list(outcomes)
+        for outcome in outcomes:
+            if (error := self.new_errors.get(outcome.lease.key)) is not None:
+                self._backoff.note(outcome.lease.key, error)
+                self._outcomes[outcome.lease.key] = outcome
+        while len(self._outcomes) > (0 if is_stopping else MOST_REFUSED):
+            self._abandon(self._outcomes.pop(next(iter(self._outcomes))))
+        others = [outcome for outcome in outcomes if outcome.lease.key not in self.new_errors]
+        self.new_errors = {}
         return others
 
-    def _leave(self, ending: Ending) -> None:
-        self._registry.forget([ending.lease])
+    def _abandon(self, outcome: Ending) -> None:
+        self._registry.forget([outcome.lease])
         logger.warning(
             "Job %s: its end could not be written, and it is left to its lease",
-            ending.lease.job_id,
-            extra=about("left_to_lease", ending.lease),
+            outcome.lease.job_id,
+            extra=about("left_to_lease", outcome.lease),
         )
-
-
-class LockedRecords:
-    """Until when to leave alone what needs a record: failed attempts, expired jobs. Everything else goes on."""
-
-    def __init__(self) -> None:
-        self._until = 0.0
-        self._log_at = 0.0
-
-    @property
-    def is_on(self) -> bool:
-        """Whether it was locked a moment ago."""
-        return time.monotonic() < self._until
-
-    def note(self, error: BaseException) -> None:
-        """Note that it is locked. Logged at once, then twice a minute."""
-        now = time.monotonic()
-        self._until = now + PAUSE_SECONDS
-        if now >= self._log_at:
-            self._log_at = now + LOG_SECONDS
-            logger.warning(
-                "Somebody has locked a table of records (%s): failed attempts and expired jobs wait for it",
-                first_line(error),
-                extra=about("records_locked"),
-            )

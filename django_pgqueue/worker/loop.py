@@ -1,7 +1,7 @@
 """The main loop, which `Worker` runs to save outcomes, claim jobs and pass them to the pool.
 
 The loop also enforces job timeouts, carries out a graceful shutdown, and decides when a `--batch` worker
-exits.
+exits. All state here belongs to the loop thread, unless a method says that other threads may call it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
 
 from django.db import DatabaseError, OperationalError
 
@@ -28,9 +27,9 @@ from ..maintenance.expire import Exhaust
 from ..maintenance.promote import Promote
 from ..policies.limits import Admitting
 from ..policies.schedules import Fire
-from ..policies.workflows import Following, SweepFlows
-from .claimer import LONGEST_WAIT_SECONDS, Claimer, ClaimSize, Room
-from .dispatcher import Concluding, Exchange, Exchanged, LockedRecords, SetApart
+from ..policies.workflows import SweepFlows
+from .claimer import MAX_PREFETCH_WAIT_SECONDS, Capacity, Claimer, ClaimSize
+from .dispatcher import Dispatcher, DispatchResult
 from .executor import Execution
 from .leases import Registry
 from .listener import Cancelling, Hints
@@ -39,27 +38,28 @@ from .pools.base import Pool
 from .reporter import Announcer
 from .service import Outage, Service
 
-LAST_STATEMENT_SECONDS = 5.0
+# Bounds on the wait between iterations.
+MIN_POLL_SECONDS = 0.005
+MAX_POLL_SECONDS_WITH_TIMEOUTS = 0.25
+MAX_POLL_SECONDS_WITH_LOCKED_ROWS = 0.25
 
-SHORTEST_SECONDS = 0.005
-LONGEST_WITH_TIMEOUTS = 0.25
-LONGEST_WITH_LOCKED_ROWS = 0.25
+# The minimum interval between checks for job timeouts. Each check visits every lease of the worker.
+TIMEOUT_CHECK_SECONDS = 0.05
 
-# How long rows that somebody has locked are asked to be given back, after the shutdown timeout.
-LAST_TRY_SECONDS = 1.0
+# After the shutdown timeout: how long a statement may take, and how long to keep trying to release locked jobs.
+SHUTDOWN_STATEMENT_SECONDS = 5.0
+SHUTDOWN_RELEASE_SECONDS = 1.0
 STILL_RUNNING = "still running at the shutdown timeout"
-
-# How often to look for them: it takes a look at each job that is held.
-LOOK_SECONDS = 0.05
 
 # How long --batch waits for due jobs whose rows another transaction has locked.
 LOCKED_JOBS_WAIT_SECONDS = 3.0
 
 
-class Cycle:
-    """Each cycle ends in one transaction whatever has ended, and claims as many jobs as there are free slots.
+class WorkerLoop:
+    """Repeatedly saves the outcomes of finished jobs and claims new jobs for the pool.
 
-    It runs on a thread of its own, never on the main thread, so that no signal can break into a commit.
+    The loop has its own thread and connection. It never runs on the main thread, where a signal handler could
+    interrupt a commit.
     """
 
     def __init__(
@@ -72,352 +72,401 @@ class Cycle:
         execution: Execution,
         announcer: Announcer,
         stopping: threading.Event,
-        hurry: Callable[[State], object],
+        wake_maintenance: Callable[[State], object],
     ) -> None:
         self.service = service
         self._settings = settings
-        self._using = settings.using
         self._registry = registry
         self._pool = pool
         self._execution = execution
-        self._announcer = announcer
         self._stopping = stopping
-        self._hurry = hurry  # upkeep, about jobs of that state
-        self._admitting = Admitting(using=settings.using)
-        self._following = Following(using=settings.using, send=announcer.send)
+        self._wake_maintenance = wake_maintenance
+
+        using = settings.using
+        self._limits = Admitting(using=using)
         self._claimer = Claimer(settings, registry, execution.unknown)
-        self._reclaimer = self._claimer.reclaimer
-        self._cancelling = Cancelling(using=settings.using, registry=registry, pool=pool)
-        self.hints = Hints(
+        self._capacity = Capacity(
+            pool, slots=settings.concurrency, prefetch=settings.prefetch, max_tasks=settings.max_tasks
+        )
+        self._dispatcher = Dispatcher(
+            using=using, registry=registry, claimer=self._claimer, limits=self._limits, announcer=announcer
+        )
+
+        self._cancellations = Cancelling(using=using, registry=registry, pool=pool)
+        self.listener = Hints(
             settings,
             service,
             claimer=self._claimer,
-            admitting=self._admitting,
-            cancelling=self._cancelling,
-            hurry=hurry,
+            admitting=self._limits,
+            cancelling=self._cancellations,
+            hurry=wake_maintenance,
         )
-        self._room = Room(
-            pool, slots=settings.concurrency, prefetch=settings.prefetch, max_tasks=settings.max_tasks
-        )
-        self._drain = Drain(settings.shutdown_timeout.total_seconds(), registry=registry, pool=pool)
-        self._pace = Pace(settings.interval.total_seconds())
+        self._poll = PollBackoff(settings.interval.total_seconds())
         self._outage = Outage()
-        self._locked = LockedRecords()
-        self._apart = SetApart(registry)
-        self._concluding = Concluding(
-            using=settings.using,
-            registry=registry,
-            apart=self._apart,
-            following=self._following,
-            announcer=announcer,
-        )
-        self._exchange = Exchange(
-            using=settings.using,
-            claimer=self._claimer,
-            admitting=self._admitting,
-            following=self._following,
-            apart=self._apart,
-            locked=self._locked,
-        )
-        self._last_look = LastLook(
-            using=settings.using,
+
+        self._drain = Drain(settings.shutdown_timeout.total_seconds(), registry=registry, pool=pool)
+        self._batch_exit = BatchExitCheck(
+            using=using,
             registry=registry,
             claimer=self._claimer,
-            admitting=self._admitting,
-            locked=self._locked,
+            limits=self._limits,
+            on_table_lock=self._dispatcher.record_table_lock,
         )
-        self._overdue = Overdue(registry=registry, pool=pool, execution=execution)
+
+        self._check_timeouts_at = 0.0
+        self._has_jobs_with_timeout = False
         self._has_connected = False
-        self._has_worked = False
-        # Written by the loop, read by the worker.
-        self.fatal: str | None = None
-        self.tried = threading.Event()  # the first cycle is over, however it went
+        self._has_succeeded = False
+        # Written by the loop thread and read by the worker's other threads.
+        self.fatal: str | None = None  # The reason why the worker cannot start.
+        self.first_iteration_done = threading.Event()  # Set even if the iteration failed.
 
     def run(self) -> None:
-        """Cycle until stopped and drained; the body of the thread."""
+        """Run until the worker has been stopped and has drained."""
         with self.service.session():
             while not self._is_finished():
-                self._overdue.end()  # needs no database
-                self._note(self.service.attempt(self._cycle))
-                self.tried.set()
-                self._room.gather(self._stopping)
-                if (
-                    not self._is_finished()
-                    and self.hints.wait(self._pace.seconds)
-                    and not self.hints.has_news
-                ):
-                    self._pace.quicken()  # the thread that woke it may have more
+                self._enforce_timeouts()
+                error = self.service.attempt(self._run_iteration)
+                self._update_outage_state(error)
+                self.first_iteration_done.set()
+                self._wait_for_work()
+
+    def _run_iteration(self) -> None:
+        """Run the steps that need the database. A database error skips the remaining steps."""
+        if not self._check_database_ready():
+            return
+        self._handle_notifications()
+        self._release_jobs()
+        self._recover_lost_claims()
+        self._scan_for_expired_jobs()
+        has_dispatched = self._save_outcomes_and_claim()
+        has_reclaimed = self._reclaim_expired_jobs()
+        is_busy = has_dispatched or has_reclaimed
+        self._schedule_next_iteration(is_busy=is_busy)
+        self._stop_if_work_is_done(is_busy=is_busy)
+
+    # Methods that other threads may call.
 
     def stop(self) -> None:
-        """Claim nothing more, and drain; for any thread."""
-        self._drain.begin()
+        """Stop claiming, and wait for running jobs until the shutdown timeout."""
+        self._drain.start_timeout()
         self._stopping.set()
         self.service.woken.set()
 
     def retire(self) -> None:
-        """Claim nothing more, and end after the running jobs, however long they take; for any thread."""
-        self._drain.be_patient()
+        """Stop claiming, and wait for running jobs without a timeout."""
+        self._drain.defer_timeout()
         self._stopping.set()
         self.service.woken.set()
 
     @property
     def claimed(self) -> int:
-        """How many jobs it has claimed, and not given back unbegun."""
-        return self._room.claimed
+        """The number of jobs claimed so far, excluding those released without starting."""
+        return self._capacity.claimed
 
     def cut_if_stuck(self) -> None:
-        """Do as the service does, and sooner once the shutdown timeout is over: the leases tell of the rest."""
-        self.service.cut_if_stuck(LAST_STATEMENT_SECONDS if self._drain.is_time_up else None)
+        """Close the loop's connection if a statement hangs. The limit is shorter after the shutdown timeout."""
+        self.service.cut_if_stuck(SHUTDOWN_STATEMENT_SECONDS if self._drain.is_time_up else None)
+
+    # The steps of run(), in order.
 
     def _is_finished(self) -> bool:
         if not self._stopping.is_set() or not self._drain.is_over(during_outage=self._outage.is_on):
             return False
-        return self._outage.is_on or not (self._following.is_owed or self._admitting.is_owed())
+        # Stay to unblock the jobs that were waiting for this worker's last jobs, if the database is available.
+        return self._outage.is_on or not (self._dispatcher.has_pending_dependents or self._limits.is_owed())
 
-    def _note(self, error: Exception | None) -> None:
+    def _enforce_timeouts(self) -> None:
+        """Abandon jobs that have exceeded their timeout. This runs no query, so it also works during an outage."""
+        now = time.monotonic()
+        if now < self._check_timeouts_at:
+            return
+        self._check_timeouts_at = now + TIMEOUT_CHECK_SECONDS
+        self._has_jobs_with_timeout = False
+        for holding in self._registry.holdings():
+            if holding.is_overdue:
+                self._registry.end(holding, self._execution.timed_out(holding))
+                self._pool.abandon(holding)
+            elif holding.is_found_ended:
+                # The job committed its own completion, but its thread is still waiting for the response.
+                self._registry.end(holding, Ending.done(holding.lease))
+                self._pool.abandon(holding)
+            if holding.run.timeout is not None:
+                self._has_jobs_with_timeout = True
+
+    def _update_outage_state(self, error: Exception | None) -> None:
+        """Record the iteration's database error, or its success if `error` is None."""
         if error is None:
             self._outage.over()
-            self._has_worked = True
+            self._has_succeeded = True
             if self.service.was_held_up:
-                self._reclaimer.note_outage()
-                self._last_look.note_outage()
+                # The same delay may have kept other workers from renewing their leases.
+                self._claimer.reclaimer.note_outage()
+                self._batch_exit.note_outage()
             return
         if self._settings.batch and not self._has_connected:
-            self.fatal = f"Could not connect to database {self._using!r}: {first_line(error)}"
+            self.fatal = f"Could not connect to database {self._settings.using!r}: {first_line(error)}"
             self._stopping.set()
             return
         self._claimer.note_failure()
-        self._last_look.note_outage()
-        self._pace.rest(self._outage.note(error))
+        self._batch_exit.note_outage()
+        self._poll.set_delay(self._outage.note(error))
 
-    def _cycle(self) -> None:
+    def _wait_for_work(self) -> None:
+        """Wait for a notification, a wake-up from another thread, or the next poll."""
+        self._capacity.gather(self._stopping)
+        if self._is_finished():
+            return
+        if self.listener.wait(self._poll.seconds) and not self.listener.has_news:
+            self._poll.reset()  # Another thread woke the loop, and may soon have more work.
+
+    # The steps of _run_iteration(), in order.
+
+    def _check_database_ready(self) -> bool:
+        """At startup, stop the worker and return False if it cannot use the queue's tables."""
         self._has_connected = True
-        if not self._has_worked:
-            self.fatal = obstacle(self._using)
+        if not self._has_succeeded:
+            self.fatal = obstacle(self._settings.using)
             if self.fatal:
                 self._stopping.set()
-                return
-        if self.hints.heed():
-            self._pace.quicken()
-        self._cancelling.heed()
-        self._give_back()
-        self._scan_for_expired_jobs()
-        self._apart.ask_again(is_last=self._stopping.is_set())
-        has_exchanged = self._save_outcomes_and_claim()
-        has_reclaimed = self._reclaim()
-        self._decide_on_next(is_busy=has_exchanged or has_reclaimed)
+                return False
+        return True
 
-    def _save_outcomes_and_claim(self) -> bool:
-        """Run the loop's main transaction and start the new jobs. Return whether any job was saved or claimed."""
-        sent_at = uptime()
-        endings = self._registry.take_endings()
-        self._reclaimer.note_finished(endings)
-        try:
-            size = (
-                ClaimSize()
-                if self._reclaimer.has_reclaimable_jobs
-                else self._get_claim_size(finished=len(endings))
-            )
-            exchanged = self._exchange.run(endings, size)
-        except BaseException:
-            self._registry.put_back(endings)
-            raise
-        self._room.may_gather = exchanged.is_plain
-        self._conclude(endings, exchanged, sent_at)
-        return bool(exchanged.leases or exchanged.accepted)
+    def _handle_notifications(self) -> None:
+        if self.listener.heed():
+            self._poll.reset()
+        self._cancellations.heed()
 
-    def _conclude(self, endings: list[Ending], exchanged: Exchanged, sent_at: float) -> None:
-        leases, accepted = exchanged.leases, exchanged.accepted
-        if any(ending.delay is not None and ending.delay < self._settings.interval for ending in endings):
-            self._hurry(State.SCHEDULED)  # due again before its next look for such
-        # First: receivers shall not wait for the end of the next jobs.
-        self._room.claimed -= self._concluding.accepted(endings, accepted)
-        self._start(leases, sent_at)
-        self._claimer.tell_of_room(endings, leases)
-        self._room.claimed -= self._concluding.rest(endings, accepted, is_last=self._stopping.is_set())
-        self._following.cancel()
-
-    def _give_back(self) -> None:
-        """Release what this worker shall not run: at the end all, else what has waited too long, or is an orphan."""
+    def _release_jobs(self) -> None:
+        """Release jobs at shutdown, after a queue was paused, or when prefetched jobs have waited too long."""
         if self._stopping.is_set():
-            self._drain.give_back()
-        elif self._claimer.take_pause() or self._room.is_stalled():
-            self._room.reset_prefetch()
-            self._drain.give_back_unstarted()
+            self._drain.release_jobs()
+        elif self._claimer.take_pause() or self._capacity.is_stalled():
+            self._capacity.reset_prefetch()
+            self._drain.release_unstarted_jobs()
+
+    def _recover_lost_claims(self) -> None:
+        """Release jobs that the database assigns to this worker but that are missing from the registry."""
         sent_at = uptime()
-        for ending in self._claimer.orphans():
-            (holding,) = self._hold([ending.lease], sent_at)
-            self._registry.end(holding, ending)
+        for outcome in self._claimer.orphans():
+            (holding,) = self._register_leases([outcome.lease], sent_at)
+            self._registry.end(holding, outcome)
 
     def _scan_for_expired_jobs(self) -> None:
         if self._stopping.is_set():
             return
-        was_recovering = self._reclaimer.has_reclaimable_jobs
+        was_recovering = self._claimer.reclaimer.has_reclaimable_jobs
         with self._skip_if_locked():
-            self._reclaimer.scan_if_due()
-        if self._reclaimer.has_reclaimable_jobs and not was_recovering:
+            self._claimer.reclaimer.scan_if_due()
+        if self._claimer.reclaimer.has_reclaimable_jobs and not was_recovering:
             # One of the first jobs may have caused the crash. If it crashes again, few others should lose a lease.
-            self._room.reset_prefetch()
+            self._capacity.reset_prefetch()
 
-    def _reclaim(self) -> bool:
+    def _save_outcomes_and_claim(self) -> bool:
+        """Run the loop's main transaction and start the new jobs. Return whether any job was saved or claimed."""
+        self._dispatcher.requeue_unsaved(is_stopping=self._stopping.is_set())
+        sent_at = uptime()
+        outcomes = self._registry.take_endings()
+        self._claimer.reclaimer.note_finished(outcomes)
+        try:
+            if self._claimer.reclaimer.has_reclaimable_jobs:
+                size = ClaimSize()  # Keep the capacity for the expired jobs.
+            else:
+                size = self._get_claim_size(finished=len(outcomes))
+            result = self._dispatcher.dispatch(outcomes, size)
+        except BaseException:
+            self._registry.put_back(outcomes)
+            raise
+        self._handle_dispatch_result(outcomes, result, sent_at)
+        return bool(result.leases or result.accepted)
+
+    def _handle_dispatch_result(self, outcomes: list[Ending], result: DispatchResult, sent_at: float) -> None:
+        self._capacity.may_gather = result.is_plain
+        if any(outcome.delay is not None and outcome.delay < self._settings.interval for outcome in outcomes):
+            self._wake_maintenance(State.SCHEDULED)  # A job is due before the next poll for scheduled jobs.
+        # Report before starting new jobs, so that signal receivers do not have to wait for those jobs.
+        self._capacity.claimed -= self._dispatcher.handle_accepted(outcomes, result.accepted)
+        self._start_jobs(result.leases, sent_at)
+        self._claimer.notify_unused_capacity(outcomes, result.leases)
+        self._capacity.claimed -= self._dispatcher.handle_unaccepted(
+            outcomes, result.accepted, is_stopping=self._stopping.is_set()
+        )
+        self._dispatcher.cancel_dependents()
+
+    def _reclaim_expired_jobs(self) -> bool:
         """Reclaim and start expired jobs, and return whether there were any.
 
         This is a separate transaction, so that a lock on the failures table does not hold up other jobs.
         """
-        if not self._reclaimer.has_reclaimable_jobs:
+        if not self._claimer.reclaimer.has_reclaimable_jobs:
             return False
         sent_at = uptime()
         leases: list[Lease] = []
         with self._skip_if_locked():
-            leases = self._reclaimer.reclaim(self._get_claim_size())
-        self._start(leases, sent_at)
-        if not self._reclaimer.has_reclaimable_jobs:
+            leases = self._claimer.reclaimer.reclaim(self._get_claim_size())
+        self._start_jobs(leases, sent_at)
+        if not self._claimer.reclaimer.has_reclaimable_jobs:
             self.service.woken.set()  # Ready jobs can be claimed again.
         return bool(leases)
 
-    @contextmanager
-    def _skip_if_locked(self) -> Iterator[None]:
-        """Suppress a lock timeout or a transaction conflict, for a step that a later cycle repeats."""
-        try:
-            yield
-        except DatabaseError as error:
-            if is_locked(error):
-                self._locked.note(error)
-            elif not is_conflict(error):
-                raise
+    def _schedule_next_iteration(self, *, is_busy: bool) -> None:
+        if self._dispatcher.has_pending_dependents:
+            self.service.woken.set()  # No other worker may know that a dependent can be unblocked.
+        if is_busy:
+            self._batch_exit.note_progress()
+            self._poll.reset()
+        else:
+            self._poll.increase(
+                MAX_POLL_SECONDS_WITH_TIMEOUTS if self._has_jobs_with_timeout else None,
+                MAX_PREFETCH_WAIT_SECONDS / 2 if self._pool.free < 0 else None,
+                MAX_POLL_SECONDS_WITH_LOCKED_ROWS if self._registry.has_endings else None,
+                self._drain.seconds_left(MIN_POLL_SECONDS),
+                self._cancellations.again_in,
+                self._claimer.again_in,
+                self._limits.again_in,
+                None if self._stopping.is_set() else self._claimer.reclaimer.grace_seconds,
+            )
+
+    def _stop_if_work_is_done(self, *, is_busy: bool) -> None:
+        """Stop when --batch has no jobs left, or when --max-tasks jobs have finished."""
+        if self._settings.batch and not is_busy and self._is_batch_finished():
+            self._stopping.set()
+        # Wait for the last jobs first, because stopping would limit them to the shutdown timeout.
+        if self._capacity.is_full and self._count_jobs_in_progress() <= 0:
+            self._stopping.set()
+
+    def _is_batch_finished(self) -> bool:
+        if (
+            self._count_jobs_in_progress() > 0
+            or self._registry.has_endings
+            or not self._get_claim_size().limit
+        ):
+            return False
+        return not self._dispatcher.has_pending_dependents and self._batch_exit.may_exit()
+
+    # Helpers that several steps use.
+
+    def _count_jobs_in_progress(self) -> int:
+        """Return the number of leases held, excluding those whose outcome the dispatcher has set aside."""
+        return len(self._registry) - self._dispatcher.unsaved_count
 
     def _get_claim_size(self, *, finished: int = 0) -> ClaimSize:
         """Return the size of a claim whose transaction also saves the outcomes of `finished` jobs."""
         if self._stopping.is_set():
             return ClaimSize()
-        return self._room.get_claim_size(held=len(self._registry) - len(self._apart) - finished)
+        return self._capacity.get_claim_size(held=self._count_jobs_in_progress() - finished)
 
-    def _start(self, leases: Sequence[Lease], sent_at: float) -> None:
+    def _start_jobs(self, leases: Sequence[Lease], sent_at: float) -> None:
         if not leases:
             return
         if any(map(self._claimer.requires_free_slot, leases)):
             # Last attempts and jobs of limited queues start first. They usually come in runs, during which a large
             # prefetch would lock many rows only to leave them unclaimed.
             leases = sorted(leases, key=self._claimer.requires_free_slot, reverse=True)
-            self._room.reset_prefetch()
+            self._capacity.reset_prefetch()
         self._claimer.received(leases)
         self._execution.is_start_heard = is_start_heard()
-        self._pool.submit(self._hold(leases, sent_at))
+        self._pool.submit(self._register_leases(leases, sent_at))
 
-    def _hold(self, leases: Sequence[Lease], sent_at: float) -> list[Holding]:
-        self._room.claimed += len(leases)
-        given: dict[str, Any] = {"sent_at": sent_at, "stopping": self._stopping, "using": self._using}
-        return self._registry.add([Holding(lease, **given) for lease in leases])
+    def _register_leases(self, leases: Sequence[Lease], sent_at: float) -> list[Holding]:
+        """Count new leases and add them to the registry. `sent_at` is the `uptime()` before their claim."""
+        self._capacity.claimed += len(leases)
+        using = self._settings.using
+        return self._registry.add(
+            [Holding(lease, sent_at=sent_at, stopping=self._stopping, using=using) for lease in leases]
+        )
 
-    def _decide_on_next(self, *, is_busy: bool) -> None:
-        """Set the pace of the next cycle, or stop: a batch with nothing left, --max-tasks jobs run."""
-        if self._following.is_owed:
-            self.service.woken.set()  # a job may be ready that nobody else knows of
-        if is_busy:
-            self._last_look.note_progress()
-            self._pace.quicken()
-        else:
-            self._pace.slow(
-                LONGEST_WITH_TIMEOUTS if self._overdue.has_timeouts else None,
-                LONGEST_WAIT_SECONDS / 2 if self._pool.free < 0 else None,  # jobs wait for a slot
-                LONGEST_WITH_LOCKED_ROWS if self._registry.has_endings else None,
-                self._drain.seconds_left(SHORTEST_SECONDS),
-                self._cancelling.again_in,
-                self._claimer.again_in,
-                self._admitting.again_in,
-                None if self._stopping.is_set() else self._reclaimer.grace_seconds,
-            )
-        if self._settings.batch and not is_busy and self._nothing_is_due():
-            self._stopping.set()
-        # Not sooner, for a stop gives them no more than the shutdown timeout.
-        if self._room.is_full and len(self._registry) <= len(self._apart):
-            self._stopping.set()
-
-    def _nothing_is_due(self) -> bool:
-        if (
-            len(self._registry) > len(self._apart)
-            or self._registry.has_endings
-            or not self._get_claim_size().limit
-        ):
-            return False
-        return not self._following.is_owed and self._last_look.finds_nothing()
+    @contextmanager
+    def _skip_if_locked(self) -> Iterator[None]:
+        """Suppress a lock timeout or a transaction conflict, for a step that a later iteration repeats."""
+        try:
+            yield
+        except DatabaseError as error:
+            if is_locked(error):
+                self._dispatcher.record_table_lock(error)
+            elif not is_conflict(error):
+                raise
 
 
-class Pace:
-    """Polls again at once after work or a wake-up, then less and less often, up to the interval."""
+class PollBackoff:
+    """The delay between polls. It is short after activity, and doubles up to the poll interval while idle."""
 
     def __init__(self, interval: float) -> None:
         self._interval = interval
-        self._seconds = SHORTEST_SECONDS
+        self._seconds = MIN_POLL_SECONDS
 
     @property
     def seconds(self) -> float:
-        """How long to wait now, with jitter, so that several workers do not poll in step."""
+        """The current delay, with jitter so that workers do not all poll at the same time."""
         return self._seconds * random.uniform(0.9, 1.1)
 
-    def quicken(self) -> None:
-        """Poll fast for a while: there was work, or somebody says that there is."""
-        self._seconds = SHORTEST_SECONDS
+    def reset(self) -> None:
+        """Return to the minimum delay."""
+        self._seconds = MIN_POLL_SECONDS
 
-    def slow(self, *limits: float | None) -> None:
-        """Wait twice as long as before, at most the interval and each of the limits given; but never not at all."""
+    def increase(self, *limits: float | None) -> None:
+        """Double the delay, up to the poll interval and each of `limits`, but never go below the minimum."""
         longest = min([self._interval, *(limit for limit in limits if limit is not None)])
-        self._seconds = max(min(self._seconds * 2, longest), SHORTEST_SECONDS)
+        self._seconds = max(min(self._seconds * 2, longest), MIN_POLL_SECONDS)
 
-    def rest(self, seconds: float) -> None:
-        """Wait so long, whatever was before: the database is away."""
+    def set_delay(self, seconds: float) -> None:
+        """Set the delay regardless of the poll interval, to back off during an outage."""
         self._seconds = seconds
 
 
 class Drain:
-    """Waits for running jobs until the shutdown timeout, then gives back what is left."""
+    """Carries out a graceful shutdown: waits for running jobs until the timeout, then releases them."""
 
     def __init__(self, shutdown_timeout: float, *, registry: Registry, pool: Pool) -> None:
         self._shutdown_timeout = shutdown_timeout
         self._registry = registry
         self._pool = pool
-        self._give_up_at: float | None = None
-        self._leave_at: float | None = None
-        self._is_patient = False
+        self._timeout_at: float | None = None
+        self._exit_at: float | None = None
+        self._is_timeout_deferred = False
 
-    def be_patient(self) -> None:
-        """Let running jobs take as long as they like, until `begin` is called; for any thread."""
-        self._is_patient = True
+    def defer_timeout(self) -> None:
+        """Wait for running jobs indefinitely, unless `start_timeout()` is called. Any thread may call this."""
+        self._is_timeout_deferred = True
 
-    def begin(self) -> None:
-        """Count the shutdown timeout from now on, if it does not count already; for any thread."""
-        if self._give_up_at is None:
-            self._give_up_at = time.monotonic() + self._shutdown_timeout
+    def start_timeout(self) -> None:
+        """Start the shutdown timeout, unless it has already started. Any thread may call this."""
+        if self._timeout_at is None:
+            self._timeout_at = time.monotonic() + self._shutdown_timeout
 
     def is_over(self, *, during_outage: bool) -> bool:
-        """Whether everything is given back; with the database away, or rows locked, the leases tell of the rest."""
-        is_waiting = self._is_patient and self._registry.has_unended
-        if not is_waiting:  # what is left are endings to be written
-            self.begin()
-        is_late = self._leave_at is not None and time.monotonic() > self._leave_at
+        """Return whether the loop may exit. Also start the shutdown timeout, unless it is deferred.
+
+        Normally the loop exits when it holds no leases. After the timeout, leases that cannot be released
+        because of an outage or a row lock are left to expire.
+        """
+        is_waiting = self._is_timeout_deferred and self._registry.has_unended
+        if not is_waiting:  # Saving the remaining outcomes is always subject to the timeout.
+            self.start_timeout()
+        is_late = self._exit_at is not None and time.monotonic() > self._exit_at
         return len(self._registry) == 0 or is_late or (during_outage and self.is_time_up)
 
-    def give_back(self) -> None:
+    def release_jobs(self) -> None:
         """Release the jobs that have not started and, after the shutdown timeout, the running jobs too."""
-        self.give_back_unstarted()
+        self.release_unstarted_jobs()
         if self.is_time_up:
-            self._give_up()
+            self._release_running_jobs()
 
-    def give_back_unstarted(self) -> None:
+    def release_unstarted_jobs(self) -> None:
         """Release the jobs that have not started."""
         for holding in self._pool.take_unstarted():
             self._registry.end(holding, Ending.released(holding.lease))
 
-    def seconds_left(self, least: float) -> float | None:
-        """Return for how long the loop may wait, at least `least`; None while it does not drain."""
-        if self._give_up_at is None or self._leave_at is not None:
+    def seconds_left(self, minimum: float) -> float | None:
+        """Return the seconds until the shutdown timeout, at least `minimum`, or None if no timeout is pending."""
+        if self._timeout_at is None or self._exit_at is not None:
             return None
-        return max(self._give_up_at - time.monotonic(), least)
+        return max(self._timeout_at - time.monotonic(), minimum)
 
-    def _give_up(self) -> None:
+    def _release_running_jobs(self) -> None:
         for holding in self._registry.holdings():
             lease = holding.lease
-            if holding.run.completed:  # it tidies up after its own end
+            if holding.run.completed:  # The job has called complete() and is only cleaning up.
                 self._registry.end(holding, Ending.of_itself(holding))
             elif holding.run.started is None:
                 self._registry.end(holding, Ending.released(lease))
@@ -429,44 +478,21 @@ class Drain:
                     STILL_RUNNING,
                     extra=about("given_back", lease),
                 )
-        if self._leave_at is None:
-            self._leave_at = time.monotonic() + LAST_TRY_SECONDS
+        if self._exit_at is None:
+            self._exit_at = time.monotonic() + SHUTDOWN_RELEASE_SECONDS
 
     @property
     def is_time_up(self) -> bool:
-        """Whether the shutdown timeout is over."""
-        return self._give_up_at is not None and time.monotonic() >= self._give_up_at
+        """Whether the shutdown timeout has passed. Any thread may read this."""
+        return self._timeout_at is not None and time.monotonic() >= self._timeout_at
 
 
-class Overdue:
-    """Ends them, and gives up their threads. Used by the loop only; needs no database."""
+class BatchExitCheck:
+    """Decides whether a --batch worker may exit.
 
-    def __init__(self, *, registry: Registry, pool: Pool, execution: Execution) -> None:
-        self._registry = registry
-        self._pool = pool
-        self._execution = execution
-        self._look_at = 0.0
-        self.has_timeouts = False  # there were jobs with a time limit at the last look
-
-    def end(self) -> None:
-        """End those of now, if it is time to look."""
-        now = time.monotonic()
-        if now < self._look_at:
-            return
-        self._look_at = now + LOOK_SECONDS
-        self.has_timeouts = False
-        for holding in self._registry.holdings():
-            if holding.is_overdue:
-                self._registry.end(holding, self._execution.timed_out(holding))
-                self._pool.abandon(holding)
-            elif holding.is_found_ended:  # and its thread still waits for the word of it
-                self._registry.end(holding, Ending.done(holding.lease))
-                self._pool.abandon(holding)
-            self.has_timeouts = self.has_timeouts or holding.run.timeout is not None
-
-
-class LastLook:
-    """Does the upkeep that makes jobs ready, or ends them, in the loop itself: a batch is over when it finds none."""
+    The check runs the maintenance steps that make jobs ready or finish them, so that the decision does not
+    depend on the timing of the maintenance thread.
+    """
 
     def __init__(
         self,
@@ -474,26 +500,26 @@ class LastLook:
         using: str,
         registry: Registry,
         claimer: Claimer,
-        admitting: Admitting,
-        locked: LockedRecords,
+        limits: Admitting,
+        on_table_lock: Callable[[BaseException], object],
     ) -> None:
         self._claimer = claimer
-        self._admitting = admitting
-        self._locked = locked
+        self._limits = limits
+        self._on_table_lock = on_table_lock
         self._fire: Fire | None = Fire(using=using)
         self._exhaust = Exhaust(
             using=using,
             held=registry.keys,
             grace=AFTER_LOCK_SECONDS,
-            freed=admitting.hear,
+            freed=limits.hear,
             counted=registry.counting.spent,
         )
-        self._promote = Promote(using=using, blocked=partial(admitting.hear, is_new=True))
+        self._promote = Promote(using=using, blocked=partial(limits.hear, is_new=True))
         self._flows = SweepFlows(using=using)
         self._locked_since: float | None = None
 
     def note_outage(self) -> None:
-        """Note that the database was away: the owners of expired jobs shall be back first."""
+        """Give the owners of expired leases time to reconnect, and restart the wait for locked jobs."""
         self._exhaust.note_outage()
         self._locked_since = None
 
@@ -501,21 +527,21 @@ class LastLook:
         """Restart the wait for locked jobs, because the worker has claimed or finished a job."""
         self._locked_since = None
 
-    def finds_nothing(self) -> bool:
+    def may_exit(self) -> bool:
         """Return whether the worker may exit: no job of its queues is due, or the due jobs have stayed locked."""
         if (
             not self._claimer.reclaimer.is_idle
-            or self._have_slots()
-            or self._are_spent()
+            or self._fire_due_schedules()
+            or self._finish_exhausted_jobs()
             or self._promote.run_once()
             or self._flows.walk()
         ):
             return False
-        delays = self._admitting.get_unblock_delays(self._claimer.scope())
+        delays = self._limits.get_unblock_delays(self._claimer.scope())
         if any(seconds > 0 for seconds in delays):  # A rate limit is about to let a job start.
             self._locked_since = None
             return False
-        if not delays and not self._claimer.has_left(self._promote.refused.passed_over()):
+        if not delays and not self._claimer.has_due_jobs(self._promote.refused.passed_over()):
             return True
         return self._is_lock_wait_over()
 
@@ -531,17 +557,23 @@ class LastLook:
         )
         return True
 
-    def _have_slots(self) -> bool:
-        """Fire the schedules that are due, once: with one for every second there would be no end."""
+    def _fire_due_schedules(self) -> bool:
+        """Fire the due schedules, and return whether there were any.
+
+        Only the first call does this. Otherwise a frequent schedule could keep the worker from ever exiting.
+        """
         fire, self._fire = self._fire, None
         return fire is not None and sum(iter(fire.run_once, 0)) > 0
 
-    def _are_spent(self) -> bool:
-        """End expired jobs without an attempt left; whether there were some, or their owners have a moment more."""
+    def _finish_exhausted_jobs(self) -> bool:
+        """Finish jobs whose lease expired on their last attempt.
+
+        Return whether there were any, or whether a grace period or a table lock requires another check.
+        """
         try:
             return self._exhaust.run_once() > 0 or self._exhaust.next_in() is not None
         except OperationalError as error:
             if not is_locked(error):
                 raise
-            self._locked.note(error)
+            self._on_table_lock(error)
             return True

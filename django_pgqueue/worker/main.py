@@ -21,7 +21,7 @@ from .cleanup import IDLE_CONNECTIONS
 from .executor import Execution
 from .heartbeat import Heartbeat
 from .leases import Registry
-from .loop import Cycle
+from .loop import WorkerLoop
 from .maintenance import Housekeeper, chores
 from .options import PoolKind, WorkerSettings
 from .os_signals import OsSignals
@@ -53,28 +53,28 @@ class Worker:
     def __init__(self, settings: WorkerSettings) -> None:
         self.settings = settings
         self._stopping = threading.Event()
-        self._loop = Service(
+        self._loop_service = Service(
             "loop", name=settings.name("loop"), using=settings.using, lease=settings.lease, keeps=True
         )
-        self._registry = Registry(self._loop.woken)
+        self._registry = Registry(self._loop_service.woken)
         self._execution = Execution(settings.options, on_options=self._note_options)
         self._pool, self._announcer = pool_and_announcer(
             settings,
             execution=self._execution,
             ended=self._registry.end,
             on_options=self._note_options,
-            wake=self._loop.woken.set,
+            wake=self._loop_service.woken.set,
             guard=self._guard,
         )
-        self._cycle = Cycle(
+        self._loop = WorkerLoop(
             settings,
-            service=self._loop,
+            service=self._loop_service,
             registry=self._registry,
             pool=self._pool,
             execution=self._execution,
             announcer=self._announcer,
             stopping=self._stopping,
-            hurry=lambda state: self._housekeeper.hurry(state),
+            wake_maintenance=lambda state: self._housekeeper.hurry(state),
         )
         self._heartbeat = Heartbeat(
             using=settings.using,
@@ -83,7 +83,7 @@ class Worker:
             beat_seconds=settings.beat.total_seconds(),
             holdings=self._registry.holdings,
             row=self._row,
-            on_cancelled=self._cycle.hints.cancelled,
+            on_cancelled=self._loop.listener.cancelled,
             on_drain=self.stop,
             margins=self._registry.counting.renewals,
         )
@@ -95,13 +95,13 @@ class Worker:
                 settings,
                 held=self._registry.keys,
                 counting=self._registry.counting,
-                hint=self._cycle.hints.jobs,
-                has_room=self._cycle.hints.room,
+                hint=self._loop.listener.jobs,
+                has_room=self._loop.listener.room,
             ),
         )
         self._window = Window(
             settings,
-            loop=self._loop,
+            loop=self._loop_service,
             is_stopping=self._stopping.is_set,
             counting=self._registry.counting,
             free=lambda: self._pool.free,
@@ -114,7 +114,7 @@ class Worker:
     @property
     def fatal(self) -> str | None:
         """Why the worker could not start, for the person who started it."""
-        return self._is_shut or self._cycle.fatal
+        return self._is_shut or self._loop.fatal
 
     @property
     def has_stragglers(self) -> bool:
@@ -128,7 +128,7 @@ class Worker:
 
     def stop(self) -> None:
         """Ask the worker to stop: claim nothing more, drain, give back the rest."""
-        self._cycle.stop()
+        self._loop.stop()
 
     def run(self, *, watched: bool = False, begun: Callable[[], object] = lambda: None) -> int:
         """Work until stopped. The first SIGTERM or SIGINT drains; a second one leaves at once.
@@ -155,10 +155,10 @@ class Worker:
             beside = [self._heartbeat, self._housekeeper, self._announcer]
             for each in beside:
                 each.service.start(self._beside_the_loop(each.service.role, each.run))
-            self._loop.start(lambda: self._run_loop(over, os_signals))
+            self._loop_service.start(lambda: self._run_loop(over, os_signals))
             self._pool.start()
             self._watch(over, os_signals)
-            self._join([self._loop], os_signals)  # it pokes the signals once more
+            self._join([self._loop_service], os_signals)  # it pokes the signals once more
             self._heartbeat.stop()
             self._housekeeper.stop()
             self._join([self._heartbeat.service, self._housekeeper.service], os_signals)
@@ -174,9 +174,9 @@ class Worker:
     def _run_loop(self, over: threading.Event, os_signals: OsSignals) -> None:
         SENT_BY.set(self._announcer.send)
         try:
-            self._guard("loop", self._cycle.run)
+            self._guard("loop", self._loop.run)
         finally:
-            self._cycle.tried.set()
+            self._loop.first_iteration_done.set()
             over.set()
             os_signals.poke()  # no other thread does: one that outlives `run` would write into a pipe that is closed
 
@@ -185,7 +185,7 @@ class Worker:
 
         def body() -> None:
             SENT_BY.set(None if role == "announcer" else self._announcer.send)
-            self._cycle.tried.wait()
+            self._loop.first_iteration_done.wait()
             if not self.fatal:
                 self._guard(role, run)
 
@@ -220,15 +220,15 @@ class Worker:
                 )
             self._heed_second(os_signals)
             self._leave_if_threads_are_lost()
-            if self._growth.is_enough(jobs=self._cycle.claimed):
-                self._cycle.retire()
-            self._cycle.cut_if_stuck()
+            if self._growth.is_enough(jobs=self._loop.claimed):
+                self._loop.retire()
+            self._loop.cut_if_stuck()
             self._heartbeat.service.cut_if_stuck(patience)
             self._housekeeper.service.cut_if_stuck()
             for holding in self._registry.holdings():
                 holding.look_if_stuck()
                 if holding.is_found_ended:
-                    self._loop.woken.set()
+                    self._loop_service.woken.set()
 
     def _leave_if_threads_are_lost(self) -> None:
         """Drain and fail once too many jobs that were given up keep their threads, which end with the process only."""
@@ -267,7 +267,7 @@ class Worker:
             self._pulse.nudge()
             self._heartbeat.nudge()
         if holding.run.timeout is not None:
-            self._loop.woken.set()  # it looks after the time limit from now on
+            self._loop_service.woken.set()  # it looks after the time limit from now on
 
     def _row(self) -> dict[str, Any]:
         return {

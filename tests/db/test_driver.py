@@ -191,7 +191,7 @@ def run(keeping: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Ta
 
     def run(each: Task) -> None:
         each.enqueue()
-        worker._cycle.hints.jobs()
+        worker._loop.listener.jobs()
         until(lambda: not Job.objects.live().exists(), f"{each.name} is done", within=PATIENCE)
 
     yield run

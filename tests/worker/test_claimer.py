@@ -25,7 +25,7 @@ from tests.worker.held import hold
 
 
 def a_claimer(monkeypatch, worker: str = "A") -> Claimer:
-    monkeypatch.setattr("django_pgqueue.worker.claimer.DOUBT_SECONDS", 0.0)
+    monkeypatch.setattr("django_pgqueue.worker.claimer.ORPHAN_CHECK_SECONDS", 0.0)
     settings = WorkerSettings(using="default", options=Options(), id=worker)
     return Claimer(settings, Registry(threading.Event()), UnknownTasks())
 

@@ -5,39 +5,39 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from django_pgqueue.worker.claimer import GATHER_SECONDS, Room
+from django_pgqueue.worker.claimer import MAX_GATHER_SECONDS, Capacity
 
 
-def room_of(free: int, *, max_tasks: int | None = None, jobs: int = 0) -> tuple[Room, Any]:
+def make_capacity(free: int, *, max_tasks: int | None = None, jobs: int = 0) -> tuple[Capacity, Any]:
     """Return it for a pool of four with so many free slots, whose last jobs took 10 ms each."""
     pool = SimpleNamespace(free=free, take_measure=lambda: (jobs, jobs * 0.01), longest_wait=lambda: 0.0)
-    return Room(pool, slots=4, prefetch=500, max_tasks=max_tasks), pool  # type: ignore[arg-type]
+    return Capacity(pool, slots=4, prefetch=500, max_tasks=max_tasks), pool  # type: ignore[arg-type]
 
 
 def test_slot_is_not_free_until_the_outcome_is_saved() -> None:
-    room, _ = room_of(4)
-    assert [room.get_claim_size(held=held).free_slots for held in (0, 3, 4, 9)] == [4, 1, 0, 0]
+    capacity, _ = make_capacity(4)
+    assert [capacity.get_claim_size(held=held).free_slots for held in (0, 3, 4, 9)] == [4, 1, 0, 0]
 
 
 def test_no_more_are_claimed_than_max_tasks_leaves() -> None:
-    room, _ = room_of(4, max_tasks=5)
-    room.claimed = 2
-    assert (room.get_claim_size(held=0).limit, room.is_full) == (3, False)
-    room.claimed = 5
-    assert (room.get_claim_size(held=0).limit, room.is_full) == (0, True)
+    capacity, _ = make_capacity(4, max_tasks=5)
+    capacity.claimed = 2
+    assert (capacity.get_claim_size(held=0).limit, capacity.is_full) == (3, False)
+    capacity.claimed = 5
+    assert (capacity.get_claim_size(held=0).limit, capacity.is_full) == (0, True)
 
 
 def test_jobs_that_are_done_wait_for_others_only_while_there_is_work_and_nobody_waits_for_them() -> None:
-    room, pool = room_of(4, jobs=100)
-    assert room.get_claim_size(held=0).limit == 24
+    capacity, pool = make_capacity(4, jobs=100)
+    assert capacity.get_claim_size(held=0).limit == 24
     waits: list[float] = []
     stopping: Any = SimpleNamespace(wait=waits.append)
     pool.free = -20  # work for 50 ms
-    room.gather(stopping)
+    capacity.gather(stopping)
     assert waits == []
-    room.may_gather = True
-    room.gather(stopping)
-    assert waits == [GATHER_SECONDS]
+    capacity.may_gather = True
+    capacity.gather(stopping)
+    assert waits == [MAX_GATHER_SECONDS]
     pool.free = -10  # half of the prefetch: time to claim
-    room.gather(stopping)
-    assert waits == [GATHER_SECONDS]
+    capacity.gather(stopping)
+    assert waits == [MAX_GATHER_SECONDS]

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from django_pgqueue.constants import PREFETCH
-from django_pgqueue.worker.claimer import AHEAD_SECONDS, Prefetch
+from django_pgqueue.worker.claimer import PREFETCH_SECONDS, Prefetch
 from tests.support.stage import Stage
 from tests.worker.tools import TASKS, enqueue
 
@@ -38,7 +38,7 @@ def test_long_jobs_are_not_claimed_ahead_however_many_there_were(seconds):
 
 def test_in_between_it_is_what_keeps_the_slots_busy_for_a_moment():
     """20 ms a job, four slots: 50 ms ahead is ten jobs."""
-    assert after(*[(20, 20 * 0.02)] * 20) == int(4 * AHEAD_SECONDS / 0.02) == 10
+    assert after(*[(20, 20 * 0.02)] * 20) == int(4 * PREFETCH_SECONDS / 0.02) == 10
     assert after(*[(20, 20 * 0.02)] * 20, slots=1) == 2
 
 

@@ -6,11 +6,15 @@ import threading
 
 import pytest
 
+from django_pgqueue.conf import Options
 from django_pgqueue.jobs import finish
 from django_pgqueue.jobs.outcomes import Ending
-from django_pgqueue.policies.workflows import Following
-from django_pgqueue.worker.dispatcher import Concluding, SetApart
+from django_pgqueue.policies.limits import Admitting
+from django_pgqueue.worker.claimer import Claimer
+from django_pgqueue.worker.dispatcher import Dispatcher
+from django_pgqueue.worker.executor import UnknownTasks
 from django_pgqueue.worker.leases import Registry
+from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.reporter import Announcer
 from tests.support.tools import claim_one, new_job, reclaimed, session
 from tests.worker.held import hold
@@ -24,11 +28,13 @@ class Stage:
     def __init__(self) -> None:
         announcer = Announcer(name="test")
         self.registry = Registry(threading.Event())
-        self.concluding = Concluding(
+        self.dispatcher = Dispatcher(
             using="default",
             registry=self.registry,
-            apart=SetApart(self.registry),
-            following=Following(using="default", send=announcer.send),
+            claimer=Claimer(
+                WorkerSettings(using="default", options=Options()), self.registry, UnknownTasks()
+            ),
+            limits=Admitting(using="default"),
             announcer=announcer,
         )
 
@@ -46,7 +52,7 @@ def test_a_lease_is_forgotten_once_its_end_is_accepted() -> None:
     stage = Stage()
     endings = [stage.take(), stage.take()]
     accepted = finish.end(endings[:1], using="default")
-    assert stage.concluding.accepted(endings, accepted) == 0
+    assert stage.dispatcher.handle_accepted(endings, accepted) == 0
     assert stage.registry.keys() == [endings[1].lease.key]
 
 
@@ -55,7 +61,7 @@ def test_a_refused_end_is_forgotten_too_and_not_asked_again() -> None:
     ending = stage.take()
     reclaimed(ending.lease)
     accepted = finish.end([ending], using="default")
-    assert stage.concluding.rest([ending], accepted, is_last=False) == 0
+    assert stage.dispatcher.handle_unaccepted([ending], accepted, is_stopping=False) == 0
     assert (stage.registry.keys(), stage.registry.take_endings()) == ([], [])
 
 
@@ -65,6 +71,6 @@ def test_an_end_whose_row_is_locked_is_asked_again() -> None:
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [ending.lease.job_id])
         accepted = finish.end([ending], using="default")
-        stage.concluding.rest([ending], accepted, is_last=False)
+        stage.dispatcher.handle_unaccepted([ending], accepted, is_stopping=False)
     assert stage.registry.keys() == [ending.lease.key]
     assert stage.registry.take_endings() == [ending]

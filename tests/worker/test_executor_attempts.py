@@ -278,7 +278,7 @@ def mixed(context: JobContext, key: int, fate: str) -> int:
 def test_attempts_equal_the_audited_starts_of_300_mixed_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Report 47."""
     # On a busy machine a job may wait long for its slot, and would be given back: a claim without a start.
-    monkeypatch.setattr("django_pgqueue.worker.loop.LONGEST_WAIT_SECONDS", 60.0)
+    monkeypatch.setattr("django_pgqueue.worker.claimer.MAX_PREFETCH_WAIT_SECONDS", 60.0)
     fates = ["succeeds", "retries", "fails", "exits", "permanent", "unstorable"]
     for key in range(300):
         mixed.using(max_attempts=1 + key % 4).enqueue(key, fates[key % len(fates)])

@@ -11,7 +11,7 @@ from django.db.models.functions import Now
 
 from django_pgqueue.jobs.claim import AFTER_LOCK_SECONDS
 from django_pgqueue.models import Job
-from django_pgqueue.worker.loop import LastLook
+from django_pgqueue.worker.loop import BatchExitCheck
 from tests.support.tools import claim_one, new_job
 
 
@@ -21,12 +21,12 @@ def test_owners_of_spent_jobs_have_longer_after_an_outage(was_away: bool) -> Non
     new_job(max_attempts=1)
     claim_one("A")
     Job.objects.update(lease_until=Now() - timedelta(seconds=1))
-    room: Any = SimpleNamespace(reclaimer=SimpleNamespace(is_idle=True), hear=lambda *args, **kwargs: None)
+    stub: Any = SimpleNamespace(reclaimer=SimpleNamespace(is_idle=True), hear=lambda *args, **kwargs: None)
     registry: Any = SimpleNamespace(keys=tuple, counting=SimpleNamespace(spent=lambda jobs: None))
-    look = LastLook(using="default", registry=registry, claimer=room, admitting=room, locked=room)
+    check = BatchExitCheck(using="default", registry=registry, claimer=stub, limits=stub, on_table_lock=stub)
     if was_away:
-        look.note_outage()
-    assert not look.finds_nothing()
-    left = look._exhaust.next_in()
+        check.note_outage()
+    assert not check.may_exit()
+    left = check._exhaust.next_in()
     assert left is not None and (left > AFTER_LOCK_SECONDS) == was_away
     assert Job.objects.get().state == "running"

@@ -150,7 +150,7 @@ def test_a_patient_drain_waits_for_jobs_and_not_for_what_cannot_be_written() -> 
     drain = Drain(0.0, registry=registry, pool=Any)
     holding = hold(claimed_from("default"))
     registry.add([holding])
-    drain.be_patient()
+    drain.defer_timeout()
     assert not drain.is_over(during_outage=True)
     assert not drain.is_time_up
     registry.end(holding, Ending.done(holding.lease))
@@ -162,6 +162,6 @@ def test_a_stop_ends_the_patience() -> None:
     registry = Registry(threading.Event())
     drain = Drain(0.0, registry=registry, pool=Any)
     registry.add([hold(claimed_from("default"))])
-    drain.be_patient()
-    drain.begin()
+    drain.defer_timeout()
+    drain.start_timeout()
     assert drain.is_time_up

@@ -9,7 +9,7 @@ from datetime import timedelta
 import psutil
 import pytest
 
-from django_pgqueue.worker.loop import SHORTEST_SECONDS, Pace
+from django_pgqueue.worker.loop import MIN_POLL_SECONDS, PollBackoff
 from tests.support.stage import Stage
 from tests.worker.waking import QUICK_SECONDS, be_idle, enqueued, pick_up_seconds
 
@@ -32,12 +32,12 @@ def test_without_listening_or_without_a_hint_a_job_is_found_by_the_poll(stage: S
 
 
 def test_a_limit_that_is_over_lets_the_loop_neither_spin_nor_stay_fast() -> None:
-    pace = Pace(1.0)
-    pace.slow(0.0)
-    assert pace.seconds >= 0.9 * SHORTEST_SECONDS
+    backoff = PollBackoff(1.0)
+    backoff.increase(0.0)
+    assert backoff.seconds >= 0.9 * MIN_POLL_SECONDS
     for _ in range(10):
-        pace.slow()
-    assert pace.seconds >= 0.9
+        backoff.increase()
+    assert backoff.seconds >= 0.9
 
 
 @pytest.mark.slow

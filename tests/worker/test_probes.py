@@ -88,7 +88,7 @@ def test_the_probes_of_the_docs_find_a_worker_whose_loop_is_stuck(start: Start, 
     assert ask(live) == (200, "ok\n")
     assert file_is_young(file)
 
-    worker._cycle._cycle = lambda: go_on.wait(PATIENCE.total_seconds())  # type: ignore[method-assign]
+    worker._loop._run_iteration = lambda: go_on.wait(PATIENCE.total_seconds())  # type: ignore[method-assign]
     try:
         until(lambda: ask(live)[0] == 503, "the loop is found stuck", within=PATIENCE)
         assert re.fullmatch(r"the loop has been stuck for \d+ s\n", ask(live)[1])
@@ -125,7 +125,7 @@ def test_a_worker_without_its_database_is_alive_and_not_ready(
     def fail() -> None:
         raise OperationalError("server closed the connection unexpectedly")
 
-    worker._cycle._cycle = fail  # type: ignore[method-assign]
+    worker._loop._run_iteration = fail  # type: ignore[method-assign]
     until(lambda: ask(ready)[0] == 503, "the outage is seen", within=PATIENCE)
     status, text = ask(live)
     assert status == 200 and "the database does not answer" in text

@@ -55,7 +55,7 @@ class ProcessesConfig(AppConfig):
             from django_pgqueue.worker import claimer
 
             # On a busy machine a job may wait for its slot, and would be given back: a claim more, without a start.
-            claimer.LONGEST_WAIT_SECONDS = 5.0
+            claimer.MAX_PREFETCH_WAIT_SECONDS = 5.0
         if FAULTS & {"impatient", "patient"}:
             from django_pgqueue.jobs import lease
             from django_pgqueue.worker import service

@@ -8,9 +8,8 @@ from django_pgqueue.conf import Options
 from django_pgqueue.jobs.lease import Holding, Lease, uptime
 from django_pgqueue.jobs.outcomes import Ending
 from django_pgqueue.policies.limits import Admitting, blocked_keys
-from django_pgqueue.policies.workflows import Following
 from django_pgqueue.worker.claimer import Claimer, ClaimSize
-from django_pgqueue.worker.dispatcher import Concluding, Exchange, Exchanged, LockedRecords, SetApart
+from django_pgqueue.worker.dispatcher import Dispatcher, DispatchResult
 from django_pgqueue.worker.executor import UnknownTasks
 from django_pgqueue.worker.leases import Registry
 from django_pgqueue.worker.options import WorkerSettings
@@ -26,23 +25,17 @@ class Hands:
         settings = WorkerSettings(using=USING, options=Options(), id=name)
         self.name = name
         self.registry = Registry(threading.Event())
-        announcer, apart = Announcer(name=name), SetApart(self.registry)
-        self.following = Following(using=USING, send=announcer.send)
         self._admitting = Admitting(using=USING)
         self._claimer = Claimer(settings, self.registry, UnknownTasks())
-        self._exchange = Exchange(
+        self.dispatcher = Dispatcher(
             using=USING,
+            registry=self.registry,
             claimer=self._claimer,
-            admitting=self._admitting,
-            following=self.following,
-            apart=apart,
-            locked=LockedRecords(),
-        )
-        self._concluding = Concluding(
-            using=USING, registry=self.registry, apart=apart, following=self.following, announcer=announcer
+            limits=self._admitting,
+            announcer=Announcer(name=name),
         )
         self._sent: list[Ending] = []
-        self._got = Exchanged([], {})
+        self._got = DispatchResult([], {})
 
     @property
     def running(self) -> list[Holding]:
@@ -66,13 +59,13 @@ class Hands:
         self._claimer.hint(retold=True)
         self._admitting.hear(blocked_keys(limit=10, using=USING), is_new=True)
         self._sent = self.registry.take_endings()
-        self._got = self._exchange.run(self._sent, ClaimSize(free, free))
+        self._got = self.dispatcher.dispatch(self._sent, ClaimSize(free, free))
 
     def conclude(self) -> None:
         """Hear of it, and let those go on, or cancel them, that wait for jobs which have failed."""
         leases, accepted = self._got.leases, self._got.accepted
-        self._concluding.accepted(self._sent, accepted)
+        self.dispatcher.handle_accepted(self._sent, accepted)
         self.hold(leases)
-        self._concluding.rest(self._sent, accepted, is_last=False)
-        self._sent, self._got = [], Exchanged([], {})
-        self.following.cancel()
+        self.dispatcher.handle_unaccepted(self._sent, accepted, is_stopping=False)
+        self._sent, self._got = [], DispatchResult([], {})
+        self.dispatcher.cancel_dependents()
