@@ -67,22 +67,22 @@ from ..tasks.registry import find_task, is_path
 from .cleanup import IDLE_CONNECTIONS, enable_reuse, unwind
 
 # A module that raises is not run again for each of a thousand jobs.
-LOOK_AGAIN_SECONDS = 5.0
-MOST_MISSED = 1000
+IMPORT_RETRY_SECONDS = 5.0
+MAX_CACHED_IMPORT_FAILURES = 1000
 
 # For how long the jobs of an unknown task are left to others, before some are looked at again.
-FIRST_PAUSE_SECONDS = 1.0
-LONGEST_PAUSE_SECONDS = 10.0
-MOST_TASKS = 1000
+UNKNOWN_TASK_MIN_SKIP_SECONDS = 1.0
+UNKNOWN_TASK_MAX_SKIP_SECONDS = 10.0
+MAX_UNKNOWN_TASKS = 1000
 # For how long one that was looked at is put off: a quarter of the time for which its task has been unknown.
-SHORTEST_DELAY = timedelta(seconds=1)
-LONGEST_DELAY = timedelta(minutes=1)
+UNKNOWN_TASK_MIN_DELAY = timedelta(seconds=1)
+UNKNOWN_TASK_MAX_DELAY = timedelta(minutes=1)
 
 # After one of these its task was known to somebody.
 _HAS_RUN = (Happening.RELEASED, Happening.SNOOZED, Happening.CONFLICT, Happening.TAKEN_AWAY)
 
 # What looks for a task: an error from there is no module's.
-_LOOKING = {registry.__file__, module_loading.__file__, importlib.__file__}
+_IMPORT_MACHINERY_FILES = {registry.__file__, module_loading.__file__, importlib.__file__}
 
 # A job that finds no session for its first statement is given back with its attempt, after a delay in this range, until
 # it was given back so many times in all.
@@ -421,7 +421,7 @@ class Finder:
         if not is_path(path):  # a row may hold anything, and no worker ever has such a task
             raise ImportError(f"{path!r} is no path of a task")
         error, missed_at = self._missed.get(path, (None, 0.0))
-        if error is not None and time.monotonic() < missed_at + LOOK_AGAIN_SECONDS:
+        if error is not None and time.monotonic() < missed_at + IMPORT_RETRY_SECONDS:
             raise Unfound(error)
         run = holding.run
         if self._options.timeout is not None:
@@ -446,7 +446,7 @@ class Finder:
 
     def _miss(self, path: str, error: BaseException) -> None:
         self._missed[path] = (error, time.monotonic())
-        if len(self._missed) > MOST_MISSED:
+        if len(self._missed) > MAX_CACHED_IMPORT_FAILURES:
             self._missed.pop(next(iter(self._missed)), None)
 
 
@@ -468,9 +468,9 @@ class UnknownTasks:
             if until > now:
                 return
             self._pauses.pop(task, None)
-            pause = min(max(2 * pause, FIRST_PAUSE_SECONDS), LONGEST_PAUSE_SECONDS)
+            pause = min(max(2 * pause, UNKNOWN_TASK_MIN_SKIP_SECONDS), UNKNOWN_TASK_MAX_SKIP_SECONDS)
             self._pauses[task] = now + pause * random.uniform(0.8, 1.2), pause
-            if len(self._pauses) > MOST_TASKS:
+            if len(self._pauses) > MAX_UNKNOWN_TASKS:
                 del self._pauses[next(iter(self._pauses))]
         if known is None:
             logger.warning(
@@ -493,7 +493,11 @@ def say_why(error: BaseException) -> str:
     stack = extract_tb(get_builtin_attribute(error, "__traceback__"))
     frames = [frame for frame in stack if not frame.filename.startswith("<frozen")]
     last = frames[-1] if frames else None
-    place = f" ({last.filename}, line {last.lineno})" if last and last.filename not in _LOOKING else ""
+    place = (
+        f" ({last.filename}, line {last.lineno})"
+        if last and last.filename not in _IMPORT_MACHINERY_FILES
+        else ""
+    )
     return f"{type(error).__name__}: {first_line(error)}{place}"
 
 
@@ -511,7 +515,7 @@ def put_off(lease: Lease, why: str, *, grace: timedelta, using: str) -> Ending |
     known_for = since or timedelta(0)
     if known_for >= grace:
         return None
-    delay = min(max(known_for / 4, SHORTEST_DELAY), LONGEST_DELAY) * random.uniform(1, 1.5)
+    delay = min(max(known_for / 4, UNKNOWN_TASK_MIN_DELAY), UNKNOWN_TASK_MAX_DELAY) * random.uniform(1, 1.5)
     ending = Ending.put_off(lease, delay, why, Happening.UNKNOWN_TASK)
     return ending if since is None else ending._replace(event=None, note="")
 

@@ -35,8 +35,8 @@ from .service import Service
 LONGEST_SILENCE_SECONDS = 10.0
 _FOR_UPKEEP = CHANNELS[State.SCHEDULED], CHANNELS[State.BLOCKED]  # but for one with a limit's key
 
-# How soon to try again with a job that cannot be reached now: it begins just then, or commits.
-AGAIN_SECONDS = 0.05
+# How soon to retry the cancellation of a job that is starting or committing.
+CANCEL_RETRY_SECONDS = 0.05
 
 
 class Hints:
@@ -214,7 +214,7 @@ class Cancelling:
     @property
     def again_in(self) -> float | None:
         """In how many seconds to come back; None if no job is left to be reached."""
-        return AGAIN_SECONDS if self._due else None
+        return CANCEL_RETRY_SECONDS if self._due else None
 
     def heed(self) -> None:
         """Look, if somebody has asked for it, and reach the jobs that are to be cancelled."""

@@ -14,7 +14,6 @@ from django.db import connections
 
 from ..db.sessions import guarding
 from ..jobs.lease import Holding
-from ..jobs.outcomes import Ending
 from ..log import about, logger, shown
 from ..signals import SENT_BY
 from .cleanup import IDLE_CONNECTIONS
@@ -25,7 +24,7 @@ from .loop import WorkerLoop
 from .maintenance import Housekeeper, chores
 from .options import PoolKind, WorkerSettings
 from .os_signals import OsSignals
-from .pools.base import Guard, Pool
+from .pools.base import Pool
 from .pools.processes import ProcessPool
 from .pools.spawn import ChildSettings, Wear, memory
 from .pools.threads import ThreadPool
@@ -42,10 +41,6 @@ LAST_JOBS_SECONDS = 0.2
 # As many as there are slots, but at least so many.
 FEWEST_LOST_THREADS = 10
 
-LOOK_SECONDS = 2.0
-# One that comes to its limit sooner spends its time on starting.
-SHORTEST_LIFE_SECONDS = 60.0
-
 
 class Worker:
     """One worker process. `run` blocks until the worker has stopped and returns its exit code."""
@@ -58,14 +53,7 @@ class Worker:
         )
         self._registry = Registry(self._loop_service.woken)
         self._execution = Execution(settings.options, on_options=self._note_options)
-        self._pool, self._announcer = pool_and_announcer(
-            settings,
-            execution=self._execution,
-            ended=self._registry.end,
-            on_options=self._note_options,
-            wake=self._loop_service.woken.set,
-            guard=self._guard,
-        )
+        self._pool, self._announcer = self._create_pool_and_announcer()
         self._loop = WorkerLoop(
             settings,
             service=self._loop_service,
@@ -170,6 +158,37 @@ class Worker:
                 self._pulse.stop()
                 self._join([self._pulse.service], os_signals)
         return EXIT_BROKEN if self._is_broken or self.fatal else EXIT_OK
+
+    def _create_pool_and_announcer(self) -> tuple[Pool, Announcer]:
+        """Create the pool that `--pool` selects. In a process pool, children send the signals for finished jobs."""
+        settings = self.settings
+        name = settings.name("announcer")
+        if settings.pool != PoolKind.PROCESSES:
+            return ThreadPool(
+                settings.concurrency,
+                execution=self._execution,
+                ended=self._registry.end,
+                name=settings.name("job"),
+                guard=self._guard,
+            ), Announcer(name=name)
+        children = ProcessPool(
+            settings.concurrency,
+            child=ChildSettings(
+                using=settings.using,
+                backend=settings.backend,
+                name=settings.name("job"),
+                lease=settings.lease,
+                names={alias: str(connections.settings[alias]["NAME"]) for alias in connections},
+                shown=shown(),
+            ),
+            execution=self._execution,
+            ended=self._registry.end,
+            on_options=self._note_options,
+            wake=self._loop_service.woken.set,
+            wear=Wear(memory=settings.max_memory, tasks=settings.max_tasks_per_child),
+            guard=self._guard,
+        )
+        return children, Announcer(name=name, hand_over=children.announce)
 
     def _run_loop(self, over: threading.Event, os_signals: OsSignals) -> None:
         SENT_BY.set(self._announcer.send)
@@ -282,43 +301,9 @@ class Worker:
         }
 
 
-def pool_and_announcer(
-    settings: WorkerSettings,
-    *,
-    execution: Execution,
-    ended: Callable[[Holding, Ending | None], object],
-    on_options: Callable[[Holding], object],
-    wake: Callable[[], object],
-    guard: Guard,
-) -> tuple[Pool, Announcer]:
-    """Return what `--pool` asks for: with child processes it is they that tell of ended jobs."""
-    name = settings.name("announcer")
-    if settings.pool != PoolKind.PROCESSES:
-        return ThreadPool(
-            settings.concurrency,
-            execution=execution,
-            ended=ended,
-            name=settings.name("job"),
-            guard=guard,
-        ), Announcer(name=name)
-    children = ProcessPool(
-        settings.concurrency,
-        child=ChildSettings(
-            using=settings.using,
-            backend=settings.backend,
-            name=settings.name("job"),
-            lease=settings.lease,
-            names={alias: str(connections.settings[alias]["NAME"]) for alias in connections},
-            shown=shown(),
-        ),
-        execution=execution,
-        ended=ended,
-        on_options=on_options,
-        wake=wake,
-        wear=Wear(memory=settings.max_memory, tasks=settings.max_tasks_per_child),
-        guard=guard,
-    )
-    return children, Announcer(name=name, hand_over=children.announce)
+MEMORY_CHECK_SECONDS = 2.0
+# Warn if the worker reaches --max-memory sooner than this, because it would spend much of its time restarting.
+EARLY_RECYCLE_SECONDS = 60.0
 
 
 class Growth:
@@ -332,7 +317,7 @@ class Growth:
     def is_enough(self, *, jobs: int) -> bool:
         """Return, once, that the process is to be replaced after `jobs` jobs, and say so in the log."""
         now = time.monotonic()
-        if self._is_over or now - self._looked_at < LOOK_SECONDS:
+        if self._is_over or now - self._looked_at < MEMORY_CHECK_SECONDS:
             return False
         self._looked_at = now
         why = self._wear.of(memory=memory(), tasks=jobs)
@@ -340,7 +325,7 @@ class Growth:
             return False
         self._is_over = True
         lived = now - self._born_at
-        is_early = lived < SHORTEST_LIFE_SECONDS
+        is_early = lived < EARLY_RECYCLE_SECONDS
         (logger.warning if is_early else logger.info)(
             "Leaving for a new worker to take over, with exit code 0, after the running jobs: %s%s",
             *(why, f"; it came to that in {lived:.0f} s: raise it" if is_early else ""),

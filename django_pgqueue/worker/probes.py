@@ -30,11 +30,11 @@ STUCK_AFTER = timedelta(minutes=2)
 TOUCH_SECONDS = 5.0
 
 # How often to look for clients that take too long, and how long to wait when the process has no room for another.
-LOOK_SECONDS = 1.0
-PAUSE_SECONDS = 0.2
+SLOW_CLIENT_CHECK_SECONDS = 1.0
+ACCEPT_RETRY_SECONDS = 0.2
 
 # For a whole request, whoever is slow: as long as Prometheus waits.
-PATIENCE_SECONDS = 10.0
+REQUEST_TIMEOUT_SECONDS = 10.0
 # On each port: jobs need the process's files and threads.
 MOST_CLIENTS = 8
 # How long a client that is cut may take to leave its place.
@@ -42,7 +42,7 @@ LEAVING_SECONDS = 0.1
 
 
 # A process that a job forks would keep a port longer than its worker does, which could not be started again then.
-_OPEN: WeakSet[Server] = WeakSet()
+_OPEN_SERVERS: WeakSet[Server] = WeakSet()
 
 
 class Window:
@@ -250,9 +250,9 @@ class Ports:
             for server in self._servers:
                 selector.register(server, selectors.EVENT_READ, server)
             while not self.service.stopping:
-                for key, _ in selector.select(LOOK_SECONDS):
+                for key, _ in selector.select(SLOW_CLIENT_CHECK_SECONDS):
                     if key.data is not None and not key.data.admit():
-                        self.service.wait(PAUSE_SECONDS)  # else this thread would ask without a pause
+                        self.service.wait(ACCEPT_RETRY_SECONDS)  # else this thread would ask without a pause
                 for server in self._servers:
                     server.cut_late()
         self.close()
@@ -266,7 +266,7 @@ class Ports:
 
 
 def _close_in_child() -> None:
-    for server in list(_OPEN):
+    for server in list(_OPEN_SERVERS):
         server.socket.close()
 
 
@@ -288,7 +288,7 @@ class Server(ThreadingMixIn, TCPServer):
         self.address_family = family
         super().__init__(found[:2], Handler)  # type: ignore[arg-type]
         self.socket.setblocking(False)  # who has come may be gone again
-        _OPEN.add(self)
+        _OPEN_SERVERS.add(self)
 
     @property
     def address(self) -> Address:
@@ -322,7 +322,7 @@ class Server(ThreadingMixIn, TCPServer):
     def cut_late(self) -> None:
         """Cut the clients whose request has taken too long."""
         for client, since in list(self._since.items()):
-            if time.monotonic() - since > PATIENCE_SECONDS:
+            if time.monotonic() - since > REQUEST_TIMEOUT_SECONDS:
                 self._cut(client)
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
@@ -353,7 +353,7 @@ class Handler(BaseHTTPRequestHandler):
     server: Server
     server_version = "pgqueue"
     sys_version = ""
-    timeout = PATIENCE_SECONDS
+    timeout = REQUEST_TIMEOUT_SECONDS
 
     def do_GET(self) -> None:
         """Send a page."""

@@ -38,10 +38,6 @@ ISOLATION = {"default_transaction_isolation": "read committed"}
 # How rarely a failure is logged that the next attempt mends, if it comes again and again.
 MENDED_SECONDS = 3600.0
 
-FIRST_PAUSE_SECONDS = 0.1
-LONGEST_PAUSE_SECONDS = 5.0
-LOG_SECONDS = 30.0
-
 
 class Service:
     """One thread: its session, its waits, its failures and its end.
@@ -227,6 +223,11 @@ class Wakeup(threading.Event):
         return reader, writer
 
 
+OUTAGE_MIN_RETRY_SECONDS = 0.1
+OUTAGE_MAX_RETRY_SECONDS = 5.0
+OUTAGE_LOG_INTERVAL_SECONDS = 30.0
+
+
 class Outage:
     """Whether the database is away, since when, and how long to wait before the next try."""
 
@@ -251,12 +252,12 @@ class Outage:
         if self._since is None:
             self._since = now
             self._is_logged = False
-            self._pause = FIRST_PAUSE_SECONDS
+            self._pause = OUTAGE_MIN_RETRY_SECONDS
             is_due = now - self._began_log_at >= MENDED_SECONDS
             self._began_log_at = now if is_due else self._began_log_at
         else:
-            self._pause = min(self._pause * 2, LONGEST_PAUSE_SECONDS)
-            is_due = not self._is_logged or now - self._logged_at >= LOG_SECONDS
+            self._pause = min(self._pause * 2, OUTAGE_MAX_RETRY_SECONDS)
+            is_due = not self._is_logged or now - self._logged_at >= OUTAGE_LOG_INTERVAL_SECONDS
         if is_due:
             self._is_logged, self._logged_at = True, now
             logger.warning(

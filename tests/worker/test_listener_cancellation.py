@@ -17,7 +17,7 @@ from django_pgqueue.jobs.outcomes import Ending
 from django_pgqueue.models import Failure, Rejection
 from django_pgqueue.operations import transitions
 from django_pgqueue.worker.leases import Registry
-from django_pgqueue.worker.listener import AGAIN_SECONDS, Cancelling
+from django_pgqueue.worker.listener import CANCEL_RETRY_SECONDS, Cancelling
 from django_pgqueue.worker.pools.base import Reach
 from tests.support.holding import holding_of
 from tests.support.tools import claim_one, new_job, reclaimed, row
@@ -103,7 +103,7 @@ def test_a_job_that_cannot_be_reached_now_is_tried_again_soon_without_a_statemen
     request(here.hold())
     here.cancelling.ask()
     assert here.cancelling.again_in is None
-    assert (here.look(), here.cancelling.again_in) == (1, AGAIN_SECONDS)
+    assert (here.look(), here.cancelling.again_in) == (1, CANCEL_RETRY_SECONDS)
     assert (here.look(), here.look(), here.cancelling.again_in) == (0, 0, None)
     assert len(here.calls) == 3
 

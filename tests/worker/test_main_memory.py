@@ -36,7 +36,7 @@ def test_a_worker_over_its_memory_waits_for_its_jobs_and_takes_no_more(
     may_end.clear()
     weight = [50]
     monkeypatch.setattr(main, "memory", lambda: weight[0])
-    monkeypatch.setattr(main, "LOOK_SECONDS", 0.0)
+    monkeypatch.setattr(main, "MEMORY_CHECK_SECONDS", 0.0)
     worker = Worker(
         WorkerSettings(
             using="default", options=Options(), concurrency=2, max_memory=100, shutdown_timeout=timedelta(0)
@@ -63,7 +63,7 @@ def test_a_worker_over_its_memory_waits_for_its_jobs_and_takes_no_more(
 
 def test_an_idle_worker_stays_whatever_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(main, "memory", lambda: 500)
-    monkeypatch.setattr(main, "LOOK_SECONDS", 0.0)
+    monkeypatch.setattr(main, "MEMORY_CHECK_SECONDS", 0.0)
     own = Growth(100)
     assert not own.is_enough(jobs=0)
     assert own.is_enough(jobs=1)

@@ -84,8 +84,8 @@ def test_any_number_of_slow_clients_has_a_few_places_and_leaves_one_for_a_quick_
 
 
 def test_a_client_that_sends_byte_by_byte_is_cut(port: Address, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(probes, "LOOK_SECONDS", 0.05)
-    monkeypatch.setattr(probes, "PATIENCE_SECONDS", 0.2)
+    monkeypatch.setattr(probes, "SLOW_CLIENT_CHECK_SECONDS", 0.05)
+    monkeypatch.setattr(probes, "REQUEST_TIMEOUT_SECONDS", 0.2)
     with socket.create_connection(port) as client:
         client.settimeout(0.02)
 
@@ -135,7 +135,7 @@ def test_a_process_without_a_file_to_spare_rests_before_it_asks_again(
     monkeypatch.setattr(Server, "get_request", get_request)
     monkeypatch.setattr(Service, "wait", lambda service, seconds: rests.append(seconds))
     assert ask(port, "/well")[0].status == 200
-    assert rests == [probes.PAUSE_SECONDS] * 3
+    assert rests == [probes.ACCEPT_RETRY_SECONDS] * 3
 
 
 def test_a_page_that_is_not_there_names_those_that_are(port: Address) -> None:

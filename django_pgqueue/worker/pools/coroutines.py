@@ -29,25 +29,6 @@ from .base import LOST_AFTER_SECONDS, Reach, tend
 
 NO_LOOP_DELAY = timedelta(seconds=1)
 
-LAST_STEPS_SECONDS = 0.1
-MOST_IN_A_TURN = 16
-_NUMBERS = count()
-_AT_ONCE: dict[str, Any] = {"eager_start": True} if sys.version_info >= (3, 12) else {}
-
-
-class _Attempt:
-    """A job on its way over an event loop: when it was to start, and, once that has taken it, where it runs."""
-
-    __slots__ = ("has_begun", "is_leaving", "is_over", "loop", "since", "task")
-
-    def __init__(self, since: float = 0.0) -> None:
-        self.since = since
-        self.has_begun = False  # its first step was taken: from then on no other loop can have it
-        self.is_leaving = False  # its own code is through: there is nothing to cancel; the loop's thread
-        self.loop: EventLoop | None = None
-        self.task: asyncio.Task[None] | None = None
-        self.is_over = False
-
 
 class Coroutines:
     """An event loop, started with the first async job; each job's end goes to `over`, or to `unbegun` without a loop.
@@ -249,6 +230,20 @@ class Coroutines:
         self._over(holding, ending)
 
 
+class _Attempt:
+    """A job on its way over an event loop: when it was to start, and, once that has taken it, where it runs."""
+
+    __slots__ = ("has_begun", "is_leaving", "is_over", "loop", "since", "task")
+
+    def __init__(self, since: float = 0.0) -> None:
+        self.since = since
+        self.has_begun = False  # its first step was taken: from then on no other loop can have it
+        self.is_leaving = False  # its own code is through: there is nothing to cancel; the loop's thread
+        self.loop: EventLoop | None = None
+        self.task: asyncio.Task[None] | None = None
+        self.is_over = False
+
+
 def _cancel(attempt: _Attempt) -> None:
     """Cancel a job's own code, not what is done after it; on the thread of its loop."""
     if attempt.task is not None and not attempt.is_leaving:
@@ -283,6 +278,12 @@ def _call(sessions: Sessions | None, function: Callable[..., Any], /, *args: Any
 
 async def _leave_as_it_is(timeout: float | None = None) -> None:
     """Take the place of `shutdown_default_executor`: after that no job could call anything outside the loop."""
+
+
+LAST_STEPS_SECONDS = 0.1
+MOST_IN_A_TURN = 16
+_NUMBERS = count()
+_AT_ONCE: dict[str, Any] = {"eager_start": True} if sys.version_info >= (3, 12) else {}
 
 
 class EventLoop:

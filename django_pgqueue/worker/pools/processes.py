@@ -39,12 +39,6 @@ MOST_AT_ONCE = 50
 # What a child is given shall take it no longer.
 AHEAD_SECONDS = 0.002
 
-SHORTEST_LIFE_SECONDS = 2.0
-LONGEST_RESPAWN_PAUSE = 30.0
-LONGEST_WITHOUT_SECONDS = 180.0
-
-LAST_WORDS_SECONDS = 5.0
-
 
 class ProcessPool:
     """`size` children; the same face as the pool of threads.
@@ -317,6 +311,11 @@ class ProcessPool:
         self._wake()
 
 
+SHORTEST_LIFE_SECONDS = 2.0
+LONGEST_RESPAWN_PAUSE = 30.0
+LONGEST_WITHOUT_SECONDS = 180.0
+
+
 class Births:
     """Says when: at once, unless the last ones died young, each a little later then."""
 
@@ -349,6 +348,9 @@ class Births:
         self.put_off(
             min(0.1 * 2**self._early_deaths, LONGEST_RESPAWN_PAUSE) if self._early_deaths > 1 else 0.0
         )
+
+
+LAST_WORDS_SECONDS = 5.0
 
 
 def dismiss(members: Sequence[ChildProcess], *, within: float) -> None:

@@ -29,15 +29,44 @@ import django
 from ...log import Levels, show
 
 PR_SET_PDEATHSIG = 1  # prctl(2)
-# For how many jobs a child's word on their ends stays: more than it is ever given.
-MOST_ENDS = 256
-_MICROSECONDS = 1 << 21
 
-_LENGTH = struct.Struct("!Q")
-_READ_BYTES = 1 << 16
-_LONGEST_BYTES = 1 << 40  # more is no message: something else has written into the line
 
-_MEGABYTE = 1 << 20
+def spawn(settings: ChildSettings) -> tuple[BaseProcess, Line, Tally]:
+    """Start a child as a fresh interpreter: nothing of the parent's threads or connections crosses a fork."""
+    context = multiprocessing.get_context("spawn")
+    tally = Tally()
+    ours, theirs = socket.socketpair()
+    given = (os.getpid(), theirs, tally, asdict(settings))
+    process = context.Process(target=_first_step, args=given, name="pgqueue-child")
+    with theirs:
+        try:
+            process.start()
+        except BaseException:
+            ours.close()
+            raise
+    return process, Line(ours), tally
+
+
+def die_with_parent(parent: int) -> None:
+    """Have the kernel kill this process when the thread of `parent` that started it ends (Linux; else do nothing).
+
+    Python code cannot see to that while a job holds the interpreter, or while the process is stopped.
+    """
+    with suppress(OSError, AttributeError):
+        ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+        if os.getppid() != parent:
+            os._exit(1)  # it was gone before
+
+
+def _first_step(parent: int, end: socket.socket, tally: Tally, given: dict[str, Any]) -> None:
+    die_with_parent(parent)
+    # "spawn" was for this process, not for those that its jobs start.
+    multiprocessing.set_start_method(None, force=True)
+    django.setup()
+    if given["shown"] is not None:
+        show(Levels(*given["shown"]))
+    child = import_module("django_pgqueue.worker.pools.child")  # late: it imports models
+    child.main(Line(end), tally, ChildSettings(**given))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,6 +82,11 @@ class ChildSettings:
     lease: timedelta
     names: dict[str, str]
     shown: Levels | None = None
+
+
+# For how many jobs a child's word on their ends stays: more than it is ever given.
+MOST_ENDS = 256
+_MICROSECONDS = 1 << 21
 
 
 class Tally:
@@ -121,42 +155,9 @@ class Tally:
         self._shared[0] -= 1
 
 
-def spawn(settings: ChildSettings) -> tuple[BaseProcess, Line, Tally]:
-    """Start a child as a fresh interpreter: nothing of the parent's threads or connections crosses a fork."""
-    context = multiprocessing.get_context("spawn")
-    tally = Tally()
-    ours, theirs = socket.socketpair()
-    given = (os.getpid(), theirs, tally, asdict(settings))
-    process = context.Process(target=_first_step, args=given, name="pgqueue-child")
-    with theirs:
-        try:
-            process.start()
-        except BaseException:
-            ours.close()
-            raise
-    return process, Line(ours), tally
-
-
-def die_with_parent(parent: int) -> None:
-    """Have the kernel kill this process when the thread of `parent` that started it ends (Linux; else do nothing).
-
-    Python code cannot see to that while a job holds the interpreter, or while the process is stopped.
-    """
-    with suppress(OSError, AttributeError):
-        ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() != parent:
-            os._exit(1)  # it was gone before
-
-
-def _first_step(parent: int, end: socket.socket, tally: Tally, given: dict[str, Any]) -> None:
-    die_with_parent(parent)
-    # "spawn" was for this process, not for those that its jobs start.
-    multiprocessing.set_start_method(None, force=True)
-    django.setup()
-    if given["shown"] is not None:
-        show(Levels(*given["shown"]))
-    child = import_module("django_pgqueue.worker.pools.child")  # late: it imports models
-    child.main(Line(end), tally, ChildSettings(**given))
+_LENGTH = struct.Struct("!Q")
+_READ_BYTES = 1 << 16
+_LONGEST_BYTES = 1 << 40  # more is no message: something else has written into the line
 
 
 class Line:
@@ -225,6 +226,9 @@ class Line:
     def close(self) -> None:
         """Give the descriptor back."""
         self._end.close()
+
+
+_MEGABYTE = 1 << 20
 
 
 def memory() -> int:

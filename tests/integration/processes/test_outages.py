@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from django_pgqueue.worker.service import LONGEST_PAUSE_SECONDS
+from django_pgqueue.worker.service import OUTAGE_MAX_RETRY_SECONDS
 from testproject.lab.servers import Server
 from tests.support.server import throwaway_server
 from tests.support.stage import Stage, Worker
@@ -52,7 +52,8 @@ def test_an_outage_is_waited_out(lonely: Stage, server: Server, immediately: boo
     for job in (through, amid, *waiting):
         lonely.wait_state(job, "done")
         assert lonely.brief(job) == ("done", 1, 1)
-    assert took < min(away, LONGEST_PAUSE_SECONDS) + 2  # the pause grows with the outage, to five seconds
+    # The retry delay grows with the outage, up to five seconds.
+    assert took < min(away, OUTAGE_MAX_RETRY_SECONDS) + 2
     assert lonely.count("django_pgqueue_rejection") == 0
     assert len(worker.output.splitlines()) < 20, worker.output
     assert "The database is back" in worker.output
