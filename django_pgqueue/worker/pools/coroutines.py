@@ -196,7 +196,7 @@ class Coroutines:
         )
 
     async def _serve(self, holding: Holding, attempt: _Attempt) -> None:
-        """Run one job; its synchronous parts, and so its connections, have a thread to themselves."""
+        """Run one job. Its sync code, and therefore its connections, use a thread that no other job shares."""
         with self._lock:
             if attempt.is_over or holding.trust.cancel_requested:
                 return  # another loop has it, or nobody wants it any more: `_end_unrun` gives it back
@@ -208,7 +208,7 @@ class Coroutines:
                 holding.sessions = Sessions()
                 ending = await self._execution.arun(holding)
                 attempt.is_leaving = True
-                if context in SyncToAsync.context_to_thread_executor:  # there is a thread, with connections
+                if _may_have_sync_thread(context):
                     await sync_to_async(_leave, thread_sensitive=True)(ending)
         finally:  # at once: another job may block the loop before that calls back
             self._end(holding, attempt, ending)
@@ -248,6 +248,16 @@ def _cancel(attempt: _Attempt) -> None:
     """Cancel a job's own code, not what is done after it; on the thread of its loop."""
     if attempt.task is not None and not attempt.is_leaving:
         attempt.task.cancel()
+
+
+def _may_have_sync_thread(context: ThreadSensitiveContext) -> bool:
+    """Return whether a job may have run sync code on a thread, whose connections then need cleaning up.
+
+    Only an undocumented attribute of asgiref shows this. If the attribute is missing, always clean up, at the
+    cost of starting a thread for jobs that had none.
+    """
+    executors = getattr(SyncToAsync, "context_to_thread_executor", None)
+    return executors is None or context in executors
 
 
 def _leave(ending: Ending | None) -> None:

@@ -293,3 +293,27 @@ def test_without_a_thread_for_a_loop_a_job_is_put_off_and_the_next_one_tries_aga
     assert len(place.coroutines) == 0
     after = place.start(nothing)
     assert place.ended()[0] is after
+
+
+@pytest.mark.parametrize(
+    ("has_executor_map", "runs_sync_code", "cleanups"),
+    [(True, True, 1), (True, False, 0), (False, True, 1), (False, False, 1)],
+)
+def test_cleanup_is_skipped_only_if_asgiref_shows_that_the_job_has_no_thread(
+    place: Place, monkeypatch: pytest.MonkeyPatch, has_executor_map: bool, runs_sync_code: bool, cleanups: int
+) -> None:
+    if not has_executor_map:
+        # asgiref itself needs the attribute, so hide it only from the pool.
+        monkeypatch.setattr(coroutines, "SyncToAsync", object)
+    job_threads: list[threading.Thread] = []
+    cleanup_threads: list[threading.Thread] = []
+    monkeypatch.setattr(coroutines, "close_all", lambda: cleanup_threads.append(threading.current_thread()))
+
+    async def run_sync_code() -> None:
+        job_threads.append(await sync_to_async(threading.current_thread)())
+
+    holding = place.start(run_sync_code if runs_sync_code else nothing)
+    assert place.ended() == (holding, None)
+    assert len(cleanup_threads) == cleanups
+    if runs_sync_code:
+        assert cleanup_threads == job_threads
