@@ -17,8 +17,6 @@ from django.core.checks import CheckMessage, Error, Tags, Warning, register
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import find_commands
 from django.db import connections, models, router
-from django.utils.translation import gettext as _
-from django.utils.translation import gettext_noop
 
 from . import constants
 from .conf import Options, backend_aliases, is_debug, queues_of, queues_problem, raw_options, read_options
@@ -29,10 +27,8 @@ from .db.sessions import small_pools
 
 APP = "django_pgqueue"
 
-_MISSING = gettext_noop(
-    "TASKS[%(alias)r] keeps its jobs in the tables of %(app)s, which is not in INSTALLED_APPS."
-)
-_INSTALL = gettext_noop("Add %(app)r to INSTALLED_APPS, and run manage.py migrate.")
+_MISSING = "TASKS[%(alias)r] keeps its jobs in the tables of %(app)s, which is not in INSTALLED_APPS."
+_INSTALL = "Add %(app)r to INSTALLED_APPS, and run manage.py migrate."
 
 # Then this was imported by a view's module, say, and Django has gathered the checks that it runs.
 _IS_LATE = apps.ready
@@ -63,7 +59,7 @@ _ISOLATION = "default_transaction_isolation"
 def check_queue(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Check the backends in TASKS and what stands around them. Makes no query."""
     if problem := tasks_problem():
-        return [Error(problem, hint=_("pip install django-tasks, or Django 6."), id="django_pgqueue.E007")]
+        return [Error(problem, hint="pip install django-tasks, or Django 6.", id="django_pgqueue.E007")]
     is_installed = apps.is_installed(APP)
     if not is_installed and (django.VERSION >= (6, 0) or apps.is_installed("django_tasks")):
         return []  # their own check asks the backend, which says so
@@ -94,7 +90,7 @@ def require_app(alias: str) -> None:
     """Raise ImproperlyConfigured if the app is not installed and no system check can say so any more."""
     if _IS_LATE and not apps.is_installed(APP) and not apps.is_installed("django_tasks"):
         given = {"alias": alias, "app": APP}
-        raise ImproperlyConfigured(f"{_(_MISSING) % given} {_(_INSTALL) % given}")
+        raise ImproperlyConfigured(f"{_MISSING % given} {_INSTALL % given}")
 
 
 def check_backend(alias: str) -> list[CheckMessage]:
@@ -110,14 +106,14 @@ def check_settings(alias: str) -> list[CheckMessage]:
     messages: list[CheckMessage] = []
     if not apps.is_installed(APP):
         given = {"alias": alias, "app": APP}
-        messages.append(Error(_(_MISSING) % given, hint=_(_INSTALL) % given, id="django_pgqueue.E005"))
+        messages.append(Error(_MISSING % given, hint=_INSTALL % given, id="django_pgqueue.E005"))
     try:
         read_options(alias, raw_options(alias))
     except ImproperlyConfigured as error:
-        hint = _("See the table of options in the README.")
+        hint = "See the table of options in the README."
         return [*messages, Error(str(error), hint=hint, id="django_pgqueue.E001")]
     if problem := queues_problem(alias):
-        hint = _("Write a list, such as ['default', 'emails']; an empty one allows any name.")
+        hint = "Write a list, such as ['default', 'emails']; an empty one allows any name."
         messages.append(Error(problem, hint=hint, id="django_pgqueue.E004"))
     return messages
 
@@ -125,30 +121,26 @@ def check_settings(alias: str) -> list[CheckMessage]:
 def _kept_queues(alias: str, options: Options) -> Iterator[CheckMessage]:
     known = queues_of(alias)
     if known and (unknown := sorted(options.kept_queues - known)):
-        text = _(
-            "TASKS[%(alias)r] says for how long jobs of %(queues)s are kept, which is not in its QUEUES."
-        )
+        text = "TASKS[%(alias)r] says for how long jobs of %(queues)s are kept, which is not in its QUEUES."
         yield Warning(
             text % {"alias": alias, "queues": ", ".join(unknown)},
-            hint=_("Write the queue as QUEUES has it; '*' is for all that are not named."),
+            hint="Write the queue as QUEUES has it; '*' is for all that are not named.",
             id="django_pgqueue.W020",
         )
 
 
 def _check_database(alias: str, database: str) -> Iterator[CheckMessage]:
-    given = {"alias": alias, "database": database}
     if connections[database].vendor != "postgresql":
         yield Error(
-            _("TASKS[%(alias)r] keeps its jobs in DATABASES[%(database)r], which is not PostgreSQL.") % given,
-            hint=_("Set the DATABASE option to an alias of a PostgreSQL database."),
+            f"TASKS[{alias!r}] keeps its jobs in DATABASES[{database!r}], which is not PostgreSQL.",
+            hint="Set the DATABASE option to an alias of a PostgreSQL database.",
             id="django_pgqueue.E002",
         )
         return
     if not connections[database].settings_dict["AUTOCOMMIT"]:
         yield Warning(
-            _("DATABASES[%(database)r], which holds the jobs of TASKS[%(alias)r], turns AUTOCOMMIT off.")
-            % given,
-            hint=_(
+            f"DATABASES[{database!r}], which holds the jobs of TASKS[{alias!r}], turns AUTOCOMMIT off.",
+            hint=(
                 "Workers commit all the same; what this project enqueues is there once it calls"
                 " transaction.commit(). Leave AUTOCOMMIT on, and use transaction.atomic()."
             ),
@@ -161,11 +153,11 @@ def _check_routers(alias: str, database: str) -> Iterator[CheckMessage]:
     job, given = apps.get_model(APP, "Job"), {"alias": alias, "database": database, "app": APP}
     for model in apps.get_app_config(APP).get_models():
         if not router.allow_migrate_model(database, model):
-            text = _(
+            text = (
                 "%(router)s in DATABASE_ROUTERS keeps the table of %(model)s out of"
                 " DATABASES[%(database)r], which holds the jobs of TASKS[%(alias)r]."
             )
-            hint = _(
+            hint = (
                 "Let its allow_migrate() return True for the app label %(app)r on %(database)r, then run"
                 " manage.py migrate --database=%(database)s. If that was run before, its migrations are recorded"
                 " without their tables: first run manage.py migrate %(app)s zero --fake --database=%(database)s."
@@ -178,12 +170,12 @@ def _check_routers(alias: str, database: str) -> Iterator[CheckMessage]:
             return
     asked = router.db_for_write(job)
     if asked != database and not (job._meta.can_migrate(asked) and router.allow_migrate_model(asked, job)):
-        text = _(
+        text = (
             "No router in DATABASE_ROUTERS sends the models of %(app)s to DATABASES[%(database)r], which holds the"
             " jobs of TASKS[%(alias)r]: dumpdata, and queries without using(), look for them in"
             " DATABASES[%(asked)r], where they have no tables."
         )
-        hint = _(
+        hint = (
             "Add a router that for the app label %(app)r returns %(database)r from db_for_read() and"
             " db_for_write(), and db == %(database)r from allow_migrate()."
         )
@@ -197,7 +189,7 @@ def _denier(database: str, model: type[models.Model]) -> str:
         name = model._meta.model_name
         if allow and allow(database, APP, model_name=name, model=model) is not None:
             return f"{type(each).__module__}.{type(each).__qualname__}"
-    return _("A router")
+    return "A router"
 
 
 def _keys_to_jobs() -> Iterator[CheckMessage]:
@@ -211,10 +203,8 @@ def _keys_to_jobs() -> Iterator[CheckMessage]:
                 continue
             has_constraint: bool = key.db_constraint  # type: ignore[attr-defined]  # the stubs forget it
             if has_constraint and not hasattr(key.remote_field.on_delete, "on_delete_sql"):
-                text = _(
-                    "%(field)s refers to jobs by a constraint: those with such rows are not pruned, however old."
-                )
-                hint = _(
+                text = "%(field)s refers to jobs by a constraint: those with such rows are not pruned, however old."
+                hint = (
                     "Set db_constraint=False on it (and expect ids of jobs that are gone), or from Django 6.1 on"
                     " on_delete=models.DB_SET_NULL with null=True."
                 )
@@ -232,14 +222,9 @@ def _shared_queues() -> Iterable[CheckMessage]:
         for queue in sorted(queues_of(alias)):
             other = owners.setdefault((database, queue), alias)
             if other != alias:
-                text = _(
-                    "The backends %(one)r and %(other)r in TASKS share the queue %(queue)r in one database."
-                )
                 yield Error(
-                    text % {"one": other, "other": alias, "queue": queue},
-                    hint=_(
-                        "Give each backend queues of its own, or it is open whose options hold for a job."
-                    ),
+                    f"The backends {other!r} and {alias!r} in TASKS share the queue {queue!r} in one database.",
+                    hint="Give each backend queues of its own, or it is open whose options hold for a job.",
                     id="django_pgqueue.E003",
                 )
 
@@ -247,10 +232,9 @@ def _shared_queues() -> Iterable[CheckMessage]:
 def _other_runworker() -> Iterable[CheckMessage]:
     for config in apps.get_app_configs():
         if config.name != APP and "runworker" in find_commands(f"{config.path}/management"):
-            text = _("%(app)s has a command runworker too, and only one of them can be found.")
             yield Warning(
-                text % {"app": config.label},
-                hint=_("Run this queue's workers with manage.py pgqueue_worker."),
+                f"{config.label} has a command runworker too, and only one of them can be found.",
+                hint="Run this queue's workers with manage.py pgqueue_worker.",
                 id="django_pgqueue.W001",
                 obj=config.label,
             )
@@ -266,10 +250,11 @@ def _living_aliases() -> Iterable[CheckMessage]:
     for alias, path in all_aliases():
         living = imported_task_at(alias)
         if living is not None and living.module_path == alias:
-            text = _(
-                "%(task)s has the alias %(alias)r, where another task still stands: jobs of that path run the old one."
+            text = (
+                "%(task)s has the alias %(alias)r, where another task still stands:"
+                " jobs of that path run the old one."
             )
-            hint = _("Remove the task %(task)s, or leave its path out of the aliases.")
+            hint = "Remove the task %(task)s, or leave its path out of the aliases."
             yield Error(
                 text % {"task": path, "alias": alias},
                 hint=hint % {"task": alias},
@@ -282,11 +267,11 @@ def _disagreeing_limits() -> Iterable[CheckMessage]:
     from .tasks.limits import disagreeing  # imports tasks, which may come from nowhere
 
     for one, other, limit, different in disagreeing():
-        text = _("%(one)s and %(other)s share the limit %(key)r with two rules: %(limit)s and %(different)s.")
+        text = "%(one)s and %(other)s share the limit %(key)r with two rules: %(limit)s and %(different)s."
         given = {"one": one, "other": other, "key": limit.key, "limit": limit, "different": different}
         yield Error(
             text % given,
-            hint=_("Give both the same Limit, from one place; or keys of their own."),
+            hint="Give both the same Limit, from one place; or keys of their own.",
             id="django_pgqueue.E013",
         )
 
@@ -296,10 +281,8 @@ def _shared_schedule_names() -> Iterable[CheckMessage]:
     from .tasks.schedules import sharing_names  # imports tasks, which may come from nowhere
 
     for one, other, name in sharing_names():
-        text = _(
-            "%(one)s and %(other)s both have a schedule with the name %(name)r: only the first would ever be due."
-        )
-        hint = _("Give each schedule a name of its own, as %(example)s.")
+        text = "%(one)s and %(other)s both have a schedule with the name %(name)r: only the first would ever be due."
+        hint = "Give each schedule a name of its own, as %(example)s."
         yield Error(
             text % {"one": one, "other": other, "name": name},
             hint=hint % {"example": "Cron('0 3 * * *', name='nightly')"},
@@ -310,15 +293,13 @@ def _shared_schedule_names() -> Iterable[CheckMessage]:
 def _small_pools() -> Iterable[CheckMessage]:
     slots = constants.CONCURRENCY.default
     for alias, size in small_pools(slots):
-        text = _(
+        text = (
             "The pool of DATABASES[%(alias)r] has at most %(size)s sessions, but a worker runs %(slots)s jobs at a time"
             " unless told otherwise: %(waiting)s of them may wait for one."
         )
         yield Warning(
             text % {"alias": alias, "size": size, "slots": slots, "waiting": slots - size},
-            hint=_(
-                "Let max_size be at least the workers' --concurrency; or leave it out, and they make room."
-            ),
+            hint="Let max_size be at least the workers' --concurrency; or leave it out, and they make room.",
             id="django_pgqueue.W010",
         )
 
@@ -342,11 +323,11 @@ def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessag
     if aliases and is_debug():
         messages.append(
             Warning(
-                _(
+                (
                     "DEBUG is on: a worker keeps the text of up to 9,000 queries of each running job in memory, and"
                     " logs each job that is done."
                 ),
-                hint=_("Set DEBUG = False where workers run for long."),
+                hint="Set DEBUG = False where workers run for long.",
                 id="django_pgqueue.W011",
             )
         )
@@ -356,11 +337,11 @@ def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessag
         except ImproperlyConfigured:
             continue  # another check says so
         if lease < SHORTEST_LEASE:
-            text = _(
+            text = (
                 "LEASE of TASKS[%(alias)r] is %(seconds)s s: a failover or a new connection may take longer than its"
                 " heartbeats can wait, and then running jobs are started again elsewhere."
             )
-            hint = _("Let it be at least %(seconds)s s; 30 s is the default.")
+            hint = "Let it be at least %(seconds)s s; 30 s is the default."
             messages.append(
                 Warning(
                     text % {"alias": alias, "seconds": f"{lease.total_seconds():g}"},
@@ -389,8 +370,8 @@ def _check_server(using: str) -> Iterator[CheckMessage]:
     where = f"DATABASES[{using!r}]"
     if problem := obstacle(using):
         yield Warning(
-            _("No worker can start on %(where)s: %(problem)s") % {"where": where, "problem": problem},
-            hint=_("Do that before workers are started."),
+            f"No worker can start on {where}: {problem}",
+            hint="Do that before workers are started.",
             id="django_pgqueue.W014",
         )
     deployed = _ask(using)
@@ -398,11 +379,11 @@ def _check_server(using: str) -> Iterator[CheckMessage]:
         alter = " ".join(
             f"ALTER ROLE {deployed.role} SET {name} = {value};" for name, value in lacking.items()
         )
-        text = _(
+        text = (
             "%(where)s is behind a pooler, where workers set nothing on their sessions, and the role %(role)s has"
             " no guard of its own against a host that is gone: %(settings)s."
         )
-        hint = _("Run %(statements)s Then let the pooler reconnect. See docs/pooler.md.")
+        hint = "Run %(statements)s Then let the pooler reconnect. See docs/pooler.md."
         yield Warning(
             text % {"where": where, "role": deployed.role, "settings": ", ".join(lacking)},
             hint=hint % {"statements": alter},
@@ -415,33 +396,31 @@ def _check_settings(where: str, deployed: Deployed) -> Iterator[CheckMessage]:
     role, settings = deployed.role, deployed.settings
     given = {"where": where, "role": role}
     if deployed.is_read_only:
-        hint = _("Name the primary server, not a standby; on it, run %(statement)s.")
+        hint = "Name the primary server, not a standby; on it, run %(statement)s."
         yield Warning(
-            _("%(where)s is read-only for the role %(role)s: no job can be enqueued or run there.") % given,
+            f"{where} is read-only for the role {role}: no job can be enqueued or run there.",
             hint=hint % {"statement": f"ALTER ROLE {role} RESET default_transaction_read_only"},
             id="django_pgqueue.W019",
         )
     if off := [name for name in _DURABILITY if settings.get(name) == "off"]:
-        text = _(
+        text = (
             "%(where)s may lose what it has committed when its server crashes (%(off)s): jobs that were enqueued are"
             " gone, and jobs that were done run again."
         )
         yield Warning(
             text % {**given, "off": _off(off)},
-            hint=_("Turn it on, for the role of the workers and for that of the website."),
+            hint="Turn it on, for the role of the workers and for that of the website.",
             id="django_pgqueue.W015",
         )
     off = [name for name in _AUTOVACUUM if settings.get(name) == "off"]
-    if off := off or [
-        _("autovacuum_enabled of %(table)s") % {"table": table} for table in deployed.unvacuumed
-    ]:
-        text = _(
+    if off := off or [f"autovacuum_enabled of {table}" for table in deployed.unvacuumed]:
+        text = (
             "Autovacuum leaves the queue's tables in %(where)s alone (%(off)s): each job leaves dead rows, and"
             " claims get slower and slower."
         )
         yield Warning(
             text % {**given, "off": _off(off)},
-            hint=_("Turn it on; ALTER TABLE … RESET (autovacuum_enabled) does so for a table."),
+            hint="Turn it on; ALTER TABLE … RESET (autovacuum_enabled) does so for a table.",
             id="django_pgqueue.W016",
         )
     short = [
@@ -449,31 +428,29 @@ def _check_settings(where: str, deployed: Deployed) -> Iterator[CheckMessage]:
     ]
     if short:
         limits = ", ".join(f"{name} = {settings[name]} ms" for name in short)
-        text = _(
+        text = (
             "The role %(role)s in %(where)s has limits that also end what a worker does itself: %(limits)s."
         )
-        hint = _("Give workers a role of their own, or run %(statement)s.")
+        hint = "Give workers a role of their own, or run %(statement)s."
         yield Warning(
             text % {**given, "limits": limits},
             hint=hint % {"statement": f"ALTER ROLE {role} SET {short[0]} = '30s'"},
             id="django_pgqueue.W017",
         )
     if deployed.is_superuser:
-        text = _(
+        text = (
             "The role %(role)s in %(where)s is a superuser: whoever can make a job run SQL of theirs"
             " has the whole server."
         )
         yield Warning(
             text % given,
-            hint=_(
-                "Use a role that owns this database, or has SELECT, INSERT, UPDATE and DELETE on its tables."
-            ),
+            hint="Use a role that owns this database, or has SELECT, INSERT, UPDATE and DELETE on its tables.",
             id="django_pgqueue.W018",
         )
 
 
 def _off(names: list[str]) -> str:
-    return ", ".join(_("%(setting)s is off") % {"setting": name} for name in names)
+    return ", ".join(f"{name} is off" for name in names)
 
 
 def _lacking_guards(deployed: Deployed) -> dict[str, str]:

@@ -267,8 +267,6 @@ def _text(node: ast.expr, tree: ast.AST) -> str:
     match node:
         case ast.Constant(value=str(text)):
             return text
-        case ast.Call(func=ast.Name(id="_" | "gettext" | "gettext_noop" | "ngettext"), args=[first, *_]):
-            return _text(first, tree)
         case ast.BinOp(left=left, op=ast.Mod()):
             return _text(left, tree)
         case ast.JoinedStr(values=parts):

@@ -17,7 +17,6 @@ from django.utils.translation import gettext_lazy, ngettext
 
 from ..constants import MAX_QUEUE_NAME, PRIORITY, State
 from ..db.routing import queue_database
-from ..formatting import translated
 from ..models import Job
 from ..operations import is_served, transitions
 from ..operations.jobs import place_given
@@ -69,7 +68,7 @@ class PlaceForm(forms.Form):
             try:
                 self.operation()
             except (TypeError, ValueError) as error:
-                raise ValidationError(translated(error)) from None
+                raise ValidationError(str(error)) from None
         return given
 
     def operation(self) -> Operation:

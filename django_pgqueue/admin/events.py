@@ -10,7 +10,6 @@ from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 
 from ..constants import Happening
-from ..formatting import event_note
 from ..models import Event
 from . import display
 from .base import RecordAdmin
@@ -34,17 +33,13 @@ def by(event: Any) -> str:
 @admin.display(description=_("note"))
 def note(event: Any) -> str:
     """The beginning of the note."""
-    return display.cut(event_note(event.note), SHOWN_NOTE) or display.NOTHING
+    return display.cut(event.note, SHOWN_NOTE) or display.NOTHING
 
 
 @admin.display(description=_("note"))
 def whole_note(event: Any) -> str:
     """The note."""
-    return (
-        format_html('<pre class="pgqueue-pre">{}</pre>', event_note(event.note))
-        if event.note
-        else display.NOTHING
-    )
+    return format_html('<pre class="pgqueue-pre">{}</pre>', event.note) if event.note else display.NOTHING
 
 
 class WhatFilter(WordFilter):

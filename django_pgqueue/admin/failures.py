@@ -20,7 +20,7 @@ from django.utils.translation import gettext_lazy as _
 
 from ..constants import LARGEST_ID, Kind, as_id
 from ..db.routing import queue_database
-from ..formatting import failure_message, spoken
+from ..formatting import spoken
 from ..models import Failure
 from ..monitoring.status import FailureGroup, failed_jobs, failure_groups, what_failed
 from . import actions, confirmation, display
@@ -55,7 +55,7 @@ def kind(failure: Any) -> str:
 def message(failure: Any) -> str:
     """The exception and the beginning of its message."""
     name = failure.exception_class.rpartition(".")[2]
-    text = " ".join(display.cut(failure_message(failure.message_start, failure.exception_class), 160).split())
+    text = " ".join(display.cut(failure.message_start, 160).split())
     return display.cut(f"{name}: {text}" if name else text, 200)
 
 
@@ -70,7 +70,7 @@ def whole_message(failure: Any) -> str:
     """The exception's message."""
     return format_html(
         '<pre class="pgqueue-pre">{}</pre>',
-        display.cut(failure_message(failure.message, failure.exception_class), SHOWN_TRACEBACK),
+        display.cut(failure.message, SHOWN_TRACEBACK),
     )
 
 

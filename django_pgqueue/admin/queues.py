@@ -19,7 +19,7 @@ from django.utils.translation import gettext_lazy
 
 from ..constants import EVERY_QUEUE, IN_HAND, State
 from ..db.routing import queue_database
-from ..formatting import showable, spoken, translated
+from ..formatting import showable, spoken
 from ..models import Queue
 from ..models.querysets import IS_PAUSED
 from ..monitoring.status import BLOCKED_COUNTED, COUNTED, QueueStatus, counted, queue_status
@@ -212,7 +212,7 @@ class QueueAdmin(ReadOnlyAdmin):
             try:
                 self.tell(request, what(queue), done)
             except ValueError as error:
-                self.message_user(request, translated(error), messages.ERROR)
+                self.message_user(request, str(error), messages.ERROR)
 
     def tell(self, request: HttpRequest, queue: QueueStatus, done: str) -> None:
         """Say what was done to a queue, and note it in its history."""

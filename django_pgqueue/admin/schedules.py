@@ -19,10 +19,9 @@ from django.utils.translation import gettext_lazy, ngettext
 from ..constants import State
 from ..db.routing import queue_database
 from ..exceptions import InvalidPayload
-from ..formatting import translated
 from ..models import Schedule
 from ..operations import disable_schedule, enable_schedule, run_schedule, schedule_status
-from ..operations.schedules import LISTED_SLOTS, change_schedule, check_schedule, on_clocks, words_of
+from ..operations.schedules import LISTED_SLOTS, change_schedule, check_schedule, on_clocks
 from ..serialization import plain_arguments
 from ..tasks.schedules import parse
 from . import confirmation, display
@@ -126,7 +125,7 @@ class ScheduleForm(ShownForm):
             try:
                 check_schedule(Schedule(**{name: given[name] for name in ("name", *job)}))
             except ValueError as error:
-                self.add_error(None, translated(error))
+                self.add_error(None, str(error))
         return given
 
     def validate_unique(self) -> None:
@@ -304,7 +303,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         try:
             result: Any = run_schedule(schedule.name, request.user.get_username())
         except ValueError as error:
-            self.message_user(request, translated(error), messages.ERROR)
+            self.message_user(request, str(error), messages.ERROR)
             return
         self.log_change(request, schedule, _("Run now: job %(job)s") % {"job": result.id})
         text = (
@@ -340,8 +339,8 @@ def preview(rule: str, time_zone: str) -> dict[str, Any]:
         made = parse(rule, time_zone.strip())
         slots = [on_clocks(slot, made.zone) for slot in islice(made.slots(datetime.now(UTC)), LISTED_SLOTS)]
     except ValueError as error:
-        return {"problem": translated(error)}
-    return {"words": words_of(made), "slots": slots}
+        return {"problem": str(error)}
+    return {"words": made.words, "slots": slots}
 
 
 def _read(rule: str, time_zone: str) -> str:
@@ -349,7 +348,7 @@ def _read(rule: str, time_zone: str) -> str:
     try:
         return parse(rule, time_zone).text
     except ValueError as error:
-        raise ValidationError(translated(error)) from None
+        raise ValidationError(str(error)) from None
 
 
 def with_status(schedules: list[Any]) -> list[Any]:
@@ -376,7 +375,7 @@ def next_slots(schedule: Any) -> str:
 @admin.display(description=gettext_lazy("error"))
 def error(schedule: Any) -> str:
     """Why it makes no job, or was disabled."""
-    return translated(schedule.error) or display.NOTHING
+    return schedule.error or display.NOTHING
 
 
 @admin.display(description=gettext_lazy("from"))

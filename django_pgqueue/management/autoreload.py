@@ -15,7 +15,6 @@ from pathlib import Path
 
 from django.template.autoreload import get_template_directories
 from django.utils import autoreload
-from django.utils.translation import gettext as _
 
 from ..worker.os_signals import heard
 from ..worker.pools.spawn import die_with_parent
@@ -50,7 +49,7 @@ class Reloader:
             if self._is_stopped or not is_outdated and (code <= 0 or code >= 128):
                 return code if code >= 0 else 128 - code
             if not is_outdated:
-                said = _("The worker ended with exit code %(code)s; it starts again when code changes")
+                said = "The worker ended with exit code %(code)s; it starts again when code changes"
                 sys.stderr.write(f"{said % {'code': code}}\n")
                 while not self._has_changed() and not self._is_stopped:
                     threading.Event().wait(self._pause)

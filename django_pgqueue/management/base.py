@@ -1,6 +1,9 @@
 """Base classes, argument parsing and output helpers for the queue's management commands.
 
 Errors are reported in one line. Invalid arguments exit with status 2, and database errors with status 1.
+
+Commands write English. Those that share translated text with the admin use Django's `no_translations`. The base
+classes do not, because `runworker` and other commands run project code that expects the project's language.
 """
 
 from __future__ import annotations
@@ -13,19 +16,17 @@ import select
 import signal
 import sys
 from argparse import SUPPRESS
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from datetime import datetime, timedelta
-from functools import reduce
 from getpass import getuser
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import DatabaseError, InterfaceError, connections
-from django.utils import timezone, translation
+from django.utils import timezone
 from django.utils.connection import ConnectionDoesNotExist
-from django.utils.translation import gettext as _
 
 from ..checks import check_queue
 from ..constants import MAX_QUEUE_NAME, Bound
@@ -42,23 +43,13 @@ MOST_PORT = 65_535
 _MISSING = ("42P01", "42703")  # undefined_table, undefined_column
 
 
-class TranslatedCommand(BaseCommand):
-    """Speaks the project's language to people, and English to programs: with `--json`.
-
-    `help` is marked by `gettext_noop`, for argparse takes nothing lazy.
-    """
-
-    def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
-        """Return Django's parser, with the help in the present language."""
-        parser = super().create_parser(prog_name, subcommand, **kwargs)
-        parser.description = _(self.help)
-        return parser
+class PipeSafeCommand(BaseCommand):
+    """A command that exits quietly when its output pipe is closed, for example by `| head`."""
 
     def execute(self, *args: Any, **options: Any) -> str | None:
-        """Run the command in the language of its reader, who may stop reading: `| head` does."""
+        """Run the command, and exit with the status for SIGPIPE if standard output has no reader."""
         try:
-            with translation.override(None) if options.get("json") else nullcontext():
-                said = super().execute(*args, **options)
+            output = super().execute(*args, **options)
             self.stdout.flush()
         except BrokenPipeError:
             if not _is_unread():
@@ -66,7 +57,7 @@ class TranslatedCommand(BaseCommand):
             with open(os.devnull, "w") as nobody:  # Python flushes once more at its end
                 os.dup2(nobody.fileno(), sys.stdout.fileno())
             raise SystemExit(128 + signal.SIGPIPE) from None
-        return said
+        return output
 
 
 def _is_unread() -> bool:
@@ -80,7 +71,7 @@ def _is_unread() -> bool:
     return any(events & select.POLLERR for _, events in poll.poll(0))
 
 
-class QueueCommand(TranslatedCommand):
+class QueueCommand(PipeSafeCommand):
     """Looks at the settings of the queue before Django's system checks, which say the same in five lines."""
 
     def check(self, *args: Any, **kwargs: Any) -> None:
@@ -103,14 +94,14 @@ def queue_alias(given: str | None) -> str:
     """Return the alias of the queue's database. Raises CommandError (exit code 2) if it is none of PostgreSQL."""
     using = queue_database(given)
     if using not in connections:
-        text = _("there is no alias %(alias)r in DATABASES (%(known)s)")
+        text = "there is no alias %(alias)r in DATABASES (%(known)s)"
         raise misused(text, alias=using, known=", ".join(connections))
     try:
         vendor = connections[using].vendor
     except ImproperlyConfigured as error:
         raise CommandError(_on_one_line(str(error)), returncode=USAGE) from None
     if vendor != "postgresql":
-        raise misused(_("DATABASES[%(alias)r] is not PostgreSQL"), alias=using)
+        raise misused("DATABASES[%(alias)r] is not PostgreSQL", alias=using)
     return using
 
 
@@ -119,7 +110,7 @@ def _on_one_line(text: str) -> str:
 
 
 def misused(text: str, **given: Any) -> CommandError:
-    """Return the answer to wrong usage, with exit code 2: a translated text, and what stands in its places."""
+    """Return a usage error (exit status 2), interpolating the keyword arguments into `text`."""
     return CommandError(text % given, returncode=USAGE)
 
 
@@ -128,11 +119,9 @@ def whole_number(option: str, text: str | int, bound: Bound) -> int:
     try:
         number = int(text)
     except (TypeError, ValueError):
-        raise misused(
-            _("%(option)s must be a whole number, not %(value)r"), option=option, value=text
-        ) from None
+        raise misused("%(option)s must be a whole number, not %(value)r", option=option, value=text) from None
     if not bound.holds(number):
-        text = _("%(option)s must be between %(least)s and %(most)s, not %(value)s")
+        text = "%(option)s must be between %(least)s and %(most)s, not %(value)s"
         raise misused(text, option=option, least=bound.least, most=bound.most, value=number)
     return number
 
@@ -146,7 +135,7 @@ def seconds(option: str, text: str | float, bound: Bound) -> timedelta:
         number = math.nan
     if not least <= number <= most:
         raise misused(
-            _("%(option)s must be a number of seconds between %(least)s and %(most)s, not %(value)r"),
+            "%(option)s must be a number of seconds between %(least)s and %(most)s, not %(value)r",
             option=option,
             least=f"{least:.10g}",
             most=f"{most:.10g}",
@@ -165,9 +154,7 @@ def address(option: str, text: str | None) -> Address | None:
     found = ADDRESS.fullmatch(str(text).strip())
     if found is None or int(found["port"]) > MOST_PORT:
         raise misused(
-            _(
-                "%(option)s must be a port or HOST:PORT, such as 8001, 0.0.0.0:8001 or [::]:8001, not %(value)r"
-            ),
+            "%(option)s must be a port or HOST:PORT, such as 8001, 0.0.0.0:8001 or [::]:8001, not %(value)r",
             option=option,
             value=str(text)[:100],
         )
@@ -191,7 +178,7 @@ def queue_names(option: str, text: str) -> list[str] | None:
     for name in names:
         if not name or "*" in name or not is_storable(name) or len(name) > MAX_QUEUE_NAME:
             raise misused(
-                _("%(option)s must be * or a comma-separated list of queue names, not %(value)r"),
+                "%(option)s must be * or a comma-separated list of queue names, not %(value)r",
                 option=option,
                 value=text[:100],
             )
@@ -201,9 +188,9 @@ def queue_names(option: str, text: str) -> list[str] | None:
 def told(error: DatabaseError | InterfaceError) -> str:
     """Return in one line what the database said, or what to do if a table or a column is missing."""
     if sqlstate(error) in _MISSING:
-        text = _("the queue's tables are missing, or older than this code: run manage.py migrate (%(error)s)")
+        text = "the queue's tables are missing, or older than this code: run manage.py migrate (%(error)s)"
     else:
-        text = _("the database says: %(error)s")
+        text = "the database says: %(error)s"
     return text % {"error": first_line(error)}
 
 
@@ -218,9 +205,7 @@ def told_in_one_line() -> Iterator[None]:
 
 def add_database(parser: CommandParser) -> None:
     """Add the option that names the database."""
-    parser.add_argument(
-        "--database", help=_("Alias of the queue's database (default: what the routers say).")
-    )
+    parser.add_argument("--database", help="Alias of the queue's database (default: what the routers say).")
 
 
 def add_usual(parser: CommandParser) -> None:
@@ -238,11 +223,6 @@ def table(lines: Sequence[Sequence[str]]) -> Iterator[str]:
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     for line in lines:
         yield "  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip()
-
-
-def joined(form: str, words: Iterable[str]) -> str:
-    """Return the words as one phrase. `form` is how the present language puts `one` and `other` together."""
-    return reduce(lambda one, other: form % {"one": one, "other": other}, words)
 
 
 def system_user() -> str:

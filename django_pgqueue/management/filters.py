@@ -13,10 +13,8 @@ from django.core.management.base import CommandParser
 from django.db.models import Q
 from django.db.models.functions import Now
 from django.utils.dateparse import parse_datetime
-from django.utils.translation import gettext as _
 
 from ..constants import MAX_TASKS, PRIORITY, RUN_AFTER, State, as_id
-from ..formatting import translated
 from ..models import Job
 from ..operations.jobs import place_given
 from .base import add_usual, is_storable, misused, queue_names, whole_number
@@ -30,27 +28,26 @@ _UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 
 def add_arguments(parser: CommandParser, states: Sequence[State]) -> None:
     """Add the ids and filters, and what all commands have."""
-    of_states = _("Only jobs in these states, comma-separated (default: all).")
+    of_states = "Only jobs in these states, comma-separated (default: all)."
     if states:
-        text = _("Only jobs in these states, comma-separated (default: %(states)s).")
-        of_states = text % {"states": ", ".join(states)}
-    parser.add_argument("ids", nargs="*", metavar="ID", help=_("Ids of jobs."))
+        of_states = f"Only jobs in these states, comma-separated (default: {', '.join(states)})."
+    parser.add_argument("ids", nargs="*", metavar="ID", help="Ids of jobs.")
     parser.add_argument("--state", help=of_states)
-    parser.add_argument("--queue", help=_("Only jobs of these queues, comma-separated."))
-    parser.add_argument("--task", help=_("Only jobs of this task: its dotted path, or the end of it."))
+    parser.add_argument("--queue", help="Only jobs of these queues, comma-separated.")
+    parser.add_argument("--task", help="Only jobs of this task: its dotted path, or the end of it.")
     parser.add_argument(
         "--older-than",
         metavar="TIME",
-        help=_("Only jobs enqueued longer ago than this: 90s, 15m, 2h or 3d."),
+        help="Only jobs enqueued longer ago than this: 90s, 15m, 2h or 3d.",
     )
-    parser.add_argument("--unique-key", metavar="KEY", help=_("Only jobs enqueued with this unique key."))
+    parser.add_argument("--unique-key", metavar="KEY", help="Only jobs enqueued with this unique key.")
     parser.add_argument(
         "--header",
         action="append",
         metavar="NAME=VALUE",
-        help=_("Only jobs enqueued with this header; more than once: with all of them."),
+        help="Only jobs enqueued with this header; more than once: with all of them.",
     )
-    parser.add_argument("--limit", metavar="N", help=_("At most so many."))
+    parser.add_argument("--limit", metavar="N", help="At most so many.")
     add_usual(parser)
 
 
@@ -72,13 +69,13 @@ def chosen(options: dict[str, Any], states: Sequence[State], *, using: str) -> J
         jobs = jobs.filter(queue__in=names)
     if (task := options["task"]) is not None:
         if not (task.strip() and is_storable(task)):  # an empty variable of a script must not mean every task
-            raise misused(_("--task must be a task's path, or the end of it, not %(value)r"), value=task)
+            raise misused("--task must be a task's path, or the end of it, not %(value)r", value=task)
         jobs = jobs.filter(Q(task=task) | Q(task__endswith=f".{task}"))
     if options["older_than"] is not None:
         jobs = jobs.filter(enqueued_at__lt=Now() - duration("--older-than", options["older_than"]))
     if (key := options["unique_key"]) is not None:
         if not (key and is_storable(key)):
-            raise misused(_("--unique-key must be a key that a job can have, not %(value)r"), value=key)
+            raise misused("--unique-key must be a key that a job can have, not %(value)r", value=key)
         jobs = jobs.filter(unique_key=key)
     for text in options["header"] or ():
         jobs = jobs.filter(_has_header(text))
@@ -89,7 +86,7 @@ def _has_header(text: str) -> Q:
     """Return the condition of one --header: the value as a text, and as the number or word of JSON that it may be."""
     name, is_given, value = text.partition("=")
     if not (name and is_given and is_storable(text)):
-        raise misused(_("--header must be NAME=VALUE, such as tenant=42, not %(value)r"), value=text)
+        raise misused("--header must be NAME=VALUE, such as tenant=42, not %(value)r", value=text)
     found = Q(headers__contains={name: value})
     with suppress(ValueError):
         other = json.loads(value)
@@ -101,12 +98,11 @@ def _has_header(text: str) -> Q:
 
 def add_place(parser: CommandParser) -> None:
     """Add the queue and the priority to which waiting jobs are moved; `--queue` says which jobs are meant."""
-    parser.add_argument("--to-queue", metavar="QUEUE", help=_("The queue in which they shall wait."))
+    parser.add_argument("--to-queue", metavar="QUEUE", help="The queue in which they shall wait.")
     parser.add_argument(
         "--to-priority",
         metavar="N",
-        help=_("Their priority, from %(least)s to %(most)s; higher runs first.")
-        % {"least": PRIORITY.least, "most": PRIORITY.most},
+        help=f"Their priority, from {PRIORITY.least} to {PRIORITY.most}; higher runs first.",
     )
 
 
@@ -114,7 +110,7 @@ def place(options: dict[str, Any]) -> dict[str, Any]:
     """Return the queue and the priority to move to. Raises CommandError (exit code 2) for none, or none such."""
     queue, priority = options["to_queue"], options["to_priority"]
     if queue is None and priority is None:
-        raise misused(_("move needs --to-queue QUEUE, --to-priority N or both"))
+        raise misused("move needs --to-queue QUEUE, --to-priority N or both")
     given = {
         "queue": queue,
         "priority": None if priority is None else whole_number("--to-priority", priority, PRIORITY),
@@ -122,7 +118,7 @@ def place(options: dict[str, Any]) -> dict[str, Any]:
     try:
         place_given(**given)
     except (TypeError, ValueError) as error:
-        raise misused("--to-queue: %(error)s", error=translated(error)) from None
+        raise misused("--to-queue: %(error)s", error=str(error)) from None
     return given
 
 
@@ -137,7 +133,7 @@ def duration(option: str, text: str) -> timedelta:
     length = timedelta(**{_UNITS[found[2] or "s"]: int(found[1])}) if found else None
     if length is None or not RUN_AFTER.holds(length):
         raise misused(
-            _("%(option)s must be a time like 90s, 15m, 2h or 3d, not %(value)r"), option=option, value=text
+            "%(option)s must be a time like 90s, 15m, 2h or 3d, not %(value)r", option=option, value=text
         )
     return length
 
@@ -148,7 +144,7 @@ def moment(option: str, text: str) -> datetime | timedelta:
         return parse_datetime(text) or duration(option, text)
     except ValueError:  # of the right form, like the 31st of February
         raise misused(
-            _("%(option)s must be a time that exists, not %(value)r"), option=option, value=text
+            "%(option)s must be a time that exists, not %(value)r", option=option, value=text
         ) from None
 
 
@@ -156,7 +152,7 @@ def job_id(text: str) -> int:
     """Return the id given. Raises CommandError (exit code 2) for what can be no row's."""
     found = as_id(text)
     if found is None:
-        raise misused(_("a job's id is a whole number, not %(value)r"), value=text)
+        raise misused("a job's id is a whole number, not %(value)r", value=text)
     return found
 
 
@@ -165,5 +161,5 @@ def _state(name: str) -> State:
         return State(name.strip())
     except ValueError:
         raise misused(
-            _("--state must be one of %(states)s, not %(value)r"), states=", ".join(State.values), value=name
+            "--state must be one of %(states)s, not %(value)r", states=", ".join(State.values), value=name
         ) from None

@@ -11,8 +11,6 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 from django.utils import translation
-from django.utils.translation import gettext as _
-from django.utils.translation import gettext_noop
 
 from ..constants import ANSWER, FAILURES, THRESHOLD
 from ..db.connections import adopt, close_all, limited
@@ -23,15 +21,11 @@ from .base import add_database, seconds, whole_number
 
 _USUAL = Thresholds()
 _TIMES = {
-    "behind_after": gettext_noop(
-        "A queue is behind once a job has been due for so long (default: %(seconds)s)."
-    ),
-    "stuck_after": gettext_noop(
+    "behind_after": "A queue is behind once a job has been due for so long (default: %(seconds)s).",
+    "stuck_after": (
         "A queue is stuck once a job has been due, and none was claimed, for so long (default: %(seconds)s)."
     ),
-    "snapshot_after": gettext_noop(
-        "A snapshot that keeps old rows is a warning after so long (default: %(seconds)s)."
-    ),
+    "snapshot_after": "A snapshot that keeps old rows is a warning after so long (default: %(seconds)s).",
 }
 
 
@@ -39,8 +33,8 @@ def add_judging(parser: CommandParser) -> None:
     """Add the database, how long it may take, and from when on something is wrong."""
     add_database(parser)
     times = {
-        "timeout": (ANSWER.default, _("How long the database may take (default: %(seconds)s).")),
-        **{name: (getattr(_USUAL, name), _(text)) for name, text in _TIMES.items()},
+        "timeout": (ANSWER.default, "How long the database may take (default: %(seconds)s)."),
+        **{name: (getattr(_USUAL, name), text) for name, text in _TIMES.items()},
     }
     for name, (usual, text) in times.items():
         length = usual.total_seconds()
@@ -51,8 +45,7 @@ def add_judging(parser: CommandParser) -> None:
         "--failures",
         default=_USUAL.failures,
         metavar="N",
-        help=_("So many failures of one kind within an hour are a warning (default: %(count)s).")
-        % {"count": _USUAL.failures},
+        help=f"So many failures of one kind within an hour are a warning (default: {_USUAL.failures}).",
     )
 
 
@@ -65,19 +58,18 @@ def thresholds_given(options: dict[str, Any]) -> Thresholds:
 def look(
     queues: Sequence[str] | None = None, /, *, thresholds: Thresholds, using: str, within: timedelta
 ) -> Overview:
-    """Return how the queue fares, or these queues, in the caller's language.
+    """Return the overview of the given queues (by default, all queues), in English.
 
-    Asks on a thread and a session of its own: neither a server that is gone without a word nor a table that somebody
-    has locked holds up the caller. Raises TimeoutError then, and else what the database raises.
+    The queries use a separate thread and connection, so an unresponsive server or a locked table cannot block the
+    caller. Raises TimeoutError after `within`. Database errors propagate.
     """
     answer: SimpleQueue[Overview | Exception] = SimpleQueue()
     session = []
-    language = translation.get_language()
 
     def ask() -> None:
         try:
             session.append(adopt(using, name="pgqueue look", opens_within=math.ceil(within.total_seconds())))
-            with limited(using, within), translation.override(language):
+            with limited(using, within), translation.override(None):
                 found = overview(queues, thresholds=thresholds, using=using)
             answer.put(found)
         except Exception as error:  # whatever it is, the caller's thread raises it
@@ -91,8 +83,7 @@ def look(
     except Empty:
         for connection in session:
             cut(connection)
-        text = _("the database has not answered within %(seconds)s s")
-        raise TimeoutError(text % {"seconds": f"{within.total_seconds():g}"}) from None
+        raise TimeoutError(f"the database has not answered within {within.total_seconds():g} s") from None
     if isinstance(found, Exception):
         raise found
     return found

@@ -8,8 +8,6 @@ from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandParser
-from django.utils.translation import gettext as _
-from django.utils.translation import pgettext
 
 from .. import constants
 from ..conf import Options, backend_aliases, queues_of, raw_options, read_options
@@ -26,50 +24,52 @@ def add_worker_arguments(parser: CommandParser) -> None:
         "--queue-name",
         default="*",
         metavar="A,B",
-        help=_("Queues to work on, or * for every queue (default)."),
+        help="Queues to work on, or * for every queue (default).",
     )
-    add("--exclude-queues", default="", metavar="A,B", help=_("Queues to leave alone."))
+    add("--exclude-queues", default="", metavar="A,B", help="Queues to leave alone.")
     slots = constants.CONCURRENCY.default
-    at_once = _("Jobs run at the same time (default: %(slots)s).")
+    at_once = "Jobs run at the same time (default: %(slots)s)."
     add("--concurrency", default=slots, metavar="N", help=at_once % {"slots": slots})
     add(
         "--prefetch",
         default=constants.PREFETCH.default,
         metavar="N",
-        help=_("Claim at most N short jobs before a slot is free; 0 disables prefetch (default: %(jobs)s).")
-        % {"jobs": constants.PREFETCH.default},
+        help=(
+            "Claim at most N short jobs before a slot is free;"
+            f" 0 disables prefetch (default: {constants.PREFETCH.default})."
+        ),
     )
     pools = "|".join(PoolKind)
-    add("--pool", default=PoolKind.THREADS, metavar=pools, help=_("What runs the jobs (default: threads)."))
-    add("--lease", metavar="SECONDS", help=_("Length of a lease (default: the LEASE option)."))
-    add("--interval", metavar="SECONDS", help=_("Longest pause between polls (default: POLL_INTERVAL)."))
-    add("--batch", action="store_true", help=_("Run what is due, then exit."))
-    add("--max-tasks", metavar="N", help=_("Exit after having run N jobs."))
-    add("--max-memory", metavar="MB", help=_("Be replaced after the running jobs once it has more memory."))
-    add("--max-tasks-per-child", metavar="N", help=_("Replace a child of --pool processes after N jobs."))
-    add("--worker-id", metavar="NAME", help=_("A name for this worker; a random suffix is added."))
-    add("--backend", metavar="ALIAS", help=_("The backend in TASKS whose options hold."))
-    add("--no-listen", action="store_true", help=_("Poll only: for a transaction-mode pooler."))
+    add("--pool", default=PoolKind.THREADS, metavar=pools, help="What runs the jobs (default: threads).")
+    add("--lease", metavar="SECONDS", help="Length of a lease (default: the LEASE option).")
+    add("--interval", metavar="SECONDS", help="Longest pause between polls (default: POLL_INTERVAL).")
+    add("--batch", action="store_true", help="Run what is due, then exit.")
+    add("--max-tasks", metavar="N", help="Exit after having run N jobs.")
+    add("--max-memory", metavar="MB", help="Be replaced after the running jobs once it has more memory.")
+    add("--max-tasks-per-child", metavar="N", help="Replace a child of --pool processes after N jobs.")
+    add("--worker-id", metavar="NAME", help="A name for this worker; a random suffix is added.")
+    add("--backend", metavar="ALIAS", help="The backend in TASKS whose options hold.")
+    add("--no-listen", action="store_true", help="Poll only: for a transaction-mode pooler.")
     drain = constants.SHUTDOWN_TIMEOUT.default.total_seconds()
-    longest = _("Longest drain (default: %(seconds)s).")
+    longest = "Longest drain (default: %(seconds)s)."
     add("--shutdown-timeout", default=drain, metavar="SECONDS", help=longest % {"seconds": f"{drain:g}"})
     add(
         "--health-port",
         metavar="[HOST:]PORT",
-        help=_("Answer /healthz and /readyz there (HOST: 127.0.0.1)."),
+        help="Answer /healthz and /readyz there (HOST: 127.0.0.1).",
     )
     add(
         "--health-file",
         metavar="PATH",
-        help=_("Touch this file every few seconds while the worker is alive."),
+        help="Touch this file every few seconds while the worker is alive.",
     )
     add(
         "--metrics-port",
         metavar="[HOST:]PORT",
-        help=_("Answer /metrics there, for Prometheus (HOST: 127.0.0.1)."),
+        help="Answer /metrics there, for Prometheus (HOST: 127.0.0.1).",
     )
-    add("--reload", action="store_true", help=_("Restart when code changes, after running jobs have ended."))
-    add("--no-reload", action="store_false", dest="reload", help=_("Do not (default)."))
+    add("--reload", action="store_true", help="Restart when code changes, after running jobs have ended.")
+    add("--no-reload", action="store_false", dest="reload", help="Do not (default).")
 
 
 def worker_settings(options: dict[str, Any]) -> WorkerSettings:
@@ -127,14 +127,14 @@ def backend_options(given: str | None) -> tuple[str, Options, str]:
 
 def _health_file(given: str | None) -> Path | None:
     if given is not None and not (given and given.isprintable()):
-        raise misused(_("--health-file must be a path, not %(value)r"), value=given[:100])
+        raise misused("--health-file must be a path, not %(value)r", value=given[:100])
     return None if given is None else Path(given).absolute()
 
 
 def _metrics_port(given: str | None) -> Address | None:
     if given is not None and find_spec("prometheus_client") is None:
         raise misused(
-            _("--metrics-port needs prometheus_client: %(command)s"),
+            "--metrics-port needs prometheus_client: %(command)s",
             command="pip install 'django-pgqueue-leases[metrics]'",
         )
     return address("--metrics-port", given)
@@ -144,7 +144,7 @@ def _pool(given: str) -> PoolKind:
     try:
         return PoolKind(given)
     except ValueError:
-        raise misused(_("--pool must be threads or processes, not %(value)r"), value=given) from None
+        raise misused("--pool must be threads or processes, not %(value)r", value=given) from None
 
 
 def _max_memory(given: str | None) -> int | None:
@@ -153,7 +153,7 @@ def _max_memory(given: str | None) -> int | None:
     most, least = whole_number("--max-memory", given, constants.MAX_MEMORY), memory()
     if most <= least:  # a supervisor would start one after the other
         raise misused(
-            _(
+            (
                 "--max-memory must be more than the %(least)s MB that this worker has before its first job,"
                 " not %(value)s"
             ),
@@ -169,9 +169,7 @@ def _max_tasks_per_child(given: str | None, pool: PoolKind) -> int | None:
     most = whole_number("--max-tasks-per-child", given, constants.MAX_TASKS)
     if pool != PoolKind.PROCESSES:
         raise misused(
-            _(
-                "--max-tasks-per-child needs --pool processes: with %(pool)s there are no children. Use --max-tasks"
-            ),
+            "--max-tasks-per-child needs --pool processes: with %(pool)s there are no children. Use --max-tasks",
             pool=pool,
         )
     return most
@@ -179,18 +177,18 @@ def _max_tasks_per_child(given: str | None, pool: PoolKind) -> int | None:
 
 def _backend(given: str | None) -> str:
     aliases = backend_aliases()
-    known = ", ".join(aliases) or pgettext("aliases", "none")
+    known = ", ".join(aliases) or "none"
     if given is not None and given not in aliases:
-        text = _("--backend must be an alias in TASKS with this queue's backend (%(known)s), not %(value)r")
+        text = "--backend must be an alias in TASKS with this queue's backend (%(known)s), not %(value)r"
         raise misused(text, known=known, value=given)
     if given is not None:
         return given
     if not aliases:
-        text = _("no backend in TASKS is %(backend)s")
+        text = "no backend in TASKS is %(backend)s"
         raise misused(text, backend="django_pgqueue.backend.PgQueueBackend")
     if len(aliases) > 1 and "default" not in aliases:
         raise misused(
-            _("--backend is needed: TASKS has several of this queue's backends (%(known)s)"), known=known
+            "--backend is needed: TASKS has several of this queue's backends (%(known)s)", known=known
         )
     return "default" if "default" in aliases else aliases[0]
 
@@ -208,12 +206,12 @@ def _queues(backend: str, using: str, options: dict[str, Any]) -> tuple[list[str
     if options["exclude_queues"]:
         listed = queue_names("--exclude-queues", options["exclude_queues"])
         if listed is None:
-            raise misused(_("--exclude-queues must name queues, not *"))
+            raise misused("--exclude-queues must name queues, not *")
         excluded.update(listed)
     if names is None:
         excluded |= _queues_of_others(backend, using)
     elif not set(names) - excluded:
-        raise misused(_("--exclude-queues leaves no queue to work on"))
+        raise misused("--exclude-queues leaves no queue to work on")
     return names, frozenset(excluded)
 
 
@@ -228,7 +226,5 @@ def _queues_of_others(backend: str, using: str) -> set[str]:
 
 def _name(given: str | None) -> str | None:
     if given is not None and (not given.strip() or len(given) > 100 or not given.isprintable()):
-        raise misused(
-            _("--worker-id must be 1 to 100 printable characters, not %(value)r"), value=given[:100]
-        )
+        raise misused("--worker-id must be 1 to 100 printable characters, not %(value)r", value=given[:100])
     return given

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 
 from django.db import connections, transaction
 from django.db.backends.utils import CursorWrapper
-from django.utils.translation import gettext_noop
 
 from ..constants import KEPT_CLAIMS
 from ..db.routing import queue_database
@@ -119,90 +118,86 @@ TWO_OF_ONE_SLOT = """
 INVARIANTS = (
     Invariant(
         name="running-has-lease",
-        text=gettext_noop("A job has a lease exactly while it is running"),
+        text="A job has a lease exactly while it is running",
         statement=f"{_JOBS} (j.state = 'running') <> (j.lease_until IS NOT NULL)",
     ),
     Invariant(
         name="generation-counts-claims",
-        text=gettext_noop("The generation is the number of claims, of which the last 100 have their workers"),
+        text="The generation is the number of claims, of which the last 100 have their workers",
         statement=f"{_JOBS} LEAST(j.generation, {KEPT_CLAIMS}) <> cardinality(j.worker_ids)",
     ),
     Invariant(
         name="attempts-within-generation",
-        text=gettext_noop("No job has been attempted more often than it was claimed"),
+        text="No job has been attempted more often than it was claimed",
         statement=f"{_JOBS} j.attempts > j.generation",
     ),
     Invariant(
         name="waiting-has-attempts-left",
-        text=gettext_noop("No waiting job has spent its attempts"),
+        text="No waiting job has spent its attempts",
         statement=f"{_JOBS} j.state IN ('ready', 'blocked', 'scheduled') AND j.attempts >= j.max_attempts",
     ),
     Invariant(
         name="ended-was-claimed",
-        text=gettext_noop("No job is done or failed that was never claimed"),
+        text="No job is done or failed that was never claimed",
         statement=f"{_JOBS} j.state IN ('done', 'failed') AND (j.generation = 0 OR j.started_at IS NULL)",
     ),
     Invariant(
         name="ended-has-end",
-        text=gettext_noop("A job has an end exactly when it is done, failed or cancelled"),
+        text="A job has an end exactly when it is done, failed or cancelled",
         statement=f"{_JOBS} (j.state IN ('done', 'failed', 'cancelled')) <> (j.finished_at IS NOT NULL)",
     ),
     Invariant(
         name="expired-is-recovered",
-        text=gettext_noop("No lease has been expired for more than an hour, but in paused queues"),
+        text="No lease has been expired for more than an hour, but in paused queues",
         statement=f"""{_JOBS} j.state = 'running' AND j.lease_until < statement_timestamp() - interval '1 hour'
             AND {_NOT_PAUSED}""",
     ),
     Invariant(
         name="late-does-not-wait",
-        text=gettext_noop("No job waits that should have begun more than an hour ago or not at all"),
+        text="No job waits that should have begun more than an hour ago or not at all",
         statement=f"""{_JOBS} j.state IN ('ready', 'blocked', 'scheduled') AND j.attempts = 0
             AND j.expires_at < statement_timestamp() - interval '1 hour'""",
     ),
     Invariant(
         name="blocked-has-reason",
-        text=gettext_noop("Every blocked job has a limit or other jobs that it waits for"),
+        text="Every blocked job has a limit or other jobs that it waits for",
         statement=f"{_JOBS} j.state = 'blocked' AND j.limit_key IS NULL AND j.waiting IS NULL",
     ),
     Invariant(
         name="within-limit",
-        text=gettext_noop(
-            "No limit has more jobs in hand than it allows, but those from before it was lowered"
-        ),
+        text="No limit has more jobs in hand than it allows, but those from before it was lowered",
         statement=OVER_LIMIT,
     ),
     Invariant(
         name="no-limit-stands-still",
-        text=gettext_noop("No limit has had blocked jobs and room for them for minutes, with a worker there"),
+        text="No limit has had blocked jobs and room for them for minutes, with a worker there",
         statement=LIMIT_STANDS_STILL,
     ),
     Invariant(
         name="flows-go-on",
-        text=gettext_noop("No job has waited for minutes that has all it needs, with a worker there"),
+        text="No job has waited for minutes that has all it needs, with a worker there",
         statement=HAS_ALL_IT_NEEDS,
     ),
     Invariant(
         name="none-waits-in-vain",
-        text=gettext_noop(
-            "No job has waited for minutes for jobs that have failed or are gone, with a worker there"
-        ),
+        text="No job has waited for minutes for jobs that have failed or are gone, with a worker there",
         statement=WAITS_IN_VAIN,
     ),
     Invariant(
         name="one-job-per-slot",
-        text=gettext_noop("No slot of a schedule has two jobs"),
+        text="No slot of a schedule has two jobs",
         statement=TWO_OF_ONE_SLOT,
     ),
     Invariant(
         name="unique-keys",
-        text=gettext_noop("No two live jobs of a task hold the same unique key"),
+        text="No two live jobs of a task hold the same unique key",
         statement=f"""SELECT unnest(array_agg(id)) AS id FROM django_pgqueue_job WHERE {HOLDS_KEY}
             GROUP BY task, unique_key HAVING count(*) > 1""",
     ),
     Invariant(
         name="one-ending-per-generation",
         # One that was not claimed is cancelled with what it needs.
-        text=gettext_noop("No generation ended more than once"),
+        text="No generation ended more than once",
         statement="""
             SELECT f.job_id AS id FROM django_pgqueue_failure AS f
             JOIN django_pgqueue_job AS j ON j.id = f.job_id
@@ -213,7 +208,7 @@ INVARIANTS = (
     ),
     Invariant(
         name="failures-of-claims",
-        text=gettext_noop("No failure belongs to a claim that was not made"),
+        text="No failure belongs to a claim that was not made",
         statement="""
             SELECT f.job_id AS id FROM django_pgqueue_failure AS f
             LEFT JOIN django_pgqueue_job AS j ON j.id = f.job_id
@@ -222,7 +217,7 @@ INVARIANTS = (
     ),
     Invariant(
         name="effects-of-claims",
-        text=gettext_noop("No saved effect belongs to a claim that was not made"),
+        text="No saved effect belongs to a claim that was not made",
         statement="""
             SELECT e.job_id AS id FROM django_pgqueue_effect AS e
             LEFT JOIN django_pgqueue_job AS j ON j.id = e.job_id
@@ -230,7 +225,7 @@ INVARIANTS = (
     ),
     Invariant(
         name="events-of-claims",
-        text=gettext_noop("No event of a job is of a claim that was not made"),
+        text="No event of a job is of a claim that was not made",
         statement="""
             SELECT e.job_id AS id FROM django_pgqueue_event AS e JOIN django_pgqueue_job AS j ON j.id = e.job_id
             WHERE e.at >= j.enqueued_at  -- else of an earlier job of this id
@@ -239,9 +234,7 @@ INVARIANTS = (
     ),
     Invariant(
         name="superseded-by-newer",
-        text=gettext_noop(
-            "Every superseded write met another claim, and none came from a claim that was not made"
-        ),
+        text="Every superseded write met another claim, and none came from a claim that was not made",
         statement="""
             SELECT r.job_id AS id FROM django_pgqueue_rejection AS r
             LEFT JOIN django_pgqueue_job AS j ON j.id = r.job_id

@@ -16,7 +16,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from ..constants import EVERY_QUEUE, LIVE_STATES, WAITING_STATES, Action, Happening, Kind, State
-from ..formatting import event_note, spoken
+from ..formatting import spoken
 from ..models import Job, Prerequisite, Queue
 from ..models.querysets import IS_PAUSED
 from .history import (
@@ -141,7 +141,7 @@ def _waiting(records: Records, using: str) -> Iterator[Sentence]:
         yield _said(
             _("No worker that took it since {at} knew its task: {note}."),
             at=last.at,
-            note=event_note(last.note_start),
+            note=last.note_start,
         )
     if job.run_after > job.clock:
         yield _said(
@@ -208,7 +208,7 @@ def _cancelled(records: Records) -> Sentence:
         )
     _by, note = _who(records, Happening.EXPIRED)
     if note:
-        return _said(_("Cancelled at {at}: it had expired ({note})."), at=at, note=event_note(note))
+        return _said(_("Cancelled at {at}: it had expired ({note})."), at=at, note=note)
     if any(failure.kind == Kind.PREREQUISITE for failure in records.failures):
         return _said(_("Cancelled at {at}: a job that it needs was not done."), at=at)
     if not records.sees_failures:
@@ -420,7 +420,7 @@ def _brought_on(records: Records, generation: int) -> Iterator[Sentence]:
 
 
 def _parts(event: Any) -> dict[str, str | datetime]:
-    return {"who": event.by or _("somebody"), "at": event.at, "note": event_note(event.note_start) or "-"}
+    return {"who": event.by or _("somebody"), "at": event.at, "note": event.note_start or "-"}
 
 
 def _told_of(attempt: Attempt) -> Refusal | None:

@@ -12,7 +12,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, gettext_noop, ngettext
 
 from ..constants import Kind
-from ..formatting import spoken, translated
+from ..formatting import spoken
 from .stats import Rates
 from .status import FailureGroup, Health, QueueStatus, WorkerStatus, counted
 
@@ -398,7 +398,7 @@ def of_schedules(broken: Sequence[tuple[str, str]]) -> Iterator[Problem]:
             level=Level.WARNING,
             about=SCHEDULE,
             subject=name,
-            text=text % {"name": name, "error": translated(error)},
+            text=text % {"name": name, "error": error},
             cure=_("mend that, then enable the schedule"),
         )
 

@@ -16,7 +16,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from ..constants import EVERY_QUEUE, FINISHED_STATES, LIVE_STATES, Action, Happening, Kind, State, Verdict
-from ..formatting import event_note, failure_message, showable, spoken
+from ..formatting import showable, spoken
 from ..models import Event, Failure, Job, Prerequisite, Queue, Rejection
 from ..models.fields import TextArrayField
 from ..models.querysets import IS_PAUSED
@@ -408,14 +408,10 @@ def _failed(failure: Any) -> Entry:
             at=failure.at,
             tone="failed",
             title=_("A prerequisite is not done"),
-            detail=failure_message(failure.message_start, failure.exception_class),
+            detail=failure.message_start,
         )
     label = Kind(failure.kind).label if failure.kind in Kind.values else failure.kind
-    text = ": ".join(
-        filter(
-            None, (failure.exception_class, failure_message(failure.message_start, failure.exception_class))
-        )
-    )
+    text = ": ".join(filter(None, (failure.exception_class, failure.message_start)))
     return Entry(
         at=failure.at,
         tone="failed",
@@ -454,7 +450,7 @@ def _happened(event: Any) -> Entry:
         tone="cancelled" if event.what == Happening.CANCEL_REQUESTED else "plain",
         title=_("%(what)s, generation %(generation)s")
         % {"what": capfirst(label), "generation": event.generation},
-        detail=event_note(event.note_start),
+        detail=event.note_start,
         worker=event.by,
     )
 

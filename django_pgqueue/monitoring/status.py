@@ -17,7 +17,6 @@ from .. import conf
 from ..constants import EVERY_QUEUE, LARGEST_ID, Kind
 from ..db.connections import without_jit
 from ..db.routing import queue_database
-from ..formatting import failure_message
 from ..jobs.claim import READY_QUEUES
 from ..policies.limits import BLOCKED, IN_HAND, RULE
 from ..policies.queues import IS_PAUSED
@@ -285,8 +284,7 @@ def dead_ones_hold_jobs(of: Iterable[WorkerStatus], *, using: str) -> bool:
 class FailureGroup:
     """Failures of one task with one exception, or of one other kind: the newest `at`, of `job_id`.
 
-    `is_open`: of the jobs that failed last in this way not all are done meanwhile. The `message` is in the present
-    language, unless it is a job's own.
+    `is_open`: of the jobs that failed last in this way not all are done meanwhile.
     """
 
     task: str
@@ -343,8 +341,6 @@ def failure_groups(
         rows = cursor.fetchall()
     names = FailureGroup.__dataclass_fields__
     columns = [dict(zip(names, row[:-1], strict=True)) for row in rows]
-    for each in columns:
-        each["message"] = failure_message(each["message"], each["exception_class"])
     found = [FailureGroup(**each) for each in columns]
     return found, int(rows[0][-1]) if rows else 0
 

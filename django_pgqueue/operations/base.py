@@ -10,11 +10,10 @@ from typing import Any, TypeAlias, cast
 
 from django.db.models import QuerySet
 from django.utils import timezone
-from django.utils.translation import gettext as _
-from django.utils.translation import ngettext
+from django.utils.translation import gettext_noop
 
 from ..compat import TaskResult
-from ..constants import FINISHED_STATES, RUN_AFTER, State, as_id
+from ..constants import RUN_AFTER, State, as_id
 from ..db.routing import queue_database, queue_databases
 from ..jobs.results import database_of
 from ..models import Job
@@ -42,13 +41,13 @@ class Reply:
         return self.accepted
 
     def __str__(self) -> str:
-        said = _(self.message)  # programs compare it in English: see `wording`
-        return said if self.holder is None else _("%(why)s: job %(job)s") % {"why": said, "job": self.holder}
+        return self.message if self.holder is None else f"{self.message}: job {self.holder}"
 
 
-GONE = Reply(accepted=False, message="the job no longer exists")
+# Messages are in English, because programs compare them. They are marked for the admin, which translates them.
+GONE = Reply(accepted=False, message=gettext_noop("the job no longer exists"))
 # Held by a session of somebody else: in `context.fence()`, or for the whole run of a transactional task.
-IN_USE = Reply(accepted=False, message="the job's row is in use; try again")
+IN_USE = Reply(accepted=False, message=gettext_noop("the job's row is in use; try again"))
 
 
 def changed(state: str) -> Reply:
@@ -62,10 +61,20 @@ def refused(message: str, state: str, *, holder: int | None = None) -> Reply:
     return Reply(accepted=False, message=message, state=state, holder=holder)
 
 
+_WRONG_STATE_MESSAGES: dict[str, str] = {
+    State.SCHEDULED: gettext_noop("the job is scheduled"),
+    State.BLOCKED: gettext_noop("the job is blocked"),
+    State.READY: gettext_noop("the job is ready"),
+    State.RUNNING: gettext_noop("the job is running"),
+    State.DONE: gettext_noop("the job has already ended as done"),
+    State.FAILED: gettext_noop("the job has already ended as failed"),
+    State.CANCELLED: gettext_noop("the job has already ended as cancelled"),
+}
+
+
 def wrong_state(state: str) -> Reply:
-    """Say that nothing of the kind can be done to a job in `state`."""
-    ended = "has already ended as" if state in FINISHED_STATES else "is"
-    return refused(f"the job {ended} {state}", state)
+    """Return the reply for an operation that does not apply to a job in `state`."""
+    return refused(_WRONG_STATE_MESSAGES.get(state, f"the job is {state}"), state)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,11 +86,10 @@ class Changes:
     became: Mapping[str, int] = field(default_factory=dict)
 
     def __str__(self) -> str:
-        text = ngettext("%(count)s job changed", "%(count)s jobs changed", self.changed)
-        text %= {"count": self.changed}
+        text = "1 job changed" if self.changed == 1 else f"{self.changed} jobs changed"
         if self.became:
-            text += f" ({', '.join(f'{count} {_(what)}' for what, count in self.became.items())})"
-        return "; ".join([text, *(_refused(count, why) for why, count in self.refused.items())])
+            text += f" ({', '.join(f'{count} {what}' for what, count in self.became.items())})"
+        return "; ".join([text, *(f"{count} refused: {why}" for why, count in self.refused.items())])
 
 
 def counted(replies: Iterable[Reply]) -> Changes:
@@ -96,14 +104,6 @@ def counted(replies: Iterable[Reply]) -> Changes:
     return Changes(
         changed=became.total(), refused=dict(refused.most_common()), became=dict(became.most_common())
     )
-
-
-def _refused(count: int, why: str) -> str:
-    """Say how many were refused for a reason, which other languages have as a whole sentence only."""
-    whole = f"{THE_JOB}{why}"
-    said = _(why) if _(whole) == whole else _(whole)
-    text = ngettext("%(count)s refused: %(why)s", "%(count)s refused: %(why)s", count)
-    return text % {"count": count, "why": said}
 
 
 def named(job: JobName, using: str | None) -> tuple[int | None, str]:

@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import IntegrityError, connections, transaction
 from django.db.models import ProtectedError, QuerySet, RestrictedError
-from django.utils.translation import gettext_noop as _
 
 from .. import conf
 from ..constants import EVERY_QUEUE, PRIORITY, State
@@ -152,9 +151,9 @@ if TYPE_CHECKING:
 BATCH = 500
 # Seconds before each look at the rows that others have locked.
 PAUSES = (0.0, 0.05, 0.2, 0.5, 1.0, 2.0)
-DELETED = Reply(accepted=True, message=_("deleted"))
-REFERRED_TO = refused(_("other rows refer to the job and forbid it"), "")
-RUNNING = refused(_("the job is running: cancel it, and delete it once it has ended"), State.RUNNING)
+DELETED = Reply(accepted=True, message="deleted")
+REFERRED_TO = refused("other rows refer to the job and forbid it", "")
+RUNNING = refused("the job is running: cancel it, and delete it once it has ended", State.RUNNING)
 
 
 def delete(job: JobName, /, *, by: str = "", using: str | None = None) -> Reply:

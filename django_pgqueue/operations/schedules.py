@@ -8,24 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timedelta, tzinfo
+from datetime import datetime, tzinfo
 from itertools import islice
 from typing import Any
 
 from django.db import transaction
 from django.db.models import Q
-from django.utils.dates import WEEKDAYS
 from django.utils.timezone import get_default_timezone
-from django.utils.translation import get_language, ngettext_lazy
-from django.utils.translation import gettext as _
 
 from ..compat import Task, TaskResult
 from ..constants import MAX_BY, Happening
 from ..db.errors import first_line
 from ..db.routing import queue_database
 from ..exceptions import INTERRUPTIONS
-from ..formatting import LEFT_CODE as GONE
-from ..formatting import translated
 from ..jobs.enqueue import Request, enqueue
 from ..jobs.lease import EPOCH
 from ..jobs.reporting import tell_enqueued
@@ -37,6 +32,8 @@ from ..tasks.registry import discover, find_task, is_elsewhere, task_at
 from ..tasks.schedules import Declaration, Rule, declared, last_slots, parse
 
 LISTED_SLOTS = 5
+# Stored in Schedule.error when a schedule's declaration has been removed.
+LEFT_CODE = "it has left the code: no task declares it any more"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -206,11 +203,11 @@ def _status(row: Any, count: int) -> ScheduleStatus:
     zone = get_default_timezone()
     try:
         rule = parse(row.rule, row.time_zone)
-        words, zone = words_of(rule), rule.zone
+        words, zone = rule.words, rule.zone
         if row.enabled:
             slots = tuple(islice(_next_slots(rule, row.next_at, now), count))
     except ValueError as error:
-        problem = translated(error)
+        problem = str(error)
     return ScheduleStatus(
         schedule=row,
         words=words,
@@ -251,15 +248,15 @@ class Synced:
         return any(self._parts())
 
     def __str__(self) -> str:
-        return "; ".join(self._parts()) or _("nothing has changed")
+        return "; ".join(self._parts()) or "nothing has changed"
 
     def _parts(self) -> Iterator[str]:
         for names, text in (
-            (self.added, _("added: %(names)s")),
-            (self.changed, _("changed: %(names)s")),
-            (self.disabled, _("disabled: %(names)s")),
-            (self.enabled, _("enabled: %(names)s")),
-            (self.kept, _("left as they are, for a module of tasks cannot be imported: %(names)s")),
+            (self.added, "added: %(names)s"),
+            (self.changed, "changed: %(names)s"),
+            (self.disabled, "disabled: %(names)s"),
+            (self.enabled, "enabled: %(names)s"),
+            (self.kept, "left as they are, for a module of tasks cannot be imported: %(names)s"),
         ):
             if names:
                 yield text % {"names": ", ".join(names)}
@@ -334,7 +331,7 @@ def _changes(row: Schedule, said: dict[str, Any] | None) -> dict[str, Any]:
             return {}
         # By an operator, who leaves no error: it stays so if it is back.
         is_off = not row.enabled and not row.error
-        return {"declared": {}} if is_off else {"declared": {}, "enabled": False, "error": GONE}
+        return {"declared": {}} if is_off else {"declared": {}, "enabled": False, "error": LEFT_CODE}
     changes = {name: value for name, value in said.items() if before.get(name) != value}
     if changes:
         changes["declared"] = said
@@ -349,50 +346,3 @@ def _word(changes: dict[str, Any]) -> str:
     if "enabled" in changes:
         return "enabled" if changes["enabled"] else "disabled"
     return "changed"
-
-
-_EVERY = {
-    timedelta(days=1): ngettext_lazy("every day", "every %(count)s days", "count"),
-    timedelta(hours=1): ngettext_lazy("every hour", "every %(count)s hours", "count"),
-    timedelta(minutes=1): ngettext_lazy("every minute", "every %(count)s minutes", "count"),
-    timedelta(seconds=1): ngettext_lazy("every second", "every %(count)s seconds", "count"),
-}
-_DAYS = {name: number for number, name in enumerate(["MON", "TUE", "WED", "THU", "FRI", "SAT", "SUN"])}
-_DAYS |= {str((number + 1) % 7): number for number in range(7)} | {"7": 6}
-
-
-def words_of(rule: Rule) -> str:
-    """Return a rule in words. Other languages than English have some for the usual ones, and show others as written."""
-    if (get_language() or "en").startswith("en"):
-        return rule.words
-    if rule.interval is not None:
-        unit = next(unit for unit in _EVERY if not rule.interval % unit)
-        return str(_EVERY[unit] % {"count": rule.interval // unit})
-    return _("%(when)s, %(zone)s time") % {"when": _when(rule.text), "zone": rule.zone}
-
-
-def _when(text: str) -> str:
-    minute, hour, day, month, weekday = text.split()
-    if minute.isdigit() and month == "*":
-        if (hour, day, weekday) == ("*", "*", "*"):
-            return _("at minute %(minute)s of every hour") % {"minute": int(minute)}
-        if hour.isdigit():
-            time = f"{int(hour):02}:{int(minute):02}"
-            if (day, weekday) == ("*", "*"):
-                return _("at %(time)s every day") % {"time": time}
-            if day.isdigit() and weekday == "*":
-                return _("at %(time)s on day %(day)s of every month") % {"time": time, "day": int(day)}
-            if day == "*" and (days := _weekdays(weekday)):
-                return _("at %(time)s, %(days)s") % {"time": time, "days": days}
-    return _("by the rule %(rule)s") % {"rule": text}
-
-
-def _weekdays(text: str) -> str:
-    """Return the days of a list such as 1,3 or of a span such as MON-FRI; nothing for anything else."""
-    separator = "-" if "-" in text else ","
-    names = [str(WEEKDAYS[_DAYS[part]]) for part in text.upper().split(separator) if part in _DAYS]
-    if len(names) != text.count(separator) + 1:
-        return ""
-    if separator == "-" and len(names) == 2:
-        return _("%(first)s to %(last)s") % {"first": names[0], "last": names[1]}
-    return ", ".join(names)

@@ -21,6 +21,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from django.db import DatabaseError, InterfaceError, connections, transaction
+from django.utils.translation import gettext_noop
 
 from ..constants import FINISHED_STATES, LIVE_STATES, MAX_BY, WAITING_STATES, State
 from ..db.errors import is_locked, retry_conflicts
@@ -399,11 +400,11 @@ def _why_not(
     if state not in operation.states:
         return wrong_state(state)
     if operation in (RETRYING, TAKING_AWAY) and seen not in (generation, ANY_GENERATION):
-        return refused("the job has been claimed again", state)
+        return refused(gettext_noop("the job has been claimed again"), state)
     if operation is RETRYING and holder is not None:
-        return refused("another live job holds its unique key", state, holder=holder)
+        return refused(gettext_noop("another live job holds its unique key"), state, holder=holder)
     if operation is TAKING_AWAY and is_last:
-        return refused("the job is in its last attempt; cancel it instead", state)
+        return refused(gettext_noop("the job is in its last attempt; cancel it instead"), state)
     return None
 
 

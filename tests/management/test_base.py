@@ -12,7 +12,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import override_settings
 
-from django_pgqueue.management.base import TranslatedCommand
+from django_pgqueue.management.base import PipeSafeCommand
 from tests.support.stage import MANAGE
 
 OURS = "django_pgqueue.backend.PgQueueBackend"
@@ -88,7 +88,7 @@ def test_a_reader_who_stops_reading_ends_a_command_quietly(is_buffered: bool) ->
 
 
 def test_another_broken_pipe_is_an_error() -> None:
-    class Broken(TranslatedCommand):
+    class Broken(PipeSafeCommand):
         def handle(self, *args: Any, **options: Any) -> None:
             raise BrokenPipeError("of a child")
 

@@ -1,37 +1,26 @@
-"""Rules of schedules in words, in other languages than English too."""
+"""Descriptions of schedule rules are in English, whichever language is active."""
 
 from __future__ import annotations
 
 import pytest
 from django.utils import translation
 
-from django_pgqueue.operations.schedules import words_of
-from django_pgqueue.tasks.schedules import parse
+from django_pgqueue import operations
+from django_pgqueue.models import Schedule
 
 
 @pytest.mark.parametrize(
-    ("rule", "english", "german"),
+    ("rule", "description"),
     [
-        ("every day", "every day", "jeden Tag"),
-        ("every 90 minutes", "every 90 minutes", "alle 90 Minuten"),
-        ("every 120 seconds", "every 2 minutes", "alle 2 Minuten"),
-        ("0 3 * * *", "at 03:00 every day, UTC time", "jeden Tag um 03:00, Zeit von UTC"),
-        (
-            "5 * * * *",
-            "at minute 5 of every hour, UTC time",
-            "in Minute 5 jeder Stunde, Zeit von UTC",
-        ),
-        ("30 6 * * mon-fri", None, "um 06:30, Montag bis Freitag, Zeit von UTC"),
-        ("30 6 * * 0,3", None, "um 06:30, Sonntag, Mittwoch, Zeit von UTC"),
-        ("30 6 1 * *", None, "um 06:30 am 1. jedes Monats, Zeit von UTC"),
-        ("*/7 1 * * 2#1", None, "nach der Regel */7 1 * * 2#1, Zeit von UTC"),
+        ("every day", "every day"),
+        ("every 90 minutes", "every 90 minutes"),
+        ("every 120 seconds", "every 2 minutes"),
+        ("0 3 * * *", "at 03:00 every day, UTC time"),
+        ("5 * * * *", "at minute 5 of every hour, UTC time"),
     ],
 )
-def test_a_rule_in_words(rule: str, english: str | None, german: str) -> None:
-    made = parse(rule, "UTC")
-    if english:
-        assert words_of(made) == english
+def test_rule_is_described_in_english(rule: str, description: str, db: None) -> None:
+    Schedule.objects.create(name="report", task="t", rule=rule, time_zone="UTC")
     with translation.override("de"):
-        assert words_of(made) == german
-    with translation.override(None):  # as `--json` has it
-        assert words_of(made) == made.words
+        (status,) = operations.schedule_status(["report"])
+    assert status.words == description

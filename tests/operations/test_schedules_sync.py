@@ -11,9 +11,8 @@ import pytest
 from django.db import connection, connections
 
 from django_pgqueue import operations, task
-from django_pgqueue.formatting import LEFT_CODE
 from django_pgqueue.models import Schedule
-from django_pgqueue.operations.schedules import Synced, sync_schedules
+from django_pgqueue.operations.schedules import LEFT_CODE, Synced, sync_schedules
 from django_pgqueue.tasks import registry
 from django_pgqueue.tasks import schedules as tasks_schedules
 from django_pgqueue.tasks.schedules import Cron, Every

@@ -1,4 +1,4 @@
-"""Whatever the pages say can be translated."""
+"""All admin text is translatable, except for stored text, exception messages and descriptions of rules."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from django_pgqueue import operations
 from django_pgqueue.admin import JobAdmin
 from django_pgqueue.constants import Action, Happening, Kind, Verdict
 from django_pgqueue.models import Event, Failure, Job, Limit, Queue, Rejection, Schedule, Worker
+from django_pgqueue.tasks.schedules import parse
 from testproject.shop.tasks import summarize_orders
 from tests.browser.pages import APP, MODELS, pages_of
 from tests.support import incident
@@ -29,12 +30,12 @@ from tests.support.languages import WIDE, in_wide_letters, read, wide
 
 BASE = f"/admin/{APP}/"
 HOUR = timedelta(hours=1)
-# Columns that hold no names: rules, what the queue itself has written, a task that is looked up.
-NO_NAMES = {"rule", "time_zone", "declared", "note", "error"}
+# Columns that hold no names: the queue parses their values.
+NO_NAMES = {"rule", "time_zone", "declared"}
 # What has the same letters everywhere: a time zone, queues of TASKS, commands, and what Django never translates.
 SAME = re.compile(
     r"\b(?:UTC|default|receipts|reports|manage\.py runworker|Search|True|False)\b|--queue-name|--concurrency"
-    r"|\d/[smhd]\b|'every 0 days'"
+    r"|\d/[smhd]\b"
 )
 
 
@@ -106,9 +107,22 @@ def night(db: None) -> Incident:
     found = incident.happen()
     put_into_wide_letters()
     operate_on_jobs(wide("anna"))
+    for event in Event.objects.exclude(note=""):
+        Event.objects.filter(pk=event.pk).update(note=wide(event.note))
     record_everything(Job.objects.get(pk=found.ran_twice))
     tell_everything()
     return found
+
+
+def english_messages() -> list[str]:
+    """Return the rule descriptions and exception messages that the pages show in English, longest first."""
+    messages = ["* is every queue: name the one that the jobs shall wait in"]
+    for rule, time_zone in Schedule.objects.values_list("rule", "time_zone"):
+        try:
+            messages.append(parse(rule, time_zone).words)
+        except ValueError as error:
+            messages.append(str(error))
+    return sorted(messages, key=len, reverse=True)
 
 
 class Reader(Client):
@@ -123,6 +137,8 @@ class Reader(Client):
         response = super().request(**request)
         if response.status_code == 200 and response["Content-Type"].startswith("text/html"):
             texts = read(response.content.decode())
+            for english in english_messages():
+                texts = [text.replace(english, "") for text in texts]
             self.said[request["PATH_INFO"]] = {text for text in texts if is_untranslated(text)}
         return response
 

@@ -6,8 +6,6 @@ import json
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
-from django.utils.translation import gettext as _
-from django.utils.translation import gettext_noop, ngettext, pgettext
 
 from ...monitoring.audit import audit
 from ..base import QueueCommand, add_database, queue_alias, told_in_one_line
@@ -16,13 +14,13 @@ from ..base import QueueCommand, add_database, queue_alias, told_in_one_line
 class Command(QueueCommand):
     """Exit codes: 0 every invariant holds, 1 one is broken, 2 wrong usage or settings."""
 
-    help = gettext_noop(
+    help = (
         "Checks the queue's invariants with read-only statements; exit code 1 and the ids if one is broken."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options."""
-        parser.add_argument("--json", action="store_true", help=_("Print one JSON object."))
+        parser.add_argument("--json", action="store_true", help="Print one JSON object.")
         add_database(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -46,20 +44,14 @@ class Command(QueueCommand):
             }
             self.stdout.write(json.dumps(report, indent=2))
         else:
-            good, bad = pgettext("invariant", "holds"), pgettext("invariant", "BROKEN")
+            good, bad = "holds", "BROKEN"
             width = max(len(good), len(bad))
             for item in findings:
                 verdict = self.style.SUCCESS(good) if item.holds else self.style.ERROR(bad)
                 gap = " " * (width - len(good if item.holds else bad))
-                text = _(item.invariant.text)
+                text = item.invariant.text
                 if item.ids:
-                    given = {"invariant": text, "ids": ", ".join(map(str, item.ids))}
-                    text = _("%(invariant)s (jobs %(ids)s)") % given
+                    text += f" (jobs {', '.join(map(str, item.ids))})"
                 self.stdout.write(f"{verdict}{gap}  {text}")
         if broken:
-            text = ngettext(
-                "%(count)s of %(all)s invariants are broken",
-                "%(count)s of %(all)s invariants are broken",
-                len(broken),
-            )
-            raise CommandError(text % {"count": len(broken), "all": len(findings)}, returncode=1)
+            raise CommandError(f"{len(broken)} of {len(findings)} invariants are broken", returncode=1)

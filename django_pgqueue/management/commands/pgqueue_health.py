@@ -6,10 +6,8 @@ from enum import IntEnum
 from typing import Any, NoReturn
 
 from django.core.exceptions import ImproperlyConfigured
-from django.core.management.base import CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser, no_translations
 from django.db import DatabaseError, InterfaceError
-from django.utils.translation import gettext as _
-from django.utils.translation import gettext_noop, ngettext
 
 from ... import conf
 from ...constants import ANSWER
@@ -17,7 +15,7 @@ from ...log import one_line
 from ...monitoring.health import NO_WORKER, REJECTIONS, Level, Problem, Standing
 from ...monitoring.overview import Overview
 from ...monitoring.status import Health, counted
-from ..base import TranslatedCommand, queue_alias, queue_names, seconds, told
+from ..base import PipeSafeCommand, queue_alias, queue_names, seconds, told
 from ..thresholds import add_judging, look, thresholds_given
 
 OF_A_QUEUE = {*Standing.values, NO_WORKER, REJECTIONS}
@@ -32,10 +30,10 @@ class Code(IntEnum):
     UNKNOWN = 3
 
 
-class Command(TranslatedCommand):
+class Command(PipeSafeCommand):
     """Exit codes: 0 all is well, 1 warning, 2 critical, 3 unknown: no database, no tables, wrong usage."""
 
-    help = gettext_noop(
+    help = (
         "Says in one line whether the queue needs somebody, the worst first."
         " Exit code 0: no; 1: a warning; 2: jobs stand still; 3: nobody can tell."
     )
@@ -48,7 +46,7 @@ class Command(TranslatedCommand):
             "--queue-name",
             default="*",
             metavar="NAMES",
-            help=_(
+            help=(
                 "Only problems of these queues, comma-separated (default: *, every queue, with workers,"
                 " failures, schedules and snapshots)."
             ),
@@ -56,12 +54,13 @@ class Command(TranslatedCommand):
         parser.add_argument(
             "--critical-only",
             action="store_true",
-            help=_("Exit with 0 for warnings; the line still has them."),
+            help="Exit with 0 for warnings; the line still has them.",
         )
         add_judging(parser)
         # Argparse would exit with 2, which is "critical" here.
         parser.error = self._refuse  # type: ignore[method-assign]
 
+    @no_translations
     def handle(self, *args: Any, **options: Any) -> None:
         """Print the line, and exit with its code unless that is 0."""
         try:
@@ -88,8 +87,7 @@ def _judged(options: dict[str, Any]) -> tuple[Code, str]:
         within=seconds("--timeout", options["timeout"], ANSWER),
     )
     if names and (lost := _mistaken(found)):
-        text = _("no backend in TASKS lists the queue %(queue)r, and it has no jobs")
-        return Code.UNKNOWN, text % {"queue": lost}
+        return Code.UNKNOWN, f"no backend in TASKS lists the queue {lost!r}, and it has no jobs"
     problems = [each for each in found.problems if names is None or each.about in OF_A_QUEUE]
     return _worst(problems) if problems else (Code.OK, _well(found))
 
@@ -105,12 +103,7 @@ def _worst(problems: list[Problem]) -> tuple[Code, str]:
     first, *others = problems
     said = first.text
     if others:
-        text = ngettext(
-            "%(problem)s (and %(count)s more: manage.py pgqueue_status)",
-            "%(problem)s (and %(count)s more: manage.py pgqueue_status)",
-            len(others),
-        )
-        said = text % {"problem": said, "count": len(others)}
+        said = f"{said} (and {len(others)} more: manage.py pgqueue_status)"
     return Code.CRITICAL if first.level == Level.CRITICAL else Code.WARNING, said
 
 
@@ -118,5 +111,4 @@ def _well(found: Overview) -> str:
     due = sum(queue.status.ready + queue.status.overdue for queue in found.queues)
     running = sum(queue.status.running for queue in found.queues)
     alive = sum(worker.health == Health.ALIVE for worker in found.workers)
-    text = _("%(due)s jobs due, %(running)s running, %(workers)s workers")
-    return text % {"due": counted(due), "running": counted(running), "workers": alive}
+    return f"{counted(due)} jobs due, {counted(running)} running, {alive} workers"

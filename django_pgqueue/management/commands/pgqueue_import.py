@@ -11,8 +11,6 @@ from django.apps import apps
 from django.core.management.base import CommandError, CommandParser
 from django.db import models, router, transaction
 from django.db.models import Count
-from django.utils.translation import gettext as _
-from django.utils.translation import gettext_noop, ngettext
 
 from ...backend import PgQueueBackend
 from ...conf import backend_aliases
@@ -41,24 +39,24 @@ _COLUMNS = ("pk", "task_path", "args_kwargs", "queue_name", "priority", "run_aft
 class Command(QueueCommand):
     """Exit codes: 0 all that waited was moved, 1 some of it cannot be or the database fails, 2 wrong usage."""
 
-    help = gettext_noop("Moves the waiting jobs of django-tasks-db into this queue.")
+    help = "Moves the waiting jobs of django-tasks-db into this queue."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options."""
-        parser.add_argument("--queue", metavar="A,B", help=_("Only jobs of these queues, comma-separated."))
+        parser.add_argument("--queue", metavar="A,B", help="Only jobs of these queues, comma-separated.")
         parser.add_argument(
-            "--dry-run", action="store_true", help=_("Only say what would be moved, and what would not.")
+            "--dry-run", action="store_true", help="Only say what would be moved, and what would not."
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Move what waits; say what stays where it is, and why."""
         names = None if options["queue"] is None else queue_names("--queue", options["queue"])
         if not backend_aliases():
-            raise misused(_("no backend in TASKS is of this queue, which is to have the jobs"))
+            raise misused("no backend in TASKS is of this queue, which is to have the jobs")
         try:
             rows = old_rows(names)
         except LookupError:
-            text = _("django_tasks_db is not in INSTALLED_APPS, where it must be until its jobs are moved")
+            text = "django_tasks_db is not in INSTALLED_APPS, where it must be until its jobs are moved"
             raise misused(text) from None
         with told_in_one_line():
             outcome = move(rows, dry_run=options["dry_run"])
@@ -68,21 +66,26 @@ class Command(QueueCommand):
         self.stdout.write(_moved(outcome, options["dry_run"]))
         self._print(outcome.refused + running)
         if finished:
-            text = ngettext("%(count)s finished job is left.", "%(count)s finished jobs are left.", finished)
-            self.stdout.write(text % {"count": finished})
-        if refused := outcome.refused.total():
-            text = ngettext(
-                "%(count)s waiting job cannot be moved, and is left",
-                "%(count)s waiting jobs cannot be moved, and are left",
-                refused,
+            self.stdout.write(
+                f"{finished} finished job is left."
+                if finished == 1
+                else f"{finished} finished jobs are left."
             )
-            raise CommandError(text % {"count": refused}, returncode=1)
+        if refused := outcome.refused.total():
+            raise CommandError(
+                (
+                    f"{refused} waiting job cannot be moved, and is left"
+                    if refused == 1
+                    else f"{refused} waiting jobs cannot be moved, and are left"
+                ),
+                returncode=1,
+            )
 
     def _print(self, kinds: Counter[Kind]) -> None:
         if not kinds:
             return
-        last = _("LEFT BECAUSE") if any(kind.why for kind in kinds) else ""
-        lines: list[tuple[str, ...]] = [(_("JOBS"), _("QUEUE"), _("TASK"), last)]
+        last = "LEFT BECAUSE" if any(kind.why for kind in kinds) else ""
+        lines: list[tuple[str, ...]] = [("JOBS", "QUEUE", "TASK", last)]
         lines += [(str(count), *map(one_line, kind)) for kind, count in sorted(kinds.items())]
         for line in table(lines):
             self.stdout.write(line)
@@ -91,19 +94,19 @@ class Command(QueueCommand):
 def _moved(outcome: Outcome, is_dry_run: bool) -> str:
     count = outcome.moved.total()
     if is_dry_run:
-        text = ngettext(
-            "%(count)s job would be moved. Nothing was changed.",
-            "%(count)s jobs would be moved. Nothing was changed.",
-            count,
+        text = (
+            "%(count)s job would be moved. Nothing was changed."
+            if count == 1
+            else "%(count)s jobs would be moved. Nothing was changed."
         )
     elif outcome.existing:
-        text = ngettext(
-            "%(count)s job was moved; for %(existing)s of them stands a live job with the same unique key.",
-            "%(count)s jobs were moved; for %(existing)s of them stands a live job with the same unique key.",
-            count,
+        text = (
+            "%(count)s job was moved; for %(existing)s of them stands a live job with the same unique key."
+            if count == 1
+            else "%(count)s jobs were moved; for %(existing)s of them stands a live job with the same unique key."
         )
     else:
-        text = ngettext("%(count)s job was moved.", "%(count)s jobs were moved.", count)
+        text = "%(count)s job was moved." if count == 1 else "%(count)s jobs were moved."
     return text % {"count": count, "existing": outcome.existing}
 
 
@@ -158,7 +161,7 @@ def move(rows: models.QuerySet[Any], *, dry_run: bool = False) -> Outcome:
 
 def running_rows(rows: models.QuerySet[Any]) -> Counter[Kind]:
     """Count those that a worker of the old queue has, or had when it died."""
-    why = _("a worker of the old queue runs it, or has died with it")
+    why = "a worker of the old queue runs it, or has died with it"
     found = rows.filter(status=RUNNING).order_by().values_list("queue_name", "task_path")
     return Counter({Kind(queue, task, why): count for queue, task, count in found.annotate(Count("pk"))})
 
@@ -202,7 +205,7 @@ def _job_of(row: dict[str, Any]) -> Wanted:
     own = backend_aliases()
     alias = row["backend_name"] if row["backend_name"] in own else task.backend
     if alias not in own:
-        raise ValueError(_("its backend in TASKS, “%(alias)s”, is none of this queue") % {"alias": alias})
+        raise ValueError(f"its backend in TASKS, “{alias}”, is none of this queue")
     has_time = row["run_after"] is not None and row["run_after"].year < _NO_TIME
     task = task.using(
         queue_name=row["queue_name"],
@@ -214,7 +217,7 @@ def _job_of(row: dict[str, Any]) -> Wanted:
         case {"args": list(args), "kwargs": dict(kwargs)}:
             pass
         case _:
-            raise ValueError(_("its arguments are none that django-tasks-db writes"))
+            raise ValueError("its arguments are none that django-tasks-db writes")
     check_call(task, args, kwargs)
     backend = cast(PgQueueBackend, task.get_backend())
     request = backend.request_of(task, *plain_arguments(args, kwargs))

@@ -7,10 +7,8 @@ from collections.abc import Callable, Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from django.core.management.base import CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser, no_translations
 from django.utils.text import capfirst
-from django.utils.translation import gettext as _
-from django.utils.translation import gettext_noop, ngettext
 
 from ... import operations
 from ...constants import LIVE_STATES, WAITING_STATES, State
@@ -22,7 +20,6 @@ from .. import filters
 from ..base import (
     QueueCommand,
     add_usual,
-    joined,
     local,
     misused,
     queue_alias,
@@ -45,11 +42,6 @@ SHOWN = (
 )
 
 UNKNOWN_TIME = "?"
-RECORDS = {
-    "events": gettext_noop("events"),
-    "failures": gettext_noop("failures"),
-    "rejections": gettext_noop("rejections"),
-}
 
 
 class Action(NamedTuple):
@@ -64,37 +56,29 @@ ACTIONS = {
     "cancel": Action(
         operations.cancel_many,
         LIVE_STATES,
-        gettext_noop("Cancel waiting jobs, and ask running ones to stop."),
+        "Cancel waiting jobs, and ask running ones to stop.",
     ),
     "retry": Action(
         operations.retry_many,
         (State.FAILED,),
-        gettext_noop("Make ended jobs ready again, with all attempts."),
+        "Make ended jobs ready again, with all attempts.",
     ),
-    "run-now": Action(
-        operations.run_now_many, (State.SCHEDULED,), gettext_noop("Make scheduled jobs ready at once.")
-    ),
-    "reschedule": Action(
-        operations.reschedule_many, WAITING_STATES, gettext_noop("Let waiting jobs run at another time.")
-    ),
+    "run-now": Action(operations.run_now_many, (State.SCHEDULED,), "Make scheduled jobs ready at once."),
+    "reschedule": Action(operations.reschedule_many, WAITING_STATES, "Let waiting jobs run at another time."),
     "move": Action(
         operations.move_many,
         WAITING_STATES,
-        gettext_noop("Move waiting jobs to another queue, another priority or both."),
+        "Move waiting jobs to another queue, another priority or both.",
     ),
     "take-away": Action(
         operations.take_away_many,
         (State.RUNNING,),
-        gettext_noop(
-            "Take running jobs from their workers and make them ready at once; the attempts stay used."
-        ),
+        "Take running jobs from their workers and make them ready at once; the attempts stay used.",
     ),
     "delete": Action(
         operations.delete_many,
         (),
-        gettext_noop(
-            "Delete jobs with their failures, effects, events and rejections. Running ones are left: cancel them first."
-        ),
+        "Delete jobs with their failures, effects, events and rejections. Running ones are left: cancel them first.",
     ),
 }
 
@@ -102,43 +86,41 @@ ACTIONS = {
 class Command(QueueCommand):
     """Exit codes: 0 all was done, 1 some jobs were left as they were or the database fails, 2 wrong usage."""
 
-    help = gettext_noop("Lists jobs, and does to them what the admin can do, by id or by filters.")
+    help = "Lists jobs, and does to them what the admin can do, by id or by filters."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add a word for each action, with its options."""
         words = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
-        newest = _("List jobs, newest first (%(count)s unless --limit says else).")
+        newest = "List jobs, newest first (%(count)s unless --limit says else)."
         listing = words.add_parser("list", help=newest % {"count": LISTED})
         filters.add_arguments(listing, ())
-        listing.add_argument("--json", action="store_true", help=_("Print a JSON array of objects."))
+        listing.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
         listing.add_argument(
             "--payload",
             action="store_true",
-            help=_("Show the arguments and headers too; they may be secret."),
+            help="Show the arguments and headers too; they may be secret.",
         )
         explaining = words.add_parser(
-            "explain", help=_("Say what happened to a job: why it ran more than once, or does not run.")
+            "explain", help="Say what happened to a job: why it ran more than once, or does not run."
         )
-        explaining.add_argument("id", metavar="ID", help=_("Id of the job."))
-        explaining.add_argument("--json", action="store_true", help=_("Print a JSON object."))
+        explaining.add_argument("id", metavar="ID", help="Id of the job.")
+        explaining.add_argument("--json", action="store_true", help="Print a JSON object.")
         add_usual(explaining)
         for name, action in ACTIONS.items():
-            word = words.add_parser(name, help=_(action.help), description=_(action.help))
+            word = words.add_parser(name, help=action.help, description=action.help)
             filters.add_arguments(word, action.states)
             word.add_argument(
-                "--all", action="store_true", help=_("Needed where neither ids nor filters are given.")
+                "--all", action="store_true", help="Needed where neither ids nor filters are given."
             )
             word.add_argument(
-                "--dry-run", action="store_true", help=_("Only list the jobs that it would be for.")
+                "--dry-run", action="store_true", help="Only list the jobs that it would be for."
             )
-            word.add_argument(
-                "--by", help=_("Who does it, for the jobs' events (default: the system's user).")
-            )
+            word.add_argument("--by", help="Who does it, for the jobs' events (default: the system's user).")
             if name == "cancel":
                 word.add_argument(
                     "--force",
                     action="store_true",
-                    help=_(
+                    help=(
                         "Interrupt running jobs as a timeout does, in the middle of whatever they are at, instead of"
                         " letting them stop at their next context.check()."
                     ),
@@ -150,7 +132,7 @@ class Command(QueueCommand):
                     "--run-after",
                     metavar="TIME",
                     required=True,
-                    help=_("When to run them: 15m, 2h or 3d from now, or a time like 2030-01-31T08:00."),
+                    help="When to run them: 15m, 2h or 3d from now, or a time like 2030-01-31T08:00.",
                 )
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -166,14 +148,15 @@ class Command(QueueCommand):
             else:
                 self._change(ACTIONS[options["action"]], using, options)
 
+    @no_translations
     def _explain(self, using: str, options: dict[str, Any]) -> None:
         job_id = filters.job_id(options["id"])
         job = job_row(job_id, using=using)
         if job is None:
-            text = _(
-                "there is no job %(id)s: it was pruned or deleted, or never was, or is in another --database"
+            raise CommandError(
+                f"there is no job {job_id}: it was pruned or deleted, or never was, or is in another --database",
+                returncode=1,
             )
-            raise CommandError(text % {"id": job_id}, returncode=1)
         found = history_of(job, failures=True, rejections=True, events=True, using=using)
         if options["json"]:
             self.stdout.write(as_json(found))
@@ -194,10 +177,11 @@ class Command(QueueCommand):
             given |= filters.place(options)
         if options["dry_run"]:
             count = jobs[:most].count()
-            text = ngettext(
-                "%(action)s would be for %(count)s job:", "%(action)s would be for %(count)s jobs:", count
+            self.stdout.write(
+                f"{options['action']} would be for {count} job:"
+                if count == 1
+                else f"{options['action']} would be for {count} jobs:"
             )
-            self.stdout.write(text % {"action": options["action"], "count": count})
             self._print(jobs[: min(most or LISTED, LISTED)], payload=False)
             return
         missing = len(set(options["ids"])) - jobs.count() if options["ids"] else 0
@@ -207,22 +191,16 @@ class Command(QueueCommand):
         )
         self.stdout.write(str(changes))
         if changes.changed and given.get("queue") and not operations.is_served(given["queue"], using=using):
-            text = _("No worker serves queue %(queue)s now: they wait for one")
-            self.stdout.write(text % {"queue": one_line(given["queue"])})
+            self.stdout.write(f"No worker serves queue {one_line(given['queue'])} now: they wait for one")
         if missing > 0:
-            text = ngettext(
-                "%(count)s of the ids given: no such job, or another filter leaves it out",
-                "%(count)s of the ids given: no such job, or another filter leaves it out",
-                missing,
-            )
-            self.stdout.write(text % {"count": missing})
+            self.stdout.write(f"{missing} of the ids given: no such job, or another filter leaves it out")
         if changes.refused or missing > 0:
-            raise CommandError(_("some jobs were left as they were"), returncode=1)
+            raise CommandError("some jobs were left as they were", returncode=1)
 
     def _print(self, jobs: JobQuerySet, payload: bool) -> None:
         names = [*SHOWN, *(["payload", "headers"] if payload else [])]
-        head = (_("ID"), _("STATE"), _("TRIES"), _("ENQUEUED"), _("DUE"), _("QUEUE"), _("TASK"))
-        leaving = _("%(state)s, to be cancelled")
+        head = ("ID", "STATE", "TRIES", "ENQUEUED", "DUE", "QUEUE", "TASK")
+        leaving = "%(state)s, to be cancelled"
         lines = [head]
         payloads = [""]
         for job in jobs.values(*names):
@@ -254,24 +232,21 @@ def _which(action: Action) -> CommandError:
     """Return the answer to whoever names no jobs at all."""
     if not action.states:
         return misused(
-            _(
-                "which jobs? Give ids or filters (--state, --queue, --task, --older-than, --unique-key, --header), or"
-                " --all for every job"
-            )
+            "which jobs? Give ids or filters (--state, --queue, --task, --older-than, --unique-key, --header), or"
+            " --all for every job"
         )
     return misused(
-        _(
+        (
             "which jobs? Give ids or filters (--state, --queue, --task, --older-than, --unique-key, --header), or"
             " --all for every job that is %(states)s"
         ),
-        states=joined(_("%(one)s or %(other)s"), action.states),
+        states=" or ".join(action.states),
     )
 
 
 def lines(history: History, *, tracebacks: bool) -> Iterator[str]:
     """Give the summary, then the timeline."""
-    text = _("Job %(id)s: %(task)s, %(state)s")
-    yield text % {"id": history.job_id, "task": one_line(history.task), "state": history.state}
+    yield f"Job {history.job_id}: {one_line(history.task)}, {history.state}"
     for sentence in history.summary:
         yield one_line(str(capfirst(str(sentence))))
     yield ""
@@ -280,8 +255,8 @@ def lines(history: History, *, tracebacks: bool) -> Iterator[str]:
         yield "  ".join(filter(None, (at, entry.title, one_line(entry.worker))))
         yield from (f"    {line}" for line in _more(entry, tracebacks))
     if history.has_more:
-        records = joined(_("%(one)s and %(other)s"), [_(RECORDS[name]) for name in sorted(history.has_more)])
-        yield _("Only the newest %(records)s are shown.") % {"records": records}
+        records = " and ".join(sorted(history.has_more))
+        yield f"Only the newest {records} are shown."
 
 
 def as_json(history: History) -> str:

@@ -7,9 +7,7 @@ from dataclasses import asdict
 from datetime import timedelta
 from typing import Any
 
-from django.core.management.base import CommandError, CommandParser
-from django.utils.translation import gettext as _
-from django.utils.translation import gettext_noop
+from django.core.management.base import CommandError, CommandParser, no_translations
 
 from ... import operations
 from ...constants import BURST, IN_HAND, MAX_TASKS, Bound
@@ -37,39 +35,38 @@ LISTED = 50
 class Command(QueueCommand):
     """Exit codes: 0 all was done, 1 there is nothing to clear or the database fails, 2 wrong usage."""
 
-    help = gettext_noop(
-        "Lists limits with their jobs, and sets numbers that win over those that the jobs bring."
-    )
+    help = "Lists limits with their jobs, and sets numbers that win over those that the jobs bring."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add a word for each action, with its options."""
         words = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
-        listing = words.add_parser("list", help=_("List limits, those with blocked jobs first."))
-        listing.add_argument("keys", nargs="*", metavar="KEY", help=_("Only these keys."))
+        listing = words.add_parser("list", help="List limits, those with blocked jobs first.")
+        listing.add_argument("keys", nargs="*", metavar="KEY", help="Only these keys.")
         listing.add_argument(
             "--limit",
             default=LISTED,
             metavar="N",
-            help=_("At most so many (default: %(count)s).") % {"count": LISTED},
+            help=f"At most so many (default: {LISTED}).",
         )
-        listing.add_argument("--json", action="store_true", help=_("Print a JSON array of objects."))
+        listing.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
         setting = words.add_parser(
-            "set", help=_("Let other numbers hold for a key; what is not given stays as it is.")
+            "set", help="Let other numbers hold for a key; what is not given stays as it is."
         )
         setting.add_argument(
-            "--concurrency", metavar="N", help=_("Jobs in hand at once; 0 admits nothing more.")
+            "--concurrency", metavar="N", help="Jobs in hand at once; 0 admits nothing more."
         )
-        setting.add_argument("--rate", metavar="N/TIME", help=_("Starts per time: 100/m, 5/s or 20/15m."))
+        setting.add_argument("--rate", metavar="N/TIME", help="Starts per time: 100/m, 5/s or 20/15m.")
         setting.add_argument(
-            "--burst", default=1, metavar="N", help=_("How many of these may come at once (default: 1).")
+            "--burst", default=1, metavar="N", help="How many of these may come at once (default: 1)."
         )
-        clearing = words.add_parser("clear", help=_("Let the rule that the jobs bring hold again."))
+        clearing = words.add_parser("clear", help="Let the rule that the jobs bring hold again.")
         for word in (setting, clearing):
-            word.add_argument("key", metavar="KEY", help=_("The key, as `list` shows it."))
-            word.add_argument("--by", help=_("Who does it (default: the system's user)."))
+            word.add_argument("key", metavar="KEY", help="The key, as `list` shows it.")
+            word.add_argument("--by", help="Who does it (default: the system's user).")
         for word in (listing, setting, clearing):
             add_usual(word)
 
+    @no_translations
     def handle(self, *args: Any, **options: Any) -> None:
         """List the limits, or change one and show how it stands then."""
         using = queue_alias(options["database"])
@@ -83,13 +80,13 @@ class Command(QueueCommand):
             if options["action"] == "set":
                 _set(options, by=by, using=using)
             elif not operations.clear_limit(options["key"], by=by, using=using):
-                text = _("nothing was set for the limit %(key)r")
-                raise CommandError(text % {"key": options["key"]}, returncode=1)
+                raise CommandError(f"nothing was set for the limit {options['key']!r}", returncode=1)
             (found,) = operations.limit_status([options["key"]], using=using)
             self._print([found])
             if not (is_known or found.in_hand or found.blocked):
-                text = _(
-                    "No job has had this limit yet. A task's own limit stands there with the task's path: %(example)s"
+                text = (
+                    "No job has had this limit yet."
+                    " A task's own limit stands there with the task's path: %(example)s"
                 )
                 self.stderr.write(text % {"example": "shop.tasks.send_mail:tenant-42"})
 
@@ -105,9 +102,9 @@ class Command(QueueCommand):
             self._print(found)
 
     def _print(self, found: list[LimitStatus]) -> None:
-        lines = [(_("IN HAND"), _("BLOCKED"), _("RULE"), _("KEY"))]
+        lines = [("IN HAND", "BLOCKED", "RULE", "KEY")]
         for limit in found:
-            rule = limit.rule or _("no worker has met it yet")
+            rule = limit.rule or "no worker has met it yet"
             lines.append((_counted(limit.in_hand), _counted(limit.blocked), rule, one_line(limit.key)))
         for line in table(lines):
             self.stdout.write(line)
@@ -123,7 +120,7 @@ def _keys(most: int, using: str) -> list[str]:
 def _set(options: dict[str, Any], *, by: str, using: str) -> None:
     concurrency, rate = options["concurrency"], options["rate"]
     if concurrency is None and rate is None:
-        raise misused(_("set needs --concurrency N, --rate N/TIME or both"))
+        raise misused("set needs --concurrency N, --rate N/TIME or both")
     try:
         operations.set_limit(
             options["key"],
@@ -141,7 +138,7 @@ def _set(options: dict[str, Any], *, by: str, using: str) -> None:
 def _rate(text: str, burst: str) -> Rate:
     count, slash, per = text.partition("/")
     if not slash or not count.isdecimal():
-        raise misused(_("--rate must be like 100/m, 5/s or 20/15m, not %(value)r"), value=text)
+        raise misused("--rate must be like 100/m, 5/s or 20/15m, not %(value)r", value=text)
     return Rate(
         int(count),
         per=duration("--rate", per if per[:1].isdecimal() else f"1{per}"),
@@ -150,8 +147,4 @@ def _rate(text: str, burst: str) -> Rate:
 
 
 def _counted(count: int) -> str:
-    return (
-        str(count)
-        if count <= MAX_COUNTED_PER_LIMIT
-        else _("over %(count)s") % {"count": MAX_COUNTED_PER_LIMIT}
-    )
+    return str(count) if count <= MAX_COUNTED_PER_LIMIT else f"over {MAX_COUNTED_PER_LIMIT}"

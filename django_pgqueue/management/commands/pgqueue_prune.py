@@ -7,8 +7,6 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 from django.db.models.functions import Now
-from django.utils.translation import gettext as _
-from django.utils.translation import gettext_noop
 
 from ...db.connections import commit_by_itself
 from ...maintenance.prune import Prune, PruneRecords, Rule, all_rules, preview, records_kept
@@ -23,22 +21,20 @@ RECORDS: tuple[Records, ...] = (Event, Rejection)
 class Command(QueueCommand):
     """Workers prune by themselves; this is for a project that runs them rarely."""
 
-    help = gettext_noop(
-        "Deletes ended jobs, events and refused writes that are older than the KEEP_ options say."
-    )
+    help = "Deletes ended jobs, events and refused writes that are older than the KEEP_ options say."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options."""
         parser.add_argument(
             "--backend",
             metavar="ALIAS",
-            help=_(
+            help=(
                 "The backend in TASKS that finds the database, and whose options hold"
                 " for jobs of backends that are gone."
             ),
         )
         parser.add_argument(
-            "--dry-run", action="store_true", help=_("Only say what would be deleted, by state and queue.")
+            "--dry-run", action="store_true", help="Only say what would be deleted, by state and queue."
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -56,16 +52,15 @@ class Command(QueueCommand):
                 for records in RECORDS
             )
         if options["verbosity"]:
-            text = _("%(jobs)s jobs, %(events)s events and %(rejections)s refused writes were deleted.")
-            self.stdout.write(text % {"jobs": jobs, "events": events, "rejections": rejections})
+            self.stdout.write(f"{jobs} jobs, {events} events and {rejections} refused writes were deleted.")
 
     def _preview(self, rules: list[Rule], using: str) -> None:
         found = preview(rules, using=using)
         for (state, queue), count in sorted(found.items()):
-            text = _("%(state)s of the queue %(queue)s") % {"state": state, "queue": queue}
+            text = f"{state} of the queue {queue}"
             self.stdout.write(f"{count:>10} {text}")
         events, rejections = (_count_old(records, records_kept(rules), using) for records in RECORDS)
-        text = _(
+        text = (
             "%(jobs)s jobs, %(events)s events and %(rejections)s refused writes would be deleted."
             " Nothing was changed."
         )

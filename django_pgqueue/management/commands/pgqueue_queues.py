@@ -6,13 +6,10 @@ from dataclasses import asdict
 from typing import Any
 
 from django.core.management.base import CommandParser
-from django.utils.translation import gettext as _
-from django.utils.translation import gettext_noop
 
 from ... import operations
 from ...constants import EVERY_QUEUE, IN_HAND
 from ...db.connections import commit_by_itself
-from ...formatting import translated
 from ...log import one_line
 from ...monitoring.status import BLOCKED_COUNTED, QueueStatus, counted
 from ..base import (
@@ -35,31 +32,27 @@ NO_LIMIT = "none"
 class Command(QueueCommand):
     """Exit codes: 0 all was done, 1 the database fails, 2 wrong usage."""
 
-    help = gettext_noop(
-        "Lists queues, pauses and resumes them, and sets how many jobs of one may run at once over all workers."
-    )
+    help = "Lists queues, pauses and resumes them, and sets how many jobs of one may run at once over all workers."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add a word for each action, with its options."""
         words = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
-        listing = words.add_parser("list", help=_("List queues with their jobs."))
-        listing.add_argument("queues", nargs="*", metavar="QUEUE", help=_("Only these."))
-        listing.add_argument("--json", action="store_true", help=_("Print a JSON array of objects."))
-        pausing = words.add_parser("pause", help=_("Let no more of their jobs begin; running ones finish."))
+        listing = words.add_parser("list", help="List queues with their jobs.")
+        listing.add_argument("queues", nargs="*", metavar="QUEUE", help="Only these.")
+        listing.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
+        pausing = words.add_parser("pause", help="Let no more of their jobs begin; running ones finish.")
         pausing.add_argument(
             "--until",
             metavar="TIME",
-            help=_("Resume by themselves: after 15m, 2h or 3d, or at 2030-01-31T08:00."),
+            help="Resume by themselves: after 15m, 2h or 3d, or at 2030-01-31T08:00.",
         )
-        pausing.add_argument("--by", help=_("Who does it (default: the system's user)."))
-        resuming = words.add_parser("resume", help=_("Let their jobs begin again."))
+        pausing.add_argument("--by", help="Who does it (default: the system's user).")
+        resuming = words.add_parser("resume", help="Let their jobs begin again.")
         for word in (pausing, resuming):
-            word.add_argument("queues", nargs="+", metavar="QUEUE", help=_("Names, or '*' for every queue."))
-        limiting = words.add_parser("limit", help=_("Let no more than N of a queue's jobs run at once."))
-        limiting.add_argument("queues", nargs=1, metavar="QUEUE", help=_("Its name."))
-        limiting.add_argument(
-            "concurrency", metavar="N", help=_("How many, or %(none)s for no limit.") % {"none": NO_LIMIT}
-        )
+            word.add_argument("queues", nargs="+", metavar="QUEUE", help="Names, or '*' for every queue.")
+        limiting = words.add_parser("limit", help="Let no more than N of a queue's jobs run at once.")
+        limiting.add_argument("queues", nargs=1, metavar="QUEUE", help="Its name.")
+        limiting.add_argument("concurrency", metavar="N", help=f"How many, or {NO_LIMIT} for no limit.")
         for word in (listing, pausing, resuming, limiting):
             add_usual(word)
 
@@ -75,15 +68,15 @@ class Command(QueueCommand):
             try:
                 found = [self._tell(action, name, using, options) for name in dict.fromkeys(names)]
             except (TypeError, ValueError) as error:
-                raise misused("%(error)s", error=translated(error)) from None
+                raise misused("%(error)s", error=str(error)) from None
         self._print(found)
         for queue in found:
             if not queue.is_known:
-                text = _("%(queue)s: no backend in TASKS lists this queue, and it has no jobs")
-                self.stdout.write(text % {"queue": one_line(queue.name)})
+                self.stdout.write(
+                    f"{one_line(queue.name)}: no backend in TASKS lists this queue, and it has no jobs"
+                )
             if action == "resume" and queue.are_all_paused:
-                text = _("%(queue)s: still paused with every queue; see: resume '*'")
-                self.stdout.write(text % {"queue": one_line(queue.name)})
+                self.stdout.write(f"{one_line(queue.name)}: still paused with every queue; see: resume '*'")
 
     def _tell(self, action: str, name: str, using: str, options: dict[str, Any]) -> QueueStatus:
         if action == "pause":
@@ -96,7 +89,7 @@ class Command(QueueCommand):
         return operations.set_concurrency(name, most, using=using)
 
     def _print(self, found: list[QueueStatus]) -> None:
-        head = (_("READY"), _("RUNNING"), _("SCHEDULED"), _("BLOCKED"), _("AT ONCE"), _("QUEUE"), "")
+        head = ("READY", "RUNNING", "SCHEDULED", "BLOCKED", "AT ONCE", "QUEUE", "")
         lines: list[tuple[str, ...]] = [head]
         for queue in found:
             counts = [counted(count) for count in (queue.ready, queue.running, queue.scheduled)]
@@ -113,12 +106,12 @@ class Command(QueueCommand):
 
 def _pause(queue: QueueStatus) -> str:
     if not queue.has_pause:
-        return _("paused with every queue") if queue.are_all_paused else ""
-    words = [_("paused")]
+        return "paused with every queue" if queue.are_all_paused else ""
+    words = ["paused"]
     if queue.paused_by:
-        words.append(_("by %(who)s") % {"who": one_line(queue.paused_by)})
+        words.append(f"by {one_line(queue.paused_by)}")
     if queue.paused_at:
-        words.append(_("since %(time)s") % {"time": local(queue.paused_at)})
+        words.append(f"since {local(queue.paused_at)}")
     if queue.resume_at:
-        words.append(_("until %(time)s") % {"time": local(queue.resume_at)})
+        words.append(f"until {local(queue.resume_at)}")
     return " ".join(words)

@@ -7,12 +7,9 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
-from django.utils.translation import gettext as _
-from django.utils.translation import gettext_noop
 
 from ... import operations
 from ...db.connections import commit_by_itself
-from ...formatting import translated
 from ...log import one_line
 from ...models import Schedule
 from ...operations import ScheduleStatus
@@ -43,34 +40,28 @@ COLUMNS = (
 class Command(QueueCommand):
     """Exit codes: 0 all was done, 1 it could not be done or the database fails, 2 wrong usage."""
 
-    help = gettext_noop(
-        "Lists schedules with their next slots; runs, enables or disables one; writes those that tasks declare."
-    )
+    help = "Lists schedules with their next slots; runs, enables or disables one; writes those that tasks declare."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the names, and an option for each action."""
-        parser.add_argument("names", nargs="*", metavar="NAME", help=_("List only these."))
+        parser.add_argument("names", nargs="*", metavar="NAME", help="List only these.")
         actions = parser.add_mutually_exclusive_group()
         actions.add_argument(
-            "--run", metavar="NAME", help=_("Make a job of it now, beside its slots, also if it is disabled.")
+            "--run", metavar="NAME", help="Make a job of it now, beside its slots, also if it is disabled."
         )
         actions.add_argument(
-            "--enable", metavar="NAME", help=_("Let it go on, from its next slot on: nothing fires early.")
+            "--enable", metavar="NAME", help="Let it go on, from its next slot on: nothing fires early."
         )
         actions.add_argument(
-            "--disable", metavar="NAME", help=_("Let it make no more jobs; those that it has made stay.")
+            "--disable", metavar="NAME", help="Let it make no more jobs; those that it has made stay."
         )
         actions.add_argument(
             "--sync",
             action="store_true",
-            help=_(
-                "Write the schedules that tasks declare, as migrate does; disable those that left the code."
-            ),
+            help="Write the schedules that tasks declare, as migrate does; disable those that left the code.",
         )
-        actions.add_argument(
-            "--json", action="store_true", help=_("Print the list as a JSON array of objects.")
-        )
-        parser.add_argument("--by", help=_("With --run: who does it (default: the system's user)."))
+        actions.add_argument("--json", action="store_true", help="Print the list as a JSON array of objects.")
+        parser.add_argument("--by", help="With --run: who does it (default: the system's user).")
         add_database(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -82,7 +73,7 @@ class Command(QueueCommand):
             None,
         )
         if names and action:
-            raise misused(_("names are for the list; %(option)s takes none of them"), option=f"--{action}")
+            raise misused("names are for the list; %(option)s takes none of them", option=f"--{action}")
         with told_in_one_line():
             if action is None:
                 found = _found(names, using)
@@ -95,7 +86,7 @@ class Command(QueueCommand):
             try:
                 self._do(action, using, options)
             except ValueError as error:
-                raise CommandError(one_line(translated(error)), returncode=1) from None
+                raise CommandError(one_line(str(error)), returncode=1) from None
 
     def _do(self, action: str, using: str, options: dict[str, Any]) -> None:
         if action == "sync":
@@ -107,21 +98,23 @@ class Command(QueueCommand):
         else:
             by = options["by"] or system_user()
             result: Any = operations.run_schedule(options["run"], by, using=using)
-            text = (
-                _("job %(id)s holds its unique key already")
+            self.stdout.write(
+                f"job {result.id} holds its unique key already"
                 if result.existing
-                else _("job %(id)s is enqueued")
+                else f"job {result.id} is enqueued"
             )
-            self.stdout.write(text % {"id": result.id})
 
     def _print(self, found: Sequence[ScheduleStatus]) -> None:
         for status in found:
-            text = _("%(schedule)s: enabled") if status.schedule.enabled else _("%(schedule)s: disabled")
-            self.stdout.write(text % {"schedule": one_line(status.schedule.name)})
+            self.stdout.write(
+                f"{one_line(status.schedule.name)}: enabled"
+                if status.schedule.enabled
+                else f"{one_line(status.schedule.name)}: disabled"
+            )
             for line in _lines(status):
                 self.stdout.write(f"    {line}")
         if not found:
-            self.stdout.write(_("There are no schedules. Those that tasks declare are written by --sync."))
+            self.stdout.write("There are no schedules. Those that tasks declare are written by --sync.")
 
     def _print_json(self, found: Sequence[ScheduleStatus]) -> None:
         rows = [
@@ -155,24 +148,23 @@ def _found(names: list[str], using: str) -> list[ScheduleStatus]:
     known = {status.schedule.name for status in found}
     for name in names:
         if name not in known:
-            text = _("there is no schedule %(name)s: `manage.py pgqueue_schedules` lists them")
+            text = "there is no schedule %(name)s: `manage.py pgqueue_schedules` lists them"
             raise misused(text, name=f"{name!r:.210}")
     return found
 
 
 def _lines(status: ScheduleStatus) -> Iterator[str]:
     """Give what there is to say of a schedule; its slots as the clocks of its own time zone show them."""
-    yield status.words or _("its rule cannot be read: %(problem)s") % {"problem": one_line(status.problem)}
+    yield status.words or f"its rule cannot be read: {one_line(status.problem)}"
     if status.last_slot is not None:
-        yield _("last slot: %(time)s") % {"time": status.on_clocks(status.last_slot)}
+        yield f"last slot: {status.on_clocks(status.last_slot)}"
     if status.last_job_state is not None:
-        text = _("last job: %(id)s, %(state)s")
-        yield text % {"id": status.schedule.last_job_id, "state": status.last_job_state}
+        yield f"last job: {status.schedule.last_job_id}, {status.last_job_state}"
     if status.slots:
-        yield _("next slots: %(times)s") % {"times": ", ".join(map(status.on_clocks, status.slots))}
+        yield f"next slots: {', '.join(map(status.on_clocks, status.slots))}"
     if status.is_overdue:
-        yield _("overdue: no worker runs, or none can make its job")
+        yield "overdue: no worker runs, or none can make its job"
     if status.has_left_code:
-        yield _("no task declares it any more")
+        yield "no task declares it any more"
     if status.schedule.error:
-        yield _("error: %(error)s") % {"error": one_line(translated(status.schedule.error))}
+        yield f"error: {one_line(status.schedule.error)}"

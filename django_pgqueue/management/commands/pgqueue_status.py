@@ -15,11 +15,9 @@ from shutil import get_terminal_size
 from threading import Event
 from typing import Any
 
-from django.core.management.base import CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser, no_translations
 from django.db import DatabaseError, InterfaceError
 from django.utils.formats import number_format
-from django.utils.translation import gettext as _
-from django.utils.translation import gettext_noop, ngettext, pgettext
 
 from ...constants import ANSWER, REDRAW
 from ...formatting import spoken
@@ -61,25 +59,21 @@ COLOURS = {
 class Command(QueueCommand):
     """Exit codes: 0 it was shown, 1 the database fails, 2 wrong usage."""
 
-    help = gettext_noop(
-        "Shows what is wrong with the queue, how its queues and workers fare, and what failed within the last hour."
-    )
+    help = "Shows what is wrong with the queue, how its queues and workers fare, and what failed within the last hour."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options."""
-        parser.add_argument(
-            "--json", action="store_true", help=_("Print one JSON object: all that is known.")
-        )
-        parser.add_argument("--watch", action="store_true", help=_("Show it again and again, until Ctrl-C."))
+        parser.add_argument("--json", action="store_true", help="Print one JSON object: all that is known.")
+        parser.add_argument("--watch", action="store_true", help="Show it again and again, until Ctrl-C.")
         parser.add_argument(
             "--interval",
             default=REDRAW.default.total_seconds(),
             metavar="SECONDS",
-            help=_("How long --watch waits in between (default: %(seconds)s).")
-            % {"seconds": f"{REDRAW.default.total_seconds():g}"},
+            help=f"How long --watch waits in between (default: {REDRAW.default.total_seconds():g}).",
         )
         add_judging(parser)
 
+    @no_translations
     def handle(self, *args: Any, **options: Any) -> None:
         """Show it once, or until Ctrl-C."""
         asked = {
@@ -90,7 +84,7 @@ class Command(QueueCommand):
         pause = seconds("--interval", options["interval"], REDRAW)
         if options["watch"]:
             if options["json"]:
-                raise misused(_("--json shows it once: leave out --watch"))
+                raise misused("--json shows it once: leave out --watch")
             self._watch(asked, pause, options)
             return
         found, trouble = _found(asked)
@@ -107,7 +101,7 @@ class Command(QueueCommand):
                 last = found or last
                 text = "" if last is None else self._text(last, options)
                 if trouble:
-                    news, older = _("NO ANSWER"), _("What follows is older.") if text else ""
+                    news, older = "NO ANSWER", "What follows is older." if text else ""
                     text = f"{news}  {trouble}\n{older}\n{text}"
                 self._draw(text)
                 Event().wait(pause.total_seconds())
@@ -172,7 +166,7 @@ def parts(overview: Overview) -> Iterator[Part]:
     yield _failures(overview)
     if overview.reruns:
         yield _reruns(overview)
-    yield Part(heading=_headed(_("OLDEST SNAPSHOT"), _held(overview.snapshot, overview.at)))
+    yield Part(heading=_headed("OLDEST SNAPSHOT", _held(overview.snapshot, overview.at)))
 
 
 def _headed(title: str, said: str) -> str:
@@ -184,11 +178,11 @@ def _wrong(overview: Overview) -> Part:
         (str(problem.level.label), one_line(f"{problem.text} -> {problem.cure}"))
         for problem in overview.problems
     ]
-    count = ngettext("%(count)s problem", "%(count)s problems", len(lines)) % {"count": len(lines)}
-    heading = _headed(local(overview.at), count if lines else _("nothing is wrong"))
+    count = f"{len(lines)} problem" if len(lines) == 1 else f"{len(lines)} problems"
+    heading = _headed(local(overview.at), count if lines else "nothing is wrong")
     for queue in overview.queues:
         if queue.standing == Standing.PAUSED:
-            text = _("Queue %(queue)s: %(reason)s") % {"queue": queue.name, "reason": queue.reason}
+            text = f"Queue {queue.name}: {queue.reason}"
             lines.append((str(queue.standing.label), one_line(text)))
     return Part(heading=heading, rows=_shortened(lines, LISTED))
 
@@ -201,16 +195,16 @@ def _queues(overview: Overview) -> Iterator[Part]:
         key=lambda queue: (_WORST_FIRST.index(queue.standing), -(queue.status.waits or timedelta(0))),
     )
     if others:
-        spans = _("done in the last 5 minutes; failed, wait and run in the last hour")
+        spans = "done in the last 5 minutes; failed, wait and run in the last hour"
         head = (
-            *(_("QUEUE"), _("STATE"), _("DUE"), _("RUNNING"), _("BLOCKED"), _("SCHEDULED"), _("EXPIRED")),
-            *(_("OLDEST"), _("DONE/MIN"), _("FAILED"), _("WAIT P50, P95"), _("RUN P50, P95"), _("SERVED BY")),
+            *("QUEUE", "STATE", "DUE", "RUNNING", "BLOCKED", "SCHEDULED", "EXPIRED"),
+            *("OLDEST", "DONE/MIN", "FAILED", "WAIT P50, P95", "RUN P50, P95", "SERVED BY"),
         )
         rows = _shortened([_queue(queue) for queue in others], LISTED)
-        yield Part(heading=_headed(_("QUEUES"), spans), head=head, rows=rows)
+        yield Part(heading=_headed("QUEUES", spans), head=head, rows=rows)
     if quiet:
         names = [one_line(queue.name) for queue in quiet]
-        yield Part(heading=_headed(_("QUIET QUEUES"), _some(names, LISTED)))
+        yield Part(heading=_headed("QUIET QUEUES", _some(names, LISTED)))
 
 
 def _is_quiet(queue: QueueOverview) -> bool:
@@ -234,14 +228,14 @@ def _queue(queue: QueueOverview) -> tuple[str, ...]:
         "" if hour.failure_rate is None else _percent(hour.failure_rate),
         _times(hour.wait_p50, hour.wait_p95),
         _times(hour.run_p50, hour.run_p95),
-        _some([one_line(name) for name in queue.served_by], 1) or _("nobody"),
+        _some([one_line(name) for name in queue.served_by], 1) or "nobody",
     )
 
 
 def _percent(share: float) -> str:
     number = round(share * 100, 1)
     places = 0 if number.is_integer() else 1
-    return _("%(number)s%%") % {"number": number_format(number, places, use_l10n=True)}
+    return f"{number_format(number, places, use_l10n=True)}%"
 
 
 def _times(*times: timedelta | None) -> str:
@@ -250,9 +244,8 @@ def _times(*times: timedelta | None) -> str:
 
 def _workers(workers: Sequence[WorkerStatus], at: datetime) -> Part:
     counts = Counter(worker.health for worker in workers)
-    text = _("%(count)s %(health)s")
-    said = [text % {"count": counts[each], "health": each.label} for each in Health if counts[each]]
-    head = (_("WORKER"), _("STATE"), _("SLOTS"), pgettext("worker", "SEEN"), _("STARTED"), _("QUEUES"))
+    said = [f"{counts[each]} {each.label}" for each in Health if counts[each]]
+    head = ("WORKER", "STATE", "SLOTS", "SEEN", "STARTED", "QUEUES")
     rows = [
         (
             one_line(worker.id),
@@ -264,29 +257,28 @@ def _workers(workers: Sequence[WorkerStatus], at: datetime) -> Part:
         )
         for worker in workers
     ]
-    heading = _headed(_("WORKERS"), ", ".join(said) or pgettext("workers", "none"))
+    heading = _headed("WORKERS", ", ".join(said) or "none")
     return Part(heading=heading, head=head, rows=_shortened(rows, MOST_WORKERS))
 
 
 def _but(queues: str, excluded: Sequence[str]) -> str:
-    text = _("%(queues)s but %(excluded)s")
-    return text % {"queues": queues, "excluded": ", ".join(excluded)} if excluded else queues
+    return f"{queues} but {', '.join(excluded)}" if excluded else queues
 
 
 def _ago(time: timedelta) -> str:
-    return _("%(time)s ago") % {"time": spoken(time)}
+    return f"{spoken(time)} ago"
 
 
 def _failures(overview: Overview) -> Part:
-    head = (_("TASK"), pgettext("how often", "TIMES"), pgettext("time", "LAST"), _("WHAT"))
+    head = ("TASK", "TIMES", "LAST", "WHAT")
     rows = [
         (one_line(group.task), str(group.count), _ago(overview.at - group.at), _what(group))
         for group in overview.failures
     ]
     said = str(sum(group.count for group in overview.failures))
     if overview.more_failures or len(rows) == GROUPS:
-        said = _("%(count)s or more") % {"count": said}
-    heading = _headed(_("FAILURES OF THE LAST HOUR"), said if rows else pgettext("failures", "none"))
+        said = f"{said} or more"
+    heading = _headed("FAILURES OF THE LAST HOUR", said if rows else "none")
     return Part(heading=heading, head=head, rows=_shortened(rows, MOST_WORKERS))
 
 
@@ -296,37 +288,35 @@ def _what(group: FailureGroup) -> str:
 
 
 def _reruns(overview: Overview) -> Part:
-    head = (_("JOB"), _("WHEN"), _("TASK"), _("WHY"))
+    head = ("JOB", "WHEN", "TASK", "WHY")
     rows = [
         (
             str(rerun.job_id),
             _ago(overview.at - rerun.at),
-            one_line(rerun.task or _("deleted since")),
+            one_line(rerun.task or "deleted since"),
             one_line(f"{rerun.worker}: {rerun.reason}"),
         )
         for rerun in overview.reruns
     ]
-    return Part(heading=_("RAN TWICE"), head=head, rows=rows)
+    return Part(heading="RAN TWICE", head=head, rows=rows)
 
 
 def _held(snapshot: Snapshot, at: datetime) -> str:
-    unseen = _("unknown: needs pg_read_all_stats")
+    unseen = "unknown: needs pg_read_all_stats"
     if not snapshot.holder:
-        return pgettext("snapshot", "none") if snapshot.is_all_seen else unseen
+        return "none" if snapshot.is_all_seen else unseen
     count = snapshot.transactions
     said = [f"{snapshot.kind} {snapshot.name}"]
     if snapshot.since is not None:
-        said.append(_("for %(time)s") % {"time": spoken(at - snapshot.since)})
-    said.append(ngettext("%(count)s transaction", "%(count)s transactions", count) % {"count": count})
+        said.append(f"for {spoken(at - snapshot.since)}")
+    said.append(f"{count} transaction" if count == 1 else f"{count} transactions")
     oldest = one_line(", ".join(said))
-    text = _("%(snapshot)s; of others %(unknown)s")
-    return oldest if snapshot.is_all_seen else text % {"snapshot": oldest, "unknown": unseen}
+    return oldest if snapshot.is_all_seen else f"{oldest}; of others {unseen}"
 
 
 def _some(names: Sequence[str], most: int) -> str:
     shown, rest = ", ".join(names[:most]), len(names) - most
-    text = ngettext("%(names)s and %(count)s more", "%(names)s and %(count)s more", rest)
-    return text % {"names": shown, "count": rest} if rest > 0 else shown
+    return f"{shown} and {rest} more" if rest > 0 else shown
 
 
 def _shortened(rows: Sequence[tuple[str, ...]], most: int) -> list[tuple[str, ...]]:
@@ -334,7 +324,7 @@ def _shortened(rows: Sequence[tuple[str, ...]], most: int) -> list[tuple[str, ..
     if len(rows) <= most:
         return list(rows)
     rest = len(rows) - most
-    more = ngettext("and %(count)s more", "and %(count)s more", rest) % {"count": rest}
+    more = f"and {rest} more"
     return [*rows[:most], (more, *[""] * (len(rows[0]) - 1))]
 
 
@@ -356,7 +346,7 @@ def painted(parts: Iterable[Part], width: int) -> str:
     from rich.table import Table
     from rich.text import Text
 
-    colours = {str(word.label): colour for word, colour in COLOURS.items()} | {_("nobody"): "red"}
+    colours = {str(word.label): colour for word, colour in COLOURS.items()} | {"nobody": "red"}
     console = Console(file=StringIO(), width=width, force_terminal=True, highlight=False)
     for part in parts:
         console.print(Text(f"\n{part.heading}", style="bold"))

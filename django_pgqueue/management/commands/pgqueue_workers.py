@@ -5,9 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
-from django.core.management.base import CommandError, CommandParser
-from django.utils.translation import gettext as _
-from django.utils.translation import gettext_noop, pgettext
+from django.core.management.base import CommandError, CommandParser, no_translations
 
 from ... import operations
 from ...db.connections import commit_by_itself
@@ -29,21 +27,20 @@ from ..base import (
 class Command(QueueCommand):
     """Exit codes: 0 all was done, 1 there is no such worker or the database fails, 2 wrong usage."""
 
-    help = gettext_noop(
-        "Lists worker processes, and asks them to drain: to take no new jobs, and to end after the running ones."
-    )
+    help = "Lists worker processes, and asks them to drain: to take no new jobs, and to end after the running ones."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add a word for each action, with its options."""
         words = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
-        listing = words.add_parser("list", help=_("List the workers of the last day."))
-        listing.add_argument("--json", action="store_true", help=_("Print a JSON array of objects."))
-        draining = words.add_parser("drain", help=_("Let them stop as the first SIGTERM does."))
-        draining.add_argument("workers", nargs="+", metavar="ID", help=_("Their ids, as `list` shows them."))
-        draining.add_argument("--by", help=_("Who does it (default: the system's user)."))
+        listing = words.add_parser("list", help="List the workers of the last day.")
+        listing.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
+        draining = words.add_parser("drain", help="Let them stop as the first SIGTERM does.")
+        draining.add_argument("workers", nargs="+", metavar="ID", help="Their ids, as `list` shows them.")
+        draining.add_argument("--by", help="Who does it (default: the system's user).")
         for word in (listing, draining):
             add_usual(word)
 
+    @no_translations
     def handle(self, *args: Any, **options: Any) -> None:
         """List the workers, or ask some to drain and say what comes of it."""
         using = queue_alias(options["database"])
@@ -71,15 +68,15 @@ class Command(QueueCommand):
             raise CommandError("; ".join(unknown), returncode=1)
 
     def _print(self, found: list[WorkerStatus]) -> None:
-        lines = [(_("STATE"), _("RUNNING"), pgettext("worker", "SEEN"), _("QUEUES"), _("ID"))]
+        lines = [("STATE", "RUNNING", "SEEN", "QUEUES", "ID")]
         for worker in found:
             state = str(worker.health.label)
             if worker.is_to_drain:
-                state = _("%(state)s, asked to drain") % {"state": state}
+                state = f"{state}, asked to drain"
             queues = ",".join(worker.queues)
             for name in worker.excluded:
-                queues = _("%(queues)s but %(excluded)s") % {"queues": queues, "excluded": name}
-            running = _("%(running)s of %(slots)s") % {"running": worker.running, "slots": worker.concurrency}
+                queues = f"{queues} but {name}"
+            running = f"{worker.running} of {worker.concurrency}"
             lines.append((state, running, local(worker.seen_at), one_line(queues), one_line(worker.id)))
         for line in table(lines):
             self.stdout.write(line)

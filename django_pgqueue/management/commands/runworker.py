@@ -10,8 +10,6 @@ from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 from django.db import connections
-from django.utils.translation import gettext as _
-from django.utils.translation import gettext_noop
 
 from ...conf import is_debug
 from ...db.sessions import small_pools
@@ -36,7 +34,7 @@ class Command(QueueCommand):
     134 (SIGABRT) is the watcher's: a job held the interpreter.
     """
 
-    help = gettext_noop("Runs a worker: it claims jobs, runs them and ends them, until SIGTERM or SIGINT.")
+    help = "Runs a worker: it claims jobs, runs them and ends them, until SIGTERM or SIGINT."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options of a worker."""
@@ -66,13 +64,13 @@ class Command(QueueCommand):
             sys.stdout.flush()
             os._exit(code)
         if code:
-            raise CommandError(_("the worker broke; see its log"), returncode=code)
+            raise CommandError("the worker broke; see its log", returncode=code)
 
     def make_worker(self, options: dict[str, Any]) -> Worker:
         """Return a worker made of the options, and warn of what it will not do."""
         settings = worker_settings(options)
         if settings.batch and connections[settings.using].in_atomic_block:
-            text = _(
+            text = (
                 "a worker cannot see the jobs of the open transaction on %(alias)r: in a test run them with "
                 "django_pgqueue.testing.run_jobs(), elsewhere call runworker after the commit"
             )
@@ -87,10 +85,8 @@ class Command(QueueCommand):
         if are_threads_greenlets():
             if settings.pool == PoolKind.PROCESSES:
                 raise misused(
-                    _(
-                        "--pool processes does not work under gevent, whose patched threads cannot hear the children: "
-                        "start the worker without monkey.patch_all(), or with --pool threads"
-                    )
+                    "--pool processes does not work under gevent, whose patched threads cannot hear the children: "
+                    "start the worker without monkey.patch_all(), or with --pool threads"
                 )
             logger.warning(
                 "gevent has replaced threads: async tasks fail in this worker; start one without monkey.patch_all()",
@@ -109,17 +105,14 @@ class Command(QueueCommand):
         if not options["verbosity"]:
             return
         settings = worker.settings
-        queues = ", ".join(settings.queues) if settings.queues is not None else _("every queue")
+        queues = ", ".join(settings.queues) if settings.queues is not None else "every queue"
         if settings.excluded:
             excluded = ", ".join(sorted(settings.excluded))
-            queues = _("%(queues)s but %(excluded)s") % {"queues": queues, "excluded": excluded}
-        text = _("Worker %(id)s: %(queues)s; %(slots)s at a time; lease %(lease)s s; database %(alias)r") % {
-            "id": settings.id,
-            "queues": queues,
-            "slots": settings.concurrency,
-            "lease": f"{settings.lease.total_seconds():g}",
-            "alias": settings.using,
-        }
+            queues = f"{queues} but {excluded}"
+        text = (
+            f"Worker {settings.id}: {queues}; {settings.concurrency} at a time;"
+            f" lease {settings.lease.total_seconds():g} s; database {settings.using!r}"
+        )
         self.stdout.write("; ".join([text, *worker.urls]))
         self.stdout.flush()
 

@@ -11,7 +11,7 @@ from django.db import OperationalError, connections
 
 from django_pgqueue.constants import Bound
 from django_pgqueue.db.routing import queue_database
-from django_pgqueue.management.base import TranslatedCommand, misused, whole_number
+from django_pgqueue.management.base import PipeSafeCommand, misused, whole_number
 
 from ...keys import wait_for_key
 from ...runner import FAILED, INTERRUPTED, NOTHING_RAN, UnknownScenario, Wish, chosen, run
@@ -25,7 +25,7 @@ MEANING = {
 }
 
 
-class Command(TranslatedCommand):
+class Command(PipeSafeCommand):
     """Exit codes: 0 every assertion held, 1 one did not, 2 wrong usage or no server, 3 all skipped, 130 interrupted."""
 
     help = (
