@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 
 import pytest
+from django.core.management.color import make_style
 
-from django_pgqueue.management.commands.pgqueue_status import Part, painted, plain
+from django_pgqueue.management.commands.pgqueue_status import Part, plain
 
 TABLE = Part(
     heading="HEADING",
@@ -39,11 +40,17 @@ def test_a_narrow_terminal_gets_it_in_pieces_that_each_name_the_row() -> None:
 
 
 @pytest.mark.parametrize("width", [30, 80])
-def test_rich_shows_the_same_in_colours(width: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("TERM", "xterm")
-    monkeypatch.delenv("NO_COLOR", raising=False)
-    shown = painted([TABLE], width)
-    bare = [line.rstrip() for line in COLOUR.sub("", shown).splitlines()]
-    assert bare == plain([TABLE], width).splitlines()
-    assert "\x1b[1;31mstuck" in shown
-    assert "\nbusy " in shown  # the name of a queue is no state
+def test_colours_do_not_change_the_layout(width: int) -> None:
+    output = plain([TABLE], width, make_style("dark"))
+    assert COLOUR.sub("", output) == plain([TABLE], width)
+    assert "\x1b[31;1mbusy     stuck" in output
+    assert "\nreports " in output
+
+
+def test_row_is_coloured_by_its_state_and_not_by_its_name() -> None:
+    style = make_style("dark")
+    problems = Part(heading="1 problem", rows=[("warning", "text")])
+    queues = Part(heading="QUEUES", head=("QUEUE", "STATE"), rows=[("stuck", "idle")])
+    lines = plain([problems, queues], 80, style).splitlines()
+    assert style.WARNING("warning  text") in lines
+    assert "stuck  idle" in lines

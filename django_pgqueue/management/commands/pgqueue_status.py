@@ -1,7 +1,4 @@
-"""`manage.py pgqueue_status`: show problems, queues, workers, failures and the oldest snapshot.
-
-The output is plain text, or is formatted with the optional `rich` package on a terminal.
-"""
+"""`manage.py pgqueue_status`: show problems, queues, workers, failures and the oldest snapshot."""
 
 from __future__ import annotations
 
@@ -10,12 +7,12 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, fields, is_dataclass
 from datetime import datetime, timedelta
-from io import StringIO
 from shutil import get_terminal_size
 from threading import Event
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser, no_translations
+from django.core.management.color import Style, no_style
 from django.db import DatabaseError, InterfaceError
 from django.utils.formats import number_format
 
@@ -42,17 +39,16 @@ _WORST_FIRST = (
 GAP = 2
 # The last column of a table may be wrapped, to no less than this.
 NARROWEST = 20
-COLOURS = {
-    Level.CRITICAL: "bold red",
-    Level.WARNING: "yellow",
-    Standing.UNSERVED: "bold red",
-    Standing.STUCK: "bold red",
-    Standing.BEHIND: "yellow",
-    Standing.PAUSED: "magenta",
-    Standing.BUSY: "green",
-    Health.ALIVE: "green",
-    Health.DRAINING: "yellow",
-    Health.DEAD: "red",
+# The role in Django's colour palette for rows in each state.
+STYLE_ROLES = {
+    Level.CRITICAL: "ERROR",
+    Level.WARNING: "WARNING",
+    Standing.UNSERVED: "ERROR",
+    Standing.STUCK: "ERROR",
+    Standing.BEHIND: "WARNING",
+    Standing.PAUSED: "WARNING",
+    Health.DRAINING: "WARNING",
+    Health.DEAD: "ERROR",
 }
 
 
@@ -85,21 +81,21 @@ class Command(QueueCommand):
         if options["watch"]:
             if options["json"]:
                 raise misused("--json shows it once: leave out --watch")
-            self._watch(asked, pause, options)
+            self._watch(asked, pause)
             return
         found, trouble = _found(asked)
         if found is None:
             raise CommandError(trouble, returncode=1)
-        self.stdout.write(json_text(_whole(found)) if options["json"] else self._text(found, options))
+        self.stdout.write(json_text(_whole(found)) if options["json"] else self._text(found))
 
-    def _watch(self, asked: dict[str, Any], pause: timedelta, options: dict[str, Any]) -> None:
+    def _watch(self, asked: dict[str, Any], pause: timedelta) -> None:
         """Draw over what was there; while the database does not answer, its last answer stays below that news."""
         last, text = None, ""
         try:
             while True:
                 found, trouble = _found(asked)
                 last = found or last
-                text = "" if last is None else self._text(last, options)
+                text = "" if last is None else self._text(last)
                 if trouble:
                     news, older = "NO ANSWER", "What follows is older." if text else ""
                     text = f"{news}  {trouble}\n{older}\n{text}"
@@ -116,16 +112,10 @@ class Command(QueueCommand):
         self.stdout.write(_HOME + "".join(f"{line}{_REST_OF_LINE}\n" for line in lines) + _REST, ending="")
         self.stdout.flush()
 
-    def _text(self, found: Overview, options: dict[str, Any]) -> str:
+    def _text(self, found: Overview) -> str:
         if not self.stdout.isatty():
             return plain(parts(found), get_terminal_size((PLAIN_WIDTH, 0)).columns)
-        width = get_terminal_size().columns
-        if not options["no_color"]:
-            try:
-                return painted(parts(found), width)
-            except ImportError:
-                pass  # rich is not there, and need not be
-        return plain(parts(found), width)
+        return plain(parts(found), get_terminal_size().columns, self.style)
 
 
 def _found(asked: dict[str, Any]) -> tuple[Overview | None, str]:
@@ -328,40 +318,31 @@ def _shortened(rows: Sequence[tuple[str, ...]], most: int) -> list[tuple[str, ..
     return [*rows[:most], (more, *[""] * (len(rows[0]) - 1))]
 
 
-def plain(parts: Iterable[Part], width: int) -> str:
-    """Return the parts as text of at most `width` columns, as far as their words allow."""
+def plain(parts: Iterable[Part], width: int, style: Style | None = None) -> str:
+    """Render the parts as text wrapped to `width` columns.
+
+    If `style` is given, headings and rows that need attention are coloured.
+    """
+    style = style or no_style()
     lines: list[str] = []
     for part in parts:
-        lines += ["", *textwrap.wrap(part.heading, width, subsequent_indent="  ")]
+        lines += ["", *map(style.MIGRATE_LABEL, textwrap.wrap(part.heading, width, subsequent_indent="  "))]
         for rows in fitted(part, width):
             indent = " " * sum(max(map(len, column)) + GAP for column in [*zip(*rows, strict=True)][:-1])
-            for line in table(rows):
-                lines += textwrap.wrap(line, width, subsequent_indent=indent, break_on_hyphens=False)
+            for line, role in zip(table(rows), _get_style_roles(part), strict=True):
+                # Wrap first, because escape sequences would count towards the width.
+                wrapped = textwrap.wrap(line, width, subsequent_indent=indent, break_on_hyphens=False)
+                lines += map(getattr(style, role), wrapped) if role else wrapped
     return "\n".join(lines[1:])
 
 
-def painted(parts: Iterable[Part], width: int) -> str:
-    """Return the same in colours. Raises ImportError without rich."""
-    from rich.console import Console  # an extra of the user's, and slow to import
-    from rich.table import Table
-    from rich.text import Text
-
-    colours = {str(word.label): colour for word, colour in COLOURS.items()} | {"nobody": "red"}
-    console = Console(file=StringIO(), width=width, force_terminal=True, highlight=False)
-    for part in parts:
-        console.print(Text(f"\n{part.heading}", style="bold"))
-        for rows in fitted(part, width):
-            shown = Table.grid(padding=(0, GAP, 0, 0))
-            if part.head:
-                shown.add_row(*(Text(name, style="dim") for name in rows.pop(0)))
-            for first, *others in rows:
-                # The name of a row may be the word for a state.
-                name = Text(first, style="" if part.head else colours.get(first, ""))
-                shown.add_row(name, *(Text(cell, style=colours.get(cell, "")) for cell in others))
-            console.print(shown)
-    file = console.file
-    assert isinstance(file, StringIO)
-    return file.getvalue().strip("\n")
+def _get_style_roles(part: Part) -> list[str | None]:
+    """Return the palette role, if any, for each row of a table, including its header."""
+    roles = {str(state.label): role for state, role in STYLE_ROLES.items()}
+    if not part.head:  # The list of problems has the severity in its first column.
+        return [roles.get(row[0]) for row in part.rows]
+    states = (dict(zip(part.head, row, strict=True)).get("STATE", "") for row in part.rows)
+    return [None, *map(roles.get, states)]
 
 
 def fitted(part: Part, width: int) -> Iterator[list[list[str]]]:
