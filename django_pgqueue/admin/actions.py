@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from itertools import takewhile
@@ -19,7 +19,7 @@ from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.core.exceptions import PermissionDenied
-from django.db import OperationalError, connections
+from django.db import connections
 from django.db.models import ProtectedError, QuerySet, RestrictedError
 from django.db.models.deletion import Collector
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
@@ -27,10 +27,10 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 
 from ..constants import State, as_id
-from ..db.errors import sqlstate
 from ..db.routing import queue_database
 from ..models import Failure, Job
 from ..operations import transitions
+from ..operations.base import Reply
 from ..operations.jobs import BATCH, REFERRED_TO, delete_batch
 from ..operations.transitions import Operation, lock_wait, operate_on
 from . import confirmation, display
@@ -103,15 +103,16 @@ def may(request: HttpRequest, verb: Verb) -> bool:
 def perform(
     request: HttpRequest, verb: Verb, job_ids: list[int], *, operation: Operation | None = None
 ) -> int:
-    """Do `verb` to the jobs, log who did it, and tell how many were changed and refused; return how many changed."""
+    """Apply an action to the jobs, log and report the results, and return the number of jobs changed."""
     operation = operation or verb.operation
     assert operation is not None
     generation = as_id(request.POST.get("seen_generation", ""))
     seen = confirmation.asked_about(request) if generation is None else dict.fromkeys(job_ids, generation)
-    tally = apply(operation, job_ids, by=request.user.get_username(), seen=seen)
-    log(request, verb, tally.changed)
-    report(request, verb, tally)
-    return len(tally.changed)
+    replies, not_reached = apply(operation, job_ids, by=request.user.get_username(), seen=seen)
+    changed_ids = [job_id for job_id, reply in replies.items() if reply.accepted]
+    log(request, verb, changed_ids)
+    report(request, verb, replies, not_reached)
+    return len(changed_ids)
 
 
 def press(job_admin: Any, request: HttpRequest, job_id: int, *, verb: Verb) -> HttpResponse:
@@ -243,16 +244,6 @@ TAKE_AWAY = Verb(
 VERBS = {verb.name: verb for verb in (RETRY, CANCEL, RUN_NOW, RESCHEDULE, MOVE, TAKE_AWAY)}
 
 
-@dataclass(slots=True, kw_only=True)
-class Tally:
-    """What became of the jobs, counted by reason."""
-
-    changed: list[int] = field(default_factory=list)
-    accepted: Counter[str] = field(default_factory=Counter)
-    refused: Counter[str] = field(default_factory=Counter)
-    not_reached: int = 0
-
-
 def chosen_ids(request: HttpRequest, visible: QuerySet[Any], listed: QuerySet[Any]) -> list[int]:
     """Return the ids an action is for, in id order: those asked about, the whole list, or the rows that were ticked.
 
@@ -274,10 +265,11 @@ def apply(
     by: str = "",
     seen: Mapping[int, int] | None = None,
     longest: timedelta = LONGEST_REQUEST,
-) -> Tally:
-    """Do it to these jobs in the name of `by`, as `django_pgqueue.operations` does, until `longest` has passed.
+) -> tuple[dict[int, Reply], int]:
+    """Apply an operation to the jobs on behalf of `by`, stopping after `longest`.
 
-    `seen` has the generations that a page has shown; a job that it does not name is taken as it is now.
+    `seen` maps job ids to the generations that the page displayed. Other jobs use their current generation.
+    Return the replies by job id, and the number of jobs that were not reached in time.
     """
     using = queue_database()
     deadline = time.monotonic() + longest.total_seconds()
@@ -285,19 +277,10 @@ def apply(
     found = dict(jobs.values_list("pk", "generation"))
     found |= {job_id: generation for job_id, generation in (seen or {}).items() if job_id in found}
     in_time = takewhile(lambda _: time.monotonic() < deadline, found.items())
-    tally = Tally()
-    for replies in operate_on(operation, in_time, by=by, using=using, within=LOCK_WAIT):
-        for job_id, reply in replies.items():
-            if reply.accepted:
-                tally.changed.append(job_id)
-            (tally.accepted if reply.accepted else tally.refused)[reply.message] += 1
-    tally.not_reached = len(found) - tally.accepted.total() - tally.refused.total()
-    return tally
-
-
-def is_locked(error: OperationalError) -> bool:
-    """Whether a lock was not to be had in LOCK_WAIT (lock_not_available)."""
-    return sqlstate(error) == "55P03"
+    replies: dict[int, Reply] = {}
+    for batch in operate_on(operation, in_time, by=by, using=using, within=LOCK_WAIT):
+        replies.update(batch)
+    return replies, len(found) - len(replies)
 
 
 def log(request: HttpRequest, verb: Verb, job_ids: Sequence[int]) -> None:
@@ -312,30 +295,32 @@ def log(request: HttpRequest, verb: Verb, job_ids: Sequence[int]) -> None:
         )
 
 
-def report(request: HttpRequest, verb: Verb, tally: Tally) -> None:
-    """Tell how many jobs were changed, and how many were refused and why."""
-    for reason, count in sorted(tally.accepted.items()):
+def report(request: HttpRequest, verb: Verb, replies: Mapping[int, Reply], not_reached: int) -> None:
+    """Add a message with the number of jobs for each outcome."""
+    accepted = Counter(reply.message for reply in replies.values() if reply.accepted)
+    refused = Counter(reply.message for reply in replies.values() if not reply.accepted)
+    for reason, count in sorted(accepted.items()):
         text = ngettext(
             "%(verb)s: %(count)s job changed: %(outcome)s.",
             "%(verb)s: %(count)s jobs changed: %(outcome)s.",
             count,
         )
         messages.success(request, text % {"verb": verb.label, "count": count, "outcome": _(reason)})
-    for reason, count in sorted(tally.refused.items()):
+    for reason, count in sorted(refused.items()):
         text = ngettext(
             "%(verb)s: %(count)s job was refused: %(reason)s.",
             "%(verb)s: %(count)s jobs were refused: %(reason)s.",
             count,
         )
         messages.warning(request, text % {"verb": verb.label, "count": count, "reason": _(reason)})
-    if tally.not_reached:
+    if not_reached:
         text = ngettext(
             "%(verb)s: %(count)s job was not reached in time; run the action again.",
             "%(verb)s: %(count)s jobs were not reached in time; run the action again.",
-            tally.not_reached,
+            not_reached,
         )
-        messages.warning(request, text % {"verb": verb.label, "count": tally.not_reached})
-    if not (tally.accepted or tally.refused or tally.not_reached):
+        messages.warning(request, text % {"verb": verb.label, "count": not_reached})
+    if not (replies or not_reached):
         messages.warning(
             request, _("%(verb)s: none of the chosen jobs exists any more.") % {"verb": verb.label}
         )

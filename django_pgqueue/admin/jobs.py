@@ -18,6 +18,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..constants import Action, State, as_id
+from ..db.errors import is_locked
 from ..db.routing import queue_database
 from ..formatting import showable
 from ..models import Job, Rejection, Worker
@@ -284,7 +285,7 @@ class JobAdmin(ReadOnlyAdmin):
                 self.with_filters(request, display.admin_url("job_change", object_id))
             )
         except OperationalError as error:
-            if not admin_actions.is_locked(error):
+            if not is_locked(error):
                 raise
             self.message_user(request, _("The job's row is in use; try again."), messages.WARNING)
             return HttpResponseRedirect(

@@ -199,8 +199,8 @@ def test_select_across_acts_on_no_more_than_the_list_says(
 def test_an_action_stops_in_time_and_says_how_many_it_did_not_reach(make_job: MakeJob) -> None:
     """Report 109."""
     jobs = [make_job("failed").pk for _ in range(3)]
-    tally = actions.apply(transitions.RETRYING, jobs, longest=timedelta(seconds=-1))
-    assert (tally.changed, tally.not_reached) == ([], 3)
+    replies, not_reached = actions.apply(transitions.RETRYING, jobs, longest=timedelta(seconds=-1))
+    assert (replies, not_reached) == ({}, 3)
 
 
 @pytest.fixture
