@@ -45,6 +45,59 @@ LOCK_WAIT = timedelta(seconds=1)
 COUNTED_FAILURES = 1_000
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Verb:
+    """One thing that people can do to jobs, and how it is asked about. Without an operation it needs a form first."""
+
+    name: str
+    label: Any
+    question: Any
+    operation: Operation | None = None
+
+
+RETRY = Verb(
+    name="retry",
+    label=gettext_lazy("Retry"),
+    question=ngettext_lazy("Retry %(count)s job?", "Retry %(count)s jobs?", "count"),
+    operation=transitions.RETRYING,
+)
+CANCEL = Verb(
+    name="cancel",
+    label=gettext_lazy("Cancel"),
+    question=ngettext_lazy("Cancel %(count)s job?", "Cancel %(count)s jobs?", "count"),
+    operation=transitions.cancelling(),
+)
+RUN_NOW = Verb(
+    name="run_now",
+    label=gettext_lazy("Run now"),
+    question=ngettext_lazy("Run %(count)s job now?", "Run %(count)s jobs now?", "count"),
+    operation=transitions.RUNNING_NOW,
+)
+RESCHEDULE = Verb(
+    name="reschedule",
+    label=gettext_lazy("Reschedule"),
+    question=ngettext_lazy("When is %(count)s job to run?", "When are %(count)s jobs to run?", "count"),
+)
+MOVE = Verb(
+    name="move",
+    label=gettext_lazy("Move"),
+    question=ngettext_lazy(
+        "To which queue or priority is %(count)s job to move?",
+        "To which queue or priority are %(count)s jobs to move?",
+        "count",
+    ),
+)
+TAKE_AWAY = Verb(
+    name="take_away",
+    label=gettext_lazy("Take away"),
+    question=ngettext_lazy(
+        "Take %(count)s job from its worker?", "Take %(count)s jobs from their workers?", "count"
+    ),
+    operation=transitions.TAKING_AWAY,
+)
+VERBS = {verb.name: verb for verb in (RETRY, CANCEL, RUN_NOW, RESCHEDULE, MOVE, TAKE_AWAY)}
+
+
 @admin.action(permissions=["retry"], description=gettext_lazy("Retry selected jobs that have ended"))
 def retry_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Make ended jobs ready again."""
@@ -189,59 +242,6 @@ def _ask_about_deletion(job_admin: Any, request: HttpRequest, ids: list[int]) ->
         back=request.get_full_path(),
         about_jobs=True,
     )
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Verb:
-    """One thing that people can do to jobs, and how it is asked about. Without an operation it needs a form first."""
-
-    name: str
-    label: Any
-    question: Any
-    operation: Operation | None = None
-
-
-RETRY = Verb(
-    name="retry",
-    label=gettext_lazy("Retry"),
-    question=ngettext_lazy("Retry %(count)s job?", "Retry %(count)s jobs?", "count"),
-    operation=transitions.RETRYING,
-)
-CANCEL = Verb(
-    name="cancel",
-    label=gettext_lazy("Cancel"),
-    question=ngettext_lazy("Cancel %(count)s job?", "Cancel %(count)s jobs?", "count"),
-    operation=transitions.cancelling(),
-)
-RUN_NOW = Verb(
-    name="run_now",
-    label=gettext_lazy("Run now"),
-    question=ngettext_lazy("Run %(count)s job now?", "Run %(count)s jobs now?", "count"),
-    operation=transitions.RUNNING_NOW,
-)
-RESCHEDULE = Verb(
-    name="reschedule",
-    label=gettext_lazy("Reschedule"),
-    question=ngettext_lazy("When is %(count)s job to run?", "When are %(count)s jobs to run?", "count"),
-)
-MOVE = Verb(
-    name="move",
-    label=gettext_lazy("Move"),
-    question=ngettext_lazy(
-        "To which queue or priority is %(count)s job to move?",
-        "To which queue or priority are %(count)s jobs to move?",
-        "count",
-    ),
-)
-TAKE_AWAY = Verb(
-    name="take_away",
-    label=gettext_lazy("Take away"),
-    question=ngettext_lazy(
-        "Take %(count)s job from its worker?", "Take %(count)s jobs from their workers?", "count"
-    ),
-    operation=transitions.TAKING_AWAY,
-)
-VERBS = {verb.name: verb for verb in (RETRY, CANCEL, RUN_NOW, RESCHEDULE, MOVE, TAKE_AWAY)}
 
 
 def chosen_ids(request: HttpRequest, visible: QuerySet[Any], listed: QuerySet[Any]) -> list[int]:

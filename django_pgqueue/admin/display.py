@@ -29,8 +29,8 @@ from django.utils.translation import gettext_lazy
 from ..constants import WAITING_STATES, State
 from ..formatting import showable, spoken
 from ..jobs.progress import progress_of
+from ..monitoring import history
 from ..monitoring.history import Named, Part, Sentence
-from ..monitoring.history import moment as format_moment
 
 NOTHING = "-"
 SHOWN_WORKER = 40
@@ -261,7 +261,7 @@ def told(part: Part) -> str:
     if isinstance(part, tuple):
         return format_html_join("; ", "{}", ((told(each),) for each in part))
     if isinstance(part, datetime):
-        return timed(part, format_moment(part))
+        return timed(part, history.moment(part))
     if isinstance(part, Named):
         link = linked(_address(part), part.key)
         return format_html("{} {}", link, badge(part.state, State)) if part.state else link

@@ -31,7 +31,7 @@ SHOWN_TRACEBACK = 100_000
 
 # Failures that one page is about, each with a look at its job; older ones are a link away.
 LOOKED_AT = 5_000
-SHOWN = 100
+SHOWN_GROUPS = 100
 OVER, KIND_OF = "over", ("task", "exception_class", "kind")
 # The filters that the list of failures has too.
 SHARED = (OVER, "task", "exception_class")
@@ -198,7 +198,7 @@ def page(failure_admin: Any, request: HttpRequest) -> HttpResponse:
     if not failure_admin.has_view_permission(request):
         raise PermissionDenied
     window = Window.of(request)
-    groups, count = failure_groups(window.over, groups=SHOWN, **window.bounds)
+    groups, count = failure_groups(window.over, groups=SHOWN_GROUPS, **window.bounds)
     failed = failed_jobs(window.over, **window.bounds) if groups else {}
     clock = Failure.objects.using(queue_database()).order_by("-pk").values_list(Now(), flat=True).first()
     wanted = {name: request.GET[name] for name in KIND_OF if name in request.GET}

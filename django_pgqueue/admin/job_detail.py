@@ -34,18 +34,10 @@ from .display import NOTHING, admin_url, cut, linked, told
 SHOWN_BYTES = 1024 * 1024
 SHOWN_CHARS = 20_000
 # A timeline with more entries is folded, so that the fields below it are not far away.
-LONG = 15
+MAX_UNFOLDED_ENTRIES = 15
 DOCUMENTS = ("payload", "headers", "result")
 
 SHOWN_HOLDERS = 50
-
-Span: TypeAlias = tuple[datetime, datetime]
-
-# The newest attempts that are drawn; the list has the others.
-DRAWN = 12
-LANE_PIXELS = 40
-# So much of the width has each stretch of time at least: a second beside a week is still seen.
-LEAST_PERCENT = 4.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,7 +78,7 @@ def context(job: Any, *, redact: Callable[[Any], Any]) -> dict[str, Any]:
         "summary": [told(sentence) for sentence in found.summary],
         "picture": picture_of(found),
         "timeline": found.entries,
-        "is_long": len(found.entries) > LONG,
+        "is_long": len(found.entries) > MAX_UNFOLDED_ENTRIES,
         "more": [
             (label, admin_url(f"{name.removesuffix('s')}_changelist", job=job.pk))
             for name, label in _lists().items()
@@ -216,6 +208,14 @@ def holders_of(key: str) -> list[int]:
         return [job_id for (job_id,) in cursor.fetchall()]
 
 
+Span: TypeAlias = tuple[datetime, datetime]
+# The newest attempts that are drawn; the list has the others.
+MAX_DRAWN_ATTEMPTS = 12
+LANE_PIXELS = 40
+# So much of the width has each stretch of time at least: a second beside a week is still seen.
+LEAST_PERCENT = 4.0
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bar:
     """A stretch of time; `x` and `width` as SVG has them."""
@@ -303,7 +303,7 @@ class Axis:
 
 def picture_of(history: History) -> Picture | None:
     """Return the picture; None for a job of whose claims no time is known."""
-    attempts = history.attempts[-DRAWN:]
+    attempts = history.attempts[-MAX_DRAWN_ATTEMPTS:]
     waits = [(each.waited_since, each.claimed_at) for each in attempts]
     waits = [*waits, (history.waits_since, history.at)]
     waited = [(begin, end) for begin, end in waits if begin and end and begin <= end]

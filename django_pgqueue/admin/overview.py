@@ -17,7 +17,7 @@ from django.utils.translation import gettext as _
 from ..db.connections import limited
 from ..db.errors import first_line
 from ..db.routing import queue_database
-from ..monitoring import health as monitoring_health
+from ..monitoring import health
 from ..monitoring.health import Problem, Standing
 from ..monitoring.overview import Overview, overview
 from ..monitoring.stats import Step, history
@@ -32,13 +32,13 @@ HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 REFRESH = "refresh"
 # Which model's permission shows a problem, and a part of the page.
 SEEN_WITH = {
-    monitoring_health.FAILURES: "failure",
-    monitoring_health.REJECTIONS: "rejection",
-    monitoring_health.DEAD_WORKER: "worker",
-    monitoring_health.SCHEDULE: "schedule",
+    health.FAILURES: "failure",
+    health.REJECTIONS: "rejection",
+    health.DEAD_WORKER: "worker",
+    health.SCHEDULE: "schedule",
 }
 
-WIDTH, HEIGHT = 600, 80
+CHART_WIDTH, CHART_HEIGHT = 600, 80
 
 
 def context(request: HttpRequest) -> dict[str, Any]:
@@ -73,15 +73,15 @@ def context(request: HttpRequest) -> dict[str, Any]:
                 "blocked": counted(queue.status.blocked, BLOCKED_COUNTED),
                 "scheduled": counted(queue.status.scheduled),
                 "tone": _tone(queue.standing),
-                "is_wrong": queue.standing in monitoring_health.BAD,  # why is said on top
+                "is_wrong": queue.standing in health.BAD,  # why is said on top
                 "url": admin_url("job_changelist", queue=queue.name),
             }
             for queue in found.queues
         ],
         "health": [
-            (health.label, count)
-            for health in Health
-            if (count := sum(worker.health == health for worker in found.workers))
+            (state.label, count)
+            for state in Health
+            if (count := sum(worker.health == state for worker in found.workers))
         ],
         "workers": [
             {"worker": worker, "url": admin_url("worker_change", worker.id)} for worker in found.workers
@@ -111,17 +111,17 @@ def _way_to(problem: Problem, found: Overview) -> str:
             return admin_url("job_changelist", queue=problem.subject, state="expired" if expired else "ready")
         case Standing.UNSERVED | Standing.BEHIND:
             return admin_url("job_changelist", queue=problem.subject)
-        case monitoring_health.NO_WORKER:
+        case health.NO_WORKER:
             return admin_url("worker_changelist")
-        case monitoring_health.FAILURES:
+        case health.FAILURES:
             return next(
                 (_way_to_group(group) for group in found.failures if group.task == problem.subject), ""
             )
-        case monitoring_health.REJECTIONS:
+        case health.REJECTIONS:
             return admin_url("rejection_changelist", action="endings")
-        case monitoring_health.DEAD_WORKER:
+        case health.DEAD_WORKER:
             return admin_url("worker_change", problem.subject)
-        case monitoring_health.SCHEDULE:
+        case health.SCHEDULE:
             return admin_url("schedule_changelist", q=problem.subject)
     return ""
 
@@ -190,8 +190,8 @@ class Chart:
     bars: tuple[Bar, ...]
     rows: tuple[Row, ...]
     most: float
-    width: int = WIDTH
-    height: int = HEIGHT
+    width: int = CHART_WIDTH
+    height: int = CHART_HEIGHT
 
 
 def stacked(
@@ -209,16 +209,16 @@ def stacked(
     """
     names, tones = tuple(name for name, _ in series), tuple(tone for _, tone in series)
     columns = over / step + 1
-    wide = WIDTH / columns
+    wide = CHART_WIDTH / columns
     begin = until - over
     most = max((sum(values) for _, values in points), default=0.0)
     bars = []
     for since, values in points:
         x = max((since - begin) / step, 0.0) * wide
-        top = float(HEIGHT)
+        top = float(CHART_HEIGHT)
         for value, tone in zip(values, tones, strict=True):
             if value > 0:
-                tall = max(value / most * HEIGHT, 1.0)
+                tall = max(value / most * CHART_HEIGHT, 1.0)
                 top -= tall
                 bars.append(
                     Bar(

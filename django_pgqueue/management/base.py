@@ -37,10 +37,6 @@ from ..serialization import storable
 from ..worker.options import Address
 
 USAGE = 2
-LOCAL = "127.0.0.1"
-ADDRESS = re.compile(r"(?:(?:\[(?P<v6>[0-9A-Fa-f:.]+)\]|(?P<host>[\w.-]+)):)?(?P<port>[0-9]{1,5})")
-MOST_PORT = 65_535
-_MISSING = ("42P01", "42703")  # undefined_table, undefined_column
 
 
 class PipeSafeCommand(BaseCommand):
@@ -60,17 +56,6 @@ class PipeSafeCommand(BaseCommand):
         return output
 
 
-def _is_unread() -> bool:
-    """Return whether nobody is left who could read what the command writes."""
-    try:
-        output = sys.stdout.fileno()
-    except OSError:  # it is no file
-        return False
-    poll = select.poll()
-    poll.register(output, 0)  # an error is told without having been asked for
-    return any(events & select.POLLERR for _, events in poll.poll(0))
-
-
 class QueueCommand(PipeSafeCommand):
     """Looks at the settings of the queue before Django's system checks, which say the same in five lines."""
 
@@ -88,6 +73,17 @@ class QueueCommand(PipeSafeCommand):
             super().check(*args, **kwargs)
         except ImproperlyConfigured as error:  # a misspelt BACKEND, which is nobody's here
             raise CommandError(_on_one_line(str(error)), returncode=USAGE) from None
+
+
+def _is_unread() -> bool:
+    """Return whether nobody is left who could read what the command writes."""
+    try:
+        output = sys.stdout.fileno()
+    except OSError:  # it is no file
+        return False
+    poll = select.poll()
+    poll.register(output, 0)  # an error is told without having been asked for
+    return any(events & select.POLLERR for _, events in poll.poll(0))
 
 
 def queue_alias(given: str | None) -> str:
@@ -144,6 +140,11 @@ def seconds(option: str, text: str | float, bound: Bound) -> timedelta:
     return timedelta(seconds=number)
 
 
+DEFAULT_HOST = "127.0.0.1"
+ADDRESS = re.compile(r"(?:(?:\[(?P<v6>[0-9A-Fa-f:.]+)\]|(?P<host>[\w.-]+)):)?(?P<port>[0-9]{1,5})")
+MOST_PORT = 65_535
+
+
 def address(option: str, text: str | None) -> Address | None:
     """Return the address given for `option` as PORT, HOST:PORT or [IPv6]:PORT; without a host only this one is let in.
 
@@ -158,7 +159,7 @@ def address(option: str, text: str | None) -> Address | None:
             option=option,
             value=str(text)[:100],
         )
-    return Address(found["v6"] or found["host"] or LOCAL, int(found["port"]))
+    return Address(found["v6"] or found["host"] or DEFAULT_HOST, int(found["port"]))
 
 
 def is_storable(text: str) -> bool:
@@ -185,9 +186,12 @@ def queue_names(option: str, text: str) -> list[str] | None:
     return list(dict.fromkeys(names))
 
 
+_MISSING_SCHEMA_SQLSTATES = ("42P01", "42703")  # undefined_table, undefined_column
+
+
 def told(error: DatabaseError | InterfaceError) -> str:
     """Return in one line what the database said, or what to do if a table or a column is missing."""
-    if sqlstate(error) in _MISSING:
+    if sqlstate(error) in _MISSING_SCHEMA_SQLSTATES:
         text = "the queue's tables are missing, or older than this code: run manage.py migrate (%(error)s)"
     else:
         text = "the database says: %(error)s"

@@ -43,6 +43,22 @@ class Finding:
         return not self.ids
 
 
+def audit(*, using: str | None = None) -> list[Finding]:
+    """Check every invariant in one read-only snapshot of the queue's database."""
+    using = queue_database(using)
+    with transaction.atomic(using=using), connections[using].cursor() as cursor:
+        if not connections[using].savepoint_ids:
+            cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
+        return [_check(cursor, invariant) for invariant in INVARIANTS]
+
+
+def _check(cursor: CursorWrapper, invariant: Invariant) -> Finding:
+    cursor.execute(
+        f"SELECT DISTINCT id FROM ({invariant.statement}) AS offending ORDER BY id LIMIT {MOST_IDS}"
+    )
+    return Finding(invariant=invariant, ids=[row[0] for row in cursor.fetchall()])
+
+
 _JOBS = "SELECT j.id FROM django_pgqueue_job AS j WHERE"
 _NOT_PAUSED = f"""NOT EXISTS (
                 SELECT FROM django_pgqueue_queue AS q WHERE q.name IN (j.queue, '*') AND {IS_PAUSED})"""
@@ -244,19 +260,3 @@ INVARIANTS = (
                OR (j.generation < r.current_generation AND j.enqueued_at <= r.at)""",
     ),
 )
-
-
-def audit(*, using: str | None = None) -> list[Finding]:
-    """Check every invariant in one read-only snapshot of the queue's database."""
-    using = queue_database(using)
-    with transaction.atomic(using=using), connections[using].cursor() as cursor:
-        if not connections[using].savepoint_ids:
-            cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
-        return [_check(cursor, invariant) for invariant in INVARIANTS]
-
-
-def _check(cursor: CursorWrapper, invariant: Invariant) -> Finding:
-    cursor.execute(
-        f"SELECT DISTINCT id FROM ({invariant.statement}) AS offending ORDER BY id LIMIT {MOST_IDS}"
-    )
-    return Finding(invariant=invariant, ids=[row[0] for row in cursor.fetchall()])

@@ -43,15 +43,11 @@ from .status import MAX_COUNTED_PER_LIMIT, limit_status, workers
 SOON = timedelta(seconds=10)
 
 # More reasons than these are counted, and only the last is told.
-TOLD = 3
+MAX_LISTED_REASONS = 3
 _ENDINGS = (Action.COMPLETE, Action.FAIL)
 # What a worker may write of a job whose code has not begun.
 _UNBEGUN = (Action.RENEW, Action.RELEASE, Action.FAIL)
 _BEGUN = (Happening.SNOOZED, Happening.CONFLICT)
-
-SHOWN = 20
-# A group may have any number of steps: so many of them are looked at.
-COUNTED = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -269,13 +265,13 @@ def why_again(records: Records, attempts: Sequence[Attempt]) -> tuple[Sentence, 
     """
     claims = records.job.generation
     before = [attempt for attempt in attempts if attempt.generation < claims]
-    told = before if len(before) <= TOLD else before[-1:]
+    told = before if len(before) <= MAX_LISTED_REASONS else before[-1:]
     sentences = []
     if claims > 1 and before:
         why = tuple(clause for attempt in told for clause in _why_after(records, attempt))
         has_run = len(attempts) == claims and all(_has_run(records, attempt) for attempt in attempts)
         parts: dict[str, Part] = {"count": str(claims), "why": why}
-        if len(before) > TOLD:
+        if len(before) > MAX_LISTED_REASONS:
             parts |= {"reasons": _counted(records, before), "shown": str(len(before))}
         sentences.append(Sentence(form=_headline(has_run, claims, len(before)), parts=parts))
     late = [
@@ -302,9 +298,9 @@ def why_waiting(records: Records, attempts: Sequence[Attempt]) -> tuple[Sentence
 
 
 def _headline(has_run: bool, claims: int, before: int) -> str:
-    if before > TOLD and before < claims - 1:
+    if before > MAX_LISTED_REASONS and before < claims - 1:
         return _("Claimed {count} times; after the newest {shown}: {reasons}. Last: {why}.")
-    if before > TOLD:
+    if before > MAX_LISTED_REASONS:
         return (
             _("Ran {count} times, after: {reasons}. Last: {why}.")
             if has_run
@@ -460,6 +456,11 @@ def _of_late_writes(late: Sequence[tuple[Refusal, Attempt]]) -> Sentence:
     return Sentence(form=form, parts=parts)
 
 
+SHOWN_NEIGHBOURS = 20
+# A group may have any number of steps: so many of them are looked at.
+COUNTED = 1_000
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Neighbour:
     """A job before or after this one in its flow; a deleted one has no task and no state."""
@@ -497,13 +498,13 @@ class Side:
 
     @property
     def shown(self) -> Sequence[Neighbour]:
-        """The first SHOWN."""
-        return self.jobs[:SHOWN]
+        """The first SHOWN_NEIGHBOURS."""
+        return self.jobs[:SHOWN_NEIGHBOURS]
 
     @property
     def rest(self) -> str:
         """How many others there are; nothing if all are shown."""
-        count = len(self.jobs) - SHOWN
+        count = len(self.jobs) - SHOWN_NEIGHBOURS
         if self.has_more:
             return _("and over %(count)s more") % {"count": count}
         text = ngettext("and %(count)s more", "and %(count)s more", count)

@@ -41,8 +41,6 @@ BOUNDS = (
 BUCKETS = len(BOUNDS) + 1
 
 FLUSH_SECONDS = 10.0
-KEPT = timedelta(hours=48)
-PAGE = 5_000
 
 
 class Count:
@@ -338,6 +336,8 @@ class FlushMinutes:
             )
 
 
+STATS_RETENTION = timedelta(hours=48)
+PRUNE_BATCH_SIZE = 5_000
 # Deletes what is older than `keep`, as far as nobody else is at it. Both tables are small.
 PRUNE_MINUTES = """
     WITH flushes AS (DELETE FROM django_pgqueue_flush WHERE worker = ANY (ARRAY(
@@ -356,8 +356,8 @@ class PruneMinutes:
     using: str
 
     def run_once(self) -> int:
-        """Delete at most PAGE rows; return how many. What the table does not let go, by a trigger, say, may stay."""
-        given: dict[str, Any] = {"keep": KEPT, "limit": PAGE}
+        """Delete one batch of old rows and return the count. Rows that cannot be deleted may remain."""
+        given: dict[str, Any] = {"keep": STATS_RETENTION, "limit": PRUNE_BATCH_SIZE}
         try:
             with patience(self.using), connections[self.using].cursor() as cursor:
                 cursor.execute(PRUNE_MINUTES, given)

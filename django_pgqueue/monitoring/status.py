@@ -35,7 +35,6 @@ GROUPS = 20
 
 # Jobs of one key that are counted, of each kind.
 MAX_COUNTED_PER_LIMIT = 1000
-_UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -409,14 +408,17 @@ def rule_of(concurrency: int | None, rate: float | None, burst: float | None) ->
     return ", ".join(parts)
 
 
+_RATE_UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+
+
 def per_time(rate: float) -> str:
     """Return starts per second as people write them: "100/m"; in the shortest unit that makes a whole number."""
-    for unit, seconds in _UNITS.items():
+    for unit, seconds in _RATE_UNITS.items():
         count = rate * seconds
         if round(count) >= 1 and abs(count - round(count)) < 1e-6 * count:
             return f"{round(count)}/{unit}"
-    unit = next((unit for unit, seconds in _UNITS.items() if rate * seconds >= 1), "d")
-    return f"{rate * _UNITS[unit]:.3g}/{unit}"
+    unit = next((unit for unit, seconds in _RATE_UNITS.items() if rate * seconds >= 1), "d")
+    return f"{rate * _RATE_UNITS[unit]:.3g}/{unit}"
 
 
 # What holds for the given keys now, an operator's numbers first, with how many of their jobs are in hand and blocked:

@@ -18,9 +18,6 @@ from ..db.routing import queue_database, queue_databases
 from ..jobs.results import database_of
 from ..models import Job
 
-# What the reasons of most refusals begin with, and these numbers leave out.
-THE_JOB = "the job "
-
 JobName: TypeAlias = "int | str | TaskResult | Job"
 
 
@@ -90,6 +87,10 @@ class Changes:
         if self.became:
             text += f" ({', '.join(f'{count} {what}' for what, count in self.became.items())})"
         return "; ".join([text, *(f"{count} refused: {why}" for why, count in self.refused.items())])
+
+
+# What the reasons of most refusals begin with, and these numbers leave out.
+THE_JOB = "the job "
 
 
 def counted(replies: Iterable[Reply]) -> Changes:

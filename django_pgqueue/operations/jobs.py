@@ -44,6 +44,9 @@ from .transitions import (
     seen_in,
 )
 
+if TYPE_CHECKING:
+    Jobs = QuerySet[Job, Any]
+
 
 def cancel(job: JobName, /, *, force: bool = False, by: str = "", using: str | None = None) -> Reply:
     """Cancel a waiting job, or ask a running one to stop: the reply says which it was.
@@ -144,9 +147,6 @@ def _operate_many(operation: Operation, jobs: Jobs, by: str) -> Changes:
     batches = operate_on(operation, seen_in(jobs, using), by=str(by), using=using)
     return counted(reply for batch in batches for reply in batch.values())
 
-
-if TYPE_CHECKING:
-    Jobs = QuerySet[Job, Any]
 
 BATCH = 500
 # Seconds before each look at the rows that others have locked.

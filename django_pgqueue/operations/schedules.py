@@ -81,7 +81,7 @@ def on_clocks(moment: datetime, zone: tzinfo) -> str:
 
 # Schedules as people look at them, by name, all of them for NULL: with the state of their last job (its primary key).
 # Raw for the sake of the times. No lock.
-SEEN = f"""
+SCHEDULE_STATUS = f"""
     SELECT s.*, j.state AS last_job_state, {EPOCH_MICROS.format("s.next_slot")} AS next_at,
            {EPOCH_MICROS.format("s.last_slot")} AS last_at, {EPOCH_MICROS.format("statement_timestamp()")} AS now
     FROM django_pgqueue_schedule AS s LEFT JOIN django_pgqueue_job AS j ON j.id = s.last_job_id
@@ -95,7 +95,7 @@ def schedule_status(
 ) -> list[ScheduleStatus]:
     """Return how these schedules stand, or all, by name, each with so many of its next slots. One query."""
     given = {"names": None if names is None else list(names)}
-    rows = Schedule.objects.using(queue_database(using)).raw(SEEN, given)
+    rows = Schedule.objects.using(queue_database(using)).raw(SCHEDULE_STATUS, given)
     return [_status(row, slots) for row in rows]
 
 

@@ -41,16 +41,6 @@ LOCK_WAIT = timedelta(seconds=2)
 # How often a row is asked again that could have been changed and was not, because it changed between two statements.
 _TRIES = 50
 
-PAGE = 10_000
-BATCH = 1_000
-# How long the rows that others hold are asked again, after all the others.
-LONGEST_WAIT = timedelta(seconds=10)
-# A lock that cannot be skipped: of the whole table, or of a unique key that another session is about to take.
-KEY_WAIT = timedelta(milliseconds=200)
-# A batch with many such keys is left for later after a while.
-LONGEST_SEARCH_SECONDS = 3.0
-MOST_WAITING = 100_000
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
@@ -433,6 +423,17 @@ def is_about_key(error: BaseException) -> bool:
     """Whether a lock was not to be had because another session is just taking a unique key."""
     said = getattr(error.__cause__, "diag", None)
     return is_locked(error) and "inserting index tuple" in f"{getattr(said, 'context', '')}"
+
+
+PAGE = 10_000
+BATCH = 1_000
+# How long the rows that others hold are asked again, after all the others.
+LONGEST_WAIT = timedelta(seconds=10)
+# A lock that cannot be skipped: of the whole table, or of a unique key that another session is about to take.
+KEY_WAIT = timedelta(milliseconds=200)
+# A batch with many such keys is left for later after a while.
+LONGEST_SEARCH_SECONDS = 3.0
+MOST_WAITING = 100_000
 
 
 def seen_in(queryset: QuerySet[Any, Any], using: str) -> Iterator[tuple[int, int]]:

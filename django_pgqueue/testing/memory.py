@@ -47,10 +47,6 @@ MOST_GIVEN_BACK = 100
 _here = threading.local()
 
 WORKER = "immediate"
-# Of a long run of tests the newest are kept, for `get_result`.
-MOST_KEPT = 10_000
-
-_LONG = timedelta(days=36500)
 
 
 class Line:
@@ -315,10 +311,17 @@ class MemoryJob:
         return Settled(ending, Verdict.ACCEPTED, str(self.state), self.finished_at)
 
 
+_LONG = timedelta(days=36500)
+
+
 def _time_until(request: Request) -> timedelta:
     if request.run_after is not None:
         return request.run_after - datetime.now(UTC)
     return request.delay or timedelta(0)
+
+
+# Of a long run of tests the newest are kept, for `get_result`.
+MOST_KEPT = 10_000
 
 
 class MemoryJobs:

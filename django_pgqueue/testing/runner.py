@@ -27,8 +27,6 @@ from .worker import Turns, uncounted
 
 TIMEOUT = timedelta(seconds=60)
 
-MOST_CHARS = 200
-
 
 def run_jobs(
     *,
@@ -279,6 +277,9 @@ def call(task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> str:
     """Return a job as the call that it is."""
     given = [short(value) for value in args] + [f"{name}={short(value)}" for name, value in kwargs.items()]
     return f"{task}({', '.join(given)})"
+
+
+MOST_CHARS = 200
 
 
 def short(value: Any) -> str:

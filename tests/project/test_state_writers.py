@@ -108,7 +108,9 @@ def test_every_statement_that_writes_the_state_is_known_and_sent_by_the_core() -
         "CANCEL",
         "RETRY",
     }
-    assert names.isdisjoint({"RENEW", "OBSERVE", "ORPHANS", "NEXT_DUE", "READY_QUEUES", "SEEN", "PRUNE"})
+    assert names.isdisjoint(
+        {"RENEW", "OBSERVE", "ORPHANS", "NEXT_DUE", "READY_QUEUES", "SCHEDULE_STATUS", "PRUNE"}
+    )
     sent = {
         what
         for path, tree, namespace in parse_modules()

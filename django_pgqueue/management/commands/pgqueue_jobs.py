@@ -32,11 +32,11 @@ if TYPE_CHECKING:
     from ...models.querysets import JobQuerySet
 
 LISTED = 50
-COLUMNS = (
+JSON_COLUMNS = (
     *("id", "state", "attempts", "max_attempts", "generation", "priority", "queue", "task", "unique_key"),
     *("enqueued_at", "run_after", "started_at", "lease_until", "cancel_requested_at", "finished_at"),
 )
-SHOWN = (
+TABLE_COLUMNS = (
     *("pk", "state", "attempts", "max_attempts", "enqueued_at", "run_after", "cancel_requested_at"),
     *("queue", "task"),
 )
@@ -198,7 +198,7 @@ class Command(QueueCommand):
             raise CommandError("some jobs were left as they were", returncode=1)
 
     def _print(self, jobs: JobQuerySet, payload: bool) -> None:
-        names = [*SHOWN, *(["payload", "headers"] if payload else [])]
+        names = [*TABLE_COLUMNS, *(["payload", "headers"] if payload else [])]
         head = ("ID", "STATE", "TRIES", "ENQUEUED", "DUE", "QUEUE", "TASK")
         leaving = "%(state)s, to be cancelled"
         lines = [head]
@@ -222,7 +222,7 @@ class Command(QueueCommand):
             self.stdout.write(f"{line}{more}")
 
     def _print_json(self, jobs: JobQuerySet, options: dict[str, Any]) -> None:
-        columns = [*COLUMNS, *(["payload", "headers"] if options["payload"] else [])]
+        columns = [*JSON_COLUMNS, *(["payload", "headers"] if options["payload"] else [])]
         self.stdout.write(
             json.dumps(list(jobs.values(*columns)), indent=2, default=lambda at: at.isoformat())
         )

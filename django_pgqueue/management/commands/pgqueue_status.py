@@ -29,27 +29,12 @@ from ..thresholds import add_judging, look, thresholds_given
 _HOME, _REST_OF_LINE, _REST = "\x1b[H", "\x1b[K", "\x1b[J"
 PLAIN_WIDTH = 160
 
-LISTED = 20
+MAX_ROWS = 20
 MOST_WORKERS = 8
 _WORST_FIRST = (
     *(Standing.UNSERVED, Standing.STUCK, Standing.BEHIND),
     *(Standing.PAUSED, Standing.BUSY, Standing.IDLE),
 )
-
-GAP = 2
-# The last column of a table may be wrapped, to no less than this.
-NARROWEST = 20
-# The role in Django's colour palette for rows in each state.
-STYLE_ROLES = {
-    Level.CRITICAL: "ERROR",
-    Level.WARNING: "WARNING",
-    Standing.UNSERVED: "ERROR",
-    Standing.STUCK: "ERROR",
-    Standing.BEHIND: "WARNING",
-    Standing.PAUSED: "WARNING",
-    Health.DRAINING: "WARNING",
-    Health.DEAD: "ERROR",
-}
 
 
 class Command(QueueCommand):
@@ -174,7 +159,7 @@ def _wrong(overview: Overview) -> Part:
         if queue.standing == Standing.PAUSED:
             text = f"Queue {queue.name}: {queue.reason}"
             lines.append((str(queue.standing.label), one_line(text)))
-    return Part(heading=heading, rows=_shortened(lines, LISTED))
+    return Part(heading=heading, rows=_shortened(lines, MAX_ROWS))
 
 
 def _queues(overview: Overview) -> Iterator[Part]:
@@ -190,11 +175,11 @@ def _queues(overview: Overview) -> Iterator[Part]:
             *("QUEUE", "STATE", "DUE", "RUNNING", "BLOCKED", "SCHEDULED", "EXPIRED"),
             *("OLDEST", "DONE/MIN", "FAILED", "WAIT P50, P95", "RUN P50, P95", "SERVED BY"),
         )
-        rows = _shortened([_queue(queue) for queue in others], LISTED)
+        rows = _shortened([_queue(queue) for queue in others], MAX_ROWS)
         yield Part(heading=_headed("QUEUES", spans), head=head, rows=rows)
     if quiet:
         names = [one_line(queue.name) for queue in quiet]
-        yield Part(heading=_headed("QUIET QUEUES", _some(names, LISTED)))
+        yield Part(heading=_headed("QUIET QUEUES", _some(names, MAX_ROWS)))
 
 
 def _is_quiet(queue: QueueOverview) -> bool:
@@ -318,6 +303,22 @@ def _shortened(rows: Sequence[tuple[str, ...]], most: int) -> list[tuple[str, ..
     return [*rows[:most], (more, *[""] * (len(rows[0]) - 1))]
 
 
+COLUMN_GAP = 2
+# The last column of a table may be wrapped, to no less than this.
+NARROWEST = 20
+# The role in Django's colour palette for rows in each state.
+STYLE_ROLES = {
+    Level.CRITICAL: "ERROR",
+    Level.WARNING: "WARNING",
+    Standing.UNSERVED: "ERROR",
+    Standing.STUCK: "ERROR",
+    Standing.BEHIND: "WARNING",
+    Standing.PAUSED: "WARNING",
+    Health.DRAINING: "WARNING",
+    Health.DEAD: "ERROR",
+}
+
+
 def plain(parts: Iterable[Part], width: int, style: Style | None = None) -> str:
     """Render the parts as text wrapped to `width` columns.
 
@@ -328,7 +329,9 @@ def plain(parts: Iterable[Part], width: int, style: Style | None = None) -> str:
     for part in parts:
         lines += ["", *map(style.MIGRATE_LABEL, textwrap.wrap(part.heading, width, subsequent_indent="  "))]
         for rows in fitted(part, width):
-            indent = " " * sum(max(map(len, column)) + GAP for column in [*zip(*rows, strict=True)][:-1])
+            indent = " " * sum(
+                max(map(len, column)) + COLUMN_GAP for column in [*zip(*rows, strict=True)][:-1]
+            )
             for line, role in zip(table(rows), _get_style_roles(part), strict=True):
                 # Wrap first, because escape sequences would count towards the width.
                 wrapped = textwrap.wrap(line, width, subsequent_indent=indent, break_on_hyphens=False)
@@ -356,7 +359,7 @@ def fitted(part: Part, width: int) -> Iterator[list[list[str]]]:
         own = max(map(len, column))
         if number == len(others):
             own = min(own, NARROWEST)
-        if len(piece) > 1 and sum(max(map(len, each)) + GAP for each in piece) + own > width:
+        if len(piece) > 1 and sum(max(map(len, each)) + COLUMN_GAP for each in piece) + own > width:
             yield [list(row) for row in zip(*piece, strict=True)]
             piece = [first]
         piece.append(column)

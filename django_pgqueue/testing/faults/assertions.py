@@ -27,30 +27,6 @@ FAULTS = {
     "run_twice": "another worker took the job there and came as far; the first one went on to its end, then the other",
     "crash": "the worker died there; what was committed stayed, and another one ran the job again",
 }
-_TWICE = (
-    "Write all of it inside one `with context.complete():`, which commits it with the job's end or not at all; or so "
-    "that a second time changes nothing: get_or_create() on a unique constraint, update() to a fixed value."
-)
-_LOST = (
-    "What was not done was to be done after something had been committed that ends the job, or that tells the next "
-    "run that all is done. Write both in one `with context.complete():`."
-)
-_STUCK = (
-    "Each later attempt stumbles over what an earlier one has left. Let it find that (get_or_create(), a look before), "
-    "or write all of it inside `with context.complete():`."
-)
-
-
-_OUTSIDE_TWICE = (
-    "What is outside the database (a mail, a payment) can happen twice, in whatever block it stands: a worker may die "
-    "between the call and the commit. Give `context.idempotency_key` to the receiver, which drops the second call, and "
-    "let `shows` count distinct keys. `context.once()` saves repeated calls, but not after a crash before the save."
-)
-_OUTSIDE_LOST = (
-    "What is outside the database (a mail, a payment) never happens if the worker dies after the commit that ends the "
-    "job, or that tells the next run that all is done. Do it before that, with `context.idempotency_key`, or let a job "
-    "of its own do it, enqueued in the same block."
-)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -252,6 +228,30 @@ class Trial:
 
 def _pass(_: Point) -> bool:
     return False
+
+
+_TWICE = (
+    "Write all of it inside one `with context.complete():`, which commits it with the job's end or not at all; or so "
+    "that a second time changes nothing: get_or_create() on a unique constraint, update() to a fixed value."
+)
+_LOST = (
+    "What was not done was to be done after something had been committed that ends the job, or that tells the next "
+    "run that all is done. Write both in one `with context.complete():`."
+)
+_STUCK = (
+    "Each later attempt stumbles over what an earlier one has left. Let it find that (get_or_create(), a look before), "
+    "or write all of it inside `with context.complete():`."
+)
+_OUTSIDE_TWICE = (
+    "What is outside the database (a mail, a payment) can happen twice, in whatever block it stands: a worker may die "
+    "between the call and the commit. Give `context.idempotency_key` to the receiver, which drops the second call, and "
+    "let `shows` count distinct keys. `context.once()` saves repeated calls, but not after a crash before the save."
+)
+_OUTSIDE_LOST = (
+    "What is outside the database (a mail, a payment) never happens if the worker dies after the commit that ends the "
+    "job, or that tells the next run that all is done. Do it before that, with `context.idempotency_key`, or let a job "
+    "of its own do it, enqueued in the same block."
+)
 
 
 def accuse(path: str, fault: str, point: Point, difference: Difference, failure: str) -> str:

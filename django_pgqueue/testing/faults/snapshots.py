@@ -15,8 +15,8 @@ from typing import Any
 from django.db import connections
 from django.db.models import QuerySet
 
-from ...models import Effect as EffectModel
-from ...models import Event, Failure, Job, Rejection, Worker
+from ... import models
+from ...models import Job
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -114,7 +114,10 @@ def _is_less(value: Any, expected: Any) -> bool:
 
 
 # What the queue notes of its own work is no effect of a task; a job that the task has enqueued is one.
-_NOTES = tuple(model._meta.db_table for model in (EffectModel, Event, Failure, Rejection, Worker))
+_NOTES = tuple(
+    model._meta.db_table
+    for model in (models.Effect, models.Event, models.Failure, models.Rejection, models.Worker)
+)
 # Also of tables that a trigger, a cascade or a COPY has written to: the server counts what this transaction does.
 _CHANGES = """
     SELECT relid::regclass::text, n_tup_ins + n_tup_upd + n_tup_del FROM pg_stat_xact_user_tables
