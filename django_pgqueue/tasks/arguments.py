@@ -20,18 +20,26 @@ _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
 def check_call(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     """Raise TypeError, naming the task, if its function does not accept these arguments."""
-    signature = signature_of(task.func, task.takes_context)
-    if signature is None:
-        return
     try:
-        try:
-            signature.bind(*args, **kwargs)
-        except TypeError:
-            # Report a misspelled keyword in preference to the argument that it leaves missing.
-            signature.bind_partial(*args, **kwargs)
-            raise
+        _bind(task.func, task.takes_context, len(args), tuple(kwargs))
     except TypeError as error:
         raise TypeError(f"{task.name}() {error}") from None
+
+
+@lru_cache(maxsize=4096)
+def _bind(func: Callable[..., Any], takes_context: bool, arg_count: int, keywords: tuple[str, ...]) -> None:
+    """Bind placeholder values, so that a bulk enqueue checks each shape of call only once."""
+    signature = signature_of(func, takes_context)
+    if signature is None:
+        return
+    kinds = {name: parameter.kind for name, parameter in signature.parameters.items()}
+    if Parameter.VAR_KEYWORD in kinds.values():
+        # A keyword named like a positional-only parameter goes to **kwargs. Some versions of bind() get this wrong.
+        keywords = tuple(name for name in keywords if kinds.get(name) != Parameter.POSITIONAL_ONLY)
+    args, kwargs = range(arg_count), dict.fromkeys(keywords)
+    # Report a misspelled keyword before the argument that it leaves missing.
+    signature.bind_partial(*args, **kwargs)
+    signature.bind(*args, **kwargs)
 
 
 @lru_cache(maxsize=4096)
