@@ -6,8 +6,9 @@ from enum import IntEnum
 from typing import Any, NoReturn
 
 from django.core.exceptions import ImproperlyConfigured
-from django.core.management.base import CommandError, CommandParser, no_translations
+from django.core.management.base import CommandError, CommandParser
 from django.db import DatabaseError, InterfaceError
+from django.utils import translation
 
 from ... import conf
 from ...constants import ANSWER
@@ -60,7 +61,7 @@ class Command(PipeSafeCommand):
         # Argparse would exit with 2, which is "critical" here.
         parser.error = self._refuse  # type: ignore[method-assign]
 
-    @no_translations
+    @translation.override(None)
     def handle(self, *args: Any, **options: Any) -> None:
         """Print the line, and exit with its code unless that is 0."""
         try:

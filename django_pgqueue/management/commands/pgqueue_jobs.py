@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from django.core.management.base import CommandError, CommandParser, no_translations
+from django.core.management.base import CommandError, CommandParser
+from django.utils import translation
 from django.utils.text import capfirst
 
 from ... import operations
@@ -148,7 +149,7 @@ class Command(QueueCommand):
             else:
                 self._change(ACTIONS[options["action"]], using, options)
 
-    @no_translations
+    @translation.override(None)
     def _explain(self, using: str, options: dict[str, Any]) -> None:
         job_id = filters.job_id(options["id"])
         job = job_row(job_id, using=using)

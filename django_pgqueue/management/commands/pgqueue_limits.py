@@ -7,7 +7,8 @@ from dataclasses import asdict
 from datetime import timedelta
 from typing import Any
 
-from django.core.management.base import CommandError, CommandParser, no_translations
+from django.core.management.base import CommandError, CommandParser
+from django.utils import translation
 
 from ... import operations
 from ...constants import BURST, IN_HAND, MAX_TASKS, Bound
@@ -66,7 +67,7 @@ class Command(QueueCommand):
         for word in (listing, setting, clearing):
             add_usual(word)
 
-    @no_translations
+    @translation.override(None)
     def handle(self, *args: Any, **options: Any) -> None:
         """List the limits, or change one and show how it stands then."""
         using = queue_alias(options["database"])

@@ -11,9 +11,10 @@ from shutil import get_terminal_size
 from threading import Event
 from typing import Any
 
-from django.core.management.base import CommandError, CommandParser, no_translations
+from django.core.management.base import CommandError, CommandParser
 from django.core.management.color import Style, no_style
 from django.db import DatabaseError, InterfaceError
+from django.utils import translation
 from django.utils.formats import number_format
 
 from ...constants import ANSWER, REDRAW
@@ -54,7 +55,7 @@ class Command(QueueCommand):
         )
         add_judging(parser)
 
-    @no_translations
+    @translation.override(None)
     def handle(self, *args: Any, **options: Any) -> None:
         """Show it once, or until Ctrl-C."""
         asked = {

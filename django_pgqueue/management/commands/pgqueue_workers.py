@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
-from django.core.management.base import CommandError, CommandParser, no_translations
+from django.core.management.base import CommandError, CommandParser
+from django.utils import translation
 
 from ... import operations
 from ...db.connections import commit_by_itself
@@ -40,7 +41,7 @@ class Command(QueueCommand):
         for word in (listing, draining):
             add_usual(word)
 
-    @no_translations
+    @translation.override(None)
     def handle(self, *args: Any, **options: Any) -> None:
         """List the workers, or ask some to drain and say what comes of it."""
         using = queue_alias(options["database"])
