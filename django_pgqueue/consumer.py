@@ -13,11 +13,11 @@ from typing import Any
 
 from django.db import transaction
 
-from . import jobs
 from .constants import EVERY_QUEUE, LEASE, State, Verdict
 from .db.notify import hint_after_commit
 from .db.routing import queue_database
 from .jobs.claim import Renewal, renew
+from .jobs.claim import reclaim as reclaim_expired
 from .jobs.finish import end, settle
 from .jobs.lease import Key, Lease
 from .jobs.outcomes import Ending
@@ -86,7 +86,7 @@ def reclaim(
     told = look_up(ready=False, using=using)
     if EVERY_QUEUE in told.paused:
         return []
-    return jobs.claim.reclaim(
+    return reclaim_expired(
         worker=worker,
         queues=queues,
         excluded=sorted(told.paused),

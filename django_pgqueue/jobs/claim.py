@@ -128,9 +128,8 @@ def claim(
 
     with transaction.atomic(using=using, savepoint=False):
         if cache_key not in _candidates_sql:
-            jobs = (
-                Job.objects.using(using).claimable().filter(*conditions).select_for_update(skip_locked=True)
-            )
+            jobs = Job.objects.using(using).claimable().filter(*conditions)
+            jobs = jobs.select_for_update(skip_locked=True)
             _candidates_sql[cache_key] = _compile(jobs.values("id", "attempts", "max_attempts"))
         # LATERAL scans the index pgqueue_job_ready once per queue. Without MATERIALIZED, a plan based on stale
         # statistics can repeat the scan and exceed the limit. ARRAY() makes the UPDATE use the primary key.
