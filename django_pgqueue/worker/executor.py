@@ -64,7 +64,7 @@ from ..serialization import (
 from ..tasks import registry
 from ..tasks.base import PgTask, carried_by, has_carried
 from ..tasks.registry import find_task, is_path
-from .cleanup import IDLE_CONNECTIONS, enable_reuse, unwind
+from .cleanup import unwind
 
 # A module that raises is not run again for each of a thousand jobs.
 IMPORT_RETRY_SECONDS = 5.0
@@ -112,8 +112,6 @@ class Execution:
         self._on_options = on_options
         self._finder = Finder(options, on_options=on_options)
         self._async: dict[str, bool] = {}
-        # Reusing a connection costs an async job a thread, so it is skipped for tasks whose jobs have never connected.
-        self._uses_database: dict[str, bool] = {}
         # The functions of tasks whose jobs need nothing but a call, by path.
         self._functions: dict[str, Callable[..., Any]] = {}
         # Whether anybody hears that an attempt begins; None: not known, and asked for each. The loop asks for a batch.
@@ -185,8 +183,6 @@ class Execution:
 
     async def _aattempt(self, holding: Holding) -> Ending | None:
         try:
-            if IDLE_CONNECTIONS.is_enabled and self._uses_database.get(holding.lease.task, True):
-                await sync_to_async(enable_reuse)(holding.sessions)
             # A receiver may use the database, which Django refuses on an event loop.
             if is_start_received():
                 task = await sync_to_async(self._begin)(holding)
@@ -195,11 +191,6 @@ class Execution:
             return _done(holding, await _acall(task, holding))
         except BaseException as error:
             return self._after(error, holding)
-        finally:
-            if holding.sessions is not None and not holding.sessions.is_unopened:
-                self._uses_database[holding.lease.task] = True
-            else:
-                self._uses_database.setdefault(holding.lease.task, False)
 
     def _begin(self, holding: Holding) -> Task:
         OPENED_BY.set(holding.sessions)

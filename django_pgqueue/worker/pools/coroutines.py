@@ -23,7 +23,7 @@ from ...db.sessions import OPENED_BY, Sessions
 from ...jobs.lease import Holding
 from ...jobs.outcomes import Ending
 from ...log import about, logger
-from ..cleanup import enable_reuse, end_blocks, release_connections, unwind
+from ..cleanup import IDLE_CONNECTIONS, enable_reuse, end_blocks, release_connections, unwind
 from ..executor import Execution
 from .base import LOST_AFTER_SECONDS, Reach, tend
 
@@ -54,6 +54,8 @@ class Coroutines:
         self.attempts: dict[Holding, _Attempt] = {}  # those that have a slot; read by the job threads
         self._reserved = 0  # slots for others
         self._given_up: dict[Holding, float] = {}  # and since when
+        # Reusing a connection costs a job a thread, so it is skipped for tasks whose jobs have never connected.
+        self._uses_database: dict[str, bool] = {}
         self.ran = 0
         self.seconds = 0.0
 
@@ -197,21 +199,30 @@ class Coroutines:
 
     async def _serve(self, holding: Holding, attempt: _Attempt) -> None:
         """Run one job. Its sync code, and therefore its connections, use a thread that no other job shares."""
-        with self._lock:
-            if attempt.is_over or holding.trust.cancel_requested:
-                return  # another loop has it, or nobody wants it any more: `_end_unrun` gives it back
-            attempt.has_begun = True
-            attempt.task = asyncio.current_task()  # `_begin` may come to that only after the first step
+        task, sessions = holding.lease.task, Sessions()
         ending: Ending | None = None
         try:
             async with ThreadSensitiveContext() as context:
-                holding.sessions = Sessions()
+                # The job counts as started only after this await. Until then, it moves to a new event loop if
+                # another job blocks this one and times out.
+                if IDLE_CONNECTIONS.is_enabled and self._uses_database.get(task, True):
+                    with suppress(RuntimeError):  # No thread can be started, but the job may not need one.
+                        await sync_to_async(enable_reuse)(sessions)
+                with self._lock:
+                    if attempt.is_over or holding.trust.cancel_requested:
+                        return  # The job has moved to another loop, or _end_unrun() will release it.
+                    attempt.has_begun = True
+                    # An eager task gets here before _begin() has stored it.
+                    attempt.task = asyncio.current_task()
+                holding.sessions = sessions
                 ending = await self._execution.arun(holding)
                 attempt.is_leaving = True
+                self._uses_database[task] = self._uses_database.get(task) or not sessions.is_unopened
                 if _may_have_sync_thread(context):
                     await sync_to_async(_leave, thread_sensitive=True)(ending)
-        finally:  # at once: another job may block the loop before that calls back
-            self._end(holding, attempt, ending)
+        finally:  # Not in a callback, because another job could block the loop first.
+            if attempt.has_begun:
+                self._end(holding, attempt, ending)
 
     def _end_unrun(self, holding: Holding, attempt: _Attempt) -> None:
         """Give back a job that was cancelled before its first step, and so has said nothing of its end."""

@@ -317,3 +317,32 @@ def test_cleanup_is_skipped_only_if_asgiref_shows_that_the_job_has_no_thread(
     assert len(cleanup_threads) == cleanups
     if runs_sync_code:
         assert cleanup_threads == job_threads
+
+
+def test_job_moves_to_a_new_loop_if_blocked_while_preparing_its_connections(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    preparing, blocked, finish = threading.Event(), threading.Event(), threading.Event()
+
+    async def block_the_loop() -> None:
+        while not preparing.is_set():
+            await asyncio.sleep(0.01)
+        blocked.set()
+        finish.wait(60)
+
+    def prepare(sessions: object) -> None:
+        preparing.set()
+        blocked.wait(60)
+
+    blocker = place.start(block_the_loop)
+    until(lambda: place.begun == [blocker], "the first job has started")
+    monkeypatch.setattr(coroutines, "enable_reuse", prepare)
+    with coroutines.IDLE_CONNECTIONS.reusing(name="test"):
+        other = place.start(nothing)
+        assert blocked.wait(60)
+        assert place.coroutines.give_up(blocker)
+        assert place.ended() == (other, None)
+    finish.set()
+    wait_for_loops(1)
+    assert place.begun == [blocker, other]
+    assert place.over.empty()
