@@ -52,6 +52,12 @@ def begin(context: JobContext) -> None:
     started(context)
 
 
+@task(retry=Backoff(base=timedelta(seconds=2)))
+def fail_with_backoff() -> None:
+    """Fail, and retry late enough for the reporter thread to have logged the previous attempt."""
+    fail.func()
+
+
 @task(retry=AT_ONCE)
 def fail() -> None:
     raise Deliberate("always")

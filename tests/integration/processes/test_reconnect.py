@@ -80,9 +80,10 @@ def jobs_disconnected(stage: Stage, server: Server) -> Iterator[None]:
 
 
 def terminate_job_connections(stage: Stage) -> None:
+    """Terminate the connections of jobs, including spare connections in Django's pool, which have no name yet."""
     stage.sql(
         "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity"
-        " WHERE application_name ~ '^pgqueue' AND application_name !~ '(loop|heartbeat|upkeep)$'"
+        " WHERE backend_type = 'client backend' AND application_name !~ '(loop|heartbeat|upkeep|the test)$'"
     )
 
 

@@ -182,7 +182,7 @@ def test_sentry_has_one_event_for_a_job_that_has_failed(
     settings = BLOCKS["python"].replace("event_level=logging.ERROR", f"event_level=logging.{level}")
     settings += "\nlogging.basicConfig()\n"  # Gives Django's logger a handler on every version.
     (tmp_path / "watched.py").write_text(f"from tests.integration.processes.settings import *\n\n{settings}")
-    job = stage.enqueue("tests.worker.tasks.fail", max_attempts=2)
+    job = stage.enqueue("tests.worker.tasks.fail_with_backoff", max_attempts=2)
     worker = stage.worker(
         *("--pool", pool, "--concurrency", "1", "--max-tasks", "2"),
         wait=False,
