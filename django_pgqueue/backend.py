@@ -1,6 +1,9 @@
 """The `django.tasks` backend, which Django calls to enqueue jobs and fetch their results.
 
-Models are imported only when they are used, so that `@task` works in any `models.py`.
+The backend validates each call and turns it into a request, which `jobs.enqueue`, `jobs.bulk` or
+`policies.workflows` inserts. `testing.backend` overrides the `_insert*()` and `_find()` methods to keep jobs in memory.
+
+Modules that import models are imported inside methods, so that `@task` works in any `models.py`.
 """
 
 from __future__ import annotations
@@ -87,13 +90,8 @@ class PgQueueBackend(BaseTaskBackend):
         Arguments are normalised as `django.tasks` does. Raises InvalidPayload before any SQL for what JSON or
         PostgreSQL cannot hold.
         """
-        from .jobs.reporting import tell_enqueued  # imports models
-        from .jobs.results import (
-            make_result,  # imports models
-            result_of,  # imports models
-            standing,  # imports models
-            unchecked,  # imports models
-        )
+        from .jobs.reporting import tell_enqueued
+        from .jobs.results import make_result, result_of, standing, unchecked
 
         if id(task) not in self._usual:  # it was found valid
             self.validate_task(task)
@@ -126,8 +124,8 @@ class PgQueueBackend(BaseTaskBackend):
         which case all calls are held in memory. Results are fetched on access. A call whose unique key is already
         held gets the result of the existing job.
         """
-        from .jobs.reporting import tell_enqueued  # imports models
-        from .jobs.results import EnqueuedMany  # imports models
+        from .jobs.reporting import tell_enqueued
+        from .jobs.results import EnqueuedMany
 
         self.validate_task(task)
         request = self._request(task, "")
@@ -147,6 +145,51 @@ class PgQueueBackend(BaseTaskBackend):
         tell_enqueued(type(self), results.new())
         return results
 
+    @async_unsafe("In async code write `await flow.aenqueue()`, not `flow.enqueue()`.")
+    @traced
+    def enqueue_flow(self, flow: Flow) -> FlowResults:
+        """Insert the jobs of a flow: see `Flow.enqueue`."""
+        from .jobs.reporting import tell_enqueued
+        from .jobs.results import FlowResults
+
+        results = FlowResults(*self._insert_flow(self._links(flow)), self.get_result)
+        tell_enqueued(type(self), results.new())
+        return results
+
+    @async_unsafe(
+        "In async code write `await task.aget_result(id)` and `await result.arefresh()`, and read the results of "
+        "`aenqueue_many` by `async for`."
+    )
+    def get_result(self, result_id: str) -> TaskResult:
+        """Return the job as a result. Raises TaskResultDoesNotExist for an id that no job has."""
+        from .jobs.results import result_of
+
+        job_id = as_id(result_id)
+        found = None if job_id is None else self._find(job_id)
+        if found is None:
+            raise TaskResultDoesNotExist(result_id)
+        return result_of(*found)
+
+    def cancel(self, result: TaskResult, *, force: bool = False, by: str = "") -> Reply:
+        """Cancel a job on behalf of `JobResult.cancel()`.
+
+        Args:
+            result: The job's result.
+            force: Interrupt a running job, as a timeout does.
+            by: The actor to record in the job's events.
+
+        Returns:
+            A `Reply` that says what was done, or why the job could not be cancelled.
+        """
+        from .operations import cancel
+
+        return cancel(result, force=force, by=by)
+
+    def check(self, **kwargs: Any) -> list[CheckMessage]:
+        """Return the problems of the settings, unless the app's own check does: it must be installed for that."""
+        is_covered = apps.is_installed("django_pgqueue") and self.alias in backend_aliases()
+        return [] if is_covered else check_backend(self.alias)
+
     def request_of(self, task: Task, args: list[Any], kwargs: dict[str, Any]) -> Request:
         """Return what a job of a valid task is to be, with arguments as `plain_arguments` gives them."""
         if usual := self._usual.get(id(task)):
@@ -160,19 +203,24 @@ class PgQueueBackend(BaseTaskBackend):
             self._usual[id(task)] = (task, request._replace(payload=""))
         return request
 
-    @async_unsafe("In async code write `await flow.aenqueue()`, not `flow.enqueue()`.")
-    @traced
-    def enqueue_flow(self, flow: Flow) -> FlowResults:
-        """Insert the jobs of a flow: see `Flow.enqueue`."""
-        from .jobs.reporting import tell_enqueued  # imports models
-        from .jobs.results import FlowResults  # imports models
+    def _request(self, task: Task, payload: str) -> Request:
+        from .jobs.enqueue import Request
 
-        results = FlowResults(*self._insert_flow(self._links(flow)), self.get_result)
-        tell_enqueued(type(self), results.new())
-        return results
+        own = task if isinstance(task, PgTask) else None
+        return Request(
+            task=task.module_path,
+            payload=payload,
+            queue=task.queue_name,
+            priority=int(task.priority),  # 3.0 is as good as 3
+            max_attempts=(own and own.max_attempts) or self.conf.max_attempts,
+            backend=self.alias,
+            run_after=aware(task.run_after),
+            delay=max(own.run_in, timedelta(0)) if own and own.run_in is not None else None,
+            headers=encode_headers(own.headers) if own and own.headers else None,
+        )
 
     def _links(self, flow: Flow) -> list[Link]:
-        from .policies.workflows import Link  # imports models
+        from .policies.workflows import Link
 
         valid: dict[Task, PgQueueBackend] = {}
         links = []
@@ -197,83 +245,33 @@ class PgQueueBackend(BaseTaskBackend):
         return backend
 
     def _insert(self, request: Request) -> Enqueued:
-        from .jobs.enqueue import enqueue  # imports models
+        from .jobs.enqueue import enqueue
 
         return enqueue(request, hint=self.conf.listen, using=self.database)
 
     def _insert_many(self, request: Request, payloads: Iterable[str]) -> Sequence[int]:
-        from .jobs.bulk import enqueue_many  # imports models
+        from .jobs.bulk import enqueue_many
 
         return enqueue_many(request, payloads, hint=self.conf.listen, using=self.database)
 
     def _insert_each(self, requests: Iterable[Request]) -> Many:
-        from .jobs.bulk import enqueue_each  # imports models
+        from .jobs.bulk import enqueue_each
 
         return enqueue_each(requests, hint=self.conf.listen, using=self.database)
 
     def _insert_flow(self, links: Sequence[Link]) -> Many:
-        from .policies.workflows import enqueue_flow  # imports models
+        from .policies.workflows import enqueue_flow
 
         return enqueue_flow(links, hint=self.conf.listen, using=self.database)
 
-    def _request(self, task: Task, payload: str) -> Request:
-        from .jobs.enqueue import Request  # imports models
-
-        own = task if isinstance(task, PgTask) else None
-        return Request(
-            task=task.module_path,
-            payload=payload,
-            queue=task.queue_name,
-            priority=int(task.priority),  # 3.0 is as good as 3
-            max_attempts=(own and own.max_attempts) or self.conf.max_attempts,
-            backend=self.alias,
-            run_after=aware(task.run_after),
-            delay=max(own.run_in, timedelta(0)) if own and own.run_in is not None else None,
-            headers=encode_headers(own.headers) if own and own.headers else None,
-        )
-
-    @async_unsafe(
-        "In async code write `await task.aget_result(id)` and `await result.arefresh()`, and read the results of "
-        "`aenqueue_many` by `async for`."
-    )
-    def get_result(self, result_id: str) -> TaskResult:
-        """Return the job as a result. Raises TaskResultDoesNotExist for an id that no job has."""
-        from .jobs.results import result_of  # the app registry is ready by now
-
-        job_id = as_id(result_id)
-        found = None if job_id is None else self._find(job_id)
-        if found is None:
-            raise TaskResultDoesNotExist(result_id)
-        return result_of(*found)
-
-    def cancel(self, result: TaskResult, *, force: bool = False, by: str = "") -> Reply:
-        """Cancel a job on behalf of `JobResult.cancel()`.
-
-        Args:
-            result: The job's result.
-            force: Interrupt a running job, as a timeout does.
-            by: The actor to record in the job's events.
-
-        Returns:
-            A `Reply` that says what was done, or why the job could not be cancelled.
-        """
-        from .operations import cancel  # imports models
-
-        return cancel(result, force=force, by=by)
-
     def _find(self, job_id: int) -> tuple[Any, ...] | None:
         """Return the arguments of `result_of`: a job and its failures."""
-        from .models import Failure, Job  # the app registry is ready by now
+        from .models import Failure, Job
 
         job = Job.objects.using(self.database).filter(pk=job_id).first()
         if job is None:
             return None
         return job, Failure.objects.using(self.database).filter(job_id=job.pk).order_by("id")
-
-    def check(self, **kwargs: Any) -> list[CheckMessage]:
-        """Return the problems of the settings, unless the app's own check does: it must be installed for that."""
-        is_covered = apps.is_installed("django_pgqueue") and self.alias in backend_aliases()
-        return [] if is_covered else check_backend(self.alias)
 
 
 def _of_each(

@@ -1,5 +1,7 @@
 """System checks for the queue's settings and databases, registered when the app is loaded.
 
+`check_queue()` needs no database. `check_encoding()` runs with `migrate` and `check --database`.
+
 The deployment checks report configurations that work but are unsafe. They run with `manage.py check
 --deploy`, and query the server if `--database` is given.
 """
@@ -75,6 +77,73 @@ def check_queue(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     messages += _disagreeing_limits()
     messages += _shared_schedule_names()
     return messages
+
+
+@register(Tags.database)
+def check_encoding(
+    app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
+) -> list[Error]:
+    """Check that the queue's databases use UTF-8. This runs with `migrate` and `check --database`."""
+    return [
+        Error(
+            f"DATABASES[{using!r}], which holds the queue's jobs, has the encoding {encoding}, not UTF8.",
+            hint="Recreate the database with ENCODING 'UTF8', or set the DATABASE option to a UTF8 database.",
+            id="django_pgqueue.E008",
+        )
+        for using in _databases_to_check(databases)
+        if (encoding := server_encoding(using)) != "UTF8"
+    ]
+
+
+@register(deploy=True)
+def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
+    """Check the settings of a deployment. Makes no query."""
+    messages: list[CheckMessage] = []
+    aliases = backend_aliases() if apps.is_installed(APP) else []
+    if aliases and is_debug():
+        messages.append(
+            Warning(
+                (
+                    "DEBUG is on: a worker keeps the text of up to 9,000 queries of each running job in memory, and"
+                    " logs each job that is done."
+                ),
+                hint="Set DEBUG = False where workers run for long.",
+                id="django_pgqueue.W011",
+            )
+        )
+    for alias in aliases:
+        try:
+            lease = read_options(alias, raw_options(alias)).lease
+        except ImproperlyConfigured:
+            continue  # another check says so
+        if lease < SHORTEST_LEASE:
+            text = (
+                "LEASE of TASKS[%(alias)r] is %(seconds)s s: a failover or a new connection may take longer than its"
+                " heartbeats can wait, and then running jobs are started again elsewhere."
+            )
+            hint = "Let it be at least %(seconds)s s; 30 s is the default."
+            messages.append(
+                Warning(
+                    text % {"alias": alias, "seconds": f"{lease.total_seconds():g}"},
+                    hint=hint % {"seconds": f"{SHORTEST_LEASE.total_seconds():g}"},
+                    id="django_pgqueue.W012",
+                )
+            )
+    return messages
+
+
+@register(Tags.database, deploy=True)
+def check_servers(
+    app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
+) -> list[CheckMessage]:
+    """Check the server settings and the role of each queue database that `check --database` names."""
+    return [message for using in _databases_to_check(databases) for message in _check_server(using)]
+
+
+def _databases_to_check(databases: Sequence[str] | None) -> list[str]:
+    """Return the aliases in `databases` that hold a queue on PostgreSQL."""
+    aliases = sorted({*queue_databases()} & {*(databases or ())})
+    return [using for using in aliases if connections[using].vendor == "postgresql"]
 
 
 def tasks_problem() -> str | None:
@@ -304,68 +373,6 @@ def _small_pools() -> Iterable[CheckMessage]:
         )
 
 
-class Deployed(NamedTuple):
-    """The columns of DEPLOYED."""
-
-    settings: dict[str, str]
-    role: str
-    is_superuser: bool
-    is_remote: bool
-    is_read_only: bool
-    unvacuumed: list[str]
-
-
-@register(deploy=True)
-def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
-    """Check the settings of a deployment. Makes no query."""
-    messages: list[CheckMessage] = []
-    aliases = backend_aliases() if apps.is_installed("django_pgqueue") else []
-    if aliases and is_debug():
-        messages.append(
-            Warning(
-                (
-                    "DEBUG is on: a worker keeps the text of up to 9,000 queries of each running job in memory, and"
-                    " logs each job that is done."
-                ),
-                hint="Set DEBUG = False where workers run for long.",
-                id="django_pgqueue.W011",
-            )
-        )
-    for alias in aliases:
-        try:
-            lease = read_options(alias, raw_options(alias)).lease
-        except ImproperlyConfigured:
-            continue  # another check says so
-        if lease < SHORTEST_LEASE:
-            text = (
-                "LEASE of TASKS[%(alias)r] is %(seconds)s s: a failover or a new connection may take longer than its"
-                " heartbeats can wait, and then running jobs are started again elsewhere."
-            )
-            hint = "Let it be at least %(seconds)s s; 30 s is the default."
-            messages.append(
-                Warning(
-                    text % {"alias": alias, "seconds": f"{lease.total_seconds():g}"},
-                    hint=hint % {"seconds": f"{SHORTEST_LEASE.total_seconds():g}"},
-                    id="django_pgqueue.W012",
-                )
-            )
-    return messages
-
-
-@register(Tags.database, deploy=True)
-def check_servers(
-    app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
-) -> list[CheckMessage]:
-    """Check the servers of the queue's databases, and the role there; asks those that `check --database` names."""
-    named = sorted({*queue_databases()} & {*(databases or ())})
-    return [
-        message
-        for using in named
-        if connections[using].vendor == "postgresql"
-        for message in _check_server(using)
-    ]
-
-
 def _check_server(using: str) -> Iterator[CheckMessage]:
     where = f"DATABASES[{using!r}]"
     if problem := obstacle(using):
@@ -461,6 +468,17 @@ def _lacking_guards(deployed: Deployed) -> dict[str, str]:
     return lacking
 
 
+class Deployed(NamedTuple):
+    """The columns of DEPLOYED."""
+
+    settings: dict[str, str]
+    role: str
+    is_superuser: bool
+    is_remote: bool
+    is_read_only: bool
+    unvacuumed: list[str]
+
+
 # What the role's next session starts with (each of `names`, in the server's own units), who it is and whether it may do
 # everything, whether it comes over TCP, whether it can write nothing (on a standby, say), and which of `tables`
 # autovacuum leaves alone.
@@ -478,24 +496,8 @@ DEPLOYED = """
 
 def _ask(using: str) -> Deployed:
     names = [*_TIMEOUTS, *_DURABILITY, *_AUTOVACUUM, *_GUARDS, *_GUARDS_OF_TCP, _ISOLATION]
-    tables = [model._meta.db_table for model in apps.get_app_config("django_pgqueue").get_models()]
+    tables = [model._meta.db_table for model in apps.get_app_config(APP).get_models()]
     with connections[using].cursor() as cursor:
         cursor.execute(DEPLOYED, {"names": names, "tables": tables})
         settings, *rest = cursor.fetchone()
     return Deployed(json.loads(settings), *rest)
-
-
-@register(Tags.database)
-def check_encoding(
-    app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
-) -> list[Error]:
-    """Check that the queue's databases use UTF-8. This runs with `migrate` and `check --database`."""
-    return [
-        Error(
-            f"DATABASES[{using!r}], which holds the queue's jobs, has the encoding {encoding}, not UTF8.",
-            hint="Recreate the database with ENCODING 'UTF8', or set the DATABASE option to a UTF8 database.",
-            id="django_pgqueue.E008",
-        )
-        for using in sorted({*queue_databases()} & {*(databases or ())})
-        if connections[using].vendor == "postgresql" and (encoding := server_encoding(using)) != "UTF8"
-    ]

@@ -1,4 +1,4 @@
-"""Constants shared by all layers: job states, other choices, and column sizes.
+"""Constants shared by all layers: column sizes, job states, other choices, and the ranges of options.
 
 Each `Bound` gives the default, minimum and maximum of a value that users set in `OPTIONS`, in `@task` or with
 a command-line flag.
@@ -27,6 +27,14 @@ KEPT_CLAIMS = 100  # of a job, in `worker_ids`: a claim's cost must not grow wit
 LARGEST_ID = 2**63 - 1
 # Past this a claim could not raise the number any more: such a row is left alone instead of failing the batch.
 LAST_GENERATION = LARGEST_ID - 1
+
+
+def as_id(value: object) -> int | None:
+    """Return the id that `value`, a whole number or its digits, is; None if it can be no row's."""
+    text = str(value) if isinstance(value, str | int) else ""
+    if not (text.isascii() and text.isdigit()) or len(text) > len(str(LARGEST_ID)):
+        return None
+    return int(text) if int(text) <= LARGEST_ID else None
 
 
 class State(TextChoices):
@@ -121,14 +129,6 @@ class Overlap(TextChoices):
 
     ALLOW = "allow", _("allow")
     SKIP = "skip", _("skip")
-
-
-def as_id(value: object) -> int | None:
-    """Return the id that `value`, a whole number or its digits, is; None if it can be no row's."""
-    text = str(value) if isinstance(value, str | int) else ""
-    if not (text.isascii() and text.isdigit()) or len(text) > len(str(LARGEST_ID)):
-        return None
-    return int(text) if int(text) <= LARGEST_ID else None
 
 
 class Bound(NamedTuple):

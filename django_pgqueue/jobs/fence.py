@@ -1,7 +1,8 @@
-"""The transactions behind `context.fence()` and `context.complete()`.
+"""The fenced completion inside a task: the transactions behind `context.complete()` and `context.fence()`.
 
 `fenced()` runs the transaction, `completing()` also marks the job as done, and `Block` adapts both for
-`async with`.
+`async with`. Their SQL is in `jobs.store`. If a task returns or raises without completing its job, the worker
+saves the outcome with the fenced `UPDATE` in `jobs.finish`.
 
 A task's writes in these blocks commit only if its worker still owns the job. Writes to other databases raise
 an error, because the fence cannot protect them.

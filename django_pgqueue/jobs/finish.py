@@ -2,6 +2,9 @@
 
 The worker and `consumer` call `end()` to save outcomes with their failures and events. They then call
 `settle()`, which gives each outcome a verdict and records the rejected ones.
+
+For `context.complete()`, which commits a task's own writes with the completion, see `jobs.fence` (the
+transaction) and `jobs.store` (its SQL).
 """
 
 from __future__ import annotations

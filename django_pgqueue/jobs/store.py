@@ -1,5 +1,8 @@
 """Database access for a running job's context: the job's own row and its saved effects.
 
+This is the SQL behind `context.complete()` and `context.fence()`, whose transactions are in `jobs.fence`. The
+fenced `UPDATE` that the worker runs after a task returns is in `jobs.finish`.
+
 Connections that a worker reuses lock and finish the job with prepared statements, because planning dominates
 their cost. Other connections, such as those behind a pooler, use the equivalent general statements.
 """

@@ -1,6 +1,7 @@
 """`Cron` and `Every`, which declare periodic tasks, and the parsing of their rules.
 
-`policies.schedules` uses the parsed rules to find each occurrence and enqueue its job.
+`@task(schedule=...)` validates and registers each schedule as a `Declaration`. `parse()` turns the text of a
+schedule into a `Rule`, which `policies.schedules` uses to find each occurrence and enqueue its job.
 """
 
 from __future__ import annotations
@@ -21,18 +22,6 @@ from ..compat import InvalidTask, Task
 from ..constants import INTERVAL, MAX_RULE, MAX_SCHEDULE_NAME, CatchUp, Overlap
 from ..serialization import plain_arguments, storable
 from .arguments import check_call
-
-__all__ = [
-    "Cron",
-    "Declaration",
-    "Every",
-    "Rule",
-    "as_schedules",
-    "declared",
-    "note_declared",
-    "parse",
-    "sharing_names",
-]
 
 _DAY = timedelta(days=1)
 _SECOND = timedelta(seconds=1)
@@ -129,6 +118,24 @@ def note_declared(task: Task, schedules: tuple[Cron | Every, ...]) -> None:
         _DECLARED[task.module_path] = tuple(made.values())
 
 
+def declared() -> dict[str, Declaration]:
+    """Return the schedules that the tasks of all imported modules declare, by name."""
+    found: dict[str, Declaration] = {}
+    for _path, declarations in sorted(_DECLARED.items()):
+        for each in declarations:
+            found.setdefault(each.name, each)
+    return found
+
+
+def sharing_names() -> Iterator[tuple[str, str, str]]:
+    """Give each name that schedules of two tasks have, after both paths: first the one that `declared` keeps."""
+    kept = declared()
+    for path, declarations in sorted(_DECLARED.items()):
+        for each in declarations:
+            if kept[each.name].task != path:
+                yield kept[each.name].task, path, each.name
+
+
 def _declaration(task: Task, schedule: Cron | Every) -> Declaration:
     name = task.module_path if schedule.name == "" else schedule.name
     if not isinstance(name, str) or len(name) > MAX_SCHEDULE_NAME or storable(name, len(name)) != name:
@@ -167,22 +174,49 @@ def _rule_of(schedule: Cron | Every) -> tuple[str, str]:
     return parse(in_words(interval)).text, ""
 
 
-def sharing_names() -> Iterator[tuple[str, str, str]]:
-    """Give each name that schedules of two tasks have, after both paths: first the one that `declared` keeps."""
-    kept = declared()
-    for path, declarations in sorted(_DECLARED.items()):
-        for each in declarations:
-            if kept[each.name].task != path:
-                yield kept[each.name].task, path, each.name
+def parse(rule: str, time_zone: str = "") -> Rule:
+    """Return the rule that a text such as "0 3 * * *" or "every 15 minutes" means.
+
+    Raises ValueError, in a sentence for people, for a text that is no rule, a rule that never occurs, and a time zone
+    that nobody knows.
+    """
+    zone = _zone(time_zone)
+    text = " ".join(rule.split()) if isinstance(rule, str) else ""
+    if found := _INTERVAL.fullmatch(text):
+        interval = int(found[1] or 1) * _UNITS[found[2].lower()]
+        if not INTERVAL.holds(interval):
+            raise ValueError(f"{rule!r}: an interval must be 1 second to {INTERVAL.most.days} days.")
+        return Rule(in_words(interval), zone, interval)
+    if len(text) > MAX_RULE or len(text.split()) != 5:
+        raise ValueError(f"{rule!r:.100} is no rule of a schedule. {_WRITE}")
+    made = Rule(text, zone)
+    try:
+        CronSim(text, _START)
+    except CronSimError as error:
+        raise ValueError(f"{rule!r}: {_FIELDS[str(error).removeprefix('Bad ')]}.") from None
+    try:
+        made.after(_START)
+    except ValueError:
+        raise ValueError(f"{rule!r} never occurs: no day fits its day, month and weekday.") from None
+    return made
 
 
-def declared() -> dict[str, Declaration]:
-    """Return the schedules that the tasks of all imported modules declare, by name."""
-    found: dict[str, Declaration] = {}
-    for _path, declarations in sorted(_DECLARED.items()):
-        for each in declarations:
-            found.setdefault(each.name, each)
-    return found
+def _zone(name: str) -> ZoneInfo:
+    if name == "":
+        return get_default_timezone()
+    try:
+        return ZoneInfo(name)
+    except (KeyError, ValueError, TypeError, OSError):  # OSError: of a folder, such as Europe
+        raise ValueError(
+            f"{name!r:.100} is no time zone that is known here. Write it as 'Europe/Berlin'."
+        ) from None
+
+
+def in_words(interval: timedelta) -> str:
+    """Return an interval of whole seconds as `parse` takes it, in the largest unit that it is a multiple of."""
+    unit = next(name for name, length in _UNITS.items() if not interval % length)
+    count = interval // _UNITS[unit]
+    return f"every {unit}" if count == 1 else f"every {count} {unit}s"
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,51 +299,6 @@ class Rule:
 
     def _offset(self, moment: datetime) -> timedelta:
         return moment.astimezone(self.zone).utcoffset() or timedelta()
-
-
-def parse(rule: str, time_zone: str = "") -> Rule:
-    """Return the rule that a text such as "0 3 * * *" or "every 15 minutes" means.
-
-    Raises ValueError, in a sentence for people, for a text that is no rule, a rule that never occurs, and a time zone
-    that nobody knows.
-    """
-    zone = _zone(time_zone)
-    text = " ".join(rule.split()) if isinstance(rule, str) else ""
-    if found := _INTERVAL.fullmatch(text):
-        interval = int(found[1] or 1) * _UNITS[found[2].lower()]
-        if not INTERVAL.holds(interval):
-            raise ValueError(f"{rule!r}: an interval must be 1 second to {INTERVAL.most.days} days.")
-        return Rule(in_words(interval), zone, interval)
-    if len(text) > MAX_RULE or len(text.split()) != 5:
-        raise ValueError(f"{rule!r:.100} is no rule of a schedule. {_WRITE}")
-    made = Rule(text, zone)
-    try:
-        CronSim(text, _START)
-    except CronSimError as error:
-        raise ValueError(f"{rule!r}: {_FIELDS[str(error).removeprefix('Bad ')]}.") from None
-    try:
-        made.after(_START)
-    except ValueError:
-        raise ValueError(f"{rule!r} never occurs: no day fits its day, month and weekday.") from None
-    return made
-
-
-def _zone(name: str) -> ZoneInfo:
-    if name == "":
-        return get_default_timezone()
-    try:
-        return ZoneInfo(name)
-    except (KeyError, ValueError, TypeError, OSError):  # OSError: of a folder, such as Europe
-        raise ValueError(
-            f"{name!r:.100} is no time zone that is known here. Write it as 'Europe/Berlin'."
-        ) from None
-
-
-def in_words(interval: timedelta) -> str:
-    """Return an interval of whole seconds as `parse` takes it, in the largest unit that it is a multiple of."""
-    unit = next(name for name, length in _UNITS.items() if not interval % length)
-    count = interval // _UNITS[unit]
-    return f"every {unit}" if count == 1 else f"every {count} {unit}s"
 
 
 def last_slots(rule: Rule, first: datetime, now: datetime, most: int) -> list[datetime]:

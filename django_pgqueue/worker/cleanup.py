@@ -1,5 +1,8 @@
 """Clean up after each job that a pool runs, and reuse its PostgreSQL connections.
 
+A thread that runs sync jobs calls `Cleaning.after()` after each job. Async jobs use `enable_reuse()` and
+`release_connections()` instead.
+
 After a job, its psycopg connections are reset, detached from Django's wrappers and stored in
 `IDLE_CONNECTIONS`. The next job that calls Django's `connect()` receives one of them. Django's own setup and
 `connection_created` receivers therefore run for every job that uses the database, and other jobs pay nothing.
@@ -107,92 +110,98 @@ def _tidy(alias: str) -> None:
     connection.queries_log.clear()
 
 
-class _Entry(NamedTuple):
-    """A psycopg connection and the facts needed to reuse it. Times are from `time.monotonic()`."""
-
-    raw: Raw
-    key: object  # Connections with equal keys are interchangeable.
-    name: str
-    isolation_level: object
-    expires_at: float
-    idle_since: float = 0.0
+def end_blocks() -> None:
+    """Free generators that stand inside an atomic block, and that only a reference cycle keeps alive."""
+    if any(connection.in_atomic_block for connection in connections.all(initialized_only=True)):
+        gc.collect()
 
 
-class IdleConnections:
-    """The reset connections of this process that no job is using. Thread-safe."""
+def unwind(error: BaseException) -> None:
+    """Clear the local variables in the traceback frames of an exception and of the exceptions chained to it.
 
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._entries: list[_Entry] = []  # Longest idle first.
-        self._capacity = 0
-        self._pid = 0
-        self.default_name = ""
+    A local generator may be suspended inside an atomic block or hold a server-side cursor. Otherwise it would be
+    closed when the exception is freed, possibly on another thread, where it would roll back an unrelated transaction.
+    """
+    seen: set[int] = set()
+    todo: list[BaseException | None] = [error]
+    while todo:
+        one = todo.pop()
+        if one is None or id(one) in seen:
+            continue
+        seen.add(id(one))
+        traceback.clear_frames(get_builtin_attribute(one, "__traceback__"))
+        todo += [get_builtin_attribute(one, "__cause__"), get_builtin_attribute(one, "__context__")]
+        todo += get_group_members(one)
+
+
+def enable_reuse(sessions: Sessions | None) -> None:
+    """Let the current thread take idle connections, before it runs sync code for the async job with `sessions`."""
+    if sessions is None or not IDLE_CONNECTIONS.is_enabled:
+        return
+    for wrapper in connections.all():
+        if wrapper.vendor == "postgresql" and not hasattr(wrapper, CONNECTOR):
+            Connector(wrapper, sessions)
+
+
+def release_connections() -> None:
+    """Release the reusable connections of a thread that ran sync code for an async job."""
+    for wrapper in connections.all(initialized_only=True):
+        connector = getattr(wrapper, CONNECTOR, None)
+        if connector is not None and connector.is_reusable:
+            connector.release()
+
+
+class Kept:
+    """A job thread's Django wrapper for one PostgreSQL alias, restored to its initial state after each job."""
+
+    def __init__(self, connection: BaseDatabaseWrapper, sessions: Sessions) -> None:
+        self.connection = connection
+        self._settings = deepcopy(connection.settings_dict)
+        self._connector = Connector(connection, sessions)
+        # What a job can change of the connection itself: a backend like that of django-tenants keeps the schema there,
+        # also for a session that is yet to be opened.
+        self._has_state = not type(connection).__module__.startswith("django.")
+        self._state = _copied(vars(connection))
+        self._size = len(self._state)
 
     @property
-    def is_enabled(self) -> bool:
-        """Whether connections are reused. A process forked by a job must not use its parent's sockets."""
-        return self._capacity > 0 and self._pid == os.getpid()
+    def is_unused(self) -> bool:
+        """Whether no job has opened it, or changed it for the next: its database, its wrappers, what is kept there.
 
-    @contextmanager
-    def reusing(self, *, name: str, slots: int = 1, enabled: bool = True) -> Iterator[None]:
-        """Reuse job connections inside the block, and close the idle connections on exit.
-
-        Args:
-            name: The `application_name` for jobs whose thread has no name of its own.
-            slots: The number of jobs that run concurrently in this process.
-            enabled: If false, the block has no effect.
+        Asked after every job, so it looks at little.
         """
-        if not enabled:
-            yield
-            return
-        stop = threading.Event()
-        closer = threading.Thread(target=self._close_expired, args=(stop,), name="pgqueue-idle", daemon=True)
-        closer.start()
-        with self._lock:
-            self._capacity += slots * MAX_IDLE_PER_SLOT
-            self._pid, self.default_name = os.getpid(), name[:63]
-        try:
-            yield
-        finally:
-            stop.set()
-            with self._lock:
-                self._capacity -= slots * MAX_IDLE_PER_SLOT
-                self._close_excess()
-            closer.join()
+        own = self.connection
+        return not (
+            own.connection is not None
+            or self._has_state
+            or own.execute_wrappers
+            or own.settings_dict["NAME"] != self._settings["NAME"]
+            or len(own.__dict__) != self._size
+        )
 
-    def take(self, key: object, name: str) -> _Entry | None:
-        """Remove and return a connection for `key`: preferably one called `name`, otherwise the last one used."""
-        with self._lock:
-            found = None
-            for index in reversed(range(len(self._entries))):
-                entry = self._entries[index]
-                if entry.name == name and entry.key == key:
-                    return self._entries.pop(index)
-                if found is None and entry.key == key:
-                    found = index
-            return None if found is None else self._entries.pop(found)
-
-    def put(self, entry: _Entry) -> None:
-        """Store a connection that has been reset."""
-        with self._lock:
-            self._entries.append(entry._replace(idle_since=time.monotonic()))
-            self._close_excess()
-
-    def _close_excess(self) -> None:
-        while len(self._entries) > self._capacity:
-            self._entries.pop(0).raw.close()
-
-    def _close_expired(self, stop: threading.Event) -> None:
-        delay = IDLE_TIMEOUT_SECONDS
-        while not stop.wait(delay):
-            with self._lock:
-                cutoff = time.monotonic() - IDLE_TIMEOUT_SECONDS
-                while self._entries and self._entries[0].idle_since <= cutoff:
-                    self._entries.pop(0).raw.close()
-                delay = self._entries[0].idle_since - cutoff if self._entries else IDLE_TIMEOUT_SECONDS
+    def make_new(self) -> None:
+        """Release or close the connection, and undo the job's changes to the wrapper."""
+        own, connector = self.connection, self._connector
+        current = connections[own.alias]
+        if current is not own:  # Replaced by the job, or by a fenced block that lost its connection.
+            connector.lost_pid = end_session(current) or connector.lost_pid
+            connections[own.alias] = own
+        is_unchanged = current is own and own.settings_dict == self._settings
+        if own.connection is not None and not (is_unchanged and connector.release()):
+            connector.lost_pid = end_session(own) or connector.lost_pid
+        own.connection, own.closed_in_transaction = None, False
+        own.close()  # there is nothing to close: backends of others forget here what they have set on the session
+        for name in vars(own).keys() - self._state.keys():
+            if not hasattr(type(own), name):  # what Django has found out of the server stays
+                delattr(own, name)
+        vars(own).update(_copied(self._state))
+        if own.settings_dict != self._settings:
+            own.settings_dict = deepcopy(self._settings)
+        self._size = len(vars(own))
 
 
-IDLE_CONNECTIONS = IdleConnections()
+def _copied(state: dict[str, Any]) -> dict[str, Any]:
+    return {name: copy(value) if isinstance(value, _COLLECTIONS) else value for name, value in state.items()}
 
 
 class Connector:
@@ -286,95 +295,89 @@ class Connector:
         return cursor
 
 
-def enable_reuse(sessions: Sessions | None) -> None:
-    """Let the current thread take idle connections, before it runs sync code for the async job with `sessions`."""
-    if sessions is None or not IDLE_CONNECTIONS.is_enabled:
-        return
-    for wrapper in connections.all():
-        if wrapper.vendor == "postgresql" and not hasattr(wrapper, CONNECTOR):
-            Connector(wrapper, sessions)
+class _Entry(NamedTuple):
+    """A psycopg connection and the facts needed to reuse it. Times are from `time.monotonic()`."""
+
+    raw: Raw
+    key: object  # Connections with equal keys are interchangeable.
+    name: str
+    isolation_level: object
+    expires_at: float
+    idle_since: float = 0.0
 
 
-def release_connections() -> None:
-    """Release the reusable connections of a thread that ran sync code for an async job."""
-    for wrapper in connections.all(initialized_only=True):
-        connector = getattr(wrapper, CONNECTOR, None)
-        if connector is not None and connector.is_reusable:
-            connector.release()
+class IdleConnections:
+    """The reset connections of this process that no job is using. Thread-safe."""
 
-
-class Kept:
-    """A job thread's Django wrapper for one PostgreSQL alias, restored to its initial state after each job."""
-
-    def __init__(self, connection: BaseDatabaseWrapper, sessions: Sessions) -> None:
-        self.connection = connection
-        self._settings = deepcopy(connection.settings_dict)
-        self._connector = Connector(connection, sessions)
-        # What a job can change of the connection itself: a backend like that of django-tenants keeps the schema there,
-        # also for a session that is yet to be opened.
-        self._has_state = not type(connection).__module__.startswith("django.")
-        self._state = _copied(vars(connection))
-        self._size = len(self._state)
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._entries: list[_Entry] = []  # Longest idle first.
+        self._capacity = 0
+        self._pid = 0
+        self.default_name = ""
 
     @property
-    def is_unused(self) -> bool:
-        """Whether no job has opened it, or changed it for the next: its database, its wrappers, what is kept there.
+    def is_enabled(self) -> bool:
+        """Whether connections are reused. A process forked by a job must not use its parent's sockets."""
+        return self._capacity > 0 and self._pid == os.getpid()
 
-        Asked after every job, so it looks at little.
+    @contextmanager
+    def reusing(self, *, name: str, slots: int = 1, enabled: bool = True) -> Iterator[None]:
+        """Reuse job connections inside the block, and close the idle connections on exit.
+
+        Args:
+            name: The `application_name` for jobs whose thread has no name of its own.
+            slots: The number of jobs that run concurrently in this process.
+            enabled: If false, the block has no effect.
         """
-        own = self.connection
-        return not (
-            own.connection is not None
-            or self._has_state
-            or own.execute_wrappers
-            or own.settings_dict["NAME"] != self._settings["NAME"]
-            or len(own.__dict__) != self._size
-        )
+        if not enabled:
+            yield
+            return
+        stop = threading.Event()
+        closer = threading.Thread(target=self._close_expired, args=(stop,), name="pgqueue-idle", daemon=True)
+        closer.start()
+        with self._lock:
+            self._capacity += slots * MAX_IDLE_PER_SLOT
+            self._pid, self.default_name = os.getpid(), name[:63]
+        try:
+            yield
+        finally:
+            stop.set()
+            with self._lock:
+                self._capacity -= slots * MAX_IDLE_PER_SLOT
+                self._close_excess()
+            closer.join()
 
-    def make_new(self) -> None:
-        """Release or close the connection, and undo the job's changes to the wrapper."""
-        own, connector = self.connection, self._connector
-        current = connections[own.alias]
-        if current is not own:  # Replaced by the job, or by a fenced block that lost its connection.
-            connector.lost_pid = end_session(current) or connector.lost_pid
-            connections[own.alias] = own
-        is_unchanged = current is own and own.settings_dict == self._settings
-        if own.connection is not None and not (is_unchanged and connector.release()):
-            connector.lost_pid = end_session(own) or connector.lost_pid
-        own.connection, own.closed_in_transaction = None, False
-        own.close()  # there is nothing to close: backends of others forget here what they have set on the session
-        for name in vars(own).keys() - self._state.keys():
-            if not hasattr(type(own), name):  # what Django has found out of the server stays
-                delattr(own, name)
-        vars(own).update(_copied(self._state))
-        if own.settings_dict != self._settings:
-            own.settings_dict = deepcopy(self._settings)
-        self._size = len(vars(own))
+    def take(self, key: object, name: str) -> _Entry | None:
+        """Remove and return a connection for `key`: preferably one called `name`, otherwise the last one used."""
+        with self._lock:
+            found = None
+            for index in reversed(range(len(self._entries))):
+                entry = self._entries[index]
+                if entry.name == name and entry.key == key:
+                    return self._entries.pop(index)
+                if found is None and entry.key == key:
+                    found = index
+            return None if found is None else self._entries.pop(found)
 
+    def put(self, entry: _Entry) -> None:
+        """Store a connection that has been reset."""
+        with self._lock:
+            self._entries.append(entry._replace(idle_since=time.monotonic()))
+            self._close_excess()
 
-def _copied(state: dict[str, Any]) -> dict[str, Any]:
-    return {name: copy(value) if isinstance(value, _COLLECTIONS) else value for name, value in state.items()}
+    def _close_excess(self) -> None:
+        while len(self._entries) > self._capacity:
+            self._entries.pop(0).raw.close()
 
-
-def unwind(error: BaseException) -> None:
-    """Clear the local variables in the traceback frames of an exception and of the exceptions chained to it.
-
-    A local generator may be suspended inside an atomic block or hold a server-side cursor. Otherwise it would be
-    closed when the exception is freed, possibly on another thread, where it would roll back an unrelated transaction.
-    """
-    seen: set[int] = set()
-    todo: list[BaseException | None] = [error]
-    while todo:
-        one = todo.pop()
-        if one is None or id(one) in seen:
-            continue
-        seen.add(id(one))
-        traceback.clear_frames(get_builtin_attribute(one, "__traceback__"))
-        todo += [get_builtin_attribute(one, "__cause__"), get_builtin_attribute(one, "__context__")]
-        todo += get_group_members(one)
+    def _close_expired(self, stop: threading.Event) -> None:
+        delay = IDLE_TIMEOUT_SECONDS
+        while not stop.wait(delay):
+            with self._lock:
+                cutoff = time.monotonic() - IDLE_TIMEOUT_SECONDS
+                while self._entries and self._entries[0].idle_since <= cutoff:
+                    self._entries.pop(0).raw.close()
+                delay = self._entries[0].idle_since - cutoff if self._entries else IDLE_TIMEOUT_SECONDS
 
 
-def end_blocks() -> None:
-    """Free generators that stand inside an atomic block, and that only a reference cycle keeps alive."""
-    if any(connection.in_atomic_block for connection in connections.all(initialized_only=True)):
-        gc.collect()
+IDLE_CONNECTIONS = IdleConnections()

@@ -1,6 +1,8 @@
 """The heartbeat, which renews this process's leases on its own thread and connection.
 
-`Worker` starts it. It also updates the process's row in the worker table.
+`Worker` starts it. Each heartbeat also saves the progress of running jobs, records rejected renewals, and
+updates this process's row in the worker table. The replies report lost leases, cancellation requests and
+drain requests. The statement that renews leases is in `jobs.claim`.
 """
 
 from __future__ import annotations
@@ -85,6 +87,15 @@ class Heartbeat:
         self._is_unseen = False
         self._refused: Refusals[Key] = Refusals("The lease of job %s cannot be renewed")
 
+    def run(self) -> None:
+        """Beat until stopped; the body of the thread."""
+        with self.service.session():
+            while not self.service.stopping:
+                if (error := self.service.attempt(self._beat)) is not None:
+                    self.service.warn("heartbeat_failed", "Heartbeat failed (%s); trying again", error)
+                self._wait()
+            self._sign_off()
+
     def nudge(self) -> None:
         """Beat now: a job has a lease of its own."""
         self.service.woken.set()
@@ -101,15 +112,6 @@ class Heartbeat:
         """
         shortest = min([self._lease_seconds, *self._durations()])
         return max((shortest - self._interval) / 3, SHORTEST_PATIENCE_SECONDS)
-
-    def run(self) -> None:
-        """Beat until stopped; the body of the thread."""
-        with self.service.session():
-            while not self.service.stopping:
-                if (error := self.service.attempt(self._beat)) is not None:
-                    self.service.warn("heartbeat_failed", "Heartbeat failed (%s); trying again", error)
-                self._wait()
-            self._sign_off()
 
     def _beat(self) -> None:
         holdings = self._holdings()

@@ -1,4 +1,9 @@
-"""`Worker`, which `runworker` creates to start, supervise and stop the pool and the worker's threads."""
+"""`Worker`, which `runworker` creates to start, supervise and stop the pool and the worker's threads.
+
+Jobs are claimed on the thread of `worker.loop` and run in the pool. The heartbeat, maintenance, the reporter,
+the probes and the watchdog have their own threads. The thread that calls `Worker.run()` only supervises: it
+handles OS signals, closes stuck connections, and enforces the limits on memory and abandoned threads.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +45,9 @@ LAST_WORDS_SECONDS = 5.0
 LAST_JOBS_SECONDS = 0.2
 # As many as there are slots, but at least so many.
 FEWEST_LOST_THREADS = 10
+MEMORY_CHECK_SECONDS = 2.0
+# Warn if the worker reaches --max-memory sooner than this, because it would spend much of its time restarting.
+EARLY_RECYCLE_SECONDS = 60.0
 
 
 class Worker:
@@ -99,25 +107,6 @@ class Worker:
         self._is_shut: str | None = None  # a port that is taken, say
         self._is_broken = False  # written by a thread that broke, read by the main one at the end
 
-    @property
-    def fatal(self) -> str | None:
-        """Why the worker could not start, for the person who started it."""
-        return self._is_shut or self._loop.fatal
-
-    @property
-    def has_stragglers(self) -> bool:
-        """Whether a job is still running in a thread although its lease was given back."""
-        return self._pool.is_busy
-
-    @property
-    def urls(self) -> list[str]:
-        """Where it answers; for whoever is told that it has begun."""
-        return self._window.urls
-
-    def stop(self) -> None:
-        """Ask the worker to stop: claim nothing more, drain, give back the rest."""
-        self._loop.stop()
-
     def run(self, *, watched: bool = False, begun: Callable[[], object] = lambda: None) -> int:
         """Work until stopped. The first SIGTERM or SIGINT drains; a second one leaves at once.
 
@@ -158,6 +147,25 @@ class Worker:
                 self._pulse.stop()
                 self._join([self._pulse.service], os_signals)
         return EXIT_BROKEN if self._is_broken or self.fatal else EXIT_OK
+
+    def stop(self) -> None:
+        """Ask the worker to stop: claim nothing more, drain, give back the rest."""
+        self._loop.stop()
+
+    @property
+    def fatal(self) -> str | None:
+        """Why the worker could not start, for the person who started it."""
+        return self._is_shut or self._loop.fatal
+
+    @property
+    def has_stragglers(self) -> bool:
+        """Whether a job is still running in a thread although its lease was given back."""
+        return self._pool.is_busy
+
+    @property
+    def urls(self) -> list[str]:
+        """Where it answers; for whoever is told that it has begun."""
+        return self._window.urls
 
     def _create_pool_and_announcer(self) -> tuple[Pool, Announcer]:
         """Create the pool that `--pool` selects. In a process pool, children send the signals for finished jobs."""
@@ -299,11 +307,6 @@ class Worker:
             "running": len(self._registry),
             "draining": self._stopping.is_set(),
         }
-
-
-MEMORY_CHECK_SECONDS = 2.0
-# Warn if the worker reaches --max-memory sooner than this, because it would spend much of its time restarting.
-EARLY_RECYCLE_SECONDS = 60.0
 
 
 class Growth:

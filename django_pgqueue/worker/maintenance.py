@@ -1,4 +1,8 @@
-"""The worker thread that runs each maintenance step at its own interval, on a separate connection."""
+"""The worker thread that runs each maintenance step at its own interval, on a separate connection.
+
+`Worker` passes the steps that `chores()` lists to a `Housekeeper`. The steps themselves are implemented in
+`maintenance`, `policies` and `monitoring.stats`. There is no leader, so every worker runs them.
+"""
 
 from __future__ import annotations
 
@@ -46,36 +50,6 @@ LONGEST_LOCKED_SECONDS = 0.25
 LAST_SECONDS = 2.0
 
 
-class Chore(Protocol):
-    """One kind of upkeep; `run_once` returns whether it did something."""
-
-    def run_once(self) -> int:
-        """Do one turn of it."""
-
-
-@dataclass(slots=True, kw_only=True)
-class Turn:
-    """A chore, its rate, whom to tell that it did something, when it should come sooner than its rate.
-
-    `was_away` is told when the database was away, or answered late. With `at_the_end` it has another turn before the
-    worker leaves.
-    """
-
-    chore: Chore
-    every_seconds: float
-    did: Callable[[], object] | None = None
-    again: bool = True  # after it did something: there may be more
-    rest_share: float = 0.0  # and how long before that, as a multiple of the time that it took
-    next_in: Callable[[], float | None] | None = None
-    was_away: Callable[[], object] | None = None
-    heeds: State | None = None  # the hints that hurry it
-    within: float = 0.0  # how soon, in seconds
-    at_the_end: bool = False
-    next_at: float = field(default=0.0)  # written by upkeep, and by whoever hurries it
-    locked_seconds: float = field(default=FIRST_LOCKED_SECONDS)
-    is_locked: bool = field(default=False)  # the last time, by somebody else
-
-
 class Housekeeper:
     """Gives every chore its turn, with jitter, so that several workers do not step on each other's feet."""
 
@@ -84,17 +58,6 @@ class Housekeeper:
     ) -> None:
         self.service = Service("upkeep", name=name, using=using, lease=lease)
         self._turns = turns
-
-    def stop(self) -> None:
-        """End the thread after the turn it is in."""
-        self.service.stop()
-
-    def hurry(self, state: State) -> None:
-        """Give the chores that heed hints of such jobs their turns now, or soon."""
-        for turn in self._turns:
-            if turn.heeds == state:
-                turn.next_at = min(turn.next_at, time.monotonic() + turn.within)
-        self.service.woken.set()
 
     def run(self) -> None:
         """Do the chores until stopped; the body of the thread."""
@@ -108,6 +71,17 @@ class Housekeeper:
             for turn in self._turns:
                 if turn.at_the_end:
                     self._give_last(turn)
+
+    def stop(self) -> None:
+        """End the thread after the turn it is in."""
+        self.service.stop()
+
+    def hurry(self, state: State) -> None:
+        """Give the chores that heed hints of such jobs their turns now, or soon."""
+        for turn in self._turns:
+            if turn.heeds == state:
+                turn.next_at = min(turn.next_at, time.monotonic() + turn.within)
+        self.service.woken.set()
 
     def _give_last(self, turn: Turn) -> None:
         """Give a chore its last turn, and another one while it is locked or has more to do; not in an outage."""
@@ -223,3 +197,33 @@ def chores(
             )
         )
     return turns
+
+
+class Chore(Protocol):
+    """One kind of upkeep; `run_once` returns whether it did something."""
+
+    def run_once(self) -> int:
+        """Do one turn of it."""
+
+
+@dataclass(slots=True, kw_only=True)
+class Turn:
+    """A chore, its rate, whom to tell that it did something, when it should come sooner than its rate.
+
+    `was_away` is told when the database was away, or answered late. With `at_the_end` it has another turn before the
+    worker leaves.
+    """
+
+    chore: Chore
+    every_seconds: float
+    did: Callable[[], object] | None = None
+    again: bool = True  # after it did something: there may be more
+    rest_share: float = 0.0  # and how long before that, as a multiple of the time that it took
+    next_in: Callable[[], float | None] | None = None
+    was_away: Callable[[], object] | None = None
+    heeds: State | None = None  # the hints that hurry it
+    within: float = 0.0  # how soon, in seconds
+    at_the_end: bool = False
+    next_at: float = field(default=0.0)  # written by upkeep, and by whoever hurries it
+    locked_seconds: float = field(default=FIRST_LOCKED_SECONDS)
+    is_locked: bool = field(default=False)  # the last time, by somebody else

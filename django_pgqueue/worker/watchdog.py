@@ -1,7 +1,8 @@
 """Detect a job that holds the GIL for too long.
 
 The worker starts `watchdog_process` and signals it regularly through a pipe, to show that Python threads can
-still run.
+still run. If a job holds the GIL for longer than the longest lease, that process aborts the worker. The watchdog
+needs Linux's `/proc`; elsewhere the worker logs a warning and runs without it.
 """
 
 from __future__ import annotations
@@ -53,14 +54,6 @@ class Pulse:
         let_abort_show_stacks(is_first=os.getpid() == 1)
         self.service.start(guarded(self.run))
 
-    def nudge(self) -> None:
-        """Write now: a job has a lease of its own, and may be about to hold the interpreter."""
-        self.service.woken.set()
-
-    def stop(self) -> None:
-        """End the thread and the watcher."""
-        self.service.stop()
-
     def run(self) -> None:
         """Write until stopped; the body of the thread."""
         try:
@@ -68,6 +61,14 @@ class Pulse:
                 self.service.wait(PULSE_SECONDS)
         finally:
             self._end_watcher()
+
+    def nudge(self) -> None:
+        """Write now: a job has a lease of its own, and may be about to hold the interpreter."""
+        self.service.woken.set()
+
+    def stop(self) -> None:
+        """End the thread and the watcher."""
+        self.service.stop()
 
     @property
     def _allowance(self) -> timedelta:
