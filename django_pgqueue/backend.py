@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from .tasks.workflows import Flow
 
 Made = TypeVar("Made")
-MOST_USUAL = 1000
 
 
 class PgQueueBackend(BaseTaskBackend):
@@ -52,11 +51,6 @@ class PgQueueBackend(BaseTaskBackend):
     supports_priority = True
     # Whether its jobs are in the queue's tables, and wait there for a worker.
     has_workers = True
-
-    def __init__(self, alias: str, params: Any) -> None:
-        super().__init__(alias, params)
-        # By the id of a task that has no options but those of all: the task, which keeps the id, and its jobs' request.
-        self._usual: dict[int, tuple[Task, Request]] = {}
 
     @cached_property
     def conf(self) -> Options:
@@ -93,8 +87,7 @@ class PgQueueBackend(BaseTaskBackend):
         from .jobs.reporting import tell_enqueued
         from .jobs.results import make_result, result_of, standing, unchecked
 
-        if id(task) not in self._usual:  # it was found valid
-            self.validate_task(task)
+        self.validate_task(task)
         own_args, own_kwargs = plain_arguments(args, kwargs)
         request = self.request_of(task, own_args, own_kwargs)
         new = self._insert(request)
@@ -191,16 +184,10 @@ class PgQueueBackend(BaseTaskBackend):
         return [] if is_covered else check_backend(self.alias)
 
     def request_of(self, task: Task, args: list[Any], kwargs: dict[str, Any]) -> Request:
-        """Return what a job of a valid task is to be, with arguments as `plain_arguments` gives them."""
-        if usual := self._usual.get(id(task)):
-            return usual[1]._replace(payload=write_payload(args, kwargs))
+        """Build the enqueue request for a validated task, with arguments normalized by `plain_arguments()`."""
         request = self._request(task, write_payload(args, kwargs, **beside(task)))
         if isinstance(task, PgTask) and not task.is_plain:
             return request._replace(**beyond(task, args, kwargs))
-        if request.is_plain and not (isinstance(task, PgTask) and task.carried):
-            if len(self._usual) == MOST_USUAL:  # `using` makes a new one each time
-                self._usual.clear()
-            self._usual[id(task)] = (task, request._replace(payload=""))
         return request
 
     def _request(self, task: Task, payload: str) -> Request:

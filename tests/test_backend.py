@@ -1,10 +1,8 @@
 """The `django.tasks` backend: what it supports, ids, several backends, and Django's own example."""
 
 import logging
-import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import timedelta
-from types import FrameType
 
 import django
 import pytest
@@ -14,7 +12,6 @@ from django.core.mail import send_mail
 from django.core.management import CommandError, call_command
 from django.db import connections
 
-from django_pgqueue import backend
 from django_pgqueue import task as our_task
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import TaskResultDoesNotExist, TaskResultStatus, task_backends
@@ -322,38 +319,3 @@ def test_wrong_options_stop_an_enqueue_and_a_worker_but_not_an_import(
 
 
 # What an enqueue costs
-
-
-def calls_of(work: Callable[[], object]) -> int:
-    """Return how many functions of this package Python calls for it: these repeat, where seconds do not."""
-    counted = 0
-
-    def count(frame: FrameType, event: str, _: object) -> None:
-        nonlocal counted
-        counted += event == "call" and frame.f_globals.get("__name__", "").startswith("django_pgqueue.")
-
-    before = sys.getprofile()
-    sys.setprofile(count)
-    try:
-        work()
-    finally:
-        sys.setprofile(before)
-    return counted
-
-
-@pytest.mark.django_db
-def test_what_is_known_of_a_task_is_not_found_out_again_at_each_enqueue() -> None:
-    made = our_task(shout.func)
-    first, second, third = (calls_of(lambda: made.enqueue("x")) for _ in range(3))
-    assert first > second == third
-    assert third <= 45
-    assert Job.objects.values("task", "queue", "priority", "max_attempts", "payload").distinct().count() == 1
-
-
-@pytest.mark.django_db
-def test_tasks_that_using_makes_for_one_job_each_do_not_pile_up(monkeypatch) -> None:
-    monkeypatch.setattr(backend, "MOST_USUAL", 3)
-    for priority in range(10):
-        email_users.using(priority=priority).enqueue(**MESSAGE)
-    assert [*Job.objects.order_by("pk").values_list("priority", flat=True)] == [*range(10)]
-    assert len(task_backends["default"]._usual) <= 3

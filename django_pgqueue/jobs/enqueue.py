@@ -7,11 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
-from functools import lru_cache
 from typing import Any, NamedTuple
 
 from django.db import connections
-from psycopg.sql import Literal
 
 from ..db.notify import hint_after_commit
 from ..db.routing import queue_database
@@ -63,21 +61,16 @@ ENQUEUE_UNIQUE = ENQUEUE.replace(RETURNING_NEW, f"{UNLESS_HELD} {RETURNING_NEW}"
 
 
 def enqueue(request: Request, *, hint: bool = True, using: str | None = None) -> Enqueued:
-    """Insert the job in the caller's transaction: invisible until it commits, gone if it rolls back.
+    """Insert a job in the caller's transaction. If `hint` is true, notify workers after the commit.
 
-    With `hint`, listening workers are told after the commit. A live job of the task that holds the same unique key is
-    returned instead, replaced if it waits and the request says so; the caller's transaction stays usable.
+    If an unfinished job of the same task holds the unique key, return that job instead. It is replaced first if it
+    is waiting and `request.replaces` is set. A duplicate key does not abort the caller's transaction.
     """
     using = queue_database(using)
-    given: Any
-    if request.is_plain:
-        statement, given = _enqueue_now(request.task, *request[2:_FIRST_OPTIONAL_FIELD]), [request.payload]
-    else:
-        statement = ENQUEUE if request.unique_key is None else ENQUEUE_UNIQUE
-        given = request._asdict()
+    statement = ENQUEUE if request.unique_key is None else ENQUEUE_UNIQUE
     for _ in range(TRIES):
         with connections[using].cursor() as cursor:
-            cursor.execute(statement, given)
+            cursor.execute(statement, request._asdict())
             row = cursor.fetchone()
         if row is not None:
             if hint:
@@ -86,26 +79,6 @@ def enqueue(request: Request, *, hint: bool = True, using: str | None = None) ->
         for holder in holders_of([request], hint=hint, using=using).values():
             return holder
     raise taken_and_freed(request)
-
-
-# What jobs of a task share is in the text, as literals: only the payload is left to be written at each enqueue.
-ENQUEUE_NOW = f"""
-    INSERT INTO django_pgqueue_job (payload, task, queue, priority, max_attempts, backend)
-    VALUES (%s::jsonb, {{task}}, {{queue}}, {{priority}}, {{max_attempts}}, {{backend}}) {RETURNING_NEW}
-"""
-
-
-@lru_cache(maxsize=1000)
-def _enqueue_now(task: str, queue: str, priority: int, max_attempts: int, backend: str) -> str:
-    shared = {
-        "task": task,
-        "queue": queue,
-        "priority": priority,
-        "max_attempts": max_attempts,
-        "backend": backend,
-    }
-    literals = {name: Literal(value).as_string().replace("%", "%%") for name, value in shared.items()}
-    return ENQUEUE_NOW.format(**literals)
 
 
 class Request(NamedTuple):
