@@ -13,18 +13,18 @@ from __future__ import annotations
 import threading
 import time
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from django.db import DatabaseError, InterfaceError, connections, transaction
+from django.db import DatabaseError, connections, transaction
 from django.utils.translation import gettext_noop
 
 from ..constants import FINISHED_STATES, LIVE_STATES, MAX_BY, WAITING_STATES, State
-from ..db.errors import is_locked, retry_conflicts
+from ..db.errors import in_parts, is_locked, retry_conflicts
 from ..db.notify import hint_after_commit, hint_cancellation
 from ..db.routing import queue_database
 from ..db.sql import HOLDS_KEY, enters
@@ -473,7 +473,7 @@ def operate_on(
     waiting: dict[int, int] = {}
     rest = iter(seen)
     while batch := dict(islice(rest, BATCH)):
-        replies = _in_parts(operation, batch, by, using)
+        replies = _operate_on_batch(operation, batch, by, using)
         busy = {job_id: generation for job_id, generation in batch.items() if job_id not in replies}
         if len(waiting) < MOST_WAITING:
             waiting |= busy
@@ -486,7 +486,7 @@ def operate_on(
         pause = min(pause * 2, 0.5)
         again = iter(list(waiting.items()))
         while batch := dict(islice(again, BATCH)):
-            replies = _in_parts(operation, batch, by, using)
+            replies = _operate_on_batch(operation, batch, by, using)
             for job_id in replies:
                 del waiting[job_id]
             yield replies
@@ -494,31 +494,28 @@ def operate_on(
         yield dict.fromkeys(waiting, IN_USE)
 
 
-def _in_parts(
-    operation: Operation, batch: Mapping[int, int], by: str, using: str, until: float | None = None
+def _operate_on_batch(
+    operation: Operation, batch: Mapping[int, int], by: str, using: str
 ) -> Mapping[int, Reply]:
-    """Do it to a batch; where another session is just taking a unique key, to ever smaller parts of it.
+    """Apply an operation to a batch. Jobs that are locked get no result, and the caller retries them.
 
-    A job without a reply is to be asked again.
+    A unique key that another transaction is inserting cannot be skipped, so the batch is bisected to isolate its job.
     """
+    results: dict[int, Reply] = {}
+    deadline = None
 
-    def work() -> Mapping[int, Reply]:
+    def apply(part: Sequence[tuple[int, int]]) -> Mapping[int, Reply]:
         with lock_wait(using, KEY_WAIT):
-            return operate(operation, batch, by=by, using=using)
+            return operate(operation, dict(part), by=by, using=using)
 
-    try:
-        return whole(work, using)
-    except (DatabaseError, InterfaceError) as error:
-        if not is_about_key(error):
-            if is_locked(error):
-                return {}  # the whole table
-            raise
-    until = until or time.monotonic() + LONGEST_SEARCH_SECONDS
-    if len(batch) == 1 or time.monotonic() > until:
-        return {}
-    items = list(batch.items())
-    middle = len(items) // 2
-    return {
-        **_in_parts(operation, dict(items[:middle]), by, using, until),
-        **_in_parts(operation, dict(items[middle:]), by, using, until),
-    }
+    def apply_unless_locked(part: Sequence[tuple[int, int]]) -> None:
+        nonlocal deadline
+        try:
+            results.update(whole(lambda: apply(part), using))
+        except DatabaseError as error:
+            deadline = deadline or time.monotonic() + LONGEST_SEARCH_SECONDS
+            if not is_locked(error) or (is_about_key(error) and time.monotonic() <= deadline):
+                raise
+
+    in_parts(apply_unless_locked, list(batch.items()), lambda job, error: None, split_on=is_about_key)
+    return results
