@@ -450,7 +450,14 @@ def get_loggable_exception(error: BaseException | None, text: ErrorText | None) 
 
 
 def text_of(error: BaseException) -> str:
-    """Return what `traceback.format_exception` does, as one text. Raises whatever the exception's own methods do."""
+    """Return the output of `traceback.format_exception()`. Errors from the exception's own methods propagate."""
+    try:
+        return _format_with_cached_frames(error)
+    except (AttributeError, TypeError):  # The internals of TracebackException may change in a new Python.
+        return "".join(traceback.format_exception(error))
+
+
+def _format_with_cached_frames(error: BaseException) -> str:
     whole = traceback.TracebackException(type(error), error, error.__traceback__, limit=0, compact=True)
     todo: list[tuple[Any, Any]] = [(whole, error)]
     while todo:

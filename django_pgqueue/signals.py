@@ -57,10 +57,12 @@ def is_heard(signal: Signal, level: int) -> bool:
 
 
 def has_receivers(signal: Signal) -> bool:
-    """Return whether a signal of `django.tasks` has any receiver but that package's own."""
-    return any(_home(entry[1]) != _OWN_RECEIVERS for entry in signal.receivers)
+    """Return whether a `django.tasks` signal has a receiver other than Django's own.
 
-
-def _home(receiver: object) -> str | None:
-    target = receiver() if isinstance(receiver, weakref.ReferenceType) else receiver
-    return getattr(target, "__module__", None)
+    This is the only code that depends on the undocumented layout of `Signal.receivers`.
+    """
+    for entry in signal.receivers:
+        receiver = entry[1]() if isinstance(entry[1], weakref.ReferenceType) else entry[1]
+        if getattr(receiver, "__module__", None) != _OWN_RECEIVERS:
+            return True
+    return False

@@ -100,6 +100,12 @@ def test_what_is_kept_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not serialization._kept
 
 
+def test_traceback_is_complete_if_python_rejects_cached_frames(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(serialization._Lines, "format", None)
+    error = caught(lambda: fall(2))
+    assert render_exception(error).traceback == "".join(traceback.format_exception(error))
+
+
 class Hiding(logging.Formatter):
     """What a project may have, so that no password is in its log."""
 

@@ -49,3 +49,20 @@ def test_signal_is_not_needed_without_a_handler_or_receiver(monkeypatch) -> None
     monkeypatch.setattr(signals, "_LOGGER", logging.Logger("bare", logging.INFO))
     assert not signals.is_heard(compat.task_finished, logging.INFO)
     assert not signals.is_heard(compat.task_finished, logging.ERROR)
+
+
+@pytest.mark.parametrize("weak", [True, False])
+@pytest.mark.parametrize("name", ["task_enqueued", "task_started", "task_finished"])
+def test_has_receivers_counts_only_the_projects_receivers(name: str, weak: bool) -> None:
+    signal = getattr(compat, name)
+
+    def receiver(**kwargs: object) -> None:
+        pass
+
+    assert signal.has_listeners()
+    assert not signals.has_receivers(signal)
+    signal.connect(receiver, weak=weak)
+    try:
+        assert signals.has_receivers(signal)
+    finally:
+        signal.disconnect(receiver)

@@ -1,6 +1,7 @@
 """Open, name, replace and close the current thread's database connections.
 
-The worker and the job functions also use this module to limit lock waits and statement durations.
+The worker and the job functions also use this module to limit lock waits and statement durations. Outside
+`testing`, only this module reads Django's undocumented lists of atomic blocks, savepoints and commit hooks.
 """
 
 from __future__ import annotations
@@ -173,6 +174,31 @@ def _is_broken(connection: BaseDatabaseWrapper) -> bool:
     return bool(raw.closed or not raw.autocommit or raw.info.transaction_status != 0)
 
 
+def get_atomic_blocks(connection: BaseDatabaseWrapper) -> list[transaction.Atomic]:
+    """Return the connection's open atomic blocks, outermost first."""
+    return connection.atomic_blocks
+
+
+def in_nested_block(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the current atomic block is inside another transaction, so that leaving it does not commit."""
+    return bool(connection.savepoint_ids)
+
+
+def in_test_transaction(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the connection is inside the transaction in which `TestCase` wraps a test."""
+    return any(map(_is_test_block, get_atomic_blocks(connection)))
+
+
+def in_application_transaction(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether an atomic block is open, ignoring those of `TestCase` as `atomic(durable=True)` does."""
+    blocks = get_atomic_blocks(connection)
+    return bool(blocks) and not _is_test_block(blocks[-1])
+
+
+def _is_test_block(block: transaction.Atomic) -> bool:
+    return getattr(block, "_from_testcase", False)
+
+
 def discard(alias: str) -> None:
     """Drop the current thread's connection, in whatever state it is, for a fresh one that opens on first use.
 
@@ -276,8 +302,7 @@ def apart(alias: str) -> Iterator[None]:
         with own():
             yield
         return
-    blocks: Any = outer.atomic_blocks
-    if (not outer.in_atomic_block and outer.get_autocommit()) or (blocks and blocks[0]._from_testcase):
+    if (not outer.in_atomic_block and outer.get_autocommit()) or in_test_transaction(outer):
         yield
         return
     inner = connections[alias] = outer.copy()

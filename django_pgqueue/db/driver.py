@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 import psycopg
-from django.db.backends.postgresql.base import ServerBindingCursor
+from django.db.backends.postgresql import base as django_backend
 from psycopg.adapt import AdaptersMap
 from psycopg.pq import DiagnosticField, ExecStatus, TransactionStatus
 from psycopg.sql import SQL, Composable, Identifier, Literal
@@ -49,7 +49,14 @@ def is_outdated(error: BaseException) -> bool:
     )
 
 
-class RenewingCursor(ServerBindingCursor, psycopg.Cursor[Any]):
+if TYPE_CHECKING:
+    ServerBindingCursor = psycopg.Cursor[Any]
+else:
+    # Django's undocumented subclass only adds callproc().
+    ServerBindingCursor = getattr(django_backend, "ServerBindingCursor", psycopg.Cursor)
+
+
+class RenewingCursor(ServerBindingCursor):
     """Sends a statement once more whose kept form is outdated, if no transaction is lost by that.
 
     That is so for one outside a transaction, and for the first one in it. Any other is as after a conflict: the
@@ -103,6 +110,11 @@ _ATTRIBUTES = (
     *("isolation_level", "read_only", "deferrable", "prepare_threshold"),
     *("row_factory", "cursor_factory", "server_cursor_factory"),
 )
+# The private psycopg state that a reset overwrites. If an attribute is missing, the state is stored elsewhere and
+# could leak into the next job, so the connection is not reused.
+_PRIVATE_ATTRIBUTES = {"_adapters", "_notice_handlers", "_notify_handlers"}
+if psycopg.__version__ not in ("3.2.0", "3.2.1", "3.2.2", "3.2.3"):
+    _PRIVATE_ATTRIBUTES.add("_notifies_backlog")
 
 
 class _New(NamedTuple):
@@ -175,10 +187,17 @@ def ping_and_rename(raw: Raw, name: str, *, timeout: float) -> bool:
 
 
 def make_new(raw: Raw) -> bool:
-    """Make an idle session in autocommit as new, in one round trip; in two if SQL has prepared statements on it.
+    """Reset an idle connection in autocommit mode. This takes one round trip, or two if a job ran `PREPARE`.
 
-    False if that cannot be: it was never noted, or was changed at this end. Raises psycopg.Error.
+    Returns:
+        False if the caller must close the connection instead: its initial state is unknown, a job changed its
+        attributes, or this version of psycopg stores its state differently.
+
+    Raises:
+        psycopg.Error: If a statement fails.
     """
+    if not vars(raw).keys() >= _PRIVATE_ATTRIBUTES:
+        return False
     new = _KNOWN.get(raw)
     if new is None or new.attributes != _attributes(raw) or raw.info.pipeline_status:
         return False
@@ -296,6 +315,15 @@ def has_news(raw: Raw) -> bool:
     poll = select.poll()
     poll.register(raw.pgconn.socket, select.POLLIN)
     return bool(poll.poll(0))
+
+
+def install_pool_check(pool: Any) -> None:
+    """Make a pool discard connections that the server has closed, unless the pool already has a check.
+
+    Django has no option for this. If psycopg-pool drops the private attribute, the pool is left unchanged.
+    """
+    if hasattr(pool, "_check") and pool._check is None:
+        pool._check = refuse_ended
 
 
 def refuse_ended(raw: Raw) -> None:

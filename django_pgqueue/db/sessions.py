@@ -22,7 +22,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
 from ..log import about, logger
-from .driver import Raw, make_new_in_pool, note_new, refuse_ended, renew_outdated
+from .driver import Raw, install_pool_check, make_new_in_pool, note_new, renew_outdated
 
 SHORTEST_SILENCE = timedelta(seconds=10)
 LONGEST_SILENCE = timedelta(seconds=60)
@@ -350,12 +350,6 @@ def _followed_by(own: Callable[[Raw], None] | None) -> Callable[[Raw], None]:
     return reset
 
 
-def _check(connection: Any) -> None:
-    """Let the pool give no session that the server has ended, without a round trip; Django has no option for that."""
-    if connection.pool is not None and connection.pool._check is None:
-        connection.pool._check = refuse_ended
-
-
 # By which this end notices that the server's host is gone, unless DATABASES says otherwise.
 ALIVE = {
     "connect_timeout": 10,
@@ -384,12 +378,12 @@ class _Opening:
                 if connections[alias].vendor == "postgresql":
                     shared = connections.settings[alias]  # by the connections of all threads
                     self._before[alias] = shared["OPTIONS"]
+                    wrapper: Any = connections[alias]
                     with suppress(ImproperlyConfigured):  # whoever uses it hears of that
-                        wrapper: Any = connections[alias]
                         wrapper.close_pool()  # one that was opened while Django started
                     shared["OPTIONS"] = pooled({**ALIVE, **shared["OPTIONS"]}, slots=slots)
                     with suppress(ImproperlyConfigured):
-                        _check(connections[alias].copy())
+                        install_pool_check(wrapper.copy().pool)
 
     def end(self) -> None:
         """Leave it to DATABASES again, once no worker is left."""

@@ -20,6 +20,7 @@ from contextvars import ContextVar
 from datetime import datetime, timedelta
 from types import TracebackType
 from typing import Any, Generic, TypeVar
+from weakref import WeakKeyDictionary
 
 from asgiref.sync import sync_to_async
 from django.db import DatabaseError, InterfaceError, OperationalError, connections, transaction
@@ -30,14 +31,20 @@ from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
 from ..constants import Action, Fencing, Happening, Verdict
-from ..db.connections import end_session, replace, server_process
+from ..db.connections import (
+    end_session,
+    get_atomic_blocks,
+    in_application_transaction,
+    replace,
+    server_process,
+)
 from ..db.errors import first_line, is_conflict, is_unavailable, retry_conflicts, sqlstate
 from ..db.sessions import end_predecessor
 from ..exceptions import ForeignWrite, JobCancelled, JobTimeout, LeaseLost, Snooze
 from ..log import about, logger
 from ..models import Event
 from ..serialization import encode_result
-from .lease import Holding, Lease, uptime
+from .lease import Holding, Key, Lease, uptime
 from .outcomes import Ending
 from .rejections import sort_out
 from .store import get_transaction_id, renew_held, rows_of
@@ -184,9 +191,8 @@ def refuse_without_autocommit(connection: BaseDatabaseWrapper) -> None:
 
 
 def refuse_inside_transaction(connection: BaseDatabaseWrapper, what: str, why: str) -> None:
-    """Raise RuntimeError in a transaction that may still roll back; as `durable=True`, not in a test case's."""
-    blocks: Any = connection.atomic_blocks
-    if blocks and not blocks[-1]._from_testcase:
+    """Raise RuntimeError inside a transaction, other than the one in which `TestCase` wraps a test."""
+    if in_application_transaction(connection):
         raise RuntimeError(
             f"{what} inside a transaction on {connection.alias!r}, which may still roll back: {why}."
         )
@@ -243,6 +249,10 @@ class TransactionEnded(Exception):
 MOST_CONFLICTS = 10
 
 
+# The claim that each fenced atomic block has locked.
+_BLOCK_CLAIMS: WeakKeyDictionary[transaction.Atomic, Key] = WeakKeyDictionary()
+
+
 class Grip:
     """One transaction (a savepoint in an open one) under the lock of the job's row.
 
@@ -255,16 +265,15 @@ class Grip:
         self._holding = holding
         self._ends_job = ends_job
         self._connection = connection
-        blocks = self._connection.atomic_blocks
-        self._is_inner = any(getattr(block, "holds_job", None) == holding.lease.key for block in blocks)
+        blocks = get_atomic_blocks(self._connection)
+        self._is_inner = any(_BLOCK_CLAIMS.get(block) == holding.lease.key for block in blocks)
         self._is_nested = bool(blocks)
         self._is_committed = False
         self.transaction_id = 0  # Set when this block locks the row.
         self._expires: float | None = None  # in seconds of `uptime()`; None until the row is held
         self._renewed_at: float | None = None
-        block: Any = transaction.atomic(using=holding.using)
-        block.holds_job = holding.lease.key
-        self._block: AbstractContextManager[None] = block
+        self._block = transaction.atomic(using=holding.using)
+        _BLOCK_CLAIMS[self._block] = holding.lease.key
 
     def __enter__(self) -> None:
         """Begin the transaction and lock the row.
@@ -313,7 +322,7 @@ class Grip:
 
     def keep(self) -> None:
         """Renew the lease before the commit, if that is due. Raises TransactionManagementError if none would follow."""
-        if self._connection.atomic_blocks[-1:] != [self._block]:
+        if get_atomic_blocks(self._connection)[-1:] != [self._block]:
             raise transaction.TransactionManagementError(
                 "an atomic() that was entered inside this block is still open, as in a generator that has not come to "
                 "its end: Django would commit nothing. Leave it before the block ends."

@@ -32,8 +32,8 @@ def tell_enqueued(sender: type, results: Iterable[TaskResult]) -> None:
 
 
 def is_start_received() -> bool:
-    """Return whether anybody hears that an attempt begins, beside the log of `django.tasks`: its one receiver."""
-    return len(task_started.receivers) > 1
+    """Return whether `task_started` has a receiver other than Django's own, which only logs."""
+    return has_receivers(task_started)
 
 
 def is_start_heard() -> bool:

@@ -36,6 +36,7 @@ from ..compat import (
 )
 from ..conf import BACKEND_PATH, raw_options, read_options
 from ..constants import FINISHED_STATES, State, as_id
+from ..db.connections import in_test_transaction
 from ..db.routing import queue_database
 from ..models import Failure, Job
 from ..serialization import arguments_in, readable, shown, times_in
@@ -482,8 +483,7 @@ class Watch:
         return state, queue
 
     def _refuse_in_vain(self, is_own: bool, sees_others: bool) -> None:
-        blocks: Any = connections[self._using].atomic_blocks
-        if is_own and any(block._from_testcase for block in blocks):
+        if is_own and in_test_transaction(connections[self._using]):
             raise RuntimeError(
                 f"job {self._job_id} was enqueued in the test case's own transaction, where no worker sees it: run it"
                 " with django_pgqueue.testing.run_jobs(), or use TransactionTestCase and a worker."

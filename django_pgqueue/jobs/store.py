@@ -21,7 +21,7 @@ from psycopg.pq import Escaping, TransactionStatus
 from psycopg.rows import tuple_row
 
 from ..constants import Action, State, Verdict
-from ..db.connections import apart, server_process
+from ..db.connections import apart, in_nested_block, server_process
 from ..db.driver import Raw, ask, ask_each, keep
 from ..db.sql import claimed_at
 from ..models import Effect, Job, Prerequisite
@@ -195,7 +195,7 @@ def end(ended: Ending, connection: BaseDatabaseWrapper, transaction_id: int) -> 
         return finish.end([ended], using=connection.alias, wait=True)
     lease, raw = ended.lease, connection.connection
     result = ended.result
-    is_outermost = not connection.savepoint_ids
+    is_outermost = not in_nested_block(connection)
     is_ascii = result is None or result.isascii()  # so the same in any encoding that the job may have set
     if is_outermost and is_ascii and lease.task not in _forgetful and keep(raw, _PREPARED_STATEMENTS):
         with connection.wrap_database_errors:

@@ -12,6 +12,7 @@ from django.db import connections, transaction
 from django.db.backends.utils import CursorWrapper
 
 from ..constants import KEPT_CLAIMS
+from ..db.connections import in_nested_block
 from ..db.routing import queue_database
 from ..db.sql import HOLDS_KEY
 from ..policies.limits import WITH_ROOM
@@ -47,7 +48,7 @@ def audit(*, using: str | None = None) -> list[Finding]:
     """Check every invariant in one read-only snapshot of the queue's database."""
     using = queue_database(using)
     with transaction.atomic(using=using), connections[using].cursor() as cursor:
-        if not connections[using].savepoint_ids:
+        if not in_nested_block(connections[using]):
             cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
         return [_check(cursor, invariant) for invariant in INVARIANTS]
 

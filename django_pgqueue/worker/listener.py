@@ -12,7 +12,6 @@ from collections.abc import Callable, Mapping, Sequence
 import psycopg
 from django.db import DatabaseError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
-from psycopg.pq.misc import PGnotify
 
 from ..constants import Kind, State
 from ..db.driver import ask
@@ -75,7 +74,7 @@ class Hints:
         self._listens = False  # on that one
         self._is_pooler_noted = False
         self._has_news = False  # its socket had something to read
-        self._heard: deque[PGnotify] = deque()
+        self._heard: deque[psycopg.Notify] = deque()
         self._farewell = ""  # with which the server has ended it
 
     # For any thread
@@ -137,10 +136,9 @@ class Hints:
                 raise psycopg.OperationalError(self._farewell)
         is_for_loop = False
         while self._heard:
-            hint = self._heard.popleft()
-            channel, about_what = hint.relname.decode(), hint.extra.decode(errors="replace")
-            self._heed[channel](about_what)
-            is_for_loop |= bool(about_what) or channel not in _FOR_UPKEEP
+            channel, payload, _ = self._heard.popleft()
+            self._heed[channel](payload)
+            is_for_loop |= bool(payload) or channel not in _FOR_UPKEEP
         return is_for_loop
 
     def _begin(self, connection: BaseDatabaseWrapper, session: psycopg.Connection) -> None:
@@ -151,7 +149,7 @@ class Hints:
                 logger.info("A pooler stands before the database: polling only", extra=about("not_listening"))
             self._is_pooler_noted = True
             return
-        session.pgconn.notify_handler = self._heard.append  # of those that come beside a reply
+        session.add_notify_handler(self._heard.append)  # For notifications that arrive during a query.
         session.add_notice_handler(self._note)
         try:
             with connection.wrap_database_errors:
@@ -168,9 +166,10 @@ class Hints:
             heed("")
 
     def _collect(self, session: psycopg.Connection) -> None:
-        """Take what the driver has read and not passed on; asks nobody."""
-        while (hint := session.pgconn.notifies()) is not None:
-            self._heard.append(hint)
+        """Queue the notifications that libpq has already read. This does not block."""
+        while (raw := session.pgconn.notifies()) is not None:
+            payload = raw.extra.decode(errors="replace")
+            self._heard.append(psycopg.Notify(raw.relname.decode(), payload, raw.be_pid))
 
     def _note(self, notice: psycopg.errors.Diagnostic) -> None:
         if notice.severity_nonlocalized == "FATAL":  # between two statements that is no error, but a notice

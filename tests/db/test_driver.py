@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import psycopg
@@ -16,6 +17,7 @@ from django.db import NotSupportedError, connection, connections, transaction
 from django_pgqueue import JobContext, task
 from django_pgqueue.compat import Task
 from django_pgqueue.conf import Options
+from django_pgqueue.db import driver
 from django_pgqueue.db.connections import adopt, keep_statements
 from django_pgqueue.db.driver import is_outdated
 from django_pgqueue.db.errors import is_conflict, retry_conflicts
@@ -289,3 +291,22 @@ def test_import_and_enqueue_use_no_private_psycopg_api(tmp_path: Path) -> None:
     )
     assert process.returncode == 0, process.stderr
     assert Job.objects.count() == 6
+
+
+@pytest.mark.parametrize("name", sorted(driver._PRIVATE_ATTRIBUTES))
+def test_connection_is_not_reused_if_psycopg_lacks_a_private_attribute(name: str) -> None:
+    with psycopg.connect(**connection.get_connection_params(), autocommit=True) as raw:
+        driver.note_new(raw, {}, role=None, is_direct=True)
+        assert driver.make_new(raw)
+        delattr(raw, name)
+        assert not driver.make_new(raw)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [({}, {}), ({"_check": print}, {"_check": print}), ({"_check": None}, {"_check": driver.refuse_ended})],
+)
+def test_pool_check_is_installed_only_if_supported_and_unset(before: dict, after: dict) -> None:
+    pool = SimpleNamespace(**before)
+    driver.install_pool_check(pool)
+    assert vars(pool) == after
