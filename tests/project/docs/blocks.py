@@ -1,4 +1,7 @@
-"""Runs the code blocks of a page: in its order, in one module, on the test project."""
+"""Run the code blocks of a Markdown page in order, in one module, against the test project.
+
+Tests use this module through the `open_page` fixture in conftest.py.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +23,7 @@ from typing import Any
 from unittest import SkipTest
 from unittest.mock import patch
 
+import pytest
 import yaml
 from asgiref.sync import async_to_sync
 from django.conf import settings
@@ -38,103 +42,108 @@ from django_pgqueue.tasks.schedules import _DECLARED
 from testproject import MANAGE
 from tests.support.databases import address_of
 
-# What a page's blocks are a part of; its models are the shop's.
+ROOT = Path(__file__).parents[3]
+PAGES = ["README.md", *sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md"))]
+
 MODULE = "shop.tasks"
-SETTINGS = re.compile(r"# (\w+/)?settings\.py\b")
-COMMAND = re.compile(r"python manage\.py ")
-# Nothing that anybody would run.
-PROSE = ("text", "")
-# What only Sphinx reads.
-DIRECTIVES = ("{eval-rst}", "{toctree}")
-# One block, and a reason of three words at least.
-MARK = re.compile(r'<!-- skip: next "\S+ \S+ [^"]+" -->$')
+SETTINGS_COMMENT = re.compile(r"# (\w+/)?settings\.py\b")
+NOT_EXECUTABLE = re.compile(r"|text|diff|\{(eval-rst|toctree|note|tip|warning|glossary|literalinclude)\}.*")
+# A skip comment applies to one block and gives a reason of at least three words.
+SKIP_COMMENT = re.compile(r'<!-- skip: next "\S+ \S+ [^"]+" -->$')
 
 
 class Page:
-    """A page whose blocks run one after the other."""
+    """A context manager that runs a page's code blocks. Blocks that the test has not run are run on exit.
 
-    def __init__(self, path: Path, folder: Path) -> None:
+    Attributes:
+        module: The module `shop.tasks`, which holds `names` and everything that the blocks define.
+        skipped: The reasons for the blocks that were skipped.
+    """
+
+    def __init__(self, path: Path, folder: Path, /, **names: Any) -> None:
         self.path = path
         self.folder = folder
         self.module = ModuleType(MODULE)
-        self.module.__package__ = "shop"
-        self._left = ExitStack()
+        vars(self.module).update(names, __package__="shop")
+        self.skipped: list[str] = []
+        self._cleanup = ExitStack()
 
-    def run(self) -> list[str]:
-        """Run every block, and return why some were left out; raise what the first failing one raises."""
-        names = {"shop": testproject.shop, "shop.models": testproject.shop.models, MODULE: self.module}
-        hidden = {name: sys.modules.get(name) for name in names}
-        sys.modules.update(names)
-        skipped = []
-        try:
-            with self._left:
-                for known in (_DECLARED, _SHARED, _NEW_PATHS):  # what its tasks declare ends with the page
-                    self._left.enter_context(patch.dict(known))
-                for example in self._document().examples():
-                    try:
-                        example.evaluate()
-                    except SkipTest as reason:
-                        skipped.append(str(reason))
-        finally:
-            for name, module in hidden.items():
-                if module is None:
-                    del sys.modules[name]
-                else:
-                    sys.modules[name] = module
-        return skipped
-
-    def _document(self) -> Document:
+    def __enter__(self) -> Page:
         parsers = [CodeBlockParser(language, evaluator) for language, evaluator in self.evaluators.items()]
-        return Document.parse(str(self.path), SkipParser(), *parsers)
+        self._examples = iter(Document.parse(str(self.path), SkipParser(), *parsers).examples())
+        monkeypatch = self._cleanup.enter_context(pytest.MonkeyPatch.context())
+        modules = {"shop": testproject.shop, "shop.models": testproject.shop.models, MODULE: self.module}
+        for name, module in modules.items():
+            monkeypatch.setitem(sys.modules, name, module)
+        for registry in (_DECLARED, _SHARED, _NEW_PATHS):
+            self._cleanup.enter_context(patch.dict(registry))
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *exc_info: object) -> None:
+        with self._cleanup:
+            if error_type is None:
+                self.run()
+
+    def run(self, through: str | None = None) -> ModuleType:
+        """Run blocks up to and including the next one that contains `through`, or all of them. Return the module."""
+        for example in self._examples:
+            try:
+                example.evaluate()
+            except SkipTest as reason:
+                self.skipped.append(str(reason))
+            if through is not None and through in example.parsed:
+                return self.module
+        assert through is None, f"No remaining block of {self.path.name} contains {through!r}."
+        return self.module
 
     @property
     def evaluators(self) -> dict[str, Callable[[Example], None]]:
-        """What runs a block, by its language."""
+        """The function that runs or parses a block, by language."""
         return {
-            "python": self._python,
-            "sh": self._shell,
-            "sql": _sql,
-            "yaml": lambda example: _parsed(list(yaml.safe_load_all(example.parsed))),
-            "json": lambda example: _parsed(json.loads(example.parsed)),
-            "toml": lambda example: _parsed(tomllib.loads(example.parsed)),
-            "ini": _ini,
-            "dockerfile": lambda example: _parsed(re.findall(r"^FROM \S+$", example.parsed, re.MULTILINE)),
+            "python": self._run_python,
+            "sh": self._run_shell,
+            "sql": _run_sql,
+            "yaml": lambda example: _assert_not_empty(list(yaml.safe_load_all(example.parsed))),
+            "json": lambda example: _assert_not_empty(json.loads(example.parsed)),
+            "toml": lambda example: _assert_not_empty(tomllib.loads(example.parsed)),
+            "ini": _parse_ini,
+            "dockerfile": lambda example: _assert_not_empty(re.findall(r"(?m)^FROM \S+$", example.parsed)),
         }
 
-    def _python(self, example: Example) -> None:
-        """Run it as a part of the page's module, or as the end of the project's settings."""
-        if SETTINGS.match(example.parsed):
-            self._settings(example)
+    def _run_python(self, example: Example) -> None:
+        if SETTINGS_COMMENT.match(example.parsed):
+            self._apply_settings(example)
         else:
-            _run(example, vars(self.module))
+            _execute(example, vars(self.module))
 
-    def _settings(self, example: Example) -> None:
-        """Let these settings hold for the rest of the page, and ask Django's checks about them."""
+    def _apply_settings(self, example: Example) -> None:
+        """Override the settings for the rest of the page and run the system checks."""
         before = {name: getattr(settings, name) for name in dir(settings) if name.isupper()}
         names: dict[str, Any] = dict(before)
-        _run(example, names)
+        _execute(example, names)
         changed = {
             name: value for name, value in names.items() if name.isupper() and value is not before.get(name)
         }
-        apps = changed.pop("INSTALLED_APPS", [])  # `...` stands for those that are there
+        apps = changed.pop("INSTALLED_APPS", [])  # An ellipsis represents the project's other apps.
         assert {app for app in apps if app is not ...} <= set(settings.INSTALLED_APPS), apps
-        self._left.enter_context(override_settings(**changed))
+        self._cleanup.enter_context(override_settings(**changed))
         call_command("check", fail_level="WARNING", verbosity=0)
 
-    def _shell(self, example: Example) -> None:
-        """Run `python manage.py` here, on the test database; anything else in a real shell."""
-        lines = [line for line in _lines(example.parsed) if line]
-        if all(COMMAND.match(line) for line in lines):
-            for line in lines:
-                _manage(shlex.split(line, comments=True)[2:])
+    def _run_shell(self, example: Example) -> None:
+        """Run a block of management commands in this process, and any other block in Bash."""
+        lines = [line.strip() for line in example.parsed.replace("\\\n", " ").splitlines()]
+        commands = [line for line in lines if line and not line.startswith("#")]
+        if all(command.startswith("python manage.py ") for command in commands):
+            for command in commands:
+                _run_command(shlex.split(command, comments=True)[2:])
         else:
-            self._bash(example)
+            self._run_bash(example)
 
-    def _bash(self, example: Example) -> None:
+    def _run_bash(self, example: Example) -> None:
         link = self.folder / "manage.py"
         if not link.exists():
             link.symlink_to(MANAGE)
-        done = subprocess.run(
+        process = subprocess.run(
             ["bash", "-euo", "pipefail", "-c", example.parsed],
             cwd=self.folder,
             env={
@@ -148,71 +157,70 @@ class Page:
             text=True,
             timeout=100,
         )
-        assert done.returncode == 0, done.stdout
+        assert process.returncode == 0, process.stdout
 
 
-def overlooked(text: str) -> list[str]:
-    """Return the blocks of a page that nothing here would run and that are no prose, and marks that do not fit."""
-    runs = Page(Path(), Path()).evaluators.keys()
+def find_unchecked_blocks(text: str) -> list[str]:
+    """Return the code blocks that `Page` would silently ignore, and the invalid skip comments."""
+    languages = Page(Path(), Path()).evaluators.keys()
     lines = text.splitlines()
-    found, mark = [], ""
+    problems, is_skipped = [], False
     for token in MarkdownIt().parse(text):
-        where = f"line {token.map[0] + 1}: " if token.map else ""
+        if not token.map:
+            continue
+        location, line = f"line {token.map[0] + 1}", lines[token.map[0]].strip()
         if token.type == "code_block":
-            found.append(f"{where}indented code")
+            problems.append(f"{location}: indented code")
         elif token.type == "fence":
-            is_plain = lines[token.map[0]].strip() == f"```{token.info}"  # type: ignore[index]
-            if not is_plain or token.info not in {*runs, *PROSE, *DIRECTIVES}:
-                found.append(f"{where}{lines[token.map[0]].strip()}")  # type: ignore[index]
-            elif mark and token.info not in runs:
-                found.append(f"{where}the mark above is for the next block that runs")
-            mark = ""
+            is_known = token.info in languages or NOT_EXECUTABLE.fullmatch(token.info)
+            if line != f"```{token.info}" or not is_known:
+                problems.append(f"{location}: {line}")
+            elif is_skipped and token.info not in languages:
+                problems.append(f"{location}: the skip comment would apply to a later block")
+            is_skipped = False
         elif token.type == "html_block" and re.match(r"<!--+\s*;?\s*skip", token.content):
-            mark = token.content
-            if not MARK.match(mark):
-                found.append(f"{where}{mark.strip()}")
-        elif mark and token.map:
-            found.append(f"{where}a mark with no block below it")
-            mark = ""
-    return found
+            is_skipped = True
+            if not SKIP_COMMENT.match(token.content):
+                problems.append(f"{location}: {line}")
+        elif is_skipped:
+            problems.append(f"{location}: no code block follows the skip comment")
+            is_skipped = False
+    return problems
 
 
-def _run(example: Example, names: dict[str, Any]) -> None:
+def _execute(example: Example, names: dict[str, Any]) -> None:
+    # The padding makes tracebacks show the line numbers of the Markdown file.
     source = "\n" * (example.line + example.parsed.line_offset) + example.parsed
     code = compile(source, example.path, "exec", flags=PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
     result = eval(code, names)
     if inspect.iscoroutine(result):
 
-        async def awaited() -> None:
+        async def await_result() -> None:
             await result
 
-        async_to_sync(awaited)()
+        async_to_sync(await_result)()
 
 
-def _lines(script: str) -> list[str]:
-    whole = script.replace("\\\n", " ").splitlines()
-    return [line.strip() for line in whole if not line.lstrip().startswith("#")]
+def _run_command(args: list[str]) -> None:
+    """Run a management command. Add --batch to a worker that would not exit otherwise."""
+    if "runworker" in args[:2] and not {"--batch", "--max-tasks"} & set(args):
+        args = [*args, "--batch"]
+    # The deployment checks of Django 6.1 reject the in-memory mail backend that tests use.
+    with override_settings(SILENCED_SYSTEM_CHECKS=["mail.E001"]):
+        call_command(*args)
 
 
-def _manage(words: list[str]) -> None:
-    """Run a command; a worker that would stay leaves when nothing is due."""
-    if words[0] in ("runworker", "pgqueue_worker") and not {"--batch", "--max-tasks"} & set(words):
-        words = [*words, "--batch"]
-    with override_settings(SILENCED_SYSTEM_CHECKS=["mail.E001"]):  # of Django 6.1: tests catch all mails
-        call_command(*words)
-
-
-def _sql(example: Example) -> None:
+def _run_sql(example: Example) -> None:
     with connection.cursor() as cursor:
         cursor.execute(example.parsed)
 
 
-def _ini(example: Example) -> None:
+def _parse_ini(example: Example) -> None:
     parser = configparser.ConfigParser(strict=False, interpolation=None)
     parser.optionxform = str  # type: ignore[assignment, method-assign]
     parser.read_string(example.parsed)
-    _parsed(parser.sections())
+    _assert_not_empty(parser.sections())
 
 
-def _parsed(value: object) -> None:
+def _assert_not_empty(value: object) -> None:
     assert value

@@ -1,45 +1,56 @@
-"""Every code block of the README and of docs/ runs, or says why it does not."""
+"""Every code block in the README and the documentation is executed, or is skipped with a reason."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
-from django.db import connection
 
-from .blocks import Page, overlooked
+from .blocks import PAGES, ROOT, Page, find_unchecked_blocks
 
-ROOT = Path(__file__).parents[3]
-# Its steps are run word for word, in a project of their own, by tests/project/docs/test_start.py.
-ELSEWHERE = {"docs/start.md"}
-PAGES = sorted(
-    {"README.md", *(str(path.relative_to(ROOT)) for path in (ROOT / "docs").glob("*.md"))} - ELSEWHERE
-)
+TEST_SOURCE = "".join(path.read_text() for path in Path(__file__).parent.glob("test_*.py"))
+PAGES_WITH_DEDICATED_TEST = {
+    *re.findall(r'with open_page\(\s*"([^"]+)"', TEST_SOURCE),
+    "docs/start.md",  # Runs in a new project.
+}
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
+@pytest.mark.parametrize("name", sorted(set(PAGES) - PAGES_WITH_DEDICATED_TEST))
+def test_examples_run(open_page, name: str) -> None:
+    with open_page(name) as page:
+        page.run()
+
+
 @pytest.mark.parametrize("name", PAGES)
-def test_its_blocks_run(name: str, tmp_path: Path) -> None:
-    assert overlooked((ROOT / name).read_text()) == []
-    with connection.cursor() as cursor:  # so that the numbers which a page gives its jobs, as 42, are free
-        cursor.execute(
-            "SELECT setval(name, nextval(name) + 1000) FROM (SELECT 'django_pgqueue_job_id_seq') seq (name)"
-        )
-    Page(ROOT / name, tmp_path).run()
+def test_page_has_no_unchecked_blocks(name: str) -> None:
+    assert find_unchecked_blocks((ROOT / name).read_text()) == []
 
 
-def test_a_block_that_fails_is_found(tmp_path: Path) -> None:
-    page = tmp_path / "page.md"
-    page.write_text("# A page\n\n```python\nassert 1 == 1\n```\n\n```python\nassert 1 == 2\n```\n")
-    with pytest.raises(AssertionError) as found:
-        Page(page, tmp_path).run()
-    assert found.traceback[-1].lineno == 7  # counted from 0
+def test_remaining_block_fails_on_exit_with_its_line_number(tmp_path: Path) -> None:
+    path = tmp_path / "page.md"
+    path.write_text("# A page\n\n```python\nassert 1 == 1\n```\n\n```python\nassert 1 == 2\n```\n")
+    with pytest.raises(AssertionError) as error, Page(path, tmp_path):
+        pass
+    assert error.traceback[-1].lineno == 7  # Zero-based.
 
 
-def test_a_block_that_is_left_out_has_a_reason(tmp_path: Path) -> None:
-    page = tmp_path / "page.md"
-    page.write_text('<!-- skip: next "needs a cluster" -->\n```sh\nfalse\n```\n\n```yaml\na: 1\n```\n')
-    assert Page(page, tmp_path).run() == ["needs a cluster"]
+def test_run_stops_after_matching_block(tmp_path: Path) -> None:
+    path = tmp_path / "page.md"
+    path.write_text("```python\ntotal += 1\n```\n\n```python\ntotal += 2\n```\n")
+    with Page(path, tmp_path, total=10) as page:
+        assert page.run(through="+= 1").total == 11
+        with pytest.raises(AssertionError, match="No remaining block"):
+            page.run(through="+= 1")
+
+
+def test_skipped_block_records_reason(tmp_path: Path) -> None:
+    path = tmp_path / "page.md"
+    path.write_text('<!-- skip: next "needs a cluster" -->\n```sh\nfalse\n```\n\n```yaml\na: 1\n```\n')
+    with Page(path, tmp_path) as page:
+        page.run()
+    assert page.skipped == ["needs a cluster"]
 
 
 @pytest.mark.parametrize(
@@ -58,5 +69,5 @@ def test_a_block_that_is_left_out_has_a_reason(tmp_path: Path) -> None:
         '<!-- skip: next "has nothing below it" -->\n\nText.\n',
     ],
 )
-def test_what_would_not_run_unseen_is_found(text: str) -> None:
-    assert len(overlooked(text)) == 1, overlooked(text)
+def test_unchecked_block_is_reported(text: str) -> None:
+    assert len(find_unchecked_blocks(text)) == 1, find_unchecked_blocks(text)

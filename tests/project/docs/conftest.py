@@ -1,0 +1,48 @@
+"""Fixtures that provide the shop project in which the documentation's examples run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.conf import settings
+from django.db import connection
+from django.db.models.signals import pre_save
+from django.test import override_settings
+
+from testproject.shop.models import Order, Receipt
+
+from .blocks import ROOT, Page
+
+
+@pytest.fixture
+def open_page(transactional_db: None, tmp_path: Path) -> Iterator[Callable[..., Page]]:
+    """Return a function that opens a page. Its keyword arguments become global names in the examples.
+
+    Example:
+        with open_page("docs/topics/tasks.md", order=order) as page:
+            examples = page.run(through="send_receipt.enqueue")
+            assert examples.result.status == "READY"
+    """
+    with connection.cursor() as cursor:  # Keep small job IDs, such as 42, free for the examples.
+        cursor.execute(
+            "SELECT setval(name, nextval(name) + 1000) FROM (SELECT 'django_pgqueue_job_id_seq') seq (name)"
+        )
+    backend = settings.TASKS["default"]
+    pre_save.connect(set_receipt_defaults, sender=Receipt)
+    with override_settings(TASKS={"default": {**backend, "QUEUES": [*backend["QUEUES"], "emails"]}}):
+        yield lambda path, /, **names: Page(ROOT / path, tmp_path, **names)
+    pre_save.disconnect(set_receipt_defaults, sender=Receipt)
+
+
+def set_receipt_defaults(instance: Receipt, **kwargs: Any) -> None:
+    """Fill in the fields that only the demo uses, so that examples can omit them."""
+    instance.job_id = instance.job_id or 0
+    instance.generation = instance.generation or 0
+
+
+@pytest.fixture
+def order(transactional_db: None) -> Order:
+    return Order.objects.create(number="A-0", customer="Ada", email="ada@example.com", amount=20)
