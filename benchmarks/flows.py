@@ -11,17 +11,18 @@ from .pickup import add
 from .server import connect
 
 WORKERS = 2
-# The day after is long after the benchmark: each has one slot.
+# The day after is long after the benchmark: each has one occurrence.
 SCHEDULES = """
-    INSERT INTO django_pgqueue_schedule (name, task, rule, next_slot)
+    INSERT INTO django_pgqueue_schedule (name, task, rule, next_run_at)
     SELECT 'schedule ' || n, 'benchmarks.tasks.nothing', 'every day', clock_timestamp() + interval '3 seconds'
     FROM generate_series(1, %s) AS n
 """
 AT_WORK = "SELECT count(*) >= %s FROM django_pgqueue_worker"
 DONE = "SELECT count(*) >= %s FROM django_pgqueue_job WHERE state = 'done'"
-MOVED_ON = "SELECT count(*) = 0 FROM django_pgqueue_schedule WHERE next_slot < clock_timestamp()"
+MOVED_ON = "SELECT count(*) = 0 FROM django_pgqueue_schedule WHERE next_run_at < clock_timestamp()"
 LATE = """
-    SELECT extract(epoch FROM started_at - (headers ->> 'slot')::timestamptz)::float8 * 1000 FROM django_pgqueue_job
+    SELECT extract(epoch FROM started_at - (headers ->> 'scheduled_for')::timestamptz)::float8 * 1000
+    FROM django_pgqueue_job
 """
 
 
@@ -45,7 +46,7 @@ def flows(bench: Bench) -> None:
 
 
 def schedules(bench: Bench) -> None:
-    """From the slot to the job's start, by the database's clock, with two idle workers; no slot has two jobs."""
+    """Measure the delay from an occurrence to its job's start with two idle workers, and check for duplicates."""
     queue, count = bench.main, bench.sizes.schedules
     with connect(queue.url) as session:
 

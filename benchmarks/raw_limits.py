@@ -15,7 +15,7 @@ BATCH = 50
 PAGE = 500
 
 LOCK = """
-    SELECT key FROM django_pgqueue_limit WHERE key = ANY (%(keys)s::text[])
+    SELECT key FROM django_pgqueue_limitstate WHERE key = ANY (%(keys)s::text[])
     ORDER BY key FOR NO KEY UPDATE SKIP LOCKED
 """
 ADMIT = """
@@ -23,7 +23,7 @@ ADMIT = """
         SELECT l.key, GREATEST(LEAST(COALESCE(l.concurrency, l.burst::int) - held.count,
                    floor(LEAST(l.burst, l.tokens
                                + l.rate * extract(epoch FROM statement_timestamp() - l.refilled_at)))::int), 0) AS count
-        FROM django_pgqueue_limit AS l CROSS JOIN LATERAL (
+        FROM django_pgqueue_limitstate AS l CROSS JOIN LATERAL (
             SELECT count(*)::int FROM (
                 SELECT 1 FROM django_pgqueue_job AS j
                 WHERE j.limit_key = l.key AND j.state IN ('ready', 'running')
@@ -33,11 +33,11 @@ ADMIT = """
     ), picked AS MATERIALIZED (
         SELECT best.id, room.key FROM room CROSS JOIN LATERAL (
             SELECT j.id FROM django_pgqueue_job AS j
-            WHERE j.limit_key = room.key AND j.state = 'blocked' AND j.waiting IS NULL
+            WHERE j.limit_key = room.key AND j.state = 'blocked' AND j.awaits_prerequisites IS NULL
             ORDER BY (-j.priority), j.id LIMIT room.count FOR UPDATE SKIP LOCKED) AS best
         WHERE room.count > 0
     ), spent AS (
-        UPDATE django_pgqueue_limit AS l
+        UPDATE django_pgqueue_limitstate AS l
         SET tokens = LEAST(l.burst, l.tokens + l.rate * extract(epoch FROM statement_timestamp() - l.refilled_at))
                      - p.count, refilled_at = statement_timestamp()
         FROM (SELECT key, count(*) FROM picked GROUP BY key) AS p WHERE l.key = p.key AND l.rate IS NOT NULL
@@ -49,10 +49,10 @@ ADMIT = """
 SWEEP = """
     WITH RECURSIVE keys AS (
         (SELECT limit_key, 1 AS n FROM django_pgqueue_job
-         WHERE state = 'blocked' AND waiting IS NULL AND limit_key > %(after)s ORDER BY limit_key LIMIT 1)
+         WHERE state = 'blocked' AND awaits_prerequisites IS NULL AND limit_key > %(after)s ORDER BY limit_key LIMIT 1)
         UNION ALL
         SELECT (SELECT j.limit_key FROM django_pgqueue_job AS j
-                WHERE j.state = 'blocked' AND j.waiting IS NULL AND j.limit_key > keys.limit_key
+                WHERE j.state = 'blocked' AND j.awaits_prerequisites IS NULL AND j.limit_key > keys.limit_key
                 ORDER BY j.limit_key LIMIT 1), n + 1
         FROM keys WHERE keys.limit_key IS NOT NULL AND n < %(turn)s
     )
@@ -62,14 +62,14 @@ SWEEP = """
                        SELECT 1 FROM django_pgqueue_job AS j
                        WHERE j.limit_key = keys.limit_key AND j.state IN ('ready', 'running')
                        LIMIT l.concurrency) AS c) < l.concurrency AS has_room
-    FROM keys LEFT JOIN django_pgqueue_limit AS l ON l.key = keys.limit_key WHERE keys.limit_key IS NOT NULL
+    FROM keys LEFT JOIN django_pgqueue_limitstate AS l ON l.key = keys.limit_key WHERE keys.limit_key IS NOT NULL
 """
 WRITE_RULES = """
-    INSERT INTO django_pgqueue_limit (key, concurrency, rate, burst, tokens)
+    INSERT INTO django_pgqueue_limitstate (key, concurrency, rate, burst, tokens)
     SELECT k.key, b.limit_concurrency, b.limit_rate, b.limit_burst, COALESCE(b.limit_burst, 0)
     FROM unnest(%(keys)s::text[]) AS k (key) CROSS JOIN LATERAL (
         SELECT j.limit_concurrency, j.limit_rate, j.limit_burst FROM django_pgqueue_job AS j
-        WHERE j.state = 'blocked' AND j.waiting IS NULL AND j.limit_key = k.key
+        WHERE j.state = 'blocked' AND j.awaits_prerequisites IS NULL AND j.limit_key = k.key
         ORDER BY (-j.priority), j.id LIMIT 1) AS b
     ORDER BY k.key ON CONFLICT (key) DO NOTHING
 """

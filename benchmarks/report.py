@@ -36,7 +36,7 @@ GROUPS = {
     "snapshot": "The same at defaults while somebody holds a snapshot",
     "cost": "What the server counts for a job",
     "flows": "Flows: jobs that wait for others, beside plain ones, with the server counting statements",
-    "schedules": "Schedules with two idle workers: from the slot to the job's start",
+    "schedules": "Schedules with two idle workers: from the scheduled time to the job's start",
     "pruning": "At defaults while a long history is deleted",
     "memory": "Memory of a worker at defaults",
     "against": "Other queues, on the same server in the same run",

@@ -21,7 +21,7 @@ from django.utils.asyncio import async_unsafe
 from .checks import check_backend, require_app
 from .compat import BaseTaskBackend, InvalidTask, Task, TaskResult, TaskResultDoesNotExist, TaskResultStatus
 from .conf import Options, backend_aliases, read_options
-from .constants import as_id
+from .constants import parse_id
 from .db.routing import routed_database
 from .exceptions import InvalidPayload
 from .monitoring.tracing import traced
@@ -157,7 +157,7 @@ class PgQueueBackend(BaseTaskBackend):
         """Return the job as a result. Raises TaskResultDoesNotExist for an id that no job has."""
         from .jobs.results import result_of
 
-        job_id = as_id(result_id)
+        job_id = parse_id(result_id)
         found = None if job_id is None else self._find(job_id)
         if found is None:
             raise TaskResultDoesNotExist(result_id)
@@ -218,7 +218,7 @@ class PgQueueBackend(BaseTaskBackend):
                     valid[step.task] = self._backend_in_flow(step.task)
                 arguments = plain_arguments(step.args, step.kwargs)
                 requests.append(valid[step.task].request_of(step.task, *arguments))
-            links.append(Link(requests, link.any_end))
+            links.append(Link(requests, link.allow_failure))
         return links
 
     def _backend_in_flow(self, task: Task) -> PgQueueBackend:

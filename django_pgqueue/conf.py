@@ -26,13 +26,13 @@ _DURATIONS = {
     "unknown_task_grace": constants.UNKNOWN_TASK_GRACE,
 }
 _OPTIONAL = ("heartbeat", "timeout")
-# One time for all queues, or times by the names of queues; EVERY_QUEUE is for all others, and need not be there.
+# One time for all queues, or times by the names of queues; ALL_QUEUES is for all others, and need not be there.
 _KEEP = {
     "keep_done": constants.KEEP_DONE,
     "keep_failed": constants.KEEP_FAILED,
     "keep_cancelled": constants.KEEP_CANCELLED,
 }
-EVERY_QUEUE = "*"
+ALL_QUEUES = "*"
 Keep = timedelta | None | Mapping[str, timedelta | None]
 
 
@@ -83,7 +83,7 @@ class Options:
         object.__setattr__(self, "fencing", Fencing(self.fencing))  # as settings have it, it is a str
         for name, bound in _KEEP.items():
             if isinstance(by_queue := getattr(self, name), Mapping):
-                object.__setattr__(self, name, {EVERY_QUEUE: bound.default, **by_queue})
+                object.__setattr__(self, name, {ALL_QUEUES: bound.default, **by_queue})
 
     @property
     def beat(self) -> timedelta:
@@ -94,15 +94,15 @@ class Options:
     def kept_queues(self) -> set[str]:
         """The queues that have a time of their own in a KEEP_ option."""
         times = [getattr(self, name) for name in _KEEP]
-        return {queue for keep in times if isinstance(keep, Mapping) for queue in keep} - {EVERY_QUEUE}
+        return {queue for keep in times if isinstance(keep, Mapping) for queue in keep} - {ALL_QUEUES}
 
     def _problems(self) -> Iterator[str]:
         for name, bound in _DURATIONS.items():
             value = getattr(self, name)
             if value is None and name in _OPTIONAL:
                 continue
-            if name == "lease" and isinstance(value, timedelta) and value > bound.most:
-                yield f"LEASE must be at most {bound.most}, not {value}"
+            if name == "lease" and isinstance(value, timedelta) and value > bound.maximum:
+                yield f"LEASE must be at most {bound.maximum}, not {value}"
             else:
                 yield from _time_problems(name.upper(), value, bound)
         for name, bound in _KEEP.items():
@@ -114,8 +114,8 @@ class Options:
             )
         if not isinstance(self.max_attempts, int) or isinstance(self.max_attempts, bool):
             yield f"MAX_ATTEMPTS must be a whole number, not {self.max_attempts!r}"
-        elif not constants.MAX_ATTEMPTS.holds(self.max_attempts):
-            yield f"MAX_ATTEMPTS must be between 1 and {constants.MAX_ATTEMPTS.most}, not {self.max_attempts}"
+        elif not constants.MAX_ATTEMPTS.contains(self.max_attempts):
+            yield f"MAX_ATTEMPTS must be between 1 and {constants.MAX_ATTEMPTS.maximum}, not {self.max_attempts}"
         if self.fencing not in Fencing.values:
             yield f"FENCING must be one of {', '.join(Fencing.values)}, not {self.fencing!r}"
         for name in ("listen", "reuse_connections"):
@@ -132,16 +132,16 @@ class Options:
 def _time_problems(name: str, value: object, bound: constants.Bound) -> Iterator[str]:
     if not isinstance(value, timedelta):
         yield f"{name} must be a datetime.timedelta, not {value!r}"
-    elif not bound.holds(value):
-        yield f"{name} must be at least {bound.least} and at most {bound.most}, not {value}"
+    elif not bound.contains(value):
+        yield f"{name} must be at least {bound.minimum} and at most {bound.maximum}, not {value}"
 
 
 def _keep_problems(name: str, value: object, bound: constants.Bound) -> Iterator[str]:
-    by_queue = value if isinstance(value, Mapping) else {EVERY_QUEUE: value}
+    by_queue = value if isinstance(value, Mapping) else {ALL_QUEUES: value}
     for queue, keep in by_queue.items():
         if not (isinstance(queue, str) and 0 < len(queue) <= MAX_QUEUE_NAME):
             yield (
-                f"{name} must have names of queues as its keys, and {EVERY_QUEUE!r} for all others, not {queue!r}"
+                f"{name} must have names of queues as its keys, and {ALL_QUEUES!r} for all others, not {queue!r}"
             )
         elif keep is not None:  # for ever
             yield from _time_problems(f"{name}[{queue!r}]" if by_queue is value else name, keep, bound)

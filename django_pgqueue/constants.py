@@ -13,32 +13,35 @@ from django.db.models import TextChoices
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import pgettext_lazy
 
+ALL_QUEUES = "*"  # A reserved queue name that refers to all queues.
+
+# Maximum lengths, in characters.
 MAX_QUEUE_NAME = 100
-EVERY_QUEUE = "*"  # no queue's name: what it is told holds for them all
 MAX_UNIQUE_KEY = 255
 MAX_LIMIT_KEY = 255
 MAX_TASK_PATH = 500
 MAX_EFFECT_KEY = 200
-MAX_BY = 300
+MAX_ACTOR = 300
 MAX_SCHEDULE_NAME = 200
 MAX_RULE = 255
 MAX_TIME_ZONE = 64
-KEPT_CLAIMS = 100  # of a job, in `worker_ids`: a claim's cost must not grow with their number
-LARGEST_ID = 2**63 - 1
-# Past this a claim could not raise the number any more: such a row is left alone instead of failing the batch.
-LAST_GENERATION = LARGEST_ID - 1
+
+MAX_WORKER_IDS = 100  # Job.worker_ids is capped so that repeated claims do not become slower.
+MAX_ID = 2**63 - 1
+# Claims skip jobs that have reached this generation, because a bigint overflow would fail the whole batch.
+MAX_GENERATION = MAX_ID - 1
 
 
-def as_id(value: object) -> int | None:
-    """Return the id that `value`, a whole number or its digits, is; None if it can be no row's."""
+def parse_id(value: object) -> int | None:
+    """Convert an integer or a string of digits to a row ID. Return None if `value` is not a valid ID."""
     text = str(value) if isinstance(value, str | int) else ""
-    if not (text.isascii() and text.isdigit()) or len(text) > len(str(LARGEST_ID)):
+    if not (text.isascii() and text.isdigit()) or len(text) > len(str(MAX_ID)):
         return None
-    return int(text) if int(text) <= LARGEST_ID else None
+    return int(text) if int(text) <= MAX_ID else None
 
 
 class State(TextChoices):
-    """Where a job is in its life."""
+    """The state of a job."""
 
     SCHEDULED = "scheduled", _("scheduled")
     BLOCKED = "blocked", _("blocked")
@@ -50,12 +53,12 @@ class State(TextChoices):
 
 
 WAITING_STATES = (State.SCHEDULED, State.BLOCKED, State.READY)
-LIVE_STATES = (*WAITING_STATES, State.RUNNING)
+UNFINISHED_STATES = (*WAITING_STATES, State.RUNNING)
 FINISHED_STATES = (State.DONE, State.FAILED, State.CANCELLED)
 
 
 class Action(TextChoices):
-    """A write that must present the generation of its lease."""
+    """A kind of write that requires a current fencing token."""
 
     COMPLETE = "complete", _("complete")
     FAIL = "fail", _("fail")
@@ -66,7 +69,7 @@ class Action(TextChoices):
 
 
 class Verdict(TextChoices):
-    """What a fenced write got."""
+    """The result of checking a fencing token: the write was accepted, or the reason why it was rejected."""
 
     ACCEPTED = "accepted", _("accepted")
     ALREADY_ACCEPTED = "already_accepted", _("already accepted")
@@ -77,12 +80,12 @@ class Verdict(TextChoices):
 
     @property
     def is_rejection(self) -> bool:
-        """Whether the write was refused."""
+        """Whether the write was rejected."""
         return self not in (Verdict.ACCEPTED, Verdict.ALREADY_ACCEPTED)
 
 
-class Kind(TextChoices):
-    """Why an attempt failed."""
+class FailureKind(TextChoices):
+    """The reason why an attempt failed."""
 
     ERROR = "error", _("error")
     LEASE_EXPIRED = "lease_expired", _("lease expired")
@@ -92,8 +95,8 @@ class Kind(TextChoices):
     PREREQUISITE = "prerequisite", _("prerequisite")
 
 
-class Happening(TextChoices):
-    """What happened to a job that was neither a failure nor a rejection."""
+class EventKind(TextChoices):
+    """The kind of change to a job that an `Event` records."""
 
     RELEASED = "released", _("released")
     SNOOZED = "snoozed", _("snoozed")
@@ -105,72 +108,72 @@ class Happening(TextChoices):
     RESCHEDULED = "rescheduled", _("rescheduled")
     CHANGED = "changed", _("changed")
     REPLACED = "replaced", _("replaced")
-    TAKEN_AWAY = "taken_away", _("taken away")
+    LEASE_REVOKED = "lease_revoked", _("lease revoked")
     EXPIRED = "expired", _("expired")
 
 
 class Fencing(TextChoices):
-    """Which completions are accepted: see `FENCING`."""
+    """The `FENCING` option. TOKEN requires a current fencing token; STRICT also requires an unexpired lease."""
 
     TOKEN = "token", _("token")
     STRICT = "strict", _("strict")
 
 
 class CatchUp(TextChoices):
-    """Which of the slots that have passed unseen a schedule makes up for."""
+    """Which missed occurrences of a schedule get a job: none, only the latest, or all."""
 
-    NONE = "none", pgettext_lazy("slots", "none")
-    ONE = "one", pgettext_lazy("slots", "one")
-    ALL = "all", pgettext_lazy("slots", "all")
+    NONE = "none", pgettext_lazy("occurrences", "none")
+    ONE = "one", pgettext_lazy("occurrences", "one")
+    ALL = "all", pgettext_lazy("occurrences", "all")
 
 
 class Overlap(TextChoices):
-    """Whether a schedule makes a job while its last one has not ended."""
+    """Whether a schedule enqueues a job while its previous job is unfinished."""
 
     ALLOW = "allow", _("allow")
     SKIP = "skip", _("skip")
 
 
 class Bound(NamedTuple):
-    """The domain of one number or duration, the same wherever it is written."""
+    """The default and the inclusive range of a numeric or duration option."""
 
     default: Any
-    least: Any
-    most: Any
+    minimum: Any
+    maximum: Any
 
-    def holds(self, value: Any) -> bool:
-        """Whether `value`, of the right type, lies in it."""
-        return bool(self.least <= value <= self.most)
+    def contains(self, value: Any) -> bool:
+        """Return whether `value` is within the range. The caller must check its type first."""
+        return bool(self.minimum <= value <= self.maximum)
 
 
-_TICK = timedelta(milliseconds=100)
-_NOTHING = timedelta(0)
+_MIN_DURATION = timedelta(milliseconds=100)
+_ZERO = timedelta(0)
 _DAY = timedelta(days=1)
 
-LEASE = Bound(timedelta(seconds=30), _TICK, 365 * _DAY)
-HEARTBEAT = Bound(None, _TICK, 365 * _DAY)  # and at most half of the lease
-TIMEOUT = Bound(None, _TICK, 3650 * _DAY)
+LEASE = Bound(timedelta(seconds=30), _MIN_DURATION, 365 * _DAY)
+HEARTBEAT = Bound(None, _MIN_DURATION, 365 * _DAY)  # Also limited to half of the lease.
+TIMEOUT = Bound(None, _MIN_DURATION, 3650 * _DAY)
 POLL_INTERVAL = Bound(timedelta(seconds=1), timedelta(milliseconds=10), _DAY)
-SHUTDOWN_TIMEOUT = Bound(timedelta(seconds=30), _NOTHING, _DAY)
-KEEP_DONE = Bound(_DAY, _NOTHING, 36500 * _DAY)
-KEEP_FAILED = Bound(14 * _DAY, _NOTHING, 36500 * _DAY)
-KEEP_CANCELLED = Bound(14 * _DAY, _NOTHING, 36500 * _DAY)
-RETRY_DELAY = Bound(None, _NOTHING, 3650 * _DAY)
-RUN_AFTER = Bound(None, _NOTHING, 36500 * _DAY)
-EXPIRES = Bound(None, _TICK, 36500 * _DAY)
-UNKNOWN_TASK_GRACE = Bound(timedelta(hours=1), _NOTHING, 3650 * _DAY)
-PRIORITY = Bound(0, -100, 100)  # as in `django.tasks`
+SHUTDOWN_TIMEOUT = Bound(timedelta(seconds=30), _ZERO, _DAY)
+KEEP_DONE = Bound(_DAY, _ZERO, 36500 * _DAY)
+KEEP_FAILED = Bound(14 * _DAY, _ZERO, 36500 * _DAY)
+KEEP_CANCELLED = Bound(14 * _DAY, _ZERO, 36500 * _DAY)
+RETRY_DELAY = Bound(None, _ZERO, 3650 * _DAY)
+RUN_AFTER = Bound(None, _ZERO, 36500 * _DAY)
+EXPIRES = Bound(None, _MIN_DURATION, 36500 * _DAY)
+UNKNOWN_TASK_GRACE = Bound(timedelta(hours=1), _ZERO, 3650 * _DAY)
+PRIORITY = Bound(0, -100, 100)  # The same range as in `django.tasks`.
 MAX_ATTEMPTS = Bound(5, 1, 1_000_000)
 CONCURRENCY = Bound(4, 1, 1000)
 PREFETCH = Bound(500, 0, 10_000)
-IN_HAND = Bound(None, 1, 2**31 - 1)  # of one limit
+LIMIT_CONCURRENCY = Bound(None, 1, 2**31 - 1)  # For one limit key or queue.
 RATE_COUNT = Bound(None, 1, 2**31 - 1)
 RATE_PER = Bound(timedelta(seconds=1), timedelta(milliseconds=1), 3650 * _DAY)
-INTERVAL = Bound(None, timedelta(seconds=1), 3650 * _DAY)  # of a schedule
+SCHEDULE_INTERVAL = Bound(None, timedelta(seconds=1), 3650 * _DAY)
 BURST = Bound(1, 1, 2**31 - 1)
 MAX_TASKS = Bound(None, 1, 2**31)
-THRESHOLD = Bound(None, _NOTHING, 365 * _DAY)  # from when on something is wrong
-FAILURES = Bound(None, 1, 2**31 - 1)  # of one kind within an hour
-ANSWER = Bound(timedelta(seconds=5), _TICK, _DAY)  # how long the database may take to say how the queue fares
-REDRAW = Bound(timedelta(seconds=2), _TICK, _DAY)
+HEALTH_THRESHOLD = Bound(None, _ZERO, 365 * _DAY)  # The age at which a health check reports a problem.
+FAILURE_THRESHOLD = Bound(None, 1, 2**31 - 1)  # Failures per hour with the same task and exception.
+STATUS_TIMEOUT = Bound(timedelta(seconds=5), _MIN_DURATION, _DAY)  # For status and health queries.
+WATCH_INTERVAL = Bound(timedelta(seconds=2), _MIN_DURATION, _DAY)
 MAX_MEMORY = Bound(None, 1, 2**31)  # MB

@@ -13,7 +13,7 @@ from typing import Any
 
 from django.db import transaction
 
-from .constants import EVERY_QUEUE, LEASE, State, Verdict
+from .constants import ALL_QUEUES, LEASE, State, Verdict
 from .db.notify import hint_after_commit
 from .db.routing import queue_database
 from .jobs.claim import Renewal, renew
@@ -84,7 +84,7 @@ def reclaim(
     """
     using = queue_database(using)
     told = look_up(ready=False, using=using)
-    if EVERY_QUEUE in told.paused:
+    if ALL_QUEUES in told.paused:
         return []
     return reclaim_expired(
         worker=worker,

@@ -38,9 +38,9 @@ class Backoff:
             value = getattr(self, name)
             if not isinstance(value, int | float):
                 raise TypeError(f"Backoff {name} must be a number, not {value!r}")
-        if not timedelta(0) <= self.base <= self.cap <= RETRY_DELAY.most:
+        if not timedelta(0) <= self.base <= self.cap <= RETRY_DELAY.maximum:
             raise ValueError(
-                f"Backoff needs 0 <= base <= cap <= {RETRY_DELAY.most.days} days, not {self.base}, {self.cap}"
+                f"Backoff needs 0 <= base <= cap <= {RETRY_DELAY.maximum.days} days, not {self.base}, {self.cap}"
             )
         if not (math.isfinite(self.factor) and self.factor >= 1):
             raise ValueError(f"Backoff factor must be a finite number of at least 1, not {self.factor}")
@@ -155,5 +155,5 @@ def _said(kind: type[BaseException], policies: Sequence[RetryPolicy | None]) -> 
 
 
 def _within_bounds(delay: timedelta) -> timedelta:
-    longest: timedelta = RETRY_DELAY.most
+    longest: timedelta = RETRY_DELAY.maximum
     return min(max(delay, timedelta(0)), longest)

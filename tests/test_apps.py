@@ -41,7 +41,7 @@ def test_migrate_writes_the_codes_schedules_to_the_queues_database_alone() -> No
 
 def test_backwards_and_before_its_table_there_is_nothing_to_write(caplog: pytest.LogCaptureFixture) -> None:
     write_schedules(using="default", plan=[("the newest", True)])
-    before = MigrationLoader(None).project_state(("django_pgqueue", "0001_initial")).apps
+    before = MigrationLoader(None).project_state(("django_pgqueue", "0001_initial"), at_end=False).apps
     write_schedules(using="default", apps=before)
     assert not Schedule.objects.exists()
     assert not [record for record in caplog.records if record.name == "django_pgqueue"]

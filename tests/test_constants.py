@@ -55,10 +55,10 @@ def test_a_duration_that_is_too_long_is_so_in_options_in_a_task_and_as_a_flag(na
 
 
 def test_the_poll_interval_has_the_same_ends_as_an_option_and_as_a_flag() -> None:
-    for value in (constants.POLL_INTERVAL.least, constants.POLL_INTERVAL.most):
+    for value in (constants.POLL_INTERVAL.minimum, constants.POLL_INTERVAL.maximum):
         assert read_options("default", {"POLL_INTERVAL": value}).poll_interval == value
         assert settings_of("--interval", str(value.total_seconds())).interval == value
-    beyond = constants.POLL_INTERVAL.most + timedelta(seconds=1)
+    beyond = constants.POLL_INTERVAL.maximum + timedelta(seconds=1)
     with pytest.raises(ImproperlyConfigured, match="POLL_INTERVAL"):
         read_options("default", {"POLL_INTERVAL": beyond})
     with pytest.raises(CommandError, match="--interval"):

@@ -56,7 +56,7 @@ def test_a_factor_of_one_is_a_constant_wait(attempt):
         {"base": timedelta(seconds=-1)},
         {"base": timedelta(hours=2), "cap": timedelta(hours=1)},
         {"cap": timedelta(seconds=-1)},
-        {"cap": RETRY_DELAY.most + SECOND},
+        {"cap": RETRY_DELAY.maximum + SECOND},
         {"cap": timedelta.max},
         {"factor": 0.99},
         {"factor": -2},
@@ -177,7 +177,7 @@ def test_a_policy_that_raises_or_answers_nonsense_gives_the_usual_backoff(policy
     [
         (timedelta(seconds=-5), timedelta(0)),
         (timedelta.min, timedelta(0)),
-        (timedelta.max, RETRY_DELAY.most),
+        (timedelta.max, RETRY_DELAY.maximum),
         (timedelta(0), timedelta(0)),
     ],
 )
@@ -197,7 +197,7 @@ SLOW = Backoff(base=HOUR, cap=HOUR, jitter=0)
 
 @pytest.mark.parametrize("policy", [STEADY, {Exception: None}, raises(ZeroDivisionError())])
 @pytest.mark.parametrize(
-    ("after", "used"), [(HOUR, HOUR), (-HOUR, timedelta(0)), (timedelta.max, RETRY_DELAY.most)], ids=str
+    ("after", "used"), [(HOUR, HOUR), (-HOUR, timedelta(0)), (timedelta.max, RETRY_DELAY.maximum)], ids=str
 )
 def test_a_task_that_asks_for_another_try_has_it_after_that_whatever_its_policy(policy, after, used):
     assert decide(policy, exception=Retry(after=after), no_retry=(Exception,)) == used

@@ -18,7 +18,7 @@ TASKS = {"default": {"BACKEND": "django_pgqueue.backend.PgQueueBackend", "QUEUES
 TABLES = [
     *(
         f"django_pgqueue_{name}"
-        for name in ("job", "failure", "rejection", "effect", "limit", "prerequisite")
+        for name in ("job", "failure", "rejection", "effect", "limitstate", "prerequisite")
     ),
     "benchmarks_note",
 ]

@@ -26,7 +26,7 @@ from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpR
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 
-from ..constants import State, as_id
+from ..constants import State, parse_id
 from ..db.routing import queue_database
 from ..models import Failure, Job
 from ..operations import transitions
@@ -87,15 +87,15 @@ MOVE = Verb(
         "count",
     ),
 )
-TAKE_AWAY = Verb(
-    name="take_away",
-    label=gettext_lazy("Take away"),
+REVOKE_LEASE = Verb(
+    name="revoke_lease",
+    label=gettext_lazy("Revoke lease"),
     question=ngettext_lazy(
-        "Take %(count)s job from its worker?", "Take %(count)s jobs from their workers?", "count"
+        "Revoke the lease of %(count)s job?", "Revoke the leases of %(count)s jobs?", "count"
     ),
-    operation=transitions.TAKING_AWAY,
+    operation=transitions.REVOKING_LEASE,
 )
-VERBS = {verb.name: verb for verb in (RETRY, CANCEL, RUN_NOW, RESCHEDULE, MOVE, TAKE_AWAY)}
+VERBS = {verb.name: verb for verb in (RETRY, CANCEL, RUN_NOW, RESCHEDULE, MOVE, REVOKE_LEASE)}
 
 
 @admin.action(permissions=["retry"], description=gettext_lazy("Retry selected jobs that have ended"))
@@ -130,10 +130,10 @@ def move_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> 
     return _act(job_admin, request, MOVE, queryset, "move_jobs")
 
 
-@admin.action(permissions=["take_away"], description=gettext_lazy("Take selected jobs from their workers"))
-def take_jobs_away(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-    """Make running jobs ready at once; what their workers write from now on is refused."""
-    return _act(job_admin, request, TAKE_AWAY, queryset, "take_jobs_away")
+@admin.action(permissions=["revoke_lease"], description=gettext_lazy("Revoke the leases of selected jobs"))
+def revoke_leases(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
+    """Make the selected running jobs ready again. Later writes under their old leases are rejected."""
+    return _act(job_admin, request, REVOKE_LEASE, queryset, "revoke_leases")
 
 
 @admin.action(permissions=["delete"], description=gettext_lazy("Delete selected jobs"))
@@ -159,7 +159,7 @@ def perform(
     """Apply an action to the jobs, log and report the results, and return the number of jobs changed."""
     operation = operation or verb.operation
     assert operation is not None
-    generation = as_id(request.POST.get("seen_generation", ""))
+    generation = parse_id(request.POST.get("seen_generation", ""))
     seen = confirmation.asked_about(request) if generation is None else dict.fromkeys(job_ids, generation)
     replies, not_reached = apply(operation, job_ids, by=request.user.get_username(), seen=seen)
     changed_ids = [job_id for job_id, reply in replies.items() if reply.accepted]
@@ -254,7 +254,7 @@ def chosen_ids(request: HttpRequest, visible: QuerySet[Any], listed: QuerySet[An
         return sorted(visible.filter(pk__in=asked).values_list("pk", flat=True))
     if request.POST.get("select_across") == "1":
         return sorted(listed.values_list("pk", flat=True)[:LISTED])
-    ticked = {as_id(value.strip()) for value in request.POST.getlist(ACTION_CHECKBOX_NAME)} - {None}
+    ticked = {parse_id(value.strip()) for value in request.POST.getlist(ACTION_CHECKBOX_NAME)} - {None}
     return sorted(visible.filter(pk__in=ticked).values_list("pk", flat=True))
 
 

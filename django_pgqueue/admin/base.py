@@ -17,7 +17,7 @@ from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import URLPattern
 
-from ..constants import as_id
+from ..constants import parse_id
 from ..db.routing import queue_database
 from ..models import Job
 from . import display
@@ -63,7 +63,7 @@ class ReadOnlyAdmin(ModelAdmin):
 
     def can_be_id(self, text: str) -> bool:
         """Whether a row may have this id: with others PostgreSQL refuses the query."""
-        return as_id(text) is not None if isinstance(self.opts.pk, IntegerField) else "\x00" not in text
+        return parse_id(text) is not None if isinstance(self.opts.pk, IntegerField) else "\x00" not in text
 
     def redact(self, value: Any) -> Any:
         """Return arguments, headers or a result as they may be shown and downloaded; override it to hide more.
@@ -89,7 +89,7 @@ class ReadOnlyAdmin(ModelAdmin):
 
     def is_bounded(self, chosen: Mapping[str, str], term: str) -> bool:
         """Whether an index bounds the work for these filters and this search, so that all rows can be asked for."""
-        return as_id(term.strip()) is not None or "job" in chosen
+        return parse_id(term.strip()) is not None or "job" in chosen
 
     def found_by_index(self, term: str) -> list[Any]:
         """Return the ids of what is searched for and older than the rows that were looked through."""
@@ -176,7 +176,7 @@ class RecordAdmin(ReadOnlyAdmin):
     ) -> tuple[QuerySet[Any], bool]:
         """Return the rows found, none of them twice."""
         term = search_term.strip()
-        job_id = as_id(term)
+        job_id = parse_id(term)
         if job_id is not None:
             return queryset.filter(job_id=job_id), False
         return (queryset.filter(**{self.searched: term}) if term else queryset), False

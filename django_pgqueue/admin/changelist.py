@@ -235,14 +235,14 @@ SCHEDULED = Walk(
     columns="django_pgqueue_job.run_after, django_pgqueue_job.id",
 )
 LIMITED = Walk(
-    rows=Q(state=State.BLOCKED, waiting__isnull=True, limit_key__isnull=False),
+    rows=Q(state=State.BLOCKED, awaits_prerequisites__isnull=True, limit_key__isnull=False),
     order=("limit_key", Negated("priority"), "pk"),
     columns="django_pgqueue_job.limit_key, (-django_pgqueue_job.priority), django_pgqueue_job.id",
     led_by="limit_key",
     most=1_000,
 )
 WAITING = Walk(
-    rows=Q(state=State.BLOCKED, waiting__isnull=False),
+    rows=Q(state=State.BLOCKED, awaits_prerequisites__isnull=False),
     order=("pk",),
     columns="django_pgqueue_job.id",
     most=1_000,

@@ -56,8 +56,8 @@ class PlaceForm(forms.Form):
     priority = forms.IntegerField(
         label=gettext_lazy("Priority"),
         required=False,
-        min_value=PRIORITY.least,
-        max_value=PRIORITY.most,
+        min_value=PRIORITY.minimum,
+        max_value=PRIORITY.maximum,
         help_text=gettext_lazy("From -100 to 100; higher runs first. Empty: as it is."),
     )
 

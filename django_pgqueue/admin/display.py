@@ -153,7 +153,7 @@ def job_link(row: Any) -> str:
 @admin.display(description=gettext_lazy("when"))
 def when(row: Any) -> str:
     """When it was recorded, by the database's clock."""
-    return timed(row.at, _("%(age)s ago") % {"age": spoken(row.clock - row.at)})
+    return timed(row.created_at, _("%(age)s ago") % {"age": spoken(row.clock - row.created_at)})
 
 
 @admin.display(description=gettext_lazy("task"))

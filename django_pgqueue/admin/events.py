@@ -9,7 +9,7 @@ from django.http import HttpRequest
 from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 
-from ..constants import Happening
+from ..constants import EventKind
 from ..models import Event
 from . import display
 from .base import RecordAdmin
@@ -18,16 +18,16 @@ from .filters import BeforeFilter, JobFilter, OverFilter, WordFilter
 SHOWN_NOTE = 200
 
 
-@admin.display(description=_("what"))
-def what(event: Any) -> str:
+@admin.display(description=_("kind"))
+def kind(event: Any) -> str:
     """What happened."""
-    return display.badge(event.what, Happening, tone="plain")
+    return display.badge(event.kind, EventKind, tone="plain")
 
 
-@admin.display(description=_("by"))
-def by(event: Any) -> str:
+@admin.display(description=_("actor"))
+def actor(event: Any) -> str:
     """The worker or the person who did it."""
-    return display.worker_name(event.by)
+    return display.worker_name(event.actor)
 
 
 @admin.display(description=_("note"))
@@ -42,15 +42,15 @@ def whole_note(event: Any) -> str:
     return format_html('<pre class="pgqueue-pre">{}</pre>', event.note) if event.note else display.NOTHING
 
 
-class WhatFilter(WordFilter):
+class EventKindFilter(WordFilter):
     """By what happened."""
 
-    title = _("what")
-    parameter_name = "what"
+    title = _("kind")
+    parameter_name = "kind"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
         """Return what can happen."""
-        return list(Happening.choices)
+        return list(EventKind.choices)
 
 
 @admin.register(Event)
@@ -62,16 +62,25 @@ class EventAdmin(RecordAdmin):
         display.when,
         display.job_link,
         display.generation,
-        what,
-        by,
+        kind,
+        actor,
         note,
     ]
-    list_filter = [OverFilter, WhatFilter, JobFilter, BeforeFilter]
-    searched = "by__startswith"
+    list_filter = [OverFilter, EventKindFilter, JobFilter, BeforeFilter]
+    searched = "actor__startswith"
     search_help_text = _("A job's id, or the beginning of the name of who did it.")
     fieldsets = [
         (
             None,
-            {"fields": [display.job_link, "generation", what, "by", whole_note, display.moment(Event, "at")]},
+            {
+                "fields": [
+                    display.job_link,
+                    "generation",
+                    kind,
+                    "actor",
+                    whole_note,
+                    display.moment(Event, "created_at"),
+                ]
+            },
         ),
     ]

@@ -18,7 +18,7 @@ from django.utils.html import format_html
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
-from ..constants import LARGEST_ID, Kind, as_id
+from ..constants import MAX_ID, FailureKind, parse_id
 from ..db.routing import queue_database
 from ..formatting import spoken
 from ..models import Failure
@@ -48,7 +48,7 @@ def task_of(failure: Any) -> str:
 @admin.display(description=_("kind"))
 def kind(failure: Any) -> str:
     """Why the attempt failed."""
-    return display.badge(failure.kind, Kind, tone="failed")
+    return display.badge(failure.kind, FailureKind, tone="failed")
 
 
 @admin.display(description=_("message"))
@@ -89,7 +89,7 @@ class KindFilter(WordFilter):
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
         """Return the kinds."""
-        return list(Kind.choices)
+        return list(FailureKind.choices)
 
 
 @admin.register(Failure)
@@ -121,7 +121,7 @@ class FailureAdmin(RecordAdmin):
                     "generation",
                     kind,
                     "worker",
-                    display.moment(Failure, "at"),
+                    display.moment(Failure, "created_at"),
                 ]
             },
         ),
@@ -179,8 +179,8 @@ class Window:
     def of(cls, request: HttpRequest) -> Window:
         """Return what the address says; the last hour if it says nothing that is known."""
         span = request.GET.get(OVER, "")
-        before = as_id(request.GET.get(BEFORE, "").strip())
-        return cls(span=span if span in SPANS else next(iter(SPANS)), before=before or LARGEST_ID)
+        before = parse_id(request.GET.get(BEFORE, "").strip())
+        return cls(span=span if span in SPANS else next(iter(SPANS)), before=before or MAX_ID)
 
     @property
     def over(self) -> timedelta:
@@ -275,7 +275,7 @@ def may_retry(request: HttpRequest) -> bool:
 
 def _row(request: HttpRequest, window: Window, group: FailureGroup, failed: int, clock: Any) -> Row:
     kind = {name: getattr(group, name) for name in KIND_OF}
-    within = {OVER: window.span} | ({BEFORE: window.before} if window.before < LARGEST_ID else {})
+    within = {OVER: window.span} | ({BEFORE: window.before} if window.before < MAX_ID else {})
     filters = {name: value for name, value in {**within, **kind}.items() if value}
     return Row(
         group=group,

@@ -16,7 +16,7 @@ from django.http import HttpRequest
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from ..constants import WAITING_STATES, State, as_id
+from ..constants import WAITING_STATES, State, parse_id
 from ..db.routing import queue_database
 from ..jobs.claim import READY_QUEUES
 from ..monitoring.status import configured_queues
@@ -106,7 +106,7 @@ class OverFilter(WordFilter):
         """Return the records that are no older, by the database's clock."""
         if self.value() not in SPANS:
             return queryset
-        return queryset.filter(at__gt=Now() - SPANS[str(self.value())][0])
+        return queryset.filter(created_at__gt=Now() - SPANS[str(self.value())][0])
 
 
 class NumberFilter(WordFilter):
@@ -117,7 +117,7 @@ class NumberFilter(WordFilter):
         value = self.value()
         if value is None:
             return None
-        number = as_id(str(value).strip())
+        number = parse_id(str(value).strip())
         if number is None:
             raise IncorrectLookupParameters(f"{self.parameter_name} must be an id, not {value[:50]!r}")
         return number

@@ -20,7 +20,7 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, pgettext
 
-from ..constants import FINISHED_STATES, LIVE_STATES, WAITING_STATES, State
+from ..constants import FINISHED_STATES, UNFINISHED_STATES, WAITING_STATES, State
 from ..db.routing import queue_database
 from ..db.sql import HOLDS_KEY
 from ..formatting import spoken
@@ -103,8 +103,8 @@ def verbs(job: Any) -> list[actions.Verb]:
     if job.state in WAITING_STATES:
         fitting += [actions.RESCHEDULE, actions.MOVE]
     if job.state == State.RUNNING:
-        fitting.append(actions.TAKE_AWAY)
-    if job.state in LIVE_STATES and not (job.state == State.RUNNING and job.cancel_requested_at):
+        fitting.append(actions.REVOKE_LEASE)
+    if job.state in UNFINISHED_STATES and not (job.state == State.RUNNING and job.cancel_requested_at):
         fitting.append(actions.CANCEL)
     return fitting
 
@@ -178,7 +178,7 @@ def _holder(job: Any) -> int | None:
     """Return the other live job that holds the key of one that has ended, by the index on it."""
     if job.state not in FINISHED_STATES:
         return None
-    others = Job.objects.using(queue_database()).holding(job.task, job.unique_key)
+    others = Job.objects.using(queue_database()).with_unique_key(job.task, job.unique_key)
     found: int | None = others.values_list("pk", flat=True).first()
     return found
 
@@ -308,7 +308,7 @@ def picture_of(history: History) -> Picture | None:
     waits = [*waits, (history.waits_since, history.at)]
     waited = [(begin, end) for begin, end in waits if begin and end and begin <= end]
     spans = [span for attempt in attempts if (span := _span(attempt, history))]
-    refusals = [refusal.at for attempt in attempts for refusal in attempt.refusals]
+    refusals = [refusal.created_at for attempt in attempts for refusal in attempt.refusals]
     axis = Axis([*refusals, *(at for span in (*spans, *waited) for at in span)], spans)
     if not attempts or axis.is_empty:
         return None
@@ -342,7 +342,7 @@ def _lane(attempt: Attempt, history: History, axis: Axis, place: int) -> Lane:
         label=_label(attempt, span),
         top=LANE_PIXELS * place,
         bars=bars,
-        marks=[axis.percent(refusal.at) for refusal in attempt.refusals],
+        marks=[axis.percent(refusal.created_at) for refusal in attempt.refusals],
     )
 
 

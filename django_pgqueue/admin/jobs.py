@@ -17,12 +17,12 @@ from django.urls import URLPattern, path
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from ..constants import Action, State, as_id
+from ..constants import Action, State, parse_id
 from ..db.errors import is_locked
 from ..db.routing import queue_database
 from ..formatting import showable
 from ..models import Job, Rejection, Worker
-from ..models.querysets import count_of
+from ..models.querysets import count_subquery
 from ..monitoring.history import LastItem
 from . import actions as admin_actions
 from . import display, job_detail
@@ -51,8 +51,8 @@ def recent_refused_endings() -> dict[str, Any]:
     Reads the newest COUNTED_REJECTIONS rows by primary key; there is no index on the time.
     """
     newest = Rejection.objects.using(queue_database()).order_by("-pk").annotate(clock=Now())
-    rows = newest.values_list("action", "at", "clock")[:COUNTED_REJECTIONS]
-    recent = [action for action, at, clock in rows if clock - at < RECENT]
+    rows = newest.values_list("action", "created_at", "clock")[:COUNTED_REJECTIONS]
+    recent = [action for action, created_at, clock in rows if clock - created_at < RECENT]
     return {
         "count": sum(action in (Action.COMPLETE, Action.FAIL) for action in recent),
         "at_least": len(recent) == COUNTED_REJECTIONS,
@@ -95,7 +95,7 @@ class JobAdmin(ReadOnlyAdmin):
         admin_actions.cancel_jobs,
         admin_actions.reschedule_jobs,
         admin_actions.move_jobs,
-        admin_actions.take_jobs_away,
+        admin_actions.revoke_leases,
         admin_actions.delete_selected,
     ]
     fieldsets = [
@@ -155,7 +155,7 @@ class JobAdmin(ReadOnlyAdmin):
         """Return the jobs with the number of their refused endings, for who may see it; by the index on its job_id."""
         if not display.may_view("rejection"):
             return queryset
-        refused = count_of(Rejection.objects.endings().of_outer_job())
+        refused = count_subquery(Rejection.objects.completions().for_outer_job())
         with_count: QuerySet[Any] = queryset.annotate(refused_endings=refused)
         return with_count
 
@@ -163,7 +163,7 @@ class JobAdmin(ReadOnlyAdmin):
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
     ) -> tuple[QuerySet[Any], bool]:
         """Find one job by its id, or jobs by their unique key or a part of their task's path."""
-        job_id = as_id(search_term.strip())
+        job_id = parse_id(search_term.strip())
         if job_id is not None:
             return queryset.filter(pk=job_id), False
         term = search_term.strip()
@@ -172,7 +172,7 @@ class JobAdmin(ReadOnlyAdmin):
     def is_bounded(self, chosen: Mapping[str, str], term: str) -> bool:
         """Whether an index bounds the work: for an id, and the running jobs."""
         is_running = "worker" in chosen or chosen.get("state") in (State.RUNNING, StateFilter.expired)
-        return as_id(term.strip()) is not None or is_running
+        return parse_id(term.strip()) is not None or is_running
 
     def found_by_index(self, term: str) -> list[Any]:
         """Return the live jobs whose unique key this is."""
@@ -262,9 +262,9 @@ class JobAdmin(ReadOnlyAdmin):
         """Whether the user may move waiting jobs to another queue or priority."""
         return admin_actions.may(request, admin_actions.MOVE)
 
-    def has_take_away_permission(self, request: HttpRequest) -> bool:
+    def has_revoke_lease_permission(self, request: HttpRequest) -> bool:
         """Whether the user may take running jobs from their workers."""
-        return admin_actions.may(request, admin_actions.TAKE_AWAY)
+        return admin_actions.may(request, admin_actions.REVOKE_LEASE)
 
     def get_deleted_objects(self, objs: Any, request: HttpRequest) -> Any:
         """Return what goes with one job, counted and not listed, for Django's page that asks."""

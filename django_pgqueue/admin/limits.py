@@ -12,10 +12,10 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from ..constants import BURST, IN_HAND, RATE_COUNT, RATE_PER, State
+from ..constants import BURST, LIMIT_CONCURRENCY, RATE_COUNT, RATE_PER, State
 from ..db.routing import queue_database
 from ..formatting import spoken
-from ..models import Limit
+from ..models import LimitState
 from ..monitoring.status import MAX_COUNTED_PER_LIMIT, limit_status, rule_of
 from ..operations.limits import change_limit
 from . import display
@@ -71,7 +71,7 @@ def set_by(limit: Any) -> str:
     if limit.set_at is None:
         return display.NOTHING
     ago = _("%(age)s ago") % {"age": spoken(limit.clock - limit.set_at)}
-    done = limit.set_by if limit.is_set else _("cleared by %(name)s") % {"name": limit.set_by}
+    done = limit.set_by if limit.has_overrides else _("cleared by %(name)s") % {"name": limit.set_by}
     return format_html("{} {}", done, display.timed(limit.set_at, ago))
 
 
@@ -96,36 +96,38 @@ class SetFilter(WordFilter):
         """Return the limits with a number of an operator's."""
         if self.value() != "set":
             return queryset
-        return queryset.filter(Q(*((f"{name}__isnull", False) for name in Limit.OWN), _connector=Q.OR))
+        return queryset.filter(
+            Q(*((f"{name}__isnull", False) for name in LimitState.OVERRIDE_FIELDS), _connector=Q.OR)
+        )
 
 
 class LimitForm(ShownForm):
     """An operator's numbers. Empty ones leave it to the jobs."""
 
-    own_concurrency = forms.IntegerField(
+    concurrency_override = forms.IntegerField(
         label=gettext_lazy("Concurrency"),
         min_value=0,
-        max_value=IN_HAND.most,
+        max_value=LIMIT_CONCURRENCY.maximum,
         required=False,
         help_text=gettext_lazy("Jobs in hand at once; 0 admits nothing more. Empty: as the jobs say."),
     )
-    own_rate = forms.FloatField(
+    rate_override = forms.FloatField(
         label=gettext_lazy("Starts per second"),
-        min_value=RATE_COUNT.least / RATE_PER.most.total_seconds(),
-        max_value=RATE_COUNT.most / RATE_PER.least.total_seconds(),
+        min_value=RATE_COUNT.minimum / RATE_PER.maximum.total_seconds(),
+        max_value=RATE_COUNT.maximum / RATE_PER.minimum.total_seconds(),
         required=False,
         help_text=gettext_lazy("100 a minute are 1.6667. Empty: as the jobs say."),
     )
-    own_burst = forms.FloatField(
+    burst_override = forms.FloatField(
         label=gettext_lazy("Burst"),
-        min_value=BURST.least,
-        max_value=BURST.most,
+        min_value=BURST.minimum,
+        max_value=BURST.maximum,
         required=False,
         help_text=gettext_lazy("How many may start at once. Empty: as the jobs say."),
     )
 
 
-@admin.register(Limit)
+@admin.register(LimitState)
 class LimitAdmin(ReadOnlyAdmin):
     """Limits. Only an operator's numbers can be changed, with the permission to change limits."""
 
@@ -137,16 +139,23 @@ class LimitAdmin(ReadOnlyAdmin):
     search_help_text = gettext_lazy("A part of a key: of a task's path, or of what comes after it.")
     fieldsets = [
         (None, {"fields": [(in_hand, blocked, next_token), holds, jobs_rule]}),
-        (gettext_lazy("Set here: wins over the rule of its jobs"), {"fields": [*Limit.OWN, set_by]}),
+        (
+            gettext_lazy("Set here: wins over the rule of its jobs"),
+            {"fields": [*LimitState.OVERRIDE_FIELDS, set_by]},
+        ),
     ]
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
         """Return every field but the operator's numbers."""
-        return [name for name in super().get_readonly_fields(request, obj) if name not in Limit.OWN]
+        return [
+            name
+            for name in super().get_readonly_fields(request, obj)
+            if name not in LimitState.OVERRIDE_FIELDS
+        ]
 
     def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         """Whether the user may change limits."""
-        return bool(request.user.has_perm("django_pgqueue.change_limit"))
+        return bool(request.user.has_perm("django_pgqueue.change_limitstate"))
 
     def rows(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
         """Return the limits of one page of the list with how they stand: two queries."""

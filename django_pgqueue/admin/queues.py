@@ -17,7 +17,7 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from ..constants import EVERY_QUEUE, IN_HAND, State
+from ..constants import ALL_QUEUES, LIMIT_CONCURRENCY, State
 from ..db.routing import queue_database
 from ..formatting import showable, spoken
 from ..models import Queue
@@ -29,13 +29,13 @@ from .base import ReadOnlyAdmin, ShownForm
 from .changelist import BoundedChangeList
 
 # Of a job.
-IS_OF_PAUSED = Exists(Queue.objects.filter(IS_PAUSED, Q(name=OuterRef("queue")) | Q(name=EVERY_QUEUE)))
+IS_OF_PAUSED = Exists(Queue.objects.filter(IS_PAUSED, Q(name=OuterRef("queue")) | Q(name=ALL_QUEUES)))
 
 
 @admin.display(description=gettext_lazy("queue"))
 def name(queue: Any) -> str:
     """The name; `*` stands for every queue."""
-    return _("every queue") if queue.name == EVERY_QUEUE else str(queue.name)
+    return _("every queue") if queue.name == ALL_QUEUES else str(queue.name)
 
 
 @admin.display(description=gettext_lazy("state"))
@@ -64,7 +64,7 @@ def at_once(queue: Any) -> str:
 def _counter(of: State) -> Any:
     @admin.display(description=of.label)
     def shown(queue: Any) -> str:
-        if queue.name == EVERY_QUEUE:
+        if queue.name == ALL_QUEUES:
             return ""
         count = getattr(queue.status, of.value)
         url = display.admin_url("job_changelist", queue=queue.name, state=of.value)
@@ -126,8 +126,8 @@ class QueueForm(ShownForm):
     concurrency = forms.IntegerField(
         label=gettext_lazy("At once"),
         required=False,
-        min_value=IN_HAND.least,
-        max_value=IN_HAND.most,
+        min_value=LIMIT_CONCURRENCY.minimum,
+        max_value=LIMIT_CONCURRENCY.maximum,
         help_text=gettext_lazy(
             "How many of its jobs may run, over all workers. Empty: as many as there are slots."
         ),
@@ -152,9 +152,9 @@ class QueueList(BoundedChangeList):
     def get_results(self, request: HttpRequest) -> None:
         """Fetch how the queues stand, in one query."""
         found = [with_status(status) for status in queue_status(using=queue_database())]
-        if all(queue.name != EVERY_QUEUE for queue in found):
+        if all(queue.name != ALL_QUEUES for queue in found):
             found = [
-                with_status(status) for status in queue_status([EVERY_QUEUE], using=queue_database())
+                with_status(status) for status in queue_status([ALL_QUEUES], using=queue_database())
             ] + found
         self.result_list = found
         self.result_count = len(found)
@@ -187,7 +187,7 @@ class QueueAdmin(ReadOnlyAdmin):
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
         """Return how the queue stands; for `*` no concurrency is asked."""
-        told = ["is_paused", "resume_at"] + ["concurrency"] * (obj is None or obj.name != EVERY_QUEUE)
+        told = ["is_paused", "resume_at"] + ["concurrency"] * (obj is None or obj.name != ALL_QUEUES)
         return [field for field in super().get_readonly_fields(request, obj) if field not in told]
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:

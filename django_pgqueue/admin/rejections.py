@@ -70,7 +70,7 @@ class ActionFilter(WordFilter):
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the refusals of the chosen write."""
         if self.value() == self.endings:
-            return queryset.endings()  # type: ignore[attr-defined, no-any-return]
+            return queryset.completions()  # type: ignore[attr-defined, no-any-return]
         return super().queryset(request, queryset)
 
 
@@ -120,6 +120,12 @@ class RejectionAdmin(RecordAdmin):
         ),
         (
             gettext_lazy("Record"),
-            {"fields": ["worker", display.moment(Rejection, "claimed_at"), display.moment(Rejection, "at")]},
+            {
+                "fields": [
+                    "worker",
+                    display.moment(Rejection, "claimed_at"),
+                    display.moment(Rejection, "created_at"),
+                ]
+            },
         ),
     ]

@@ -21,7 +21,7 @@ from ..db.routing import queue_database
 from ..exceptions import InvalidPayload
 from ..models import Schedule
 from ..operations import disable_schedule, enable_schedule, run_schedule, schedule_status
-from ..operations.schedules import LISTED_SLOTS, change_schedule, check_schedule, on_clocks
+from ..operations.schedules import LISTED_OCCURRENCES, change_schedule, check_schedule, on_clocks
 from ..serialization import plain_arguments
 from ..tasks.schedules import parse
 from . import confirmation, display
@@ -35,7 +35,7 @@ OF_PEOPLE = ("name", "task", "arguments", "queue", "rule", "time_zone", *TOLD)
 
 @admin.action(permissions=["run"], description=gettext_lazy("Run selected schedules now"))
 def run_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-    """Make a job of each now, beside its slots; ask once if it is the whole list."""
+    """Make a job of each now, beside its occurrences; ask once if it is the whole list."""
     chosen = list(queryset)
     if confirmation.is_whole_list(request) and not confirmation.is_sure(request):
         question = ngettext("Run %(count)s schedule now?", "Run %(count)s schedules now?", len(chosen))
@@ -55,7 +55,7 @@ def run_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[
 
 @admin.action(permissions=["change"], description=gettext_lazy("Enable selected schedules"))
 def enable_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
-    """Let them go on, from their next slots on."""
+    """Let them go on, from their next occurrences on."""
     schedule_admin.tell(request, queryset, enable_schedule, _("Enabled"))
 
 
@@ -155,17 +155,21 @@ def words(schedule: Any) -> str:
     return str(schedule.status.words or schedule.status.problem)
 
 
-@admin.display(description=gettext_lazy("next slot"))
-def next_slot(schedule: Any) -> str:
-    """The next slot on the schedule's own clocks."""
-    return _slot(schedule, schedule.status.slots[0]) if schedule.status.slots else display.NOTHING
+@admin.display(description=gettext_lazy("next run"))
+def next_run_at(schedule: Any) -> str:
+    """The next occurrence on the schedule's own clocks."""
+    return (
+        _occurrence(schedule, schedule.status.occurrences[0])
+        if schedule.status.occurrences
+        else display.NOTHING
+    )
 
 
-@admin.display(description=gettext_lazy("last slot"))
-def last_slot(schedule: Any) -> str:
-    """The last slot that got a job, or was left out."""
-    last = schedule.status.last_slot
-    return display.NOTHING if last is None else _slot(schedule, last)
+@admin.display(description=gettext_lazy("last run"))
+def last_run_at(schedule: Any) -> str:
+    """The last occurrence that got a job, or was left out."""
+    last = schedule.status.last_run_at
+    return display.NOTHING if last is None else _occurrence(schedule, last)
 
 
 @admin.display(description=gettext_lazy("last job"))
@@ -191,8 +195,8 @@ class ScheduleAdmin(ReadOnlyAdmin):
         "name",
         state,
         words,
-        next_slot,
-        last_slot,
+        next_run_at,
+        last_run_at,
         last_job,
         display.task,
     ]
@@ -334,13 +338,16 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
 
 def preview(rule: str, time_zone: str) -> dict[str, Any]:
-    """Return a rule in words with its next slots, by this process's clock; or the `problem` with it."""
+    """Return a rule in words with its next occurrences, by this process's clock; or the `problem` with it."""
     try:
         made = parse(rule, time_zone.strip())
-        slots = [on_clocks(slot, made.zone) for slot in islice(made.slots(datetime.now(UTC)), LISTED_SLOTS)]
+        occurrences = [
+            on_clocks(occurrence, made.zone)
+            for occurrence in islice(made.occurrences(datetime.now(UTC)), LISTED_OCCURRENCES)
+        ]
     except ValueError as error:
         return {"problem": str(error)}
-    return {"words": made.words, "slots": slots}
+    return {"words": made.words, "occurrences": occurrences}
 
 
 def _read(rule: str, time_zone: str) -> str:
@@ -361,14 +368,14 @@ def with_status(schedules: list[Any]) -> list[Any]:
     return there
 
 
-def _slot(schedule: Any, moment: Any) -> str:
+def _occurrence(schedule: Any, moment: Any) -> str:
     return display.timed(moment, schedule.status.on_clocks(moment))
 
 
-@admin.display(description=gettext_lazy("next slots"))
-def next_slots(schedule: Any) -> str:
-    """The next slots, one below the other."""
-    shown = ((_slot(schedule, slot),) for slot in schedule.status.slots)
+@admin.display(description=gettext_lazy("next runs"))
+def next_occurrences(schedule: Any) -> str:
+    """The next occurrences, one below the other."""
+    shown = ((_occurrence(schedule, occurrence),) for occurrence in schedule.status.occurrences)
     return format_html_join("", "<div>{}</div>", shown) or display.NOTHING
 
 
@@ -388,4 +395,4 @@ def origin(schedule: Any) -> str:
     return _("people")
 
 
-STANDING = [state, words, next_slots, last_slot, last_job, error, origin]
+STANDING = [state, words, next_occurrences, last_run_at, last_job, error, origin]

@@ -47,13 +47,13 @@ def rows_of(*lists: str) -> str:
     return f"ROWS FROM (unnest({', '.join(lists)}), generate_series(1, cardinality({lists[0]})))"
 
 
-def enters(row: str, waiting: str = "") -> str:
+def enters(row: str, awaits_prerequisites: str = "") -> str:
     """Return the state of a job that is due: one with a limit, or that waits for others, is blocked until admitted.
 
-    `waiting` says whether it does, where that is not what its row says.
+    `awaits_prerequisites` says whether it does, where that is not what its row says.
     """
-    waiting = waiting or f"{row}.waiting"
-    return f"CASE WHEN {row}.limit_key IS NULL AND {waiting} IS NULL THEN 'ready' ELSE 'blocked' END"
+    awaits_prerequisites = awaits_prerequisites or f"{row}.awaits_prerequisites"
+    return f"CASE WHEN {row}.limit_key IS NULL AND {awaits_prerequisites} IS NULL THEN 'ready' ELSE 'blocked' END"
 
 
 # The condition of the index pgqueue_job_unique_key, for a row whose columns stand by themselves.

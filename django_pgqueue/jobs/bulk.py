@@ -242,7 +242,7 @@ _SQL_TYPES = {
     "limit_burst": "float8",
     "expires_in": "interval",
     "headers": "text",
-    "waiting": "boolean",
+    "awaits_prerequisites": "boolean",
     "has_dependents": "boolean",
 }
 _SELECT_VARIOUS = re.sub(
@@ -276,7 +276,7 @@ def enqueue_various(requests: Sequence[Request], *, hint: bool = True, using: st
             new = cursor.fetchall()
         for place, (job_id, state, enqueued_at) in zip(batch, new, strict=True):
             jobs[place] = Enqueued(job_id=job_id, state=state, enqueued_at=enqueued_at)
-            if hint and not requests[place].waiting:
+            if hint and not requests[place].awaits_prerequisites:
                 hint_after_commit(state, using=using, key=requests[place].limit_key)
     return [jobs[place] for place in range(len(requests))]
 

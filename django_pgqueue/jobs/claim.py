@@ -18,7 +18,7 @@ from django.db.models import BooleanField, QuerySet
 from django.db.models.expressions import RawSQL
 from psycopg.sql import Literal
 
-from ..constants import KEPT_CLAIMS, LAST_GENERATION, LEASE, Action, Verdict
+from ..constants import LEASE, MAX_GENERATION, MAX_WORKER_IDS, Action, Verdict
 from ..db.connections import patience
 from ..db.errors import Refusals, in_parts, is_locked
 from ..db.routing import queue_database
@@ -61,10 +61,10 @@ LEASE_COLUMNS = f"""j.id, j.generation, {CLAIMED}, j.attempts, j.max_attempts, j
 # For how many seconds a job that is being claimed was due; NULL where its row does not tell, because it has run since.
 SECONDS_WAITED = """CASE WHEN j.generation = 1 OR j.run_after > j.started_at
                    THEN extract(epoch FROM statement_timestamp() - j.run_after)::float8 END"""
-# The assignments that count an attempt and record its worker. Only the last KEPT_CLAIMS workers are kept: entry i
+# The assignments that count an attempt and record its worker. Only the last MAX_WORKER_IDS workers are kept: entry i
 # belongs to generation `generation - cardinality(worker_ids) + i`.
 RECORD_ATTEMPT = f"""attempts = LEAST(j.attempts, 2147483646) + 1,
-        worker_ids = (j.worker_ids || %(worker)s::text)[GREATEST(cardinality(j.worker_ids) - {KEPT_CLAIMS - 2}, 1):],
+        worker_ids = (j.worker_ids || %(worker)s::text)[GREATEST(cardinality(j.worker_ids) - {MAX_WORKER_IDS - 2}, 1):],
         started_at = COALESCE(j.started_at, statement_timestamp()), last_attempted_at = statement_timestamp()"""
 
 
@@ -271,7 +271,7 @@ NOT_HELD = f"""
 _RECLAIMABLE = f"""
         FROM django_pgqueue_job AS j
         WHERE j.state = 'running' AND j.lease_until < statement_timestamp() AND j.attempts < j.max_attempts
-          AND j.cancel_requested_at IS NULL AND j.generation < {LAST_GENERATION}
+          AND j.cancel_requested_at IS NULL AND j.generation < {MAX_GENERATION}
           AND (%(queues)s::text[] IS NULL OR j.queue = ANY (%(queues)s::text[]))
           AND NOT j.queue = ANY (%(excluded)s::text[]) {NOT_HELD}
 """

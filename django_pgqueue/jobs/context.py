@@ -108,13 +108,13 @@ class JobContext(TaskContext):
         return decode_headers(self.holding.lease.headers)
 
     @property
-    def slot(self) -> datetime | None:
-        """The nominal time of the schedule that has made this job, an aware datetime in UTC; None for any other job.
+    def scheduled_for(self) -> datetime | None:
+        """The time at which this periodic job was due, in UTC, or None if no schedule occurrence created the job.
 
-        The same on every attempt, however late the job runs.
+        The value is the same for every attempt, however late the job runs.
         """
-        slot = self.headers.get("slot") if "schedule" in self.headers else None
-        return datetime.fromisoformat(slot) if isinstance(slot, str) else None
+        scheduled_for = self.headers.get("scheduled_for") if "schedule" in self.headers else None
+        return datetime.fromisoformat(scheduled_for) if isinstance(scheduled_for, str) else None
 
     @property
     def results(self) -> list[Any]:

@@ -21,7 +21,8 @@ TRIES = 100
 DUE_TIME = """(SELECT COALESCE(%(run_after)s::timestamptz, statement_timestamp() + %(delay)s::interval,
                           statement_timestamp())) AS due (at)"""
 COLUMNS = """task, queue, priority, max_attempts, backend, run_after, state, expires_at, headers, unique_until_start,
-                has_dependents, waiting, payload, unique_key, limit_key, limit_concurrency, limit_rate, limit_burst"""
+                has_dependents, awaits_prerequisites, payload, unique_key,
+                limit_key, limit_concurrency, limit_rate, limit_burst"""
 # The last of these, in which jobs enqueued together may differ: each is given as a list then.
 OWN = ("payload", "unique_key", "limit_key", "limit_concurrency", "limit_rate", "limit_burst")
 
@@ -35,15 +36,16 @@ def insert_values(
     own: str,
     until_start: str = "%(unique_until_start)s::boolean",
     has_dependents: str = "%(has_dependents)s::boolean",
-    waiting: str = "%(waiting)s::boolean",
+    awaits_prerequisites: str = "%(awaits_prerequisites)s::boolean",
 ) -> str:
     """Return what the columns are given; `own` is how the values are named in which jobs may differ."""
     payload, *others = map(own.format, OWN)
     return f"""%(task)s, %(queue)s, %(priority)s, %(max_attempts)s, %(backend)s, due.at,
                 CASE WHEN due.at > statement_timestamp() THEN 'scheduled'
-                     WHEN {own.format("limit_key")}::text IS NULL AND {waiting} IS NULL THEN 'ready' ELSE 'blocked' END,
+                     WHEN {own.format("limit_key")}::text IS NULL AND {awaits_prerequisites} IS NULL
+                     THEN 'ready' ELSE 'blocked' END,
                 statement_timestamp() + %(expires_in)s::interval, %(headers)s::jsonb, {until_start},
-                {has_dependents}, {waiting}, {payload}::jsonb, {", ".join(others)}"""
+                {has_dependents}, {awaits_prerequisites}, {payload}::jsonb, {", ".join(others)}"""
 
 
 RETURNING_NEW = "RETURNING id, state, enqueued_at"
@@ -105,7 +107,9 @@ class Request(NamedTuple):
     expires_in: timedelta | None = None
     headers: str | None = None
     replaces: bool | None = None
-    waiting: bool | None = None  # for its prerequisites, which are written in the same transaction
+    awaits_prerequisites: bool | None = (
+        None  # for its prerequisites, which are written in the same transaction
+    )
     has_dependents: bool | None = None
 
     @property
@@ -174,7 +178,7 @@ def holders_of(
             cursor.execute(HOLDERS, together(rest))
             rows = cursor.fetchall()
         found |= _holders_from_rows(row[:-1] for row in rows if not row[-1])
-        if (rest[0].waiting or rest[0].has_dependents) and any(row[-1] for row in rows):
+        if (rest[0].awaits_prerequisites or rest[0].has_dependents) and any(row[-1] for row in rows):
             _expire([row[1] for row in rows if row[-1]], using)
         elif late := {row[0] for row in rows if row[-1]}:
             if not alone:
@@ -194,13 +198,13 @@ _REPLACED = insert_values(
     "own.{}",
     until_start="CASE WHEN own.started_at IS NULL THEN %(unique_until_start)s::boolean END",
     has_dependents="own.has_dependents",
-    waiting="own.waiting",
+    awaits_prerequisites="own.awaits_prerequisites",
 )
 REPLACE = f"""
     WITH own AS MATERIALIZED (
         SELECT held.*, own.*
         FROM unnest({OWN_ARRAYS}) WITH ORDINALITY AS own ({OWN_COLUMNS}, place) CROSS JOIN LATERAL (
-            SELECT id, generation, started_at, has_dependents, waiting FROM django_pgqueue_job
+            SELECT id, generation, started_at, has_dependents, awaits_prerequisites FROM django_pgqueue_job
             WHERE task = %(task)s AND unique_key = own.unique_key AND state IN ('scheduled', 'blocked', 'ready')
               AND {HOLDS_KEY} AND (%(replaces)s::boolean OR {_IS_LATE})
             FOR UPDATE) AS held
@@ -215,7 +219,7 @@ REPLACE = f"""
     ), effects AS (
         DELETE FROM django_pgqueue_effect WHERE job_id IN (SELECT id FROM own WHERE generation > 0)
     ), event AS (
-        INSERT INTO django_pgqueue_event (job_id, generation, at, what, by, note)
+        INSERT INTO django_pgqueue_event (job_id, generation, created_at, kind, actor, note)
         SELECT id, generation, clock_timestamp(), 'replaced', '',
                CASE WHEN %(replaces)s::boolean THEN '' ELSE 'it had expired' END
         FROM changed
@@ -253,7 +257,7 @@ EXPIRE = f"""
         RETURNING j.id, j.generation, j.state, j.task, j.queue, j.backend, j.limit_key,
                   j.has_dependents, j.finished_at, j.expires_at
     ), event AS (
-        INSERT INTO django_pgqueue_event (job_id, generation, at, what, by, note)
+        INSERT INTO django_pgqueue_event (job_id, generation, created_at, kind, actor, note)
         SELECT id, generation, finished_at, 'expired', '', 'not begun by ' || expires_at FROM ended
     )
     SELECT id, generation, state, task, queue, backend, limit_key, has_dependents FROM ended

@@ -30,7 +30,7 @@ from django.utils.asyncio import async_unsafe
 from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
-from ..constants import Action, Fencing, Happening, Verdict
+from ..constants import Action, EventKind, Fencing, Verdict
 from ..db.connections import (
     end_session,
     get_atomic_blocks,
@@ -345,7 +345,7 @@ class Grip:
             return
         lease, using = self._holding.lease, self._holding.using
         last = (lease.generation - MOST_CONFLICTS, lease.generation - 1)
-        events = Event.objects.using(using).filter(job_id=lease.job_id, what=Happening.CONFLICT)
+        events = Event.objects.using(using).filter(job_id=lease.job_id, kind=EventKind.CONFLICT)
         with suppress(DatabaseError, InterfaceError):
             if events.filter(generation__range=last).count() < MOST_CONFLICTS:
                 self._holding.run.conflict = error

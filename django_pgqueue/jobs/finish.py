@@ -16,7 +16,7 @@ from typing import Any
 
 from django.db import DatabaseError, OperationalError, connections, transaction
 
-from ..constants import WAITING_STATES, Action, Happening, State, Verdict
+from ..constants import WAITING_STATES, Action, EventKind, State, Verdict
 from ..db.connections import wait_for_no_lock
 from ..db.errors import first_line, is_locked, is_outage
 from ..db.sql import CLAIMS, claimed_at, rows_of
@@ -304,12 +304,12 @@ def _failure(ending: Ending) -> dict[str, Any]:
     }
 
 
-def _event(ending: Ending, what: Happening) -> Event:
+def _event(ending: Ending, what: EventKind) -> Event:
     lease = ending.lease
     return Event(
         job_id=lease.job_id,
         generation=lease.generation,
-        what=what,
-        by=lease.worker,
+        kind=what,
+        actor=lease.worker,
         note=ending.note,
     )

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from ..constants import RETRY_DELAY, Action, Fencing, Happening, Kind, State, Verdict
+from ..constants import RETRY_DELAY, Action, EventKind, FailureKind, Fencing, State, Verdict
 from ..serialization import ErrorText
 from .lease import Holding, Lease
 from .progress import Progress
@@ -31,10 +31,10 @@ class Ending(NamedTuple):
     state: State = State.DONE
     delay: timedelta | None = None
     gives_back: bool = False
-    kind: Kind | None = None
+    kind: FailureKind | None = None
     error: ErrorText | None = None
     cause: BaseException | None = None
-    event: Happening | None = None
+    event: EventKind | None = None
     note: str = ""
     finished_at: datetime | None = None
     is_told: bool = False
@@ -52,7 +52,7 @@ class Ending(NamedTuple):
     @property
     def has_begun(self) -> bool:
         """Whether the job's own code may have run in this attempt."""
-        return not self.gives_back or self.event not in (None, Happening.UNKNOWN_TASK, Happening.EXPIRED)
+        return not self.gives_back or self.event not in (None, EventKind.UNKNOWN_TASK, EventKind.EXPIRED)
 
     @property
     def is_released_unstarted(self) -> bool:
@@ -81,16 +81,16 @@ class Ending(NamedTuple):
         lease: Lease,
         error: ErrorText,
         delay: timedelta | None,
-        kind: Kind = Kind.ERROR,
+        kind: FailureKind = FailureKind.ERROR,
         cause: BaseException | None = None,
     ) -> Ending:
         """Return the ending of a failed attempt: another one after `delay`, or none if that is None."""
-        if kind == Kind.CANCELLED:
+        if kind == FailureKind.CANCELLED:
             state = State.CANCELLED
         elif delay is None:
             state = State.FAILED
         else:
-            delay = min(delay, RETRY_DELAY.most)
+            delay = min(delay, RETRY_DELAY.maximum)
             state = State.SCHEDULED if delay > timedelta(0) else State.READY
         return cls(
             lease=lease, action=Action.FAIL, state=state, delay=delay, kind=kind, error=error, cause=cause
@@ -105,13 +105,13 @@ class Ending(NamedTuple):
             state=State.READY,
             delay=timedelta(0) if started else None,
             gives_back=True,
-            event=Happening.RELEASED if started else None,
+            event=EventKind.RELEASED if started else None,
             note=note,
         )
 
     @classmethod
     def put_off(
-        cls, lease: Lease, delay: timedelta, note: str, event: Happening = Happening.RELEASED
+        cls, lease: Lease, delay: timedelta, note: str, event: EventKind = EventKind.RELEASED
     ) -> Ending:
         """Return the ending of a job that could not do its work: as `snoozed`, with an event that says why."""
         return cls.snoozed(lease, delay)._replace(event=event, note=note)
@@ -124,21 +124,21 @@ class Ending(NamedTuple):
             action=Action.RELEASE,
             state=State.CANCELLED,
             gives_back=True,
-            event=Happening.EXPIRED,
+            event=EventKind.EXPIRED,
             note="claimed, and not begun in time",
         )
 
     @classmethod
     def snoozed(cls, lease: Lease, delay: timedelta) -> Ending:
         """Return the ending that runs the job again after `delay` without using up the attempt."""
-        delay = min(max(delay, timedelta(0)), RETRY_DELAY.most)
+        delay = min(max(delay, timedelta(0)), RETRY_DELAY.maximum)
         return cls(
             lease=lease,
             action=Action.RELEASE,
             state=State.SCHEDULED,
             delay=delay,
             gives_back=True,
-            event=Happening.SNOOZED,
+            event=EventKind.SNOOZED,
             note=f"for {delay}",
         )
 

@@ -14,13 +14,13 @@ from typing import Any, NamedTuple
 
 from django.db import connections
 
-from ..constants import WAITING_STATES, Action, Kind, State, Verdict
+from ..constants import WAITING_STATES, Action, FailureKind, State, Verdict
 from ..db.connections import apart, patience
 from ..db.errors import first_line, is_outage
 from ..db.sql import CLAIMED, claimed_at
 from ..log import about, logger
 from ..models import Rejection
-from ..models.querysets import Microseconds
+from ..models.querysets import FromEpochMicroseconds
 from ..signals import completion_rejected, tell
 from .lease import Key, Lease, columns
 
@@ -125,9 +125,9 @@ OBSERVE = f"""
            CASE WHEN j.started_at > {claimed_at("asked")} THEN ''
                 WHEN j.generation - asked.generation BETWEEN 0 AND cardinality(j.worker_ids) - 1
                 THEN j.worker_ids[cardinality(j.worker_ids) - (j.generation - asked.generation)::int] END,
-           EXISTS (SELECT FROM (SELECT e.note, e.what, e.generation FROM django_pgqueue_event AS e WHERE e.job_id = j.id
+           EXISTS (SELECT FROM (SELECT e.note, e.kind, e.generation FROM django_pgqueue_event AS e WHERE e.job_id = j.id
                                 ORDER BY e.id DESC LIMIT 100) AS newest
-                   WHERE newest.what = 'retried' AND newest.generation = asked.generation
+                   WHERE newest.kind = 'retried' AND newest.generation = asked.generation
                      AND newest.note = 'it was done')
     FROM unnest(%(ids)s::bigint[], %(generations)s::bigint[], %(claims)s::bigint[]) AS asked (id, generation, claimed)
     JOIN django_pgqueue_job AS j ON j.id = asked.id
@@ -152,7 +152,7 @@ def judge(observed: Observed | None, lease: Lease, action: Action) -> Verdict | 
     """
     if observed is None:
         return Verdict.MISSING
-    has_failed = observed.failed_as not in (None, Kind.LEASE_EXPIRED)
+    has_failed = observed.failed_as not in (None, FailureKind.LEASE_EXPIRED)
     if observed.generation > lease.generation:
         # Its own failure is on record, or it left none, not even for a lease that ran out, and so it gave the
         # job back: another attempt has begun since, as it should.
@@ -191,7 +191,7 @@ def record(refused: Sequence[Refused], *, using: str, wait: bool = True) -> None
     rows = [
         Rejection(
             **_facts(item),
-            claimed_at=Microseconds(item.lease.claimed),
+            claimed_at=FromEpochMicroseconds(item.lease.claimed),
             seen_claimed_at=_seen_claim(item),
             seen_lease_until=item.observed.lease_until if item.observed else None,
             seen_state=item.observed.state if item.observed else "",
@@ -235,9 +235,9 @@ def _why(item: Refused) -> str:
     return f"the job is at generation {seen.generation}"
 
 
-def _seen_claim(item: Refused) -> Microseconds | None:
+def _seen_claim(item: Refused) -> FromEpochMicroseconds | None:
     seen = item.observed
-    return None if seen is None or seen.claimed < 0 else Microseconds(seen.claimed)
+    return None if seen is None or seen.claimed < 0 else FromEpochMicroseconds(seen.claimed)
 
 
 def _facts(item: Refused) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from datetime import timedelta
 from typing import Any
 
 from ..compat import Task, TaskResult, TaskResultStatus, task_enqueued, task_finished, task_started
-from ..constants import Happening, Kind, State
+from ..constants import EventKind, FailureKind, State
 from ..log import about, is_written, jobs_logger, logger
 from ..models import Job
 from ..serialization import get_loggable_exception
@@ -84,7 +84,7 @@ def tell_settled(settled: Settled) -> None:
 def tell_spent(spent: Spent, *, using: str) -> None:
     """Send the signals for a job that maintenance has finished. The job may since have been pruned or retried."""
     if spent.state == State.FAILED:
-        _tell_failed(spent, Kind.LEASE_EXPIRED)
+        _tell_failed(spent, FailureKind.LEASE_EXPIRED)
     if not _needs_task_finished(spent.state):
         return
     try:
@@ -109,13 +109,13 @@ def _result(settled: Settled) -> TaskResult:
         else [],
         finished_at=settled.finished_at,
         # One that has held up its thread or ended its process may do so by its import.
-        task=(imported_task_at if ending.kind in (Kind.TIMEOUT, Kind.CRASHED) else task_at)(
+        task=(imported_task_at if ending.kind in (FailureKind.TIMEOUT, FailureKind.CRASHED) else task_at)(
             ending.lease.task
         ),
     )
 
 
-def _tell_failed(job: Lease | Spent, kind: Kind | None) -> None:
+def _tell_failed(job: Lease | Spent, kind: FailureKind | None) -> None:
     named: dict[str, Any] = {
         "job_id": job.job_id,
         "generation": job.generation,
@@ -156,7 +156,7 @@ def tell_end(settled: Settled) -> None:
         )
     elif settled.state == State.FAILED:
         tell_failed(ending)
-    elif ending.event == Happening.EXPIRED:
+    elif ending.event == EventKind.EXPIRED:
         tell_expired(lease)
     elif settled.state == State.CANCELLED:
         logger.info(
@@ -182,7 +182,7 @@ def tell_failed(ending: Ending) -> None:
         *(lease.job_id, lease.task, lease.attempt, lease.max_attempts, _summarize_error(ending)),
         exc_info=get_loggable_exception(ending.cause, ending.error),
         exc_text=ending.error and ending.error.traceback,
-        extra=_facts("failed", lease, ending.seconds, kind=ending.kind or Kind.ERROR),
+        extra=_facts("failed", lease, ending.seconds, kind=ending.kind or FailureKind.ERROR),
     )
 
 
@@ -199,7 +199,7 @@ def log_exhausted_job(spent: Spent) -> None:
     logger.error(
         "Job %s (%s): failed for good: the lease of worker %s for attempt %s expired, and no attempt is left",
         *told,
-        extra=_facts("failed", spent, spent.seconds, kind=Kind.LEASE_EXPIRED),
+        extra=_facts("failed", spent, spent.seconds, kind=FailureKind.LEASE_EXPIRED),
     )
 
 
@@ -232,7 +232,7 @@ def _summarize_error(ending: Ending) -> str:
     return f"{name}: {first_line}" if first_line else name
 
 
-def _facts(event: str, job: Lease | Spent, seconds: float, kind: Kind | None = None) -> dict[str, Any]:
+def _facts(event: str, job: Lease | Spent, seconds: float, kind: FailureKind | None = None) -> dict[str, Any]:
     """Return the fields of a line: `duration` is the seconds for which the attempt ran."""
     facts = about(event, job)
     facts["attempt"] = job.attempt

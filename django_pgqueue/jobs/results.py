@@ -35,7 +35,7 @@ from ..compat import (
     task_backends,
 )
 from ..conf import BACKEND_PATH, raw_options, read_options
-from ..constants import FINISHED_STATES, State, as_id
+from ..constants import FINISHED_STATES, State, parse_id
 from ..db.connections import in_test_transaction
 from ..db.routing import queue_database
 from ..models import Failure, Job
@@ -131,7 +131,7 @@ class JobResult(TaskResult, Generic[R_co]):
         return self
 
     def _watch(self, timeout: timedelta | float | None) -> Watch:
-        job_id = as_id(self.id)
+        job_id = parse_id(self.id)
         if job_id is None:
             raise TaskResultDoesNotExist(self.id)
         return Watch(job_id, timeout=timeout, using=database_of(self))

@@ -66,7 +66,7 @@ class Rows:
     def effect(self, holding: Holding, key: str) -> tuple[bool, Any, bool]:
         """Return whether the job has had the effect, its result, and whether the lease owns a running job."""
         known = FilteredRelation("effects", condition=Q(effects__key=key))
-        job = Job.objects.using(holding.using).claimed_as(holding.lease).annotate(known=known)
+        job = Job.objects.using(holding.using).last_claimed_by(holding.lease).annotate(known=known)
         found = job.values_list("known__pk", "known__result", "state").first()
         effect, result, state = found or (None, None, None)
         return effect is not None, result, state == State.RUNNING
@@ -80,14 +80,14 @@ class Rows:
         needed = Prerequisite.objects.using(holding.using).filter(
             job_id=holding.lease.job_id, position__gte=0
         )
-        needs = list(needed.order_by("position").values_list("needs_id", "any_end"))
+        needs = list(needed.order_by("position").values_list("depends_on_id", "allow_failure"))
         jobs = Job.objects.using(holding.using).filter(pk__in={job_id for job_id, _ in needs})
         found = {
             job_id: (state, result) for job_id, state, result in jobs.values_list("pk", "state", "result")
         }
-        for job_id, any_end in needs:
+        for job_id, allow_failure in needs:
             state, _ = found.get(job_id, (None, None))
-            if not any_end and state != State.DONE:
+            if not allow_failure and state != State.DONE:
                 became = "was deleted" if state is None else f"was run again, and is {state}"
                 raise LookupError(f"job {job_id}, whose result this one needs, {became}")
         return [found[job_id][1] if job_id in found else None for job_id, _ in needs]

@@ -12,7 +12,7 @@ from typing import Any
 
 from django.db import DatabaseError, connections
 
-from ..constants import LAST_GENERATION
+from ..constants import MAX_GENERATION
 from ..db.connections import patience
 from ..db.errors import Refusals, in_parts, is_outage
 from ..db.routing import queue_database
@@ -77,7 +77,7 @@ _SPENT = f"""
         FROM django_pgqueue_job AS j
         WHERE j.state = 'running' AND j.lease_until < statement_timestamp()
           AND (j.attempts >= j.max_attempts OR j.cancel_requested_at IS NOT NULL
-               OR j.generation >= {LAST_GENERATION}) {NOT_HELD}
+               OR j.generation >= {MAX_GENERATION}) {NOT_HELD}
 """
 EXHAUST = f"""
     WITH spent AS MATERIALIZED (

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from django.db import DatabaseError, connections
 
-from ..conf import EVERY_QUEUE, Options, backend_aliases, raw_options, read_options
+from ..conf import ALL_QUEUES, Options, backend_aliases, raw_options, read_options
 from ..constants import FINISHED_STATES, State
 from ..db.connections import patience
 from ..db.errors import Refusals, first_line, in_parts, is_locked, is_outage
@@ -67,7 +67,7 @@ _OLD = "became <> 'live' AND due < statement_timestamp()"
 # By a job that is not over, or may be retried and then miss the result.
 _IS_NOT_NEEDED = """NOT EXISTS (
               SELECT FROM django_pgqueue_prerequisite AS p JOIN django_pgqueue_job AS d ON d.id = p.job_id
-              WHERE p.needs_id = j.id AND d.state <> 'done'
+              WHERE p.depends_on_id = j.id AND d.state <> 'done'
                 AND (j.{} = 'done' OR d.state NOT IN ('failed', 'cancelled')))"""
 
 # Deletes what has been kept long enough, with its records, from such a page. Locks only doomed rows, SKIP LOCKED, in id
@@ -237,7 +237,7 @@ def referrers(using: str) -> dict[str, str]:
 # were deleted, the last id of the page and its size, and whether all of it was old.
 PRUNE_RECORDS = f"""
     WITH page AS MATERIALIZED (
-        SELECT ctid AS place, id, at < statement_timestamp() - %(keep)s::interval AS is_old FROM {{records}}
+        SELECT ctid AS place, id, created_at < statement_timestamp() - %(keep)s::interval AS is_old FROM {{records}}
         {_PAGE} ORDER BY id LIMIT %(limit)s
     ), doomed AS MATERIALIZED (
         SELECT ctid AS place FROM {{records}} WHERE ctid = ANY (ARRAY(
@@ -405,8 +405,8 @@ def rules_of(options: Options, backend: str = "", *, least: timedelta = timedelt
     }
     kept = {state: dict(_by_queue(options_by_state[state])) for state in FINISHED_STATES}
     rules = []
-    for queue in sorted({EVERY_QUEUE, *(name for times in kept.values() for name in times)}):
-        times = {state: kept[state].get(queue, kept[state][EVERY_QUEUE]) for state in FINISHED_STATES}
+    for queue in sorted({ALL_QUEUES, *(name for times in kept.values() for name in times)}):
+        times = {state: kept[state].get(queue, kept[state][ALL_QUEUES]) for state in FINISHED_STATES}
         times = {state: max(least, keep) for state, keep in times.items()}
         rules += [Rule(backend, queue, str(state), keep) for state, keep in times.items()]
         rules.append(Rule(backend, queue, LIVE, min(times.values())))
@@ -443,6 +443,6 @@ def columns(rules: Sequence[Rule]) -> dict[str, Any]:
 
 
 def _by_queue(option: timedelta | None | Mapping[str, timedelta | None]) -> Iterator[tuple[str, timedelta]]:
-    by_queue = option if isinstance(option, Mapping) else {EVERY_QUEUE: option}
+    by_queue = option if isinstance(option, Mapping) else {ALL_QUEUES: option}
     for queue, keep in by_queue.items():
         yield queue, FOR_EVER if keep is None else keep

@@ -116,15 +116,15 @@ def whole_number(option: str, text: str | int, bound: Bound) -> int:
         number = int(text)
     except (TypeError, ValueError):
         raise misused("%(option)s must be a whole number, not %(value)r", option=option, value=text) from None
-    if not bound.holds(number):
+    if not bound.contains(number):
         text = "%(option)s must be between %(least)s and %(most)s, not %(value)s"
-        raise misused(text, option=option, least=bound.least, most=bound.most, value=number)
+        raise misused(text, option=option, least=bound.minimum, most=bound.maximum, value=number)
     return number
 
 
 def seconds(option: str, text: str | float, bound: Bound) -> timedelta:
     """Return the duration given in seconds for `option`. Raises CommandError (exit code 2) outside its bound."""
-    least, most = bound.least.total_seconds(), bound.most.total_seconds()
+    least, most = bound.minimum.total_seconds(), bound.maximum.total_seconds()
     try:
         number = float(text)
     except (TypeError, ValueError):

@@ -14,7 +14,7 @@ from django.db.models import Q
 from django.db.models.functions import Now
 from django.utils.dateparse import parse_datetime
 
-from ..constants import MAX_TASKS, PRIORITY, RUN_AFTER, State, as_id
+from ..constants import MAX_TASKS, PRIORITY, RUN_AFTER, State, parse_id
 from ..models import Job
 from ..operations.jobs import place_given
 from .base import add_usual, is_storable, misused, queue_names, whole_number
@@ -102,7 +102,7 @@ def add_place(parser: CommandParser) -> None:
     parser.add_argument(
         "--to-priority",
         metavar="N",
-        help=f"Their priority, from {PRIORITY.least} to {PRIORITY.most}; higher runs first.",
+        help=f"Their priority, from {PRIORITY.minimum} to {PRIORITY.maximum}; higher runs first.",
     )
 
 
@@ -131,7 +131,7 @@ def duration(option: str, text: str) -> timedelta:
     """Return a length of time, as 90 or 90s, 15m, 2h, 3d. Raises CommandError (exit code 2) for anything else."""
     found = re.fullmatch(r"(\d{1,9})([smhd]?)", text.strip(), re.ASCII)
     length = timedelta(**{_UNITS[found[2] or "s"]: int(found[1])}) if found else None
-    if length is None or not RUN_AFTER.holds(length):
+    if length is None or not RUN_AFTER.contains(length):
         raise misused(
             "%(option)s must be a time like 90s, 15m, 2h or 3d, not %(value)r", option=option, value=text
         )
@@ -150,7 +150,7 @@ def moment(option: str, text: str) -> datetime | timedelta:
 
 def job_id(text: str) -> int:
     """Return the id given. Raises CommandError (exit code 2) for what can be no row's."""
-    found = as_id(text)
+    found = parse_id(text)
     if found is None:
         raise misused("a job's id is a whole number, not %(value)r", value=text)
     return found

@@ -12,7 +12,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 from django.utils import translation
 
-from ..constants import ANSWER, FAILURES, THRESHOLD
+from ..constants import FAILURE_THRESHOLD, HEALTH_THRESHOLD, STATUS_TIMEOUT
 from ..db.connections import adopt, close_all, limited
 from ..db.sessions import cut
 from ..monitoring.health import Thresholds
@@ -33,7 +33,7 @@ def add_judging(parser: CommandParser) -> None:
     """Add the database, how long it may take, and from when on something is wrong."""
     add_database(parser)
     times = {
-        "timeout": (ANSWER.default, "How long the database may take (default: %(seconds)s)."),
+        "timeout": (STATUS_TIMEOUT.default, "How long the database may take (default: %(seconds)s)."),
         **{name: (getattr(_USUAL, name), text) for name, text in _TIMES.items()},
     }
     for name, (usual, text) in times.items():
@@ -51,8 +51,8 @@ def add_judging(parser: CommandParser) -> None:
 
 def thresholds_given(options: dict[str, Any]) -> Thresholds:
     """Return from when on something is wrong. Raises CommandError (exit code 2) for nonsense."""
-    times = {name: seconds(_flag(name), options[name], THRESHOLD) for name in _TIMES}
-    return Thresholds(**times, failures=whole_number("--failures", options["failures"], FAILURES))
+    times = {name: seconds(_flag(name), options[name], HEALTH_THRESHOLD) for name in _TIMES}
+    return Thresholds(**times, failures=whole_number("--failures", options["failures"], FAILURE_THRESHOLD))
 
 
 def look(

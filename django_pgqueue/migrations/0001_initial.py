@@ -1,206 +1,13 @@
-"""Jobs, and what is on record of each."""
+import datetime
 
-from datetime import UTC, datetime
+import django.db.models.deletion
+import django.db.models.functions.datetime
+from django.db import migrations, models
 
-from django.db import migrations
-from django.db.models import (
-    CASCADE,
-    BigAutoField,
-    BigIntegerField,
-    BooleanField,
-    CharField,
-    CheckConstraint,
-    DateTimeField,
-    DurationField,
-    F,
-    FloatField,
-    ForeignKey,
-    Index,
-    IntegerField,
-    JSONField,
-    Q,
-    SmallIntegerField,
-    TextField,
-    UniqueConstraint,
-    Value,
-)
-from django.db.models.functions import Now
-
-from ..models.fields import GinIndex, TextArrayField
-from ..models.job import empty_payload
-from ..models.querysets import Negated
-from ._tables import EMPTY, KEY, both, stored, table, words
-
-WAITING = ("scheduled", "blocked", "ready")
-LIVE = (*WAITING, "running")
-STATES = words(*LIVE, "done", "failed", "cancelled")
-NO_ARGUMENTS = Value({"args": [], "kwargs": {}}, JSONField())
-READABLE = (datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC))
-
-JOB = {
-    "id": BigAutoField("id", **KEY),
-    "generation": BigIntegerField("generation", editable=False, **both(0)),
-    "enqueued_at": DateTimeField("enqueued at", db_default=Now(), editable=False),
-    "run_after": DateTimeField("run after", db_default=Now()),
-    "lease_until": DateTimeField("lease until", **EMPTY),
-    "started_at": DateTimeField("started at", **EMPTY),
-    "last_attempted_at": DateTimeField("last attempted at", **EMPTY),
-    "finished_at": DateTimeField("finished at", **EMPTY),
-    "cancel_requested_at": DateTimeField("cancel requested at", **EMPTY),
-    "attempts": IntegerField("attempts", **both(0)),
-    "max_attempts": IntegerField("max attempts", help_text="All starts, the first included.", **both(5)),
-    "priority": SmallIntegerField("priority", help_text="From -100 to 100; higher runs first.", **both(0)),
-    "state": CharField("state", max_length=10, choices=STATES, **both("ready")),
-    "task": CharField("task", max_length=500, help_text="Dotted path of the task."),
-    "queue": CharField("queue", max_length=100, **both("default")),
-    "backend": CharField("backend", max_length=100, help_text="Alias in TASKS.", **both("default")),
-    "unique_key": CharField("unique key", max_length=255, **EMPTY),
-    "worker_ids": TextArrayField("worker ids", default=list, db_default=Value("{}"), blank=True),
-    "payload": JSONField("payload", default=empty_payload, db_default=NO_ARGUMENTS),
-    "result": JSONField("result", **EMPTY),
-    "cancel_forced": BooleanField("cancel forced", editable=False, **EMPTY),
-    "limit_key": CharField("limit key", max_length=255, **EMPTY),
-    "limit_concurrency": IntegerField("limit concurrency", **EMPTY),
-    "limit_rate": FloatField("limit rate", help_text="Starts per second.", **EMPTY),
-    "limit_burst": FloatField("limit burst", **EMPTY),
-    "unique_until_start": BooleanField("unique until start", **EMPTY),
-    "expires_at": DateTimeField("expires at", **EMPTY),
-    "headers": JSONField("headers", **EMPTY),
-    "progress": JSONField("progress", **EMPTY),
-    "waiting": BooleanField("waiting", help_text="For its prerequisites.", **EMPTY),
-    "has_dependents": BooleanField("has dependents", help_text="Other jobs wait for it.", **EMPTY),
-}
-PERMISSIONS = [
-    ("retry_job", "Can retry job"),
-    ("cancel_job", "Can cancel job"),
-    ("run_now_job", "Can run job now"),
-    ("reschedule_job", "Can reschedule job"),
-    ("move_job", "Can move job to another queue or priority"),
-    ("take_away_job", "Can take job away"),
-]
-INDEXES = [
-    Index("queue", Negated("priority"), "id", name="pgqueue_job_ready", condition=Q(state="ready")),
-    Index("run_after", "id", name="pgqueue_job_scheduled", condition=Q(state="scheduled")),
-    Index("id", name="pgqueue_job_running", condition=Q(state="running")),
-    Index(
-        *("limit_key", Negated("priority"), "id"),
-        name="pgqueue_job_blocked",
-        condition=Q(state="blocked", waiting__isnull=True, limit_key__isnull=False),
-    ),
-    Index("id", name="pgqueue_job_waiting", condition=Q(state="blocked", waiting__isnull=False)),
-    Index(
-        "limit_key",
-        name="pgqueue_job_limited",
-        condition=Q(limit_key__isnull=False, state__in=("ready", "running")),
-    ),
-    Index(
-        *("expires_at", "id"),
-        name="pgqueue_job_expires",
-        condition=Q(expires_at__isnull=False, state__in=WAITING),
-    ),
-    GinIndex(
-        fields=["headers"],
-        name="pgqueue_job_headers",
-        opclasses=["jsonb_path_ops"],
-        condition=Q(headers__isnull=False),
-    ),
-]
-CONSTRAINTS = [
-    UniqueConstraint(
-        fields=["task", "unique_key"],
-        name="pgqueue_job_unique_key",
-        condition=Q(unique_key__isnull=False, state__in=LIVE)
-        & (Q(unique_until_start__isnull=True) | Q(started_at__isnull=True)),
-    ),
-    CheckConstraint(
-        name="pgqueue_job_blocked_why",
-        condition=~Q(state="blocked") | Q(limit_key__isnull=False) | Q(waiting__isnull=False),
-    ),
-    CheckConstraint(name="pgqueue_job_state", condition=Q(state__in=[state for state, _ in STATES])),
-    CheckConstraint(name="pgqueue_job_priority", condition=Q(priority__range=(-100, 100))),
-    CheckConstraint(
-        name="pgqueue_job_lease",
-        condition=(Q(state="running") & Q(lease_until__isnull=False))
-        | (~Q(state="running") & Q(lease_until__isnull=True)),
-    ),
-    CheckConstraint(
-        name="pgqueue_job_counters", condition=Q(generation__gte=0, attempts__gte=0, max_attempts__gte=1)
-    ),
-    CheckConstraint(
-        name="pgqueue_job_times", condition=Q(enqueued_at__range=READABLE, run_after__range=READABLE)
-    ),
-    CheckConstraint(
-        name="pgqueue_job_attempts_left",
-        condition=~Q(state__in=WAITING) | Q(attempts__lt=F("max_attempts")),
-    ),
-]
-
-FAILURE = {
-    "id": BigAutoField("id", **KEY),
-    "job": ForeignKey("django_pgqueue.job", CASCADE, verbose_name="job", related_name="failures"),
-    "generation": BigIntegerField("generation"),
-    "claimed_at": DateTimeField("claimed at", **EMPTY),
-    "at": DateTimeField("at", db_default=Now()),
-    "kind": CharField(
-        "kind",
-        max_length=20,
-        choices=words("error", "lease_expired", "timeout", "crashed", "cancelled", "prerequisite"),
-    ),
-    "task": CharField("task", max_length=500, blank=True, **both("")),
-    "worker": TextField("worker", blank=True),
-    "exception_class": TextField("exception class", blank=True),
-    "message": TextField("message", blank=True),
-    "traceback": TextField("traceback", blank=True),
-}
-
-EFFECT = {
-    "id": BigAutoField("id", **KEY),
-    "job": ForeignKey("django_pgqueue.job", CASCADE, verbose_name="job", related_name="effects"),
-    "generation": BigIntegerField("generation"),
-    "at": DateTimeField("at", db_default=Now()),
-    "key": CharField("key", max_length=200),
-    "result": JSONField("result", **EMPTY),
-}
-
-EVENT = {
-    "id": BigAutoField("id", **KEY),
-    "job_id": BigIntegerField("job id"),
-    "generation": BigIntegerField("generation"),
-    "at": DateTimeField("at", db_default=Now()),
-    "what": CharField(
-        "what",
-        max_length=20,
-        choices=words(
-            *("released", "snoozed", "conflict", "unknown_task", "retried", "run_now", "cancel_requested"),
-            *("rescheduled", "changed", "replaced", "taken_away", "expired"),
-            cancel_requested="cancellation requested",
-        ),
-    ),
-    "by": TextField("by", blank=True),
-    "note": TextField("note", blank=True),
-}
-
-REJECTION = {
-    "id": BigAutoField("id", **KEY),
-    "job_id": BigIntegerField("job id", db_index=True),
-    "generation": BigIntegerField("generation"),
-    "current_generation": BigIntegerField("current generation", **EMPTY),
-    "claimed_at": DateTimeField("claimed at", **EMPTY),
-    "seen_claimed_at": DateTimeField("seen claimed at", **EMPTY),
-    "at": DateTimeField("at", db_default=Now()),
-    "seen_lease_until": DateTimeField("seen lease until", **EMPTY),
-    "late_by": DurationField("late by", **EMPTY),
-    "action": CharField(
-        "action", max_length=20, choices=words("complete", "fail", "release", "renew", "fence", "effect")
-    ),
-    "verdict": CharField(
-        "verdict",
-        max_length=20,
-        choices=words("accepted", "already_accepted", "superseded", "expired", "not_running", "missing"),
-    ),
-    "seen_state": CharField("seen state", max_length=10, choices=STATES, blank=True),
-    "worker": TextField("worker", blank=True),
-}
+import django_pgqueue.models.fields
+import django_pgqueue.models.job
+import django_pgqueue.models.querysets
+from django_pgqueue.migrations._operations import PostgresSQL
 
 
 class Migration(migrations.Migration):
@@ -209,23 +16,938 @@ class Migration(migrations.Migration):
     dependencies = []
 
     operations = [
-        table("job", "jobs", JOB, permissions=PERMISSIONS, indexes=INDEXES, constraints=CONSTRAINTS),
-        table("failure", "failures", FAILURE),
-        table(
-            *("effect", "effects", EFFECT),
-            constraints=[UniqueConstraint(fields=["job", "key"], name="pgqueue_effect_key")],
+        migrations.CreateModel(
+            name="JobStats",
+            fields=[
+                (
+                    "pk",
+                    models.CompositePrimaryKey(
+                        "minute",
+                        "queue",
+                        "task",
+                        blank=True,
+                        editable=False,
+                        primary_key=True,
+                        serialize=False,
+                    ),
+                ),
+                ("minute", models.DateTimeField(verbose_name="minute")),
+                ("queue", models.CharField(max_length=100, verbose_name="queue")),
+                ("task", models.CharField(max_length=500, verbose_name="task")),
+                ("claimed", models.BigIntegerField(db_default=0, default=0, verbose_name="claimed")),
+                ("reclaimed", models.BigIntegerField(db_default=0, default=0, verbose_name="reclaimed")),
+                ("done", models.BigIntegerField(db_default=0, default=0, verbose_name="done")),
+                ("failed", models.BigIntegerField(db_default=0, default=0, verbose_name="failed")),
+                ("cancelled", models.BigIntegerField(db_default=0, default=0, verbose_name="cancelled")),
+                ("retried", models.BigIntegerField(db_default=0, default=0, verbose_name="retried")),
+                ("released", models.BigIntegerField(db_default=0, default=0, verbose_name="released")),
+                ("rejected", models.BigIntegerField(db_default=0, default=0, verbose_name="rejected")),
+                ("wait_seconds", models.FloatField(db_default=0.0, default=0.0, verbose_name="wait seconds")),
+                ("run_seconds", models.FloatField(db_default=0.0, default=0.0, verbose_name="run seconds")),
+                (
+                    "wait_histogram",
+                    django_pgqueue.models.fields.IntegerArrayField(
+                        blank=True, default=list, verbose_name="wait histogram"
+                    ),
+                ),
+                (
+                    "run_histogram",
+                    django_pgqueue.models.fields.IntegerArrayField(
+                        blank=True, default=list, verbose_name="run histogram"
+                    ),
+                ),
+            ],
+            options={
+                "verbose_name": "job statistics",
+                "verbose_name_plural": "job statistics",
+                "required_db_vendor": "postgresql",
+            },
         ),
-        table(
-            *("event", "events", EVENT), indexes=[Index(fields=["job_id", "id"], name="pgqueue_event_job")]
+        migrations.CreateModel(
+            name="Rejection",
+            fields=[
+                ("id", models.BigAutoField(primary_key=True, serialize=False, verbose_name="id")),
+                ("job_id", models.BigIntegerField(db_index=True, verbose_name="job id")),
+                ("generation", models.BigIntegerField(verbose_name="generation")),
+                (
+                    "current_generation",
+                    models.BigIntegerField(blank=True, null=True, verbose_name="current generation"),
+                ),
+                ("claimed_at", models.DateTimeField(blank=True, null=True, verbose_name="claimed at")),
+                (
+                    "seen_claimed_at",
+                    models.DateTimeField(blank=True, null=True, verbose_name="claim time at rejection"),
+                ),
+                (
+                    "created_at",
+                    models.DateTimeField(
+                        db_default=django.db.models.functions.datetime.Now(), verbose_name="created at"
+                    ),
+                ),
+                (
+                    "seen_lease_until",
+                    models.DateTimeField(blank=True, null=True, verbose_name="lease expiry at rejection"),
+                ),
+                ("late_by", models.DurationField(blank=True, null=True, verbose_name="late by")),
+                (
+                    "action",
+                    models.CharField(
+                        choices=[
+                            ("complete", "complete"),
+                            ("fail", "fail"),
+                            ("release", "release"),
+                            ("renew", "renew"),
+                            ("fence", "fence"),
+                            ("effect", "effect"),
+                        ],
+                        max_length=20,
+                        verbose_name="action",
+                    ),
+                ),
+                (
+                    "verdict",
+                    models.CharField(
+                        choices=[
+                            ("accepted", "accepted"),
+                            ("already_accepted", "already accepted"),
+                            ("superseded", "superseded"),
+                            ("expired", "expired"),
+                            ("not_running", "not running"),
+                            ("missing", "missing"),
+                        ],
+                        max_length=20,
+                        verbose_name="verdict",
+                    ),
+                ),
+                (
+                    "seen_state",
+                    models.CharField(
+                        blank=True,
+                        choices=[
+                            ("scheduled", "scheduled"),
+                            ("blocked", "blocked"),
+                            ("ready", "ready"),
+                            ("running", "running"),
+                            ("done", "done"),
+                            ("failed", "failed"),
+                            ("cancelled", "cancelled"),
+                        ],
+                        max_length=10,
+                        verbose_name="job state at rejection",
+                    ),
+                ),
+                ("worker", models.TextField(blank=True, verbose_name="worker")),
+            ],
+            options={
+                "verbose_name": "rejection",
+                "verbose_name_plural": "rejections",
+                "required_db_vendor": "postgresql",
+            },
         ),
-        table("rejection", "rejections", REJECTION),
-        # Every row is updated a few times. Room for that on its page makes heartbeats HOT updates, which write no
-        # index; and vacuum follows the number of changed rows, not the size of the history.
-        stored(
-            "job",
-            "fillfactor = 75",
-            *("autovacuum_vacuum_scale_factor = 0", "autovacuum_vacuum_threshold = 20000"),
-            *("autovacuum_analyze_scale_factor = 0", "autovacuum_analyze_threshold = 50000"),
+        migrations.CreateModel(
+            name="StatsFlush",
+            fields=[
+                (
+                    "worker",
+                    models.CharField(
+                        max_length=200, primary_key=True, serialize=False, verbose_name="worker"
+                    ),
+                ),
+                ("sequence", models.BigIntegerField(verbose_name="sequence")),
+                (
+                    "flushed_at",
+                    models.DateTimeField(
+                        db_default=django.db.models.functions.datetime.Now(),
+                        verbose_name="statistics flushed at",
+                    ),
+                ),
+            ],
+            options={
+                "verbose_name": "statistics flush",
+                "verbose_name_plural": "statistics flushes",
+                "required_db_vendor": "postgresql",
+            },
         ),
-        *(stored(name) for name in ("failure", "effect", "event", "rejection")),
+        migrations.CreateModel(
+            name="Worker",
+            fields=[
+                (
+                    "id",
+                    models.CharField(max_length=200, primary_key=True, serialize=False, verbose_name="id"),
+                ),
+                ("host", models.TextField(verbose_name="host")),
+                ("pid", models.IntegerField(verbose_name="pid")),
+                (
+                    "queues",
+                    django_pgqueue.models.fields.TextArrayField(
+                        blank=True, default=list, verbose_name="queues"
+                    ),
+                ),
+                (
+                    "excluded",
+                    django_pgqueue.models.fields.TextArrayField(
+                        blank=True,
+                        db_default=models.Value("{}"),
+                        default=list,
+                        verbose_name="excluded queues",
+                    ),
+                ),
+                ("concurrency", models.IntegerField(verbose_name="concurrency")),
+                (
+                    "started_at",
+                    models.DateTimeField(
+                        db_default=django.db.models.functions.datetime.Now(), verbose_name="started at"
+                    ),
+                ),
+                (
+                    "seen_at",
+                    models.DateTimeField(
+                        db_default=django.db.models.functions.datetime.Now(), verbose_name="last seen at"
+                    ),
+                ),
+                ("running", models.IntegerField(db_default=0, default=0, verbose_name="running")),
+                ("draining", models.BooleanField(db_default=False, default=False, verbose_name="draining")),
+                (
+                    "drain_requested_at",
+                    models.DateTimeField(blank=True, null=True, verbose_name="drain requested at"),
+                ),
+                (
+                    "drain_requested_by",
+                    models.TextField(
+                        blank=True, db_default="", default="", verbose_name="drain requested by"
+                    ),
+                ),
+            ],
+            options={
+                "verbose_name": "worker",
+                "verbose_name_plural": "workers",
+                "permissions": [("drain_worker", "Can drain worker")],
+                "required_db_vendor": "postgresql",
+            },
+        ),
+        migrations.CreateModel(
+            name="Event",
+            fields=[
+                ("id", models.BigAutoField(primary_key=True, serialize=False, verbose_name="id")),
+                ("job_id", models.BigIntegerField(verbose_name="job id")),
+                ("generation", models.BigIntegerField(verbose_name="generation")),
+                (
+                    "created_at",
+                    models.DateTimeField(
+                        db_default=django.db.models.functions.datetime.Now(), verbose_name="created at"
+                    ),
+                ),
+                (
+                    "kind",
+                    models.CharField(
+                        choices=[
+                            ("released", "released"),
+                            ("snoozed", "snoozed"),
+                            ("conflict", "conflict"),
+                            ("unknown_task", "unknown task"),
+                            ("retried", "retried"),
+                            ("run_now", "run now"),
+                            ("cancel_requested", "cancellation requested"),
+                            ("rescheduled", "rescheduled"),
+                            ("changed", "changed"),
+                            ("replaced", "replaced"),
+                            ("lease_revoked", "lease revoked"),
+                            ("expired", "expired"),
+                        ],
+                        max_length=20,
+                        verbose_name="kind",
+                    ),
+                ),
+                ("actor", models.TextField(blank=True, verbose_name="actor")),
+                ("note", models.TextField(blank=True, verbose_name="note")),
+            ],
+            options={
+                "verbose_name": "event",
+                "verbose_name_plural": "events",
+                "required_db_vendor": "postgresql",
+                "indexes": [models.Index(fields=["job_id", "id"], name="pgqueue_event_job")],
+            },
+        ),
+        migrations.CreateModel(
+            name="Job",
+            fields=[
+                ("id", models.BigAutoField(primary_key=True, serialize=False, verbose_name="id")),
+                (
+                    "generation",
+                    models.BigIntegerField(
+                        db_default=0, default=0, editable=False, verbose_name="generation"
+                    ),
+                ),
+                (
+                    "enqueued_at",
+                    models.DateTimeField(
+                        db_default=django.db.models.functions.datetime.Now(),
+                        editable=False,
+                        verbose_name="enqueued at",
+                    ),
+                ),
+                (
+                    "run_after",
+                    models.DateTimeField(
+                        db_default=django.db.models.functions.datetime.Now(), verbose_name="run after"
+                    ),
+                ),
+                ("lease_until", models.DateTimeField(blank=True, null=True, verbose_name="lease until")),
+                ("started_at", models.DateTimeField(blank=True, null=True, verbose_name="started at")),
+                (
+                    "last_attempted_at",
+                    models.DateTimeField(blank=True, null=True, verbose_name="last attempted at"),
+                ),
+                ("finished_at", models.DateTimeField(blank=True, null=True, verbose_name="finished at")),
+                (
+                    "cancel_requested_at",
+                    models.DateTimeField(blank=True, null=True, verbose_name="cancel requested at"),
+                ),
+                ("attempts", models.IntegerField(db_default=0, default=0, verbose_name="attempts")),
+                (
+                    "max_attempts",
+                    models.IntegerField(
+                        db_default=5,
+                        default=5,
+                        help_text="The maximum number of attempts, including the first.",
+                        verbose_name="max attempts",
+                    ),
+                ),
+                (
+                    "priority",
+                    models.SmallIntegerField(
+                        db_default=0,
+                        default=0,
+                        help_text="From -100 to 100. Higher priorities run first.",
+                        verbose_name="priority",
+                    ),
+                ),
+                (
+                    "state",
+                    models.CharField(
+                        choices=[
+                            ("scheduled", "scheduled"),
+                            ("blocked", "blocked"),
+                            ("ready", "ready"),
+                            ("running", "running"),
+                            ("done", "done"),
+                            ("failed", "failed"),
+                            ("cancelled", "cancelled"),
+                        ],
+                        db_default="ready",
+                        default="ready",
+                        max_length=10,
+                        verbose_name="state",
+                    ),
+                ),
+                (
+                    "task",
+                    models.CharField(
+                        help_text="The dotted import path of the task.", max_length=500, verbose_name="task"
+                    ),
+                ),
+                (
+                    "queue",
+                    models.CharField(
+                        db_default="default", default="default", max_length=100, verbose_name="queue"
+                    ),
+                ),
+                (
+                    "backend",
+                    models.CharField(
+                        db_default="default",
+                        default="default",
+                        help_text="The backend's alias in the TASKS setting.",
+                        max_length=100,
+                        verbose_name="backend",
+                    ),
+                ),
+                (
+                    "unique_key",
+                    models.CharField(blank=True, max_length=255, null=True, verbose_name="unique key"),
+                ),
+                (
+                    "worker_ids",
+                    django_pgqueue.models.fields.TextArrayField(
+                        blank=True, db_default=models.Value("{}"), default=list, verbose_name="worker ids"
+                    ),
+                ),
+                (
+                    "payload",
+                    models.JSONField(
+                        db_default=models.Value({"args": [], "kwargs": {}}, models.JSONField()),
+                        default=django_pgqueue.models.job.empty_payload,
+                        verbose_name="payload",
+                    ),
+                ),
+                ("result", models.JSONField(blank=True, null=True, verbose_name="result")),
+                (
+                    "cancel_forced",
+                    models.BooleanField(blank=True, editable=False, null=True, verbose_name="cancel forced"),
+                ),
+                (
+                    "limit_key",
+                    models.CharField(blank=True, max_length=255, null=True, verbose_name="limit key"),
+                ),
+                (
+                    "limit_concurrency",
+                    models.IntegerField(blank=True, null=True, verbose_name="limit concurrency"),
+                ),
+                (
+                    "limit_rate",
+                    models.FloatField(
+                        blank=True,
+                        help_text="The number of job starts allowed per second.",
+                        null=True,
+                        verbose_name="limit rate",
+                    ),
+                ),
+                ("limit_burst", models.FloatField(blank=True, null=True, verbose_name="limit burst")),
+                (
+                    "unique_until_start",
+                    models.BooleanField(blank=True, null=True, verbose_name="unique until start"),
+                ),
+                ("expires_at", models.DateTimeField(blank=True, null=True, verbose_name="expires at")),
+                ("headers", models.JSONField(blank=True, null=True, verbose_name="headers")),
+                ("progress", models.JSONField(blank=True, null=True, verbose_name="progress")),
+                (
+                    "awaits_prerequisites",
+                    models.BooleanField(
+                        blank=True,
+                        help_text="Whether the job is waiting for other jobs in its workflow.",
+                        null=True,
+                        verbose_name="awaits prerequisites",
+                    ),
+                ),
+                (
+                    "has_dependents",
+                    models.BooleanField(
+                        blank=True,
+                        help_text="Whether other jobs depend on this job.",
+                        null=True,
+                        verbose_name="has dependents",
+                    ),
+                ),
+            ],
+            options={
+                "verbose_name": "job",
+                "verbose_name_plural": "jobs",
+                "permissions": [
+                    ("retry_job", "Can retry job"),
+                    ("cancel_job", "Can cancel job"),
+                    ("run_now_job", "Can run job now"),
+                    ("reschedule_job", "Can reschedule job"),
+                    ("move_job", "Can change job queue or priority"),
+                    ("revoke_lease_job", "Can revoke job lease"),
+                ],
+                "required_db_vendor": "postgresql",
+                "indexes": [
+                    models.Index(
+                        models.F("queue"),
+                        django_pgqueue.models.querysets.Negated("priority"),
+                        models.F("id"),
+                        condition=models.Q(("state", "ready")),
+                        name="pgqueue_job_ready",
+                    ),
+                    models.Index(
+                        models.F("run_after"),
+                        models.F("id"),
+                        condition=models.Q(("state", "scheduled")),
+                        name="pgqueue_job_scheduled",
+                    ),
+                    models.Index(
+                        models.F("id"), condition=models.Q(("state", "running")), name="pgqueue_job_running"
+                    ),
+                    models.Index(
+                        models.F("limit_key"),
+                        django_pgqueue.models.querysets.Negated("priority"),
+                        models.F("id"),
+                        condition=models.Q(
+                            ("awaits_prerequisites__isnull", True),
+                            ("limit_key__isnull", False),
+                            ("state", "blocked"),
+                        ),
+                        name="pgqueue_job_blocked",
+                    ),
+                    models.Index(
+                        models.F("id"),
+                        condition=models.Q(("awaits_prerequisites__isnull", False), ("state", "blocked")),
+                        name="pgqueue_job_awaits_prereqs",
+                    ),
+                    models.Index(
+                        models.F("limit_key"),
+                        condition=models.Q(("limit_key__isnull", False), ("state__in", ("ready", "running"))),
+                        name="pgqueue_job_limited",
+                    ),
+                    models.Index(
+                        models.F("expires_at"),
+                        models.F("id"),
+                        condition=models.Q(
+                            ("expires_at__isnull", False), ("state__in", ("scheduled", "blocked", "ready"))
+                        ),
+                        name="pgqueue_job_expires",
+                    ),
+                    django_pgqueue.models.fields.GinIndex(
+                        condition=models.Q(("headers__isnull", False)),
+                        fields=["headers"],
+                        name="pgqueue_job_headers",
+                        opclasses=["jsonb_path_ops"],
+                    ),
+                ],
+                "constraints": [
+                    models.UniqueConstraint(
+                        condition=models.Q(
+                            ("state__in", ("scheduled", "blocked", "ready", "running")),
+                            ("unique_key__isnull", False),
+                            models.Q(
+                                ("unique_until_start__isnull", True),
+                                ("started_at__isnull", True),
+                                _connector="OR",
+                            ),
+                        ),
+                        fields=("task", "unique_key"),
+                        name="pgqueue_job_unique_key",
+                    ),
+                    models.CheckConstraint(
+                        condition=models.Q(
+                            models.Q(("state", "blocked"), _negated=True),
+                            ("limit_key__isnull", False),
+                            ("awaits_prerequisites__isnull", False),
+                            _connector="OR",
+                        ),
+                        name="pgqueue_job_blocked_reason",
+                    ),
+                    models.CheckConstraint(
+                        condition=models.Q(
+                            (
+                                "state__in",
+                                ["scheduled", "blocked", "ready", "running", "done", "failed", "cancelled"],
+                            )
+                        ),
+                        name="pgqueue_job_state",
+                    ),
+                    models.CheckConstraint(
+                        condition=models.Q(("priority__range", (-100, 100))), name="pgqueue_job_priority"
+                    ),
+                    models.CheckConstraint(
+                        condition=models.Q(
+                            models.Q(("state", "running"), ("lease_until__isnull", False)),
+                            models.Q(
+                                models.Q(("state", "running"), _negated=True), ("lease_until__isnull", True)
+                            ),
+                            _connector="OR",
+                        ),
+                        name="pgqueue_job_lease",
+                    ),
+                    models.CheckConstraint(
+                        condition=models.Q(
+                            ("attempts__gte", 0), ("generation__gte", 0), ("max_attempts__gte", 1)
+                        ),
+                        name="pgqueue_job_counters",
+                    ),
+                    models.CheckConstraint(
+                        condition=models.Q(
+                            (
+                                "enqueued_at__range",
+                                (
+                                    datetime.datetime(1, 1, 1, 0, 0, tzinfo=datetime.UTC),
+                                    datetime.datetime(9999, 12, 31, 23, 59, 59, 999999, tzinfo=datetime.UTC),
+                                ),
+                            ),
+                            (
+                                "run_after__range",
+                                (
+                                    datetime.datetime(1, 1, 1, 0, 0, tzinfo=datetime.UTC),
+                                    datetime.datetime(9999, 12, 31, 23, 59, 59, 999999, tzinfo=datetime.UTC),
+                                ),
+                            ),
+                        ),
+                        name="pgqueue_job_times",
+                    ),
+                    models.CheckConstraint(
+                        condition=models.Q(
+                            models.Q(("state__in", ("scheduled", "blocked", "ready")), _negated=True),
+                            ("attempts__lt", models.F("max_attempts")),
+                            _connector="OR",
+                        ),
+                        name="pgqueue_job_attempts_left",
+                    ),
+                ],
+            },
+        ),
+        migrations.CreateModel(
+            name="Failure",
+            fields=[
+                ("id", models.BigAutoField(primary_key=True, serialize=False, verbose_name="id")),
+                (
+                    "job",
+                    models.ForeignKey(
+                        on_delete=django.db.models.deletion.CASCADE,
+                        related_name="failures",
+                        to="django_pgqueue.job",
+                        verbose_name="job",
+                    ),
+                ),
+                ("generation", models.BigIntegerField(verbose_name="generation")),
+                ("claimed_at", models.DateTimeField(blank=True, null=True, verbose_name="claimed at")),
+                (
+                    "created_at",
+                    models.DateTimeField(
+                        db_default=django.db.models.functions.datetime.Now(), verbose_name="created at"
+                    ),
+                ),
+                (
+                    "kind",
+                    models.CharField(
+                        choices=[
+                            ("error", "error"),
+                            ("lease_expired", "lease expired"),
+                            ("timeout", "timeout"),
+                            ("crashed", "crashed"),
+                            ("cancelled", "cancelled"),
+                            ("prerequisite", "prerequisite"),
+                        ],
+                        max_length=20,
+                        verbose_name="kind",
+                    ),
+                ),
+                (
+                    "task",
+                    models.CharField(
+                        blank=True, db_default="", default="", max_length=500, verbose_name="task"
+                    ),
+                ),
+                ("worker", models.TextField(blank=True, verbose_name="worker")),
+                ("exception_class", models.TextField(blank=True, verbose_name="exception class")),
+                ("message", models.TextField(blank=True, verbose_name="message")),
+                ("traceback", models.TextField(blank=True, verbose_name="traceback")),
+            ],
+            options={
+                "verbose_name": "failure",
+                "verbose_name_plural": "failures",
+                "required_db_vendor": "postgresql",
+            },
+        ),
+        migrations.CreateModel(
+            name="LimitState",
+            fields=[
+                (
+                    "key",
+                    models.CharField(max_length=255, primary_key=True, serialize=False, verbose_name="key"),
+                ),
+                (
+                    "concurrency",
+                    models.IntegerField(blank=True, editable=False, null=True, verbose_name="concurrency"),
+                ),
+                ("rate", models.FloatField(blank=True, editable=False, null=True, verbose_name="rate")),
+                ("burst", models.FloatField(blank=True, editable=False, null=True, verbose_name="burst")),
+                ("tokens", models.FloatField(db_default=0, default=0, editable=False, verbose_name="tokens")),
+                (
+                    "refilled_at",
+                    models.DateTimeField(
+                        db_default=django.db.models.functions.datetime.Now(),
+                        editable=False,
+                        verbose_name="refilled at",
+                    ),
+                ),
+                (
+                    "job_id",
+                    models.BigIntegerField(blank=True, editable=False, null=True, verbose_name="job id"),
+                ),
+                (
+                    "rule_changed_at",
+                    models.DateTimeField(
+                        db_default=django.db.models.functions.datetime.Now(),
+                        editable=False,
+                        verbose_name="rule changed at",
+                    ),
+                ),
+                (
+                    "concurrency_override",
+                    models.IntegerField(
+                        blank=True,
+                        help_text="Set to 0 to stop unblocking jobs.",
+                        null=True,
+                        verbose_name="concurrency override",
+                    ),
+                ),
+                (
+                    "rate_override",
+                    models.FloatField(
+                        blank=True,
+                        help_text="The number of job starts allowed per second.",
+                        null=True,
+                        verbose_name="rate override",
+                    ),
+                ),
+                ("burst_override", models.FloatField(blank=True, null=True, verbose_name="burst override")),
+                (
+                    "set_by",
+                    models.CharField(
+                        blank=True, db_default="", editable=False, max_length=300, verbose_name="set by"
+                    ),
+                ),
+                (
+                    "set_at",
+                    models.DateTimeField(blank=True, editable=False, null=True, verbose_name="set at"),
+                ),
+            ],
+            options={
+                "verbose_name": "limit",
+                "verbose_name_plural": "limits",
+                "required_db_vendor": "postgresql",
+                "constraints": [
+                    models.CheckConstraint(
+                        condition=models.Q(
+                            models.Q(
+                                ("concurrency_override__isnull", True),
+                                ("concurrency_override__gte", 0),
+                                _connector="OR",
+                            ),
+                            models.Q(
+                                ("rate_override__isnull", True), ("rate_override__gt", 0), _connector="OR"
+                            ),
+                            models.Q(
+                                ("burst_override__isnull", True), ("burst_override__gte", 1), _connector="OR"
+                            ),
+                        ),
+                        name="pgqueue_limitstate_overrides",
+                    )
+                ],
+            },
+        ),
+        migrations.CreateModel(
+            name="Prerequisite",
+            fields=[
+                (
+                    "pk",
+                    models.CompositePrimaryKey(
+                        "job_id", "position", blank=True, editable=False, primary_key=True, serialize=False
+                    ),
+                ),
+                ("job_id", models.BigIntegerField(verbose_name="job id")),
+                ("depends_on_id", models.BigIntegerField(verbose_name="prerequisite job ID")),
+                ("position", models.IntegerField(verbose_name="position")),
+                ("allow_failure", models.BooleanField(blank=True, null=True, verbose_name="allow failure")),
+            ],
+            options={
+                "verbose_name": "prerequisite",
+                "verbose_name_plural": "prerequisites",
+                "required_db_vendor": "postgresql",
+                "indexes": [
+                    models.Index(fields=["depends_on_id", "job_id"], name="pgqueue_prereq_depends_on")
+                ],
+            },
+        ),
+        migrations.CreateModel(
+            name="Queue",
+            fields=[
+                (
+                    "name",
+                    models.CharField(max_length=100, primary_key=True, serialize=False, verbose_name="name"),
+                ),
+                ("paused_at", models.DateTimeField(blank=True, null=True, verbose_name="paused at")),
+                ("resume_at", models.DateTimeField(blank=True, null=True, verbose_name="resume at")),
+                (
+                    "paused_by",
+                    models.CharField(
+                        blank=True, db_default="", default="", max_length=300, verbose_name="paused by"
+                    ),
+                ),
+                (
+                    "concurrency",
+                    models.IntegerField(
+                        blank=True,
+                        help_text="The maximum number of running jobs in this queue, across all workers.",
+                        null=True,
+                        verbose_name="concurrency",
+                    ),
+                ),
+            ],
+            options={
+                "verbose_name": "queue",
+                "verbose_name_plural": "queues",
+                "required_db_vendor": "postgresql",
+                "constraints": [
+                    models.CheckConstraint(
+                        condition=models.Q(
+                            ("concurrency__isnull", True), ("concurrency__gte", 1), _connector="OR"
+                        ),
+                        name="pgqueue_queue_concurrency",
+                    )
+                ],
+            },
+        ),
+        migrations.CreateModel(
+            name="Schedule",
+            fields=[
+                ("id", models.BigAutoField(primary_key=True, serialize=False, verbose_name="id")),
+                ("name", models.CharField(max_length=200, unique=True, verbose_name="name")),
+                (
+                    "task",
+                    models.CharField(
+                        help_text="The dotted import path of the task.", max_length=500, verbose_name="task"
+                    ),
+                ),
+                (
+                    "arguments",
+                    models.JSONField(
+                        blank=True,
+                        db_default=models.Value({"args": [], "kwargs": {}}, models.JSONField()),
+                        default=django_pgqueue.models.job.empty_payload,
+                        verbose_name="arguments",
+                    ),
+                ),
+                (
+                    "rule",
+                    models.CharField(
+                        help_text="A cron expression such as “0 3 * * *”, or an interval such as “every 15 minutes”.",
+                        max_length=255,
+                        verbose_name="rule",
+                    ),
+                ),
+                (
+                    "time_zone",
+                    models.CharField(
+                        blank=True,
+                        db_default="",
+                        default="",
+                        help_text="For example, Europe/Berlin. Defaults to the TIME_ZONE setting.",
+                        max_length=64,
+                        verbose_name="time zone",
+                    ),
+                ),
+                (
+                    "queue",
+                    models.CharField(
+                        blank=True,
+                        db_default="",
+                        default="",
+                        help_text="Defaults to the task's queue.",
+                        max_length=100,
+                        verbose_name="queue",
+                    ),
+                ),
+                ("enabled", models.BooleanField(db_default=True, default=True, verbose_name="enabled")),
+                (
+                    "catch_up",
+                    models.CharField(
+                        choices=[("none", "none"), ("one", "one"), ("all", "all")],
+                        db_default="one",
+                        default="one",
+                        help_text="Which missed occurrences to run after worker downtime: none, the latest one, or all.",
+                        max_length=10,
+                        verbose_name="catch up",
+                    ),
+                ),
+                (
+                    "overlap",
+                    models.CharField(
+                        choices=[("allow", "allow"), ("skip", "skip")],
+                        db_default="allow",
+                        default="allow",
+                        help_text="Whether to run or skip an occurrence while the previous job is unfinished.",
+                        max_length=10,
+                        verbose_name="overlap",
+                    ),
+                ),
+                (
+                    "next_run_at",
+                    models.DateTimeField(blank=True, editable=False, null=True, verbose_name="next run"),
+                ),
+                (
+                    "last_run_at",
+                    models.DateTimeField(blank=True, editable=False, null=True, verbose_name="last run"),
+                ),
+                (
+                    "last_job_id",
+                    models.BigIntegerField(blank=True, editable=False, null=True, verbose_name="last job id"),
+                ),
+                (
+                    "error",
+                    models.TextField(
+                        blank=True, db_default="", default="", editable=False, verbose_name="error"
+                    ),
+                ),
+                (
+                    "declared",
+                    models.JSONField(blank=True, editable=False, null=True, verbose_name="declared"),
+                ),
+            ],
+            options={
+                "verbose_name": "schedule",
+                "verbose_name_plural": "schedules",
+                "permissions": [("run_schedule", "Can run schedule now")],
+                "required_db_vendor": "postgresql",
+                "indexes": [
+                    models.Index(
+                        condition=models.Q(("enabled", True)),
+                        fields=["next_run_at"],
+                        name="pgqueue_schedule_due",
+                    )
+                ],
+            },
+        ),
+        migrations.CreateModel(
+            name="Effect",
+            fields=[
+                ("id", models.BigAutoField(primary_key=True, serialize=False, verbose_name="id")),
+                (
+                    "job",
+                    models.ForeignKey(
+                        on_delete=django.db.models.deletion.CASCADE,
+                        related_name="effects",
+                        to="django_pgqueue.job",
+                        verbose_name="job",
+                    ),
+                ),
+                ("generation", models.BigIntegerField(verbose_name="generation")),
+                (
+                    "created_at",
+                    models.DateTimeField(
+                        db_default=django.db.models.functions.datetime.Now(), verbose_name="created at"
+                    ),
+                ),
+                ("key", models.CharField(max_length=200, verbose_name="key")),
+                ("result", models.JSONField(blank=True, null=True, verbose_name="result")),
+            ],
+            options={
+                "verbose_name": "effect",
+                "verbose_name_plural": "effects",
+                "required_db_vendor": "postgresql",
+                "constraints": [models.UniqueConstraint(fields=("job", "key"), name="pgqueue_effect_key")],
+            },
+        ),
+        # The operations below were added by hand. Reversing them is unnecessary, because the tables are dropped.
+        #
+        # Free space on each page lets heartbeats and statistics use HOT updates, which write no index entries.
+        # Fixed autovacuum thresholds keep vacuum frequent however many finished jobs the table contains.
+        PostgresSQL(
+            sql=[
+                "ALTER TABLE django_pgqueue_job SET (fillfactor = 75,"
+                " autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 20000,"
+                " autovacuum_analyze_scale_factor = 0, autovacuum_analyze_threshold = 50000)",
+                "ALTER TABLE django_pgqueue_jobstats SET (fillfactor = 50)",
+            ],
+            reverse_sql=PostgresSQL.noop,
+        ),
+        # Vacuum takes an ACCESS EXCLUSIVE lock to truncate empty pages, which would block workers. PostgreSQL still
+        # reuses the space of deleted rows.
+        PostgresSQL(
+            sql=[
+                "ALTER TABLE django_pgqueue_effect SET (vacuum_truncate = off, toast.vacuum_truncate = off)",
+                "ALTER TABLE django_pgqueue_event SET (vacuum_truncate = off, toast.vacuum_truncate = off)",
+                "ALTER TABLE django_pgqueue_failure SET (vacuum_truncate = off, toast.vacuum_truncate = off)",
+                "ALTER TABLE django_pgqueue_job SET (vacuum_truncate = off, toast.vacuum_truncate = off)",
+                "ALTER TABLE django_pgqueue_jobstats SET (vacuum_truncate = off, toast.vacuum_truncate = off)",
+                "ALTER TABLE django_pgqueue_limitstate SET (vacuum_truncate = off, toast.vacuum_truncate = off)",
+                "ALTER TABLE django_pgqueue_prerequisite SET (vacuum_truncate = off)",
+                "ALTER TABLE django_pgqueue_queue SET (vacuum_truncate = off, toast.vacuum_truncate = off)",
+                "ALTER TABLE django_pgqueue_rejection SET (vacuum_truncate = off, toast.vacuum_truncate = off)",
+                "ALTER TABLE django_pgqueue_schedule SET (vacuum_truncate = off, toast.vacuum_truncate = off)",
+                "ALTER TABLE django_pgqueue_statsflush SET (vacuum_truncate = off)",
+                "ALTER TABLE django_pgqueue_worker SET (vacuum_truncate = off, toast.vacuum_truncate = off)",
+            ],
+            reverse_sql=PostgresSQL.noop,
+        ),
     ]

@@ -1,4 +1,4 @@
-"""Operations for these migrations that Django has without a regard to the kind of database."""
+"""Custom operations for the queue's migrations."""
 
 from __future__ import annotations
 
@@ -8,17 +8,16 @@ from django.db.migrations import RunSQL
 
 
 class PostgresSQL(RunSQL):
-    """SQL for PostgreSQL alone: a project may keep its other apps elsewhere, where `migrate` comes by too.
+    """A RunSQL operation that does nothing on databases other than PostgreSQL.
 
-    Operations on a model need no such thing: they heed its `required_db_vendor`.
+    A project may run `migrate` on another database, such as SQLite. Django skips the queue's models there because
+    of `required_db_vendor`, but RunSQL has no such option.
     """
 
     def database_forwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
-        """Run the SQL, unless this is another kind of database."""
         if schema_editor.connection.vendor == "postgresql":
             super().database_forwards(app_label, schema_editor, from_state, to_state)
 
     def database_backwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
-        """Run the reverse SQL, unless this is another kind of database."""
         if schema_editor.connection.vendor == "postgresql":
             super().database_backwards(app_label, schema_editor, from_state, to_state)

@@ -1,28 +1,28 @@
-"""The tables of the queue."""
+"""The queue's models. Query them freely, but change jobs through `django_pgqueue.operations`."""
 
 from .effect import Effect
 from .event import Event
 from .failure import Failure
 from .job import Job
-from .limit import Limit
-from .minute import Flush, Minute
+from .limit_state import LimitState
 from .prerequisite import Prerequisite
 from .queue import Queue
 from .rejection import Rejection
 from .schedule import Schedule
+from .stats import JobStats, StatsFlush
 from .worker import Worker
 
 __all__ = [
     "Effect",
     "Event",
     "Failure",
-    "Flush",
     "Job",
-    "Limit",
-    "Minute",
+    "JobStats",
+    "LimitState",
     "Prerequisite",
     "Queue",
     "Rejection",
     "Schedule",
+    "StatsFlush",
     "Worker",
 ]

@@ -1,4 +1,4 @@
-"""The results of effects outside the database."""
+"""The `Effect` model, which stores the results of `JobContext.once()`."""
 
 from __future__ import annotations
 
@@ -11,12 +11,16 @@ from .job import Job
 
 
 class Effect(models.Model):
-    """What one effect of a job returned; saved under a fence, returned to every later attempt."""
+    """The saved result of a job's external side effect, such as an API call.
+
+    The row is saved only if the worker's fencing token is current. Later attempts of the job receive the saved
+    result instead of repeating the call.
+    """
 
     id = models.BigAutoField(_("id"), primary_key=True)
     job = models.ForeignKey(Job, verbose_name=_("job"), on_delete=models.CASCADE, related_name="effects")
     generation = models.BigIntegerField(_("generation"))
-    at = models.DateTimeField(_("at"), db_default=Now())
+    created_at = models.DateTimeField(_("created at"), db_default=Now())
     key = models.CharField(_("key"), max_length=MAX_EFFECT_KEY)
     result = models.JSONField(_("result"), null=True, blank=True)
 

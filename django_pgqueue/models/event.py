@@ -1,4 +1,4 @@
-"""What happened to a job between its claims."""
+"""The `Event` model, which records changes to jobs for the job history."""
 
 from __future__ import annotations
 
@@ -6,31 +6,35 @@ from django.db import models
 from django.db.models.functions import Now
 from django.utils.translation import gettext_lazy as _
 
-from ..constants import Happening
+from ..constants import EventKind
 
 
 class Event(models.Model):
-    """One thing that happened to a job and was neither a failure nor a rejection: why it was claimed again.
+    """A change to a job, such as a release, a snooze or a manual retry.
 
-    `job_id` has no constraint: the record outlives a deleted job. `generation` is the job's at that time, `by` the
-    worker or the person who did it.
+    Failed attempts and rejected writes have their own models, `Failure` and `Rejection`.
+
+    Attributes:
+        job_id: The job's ID. It is not a foreign key, so the event remains after the job is deleted.
+        generation: The job's generation at the time of the event.
+        actor: The worker or user that made the change.
     """
 
     id = models.BigAutoField(_("id"), primary_key=True)
     job_id = models.BigIntegerField(_("job id"))
     generation = models.BigIntegerField(_("generation"))
-    at = models.DateTimeField(_("at"), db_default=Now())
-    what = models.CharField(_("what"), max_length=20, choices=Happening)
-    by = models.TextField(_("by"), blank=True)
+    created_at = models.DateTimeField(_("created at"), db_default=Now())
+    kind = models.CharField(_("kind"), max_length=20, choices=EventKind)
+    actor = models.TextField(_("actor"), blank=True)
     note = models.TextField(_("note"), blank=True)
 
     class Meta:
         required_db_vendor = "postgresql"
         verbose_name = _("event")
         verbose_name_plural = _("events")
-        # With the id: a job that snoozes for weeks has many, and its page shows the newest.
+        # Including the ID lets the admin read a job's newest events without sorting all of them.
         indexes = [models.Index(fields=["job_id", "id"], name="pgqueue_event_job")]
 
     def __str__(self) -> str:
-        text = _("job %(job)s, generation %(generation)s: %(what)s")
-        return text % {"job": self.job_id, "generation": self.generation, "what": self.get_what_display()}
+        text = _("job %(job)s, generation %(generation)s: %(kind)s")
+        return text % {"job": self.job_id, "generation": self.generation, "kind": self.get_kind_display()}

@@ -1,4 +1,4 @@
-"""The record of a failed attempt."""
+"""The `Failure` model, which records failed attempts."""
 
 from __future__ import annotations
 
@@ -6,19 +6,25 @@ from django.db import models
 from django.db.models.functions import Now
 from django.utils.translation import gettext_lazy as _
 
-from ..constants import MAX_TASK_PATH, Kind
+from ..constants import MAX_TASK_PATH, FailureKind
 from .job import Job
 
 
 class Failure(models.Model):
-    """One attempt that failed, and why. `claimed_at` is the time of its claim, `task` the job's own."""
+    """A failed attempt of a job, with the reason and any traceback.
+
+    Attributes:
+        generation: The fencing token of the attempt.
+        claimed_at: When the job was claimed for the attempt.
+        task: A copy of `Job.task`, so that failures can be grouped by task without a join.
+    """
 
     id = models.BigAutoField(_("id"), primary_key=True)
     job = models.ForeignKey(Job, verbose_name=_("job"), on_delete=models.CASCADE, related_name="failures")
     generation = models.BigIntegerField(_("generation"))
     claimed_at = models.DateTimeField(_("claimed at"), null=True, blank=True)
-    at = models.DateTimeField(_("at"), db_default=Now())
-    kind = models.CharField(_("kind"), max_length=20, choices=Kind)
+    created_at = models.DateTimeField(_("created at"), db_default=Now())
+    kind = models.CharField(_("kind"), max_length=20, choices=FailureKind)
     task = models.CharField(_("task"), max_length=MAX_TASK_PATH, blank=True, default="", db_default="")
     worker = models.TextField(_("worker"), blank=True)
     exception_class = models.TextField(_("exception class"), blank=True)
@@ -31,5 +37,5 @@ class Failure(models.Model):
         verbose_name_plural = _("failures")
 
     def __str__(self) -> str:
-        text = _("job %(job)s, generation %(generation)s: %(what)s")
-        return text % {"job": self.job_id, "generation": self.generation, "what": self.get_kind_display()}
+        text = _("job %(job)s, generation %(generation)s: %(kind)s")
+        return text % {"job": self.job_id, "generation": self.generation, "kind": self.get_kind_display()}

@@ -1,4 +1,4 @@
-"""One request to run a task."""
+"""The `Job` model, with the indexes and constraints that workers rely on."""
 
 from __future__ import annotations
 
@@ -11,20 +11,19 @@ from django.db.models.functions import Now
 from django.utils.translation import gettext_lazy as _
 
 from ..constants import (
-    LIVE_STATES,
     MAX_ATTEMPTS,
     MAX_LIMIT_KEY,
     MAX_QUEUE_NAME,
     MAX_TASK_PATH,
     MAX_UNIQUE_KEY,
+    UNFINISHED_STATES,
     WAITING_STATES,
     State,
 )
 from .fields import GinIndex, ReadableJSONField, TextArrayField
 from .querysets import RUNNING_HAS_LEASE, JobQuerySet, Negated
 
-ATTEMPTS = MAX_ATTEMPTS.default
-READABLE = (datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC))
+DATETIME_RANGE = (datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC))
 
 
 def empty_payload() -> dict[str, Any]:
@@ -33,13 +32,20 @@ def empty_payload() -> dict[str, Any]:
 
 
 class Job(models.Model):
-    """A row is one request to run a task; fixed-width columns first, every natural default in the database.
+    """One enqueued call of a task.
 
-    `generation` only counts claims: it is the fencing number. `attempts` counts runs against `max_attempts`
-    and can go down. `worker_ids` has the workers of the last 100 claims: its last entry
-    is that of the present generation.
+    Every column except `task` is nullable or has a database default, so raw SQL can enqueue a job.
+
+    Attributes:
+        generation: The fencing token. Each claim increments it, and it never decreases.
+        attempts: The attempts counted against `max_attempts`. Releasing or manually retrying the job lowers it.
+        lease_until: When the current lease expires. It is set only while the job is running.
+        last_attempted_at: The time of the latest claim.
+        worker_ids: The workers that made the last 100 claims, oldest first.
+        awaits_prerequisites: True while the job waits for other jobs in its workflow, otherwise None.
     """
 
+    # Fixed-width columns come first to minimize alignment padding.
     id = models.BigAutoField(_("id"), primary_key=True)
     generation = models.BigIntegerField(_("generation"), default=0, db_default=0, editable=False)
     enqueued_at = models.DateTimeField(_("enqueued at"), db_default=Now(), editable=False)
@@ -52,20 +58,26 @@ class Job(models.Model):
     attempts = models.IntegerField(_("attempts"), default=0, db_default=0)
     max_attempts = models.IntegerField(
         _("max attempts"),
-        default=ATTEMPTS,
-        db_default=ATTEMPTS,
-        help_text=_("All starts, the first included."),
+        default=MAX_ATTEMPTS.default,
+        db_default=MAX_ATTEMPTS.default,
+        help_text=_("The maximum number of attempts, including the first."),
     )
     priority = models.SmallIntegerField(
-        _("priority"), default=0, db_default=0, help_text=_("From -100 to 100; higher runs first.")
+        _("priority"), default=0, db_default=0, help_text=_("From -100 to 100. Higher priorities run first.")
     )
     state = models.CharField(
         _("state"), max_length=10, choices=State, default=State.READY, db_default=State.READY
     )
-    task = models.CharField(_("task"), max_length=MAX_TASK_PATH, help_text=_("Dotted path of the task."))
+    task = models.CharField(
+        _("task"), max_length=MAX_TASK_PATH, help_text=_("The dotted import path of the task.")
+    )
     queue = models.CharField(_("queue"), max_length=MAX_QUEUE_NAME, default="default", db_default="default")
     backend = models.CharField(
-        _("backend"), max_length=100, default="default", db_default="default", help_text=_("Alias in TASKS.")
+        _("backend"),
+        max_length=100,
+        default="default",
+        db_default="default",
+        help_text=_("The backend's alias in the TASKS setting."),
     )
     unique_key = models.CharField(_("unique key"), max_length=MAX_UNIQUE_KEY, null=True, blank=True)  # noqa: DJ001 - null means "no key"
     worker_ids = TextArrayField(_("worker ids"), default=list, db_default=Value("{}"), blank=True)
@@ -73,19 +85,26 @@ class Job(models.Model):
         _("payload"), default=empty_payload, db_default=Value({"args": [], "kwargs": {}}, models.JSONField())
     )
     result = ReadableJSONField(_("result"), null=True, blank=True)
-    # What only some jobs have comes last, and is null for all others, never false: they pay nothing for it.
+    # The columns of optional features are NULL when unused, never False, so that they take no space.
     cancel_forced = models.BooleanField(_("cancel forced"), null=True, blank=True, editable=False)
     limit_key = models.CharField(_("limit key"), max_length=MAX_LIMIT_KEY, null=True, blank=True)  # noqa: DJ001 - null means "no limit"
     limit_concurrency = models.IntegerField(_("limit concurrency"), null=True, blank=True)
-    limit_rate = models.FloatField(_("limit rate"), null=True, blank=True, help_text=_("Starts per second."))
+    limit_rate = models.FloatField(
+        _("limit rate"), null=True, blank=True, help_text=_("The number of job starts allowed per second.")
+    )
     limit_burst = models.FloatField(_("limit burst"), null=True, blank=True)
     unique_until_start = models.BooleanField(_("unique until start"), null=True, blank=True)
     expires_at = models.DateTimeField(_("expires at"), null=True, blank=True)
     headers = ReadableJSONField(_("headers"), null=True, blank=True)
     progress = ReadableJSONField(_("progress"), null=True, blank=True)
-    waiting = models.BooleanField(_("waiting"), null=True, blank=True, help_text=_("For its prerequisites."))
+    awaits_prerequisites = models.BooleanField(
+        _("awaits prerequisites"),
+        null=True,
+        blank=True,
+        help_text=_("Whether the job is waiting for other jobs in its workflow."),
+    )
     has_dependents = models.BooleanField(
-        _("has dependents"), null=True, blank=True, help_text=_("Other jobs wait for it.")
+        _("has dependents"), null=True, blank=True, help_text=_("Whether other jobs depend on this job.")
     )
 
     objects = JobQuerySet.as_manager()
@@ -103,12 +122,12 @@ class Job(models.Model):
             models.Index(
                 *("limit_key", Negated("priority"), "id"),
                 name="pgqueue_job_blocked",
-                condition=Q(state=State.BLOCKED, waiting__isnull=True, limit_key__isnull=False),
+                condition=Q(state=State.BLOCKED, awaits_prerequisites__isnull=True, limit_key__isnull=False),
             ),
             models.Index(
                 "id",
-                name="pgqueue_job_waiting",
-                condition=Q(state=State.BLOCKED, waiting__isnull=False),
+                name="pgqueue_job_awaits_prereqs",
+                condition=Q(state=State.BLOCKED, awaits_prerequisites__isnull=False),
             ),
             models.Index(
                 "limit_key",
@@ -131,12 +150,14 @@ class Job(models.Model):
             models.UniqueConstraint(
                 fields=["task", "unique_key"],
                 name="pgqueue_job_unique_key",
-                condition=Q(unique_key__isnull=False, state__in=LIVE_STATES)
+                condition=Q(unique_key__isnull=False, state__in=UNFINISHED_STATES)
                 & (Q(unique_until_start__isnull=True) | Q(started_at__isnull=True)),
             ),
             models.CheckConstraint(
-                name="pgqueue_job_blocked_why",  # such a row would stand in no index, and be lost
-                condition=~Q(state=State.BLOCKED) | Q(limit_key__isnull=False) | Q(waiting__isnull=False),
+                name="pgqueue_job_blocked_reason",  # Otherwise no scan would find and unblock the job.
+                condition=~Q(state=State.BLOCKED)
+                | Q(limit_key__isnull=False)
+                | Q(awaits_prerequisites__isnull=False),
             ),
             models.CheckConstraint(name="pgqueue_job_state", condition=Q(state__in=State.values)),
             models.CheckConstraint(name="pgqueue_job_priority", condition=Q(priority__range=(-100, 100))),
@@ -146,8 +167,8 @@ class Job(models.Model):
                 condition=Q(generation__gte=0, attempts__gte=0, max_attempts__gte=1),
             ),
             models.CheckConstraint(
-                name="pgqueue_job_times",  # what Python cannot hold would stop whoever reads the row
-                condition=Q(enqueued_at__range=READABLE, run_after__range=READABLE),
+                name="pgqueue_job_times",  # Loading a time outside Python's range raises an error.
+                condition=Q(enqueued_at__range=DATETIME_RANGE, run_after__range=DATETIME_RANGE),
             ),
             models.CheckConstraint(
                 name="pgqueue_job_attempts_left",
@@ -159,8 +180,8 @@ class Job(models.Model):
             ("cancel_job", "Can cancel job"),
             ("run_now_job", "Can run job now"),
             ("reschedule_job", "Can reschedule job"),
-            ("move_job", "Can move job to another queue or priority"),
-            ("take_away_job", "Can take job away"),
+            ("move_job", "Can change job queue or priority"),
+            ("revoke_lease_job", "Can revoke job lease"),
         ]
 
     def __str__(self) -> str:

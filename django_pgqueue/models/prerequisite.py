@@ -1,4 +1,4 @@
-"""What must be done before a job of a flow is admitted."""
+"""The `Prerequisite` model, which stores the dependencies between the jobs of a workflow."""
 
 from __future__ import annotations
 
@@ -7,23 +7,28 @@ from django.utils.translation import gettext_lazy as _
 
 
 class Prerequisite(models.Model):
-    """The job `job_id` needs the job `needs_id`, whose result is the one at `position` in `context.results`.
+    """A dependency of one job on another.
 
-    With `any_end` it need not be done: any end will do. Neither id has a constraint: a deleted prerequisite is found by
-    its absence.
+    Neither ID is a foreign key. The row remains when the prerequisite job is deleted, so workers can detect that.
+
+    Attributes:
+        job_id: The dependent job.
+        depends_on_id: The prerequisite job, which must finish first.
+        position: The index of the prerequisite's result in the dependent job's `context.results`.
+        allow_failure: True if the dependent job also runs after the prerequisite fails or is cancelled.
     """
 
     pk = models.CompositePrimaryKey("job_id", "position")
     job_id = models.BigIntegerField(_("job id"))
-    needs_id = models.BigIntegerField(_("needs id"))
+    depends_on_id = models.BigIntegerField(_("prerequisite job ID"))
     position = models.IntegerField(_("position"))
-    any_end = models.BooleanField(_("any end"), null=True, blank=True)
+    allow_failure = models.BooleanField(_("allow failure"), null=True, blank=True)
 
     class Meta:
         required_db_vendor = "postgresql"
         verbose_name = _("prerequisite")
         verbose_name_plural = _("prerequisites")
-        indexes = [models.Index(fields=["needs_id", "job_id"], name="pgqueue_prerequisite_needs")]
+        indexes = [models.Index(fields=["depends_on_id", "job_id"], name="pgqueue_prereq_depends_on")]
 
     def __str__(self) -> str:
-        return f"job {self.job_id} needs job {self.needs_id}"
+        return f"job {self.job_id} depends on job {self.depends_on_id}"

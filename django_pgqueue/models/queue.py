@@ -1,4 +1,4 @@
-"""What somebody has told a queue: to pause, or how many of its jobs may run at once."""
+"""The `Queue` model, which stores pauses and per-queue concurrency limits."""
 
 from __future__ import annotations
 
@@ -6,21 +6,24 @@ from django.db import models
 from django.db.models import Q
 from django.utils.translation import gettext_lazy as _
 
-from ..constants import MAX_BY, MAX_QUEUE_NAME
+from ..constants import MAX_ACTOR, MAX_QUEUE_NAME
 
 
 class Queue(models.Model):
-    """The settings of a queue that somebody has touched; the one named `*` pauses them all."""
+    """The pause state and concurrency limit of a queue.
+
+    A queue needs no row until it is paused or limited. Pausing the row named `*` pauses all queues.
+    """
 
     name = models.CharField(_("name"), max_length=MAX_QUEUE_NAME, primary_key=True)
     paused_at = models.DateTimeField(_("paused at"), null=True, blank=True)
     resume_at = models.DateTimeField(_("resume at"), null=True, blank=True)
-    paused_by = models.CharField(_("paused by"), max_length=MAX_BY, blank=True, default="", db_default="")
+    paused_by = models.CharField(_("paused by"), max_length=MAX_ACTOR, blank=True, default="", db_default="")
     concurrency = models.IntegerField(
         _("concurrency"),
         null=True,
         blank=True,
-        help_text=_("How many of its jobs may run at once, over all workers."),
+        help_text=_("The maximum number of running jobs in this queue, across all workers."),
     )
 
     class Meta:

@@ -1,4 +1,4 @@
-"""The ledger of refused writes."""
+"""The `Rejection` model, which records rejected completions and other rejected writes."""
 
 from __future__ import annotations
 
@@ -11,12 +11,18 @@ from .querysets import RejectionQuerySet
 
 
 class Rejection(models.Model):
-    """One write that was refused because its writer no longer owned the job.
+    """A write that was rejected because the worker no longer held the job's lease.
 
-    `job_id` has no constraint: the record outlives a deleted job. `current_generation`, `seen_claimed_at`, `seen_state`
-    and `seen_lease_until` are what the row said when the write was refused (empty if it was gone); `claimed_at` is the
-    time of the writer's own claim, which tells two claims of one generation apart; `late_by` is how long after the
-    loss the write came, where the row still tells.
+    `current_generation` and the `seen_*` fields are copied from the job at the time of the rejection. They are empty
+    if the job had been deleted.
+
+    Attributes:
+        job_id: The job's ID. It is not a foreign key, so the rejection remains after the job is deleted.
+        generation: The fencing token that the worker presented.
+        claimed_at: When the worker claimed the job. It identifies the claim if a failover reuses a generation.
+        late_by: The time between the loss of the lease and the write, if known.
+        action: The kind of write.
+        verdict: The reason for the rejection.
     """
 
     id = models.BigAutoField(_("id"), primary_key=True)
@@ -24,13 +30,13 @@ class Rejection(models.Model):
     generation = models.BigIntegerField(_("generation"))
     current_generation = models.BigIntegerField(_("current generation"), null=True, blank=True)
     claimed_at = models.DateTimeField(_("claimed at"), null=True, blank=True)
-    seen_claimed_at = models.DateTimeField(_("seen claimed at"), null=True, blank=True)
-    at = models.DateTimeField(_("at"), db_default=Now())
-    seen_lease_until = models.DateTimeField(_("seen lease until"), null=True, blank=True)
+    seen_claimed_at = models.DateTimeField(_("claim time at rejection"), null=True, blank=True)
+    created_at = models.DateTimeField(_("created at"), db_default=Now())
+    seen_lease_until = models.DateTimeField(_("lease expiry at rejection"), null=True, blank=True)
     late_by = models.DurationField(_("late by"), null=True, blank=True)
     action = models.CharField(_("action"), max_length=20, choices=Action)
     verdict = models.CharField(_("verdict"), max_length=20, choices=Verdict)
-    seen_state = models.CharField(_("seen state"), max_length=10, choices=State, blank=True)
+    seen_state = models.CharField(_("job state at rejection"), max_length=10, choices=State, blank=True)
     worker = models.TextField(_("worker"), blank=True)
 
     objects = RejectionQuerySet.as_manager()
@@ -42,5 +48,5 @@ class Rejection(models.Model):
 
     def __str__(self) -> str:
         text = _("%(action)s of job %(job)s by generation %(generation)s: %(verdict)s")
-        words = {"action": self.get_action_display(), "verdict": self.get_verdict_display()}
-        return text % {**words, "job": self.job_id, "generation": self.generation}
+        labels = {"action": self.get_action_display(), "verdict": self.get_verdict_display()}
+        return text % {**labels, "job": self.job_id, "generation": self.generation}

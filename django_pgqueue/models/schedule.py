@@ -1,4 +1,4 @@
-"""A periodic rule: which task, with what, and when."""
+"""The `Schedule` model, which stores the schedules of periodic tasks."""
 
 from __future__ import annotations
 
@@ -20,16 +20,22 @@ from .job import empty_payload
 
 
 class Schedule(models.Model):
-    """A rule makes a job of its task for each slot, a nominal time.
+    """A cron expression or interval. Workers enqueue a job of the task for each occurrence.
 
-    `next_slot` is the next one that is due; NULL until a worker has worked it out, by the database's clock: so whoever
-    changes the rule or enables the schedule sets it to NULL, and nothing fires early. `declared` is what the code said
-    of a schedule of its own at the last sync, empty once it has left the code, and NULL for a schedule made by people.
+    Attributes:
+        next_run_at: The next occurrence, or None until a worker computes it from the database clock. Reset it to
+            None when changing the rule or enabling the schedule, so that an outdated occurrence does not run.
+        last_run_at: The latest occurrence for which a job was enqueued or skipped.
+        error: The reason why the schedule could not enqueue a job, if any.
+        declared: The values declared in `@task` at the last sync. Empty if the declaration has been removed, and
+            None if the schedule was created manually.
     """
 
     id = models.BigAutoField(_("id"), primary_key=True)
     name = models.CharField(_("name"), max_length=MAX_SCHEDULE_NAME, unique=True)
-    task = models.CharField(_("task"), max_length=MAX_TASK_PATH, help_text=_("Dotted path of the task."))
+    task = models.CharField(
+        _("task"), max_length=MAX_TASK_PATH, help_text=_("The dotted import path of the task.")
+    )
     arguments = ReadableJSONField(
         _("arguments"),
         default=empty_payload,
@@ -39,7 +45,7 @@ class Schedule(models.Model):
     rule = models.CharField(
         _("rule"),
         max_length=MAX_RULE,
-        help_text=_("As cron has it: 0 3 * * *. Or an interval: every 15 minutes."),
+        help_text=_("A cron expression such as “0 3 * * *”, or an interval such as “every 15 minutes”."),
     )
     time_zone = models.CharField(
         _("time zone"),
@@ -47,7 +53,7 @@ class Schedule(models.Model):
         blank=True,
         default="",
         db_default="",
-        help_text=_("As Europe/Berlin; empty is TIME_ZONE."),
+        help_text=_("For example, Europe/Berlin. Defaults to the TIME_ZONE setting."),
     )
     queue = models.CharField(
         _("queue"),
@@ -55,7 +61,7 @@ class Schedule(models.Model):
         blank=True,
         default="",
         db_default="",
-        help_text=_("Empty is the task's own."),
+        help_text=_("Defaults to the task's queue."),
     )
     enabled = models.BooleanField(_("enabled"), default=True, db_default=True)
     catch_up = models.CharField(
@@ -64,7 +70,7 @@ class Schedule(models.Model):
         choices=CatchUp,
         default=CatchUp.ONE,
         db_default=CatchUp.ONE,
-        help_text=_("Of the slots that passed while no worker ran: none, the last one, or all."),
+        help_text=_("Which missed occurrences to run after worker downtime: none, the latest one, or all."),
     )
     overlap = models.CharField(
         _("overlap"),
@@ -72,10 +78,10 @@ class Schedule(models.Model):
         choices=Overlap,
         default=Overlap.ALLOW,
         db_default=Overlap.ALLOW,
-        help_text=_("Whether a slot is skipped while the last job has not ended."),
+        help_text=_("Whether to run or skip an occurrence while the previous job is unfinished."),
     )
-    next_slot = models.DateTimeField(_("next slot"), null=True, blank=True, editable=False)
-    last_slot = models.DateTimeField(_("last slot"), null=True, blank=True, editable=False)
+    next_run_at = models.DateTimeField(_("next run"), null=True, blank=True, editable=False)
+    last_run_at = models.DateTimeField(_("last run"), null=True, blank=True, editable=False)
     last_job_id = models.BigIntegerField(_("last job id"), null=True, blank=True, editable=False)
     error = models.TextField(_("error"), blank=True, default="", db_default="", editable=False)
     declared = models.JSONField(_("declared"), null=True, blank=True, editable=False)
@@ -84,7 +90,9 @@ class Schedule(models.Model):
         required_db_vendor = "postgresql"
         verbose_name = _("schedule")
         verbose_name_plural = _("schedules")
-        indexes = [models.Index(fields=["next_slot"], name="pgqueue_schedule_due", condition=Q(enabled=True))]
+        indexes = [
+            models.Index(fields=["next_run_at"], name="pgqueue_schedule_due", condition=Q(enabled=True))
+        ]
         permissions = [("run_schedule", "Can run schedule now")]
 
     def __str__(self) -> str:

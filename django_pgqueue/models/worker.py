@@ -1,4 +1,4 @@
-"""The worker processes, for people to look at."""
+"""The `Worker` model, which lists worker processes for monitoring and drain requests."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from .fields import TextArrayField
 
 
 class Worker(models.Model):
-    """One `runworker` process. Nothing about ownership or recovery depends on this table."""
+    """A `runworker` process. Job ownership and crash recovery never depend on this table."""
 
     id = models.CharField(_("id"), max_length=200, primary_key=True)
     host = models.TextField(_("host"))
     pid = models.IntegerField(_("pid"))
     queues = TextArrayField(_("queues"), default=list, blank=True)
-    excluded = TextArrayField(_("excluded"), default=list, db_default=Value("{}"), blank=True)
+    excluded = TextArrayField(_("excluded queues"), default=list, db_default=Value("{}"), blank=True)
     concurrency = models.IntegerField(_("concurrency"))
     started_at = models.DateTimeField(_("started at"), db_default=Now())
-    seen_at = models.DateTimeField(_("seen at"), db_default=Now())
+    seen_at = models.DateTimeField(_("last seen at"), db_default=Now())
     running = models.IntegerField(_("running"), default=0, db_default=0)
     draining = models.BooleanField(_("draining"), default=False, db_default=False)
-    # A request, which the worker reads with its next beat.
+    # The worker checks for a drain request each time it updates this row.
     drain_requested_at = models.DateTimeField(_("drain requested at"), null=True, blank=True)
     drain_requested_by = models.TextField(_("drain requested by"), blank=True, default="", db_default="")
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from django.db import connections, transaction
 from django.db.backends.utils import CursorWrapper
 
-from ..constants import KEPT_CLAIMS
+from ..constants import MAX_WORKER_IDS
 from ..db.connections import in_nested_block
 from ..db.routing import queue_database
 from ..db.sql import HOLDS_KEY
@@ -69,11 +69,12 @@ _NOT_PAUSED = f"""NOT EXISTS (
 # a job was admitted after the change for sure if it was enqueued, or first became due, after it. One that is given back
 # becomes due anew, but keeps its place.
 OVER_LIMIT = """
-            SELECT max(j.id) AS id FROM django_pgqueue_job AS j JOIN django_pgqueue_limit AS l ON l.key = j.limit_key
+            SELECT max(j.id) AS id FROM django_pgqueue_job AS j
+            JOIN django_pgqueue_limitstate AS l ON l.key = j.limit_key
             WHERE j.state IN ('ready', 'running')
-            GROUP BY l.key HAVING count(*) > COALESCE(l.own_concurrency, l.concurrency)
+            GROUP BY l.key HAVING count(*) > COALESCE(l.concurrency_override, l.concurrency)
                 AND max(GREATEST(j.enqueued_at, CASE WHEN j.run_after > j.started_at THEN NULL ELSE j.run_after END))
-                    > GREATEST(l.ruled_at, l.set_at)"""
+                    > GREATEST(l.rule_changed_at, l.set_at)"""
 
 
 def _worker_since(moment: str) -> str:
@@ -92,19 +93,19 @@ _HAD_ROOM = WITH_ROOM.replace(
 ).replace("statement_timestamp()", _SINCE)
 LIMIT_STANDS_STILL = f"""
             SELECT min(j.id) AS id
-            FROM django_pgqueue_job AS j LEFT JOIN django_pgqueue_limit AS l ON l.key = j.limit_key
-            WHERE j.state = 'blocked' AND j.waiting IS NULL
-              AND GREATEST(j.enqueued_at, j.run_after, l.ruled_at, l.set_at) < {_SINCE}
+            FROM django_pgqueue_job AS j LEFT JOIN django_pgqueue_limitstate AS l ON l.key = j.limit_key
+            WHERE j.state = 'blocked' AND j.awaits_prerequisites IS NULL
+              AND GREATEST(j.enqueued_at, j.run_after, l.rule_changed_at, l.set_at) < {_SINCE}
               AND NOT EXISTS (SELECT FROM django_pgqueue_prerequisite AS p
-                              JOIN django_pgqueue_job AS n ON n.id = p.needs_id
+                              JOIN django_pgqueue_job AS n ON n.id = p.depends_on_id
                               WHERE p.job_id = j.id AND n.finished_at >= {_SINCE})
               AND (l.key IS NULL OR l.key IN ({_HAD_ROOM}))
               AND j.limit_key NOT IN (
                   SELECT o.limit_key FROM django_pgqueue_job AS o
                   WHERE o.limit_key IS NOT NULL AND (
                       GREATEST(o.last_attempted_at, o.finished_at) >= {_SINCE}
-                      OR o.id IN (SELECT job_id FROM django_pgqueue_failure WHERE at >= {_SINCE}
-                                  UNION SELECT job_id FROM django_pgqueue_event WHERE at >= {_SINCE})))
+                      OR o.id IN (SELECT job_id FROM django_pgqueue_failure WHERE created_at >= {_SINCE}
+                                  UNION SELECT job_id FROM django_pgqueue_event WHERE created_at >= {_SINCE})))
               AND {_worker_since(_SINCE)}
             GROUP BY j.limit_key"""
 
@@ -113,24 +114,24 @@ LIMIT_STANDS_STILL = f"""
 # anything that it needs is live, the sweep lets a job wait, also if something else has failed. A deleted one has left
 # no time: for seconds after that, what needs it may be told too early.
 _TWO_WALKS = """(SELECT statement_timestamp() - interval '5 minutes' - count(*) * interval '1 millisecond'
-                 FROM django_pgqueue_job WHERE state = 'blocked' AND waiting IS NOT NULL)"""
+                 FROM django_pgqueue_job WHERE state = 'blocked' AND awaits_prerequisites IS NOT NULL)"""
 _NOBODY_LIVES = f"""
             SELECT j.id FROM django_pgqueue_job AS j
-            WHERE j.state = 'blocked' AND j.waiting IS NOT NULL
+            WHERE j.state = 'blocked' AND j.awaits_prerequisites IS NOT NULL
               AND GREATEST(j.enqueued_at, j.run_after) < {_TWO_WALKS}
               AND NOT EXISTS (SELECT FROM django_pgqueue_prerequisite AS p
-                              JOIN django_pgqueue_job AS n ON n.id = p.needs_id
+                              JOIN django_pgqueue_job AS n ON n.id = p.depends_on_id
                               WHERE p.job_id = j.id AND (n.finished_at IS NULL OR n.finished_at >= {_TWO_WALKS}))
               AND {_worker_since(_TWO_WALKS)}"""
 HAS_ALL_IT_NEEDS = f"{_NOBODY_LIVES} AND NOT EXISTS ({UNMET})"
 WAITS_IN_VAIN = f"{_NOBODY_LIVES} AND EXISTS ({UNMET})"
 
 # Only jobs of the schedule's own task: these may hand their headers on to the jobs that they enqueue.
-TWO_OF_ONE_SLOT = """
+TWO_OF_ONE_OCCURRENCE = """
             SELECT unnest(array_agg(j.id)) AS id
             FROM django_pgqueue_job AS j JOIN django_pgqueue_schedule AS s
                 ON s.name = j.headers ->> 'schedule' AND s.task = j.task
-            WHERE j.headers ? 'slot' GROUP BY s.id, j.headers -> 'slot' HAVING count(*) > 1"""
+            WHERE j.headers ? 'scheduled_for' GROUP BY s.id, j.headers -> 'scheduled_for' HAVING count(*) > 1"""
 
 INVARIANTS = (
     Invariant(
@@ -141,7 +142,7 @@ INVARIANTS = (
     Invariant(
         name="generation-counts-claims",
         text="The generation is the number of claims, of which the last 100 have their workers",
-        statement=f"{_JOBS} LEAST(j.generation, {KEPT_CLAIMS}) <> cardinality(j.worker_ids)",
+        statement=f"{_JOBS} LEAST(j.generation, {MAX_WORKER_IDS}) <> cardinality(j.worker_ids)",
     ),
     Invariant(
         name="attempts-within-generation",
@@ -178,7 +179,7 @@ INVARIANTS = (
     Invariant(
         name="blocked-has-reason",
         text="Every blocked job has a limit or other jobs that it waits for",
-        statement=f"{_JOBS} j.state = 'blocked' AND j.limit_key IS NULL AND j.waiting IS NULL",
+        statement=f"{_JOBS} j.state = 'blocked' AND j.limit_key IS NULL AND j.awaits_prerequisites IS NULL",
     ),
     Invariant(
         name="within-limit",
@@ -201,9 +202,9 @@ INVARIANTS = (
         statement=WAITS_IN_VAIN,
     ),
     Invariant(
-        name="one-job-per-slot",
-        text="No slot of a schedule has two jobs",
-        statement=TWO_OF_ONE_SLOT,
+        name="one-job-per-occurrence",
+        text="No occurrence of a schedule has two jobs",
+        statement=TWO_OF_ONE_OCCURRENCE,
     ),
     Invariant(
         name="unique-keys",
@@ -245,9 +246,9 @@ INVARIANTS = (
         text="No event of a job is of a claim that was not made",
         statement="""
             SELECT e.job_id AS id FROM django_pgqueue_event AS e JOIN django_pgqueue_job AS j ON j.id = e.job_id
-            WHERE e.at >= j.enqueued_at  -- else of an earlier job of this id
+            WHERE e.created_at >= j.enqueued_at  -- else of an earlier job of this id
               AND (e.generation > j.generation
-                   OR e.generation < (e.what IN ('released', 'snoozed', 'conflict'))::int)""",
+                   OR e.generation < (e.kind IN ('released', 'snoozed', 'conflict'))::int)""",
     ),
     Invariant(
         name="superseded-by-newer",
@@ -258,6 +259,6 @@ INVARIANTS = (
             WHERE (r.verdict = 'superseded' AND (r.current_generation < r.generation
                    OR r.current_generation = r.generation AND r.claimed_at IS NOT DISTINCT FROM r.seen_claimed_at))
                OR r.verdict IN ('accepted', 'already_accepted')
-               OR (j.generation < r.current_generation AND j.enqueued_at <= r.at)""",
+               OR (j.generation < r.current_generation AND j.enqueued_at <= r.created_at)""",
     ),
 )

@@ -15,7 +15,7 @@ from django.db.models import Q, QuerySet
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from ..constants import EVERY_QUEUE, LIVE_STATES, WAITING_STATES, Action, Happening, Kind, State
+from ..constants import ALL_QUEUES, UNFINISHED_STATES, WAITING_STATES, Action, EventKind, FailureKind, State
 from ..formatting import spoken
 from ..models import Job, Prerequisite, Queue
 from ..models.querysets import IS_PAUSED
@@ -47,7 +47,7 @@ MAX_LISTED_REASONS = 3
 _ENDINGS = (Action.COMPLETE, Action.FAIL)
 # What a worker may write of a job whose code has not begun.
 _UNBEGUN = (Action.RENEW, Action.RELEASE, Action.FAIL)
-_BEGUN = (Happening.SNOOZED, Happening.CONFLICT)
+_BEGUN = (EventKind.SNOOZED, EventKind.CONFLICT)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -133,10 +133,10 @@ def _standing(records: Records, using: str) -> Iterator[Sentence]:
 def _waiting(records: Records, using: str) -> Iterator[Sentence]:
     job = records.job
     last = next((event for event in reversed(records.events) if event.generation == job.generation), None)
-    if last is not None and last.what == Happening.UNKNOWN_TASK:
+    if last is not None and last.kind == EventKind.UNKNOWN_TASK:
         yield _said(
             _("No worker that took it since {at} knew its task: {note}."),
-            at=last.at,
+            at=last.created_at,
             note=last.note_start,
         )
     if job.run_after > job.clock:
@@ -173,7 +173,7 @@ def _running(records: Records) -> Iterator[Sentence]:
         form = _("Runs on {worker}, whose lease ends at {until} unless it is renewed.")
     yield _said(form, worker=worker, until=job.lease_until)
     if job.cancel_requested_at:
-        who, _note = _who(records, Happening.CANCEL_REQUESTED)
+        who, _note = _who(records, EventKind.CANCEL_REQUESTED)
         form = _("{who} asked at {at} to cancel it: it is told at its next check.")
         yield _said(form, who=who, at=job.cancel_requested_at)
 
@@ -195,17 +195,17 @@ def _cancelled(records: Records) -> Sentence:
     job = records.job
     at: Part = job.finished_at or _("an unknown time")
     if job.cancel_requested_at:
-        who, _note = _who(records, Happening.CANCEL_REQUESTED)
+        who, _note = _who(records, EventKind.CANCEL_REQUESTED)
         return _said(
             _("Cancelled at {at}, as {who} had asked at {asked}."),
             at=at,
             who=who,
             asked=job.cancel_requested_at,
         )
-    _by, note = _who(records, Happening.EXPIRED)
+    _by, note = _who(records, EventKind.EXPIRED)
     if note:
         return _said(_("Cancelled at {at}: it had expired ({note})."), at=at, note=note)
-    if any(failure.kind == Kind.PREREQUISITE for failure in records.failures):
+    if any(failure.kind == FailureKind.PREREQUISITE for failure in records.failures):
         return _said(_("Cancelled at {at}: a job that it needs was not done."), at=at)
     if not records.sees_failures:
         return _said(_("Cancelled at {at}; why is only shown to those who may see failures."), at=at)
@@ -214,11 +214,11 @@ def _cancelled(records: Records) -> Sentence:
     return _said(_("Cancelled at {at}; why is not on record."), at=at)
 
 
-def _who(records: Records, what: Happening) -> tuple[str, str]:
+def _who(records: Records, what: EventKind) -> tuple[str, str]:
     """Return who did it last, and the note."""
     for event in reversed(records.events):
-        if event.what == what:
-            return event.by or _("somebody"), event.note_start
+        if event.kind == what:
+            return event.actor or _("somebody"), event.note_start
     return _("somebody"), ""
 
 
@@ -226,7 +226,7 @@ def _behind_limit(key: str, using: str) -> Sentence:
     (limit,) = limit_status([key], using=using)
     if not limit.is_known:
         return _said(_("blocked: no worker has met limit {limit} yet"), limit=limit.key)
-    named = Named(what="limit", key=limit.key)
+    named = Named(what="limitstate", key=limit.key)
     if limit.concurrency is not None and limit.in_hand >= limit.concurrency:
         in_hand = (
             str(limit.in_hand)
@@ -242,10 +242,10 @@ def _behind_limit(key: str, using: str) -> Sentence:
 
 
 def _paused(job: Any, using: str) -> Iterator[Sentence]:
-    rows = Queue.objects.using(using).filter(IS_PAUSED, Q(name=job.queue) | Q(name=EVERY_QUEUE))
+    rows = Queue.objects.using(using).filter(IS_PAUSED, Q(name=job.queue) | Q(name=ALL_QUEUES))
     for queue in rows.order_by("-name")[:2]:
         name: Part = Named(what="queue", key=queue.name)
-        if queue.name == EVERY_QUEUE:
+        if queue.name == ALL_QUEUES:
             form = _("Every queue is paused, by {who} since {at}.")
         else:
             form = _("Queue {queue} is paused, by {who} since {at}.")
@@ -319,7 +319,7 @@ def _has_run(records: Records, attempt: Attempt) -> bool:
     event = ending_event_of(records, attempt.generation)
     return (
         attempt.outcome in (Outcome.RUNNING, Outcome.DONE)
-        or (event is not None and event.what in _BEGUN)
+        or (event is not None and event.kind in _BEGUN)
         or any(refusal.action not in _UNBEGUN for refusal in attempt.refusals)
     )
 
@@ -331,10 +331,10 @@ def _counted(records: Records, attempts: Sequence[Attempt]) -> str:
 
 def _label(records: Records, attempt: Attempt) -> str:
     failure = failure_of(records, attempt.generation)
-    if failure is not None and failure.kind in Kind.values:
-        return str(Kind(failure.kind).label)
+    if failure is not None and failure.kind in FailureKind.values:
+        return str(FailureKind(failure.kind).label)
     event = ending_event_of(records, attempt.generation)
-    return str(attempt.outcome.label if event is None else Happening(event.what).label)
+    return str(attempt.outcome.label if event is None else EventKind(event.kind).label)
 
 
 def _why_after(records: Records, attempt: Attempt) -> Iterator[Sentence]:
@@ -348,16 +348,16 @@ def _why_after(records: Records, attempt: Attempt) -> Iterator[Sentence]:
 def _end(records: Records, attempt: Attempt) -> Sentence:
     number = str(attempt.generation)
     failure, event = failure_of(records, attempt.generation), ending_event_of(records, attempt.generation)
-    if failure is not None and failure.kind == Kind.LEASE_EXPIRED:
+    if failure is not None and failure.kind == FailureKind.LEASE_EXPIRED:
         known = lease_end(failure)
         form = (
             _("the lease of generation {generation} expired at {at}")
             if known
             else _("the lease of generation {generation} was found expired at {at}")
         )
-        return Sentence(form=form, parts={"generation": number, "at": known or failure.at})
+        return Sentence(form=form, parts={"generation": number, "at": known or failure.created_at})
     if failure is not None:
-        parts = {"generation": number, "at": failure.at, "why": what_failed(failure)}
+        parts = {"generation": number, "at": failure.created_at, "why": what_failed(failure)}
         # A retry by a person starts the count anew.
         is_of_policy = records.job.attempts > records.job.generation - attempt.generation
         form = (
@@ -386,37 +386,37 @@ def _end(records: Records, attempt: Attempt) -> Sentence:
 
 def what_failed(failure: Any) -> str:
     """Return the name of the exception or, without one, the kind of failure."""
-    kind = str(Kind(failure.kind).label) if failure.kind in Kind.values else failure.kind
+    kind = str(FailureKind(failure.kind).label) if failure.kind in FailureKind.values else failure.kind
     return failure.exception_class.rpartition(".")[2] or kind
 
 
 def _gave_up(event: Any) -> str:
     forms = {
-        Happening.RELEASED: _("generation {generation} was released at {at} ({note})"),
-        Happening.SNOOZED: _("generation {generation} snoozed at {at} ({note})"),
-        Happening.CONFLICT: _("generation {generation} was rolled back in a conflict at {at}"),
-        Happening.UNKNOWN_TASK: _("the worker of generation {generation} did not know the task at {at}"),
-        Happening.TAKEN_AWAY: _("{who} took generation {generation} away at {at}"),
+        EventKind.RELEASED: _("generation {generation} was released at {at} ({note})"),
+        EventKind.SNOOZED: _("generation {generation} snoozed at {at} ({note})"),
+        EventKind.CONFLICT: _("generation {generation} was rolled back in a conflict at {at}"),
+        EventKind.UNKNOWN_TASK: _("the worker of generation {generation} did not know the task at {at}"),
+        EventKind.LEASE_REVOKED: _("{who} revoked the lease of generation {generation} at {at}"),
     }
-    return forms.get(event.what, _("generation {generation} was not begun in time"))
+    return forms.get(event.kind, _("generation {generation} was not begun in time"))
 
 
 def _brought_on(records: Records, generation: int) -> Iterator[Sentence]:
     """Give what people and duplicates did to the job between this claim and the next."""
     forms = {
-        Happening.RETRIED: _("{who} retried it at {at}"),
-        Happening.RUN_NOW: _("{who} ran it now at {at}"),
-        Happening.RESCHEDULED: _("{who} rescheduled it at {at}"),
-        Happening.CHANGED: _("{who} moved it at {at} ({note})"),
-        Happening.REPLACED: _("a duplicate replaced it at {at}"),
+        EventKind.RETRIED: _("{who} retried it at {at}"),
+        EventKind.RUN_NOW: _("{who} ran it now at {at}"),
+        EventKind.RESCHEDULED: _("{who} rescheduled it at {at}"),
+        EventKind.CHANGED: _("{who} moved it at {at} ({note})"),
+        EventKind.REPLACED: _("a duplicate replaced it at {at}"),
     }
     for event in events_of(records, generation):
-        if event.what in forms:
-            yield Sentence(form=forms[event.what], parts=_parts(event))
+        if event.kind in forms:
+            yield Sentence(form=forms[event.kind], parts=_parts(event))
 
 
 def _parts(event: Any) -> dict[str, str | datetime]:
-    return {"who": event.by or _("somebody"), "at": event.at, "note": event.note_start or "-"}
+    return {"who": event.actor or _("somebody"), "at": event.created_at, "note": event.note_start or "-"}
 
 
 def _told_of(attempt: Attempt) -> Refusal | None:
@@ -433,14 +433,14 @@ def _refused(refusal: Refusal, attempt: Attempt) -> Sentence:
     form = forms.get(refusal.action, _("a late write of it, by {worker}, was refused {later}"))
     later: Sentence | str
     if attempt.ended_at is None:
-        later = Sentence(form=_("at {at}"), parts={"at": refusal.at})
+        later = Sentence(form=_("at {at}"), parts={"at": refusal.created_at})
     else:
-        later = _("%(time)s later") % {"time": spoken(refusal.at - attempt.ended_at)}
+        later = _("%(time)s later") % {"time": spoken(refusal.created_at - attempt.ended_at)}
     return Sentence(form=form, parts={"worker": attempt.worker or _("its worker"), "later": later})
 
 
 def _of_late_writes(late: Sequence[tuple[Refusal, Attempt]]) -> Sentence:
-    refusal, attempt = max(late, key=lambda each: each[0].at)
+    refusal, attempt = max(late, key=lambda each: each[0].created_at)
     action = Action(refusal.action).label if refusal.action in Action.values else refusal.action
     form = (
         _("A late write was refused: {action} by generation {generation} at {at}.")
@@ -449,7 +449,7 @@ def _of_late_writes(late: Sequence[tuple[Refusal, Attempt]]) -> Sentence:
     )
     parts: dict[str, Part] = {
         "count": str(len(late)),
-        "at": refusal.at,
+        "at": refusal.created_at,
         "action": str(action),
         "generation": str(attempt.generation),
     }
@@ -466,19 +466,19 @@ class Neighbour:
     """A job before or after this one in its flow; a deleted one has no task and no state."""
 
     job_id: int
-    any_end: bool
+    allow_failure: bool
     task: str
     state: str
 
     @property
     def is_lost(self) -> bool:
         """Whether it has ended, and what needs it cannot run."""
-        return self.state not in (*LIVE_STATES, State.DONE) and not self.any_end
+        return self.state not in (*UNFINISHED_STATES, State.DONE) and not self.allow_failure
 
     @property
     def is_awaited(self) -> bool:
         """Whether it has not ended."""
-        return self.state in LIVE_STATES
+        return self.state in UNFINISHED_STATES
 
     @property
     def named(self) -> Part:
@@ -514,33 +514,33 @@ class Side:
 def needs_of(job: Any, using: str) -> Side:
     """Return what a job needs, or needed before it began."""
     rows = Prerequisite.objects.using(using).filter(job_id=job.pk).order_by("-position")
-    return _side(_("Prerequisites"), rows.values_list("needs_id", "any_end"), using)
+    return _side(_("Prerequisites"), rows.values_list("depends_on_id", "allow_failure"), using)
 
 
 def dependents_of(job: Any, using: str) -> Side | None:
     """Return what needs the job; None, without a query, for a job that nothing needs."""
     if not job.has_dependents:
         return None
-    rows = Prerequisite.objects.using(using).filter(needs_id=job.pk).order_by("job_id")
-    return _side(_("Prerequisite of"), rows.values_list("job_id", "any_end"), using)
+    rows = Prerequisite.objects.using(using).filter(depends_on_id=job.pk).order_by("job_id")
+    return _side(_("Prerequisite of"), rows.values_list("job_id", "allow_failure"), using)
 
 
 def _side(title: str, rows: QuerySet[Any, tuple[int, bool | None]], using: str) -> Side:
     found = list(rows[: COUNTED + 1])
-    any_ends = {job_id: bool(any_end) for job_id, any_end in found[:COUNTED]}
-    jobs = Job.objects.using(using).filter(pk__in=any_ends).values_list("pk", "task", "state")
+    allow_failures = {job_id: bool(allow_failure) for job_id, allow_failure in found[:COUNTED]}
+    jobs = Job.objects.using(using).filter(pk__in=allow_failures).values_list("pk", "task", "state")
     known = {job_id: (task, state) for job_id, task, state in jobs}
     every = []
-    for job_id in sorted(any_ends):
+    for job_id in sorted(allow_failures):
         task, state = known.get(job_id, ("", ""))
-        every.append(Neighbour(job_id=job_id, any_end=any_ends[job_id], task=task, state=state))
+        every.append(Neighbour(job_id=job_id, allow_failure=allow_failures[job_id], task=task, state=state))
     every.sort(key=lambda each: (not each.is_lost, not each.is_awaited))
     return Side(title=title, jobs=every, has_more=len(found) > COUNTED)
 
 
 def waits_for(job: Any, needs: Side | None, failures: Iterable[Any]) -> Sentence | None:
     """Say which job a blocked one waits for, or was the end of a cancelled one; nothing of any other job."""
-    if needs is None or not job.waiting:
+    if needs is None or not job.awaits_prerequisites:
         return None
     if job.state == State.BLOCKED:
         if awaited := [each for each in needs.jobs if each.is_awaited]:
@@ -548,7 +548,7 @@ def waits_for(job: Any, needs: Side | None, failures: Iterable[Any]) -> Sentence
         if needs.has_more:
             return Sentence(form=_("blocked: waits for other jobs"))
         return Sentence(form=_("blocked: soon to be looked at again"))
-    if job.state == State.CANCELLED and any(failure.kind == Kind.PREREQUISITE for failure in failures):
+    if job.state == State.CANCELLED and any(failure.kind == FailureKind.PREREQUISITE for failure in failures):
         if lost := [each for each in needs.jobs if each.is_lost]:
             return Sentence(form=_("cancelled: it needs job {job}"), parts={"job": lost[0].named})
         return Sentence(form=_("cancelled: a job that it needs was not done"))

@@ -11,7 +11,7 @@ from django.db.models import TextChoices
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, gettext_noop, ngettext
 
-from ..constants import Kind
+from ..constants import FailureKind
 from ..formatting import spoken
 from .stats import Rates
 from .status import FailureGroup, Health, QueueStatus, WorkerStatus, counted
@@ -241,7 +241,7 @@ FAILURES, DEAD_WORKER, REJECTIONS, SNAPSHOT, SCHEDULE = (
 )
 NAMED = 5
 HOUR = timedelta(hours=1)
-MEANT = (Kind.CANCELLED, Kind.PREREQUISITE)
+MEANT = (FailureKind.CANCELLED, FailureKind.PREREQUISITE)
 BAD = (Standing.UNSERVED, Standing.STUCK, Standing.BEHIND)
 NOTHING = timedelta(0)
 # For so long a worker that died is news, if others have taken over its jobs.

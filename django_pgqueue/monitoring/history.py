@@ -15,7 +15,16 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from ..constants import EVERY_QUEUE, FINISHED_STATES, LIVE_STATES, Action, Happening, Kind, State, Verdict
+from ..constants import (
+    ALL_QUEUES,
+    FINISHED_STATES,
+    UNFINISHED_STATES,
+    Action,
+    EventKind,
+    FailureKind,
+    State,
+    Verdict,
+)
 from ..formatting import showable, spoken
 from ..models import Event, Failure, Job, Prerequisite, Queue, Rejection
 from ..models.fields import TextArrayField
@@ -27,12 +36,22 @@ MESSAGE_CHARS = 2_000
 TRACEBACK_CHARS = 8_000
 # Payload, headers and result may be large, and say nothing of what happened.
 _COLUMNS = (
-    *("id", "task", "queue", "state", "generation", "attempts", "max_attempts", "waiting", "limit_key"),
+    *(
+        "id",
+        "task",
+        "queue",
+        "state",
+        "generation",
+        "attempts",
+        "max_attempts",
+        "awaits_prerequisites",
+        "limit_key",
+    ),
     *("enqueued_at", "run_after", "started_at", "last_attempted_at", "finished_at", "lease_until"),
     *("cancel_requested_at", "expires_at"),
 )
 
-GIVES_BACK = (Happening.RELEASED, Happening.SNOOZED, Happening.CONFLICT, Happening.UNKNOWN_TASK)
+GIVES_BACK = (EventKind.RELEASED, EventKind.SNOOZED, EventKind.CONFLICT, EventKind.UNKNOWN_TASK)
 # As RECLAIM and EXHAUST write it, in the server's own form of a time.
 _LEASE_END = re.compile(r"The lease expired at ([^;]+);")
 
@@ -72,7 +91,7 @@ class Outcome(TextChoices):
     CANCELLED = "cancelled", gettext_lazy("cancelled")
     LOST = "lost", gettext_lazy("lease expired")
     RETURNED = "returned", gettext_lazy("given back")
-    TAKEN = "taken", gettext_lazy("taken away")
+    REVOKED = "revoked", gettext_lazy("lease revoked")
     UNKNOWN = "unknown", gettext_lazy("not on record")
 
 
@@ -80,7 +99,7 @@ class Outcome(TextChoices):
 class Refusal:
     """A write that an attempt tried when the job was no longer its own."""
 
-    at: datetime
+    created_at: datetime
     action: str
     verdict: str
 
@@ -104,7 +123,7 @@ class Attempt:
     @property
     def heard_until(self) -> datetime | None:
         """When the last refused write came: at least so long it went on beside the next attempt."""
-        return max((refusal.at for refusal in self.refusals), default=None)
+        return max((refusal.created_at for refusal in self.refusals), default=None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -185,7 +204,7 @@ def records_of(job: Any, *, failures: bool, rejections: bool, events: bool, usin
 
 def job_row(job_id: int, *, using: str, **more: Any) -> Any:
     """Return the job with what its history needs, and `more` expressions of the caller's; None if there is none."""
-    told = Queue.objects.using(using).filter(IS_PAUSED, Q(name=OuterRef("queue")) | Q(name=EVERY_QUEUE))
+    told = Queue.objects.using(using).filter(IS_PAUSED, Q(name=OuterRef("queue")) | Q(name=ALL_QUEUES))
     rows = Job.objects.using(using).filter(pk=job_id).only(*_COLUMNS)
     return rows.annotate(
         **more,
@@ -207,7 +226,7 @@ def _failures(job_id: int, using: str) -> list[Any]:
 
 def _rejections(job_id: int, using: str) -> list[Any]:
     """Return the refused writes to the job; none to an earlier job of its id."""
-    rows = Rejection.objects.using(using).filter(job_id=job_id, at__gte=_enqueueing(job_id))
+    rows = Rejection.objects.using(using).filter(job_id=job_id, created_at__gte=_enqueueing(job_id))
     return list(_newest(rows, Rejection.objects.using(using)))
 
 
@@ -222,7 +241,9 @@ def _newest(of_job: QuerySet[Any], every: QuerySet[Any]) -> QuerySet[Any]:
 
 
 def _events(job_id: int, using: str) -> list[Any]:
-    rows = Event.objects.using(using).filter(job_id=job_id, at__gte=_enqueueing(job_id)).order_by("-pk")
+    rows = (
+        Event.objects.using(using).filter(job_id=job_id, created_at__gte=_enqueueing(job_id)).order_by("-pk")
+    )
     return list(rows.defer("note").annotate(note_start=Left("note", MESSAGE_CHARS))[: SHOWN + 1])
 
 
@@ -248,7 +269,7 @@ def failure_of(records: Records, generation: int) -> Any:
         (
             failure
             for failure in reversed(records.failures)
-            if failure.generation == generation and failure.kind != Kind.PREREQUISITE
+            if failure.generation == generation and failure.kind != FailureKind.PREREQUISITE
         ),
         None,
     )
@@ -263,8 +284,8 @@ def ending_event_of(records: Records, generation: int) -> Any:
     """Return the event that ended an attempt, None if there is none on record."""
     for event in events_of(records, generation):
         # One that expired has a worker if it had been claimed.
-        if event.what in (*GIVES_BACK, Happening.TAKEN_AWAY) or (
-            event.what == Happening.EXPIRED and event.by
+        if event.kind in (*GIVES_BACK, EventKind.LEASE_REVOKED) or (
+            event.kind == EventKind.EXPIRED and event.actor
         ):
             return event
     return None
@@ -277,7 +298,7 @@ def lease_end(failure: Any) -> datetime | None:
         at = datetime.fromisoformat(found[1]) if found else None
     except ValueError:  # another DateStyle
         return None
-    if at is None or timezone.is_aware(at) == timezone.is_aware(failure.at):
+    if at is None or timezone.is_aware(at) == timezone.is_aware(failure.created_at):
         return at
     return timezone.make_naive(at) if timezone.is_aware(at) else None
 
@@ -288,8 +309,8 @@ def waits_since(records: Records, generation: int) -> datetime | None:
     if generation > 1:
         since = _end(records, generation - 1)[1]
         for event in events_of(records, generation - 1):
-            if event.what in (Happening.RETRIED, Happening.REPLACED):
-                since = event.at
+            if event.kind in (EventKind.RETRIED, EventKind.REPLACED):
+                since = event.created_at
     return since
 
 
@@ -303,7 +324,7 @@ def _attempt(records: Records, generation: int, worker: str | None) -> Attempt:
         claimed_at=next(filter(None, _claim_times(records, generation)), None),
         ended_at=ended_at,
         refusals=tuple(
-            Refusal(at=item.at, action=item.action, verdict=item.verdict)
+            Refusal(created_at=item.created_at, action=item.action, verdict=item.verdict)
             for item in records.rejections
             if item.generation == generation
             # After a failover the server gives a number again: that writer was of another claim.
@@ -325,9 +346,9 @@ def _claim_times(records: Records, generation: int) -> Iterator[datetime | None]
         if item.current_generation == generation:
             yield item.seen_claimed_at
     lost = failure_of(records, generation - 1)
-    is_retried = any(event.what == Happening.RETRIED for event in events_of(records, generation - 1))
-    if lost is not None and lost.kind == Kind.LEASE_EXPIRED and not is_retried:
-        yield lost.at  # written by the reclaim itself
+    is_retried = any(event.kind == EventKind.RETRIED for event in events_of(records, generation - 1))
+    if lost is not None and lost.kind == FailureKind.LEASE_EXPIRED and not is_retried:
+        yield lost.created_at  # written by the reclaim itself
     # One that expired unbegun, and was retried, has the time of a later claim.
     if generation == 1 and (job.generation == 1 or job.started_at != job.last_attempted_at):
         yield job.started_at
@@ -342,14 +363,18 @@ def _end(records: Records, generation: int) -> tuple[Outcome, datetime | None]:
     if is_last and job.state == State.DONE:
         return Outcome.DONE, job.finished_at
     if failure := failure_of(records, generation):
-        if failure.kind == Kind.LEASE_EXPIRED:
-            return Outcome.LOST, lease_end(failure) or failure.at
-        return (Outcome.CANCELLED if failure.kind == Kind.CANCELLED else Outcome.FAILED), failure.at
+        if failure.kind == FailureKind.LEASE_EXPIRED:
+            return Outcome.LOST, lease_end(failure) or failure.created_at
+        return (
+            Outcome.CANCELLED if failure.kind == FailureKind.CANCELLED else Outcome.FAILED
+        ), failure.created_at
     if event := ending_event_of(records, generation):
-        return (Outcome.TAKEN if event.what == Happening.TAKEN_AWAY else Outcome.RETURNED), event.at
+        return (
+            Outcome.REVOKED if event.kind == EventKind.LEASE_REVOKED else Outcome.RETURNED
+        ), event.created_at
     events = events_of(records, generation)
     for event in events:
-        if event.what == Happening.RETRIED:
+        if event.kind == EventKind.RETRIED:
             state = event.note_start.removeprefix("it was ")
             return (Outcome(state) if state in FINISHED_STATES else Outcome.UNKNOWN), None
     has_waited = any(event.note_start == "cancelled at once" for event in events)
@@ -366,7 +391,7 @@ def entries_of(records: Records, attempts: Sequence[Attempt]) -> tuple[Entry, ..
     job, claims = records.job, records.job.generation
     over_at: dict[int, datetime] = {}
     for record in (*records.failures, *records.events):
-        over_at[record.generation] = max(record.at, over_at.get(record.generation, record.at))
+        over_at[record.generation] = max(record.created_at, over_at.get(record.generation, record.created_at))
     placed: list[tuple[datetime, int, int, Entry]] = [(job.enqueued_at, 0, 0, _enqueued(job))]
     position = job.enqueued_at
     if claims > len(attempts):
@@ -375,12 +400,12 @@ def entries_of(records: Records, attempts: Sequence[Attempt]) -> tuple[Entry, ..
         generation = attempt.generation
         position = max(position, attempt.claimed_at or over_at.get(generation - 1, position))
         placed.append((position, 3, generation, _claimed(attempt)))
-    placed += [(item.at, 2, item.generation, _failed(item)) for item in records.failures]
-    placed += [(item.at, 5, item.pk, _rejected(item)) for item in records.rejections]
-    placed += [(item.at, 2, item.generation, _happened(item)) for item in records.events]
+    placed += [(item.created_at, 2, item.generation, _failed(item)) for item in records.failures]
+    placed += [(item.created_at, 5, item.pk, _rejected(item)) for item in records.rejections]
+    placed += [(item.created_at, 2, item.generation, _happened(item)) for item in records.events]
     if job.cancel_requested_at and not _is_told_by(records.events, job.cancel_requested_at):
         placed.append((job.cancel_requested_at, 4, 0, _cancel_requested(job)))
-    if job.state not in LIVE_STATES:
+    if job.state not in UNFINISHED_STATES:
         position = max(position, job.finished_at or position, over_at.get(claims, position))
         placed.append((position, 4, 1, _ended(job)))
     return tuple(item for *_key, item in sorted(placed, key=lambda entry: entry[:3]))
@@ -403,17 +428,17 @@ def _claimed(attempt: Attempt) -> Entry:
 
 
 def _failed(failure: Any) -> Entry:
-    if failure.kind == Kind.PREREQUISITE:  # there was no attempt
+    if failure.kind == FailureKind.PREREQUISITE:  # there was no attempt
         return Entry(
-            at=failure.at,
+            at=failure.created_at,
             tone="failed",
             title=_("A prerequisite is not done"),
             detail=failure.message_start,
         )
-    label = Kind(failure.kind).label if failure.kind in Kind.values else failure.kind
+    label = FailureKind(failure.kind).label if failure.kind in FailureKind.values else failure.kind
     text = ": ".join(filter(None, (failure.exception_class, failure.message_start)))
     return Entry(
-        at=failure.at,
+        at=failure.created_at,
         tone="failed",
         title=_("Attempt of generation %(generation)s failed: %(kind)s")
         % {"generation": failure.generation, "kind": label},
@@ -434,7 +459,7 @@ def _rejected(rejection: Rejection) -> Entry:
     if rejection.late_by is not None:
         detail.append(_("%(time)s too late") % {"time": spoken(rejection.late_by)})
     return Entry(
-        at=rejection.at,
+        at=rejection.created_at,
         tone="rejected",
         title=_("Refused: %(action)s by generation %(generation)s, %(verdict)s")
         % {"action": action, "generation": rejection.generation, "verdict": verdict},
@@ -444,20 +469,22 @@ def _rejected(rejection: Rejection) -> Entry:
 
 
 def _happened(event: Any) -> Entry:
-    label = Happening(event.what).label if event.what in Happening.values else event.what
+    label = EventKind(event.kind).label if event.kind in EventKind.values else event.kind
     return Entry(
-        at=event.at,
-        tone="cancelled" if event.what == Happening.CANCEL_REQUESTED else "plain",
+        at=event.created_at,
+        tone="cancelled" if event.kind == EventKind.CANCEL_REQUESTED else "plain",
         title=_("%(what)s, generation %(generation)s")
         % {"what": capfirst(label), "generation": event.generation},
         detail=event.note_start,
-        worker=event.by,
+        worker=event.actor,
     )
 
 
 def _is_told_by(events: Iterable[Any], requested_at: datetime) -> bool:
     """Whether an event tells of this request; one that plain SQL made has its column only."""
-    return any(event.what == Happening.CANCEL_REQUESTED and event.at >= requested_at for event in events)
+    return any(
+        event.kind == EventKind.CANCEL_REQUESTED and event.created_at >= requested_at for event in events
+    )
 
 
 def _left_out(count: int) -> Entry:

@@ -10,7 +10,7 @@ from typing import Any
 
 from django.db import connections
 
-from ..constants import EVERY_QUEUE
+from ..constants import ALL_QUEUES
 from ..db.routing import queue_database
 from ..models import Schedule
 from . import health
@@ -61,9 +61,9 @@ def overview(
     """
     using, thresholds = queue_database(using), thresholds or Thresholds()
     hour, five_minutes = rates(HOUR, using=using), rates(FIVE_MINUTES, using=using)
-    asked = None if names is None else [*names, EVERY_QUEUE]
+    asked = None if names is None else [*names, ALL_QUEUES]
     statuses = {status.name: status for status in queue_status(asked, using=using)}
-    every = statuses.pop(EVERY_QUEUE, None)
+    every = statuses.pop(ALL_QUEUES, None)
     if names is None and (emptied := sorted(hour.keys() - statuses.keys() - {""})):
         statuses |= {status.name: status for status in queue_status(emptied, using=using)}
     at = _now(using)
@@ -116,22 +116,24 @@ def overview(
 # failures, by their primary keys backwards; of a few jobs the rows, as far as there are any.
 RERUNS = """
     SELECT lost.job_id, COALESCE(j.task, lost.task), lost.generation, lost.current_generation, lost.worker,
-           lost.is_refused, lost.late_by, lost.at
+           lost.is_refused, lost.late_by, lost.created_at
     FROM (SELECT * FROM (
               SELECT DISTINCT ON (job_id) * FROM (
-                  (SELECT job_id, '' AS task, generation, current_generation, worker, true AS is_refused, late_by, at
+                  (SELECT job_id, '' AS task, generation, current_generation, worker, true AS is_refused,
+                          late_by, created_at
                    FROM (SELECT * FROM django_pgqueue_rejection ORDER BY id DESC LIMIT %(most)s) AS refused
                    WHERE action IN ('complete', 'fail') AND verdict = 'superseded')
                   UNION ALL
-                  (SELECT job_id, task, generation, generation + 1, worker, false, NULL, at
+                  (SELECT job_id, task, generation, generation + 1, worker, false, NULL, created_at
                    FROM (SELECT * FROM django_pgqueue_failure ORDER BY id DESC LIMIT %(most)s) AS failed
                    WHERE kind = 'lease_expired')
               ) AS every
-              WHERE at > statement_timestamp() - %(over)s::interval ORDER BY job_id, is_refused DESC, at DESC
-          ) AS jobs ORDER BY is_refused DESC, at DESC LIMIT 4 * %(jobs)s) AS lost
+              WHERE created_at > statement_timestamp() - %(over)s::interval
+              ORDER BY job_id, is_refused DESC, created_at DESC
+          ) AS jobs ORDER BY is_refused DESC, created_at DESC LIMIT 4 * %(jobs)s) AS lost
     LEFT JOIN django_pgqueue_job AS j ON j.id = lost.job_id
     WHERE lost.is_refused OR j.generation > lost.generation
-    ORDER BY lost.is_refused DESC, lost.at DESC LIMIT %(jobs)s
+    ORDER BY lost.is_refused DESC, lost.created_at DESC LIMIT %(jobs)s
 """
 
 

@@ -188,7 +188,7 @@ def _of_tasks(groups: Groups) -> Iterator[Metric]:
         for outcome in OUTCOMES:
             endings.add_metric((*labels, outcome), sum(getattr(count, outcome) for count in counts))
         total = sum(count.run_seconds for count in counts)
-        runs.add_metric(labels, _buckets(BOUNDS, [count.runs for count in counts]), total)
+        runs.add_metric(labels, _buckets(BOUNDS, [count.run_histogram for count in counts]), total)
     yield from (claimed, reclaimed, endings, runs)
 
 
@@ -201,7 +201,7 @@ def _of_queues(groups: Groups) -> Iterator[Metric]:
     )
     for labels, counts in groups.items():
         total = sum(count.wait_seconds for count in counts)
-        waits.add_metric(labels, _buckets(BOUNDS, [count.waits for count in counts]), total)
+        waits.add_metric(labels, _buckets(BOUNDS, [count.wait_histogram for count in counts]), total)
         total = sum(count.attempts_sum for count in counts)
         attempts.add_metric(labels, _buckets(ATTEMPTS, [count.attempts for count in counts]), total)
     yield from (waits, attempts)

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from ..compat import InvalidTask, Task
-from ..constants import Kind
+from ..constants import FailureKind
 from ..db.errors import first_line
 from ..exceptions import INTERRUPTIONS, JobTimeout, LeaseLost
 from ..log import about, logger
@@ -216,7 +216,7 @@ def _tell_end(span: Span, ending: Ending | None, holding: Holding) -> None:
         _tell_error(span, _name_of(LeaseLost))
     else:
         span.set_attribute("pgqueue.state", str(ending.state))
-        if ending.error is not None and ending.kind != Kind.CANCELLED:
+        if ending.error is not None and ending.kind != FailureKind.CANCELLED:
             _tell_error(span, ending.error.exception_class.removeprefix("builtins."))
 
 

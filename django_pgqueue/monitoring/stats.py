@@ -1,6 +1,6 @@
 """Collect job counts and durations, and store them per minute.
 
-Each worker counts in memory, without reading job rows, and periodically adds its counts to the `Minute`
+Each worker counts in memory, without reading job rows, and periodically adds its counts to the `JobStats`
 table. The overview reads recent rates from that table.
 """
 
@@ -44,7 +44,7 @@ FLUSH_SECONDS = 10.0
 
 
 class Count:
-    """The numbers of one task in one queue: the columns of `Minute`, which says what they mean.
+    """The numbers of one task in one queue: the columns of `JobStats`, which says what they mean.
 
     And what only metrics need: how many jobs had `several` attempts when they ended for good (two, three …,
     MOST_ATTEMPTS or more), and `several_sum`, how many attempts these had in all.
@@ -54,15 +54,15 @@ class Count:
         *("claimed", "reclaimed", "done", "failed", "cancelled", "retried", "released", "rejected"),
         *("wait_seconds", "run_seconds"),
     )
-    HISTOGRAMS = ("waits", "runs")
+    HISTOGRAMS = ("wait_histogram", "run_histogram")
     __slots__ = (*NUMBERS, *HISTOGRAMS, "several", "several_sum")
 
     def __init__(self) -> None:
         self.claimed = self.reclaimed = 0
         self.done = self.failed = self.cancelled = self.retried = self.released = self.rejected = 0
         self.wait_seconds = self.run_seconds = 0.0
-        self.waits = [0] * BUCKETS
-        self.runs = [0] * BUCKETS
+        self.wait_histogram = [0] * BUCKETS
+        self.run_histogram = [0] * BUCKETS
         self.several = [0] * (MOST_ATTEMPTS - 1)
         self.several_sum = 0
 
@@ -133,7 +133,7 @@ class Counting:
                 if (seconds := lease.waited) is not None:
                     if seconds > 0:
                         count.wait_seconds += seconds
-                    count.waits[bisect_left(BOUNDS, seconds)] += 1
+                    count.wait_histogram[bisect_left(BOUNDS, seconds)] += 1
 
     def reclaimed(self, leases: Sequence[Lease]) -> None:
         """Count those of the claims that took over what somebody else had let expire."""
@@ -158,7 +158,7 @@ class Counting:
                         continue
                 seconds = ending.seconds
                 count.run_seconds += seconds
-                count.runs[bisect_left(BOUNDS, seconds)] += 1
+                count.run_histogram[bisect_left(BOUNDS, seconds)] += 1
 
     def spent(self, jobs: Iterable[Spent]) -> None:
         """Count jobs that ended because their last lease had expired."""
@@ -234,7 +234,7 @@ def quantile(counts: Sequence[int], share: float) -> timedelta | None:
 
 _NUMBERS = ("claimed", "reclaimed", "done", "failed", "cancelled", "retried", "released", "rejected")
 _SECONDS = ("wait_seconds", "run_seconds")
-_HISTOGRAMS = ("waits", "runs")
+_HISTOGRAMS = ("wait_histogram", "run_histogram")
 _COLUMNS = (*_NUMBERS, *_SECONDS, *_HISTOGRAMS)
 
 # Adds a worker's numbers to those of the present minute, by the database's clock, unless these have come before: the
@@ -242,12 +242,12 @@ _COLUMNS = (*_NUMBERS, *_SECONDS, *_HISTOGRAMS)
 # the minute's rows, in the order of their key. Primary keys. A histogram may have more buckets than an older worker's.
 FLUSH = f"""
     WITH news AS (
-        INSERT INTO django_pgqueue_flush AS f (worker, sequence) VALUES (%(worker)s, %(sequence)s)
-        ON CONFLICT (worker) DO UPDATE SET sequence = EXCLUDED.sequence, at = statement_timestamp()
+        INSERT INTO django_pgqueue_statsflush AS f (worker, sequence) VALUES (%(worker)s, %(sequence)s)
+        ON CONFLICT (worker) DO UPDATE SET sequence = EXCLUDED.sequence, flushed_at = statement_timestamp()
         WHERE f.sequence < EXCLUDED.sequence
         RETURNING f.worker
     )
-    INSERT INTO django_pgqueue_minute AS m (minute, queue, task, {", ".join(_COLUMNS)})
+    INSERT INTO django_pgqueue_jobstats AS m (minute, queue, task, {", ".join(_COLUMNS)})
     SELECT date_trunc('minute', statement_timestamp()), n.queue, n.task, {
     ", ".join(f"n.{name}" for name in _NUMBERS)
 },
@@ -340,11 +340,11 @@ STATS_RETENTION = timedelta(hours=48)
 PRUNE_BATCH_SIZE = 5_000
 # Deletes what is older than `keep`, as far as nobody else is at it. Both tables are small.
 PRUNE_MINUTES = """
-    WITH flushes AS (DELETE FROM django_pgqueue_flush WHERE worker = ANY (ARRAY(
-        SELECT worker FROM django_pgqueue_flush WHERE at < statement_timestamp() - %(keep)s::interval
+    WITH flushes AS (DELETE FROM django_pgqueue_statsflush WHERE worker = ANY (ARRAY(
+        SELECT worker FROM django_pgqueue_statsflush WHERE flushed_at < statement_timestamp() - %(keep)s::interval
         ORDER BY worker FOR UPDATE SKIP LOCKED)))
-    DELETE FROM django_pgqueue_minute WHERE ctid = ANY (ARRAY(
-        SELECT ctid FROM django_pgqueue_minute WHERE minute < statement_timestamp() - %(keep)s::interval
+    DELETE FROM django_pgqueue_jobstats WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM django_pgqueue_jobstats WHERE minute < statement_timestamp() - %(keep)s::interval
         ORDER BY minute LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
 """
 
@@ -382,7 +382,7 @@ def sums(buckets: int) -> str:
         SELECT queue, {", ".join(f"sum({name})::bigint" for name in _NUMBERS)},
                {", ".join(f"sum({name})" for name in _SECONDS)}, {", ".join(histograms)},
                max(minute) FILTER (WHERE claimed > 0)
-        FROM django_pgqueue_minute
+        FROM django_pgqueue_jobstats
         WHERE minute > statement_timestamp() - %(over)s::interval GROUP BY queue
     """
 
@@ -392,7 +392,7 @@ _SUMS = sums(BUCKETS)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rates:
-    """What was done of a queue's jobs within the last `over`; see `Minute` for what is counted.
+    """What was done of a queue's jobs within the last `over`; see `JobStats` for what is counted.
 
     Half of its jobs waited, and half of its attempts ran, for at most `…_p50`, and 95 of 100 for `…_p95`.
     """
@@ -435,7 +435,7 @@ def rates(over: timedelta, *, using: str) -> dict[str, Rates]:
         given: dict[str, Any] = {"over": over}
         cursor.execute(_SUMS, given)
         found = {}
-        for queue, *numbers, _waited, _ran, waits, runs, claimed_at in cursor.fetchall():
+        for queue, *numbers, _waited, _ran, wait_histogram, run_histogram, claimed_at in cursor.fetchall():
             claimed, reclaimed, done, failed, cancelled, retried, released, rejected = numbers
             found[queue] = Rates(
                 over=over,
@@ -447,10 +447,10 @@ def rates(over: timedelta, *, using: str) -> dict[str, Rates]:
                 retried=retried,
                 released=released,
                 rejected=rejected,
-                wait_p50=quantile(waits, 0.5),
-                wait_p95=quantile(waits, 0.95),
-                run_p50=quantile(runs, 0.5),
-                run_p95=quantile(runs, 0.95),
+                wait_p50=quantile(wait_histogram, 0.5),
+                wait_p95=quantile(wait_histogram, 0.95),
+                run_p50=quantile(run_histogram, 0.5),
+                run_p95=quantile(run_histogram, 0.95),
                 claimed_at=claimed_at,
             )
         return found
@@ -474,7 +474,7 @@ class Step:
 HISTORY = """
     SELECT date_bin(%(step)s::interval, minute, 'epoch'::timestamptz) AS since, sum(claimed)::bigint, sum(done)::bigint,
            sum(failed)::bigint, sum(retried)::bigint, sum(rejected)::bigint, sum(wait_seconds), sum(run_seconds)
-    FROM django_pgqueue_minute
+    FROM django_pgqueue_jobstats
     WHERE minute >= date_bin(%(step)s::interval, statement_timestamp() - %(over)s::interval, 'epoch'::timestamptz)
     GROUP BY since ORDER BY since
 """

@@ -14,7 +14,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from .. import conf
-from ..constants import EVERY_QUEUE, LARGEST_ID, Kind
+from ..constants import ALL_QUEUES, MAX_ID, FailureKind
 from ..db.connections import without_jit
 from ..db.routing import queue_database
 from ..jobs.claim import READY_QUEUES
@@ -73,7 +73,7 @@ class QueueStatus:
     def is_known(self) -> bool:
         """Whether a backend in TASKS lists it or it has jobs; if not, its name may be a mistake."""
         has_jobs = self.ready or self.running or self.scheduled or self.blocked
-        return self.name == EVERY_QUEUE or bool(has_jobs) or self.name in configured_queues()
+        return self.name == ALL_QUEUES or bool(has_jobs) or self.name in configured_queues()
 
 
 # How queues stand: those named or, with NULL, all that are `configured`, told something or have jobs. Raw for the
@@ -95,10 +95,11 @@ QUEUE_STATUS = f"""
              ORDER BY run_after, id LIMIT %(most)s)
             UNION ALL
             (SELECT state, queue, NULL FROM django_pgqueue_job
-             WHERE state = 'blocked' AND waiting IS NULL AND limit_key IS NOT NULL
+             WHERE state = 'blocked' AND awaits_prerequisites IS NULL AND limit_key IS NOT NULL
              ORDER BY limit_key, (-priority), id LIMIT %(few)s)
             UNION ALL
-            (SELECT state, queue, NULL FROM django_pgqueue_job WHERE state = 'blocked' AND waiting IS NOT NULL
+            (SELECT state, queue, NULL FROM django_pgqueue_job
+             WHERE state = 'blocked' AND awaits_prerequisites IS NOT NULL
              ORDER BY id LIMIT %(few)s)
         ) AS found GROUP BY state, queue
     ), wanted AS (
@@ -201,7 +202,7 @@ class WorkerStatus:
 
     def serves(self, queue: str) -> bool:
         """Whether it claims jobs of this queue."""
-        named = queue in self.queues or EVERY_QUEUE in self.queues or not self.queues
+        named = queue in self.queues or ALL_QUEUES in self.queues or not self.queues
         return named and queue not in self.excluded and self.health == Health.ALIVE
 
 
@@ -304,13 +305,13 @@ class FailureGroup:
 
 def what_failed(exception_class: str, kind: str) -> str:
     """Return the exception or, without one, the kind of failure in the present language."""
-    return exception_class or str(Kind(kind).label if kind in Kind.values else kind)
+    return exception_class or str(FailureKind(kind).label if kind in FailureKind.values else kind)
 
 
 # The newest failures since a time, by task and exception; of at most %(most)s that are looked at, by the primary key
 # backwards from %(before)s. Of the jobs only some of each kind are looked up: whether one of them is not done yet.
 FAILURES = """
-    SELECT recent.task, recent.exception_class, recent.kind, recent.count, recent.jobs, f.at, f.job_id,
+    SELECT recent.task, recent.exception_class, recent.kind, recent.count, recent.jobs, f.created_at, f.job_id,
            left(f.message, 200),
            EXISTS (SELECT FROM django_pgqueue_job AS j WHERE j.id = ANY (recent.newest_jobs) AND j.state <> 'done'),
            recent.all_rows
@@ -318,9 +319,9 @@ FAILURES = """
         SELECT task, exception_class, kind, count(*), count(DISTINCT job_id) AS jobs, max(id) AS newest,
                (array_agg(job_id ORDER BY id DESC))[:20] AS newest_jobs,
                sum(count(*)) OVER () AS all_rows
-        FROM (SELECT id, job_id, at, kind, task, exception_class FROM django_pgqueue_failure
+        FROM (SELECT id, job_id, created_at, kind, task, exception_class FROM django_pgqueue_failure
               WHERE id < %(before)s ORDER BY id DESC LIMIT %(most)s) AS newest
-        WHERE at > statement_timestamp() - %(over)s::interval
+        WHERE created_at > statement_timestamp() - %(over)s::interval
         GROUP BY task, exception_class, kind ORDER BY count(*) DESC, max(id) DESC LIMIT %(groups)s
     ) AS recent JOIN django_pgqueue_failure AS f ON f.id = recent.newest
     ORDER BY recent.count DESC, recent.newest DESC
@@ -328,7 +329,7 @@ FAILURES = """
 
 
 def failure_groups(
-    over: timedelta, *, using: str, most: int = LOOKED_AT, groups: int = GROUPS, before: int = LARGEST_ID
+    over: timedelta, *, using: str, most: int = LOOKED_AT, groups: int = GROUPS, before: int = MAX_ID
 ) -> tuple[list[FailureGroup], int]:
     """Return the failures of the last `over` by task and exception, the most frequent first, and how many they are.
 
@@ -348,17 +349,17 @@ def failure_groups(
 # The jobs by their primary key, and whether they failed again by the index on failure.job_id.
 FAILED_JOBS = """
     SELECT newest.task, newest.exception_class, newest.kind, array_agg(j.id ORDER BY j.id)
-    FROM (SELECT id, job_id, at, kind, task, exception_class FROM django_pgqueue_failure
+    FROM (SELECT id, job_id, created_at, kind, task, exception_class FROM django_pgqueue_failure
           WHERE id < %(before)s ORDER BY id DESC LIMIT %(most)s) AS newest
     JOIN django_pgqueue_job AS j ON j.id = newest.job_id AND j.state = 'failed'
-    WHERE newest.at > statement_timestamp() - %(over)s::interval
+    WHERE newest.created_at > statement_timestamp() - %(over)s::interval
       AND NOT EXISTS (SELECT FROM django_pgqueue_failure AS f WHERE f.job_id = j.id AND f.id > newest.id)
     GROUP BY newest.task, newest.exception_class, newest.kind
 """
 
 
 def failed_jobs(
-    over: timedelta, *, using: str, most: int, before: int = LARGEST_ID
+    over: timedelta, *, using: str, most: int, before: int = MAX_ID
 ) -> dict[tuple[str, str, str], list[int]]:
     """Return the ids of the jobs that failed for good, by task, exception and kind of their last failure.
 

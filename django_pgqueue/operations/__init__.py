@@ -1,4 +1,4 @@
-"""What people and code do to jobs: cancel, retry, run now, reschedule, move, take away, delete; to one, or to many.
+"""What people and code do to jobs: cancel, retry, run now, reschedule, move, revoke, delete; to one, or to many.
 
 None raises for a job that has moved on meanwhile: the reply says how it fares. Each but delete leaves an event
 that says who did it. And what people tell limits, queues, schedules and workers: other numbers, a pause, a job now, to
@@ -20,10 +20,10 @@ from .jobs import (
     reschedule_many,
     retry,
     retry_many,
+    revoke_lease,
+    revoke_lease_many,
     run_now,
     run_now_many,
-    take_away,
-    take_away_many,
 )
 from .limits import clear_limit, set_limit
 from .queues import pause, resume, set_concurrency
@@ -75,7 +75,7 @@ __all__ = [
     "set_concurrency",
     "set_limit",
     "sync_schedules",
-    "take_away",
-    "take_away_many",
+    "revoke_lease",
+    "revoke_lease_many",
     "worker_status",
 ]

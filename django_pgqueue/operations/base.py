@@ -13,7 +13,7 @@ from django.utils import timezone
 from django.utils.translation import gettext_noop
 
 from ..compat import TaskResult
-from ..constants import RUN_AFTER, State, as_id
+from ..constants import RUN_AFTER, State, parse_id
 from ..db.routing import queue_database, queue_databases
 from ..jobs.results import database_of
 from ..models import Job
@@ -118,8 +118,8 @@ def named(job: JobName, using: str | None) -> tuple[int | None, str]:
     if isinstance(job, bool) or not isinstance(job, (int, str, cast(type, TaskResult))):
         raise TypeError(f"a job is named by its id, its result or its row, not by {job!r:.100}")
     if isinstance(job, int | str):
-        return as_id(job), queue_database(using)
-    return as_id(job.id), using or database_of(job)
+        return parse_id(job), queue_database(using)
+    return parse_id(job.id), using or database_of(job)
 
 
 def database_of_all(jobs: QuerySet[Job, Any]) -> str:
@@ -139,8 +139,8 @@ def time_given(run_after: datetime | timedelta, *, name: str = "run_after") -> d
     Raises TypeError or ValueError, naming the value, for what is no time or too far away.
     """
     if isinstance(run_after, timedelta):
-        if not RUN_AFTER.holds(run_after):
-            raise ValueError(f"{name} must be at least 0 and at most {RUN_AFTER.most}, not {run_after}")
+        if not RUN_AFTER.contains(run_after):
+            raise ValueError(f"{name} must be at least 0 and at most {RUN_AFTER.maximum}, not {run_after}")
         return run_after
     if not isinstance(run_after, datetime):
         raise TypeError(f"{name} must be a datetime or a timedelta, not {run_after!r:.100}")

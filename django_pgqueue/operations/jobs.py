@@ -23,7 +23,7 @@ from django.db import IntegrityError, connections, transaction
 from django.db.models import ProtectedError, QuerySet, RestrictedError
 
 from .. import conf
-from ..constants import EVERY_QUEUE, PRIORITY, State
+from ..constants import ALL_QUEUES, PRIORITY, State
 from ..log import about, logger
 from ..models import Event, Job, Prerequisite, Rejection
 from ..policies.workflows import follow_after_commit
@@ -33,8 +33,8 @@ from .transitions import (
     ANY_GENERATION,
     LOCK_WAIT,
     RETRYING,
+    REVOKING_LEASE,
     RUNNING_NOW,
-    TAKING_AWAY,
     Operation,
     cancelling,
     moving,
@@ -92,13 +92,22 @@ def move(
     return _operate(place_given(queue, priority), job, by, using)
 
 
-def take_away(job: JobName, /, *, generation: int, by: str = "", using: str | None = None) -> Reply:
-    """Take a running job from its worker and make it ready at once, if it is still in the generation you saw.
+def revoke_lease(job: JobName, /, *, generation: int, by: str = "", using: str | None = None) -> Reply:
+    """Revoke the lease of a running job and make the job ready immediately.
 
-    The worker is not stopped, but what it writes for the job from now on is refused. The attempt stays used: a job in
-    its last one is refused.
+    The worker is not stopped, but its later writes for the job are rejected. The attempt still counts, so a job on
+    its last attempt is left unchanged. A job whose cancellation was requested is cancelled instead.
+
+    Args:
+        job: A job ID, TaskResult or Job instance.
+        generation: The fencing token of the lease to revoke. A job that was claimed again is left unchanged.
+        by: The name to record in Event.actor.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        Whether the lease was revoked and, if not, the reason.
     """
-    return _operate(TAKING_AWAY, job, by, using, generation)
+    return _operate(REVOKING_LEASE, job, by, using, generation)
 
 
 def _operate(
@@ -137,9 +146,9 @@ def move_many(
     return _operate_many(place_given(queue, priority), jobs, by)
 
 
-def take_away_many(jobs: Jobs, /, *, by: str = "") -> Changes:
-    """Take these jobs from their workers where they run, each in the generation that was found."""
-    return _operate_many(TAKING_AWAY, jobs, by)
+def revoke_lease_many(jobs: Jobs, /, *, by: str = "") -> Changes:
+    """Call `revoke_lease()` for each running job in `jobs`, with the generation read when it is selected."""
+    return _operate_many(REVOKING_LEASE, jobs, by)
 
 
 def _operate_many(operation: Operation, jobs: Jobs, by: str) -> Changes:
@@ -254,14 +263,16 @@ def place_given(queue: str | None, priority: int | None) -> Operation:
         _check_queue(queue)
     if isinstance(priority, bool) or not isinstance(priority, int | None):
         raise TypeError(f"priority must be a whole number, not {priority!r:.100}")
-    if priority is not None and not PRIORITY.holds(priority):
-        raise ValueError(f"priority must be between {PRIORITY.least} and {PRIORITY.most}, not {priority}")
+    if priority is not None and not PRIORITY.contains(priority):
+        raise ValueError(
+            f"priority must be between {PRIORITY.minimum} and {PRIORITY.maximum}, not {priority}"
+        )
     return moving(queue=queue, priority=priority)
 
 
 def _check_queue(queue: str) -> None:
     check_name(queue)
-    if queue == EVERY_QUEUE:
+    if queue == ALL_QUEUES:
         raise ValueError("* is every queue: name the one that the jobs shall wait in")
     listed = [conf.queues_of(alias) for alias in conf.backend_aliases()]
     if listed and not any(not names or queue in names for names in listed):

@@ -10,10 +10,10 @@ from typing import Any
 
 from django.db.models.functions import Now
 
-from ..constants import BURST, IN_HAND, MAX_BY, MAX_LIMIT_KEY, State
+from ..constants import BURST, LIMIT_CONCURRENCY, MAX_ACTOR, MAX_LIMIT_KEY, State
 from ..db.notify import hint_after_commit
 from ..db.routing import queue_database
-from ..models import Limit
+from ..models import LimitState
 from ..serialization import storable
 from ..tasks.limits import Rate
 
@@ -41,37 +41,39 @@ def set_limit(
     if concurrency is not None:
         if isinstance(concurrency, bool) or not isinstance(concurrency, int):
             raise TypeError(f"concurrency must be a whole number, not {concurrency!r:.100}")
-        if not 0 <= concurrency <= IN_HAND.most:
-            raise ValueError(f"concurrency must be between 0 and {IN_HAND.most}, not {concurrency}")
-        changes["own_concurrency"] = concurrency
+        if not 0 <= concurrency <= LIMIT_CONCURRENCY.maximum:
+            raise ValueError(
+                f"concurrency must be between 0 and {LIMIT_CONCURRENCY.maximum}, not {concurrency}"
+            )
+        changes["concurrency_override"] = concurrency
     if rate is not None:
         if not isinstance(rate, Rate):
             raise TypeError(
                 f"rate must be a Rate, not {rate!r:.100}: write Rate(100, per=timedelta(minutes=1))"
             )
-        changes |= {"own_rate": rate.per_second, "own_burst": float(rate.burst)}
+        changes |= {"rate_override": rate.per_second, "burst_override": float(rate.burst)}
     change_limit(key, changes, by=by, using=using)
 
 
 def clear_limit(key: str, /, *, by: str = "", using: str | None = None) -> bool:
     """Let the rule of the jobs hold again for a key; return whether anything else had held."""
     using = queue_database(using)
-    limit = Limit.objects.using(using).filter(pk=str(key)).first()
-    if limit is None or not limit.is_set:
+    limit = LimitState.objects.using(using).filter(pk=str(key)).first()
+    if limit is None or not limit.has_overrides:
         return False
-    change_limit(limit.key, dict.fromkeys(Limit.OWN), by=by, using=using)
+    change_limit(limit.key, dict.fromkeys(LimitState.OVERRIDE_FIELDS), by=by, using=using)
     return True
 
 
 def change_limit(key: str, changes: dict[str, Any], *, by: str, using: str | None = None) -> None:
     """Write an operator's columns, only these: workers write the others meanwhile. Then let workers look at the key."""
     using = queue_database(using)
-    who = storable(str(by)[:MAX_BY], MAX_BY)
-    Limit.objects.using(using).update_or_create(
+    who = storable(str(by)[:MAX_ACTOR], MAX_ACTOR)
+    LimitState.objects.using(using).update_or_create(
         key=key,
         defaults={**changes, "set_by": who, "set_at": Now()},
         # As one that has been idle for long: the burst cuts it.
-        create_defaults={**changes, "set_by": who, "set_at": Now(), "tokens": BURST.most},
+        create_defaults={**changes, "set_by": who, "set_at": Now(), "tokens": BURST.maximum},
     )
     hint_after_commit(State.BLOCKED, using=using, key=key)
 

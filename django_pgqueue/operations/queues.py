@@ -12,7 +12,7 @@ from typing import Any
 from django.db.models import DurationField, Value
 from django.db.models.functions import Now
 
-from ..constants import EVERY_QUEUE, IN_HAND, MAX_BY, MAX_QUEUE_NAME
+from ..constants import ALL_QUEUES, LIMIT_CONCURRENCY, MAX_ACTOR, MAX_QUEUE_NAME
 from ..db.notify import hint_retold
 from ..db.routing import queue_database
 from ..models import Queue
@@ -31,7 +31,7 @@ def pause(
     """
     end = None if until is None else time_given(until, name="until")
     resume_at = Now() + Value(end, DurationField()) if isinstance(end, timedelta) else end
-    who = storable(str(by)[:MAX_BY], MAX_BY)
+    who = storable(str(by)[:MAX_ACTOR], MAX_ACTOR)
     return _tell(queue, using, paused_at=Now(), resume_at=resume_at, paused_by=who)
 
 
@@ -47,11 +47,12 @@ def set_concurrency(queue: str, concurrency: int | None, /, *, using: str | None
     """
     if isinstance(concurrency, bool) or not isinstance(concurrency, int | None):
         raise TypeError(f"concurrency must be a whole number or None, not {concurrency!r:.100}")
-    if concurrency is not None and not 1 <= concurrency <= IN_HAND.most:
+    if concurrency is not None and not 1 <= concurrency <= LIMIT_CONCURRENCY.maximum:
         raise ValueError(
-            f"concurrency must be between 1 and {IN_HAND.most}, not {concurrency}; to let none run, pause the queue"
+            f"concurrency must be between 1 and {LIMIT_CONCURRENCY.maximum}, not {concurrency};"
+            " to let none run, pause the queue"
         )
-    if queue == EVERY_QUEUE:
+    if queue == ALL_QUEUES:
         raise ValueError("a concurrency is for one queue, not for *: name it, or start fewer workers")
     return _tell(queue, using, concurrency=concurrency)
 
@@ -69,7 +70,7 @@ def check_name(queue: object) -> None:
     """Raise TypeError or ValueError, naming the value, for what is no queue's name."""
     if not isinstance(queue, str) or not queue:
         raise TypeError(f"a queue is named by a non-empty str, not by {queue!r:.100}")
-    if EVERY_QUEUE in queue and queue != EVERY_QUEUE:
+    if ALL_QUEUES in queue and queue != ALL_QUEUES:
         raise ValueError(
             f"{queue[:60]!r} is no queue's name: there are no wildcards, and * alone is every queue"
         )

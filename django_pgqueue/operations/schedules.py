@@ -17,7 +17,7 @@ from django.db.models import Q
 from django.utils.timezone import get_default_timezone
 
 from ..compat import Task, TaskResult
-from ..constants import MAX_BY, Happening
+from ..constants import MAX_ACTOR, EventKind
 from ..db.errors import first_line
 from ..db.routing import queue_database
 from ..exceptions import INTERRUPTIONS
@@ -29,9 +29,9 @@ from ..models import Event, Failure, Job, Schedule
 from ..policies.schedules import EPOCH_MICROS, MICROSECOND, MISSED_AFTER, request_for
 from ..serialization import storable
 from ..tasks.registry import discover, find_task, is_elsewhere, task_at
-from ..tasks.schedules import Declaration, Rule, declared, last_slots, parse
+from ..tasks.schedules import Declaration, Rule, declared, last_occurrences, parse
 
-LISTED_SLOTS = 5
+LISTED_OCCURRENCES = 5
 # Stored in Schedule.error when a schedule's declaration has been removed.
 LEFT_CODE = "it has left the code: no task declares it any more"
 
@@ -40,7 +40,8 @@ LEFT_CODE = "it has left the code: no task declares it any more"
 class ScheduleStatus:
     """How a schedule stands. Its times are aware, in UTC; `at` is the database's time of all this.
 
-    `words` are its rule for people, or empty: then `problem` says why the rule cannot be read. `slots` are the next
+    `words` are its rule for people, or empty: then `problem` says why the rule cannot be read.
+    `occurrences` are the next
     ones, of an overdue schedule from the one on that it waits for; a disabled one has none. `last_job_state` is None if
     there is no last job, or no more.
     """
@@ -49,8 +50,8 @@ class ScheduleStatus:
     words: str
     problem: str
     zone: tzinfo
-    slots: tuple[datetime, ...]
-    last_slot: datetime | None
+    occurrences: tuple[datetime, ...]
+    last_run_at: datetime | None
     last_job_state: str | None
     at: datetime
 
@@ -70,8 +71,8 @@ class ScheduleStatus:
 
     @property
     def is_overdue(self) -> bool:
-        """Whether its next slot has passed for so long that no worker can be running, or none can make its job."""
-        return bool(self.slots) and self.at - self.slots[0] > MISSED_AFTER
+        """Whether the next occurrence was missed, which suggests that no worker can enqueue its job."""
+        return bool(self.occurrences) and self.at - self.occurrences[0] > MISSED_AFTER
 
 
 def on_clocks(moment: datetime, zone: tzinfo) -> str:
@@ -82,8 +83,8 @@ def on_clocks(moment: datetime, zone: tzinfo) -> str:
 # Schedules as people look at them, by name, all of them for NULL: with the state of their last job (its primary key).
 # Raw for the sake of the times. No lock.
 SCHEDULE_STATUS = f"""
-    SELECT s.*, j.state AS last_job_state, {EPOCH_MICROS.format("s.next_slot")} AS next_at,
-           {EPOCH_MICROS.format("s.last_slot")} AS last_at, {EPOCH_MICROS.format("statement_timestamp()")} AS now
+    SELECT s.*, j.state AS last_job_state, {EPOCH_MICROS.format("s.next_run_at")} AS next_at,
+           {EPOCH_MICROS.format("s.last_run_at")} AS last_at, {EPOCH_MICROS.format("statement_timestamp()")} AS now
     FROM django_pgqueue_schedule AS s LEFT JOIN django_pgqueue_job AS j ON j.id = s.last_job_id
     WHERE %(names)s::text[] IS NULL OR s.name = ANY (%(names)s::text[])
     ORDER BY s.name
@@ -91,16 +92,16 @@ SCHEDULE_STATUS = f"""
 
 
 def schedule_status(
-    names: Sequence[str] | None = None, /, *, slots: int = LISTED_SLOTS, using: str | None = None
+    names: Sequence[str] | None = None, /, *, occurrences: int = LISTED_OCCURRENCES, using: str | None = None
 ) -> list[ScheduleStatus]:
-    """Return how these schedules stand, or all, by name, each with so many of its next slots. One query."""
+    """Return how these schedules stand, or all, by name, each with so many of its next occurrences. One query."""
     given = {"names": None if names is None else list(names)}
     rows = Schedule.objects.using(queue_database(using)).raw(SCHEDULE_STATUS, given)
-    return [_status(row, slots) for row in rows]
+    return [_status(row, occurrences) for row in rows]
 
 
 def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> TaskResult:
-    """Make a job of a schedule now, beside its slots, also if it is disabled; return its result.
+    """Make a job of a schedule now, beside its occurrences, also if it is disabled; return its result.
 
     A live job that holds its unique key stands for it, as in `enqueue`. Raises ValueError if there is no such schedule,
     or if it can make no job, and says why.
@@ -114,9 +115,9 @@ def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> Tas
         job = enqueue(request, using=using)
         rows.update(last_job_id=job.job_id)
         if not job.existing:
-            who = storable(str(by)[:MAX_BY], MAX_BY)
+            who = storable(str(by)[:MAX_ACTOR], MAX_ACTOR)
             Event.objects.using(using).create(
-                job_id=job.job_id, generation=0, what=Happening.RUN_NOW, by=who, note=f"schedule {name}"
+                job_id=job.job_id, generation=0, kind=EventKind.RUN_NOW, actor=who, note=f"schedule {name}"
             )
         # Here and now: the task's backend may look in another database, and after the commit the job may be deleted.
         made = Job.objects.using(using).get(pk=job.job_id)
@@ -128,13 +129,13 @@ def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> Tas
 
 
 def enable_schedule(name: str, /, *, using: str | None = None) -> ScheduleStatus:
-    """Let a schedule go on, from its next slot on: none that has passed meanwhile gets a job.
+    """Let a schedule go on, from its next occurrence on: none that has passed meanwhile gets a job.
 
     Raises ValueError if there is no such schedule.
     """
     row = _found(name, queue_database(using))
-    if not row.enabled:  # else it would lose a slot that is just due
-        _tell(row, enabled=True, next_slot=None, error="")
+    if not row.enabled:  # else it would lose an occurrence that is just due
+        _tell(row, enabled=True, next_run_at=None, error="")
     return _status_of(row)
 
 
@@ -149,7 +150,7 @@ def disable_schedule(name: str, /, *, using: str | None = None) -> ScheduleStatu
 def change_schedule(row: Schedule, columns: dict[str, Any], /) -> None:
     """Write what people have changed of a schedule, and nothing else: workers write the rest meanwhile.
 
-    With another rule or time zone, and where it was disabled, it goes on from its next slot on.
+    With another rule or time zone, and where it was disabled, it goes on from its next occurrence on.
     """
     using = row._state.db
     with transaction.atomic(using=using):
@@ -157,7 +158,7 @@ def change_schedule(row: Schedule, columns: dict[str, Any], /) -> None:
         was_enabled = rows.select_for_update(no_key=True).values_list("enabled", flat=True).first()
         is_begun_anew = columns.keys() & {"rule", "time_zone"} or (columns.get("enabled") and not was_enabled)
         if is_begun_anew:
-            columns = {**columns, "next_slot": None}
+            columns = {**columns, "next_run_at": None}
         if columns.keys() - {"name", "catch_up", "overlap"}:  # these mend nothing
             columns = {**columns, "error": ""}
         rows.update(**columns)
@@ -199,13 +200,13 @@ def _job_of(row: Schedule) -> tuple[Task, Request]:
 def _status(row: Any, count: int) -> ScheduleStatus:
     now = EPOCH + row.now * MICROSECOND
     words = problem = ""
-    slots: tuple[datetime, ...] = ()
+    occurrences: tuple[datetime, ...] = ()
     zone = get_default_timezone()
     try:
         rule = parse(row.rule, row.time_zone)
         words, zone = rule.words, rule.zone
         if row.enabled:
-            slots = tuple(islice(_next_slots(rule, row.next_at, now), count))
+            occurrences = tuple(islice(_next_occurrences(rule, row.next_at, now), count))
     except ValueError as error:
         problem = str(error)
     return ScheduleStatus(
@@ -213,21 +214,21 @@ def _status(row: Any, count: int) -> ScheduleStatus:
         words=words,
         problem=problem,
         zone=zone,
-        slots=slots,
-        last_slot=None if row.last_at is None else EPOCH + row.last_at * MICROSECOND,
+        occurrences=occurrences,
+        last_run_at=None if row.last_at is None else EPOCH + row.last_at * MICROSECOND,
         last_job_state=row.last_job_state,
         at=now,
     )
 
 
-def _next_slots(rule: Rule, next_at: int | None, now: datetime) -> Iterator[datetime]:
-    """Give the slots that are to come; first the one that it waits for, though others may have passed since."""
+def _next_occurrences(rule: Rule, next_at: int | None, now: datetime) -> Iterator[datetime]:
+    """Give the occurrences that are to come; first the one that it waits for, though others may have passed since."""
     last = now
     if next_at is not None:
         first = EPOCH + next_at * MICROSECOND
         yield first
-        last = max(first, *last_slots(rule, first, now, 1)) if first <= now else first
-    yield from rule.slots(last)
+        last = max(first, *last_occurrences(rule, first, now, 1)) if first <= now else first
+    yield from rule.occurrences(last)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -338,7 +339,7 @@ def _changes(row: Schedule, said: dict[str, Any] | None) -> dict[str, Any]:
     if not row.enabled and row.error:
         changes |= {"enabled": True, "error": ""}
     if changes.keys() & {"rule", "time_zone", "enabled"}:
-        changes["next_slot"] = None
+        changes["next_run_at"] = None
     return changes
 
 

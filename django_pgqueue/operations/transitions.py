@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import DatabaseError, connections, transaction
 from django.utils.translation import gettext_noop
 
-from ..constants import FINISHED_STATES, LIVE_STATES, MAX_BY, WAITING_STATES, State
+from ..constants import FINISHED_STATES, MAX_ACTOR, UNFINISHED_STATES, WAITING_STATES, State
 from ..db.errors import in_parts, is_locked, retry_conflicts
 from ..db.notify import hint_after_commit, hint_cancellation
 from ..db.routing import queue_database
@@ -58,7 +58,7 @@ _HELD = """MATERIALIZED (
         WHERE j.id = ANY (%(ids)s::bigint[]) AND {may}
         ORDER BY j.id FOR UPDATE {{wait}}
     )"""
-_EVENTS = """INSERT INTO django_pgqueue_event (job_id, generation, at, what, by, note)
+_EVENTS = """INSERT INTO django_pgqueue_event (job_id, generation, created_at, kind, actor, note)
         SELECT id, generation,"""
 
 CANCEL = f"""
@@ -82,7 +82,7 @@ CANCEL = f"""
 
 def cancelling(*, force: bool = False) -> Operation:
     """Cancel waiting jobs, and ask running ones to stop; with `force` these are interrupted, as by a timeout."""
-    return Operation(statement=CANCEL, states=LIVE_STATES, given={"force": force})
+    return Operation(statement=CANCEL, states=UNFINISHED_STATES, given={"force": force})
 
 
 def _expires(at: str) -> str:
@@ -157,7 +157,7 @@ RETRY = f"""
            OR place = 1 AND (task, unique_key) IN (SELECT task, unique_key FROM taken)
     ), changed AS (
         UPDATE django_pgqueue_job AS j
-        SET state = {enters("j", "free.waits")}, waiting = free.waits, attempts = 0,
+        SET state = {enters("j", "free.waits")}, awaits_prerequisites = free.waits, attempts = 0,
             run_after = statement_timestamp(), finished_at = NULL,
             cancel_requested_at = NULL, cancel_forced = NULL, result = NULL, expires_at = NULL, progress = NULL
         FROM free WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = free.id
@@ -187,11 +187,11 @@ RUNNING_NOW = Operation(statement=RUN_NOW, states=(State.SCHEDULED,))
 
 # Only from the claim that was seen. The attempt stays used, so a job in its last one is left where it is: it may not be
 # run again. One that was to be cancelled is.
-_TAKEN = (
+_REVOCABLE = (
     f"j.state = 'running' AND (j.attempts < j.max_attempts OR j.cancel_requested_at IS NOT NULL) AND {_SEEN}"
 )
-TAKE_AWAY = f"""
-    WITH held AS {_HELD.format(may=_TAKEN)}, changed AS (
+REVOKE_LEASE = f"""
+    WITH held AS {_HELD.format(may=_REVOCABLE)}, changed AS (
         UPDATE django_pgqueue_job AS j
         SET state = CASE WHEN j.cancel_requested_at IS NULL THEN 'ready' ELSE 'cancelled' END, lease_until = NULL,
             run_after = statement_timestamp(),
@@ -200,12 +200,12 @@ TAKE_AWAY = f"""
         RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents,
                   j.worker_ids[cardinality(j.worker_ids)] AS worker
     ), event AS (
-        {_EVENTS} clock_timestamp(), 'taken_away', %(by)s, COALESCE('from ' || worker, '') FROM changed
+        {_EVENTS} clock_timestamp(), 'lease_revoked', %(by)s, COALESCE('from ' || worker, '') FROM changed
     )
     SELECT id, state, limit_key, has_dependents FROM changed
 """
 
-TAKING_AWAY = Operation(statement=TAKE_AWAY, states=(State.RUNNING,))
+REVOKING_LEASE = Operation(statement=REVOKE_LEASE, states=(State.RUNNING,))
 
 
 def cancel(
@@ -287,7 +287,7 @@ def operate(
     In a transaction. Without `wait`, rows that others have locked are skipped. A job without a reply is to be asked
     again: it was locked, or changed meanwhile.
     """
-    by = storable(by[:MAX_BY], MAX_BY)
+    by = storable(by[:MAX_ACTOR], MAX_ACTOR)
     given = {**operation.given, "by": by, "stand_ins": []}
     keys: set[str] = set()  # of limits: a place may be free, or a job may wait for one
     with connections[using].cursor() as cursor:
@@ -389,11 +389,11 @@ def _why_not(
     """Say why a job was not changed; None if it could be now."""
     if state not in operation.states:
         return wrong_state(state)
-    if operation in (RETRYING, TAKING_AWAY) and seen not in (generation, ANY_GENERATION):
+    if operation in (RETRYING, REVOKING_LEASE) and seen not in (generation, ANY_GENERATION):
         return refused(gettext_noop("the job has been claimed again"), state)
     if operation is RETRYING and holder is not None:
         return refused(gettext_noop("another live job holds its unique key"), state, holder=holder)
-    if operation is TAKING_AWAY and is_last:
+    if operation is REVOKING_LEASE and is_last:
         return refused(gettext_noop("the job is in its last attempt; cancel it instead"), state)
     return None
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from django.db.models.functions import Now
 from django.utils.translation import gettext as _
 
-from ..constants import MAX_BY
+from ..constants import MAX_ACTOR
 from ..db.routing import queue_database
 from ..models import Worker
 from ..monitoring.status import Health, WorkerStatus, workers
@@ -35,7 +35,7 @@ def drain(worker_id: str, /, *, by: str = "", using: str | None = None) -> Worke
     if not isinstance(worker_id, str) or storable(worker_id, len(worker_id)) != worker_id:
         raise _unknown(worker_id)
     asked = Worker.objects.using(using).filter(pk=worker_id, drain_requested_at=None)
-    asked.update(drain_requested_at=Now(), drain_requested_by=storable(str(by)[:MAX_BY], MAX_BY))
+    asked.update(drain_requested_at=Now(), drain_requested_by=storable(str(by)[:MAX_ACTOR], MAX_ACTOR))
     for status in workers(worker_id, using=using):
         return status
     raise _unknown(worker_id)

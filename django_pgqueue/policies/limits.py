@@ -50,16 +50,16 @@ class Admission(NamedTuple):
 # Primary key.
 LOCK = """
     WITH mine AS MATERIALIZED (
-        SELECT key FROM django_pgqueue_limit WHERE key = ANY (%(keys)s::text[])
+        SELECT key FROM django_pgqueue_limitstate WHERE key = ANY (%(keys)s::text[])
         ORDER BY key FOR NO KEY UPDATE SKIP LOCKED
     )
-    SELECT l.key, l.key = ANY (ARRAY(SELECT key FROM mine)) FROM django_pgqueue_limit AS l
+    SELECT l.key, l.key = ANY (ARRAY(SELECT key FROM mine)) FROM django_pgqueue_limitstate AS l
     WHERE l.key = ANY (%(keys)s::text[]) AND num_nonnulls(l.job_id, l.concurrency, l.rate) > 0
 """
 
 # At most so many jobs of a key are admitted at once; whoever finds so many asks again.
 MOST_ADMITTED = 1000
-BLOCKED = "j.state = 'blocked' AND j.waiting IS NULL AND j.limit_key"
+BLOCKED = "j.state = 'blocked' AND j.awaits_prerequisites IS NULL AND j.limit_key"
 
 IN_HAND = "j.state IN ('ready', 'running') AND j.limit_key"
 
@@ -71,9 +71,9 @@ RULE = f"""
     rule AS MATERIALIZED (
         SELECT l.key, r.concurrency, r.rate, r.burst, COALESCE(r.concurrency, r.burst) AS places,
                LEAST(r.burst, l.tokens + r.rate * {_ELAPSED}) AS tokens
-        FROM django_pgqueue_limit AS l
-        CROSS JOIN LATERAL (SELECT COALESCE(l.own_concurrency, l.concurrency), COALESCE(l.own_rate, l.rate),
-                                   COALESCE(l.own_burst, l.burst, 1)) AS given (concurrency, rate, burst)
+        FROM django_pgqueue_limitstate AS l
+        CROSS JOIN LATERAL (SELECT COALESCE(l.concurrency_override, l.concurrency), COALESCE(l.rate_override, l.rate),
+                                   COALESCE(l.burst_override, l.burst, 1)) AS given (concurrency, rate, burst)
         CROSS JOIN LATERAL (SELECT given.concurrency, given.rate,
                                    CASE WHEN given.rate IS NOT NULL THEN given.burst END AS burst) AS r
         WHERE l.key = ANY (%(keys)s::text[])
@@ -106,7 +106,7 @@ ADMIT = f"""
             ORDER BY (-j.priority), j.id LIMIT room.count FOR UPDATE SKIP LOCKED) AS best
         WHERE room.count > 0
     ), spent AS (
-        UPDATE django_pgqueue_limit AS l SET tokens = room.tokens - p.count, refilled_at = statement_timestamp()
+        UPDATE django_pgqueue_limitstate AS l SET tokens = room.tokens - p.count, refilled_at = statement_timestamp()
         FROM (SELECT key, count(*) FROM picked GROUP BY key) AS p JOIN room ON room.key = p.key
         WHERE l.key = p.key AND room.rate IS NOT NULL
     ), admitted AS (
@@ -193,19 +193,20 @@ WRITE_RULES = f"""
                     ORDER BY (-j.priority) DESC, j.id DESC LIMIT 1) AS next
             )
             SELECT max(id) FROM last) LIMIT 1) AS b
-        LEFT JOIN django_pgqueue_limit AS l ON l.key = k.key
-        WHERE l.key IS NULL OR (COALESCE(l.job_id, 0) < b.id OR l.ruled_at < b.enqueued_at)
+        LEFT JOIN django_pgqueue_limitstate AS l ON l.key = k.key
+        WHERE l.key IS NULL OR (COALESCE(l.job_id, 0) < b.id OR l.rule_changed_at < b.enqueued_at)
               AND (l.concurrency, l.rate, l.burst) IS DISTINCT FROM (b.limit_concurrency, b.limit_rate, b.limit_burst)
     ), free AS MATERIALIZED (
-        SELECT l.key FROM django_pgqueue_limit AS l WHERE l.key = ANY (ARRAY(SELECT key FROM newest WHERE NOT is_new))
+        SELECT l.key FROM django_pgqueue_limitstate AS l
+        WHERE l.key = ANY (ARRAY(SELECT key FROM newest WHERE NOT is_new))
         ORDER BY l.key FOR NO KEY UPDATE SKIP LOCKED
     ), changed AS (
-        UPDATE django_pgqueue_limit AS l
+        UPDATE django_pgqueue_limitstate AS l
         SET concurrency = newest.concurrency, rate = newest.rate, burst = newest.burst, job_id = newest.id,
-            ruled_at = statement_timestamp()
+            rule_changed_at = statement_timestamp()
         FROM newest WHERE l.key = ANY (ARRAY(SELECT key FROM free)) AND newest.key = l.key
     )
-    INSERT INTO django_pgqueue_limit (key, concurrency, rate, burst, tokens, job_id)
+    INSERT INTO django_pgqueue_limitstate (key, concurrency, rate, burst, tokens, job_id)
     SELECT key, concurrency, rate, burst, COALESCE(burst, 0), id FROM newest WHERE is_new ORDER BY key
     ON CONFLICT (key) DO NOTHING
 """
@@ -313,25 +314,25 @@ class Sweep:
 # key of the page and its size.
 PRUNE_LIMITS = f"""
     WITH page AS MATERIALIZED (
-        SELECT key FROM django_pgqueue_limit WHERE key >= %(after)s ORDER BY key LIMIT %(limit)s
+        SELECT key FROM django_pgqueue_limitstate WHERE key >= %(after)s ORDER BY key LIMIT %(limit)s
     ), idle AS MATERIALIZED (
-        SELECT l.key FROM django_pgqueue_limit AS l
+        SELECT l.key FROM django_pgqueue_limitstate AS l
         WHERE l.key = ANY (ARRAY(SELECT key FROM page))
           AND l.refilled_at < statement_timestamp() - interval '1 hour'
-          AND l.own_concurrency IS NULL AND l.own_rate IS NULL AND l.own_burst IS NULL
+          AND l.concurrency_override IS NULL AND l.rate_override IS NULL AND l.burst_override IS NULL
           AND (l.rate IS NULL
                OR l.tokens + l.rate * {_ELAPSED} >= COALESCE(l.burst, 1))
           AND NOT EXISTS (SELECT FROM django_pgqueue_job AS j WHERE {BLOCKED} = l.key)
           AND NOT EXISTS (SELECT FROM django_pgqueue_job AS j WHERE {IN_HAND} = l.key)
         ORDER BY l.key FOR UPDATE SKIP LOCKED
     ), ahead AS MATERIALIZED (
-        SELECT l.key FROM django_pgqueue_limit AS l
+        SELECT l.key FROM django_pgqueue_limitstate AS l
         WHERE l.key = ANY (ARRAY(SELECT key FROM page)) AND l.refilled_at > statement_timestamp() + interval '1 second'
         ORDER BY l.key FOR NO KEY UPDATE SKIP LOCKED
     ), counted_anew AS (
-        UPDATE django_pgqueue_limit SET refilled_at = statement_timestamp()
+        UPDATE django_pgqueue_limitstate SET refilled_at = statement_timestamp()
         WHERE key = ANY (ARRAY(SELECT key FROM ahead))
-    ), gone AS (DELETE FROM django_pgqueue_limit WHERE key = ANY (ARRAY(SELECT key FROM idle)) RETURNING key)
+    ), gone AS (DELETE FROM django_pgqueue_limitstate WHERE key = ANY (ARRAY(SELECT key FROM idle)) RETURNING key)
     SELECT (SELECT count(*) FROM gone), max(key), count(*) FROM page
 """
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from django.db import connections, transaction
 
-from ..constants import EVERY_QUEUE
+from ..constants import ALL_QUEUES
 from ..jobs.claim import READY_QUEUES, claim, claim_in_parts, ready_queues
 from ..jobs.lease import START, Lease, Position
 from ..log import about, logger
@@ -33,7 +33,7 @@ class Told(NamedTuple):
 
     def open(self, names: Collection[str]) -> list[str]:
         """Return those of `names` that are not paused."""
-        return [] if EVERY_QUEUE in self.paused else [name for name in names if name not in self.paused]
+        return [] if ALL_QUEUES in self.paused else [name for name in names if name not in self.paused]
 
 
 class Taken(NamedTuple):
@@ -215,7 +215,7 @@ class Selection:
             self._look_up()
         names = None if self._names is None else list(self._names)
         paused = self.told.paused
-        return {"queues": [] if EVERY_QUEUE in paused else names, "excluded": sorted(self._excluded | paused)}
+        return {"queues": [] if ALL_QUEUES in paused else names, "excluded": sorted(self._excluded | paused)}
 
     def take_pause(self) -> bool:
         """Return whether a queue of the worker's was paused since the last call: jobs not begun shall be given back."""
@@ -254,11 +254,11 @@ class Selection:
             logger.info("Paused no more: %s", _shown(before - now), extra=about("queues_resumed"))
 
     def _own(self, names: frozenset[str]) -> frozenset[str]:
-        return names - self._excluded if self._names is None else names & {*self._names, EVERY_QUEUE}
+        return names - self._excluded if self._names is None else names & {*self._names, ALL_QUEUES}
 
 
 def _shown(names: frozenset[str]) -> str:
-    return ", ".join("every queue" if name == EVERY_QUEUE else f"queue {name}" for name in sorted(names))
+    return ", ".join("every queue" if name == ALL_QUEUES else f"queue {name}" for name in sorted(names))
 
 
 # The claim cursor is used while finding the first ready jobs takes the server longer than this.

@@ -30,10 +30,10 @@ from ..log import about, logger
 from ..serialization import arguments_in, encode_headers, readable
 from ..tasks.arguments import check_call
 from ..tasks.registry import find_task
-from ..tasks.schedules import last_slots, parse
+from ..tasks.schedules import last_occurrences, parse
 
-MOST_SLOTS = 1000
-# A slot counts as missed once it is so old: a worker that is restarted at that moment is no reason to leave it out.
+MOST_OCCURRENCES = 1000
+# An occurrence counts as missed only after this delay, so that a worker restart does not skip it.
 MISSED_AFTER = timedelta(minutes=1)
 MICROSECOND = timedelta(microseconds=1)
 
@@ -45,17 +45,17 @@ LOCKED_SECONDS = 0.5
 
 EPOCH_MICROS = "(extract(epoch FROM {}) * 1000000)::bigint"
 
-# Those that are due, or will be within `soon`, or whose next slot nobody has worked out yet; with the version of the
+# Select schedules that are due within `soon` or have no next_run_at yet, with the version of the
 # row, and the time by this clock. Index pgqueue_schedule_due: two buffers if there is none. No lock: what their jobs
 # are is worked out first, and that may be a project's own code.
 DUE = f"""
     SELECT s.id, s.xmin::text, s.name, s.task, s.arguments::text, s.rule, s.time_zone, s.queue, s.catch_up, s.overlap,
-           s.error, {EPOCH_MICROS.format("s.last_slot")}, {EPOCH_MICROS.format("s.next_slot")},
+           s.error, {EPOCH_MICROS.format("s.last_run_at")}, {EPOCH_MICROS.format("s.next_run_at")},
            {EPOCH_MICROS.format("statement_timestamp()")}
     FROM django_pgqueue_schedule AS s
-    WHERE s.enabled AND (s.next_slot IS NULL OR s.next_slot <= statement_timestamp() + %(soon)s::interval)
+    WHERE s.enabled AND (s.next_run_at IS NULL OR s.next_run_at <= statement_timestamp() + %(soon)s::interval)
       AND NOT s.id = ANY (%(passed_over)s::bigint[])
-    ORDER BY s.next_slot NULLS FIRST, s.id LIMIT %(limit)s
+    ORDER BY s.next_run_at NULLS FIRST, s.id LIMIT %(limit)s
 """
 
 # Takes schedules until the commit, if they are still as they were read: whoever comes second finds another version, and
@@ -71,13 +71,13 @@ TAKE = """
 
 _AT = "timestamptz 'epoch' + {} * interval '1 microsecond'"
 
-# Moves schedules that were taken on to their next slots. Without a job, the last one stays.
+# Moves schedules that were taken on to their next occurrences. Without a job, the last one stays.
 ADVANCE = f"""
     UPDATE django_pgqueue_schedule AS s
-    SET next_slot = {_AT.format("f.following")}, last_slot = COALESCE({_AT.format("f.slot")}, s.last_slot),
+    SET next_run_at = {_AT.format("f.following")}, last_run_at = COALESCE({_AT.format("f.occurrence")}, s.last_run_at),
         last_job_id = COALESCE(f.job_id, s.last_job_id), error = ''
-    FROM unnest(%(ids)s::bigint[], %(slots)s::bigint[], %(followings)s::bigint[], %(jobs)s::bigint[])
-        AS f (id, slot, following, job_id)
+    FROM unnest(%(ids)s::bigint[], %(occurrences)s::bigint[], %(followings)s::bigint[], %(jobs)s::bigint[])
+        AS f (id, occurrence, following, job_id)
     WHERE s.id = f.id
 """
 
@@ -90,16 +90,16 @@ NOTE_ERROR = """
 
 @dataclass(slots=True, kw_only=True)
 class Fire:
-    """Makes the jobs of the slots that are due; `within` is how far ahead it looks for the next one, in seconds.
+    """Makes the jobs of the occurrences that are due; `within` is how far ahead it looks for the next one, in seconds.
 
-    `grace` is for how long a slot waits for a worker whose code can make its job, before the schedule is disabled.
+    `grace` is how long to wait for a worker that can enqueue the task before disabling the schedule.
     """
 
     using: str
     within: float = 2.0
     grace: timedelta = timedelta(hours=1)
     _left: dict[int, float] = field(default_factory=dict)  # until when schedules are left to others
-    # Since when no job can be made of them here, after the task and the slot that waits: once that slot is another,
+    # When this worker first failed to enqueue each schedule's task and occurrence. If the occurrence changes,
     # a worker with other code has made the job, or somebody has mended or enabled the schedule.
     _unfit: dict[int, tuple[tuple[str, int | None], float]] = field(default_factory=dict)
     _next_in: float | None = None
@@ -107,7 +107,7 @@ class Fire:
     def run_once(self) -> int:
         """Enqueue the jobs of up to MOST_DUE schedules, and return how many schedules advanced.
 
-        After MOST_SLOTS jobs, the remaining schedules wait for the next call, so that other maintenance can run.
+        After MOST_OCCURRENCES jobs, the remaining schedules wait for the next call, so that other maintenance can run.
         """
         plans = None
         while plans is None:
@@ -128,20 +128,20 @@ class Fire:
         seen = self._due()
         now = EPOCH + seen[0].now * MICROSECOND if seen else EPOCH
         plans: list[Plan] = []
-        slots, self._next_in = 0, None
+        occurrences, self._next_in = 0, None
         for each in seen:
-            if each.next_slot is not None and each.next_slot > each.now:
-                self._next_in = (each.next_slot - each.now) / 1e6
+            if each.next_run_at is not None and each.next_run_at > each.now:
+                self._next_in = (each.next_run_at - each.now) / 1e6
                 return plans
-            if slots >= MOST_SLOTS:
+            if occurrences >= MOST_OCCURRENCES:
                 return plans
             if (plan := self._planned(each, now)) is not None:
                 plans.append(plan)
-                slots += len(plan.slots)
+                occurrences += len(plan.occurrences)
         return plans if plans or len(seen) < MOST_DUE else None
 
     def next_in(self) -> float | None:
-        """Return in how many seconds the next slot is due; None if it is not within `within`."""
+        """Return in how many seconds the next occurrence is due; None if it is not within `within`."""
         return self._next_in
 
     def _due(self) -> list[Seen]:
@@ -163,7 +163,7 @@ class Fire:
         except Broken as error:
             self._leave(seen, str(error), is_broken=True)
         except Unfit as error:
-            waiting, since = (seen.task, seen.next_slot), time.monotonic()
+            waiting, since = (seen.task, seen.next_run_at), time.monotonic()
             if (known := self._unfit.get(seen.id)) is not None and known[0] == waiting:
                 since = known[1]
             self._unfit[seen.id] = waiting, since
@@ -198,7 +198,9 @@ class Fire:
     def _advance(self, fired: Sequence[Fired]) -> None:
         given: dict[str, Any] = {
             "ids": [plan.seen.id for plan, _ in fired],
-            "slots": [_microseconds(plan.slots[-1]) if plan.slots else None for plan, _ in fired],
+            "occurrences": [
+                _microseconds(plan.occurrences[-1]) if plan.occurrences else None for plan, _ in fired
+            ],
             "followings": [_microseconds(plan.following) for plan, _ in fired],
             "jobs": [jobs[-1].job_id if jobs else None for _, jobs in fired],
         }
@@ -228,12 +230,12 @@ class Fire:
 
     def _tell(self, plan: Plan, jobs: Sequence[Enqueued]) -> None:
         self._unfit.pop(plan.seen.id, None)
-        if plan.slots and not any(not job.existing for job in jobs):
+        if plan.occurrences and not any(not job.existing for job in jobs):
             why = f"job {jobs[-1].job_id} holds its unique key" if jobs else "its last job has not ended"
             logger.info(
                 "Schedule %s: no job for %s: %s",
-                *(plan.seen.name, plan.slots[-1].isoformat(), why),
-                extra=about("slot_skipped"),
+                *(plan.seen.name, plan.occurrences[-1].isoformat(), why),
+                extra=about("occurrence_skipped"),
             )
         if plan.task is not None:
             backend: Any = plan.task.get_backend()
@@ -265,26 +267,29 @@ class Seen(NamedTuple):
     catch_up: str
     overlap: str
     error: str
-    last_slot: int | None
-    next_slot: int | None
+    last_run_at: int | None
+    next_run_at: int | None
     now: int
 
 
 class Plan(NamedTuple):
-    """What a schedule is to do: jobs for these slots, and then to wait for the `following` one."""
+    """What a schedule is to do: jobs for these occurrences, and then to wait for the `following` one."""
 
     seen: Seen
     following: datetime
-    slots: Sequence[datetime] = ()
+    occurrences: Sequence[datetime] = ()
     task: Task | None = None
     request: Request | None = None
 
     def requests(self) -> list[Request]:
-        """Return what the job of each slot is to be."""
+        """Return what the job of each occurrence is to be."""
         if self.request is None:
             return []
         own = self.request.headers
-        return [self.request._replace(headers=with_slot(own, self.seen.name, slot)) for slot in self.slots]
+        return [
+            self.request._replace(headers=with_occurrence(own, self.seen.name, occurrence))
+            for occurrence in self.occurrences
+        ]
 
 
 Fired = tuple[Plan, list[Enqueued]]
@@ -298,8 +303,8 @@ class Unfit(Exception):
     """Why a schedule can make no job with the code of this worker; in a rolling deploy another may have other code."""
 
 
-def request_for(schedule: Any, task: Task, slot: datetime | None) -> Request:
-    """Return what the job of a slot is to be; None for one that somebody asks for beside the slots.
+def request_for(schedule: Any, task: Task, occurrence: datetime | None) -> Request:
+    """Return what the job of an occurrence is to be; None for one that somebody asks for beside the occurrences.
 
     `schedule` is a row, or what was read of it. Raises as `task.enqueue` does.
     """
@@ -313,15 +318,15 @@ def request_for(schedule: Any, task: Task, slot: datetime | None) -> Request:
     backend.validate_task(task)
     check_call(task, args, kwargs)
     request: Request = backend.request_of(task, args, kwargs)
-    return request._replace(headers=with_slot(request.headers, schedule.name, slot))
+    return request._replace(headers=with_occurrence(request.headers, schedule.name, occurrence))
 
 
-def with_slot(own: str | None, name: str, slot: datetime | None) -> str:
-    """Return headers as JSON text, with the schedule's name and the slot."""
+def with_occurrence(own: str | None, name: str, occurrence: datetime | None) -> str:
+    """Return headers as JSON text, with the schedule's name and the occurrence."""
     headers = {} if own is None else json.loads(own)
     headers["schedule"] = name
-    if slot is not None:
-        headers["slot"] = slot.isoformat()
+    if occurrence is not None:
+        headers["scheduled_for"] = occurrence.isoformat()
     return encode_headers(headers)
 
 
@@ -332,26 +337,26 @@ def planned(seen: Seen, now: datetime) -> Plan:
     """
     try:
         rule = parse(seen.rule, seen.time_zone)
-        if seen.next_slot is None:  # new, changed or enabled again: nothing fires early
+        if seen.next_run_at is None:  # new, changed or enabled again: nothing fires early
             return Plan(seen, rule.after(now))
-        slots = last_slots(rule, EPOCH + seen.next_slot * MICROSECOND, now, _most(seen))
-        following = rule.after(slots[-1] if slots else now)
+        occurrences = last_occurrences(rule, EPOCH + seen.next_run_at * MICROSECOND, now, _most(seen))
+        following = rule.after(occurrences[-1] if occurrences else now)
     except ValueError as error:
         raise Broken(str(error)) from None
-    if seen.catch_up == CatchUp.NONE and slots and now - slots[-1] > MISSED_AFTER:
-        slots = []
-    if not slots:
+    if seen.catch_up == CatchUp.NONE and occurrences and now - occurrences[-1] > MISSED_AFTER:
+        occurrences = []
+    if not occurrences:
         return Plan(seen, following)
     try:
         task = find_task(seen.task)
     except (ImportError, AttributeError) as error:
         raise Unfit(f"its task is not known: {first_line(error)}") from None
     try:
-        return Plan(seen, following, slots, task, request_for(seen, task, slots[-1]))
+        return Plan(seen, following, occurrences, task, request_for(seen, task, occurrences[-1]))
     except (InvalidTask, InvalidPayload, TypeError) as error:
         raise Unfit(str(error)) from None
 
 
 def _most(seen: Seen) -> int:
-    """Return for how many of the slots that have passed there may be a job."""
-    return MOST_SLOTS if seen.catch_up == CatchUp.ALL and seen.overlap == Overlap.ALLOW else 1
+    """Return for how many of the occurrences that have passed there may be a job."""
+    return MOST_OCCURRENCES if seen.catch_up == CatchUp.ALL and seen.overlap == Overlap.ALLOW else 1

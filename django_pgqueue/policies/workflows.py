@@ -3,7 +3,7 @@
 The backend calls `enqueue_flow()`. The worker loop resolves dependencies through `Following`, and maintenance
 runs `SweepFlows` to recover jobs that a crash left waiting.
 
-A blocked or scheduled job waits for its prerequisites while its `waiting` column is set. There is no counter
+A blocked or scheduled job waits for other jobs while `awaits_prerequisites` is set. There is no counter
 of remaining prerequisites, because every worker that finished one would contend for the same row.
 """
 
@@ -45,11 +45,17 @@ def enqueue_flow(links: Sequence[Link], *, hint: bool = True, using: str | None 
     line: list[Request] = []
     filled = [link.requests for link in links if link.requests]
     for number, requests in enumerate(filled):
-        waiting = True if number > 0 else None
+        awaits_prerequisites = True if number > 0 else None
         needed = True if number < len(filled) - 1 else None
         for request in requests:
-            delay = None if waiting else request.delay  # its payload has it, for whoever releases it
-            line.append(request._replace(waiting=waiting, has_dependents=needed, delay=delay))
+            delay = (
+                None if awaits_prerequisites else request.delay
+            )  # its payload has it, for whoever releases it
+            line.append(
+                request._replace(
+                    awaits_prerequisites=awaits_prerequisites, has_dependents=needed, delay=delay
+                )
+            )
     with transaction.atomic(using=using):
         many = _insert(line, hint=hint, using=using)
         _connect(links, many, using)
@@ -57,10 +63,10 @@ def enqueue_flow(links: Sequence[Link], *, hint: bool = True, using: str | None 
 
 
 class Link(NamedTuple):
-    """Requests that need all those of the link before; with `any_end` it is enough that these have ended."""
+    """Requests that need all those of the link before; with `allow_failure` it is enough that these have ended."""
 
     requests: Sequence[Request]
-    any_end: bool = False
+    allow_failure: bool = False
 
 
 class Joint(NamedTuple):
@@ -71,21 +77,21 @@ class Joint(NamedTuple):
 
     places: range
     needs: range
-    any_end: bool
+    allow_failure: bool
     has_results: bool
 
 
 def joints(links: Sequence[Link]) -> Iterator[Joint]:
     """Give the joint of each link that has requests."""
-    before, has_gap, any_end = range(0), False, False
+    before, has_gap, allow_failure = range(0), False, False
     for link in links:
-        any_end = any_end or link.any_end
+        allow_failure = allow_failure or link.allow_failure
         places = range(before.stop, before.stop + len(link.requests))
         if not places:  # an empty group is over as soon as it may begin
             has_gap = True
             continue
-        yield Joint(places, before, any_end, not has_gap)
-        before, has_gap, any_end = places, False, False
+        yield Joint(places, before, allow_failure, not has_gap)
+        before, has_gap, allow_failure = places, False, False
 
 
 def check_links(links: Sequence[Link]) -> None:
@@ -116,7 +122,7 @@ def _insert(line: Sequence[Request], *, hint: bool, using: str) -> Many:
     many = Many(array("q", bytes(8 * len(line))), bytearray(len(line)))
     for common, places in _alike(line):
         requests = [line[place] for place in places]
-        tells = hint and not common.waiting
+        tells = hint and not common.awaits_prerequisites
         if len(requests) == 1:
             one = enqueue(requests[0], hint=tells, using=using)
             new = Many(array("q", [one.job_id]), bytearray([one.existing]))
@@ -152,8 +158,8 @@ def _alike(line: Sequence[Request]) -> Iterator[tuple[Request, list[int]]]:
 
 # What jobs of a flow need, each at a position of its own.
 NEEDS = """
-    INSERT INTO django_pgqueue_prerequisite (job_id, needs_id, position, any_end)
-    SELECT * FROM unnest(%(jobs)s::bigint[], %(needs)s::bigint[], %(positions)s::int[], %(any_ends)s::bool[])
+    INSERT INTO django_pgqueue_prerequisite (job_id, depends_on_id, position, allow_failure)
+    SELECT * FROM unnest(%(jobs)s::bigint[], %(needs)s::bigint[], %(positions)s::int[], %(allow_failures)s::bool[])
 """
 # Jobs that were there already, and that others wait for now. Waits for whoever has their rows.
 HAVE_DEPENDENTS = """
@@ -169,7 +175,7 @@ def _connect(links: Sequence[Link], many: Many, using: str) -> None:
         stands_in |= {many.ids[need] for need in joint.needs if many.existing[need]}
         first = 0 if joint.has_results else -len(joint.needs)
         rows += [
-            (many.ids[place], many.ids[need], first + position, True if joint.any_end else None)
+            (many.ids[place], many.ids[need], first + position, True if joint.allow_failure else None)
             for place in joint.places
             if not many.existing[place]
             for position, need in enumerate(joint.needs)
@@ -178,7 +184,7 @@ def _connect(links: Sequence[Link], many: Many, using: str) -> None:
         if stands_in:
             cursor.execute(HAVE_DEPENDENTS, {"ids": sorted(stands_in)})
         if rows:
-            names = ("jobs", "needs", "positions", "any_ends")
+            names = ("jobs", "needs", "positions", "allow_failures")
             cursor.execute(NEEDS, dict(zip(names, map(list, zip(*rows, strict=True)), strict=True)))
 
 
@@ -210,16 +216,17 @@ class Released(NamedTuple):
             hint_after_commit(State.BLOCKED, using=using, key=key)
 
 
-AWAITS = "j.waiting IS NOT NULL AND j.state IN ('blocked', 'scheduled')"
+AWAITS = "j.awaits_prerequisites IS NOT NULL AND j.state IN ('blocked', 'scheduled')"
 
 # What the job `j` needs and does not have yet, the last first: of many that end in their order, the last one is missing
 # for longest. A deleted one has no state. Primary keys; up to the first that is missing.
 UNMET = """
-            SELECT need.needs_id, need.state FROM (
-                SELECT p.needs_id, p.any_end, (SELECT n.state FROM django_pgqueue_job AS n WHERE n.id = p.needs_id)
+            SELECT need.depends_on_id, need.state FROM (
+                SELECT p.depends_on_id, p.allow_failure,
+                       (SELECT n.state FROM django_pgqueue_job AS n WHERE n.id = p.depends_on_id)
                 FROM django_pgqueue_prerequisite AS p WHERE p.job_id = j.id ORDER BY p.position DESC
-            ) AS need (needs_id, any_end, state)
-            WHERE CASE WHEN need.any_end THEN need.state IN ('scheduled', 'blocked', 'ready', 'running')
+            ) AS need (depends_on_id, allow_failure, state)
+            WHERE CASE WHEN need.allow_failure THEN need.state IN ('scheduled', 'blocked', 'ready', 'running')
                        ELSE need.state IS DISTINCT FROM 'done' END
 """
 
@@ -233,7 +240,7 @@ _DELAY = """CASE WHEN jsonb_typeof(j.payload -> 'delay') = 'number' AND j.state 
 RELEASE = f"""
     WITH touched AS MATERIALIZED (
         SELECT unnest(%(children)s::bigint[]) AS id
-        UNION SELECT p.job_id FROM django_pgqueue_prerequisite AS p WHERE p.needs_id = ANY (%(ids)s::bigint[])
+        UNION SELECT p.job_id FROM django_pgqueue_prerequisite AS p WHERE p.depends_on_id = ANY (%(ids)s::bigint[])
     ), looked AS MATERIALIZED (
         SELECT id FROM touched ORDER BY id LIMIT %(limit)s
     ), waits AS MATERIALIZED (
@@ -245,7 +252,7 @@ RELEASE = f"""
         ORDER BY j.id FOR UPDATE SKIP LOCKED
     ), freed AS (
         UPDATE django_pgqueue_job AS j
-        SET waiting = NULL,
+        SET awaits_prerequisites = NULL,
             state = CASE WHEN j.state = 'scheduled' OR held.delay > interval '0' THEN 'scheduled'
                          WHEN j.limit_key IS NULL THEN 'ready' ELSE 'blocked' END,
             run_after = COALESCE(clock_timestamp() + held.delay,
@@ -290,7 +297,8 @@ _ENDED_BADLY = "('failed', 'cancelled')"
 # What needs a job of the rows before. OFFSET 0: else the planner, who knows nothing of a flow that has just come, may
 # compare all that wait with each of these.
 DEPENDENTS = """CROSS JOIN LATERAL (
-            SELECT p.job_id, p.any_end FROM django_pgqueue_prerequisite AS p WHERE p.needs_id = {}.id OFFSET 0) AS p"""
+            SELECT p.job_id, p.allow_failure FROM django_pgqueue_prerequisite AS p
+            WHERE p.depends_on_id = {}.id OFFSET 0) AS p"""
 
 # Cancels what needs one of these jobs, which have failed, or were cancelled or deleted; and what needs that, and so on.
 # With a failure that names the prerequisite. SKIP LOCKED, in id order: the sweep finds who was left out. UNION, for a
@@ -307,7 +315,7 @@ DOOM = f"""
         UNION
         SELECT j.id FROM doomed {DEPENDENTS.format("doomed")} CROSS JOIN LATERAL (
             SELECT j.id FROM django_pgqueue_job AS j WHERE j.id = p.job_id AND {AWAITS} OFFSET 0) AS j
-        WHERE p.any_end IS NOT TRUE
+        WHERE p.allow_failure IS NOT TRUE
     ), held AS MATERIALIZED (
         SELECT j.id FROM (SELECT id FROM doomed ORDER BY id) AS doomed CROSS JOIN LATERAL (
             SELECT j.id FROM django_pgqueue_job AS j WHERE j.id = doomed.id AND {AWAITS} FOR UPDATE SKIP LOCKED) AS j
@@ -325,8 +333,8 @@ DOOM = f"""
                || CASE need.state WHEN 'failed' THEN 'has failed.' WHEN 'gone' THEN 'was deleted.'
                                   ELSE 'was cancelled.' END, ''
         FROM ended CROSS JOIN LATERAL (
-            SELECT p.needs_id FROM django_pgqueue_prerequisite AS p
-            WHERE p.job_id = ended.id AND p.any_end IS NOT TRUE AND p.needs_id IN (SELECT id FROM doomed)
+            SELECT p.depends_on_id FROM django_pgqueue_prerequisite AS p
+            WHERE p.job_id = ended.id AND p.allow_failure IS NOT TRUE AND p.depends_on_id IN (SELECT id FROM doomed)
             ORDER BY p.position LIMIT 1) AS first (id) CROSS JOIN LATERAL (
             SELECT first.id, max(n.task), COALESCE(max(n.state), 'gone')
             FROM django_pgqueue_job AS n WHERE n.id = first.id) AS need (id, task, state)
@@ -388,11 +396,12 @@ PAGE = 500
 # Between two pages: of those that wait most wait rightly, and for long.
 PAUSE_SECONDS = 0.2
 
-# The next jobs that wait, by pgqueue_job_waiting, each with the first thing it needs and does not have. No lock.
+# The next jobs that wait, by pgqueue_job_awaits_prereqs, each with the first thing it needs and does not have. No lock.
 WAITING = f"""
-    SELECT j.id, unmet.needs_id, unmet.state
+    SELECT j.id, unmet.depends_on_id, unmet.state
     FROM (SELECT id FROM django_pgqueue_job
-          WHERE state = 'blocked' AND waiting IS NOT NULL AND id > %(after)s ORDER BY id LIMIT %(limit)s) AS j
+          WHERE state = 'blocked' AND awaits_prerequisites IS NOT NULL AND id > %(after)s
+          ORDER BY id LIMIT %(limit)s) AS j
     LEFT JOIN LATERAL ({UNMET} LIMIT 1) AS unmet ON true
     ORDER BY j.id
 """

@@ -444,7 +444,7 @@ def _read(name: str, value: Any) -> Any:
     try:
         if name in _BOUNDS:
             length = timedelta(seconds=value)
-            return length if _BOUNDS[name].holds(length) else None
+            return length if _BOUNDS[name].contains(length) else None
         if name == "retry":
             times = {key: timedelta(seconds=value[key]) for key in ("base", "cap")}
             return Backoff(**times, factor=value["factor"], jitter=value["jitter"])
@@ -521,9 +521,9 @@ def _check_length(name: str, value: object, limit: int) -> None:
 def _check_own_options(task: PgTask[..., Any]) -> None:
     attempts = task.max_attempts
     if attempts is not None and (
-        isinstance(attempts, bool) or not isinstance(attempts, int) or not MAX_ATTEMPTS.holds(attempts)
+        isinstance(attempts, bool) or not isinstance(attempts, int) or not MAX_ATTEMPTS.contains(attempts)
     ):
-        raise InvalidTask(f"max_attempts must be between 1 and {MAX_ATTEMPTS.most}, not {attempts!r}.")
+        raise InvalidTask(f"max_attempts must be between 1 and {MAX_ATTEMPTS.maximum}, not {attempts!r}.")
     if not (task.lease is task.timeout is task.expires is task.run_in is None):
         _check_durations(task)
     if task.no_retry != () and not (
@@ -556,11 +556,13 @@ def _check_durations(task: PgTask[..., Any]) -> None:
     ):
         if value is None:
             continue
-        if not isinstance(value, timedelta) or value > bound.most:
-            raise InvalidTask(f"{name} must be a timedelta of at most {bound.most.days} days, not {value!r}.")
-        if name != "run_after" and value < bound.least:
+        if not isinstance(value, timedelta) or value > bound.maximum:
             raise InvalidTask(
-                f"{name} must be at least {bound.least.total_seconds():g} seconds, not {value!r}."
+                f"{name} must be a timedelta of at most {bound.maximum.days} days, not {value!r}."
+            )
+        if name != "run_after" and value < bound.minimum:
+            raise InvalidTask(
+                f"{name} must be at least {bound.minimum.total_seconds():g} seconds, not {value!r}."
             )
 
 

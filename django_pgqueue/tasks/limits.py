@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import Any, NamedTuple
 
 from ..compat import InvalidTask
-from ..constants import BURST, IN_HAND, MAX_LIMIT_KEY, RATE_COUNT, RATE_PER, Bound
+from ..constants import BURST, LIMIT_CONCURRENCY, MAX_LIMIT_KEY, RATE_COUNT, RATE_PER, Bound
 from .arguments import KeyRule, key_of
 
 # The limits that tasks share, by the path of each task that was given one.
@@ -33,8 +33,10 @@ class Rate:
             raise TypeError(
                 f"Rate per must be a datetime.timedelta, not {self.per!r}: write timedelta(minutes=1)"
             )
-        if not RATE_PER.holds(self.per):
-            raise ValueError(f"Rate per must be between {RATE_PER.least} and {RATE_PER.most}, not {self.per}")
+        if not RATE_PER.contains(self.per):
+            raise ValueError(
+                f"Rate per must be between {RATE_PER.minimum} and {RATE_PER.maximum}, not {self.per}"
+            )
 
     @property
     def per_second(self) -> float:
@@ -100,7 +102,7 @@ def rule_of(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Rule |
 def check_numbers(concurrency: object, rate: object) -> None:
     """Refuse what can be no rule. Raises TypeError or ValueError, naming the value."""
     if concurrency is not None:
-        _check_whole("concurrency", concurrency, IN_HAND)
+        _check_whole("concurrency", concurrency, LIMIT_CONCURRENCY)
     if rate is not None and not isinstance(rate, Rate):
         raise TypeError(f"rate must be a Rate, not {rate!r:.100}: write Rate(100, per=timedelta(minutes=1))")
 
@@ -125,5 +127,5 @@ def disagreeing() -> Iterator[tuple[str, str, Limit, Limit]]:
 def _check_whole(name: str, value: object, bound: Bound) -> None:
     if isinstance(value, bool) or not isinstance(value, int):
         raise TypeError(f"{name} must be a whole number, not {value!r:.100}")
-    if not bound.holds(value):
-        raise ValueError(f"{name} must be between {bound.least} and {bound.most}, not {value}")
+    if not bound.contains(value):
+        raise ValueError(f"{name} must be between {bound.minimum} and {bound.maximum}, not {value}")

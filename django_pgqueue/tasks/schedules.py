@@ -19,7 +19,7 @@ from cronsim import CronSim, CronSimError
 from django.utils.timezone import get_default_timezone
 
 from ..compat import InvalidTask, Task
-from ..constants import INTERVAL, MAX_RULE, MAX_SCHEDULE_NAME, CatchUp, Overlap
+from ..constants import MAX_RULE, MAX_SCHEDULE_NAME, SCHEDULE_INTERVAL, CatchUp, Overlap
 from ..serialization import plain_arguments, storable
 from .arguments import check_call
 
@@ -39,7 +39,7 @@ _FIELDS = {
     "month": "the month must be 1 to 12, or JAN to DEC",
     "day-of-week": "the weekday must be 0 to 7, or SUN to SAT",
 }
-# A rule without a slot from here on has none. It is no clock's time: a rule is right or wrong whenever it is asked.
+# A valid rule has an occurrence after this time. It is fixed so that validation does not depend on the clock.
 _START = datetime(2026, 1, 1, tzinfo=UTC)
 _YEARS = 50  # as far as cronsim looks: even a 29 February on one weekday comes every 40 years
 
@@ -48,7 +48,7 @@ _YEARS = 50  # as far as cronsim looks: even a 29 February on one weekday comes 
 class Cron:
     """A schedule by cron's five fields, on the clocks of `tz`; empty is the project's TIME_ZONE.
 
-    `catch_up` says which of the slots that passed while no worker ran get a job, `overlap` whether a slot gets one
+    `catch_up` selects which missed occurrences get a job. `overlap` controls whether an occurrence gets a job
     while the job before has not ended. `name` is by default the task's path; the jobs are called with `kwargs`.
     """
 
@@ -184,8 +184,10 @@ def parse(rule: str, time_zone: str = "") -> Rule:
     text = " ".join(rule.split()) if isinstance(rule, str) else ""
     if found := _INTERVAL.fullmatch(text):
         interval = int(found[1] or 1) * _UNITS[found[2].lower()]
-        if not INTERVAL.holds(interval):
-            raise ValueError(f"{rule!r}: an interval must be 1 second to {INTERVAL.most.days} days.")
+        if not SCHEDULE_INTERVAL.contains(interval):
+            raise ValueError(
+                f"{rule!r}: an interval must be 1 second to {SCHEDULE_INTERVAL.maximum.days} days."
+            )
         return Rule(in_words(interval), zone, interval)
     if len(text) > MAX_RULE or len(text.split()) != 5:
         raise ValueError(f"{rule!r:.100} is no rule of a schedule. {_WRITE}")
@@ -236,48 +238,50 @@ class Rule:
         return f"{words[0].lower()}{words[1:]}, {self.zone} time"
 
     def after(self, moment: datetime) -> datetime:
-        """Return the first slot later than an aware `moment`, in UTC; of an interval, the moment that much later.
+        """Return the first occurrence later than an aware `moment`, in UTC; of an interval, the moment that much later.
 
-        Raises ValueError for a naive moment, and if there is no slot before the years of datetime end.
+        Raises ValueError for a naive moment, and if there is no occurrence before the years of datetime end.
         """
         if moment.utcoffset() is None:
             raise ValueError(
-                f"a slot is looked for after an aware datetime, not {moment!r}: give it a tzinfo"
+                f"an occurrence is looked for after an aware datetime, not {moment!r}: give it a tzinfo"
             )
         try:
             start = moment.astimezone(UTC)
             if self.interval is not None:
                 return start + self.interval
-            slot = self._at_fixed_times(start) if self._has_fixed_times else self._by_the_clocks(start)
+            occurrence = self._at_fixed_times(start) if self._has_fixed_times else self._by_the_clocks(start)
         except (OverflowError, ValueError):  # of datetime, at either end of its years
-            slot = None
-        if slot is None:
-            raise ValueError(f"{self.text!r} has no slot after {moment}")
-        return slot
+            occurrence = None
+        if occurrence is None:
+            raise ValueError(f"{self.text!r} has no occurrence after {moment}")
+        return occurrence
 
-    def slots(self, moment: datetime) -> Iterator[datetime]:
-        """Give the slots after an aware `moment`, ever later and without end. Raises ValueError as `after` does."""
+    def occurrences(self, moment: datetime) -> Iterator[datetime]:
+        """Yield the occurrences after an aware `moment` indefinitely. Raise ValueError as `after()` does."""
         while True:
             moment = self.after(moment)
             yield moment
 
     @property
     def _has_fixed_times(self) -> bool:
-        """Whether neither minute nor hour begins with a star: then, as Debian's cron has it, no shift drops a slot."""
+        """Whether neither minute nor hour starts with `*`. As in Debian's cron, DST never skips such a rule."""
         return not any(part.startswith("*") for part in self.text.split()[:2])
 
     def _at_fixed_times(self, start: datetime) -> datetime | None:
-        """Return the next slot where one in a skipped hour comes right after it, and one in a repeated hour once."""
+        """Return the next occurrence. A time that DST skips runs after the gap, and a repeated time runs once."""
         for local in CronSim(self.text, start.astimezone(self.zone)):
-            slot = local.astimezone(UTC)
-            if slot > start:  # asked from inside the second pass of an hour, cronsim begins with the first
-                return slot
+            occurrence = local.astimezone(UTC)
+            if (
+                occurrence > start
+            ):  # asked from inside the second pass of an hour, cronsim begins with the first
+                return occurrence
         return None
 
     def _by_the_clocks(self, start: datetime) -> datetime | None:
         """Return the next instant at which the clocks show what the rule says.
 
-        cronsim hears of one offset at a time: it moves by whole hours, and loses slots where clocks are shifted by 30
+        Pass cronsim one offset at a time: it steps by whole hours and misses occurrences when clocks shift by 30
         minutes.
         """
         since, offset = start, self._offset(start)
@@ -285,24 +289,24 @@ class Rule:
             local = next(CronSim(self.text, (since + offset).replace(tzinfo=None)), None)
             if local is None:
                 break
-            slot = local.replace(tzinfo=UTC) - offset
-            if slot - since > 2 * _DAY:  # the clocks may have been shifted there and back
-                since = slot - _DAY
+            occurrence = local.replace(tzinfo=UTC) - offset
+            if occurrence - since > 2 * _DAY:  # the clocks may have been shifted there and back
+                since = occurrence - _DAY
                 offset = self._offset(since)
-            elif self._offset(slot) == offset:
-                return slot
-            elif self._offset(since) == offset:  # they are shifted before this slot
-                offset = self._offset(slot)
+            elif self._offset(occurrence) == offset:
+                return occurrence
+            elif self._offset(since) == offset:  # they are shifted before this occurrence
+                offset = self._offset(occurrence)
             else:  # they are not yet shifted
-                since = slot
+                since = occurrence
         return None
 
     def _offset(self, moment: datetime) -> timedelta:
         return moment.astimezone(self.zone).utcoffset() or timedelta()
 
 
-def last_slots(rule: Rule, first: datetime, now: datetime, most: int) -> list[datetime]:
-    """Return the slots from `first`, which is one, to `now`, in UTC; of more than `most` the last.
+def last_occurrences(rule: Rule, first: datetime, now: datetime, most: int) -> list[datetime]:
+    """Return the occurrences from `first`, which is one, to `now`, in UTC; of more than `most` the last.
 
     Its work is bounded however long ago the first one was.
     """
@@ -312,7 +316,7 @@ def last_slots(rule: Rule, first: datetime, now: datetime, most: int) -> list[da
     length = timedelta(hours=1)
     while True:
         start = max(first - _SECOND, now - length)
-        found = deque(takewhile(lambda slot: slot <= now, rule.slots(start)), maxlen=most)
+        found = deque(takewhile(lambda occurrence: occurrence <= now, rule.occurrences(start)), maxlen=most)
         if len(found) == most or start < first:
             return [*found]
         # As long as those that were found say; the rule may be due more often there.

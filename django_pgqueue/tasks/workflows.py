@@ -40,10 +40,10 @@ class Step:
 
 
 class Link(NamedTuple):
-    """Steps that wait for nothing but the link before; with `any_end` whatever becomes of that."""
+    """Steps that wait for nothing but the link before; with `allow_failure` whatever becomes of that."""
 
     steps: tuple[Step, ...]
-    any_end: bool = False
+    allow_failure: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class Flow:
         links = [*self.links]
         for part in parts:
             first, *rest = chain(part).links
-            links += [first._replace(any_end=on_failure == "run"), *rest]
+            links += [first._replace(allow_failure=on_failure == "run"), *rest]
         return Flow(tuple(links))
 
     def enqueue(self) -> FlowResults:

@@ -99,7 +99,7 @@ class ImmediateBackend(PgQueueBackend):
         many = self._insert_each(request for link in links for request in link.requests)
         for joint in joints(links):
             needed = [job for place in joint.needs if (job := JOBS.get(many.ids[place]))]
-            needs = Needs(needed, joint.any_end, joint.has_results)
+            needs = Needs(needed, joint.allow_failure, joint.has_results)
             for place in joint.places:
                 if not many.existing[place] and (job := JOBS.get(many.ids[place])):
                     job.needs = needs

@@ -17,11 +17,11 @@ from django.db.models.functions import Now
 from django.utils import timezone
 
 from ..conf import backend_aliases, queues_of
-from ..constants import EVERY_QUEUE, WAITING_STATES, State
+from ..constants import ALL_QUEUES, WAITING_STATES, State
 from ..db import notify
 from ..maintenance.expire import expire
 from ..maintenance.promote import promote
-from ..models import Job, Limit, Prerequisite, Queue
+from ..models import Job, LimitState, Prerequisite, Queue
 from ..models.querysets import ClockTimestamp, JobQuerySet
 from ..policies.limits import admit, write_rules
 from ..policies.workflows import follow, tell_doomed
@@ -109,11 +109,15 @@ class Due:
         """Find the turns of due jobs, as a heap."""
         while promote(using=self.using):
             pass
-        held = self.waiting().filter(waiting=True) if let_all_go_on(self.using) else Job.objects.none()
+        held = (
+            self.waiting().filter(awaits_prerequisites=True)
+            if let_all_go_on(self.using)
+            else Job.objects.none()
+        )
         self._held = {pk: state == State.BLOCKED for pk, state in held.values_list("pk", "state")}
         self._newest = self._newest_now()
         self._to_begin = self._times_to_begin()
-        self._found = sorted(self._turns_of(self.waiting().filter(waiting=None)))
+        self._found = sorted(self._turns_of(self.waiting().filter(awaits_prerequisites=None)))
 
     def _turns_of(self, jobs: JobQuerySet, after: timedelta = NOW) -> Iterator[Turn]:
         """Give the turns of those of these jobs that are due, none before `after`."""
@@ -242,8 +246,10 @@ def let_go_on(ended: Iterable[int], *, using: str) -> JobQuerySet:
         cancelled = follow(over, using=using)
         tell_doomed(cancelled, using=using)
     over += [job.job_id for job in cancelled if job.has_dependents]
-    needed = Prerequisite.objects.using(using).filter(needs_id__in=over)
-    released: JobQuerySet = Job.objects.using(using).filter(pk__in=needed.values("job_id"), waiting=None)
+    needed = Prerequisite.objects.using(using).filter(depends_on_id__in=over)
+    released: JobQuerySet = Job.objects.using(using).filter(
+        pk__in=needed.values("job_id"), awaits_prerequisites=None
+    )
     return released
 
 
@@ -252,15 +258,15 @@ def let_all_go_on(using: str) -> bool:
 
     Return whether any job waited for others.
     """
-    waiting = Job.objects.using(using).live().filter(waiting=True)
+    waiting = Job.objects.using(using).unfinished().filter(awaits_prerequisites=True)
     needs: QuerySet[Prerequisite, int] = (
         Prerequisite.objects.using(using)
         .filter(job_id__in=waiting.values("pk"))
-        .values_list("needs_id", flat=True)
+        .values_list("depends_on_id", flat=True)
     )
     needed = {*needs}
     if needed:
-        live = Job.objects.using(using).live().filter(pk__in=needed)
+        live = Job.objects.using(using).unfinished().filter(pk__in=needed)
         if ended := needed.difference(live.values_list("pk", flat=True)):
             let_go_on(sorted(ended), using=using)
     return bool(needed)
@@ -269,11 +275,11 @@ def let_all_go_on(using: str) -> bool:
 # Between two looks the clock of a key stands still, or the speed of the machine would say how many jobs a rate lets
 # through: a time to come counts for none.
 _MOVE = """
-    UPDATE django_pgqueue_limit
-    SET refilled_at = statement_timestamp() + interval '1 year', tokens = tokens + COALESCE(own_rate, rate) * (
+    UPDATE django_pgqueue_limitstate
+    SET refilled_at = statement_timestamp() + interval '1 year', tokens = tokens + COALESCE(rate_override, rate) * (
         %(seconds)s + CASE WHEN %(is_first)s
             THEN GREATEST(extract(epoch FROM statement_timestamp() - refilled_at), 0) ELSE 0 END)
-    WHERE key = %(key)s AND COALESCE(own_rate, rate) IS NOT NULL
+    WHERE key = %(key)s AND COALESCE(rate_override, rate) IS NOT NULL
 """
 _SOONEST = timedelta(microseconds=1)
 
@@ -317,7 +323,7 @@ class Limits:
 
     def close(self) -> None:
         """Let the clocks go on."""
-        stopped = Limit.objects.using(self._using).filter(key__in=self._asked, refilled_at__gt=Now())
+        stopped = LimitState.objects.using(self._using).filter(key__in=self._asked, refilled_at__gt=Now())
         stopped.update(refilled_at=Now())
 
 
@@ -330,4 +336,4 @@ def pauses(*, using: str) -> Pauses:
 
 def goes_on(queue: str, pauses: Pauses) -> timedelta:
     """Return in how long the jobs of a queue run again: at once, if it is not paused."""
-    return max(pauses.get(name, timedelta(0)) for name in (queue, EVERY_QUEUE))
+    return max(pauses.get(name, timedelta(0)) for name in (queue, ALL_QUEUES))

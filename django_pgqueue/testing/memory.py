@@ -25,7 +25,7 @@ from django.utils import timezone
 from .. import signals
 from ..compat import TaskResultDoesNotExist, task_finished
 from ..conf import Options
-from ..constants import KEPT_CLAIMS, LIVE_STATES, Action, State, Verdict, as_id
+from ..constants import MAX_WORKER_IDS, UNFINISHED_STATES, Action, State, Verdict, parse_id
 from ..jobs import reporting
 from ..jobs.enqueue import Enqueued, Request
 from ..jobs.finish import Accepted
@@ -232,7 +232,7 @@ class MemoryJob:
     @property
     def is_live(self) -> bool:
         """Whether the job has not ended."""
-        return self.state in LIVE_STATES
+        return self.state in UNFINISHED_STATES
 
     @property
     def holds_key(self) -> bool:
@@ -252,7 +252,7 @@ class MemoryJob:
         self.state = State.RUNNING
         self.generation += 1
         self.attempts += 1
-        self.worker_ids = [*self.worker_ids, WORKER][-KEPT_CLAIMS:]
+        self.worker_ids = [*self.worker_ids, WORKER][-MAX_WORKER_IDS:]
         return Lease(
             job_id=self.pk,
             generation=self.generation,
@@ -357,10 +357,10 @@ class MemoryJobs:
 
 
 class Needs(NamedTuple):
-    """The jobs that another one needs done; with `any_end` it is enough that they have ended."""
+    """The jobs that another one needs done; with `allow_failure` it is enough that they have ended."""
 
     jobs: Sequence[MemoryJob] = ()
-    any_end: bool = False
+    allow_failure: bool = False
     has_results: bool = True
 
     def unended(self) -> MemoryJob | None:
@@ -369,7 +369,7 @@ class Needs(NamedTuple):
 
     def lost(self) -> MemoryJob | None:
         """Return the first that has ended in a way that will not do."""
-        if self.any_end:
+        if self.allow_failure:
             return None
         return next((job for job in self.jobs if not job.is_live and job.state != State.DONE), None)
 
@@ -392,7 +392,7 @@ class MemoryResult(JobResult[Any]):
         return GONE if job is None else job.cancel()
 
     def _watch(self, timeout: timedelta | float | None) -> Watch:
-        return MemoryWatch(as_id(self.id) or 0, timeout=timeout, using="")
+        return MemoryWatch(parse_id(self.id) or 0, timeout=timeout, using="")
 
 
 class MemoryWatch(Watch):
@@ -411,7 +411,7 @@ class MemoryWatch(Watch):
 
 
 def _job(result_id: object) -> MemoryJob | None:
-    return JOBS.get(as_id(result_id) or 0)
+    return JOBS.get(parse_id(result_id) or 0)
 
 
 class MemoryRows(Rows):

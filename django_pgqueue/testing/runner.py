@@ -17,7 +17,7 @@ from asgiref.sync import sync_to_async
 from django.db.models import F
 from django.db.models.functions import Now
 
-from ..constants import FINISHED_STATES, Happening, State
+from ..constants import FINISHED_STATES, EventKind, State
 from ..db.routing import queue_database
 from ..jobs.lease import Holding
 from ..jobs.outcomes import Settled
@@ -125,7 +125,7 @@ def _why_none(due: Due) -> str:
     """Return what waits instead."""
     with uncounted(due.using):
         waiting = due.waiting().annotate(left=F("run_after") - Now()).order_by("run_after")
-        rows = list(waiting.filter(waiting=None).values_list("left", "limit_key", "queue"))
+        rows = list(waiting.filter(awaits_prerequisites=None).values_list("left", "limit_key", "queue"))
         paused = pauses(using=due.using)
         for_others = 0 if rows else due.waiting().count()
     if for_others:
@@ -295,4 +295,4 @@ def _outcome(settled: Settled | None) -> Outcome:
         return Outcome(settled.state)
     if settled.ending.kind is not None:
         return Outcome.RETRIED
-    return Outcome.SNOOZED if settled.ending.event == Happening.SNOOZED else Outcome.RELEASED
+    return Outcome.SNOOZED if settled.ending.event == EventKind.SNOOZED else Outcome.RELEASED

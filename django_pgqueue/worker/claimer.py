@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from django.db import DatabaseError, connections
 
-from ..constants import LAST_GENERATION, PREFETCH, State
+from ..constants import MAX_GENERATION, PREFETCH, State
 from ..db.connections import patience
 from ..db.errors import MOST_REFUSED, Refusals, in_parts, is_conflict, is_locked
 from ..db.notify import hint_after_commit
@@ -49,7 +49,7 @@ MAX_PREFETCH_WAIT_SECONDS = 0.5
 
 _DUE = f"""
             SELECT FROM django_pgqueue_job AS j
-            WHERE j.state = '{{state}}' AND j.run_after <= statement_timestamp() AND j.generation < {LAST_GENERATION}
+            WHERE j.state = '{{state}}' AND j.run_after <= statement_timestamp() AND j.generation < {MAX_GENERATION}
               AND (%(queues)s::text[] IS NULL OR j.queue = ANY (%(queues)s::text[]))
               AND NOT j.queue = ANY (%(excluded)s::text[]) AND NOT j.id = ANY (%(passed_over)s::bigint[])
               AND NOT j.task = ANY (%(unknown)s::text[])

@@ -30,7 +30,7 @@ from django.utils import module_loading
 
 from ..compat import Task, TaskResultStatus
 from ..conf import Options
-from ..constants import Fencing, Happening, Kind, State
+from ..constants import EventKind, FailureKind, Fencing, State
 from ..db.errors import first_line, has_no_session
 from ..db.sessions import OPENED_BY
 from ..exceptions import (
@@ -79,7 +79,7 @@ UNKNOWN_TASK_MIN_DELAY = timedelta(seconds=1)
 UNKNOWN_TASK_MAX_DELAY = timedelta(minutes=1)
 
 # After one of these its task was known to somebody.
-_HAS_RUN = (Happening.RELEASED, Happening.SNOOZED, Happening.CONFLICT, Happening.TAKEN_AWAY)
+_HAS_RUN = (EventKind.RELEASED, EventKind.SNOOZED, EventKind.CONFLICT, EventKind.LEASE_REVOKED)
 
 # What looks for a task: an error from there is no module's.
 _IMPORT_MACHINERY_FILES = {registry.__file__, module_loading.__file__, importlib.__file__}
@@ -226,7 +226,9 @@ class Execution:
             ending = self._classify(word_in(error), holding)
         # Any attribute access on the exception, even isinstance(), can run the job's code.
         except BaseException:
-            ending = None if holding.fate.abandoned else self._build_failure(error, holding, Kind.ERROR)
+            ending = (
+                None if holding.fate.abandoned else self._build_failure(error, holding, FailureKind.ERROR)
+            )
         if ending is None or ending.state != State.FAILED or holding.may_be_lost or holding.fate.ended:
             return ending  # Logged after the outcome is saved.
         # Logged here, where the context that the job gave to a tool like Sentry still applies.
@@ -292,18 +294,18 @@ class Execution:
             return Ending.snoozed(lease, error.delay)
         if error is holding.run.conflict:
             return given_way(lease, error)
-        kind = Kind.ERROR
+        kind = FailureKind.ERROR
         if isinstance(error, JobCancelled) or (
             isinstance(error, CancelledError) and holding.trust.cancel_requested
         ):
-            kind = Kind.CANCELLED
+            kind = FailureKind.CANCELLED
         elif isinstance(error, JobTimeout):
-            kind = Kind.TIMEOUT
+            kind = FailureKind.TIMEOUT
         elif isinstance(error, JobCrashed):
-            kind = Kind.CRASHED
+            kind = FailureKind.CRASHED
         return self._build_failure(error, holding, kind)
 
-    def _build_failure(self, error: BaseException, holding: Holding, kind: Kind) -> Ending:
+    def _build_failure(self, error: BaseException, holding: Holding, kind: FailureKind) -> Ending:
         """Return a failed outcome with its retry delay. Never raises, whatever `error` overrides."""
         lease = holding.lease
         delay = next_delay(
@@ -313,7 +315,7 @@ class Execution:
             policies=(holding.run.retry, self._options.backoff),
             no_retry=holding.run.no_retry,
             # After these no thread of the job is left: the loop asks, which a slow function would hold up.
-            may_call=kind not in (Kind.TIMEOUT, Kind.CRASHED),
+            may_call=kind not in (FailureKind.TIMEOUT, FailureKind.CRASHED),
         )
         cause = get_builtin_attribute(error, "__cause__")
         if issubclass(type(error), Retry) and cause is not None:
@@ -507,21 +509,23 @@ def put_off(lease: Lease, why: str, *, grace: timedelta, using: str) -> Ending |
     if known_for >= grace:
         return None
     delay = min(max(known_for / 4, UNKNOWN_TASK_MIN_DELAY), UNKNOWN_TASK_MAX_DELAY) * random.uniform(1, 1.5)
-    ending = Ending.put_off(lease, delay, why, Happening.UNKNOWN_TASK)
+    ending = Ending.put_off(lease, delay, why, EventKind.UNKNOWN_TASK)
     return ending if since is None else ending._replace(event=None, note="")
 
 
 def _unknown_for(lease: Lease, using: str) -> timedelta | None:
     """Return how long ago the job was first found unknown, None if it was not since it was last run or retried."""
     failed_since = Failure.objects.filter(job_id=OuterRef("job_id"), generation__gt=OuterRef("generation"))
-    age = ExpressionWrapper(ClockTimestamp() - F("at"), output_field=DurationField())
+    age = ExpressionWrapper(ClockTimestamp() - F("created_at"), output_field=DurationField())
     events = Event.objects.using(using).filter(
         job_id=lease.job_id,
-        what__in=[Happening.UNKNOWN_TASK, Happening.RETRIED, *_HAS_RUN],
-        at__gte=Job.objects.filter(pk=lease.job_id).values("enqueued_at"),  # not an earlier job of its id
+        kind__in=[EventKind.UNKNOWN_TASK, EventKind.RETRIED, *_HAS_RUN],
+        created_at__gte=Job.objects.filter(pk=lease.job_id).values(
+            "enqueued_at"
+        ),  # not an earlier job of its id
     )
-    newest = events.order_by("-id").values_list("what", age, Exists(failed_since)).first()
-    if newest is None or newest[0] != Happening.UNKNOWN_TASK or newest[2]:
+    newest = events.order_by("-id").values_list("kind", age, Exists(failed_since)).first()
+    if newest is None or newest[0] != EventKind.UNKNOWN_TASK or newest[2]:
         return None
     since: timedelta = newest[1]
     return since
@@ -536,7 +540,7 @@ def given_way(lease: Lease, error: BaseException) -> Ending:
         extra=about("conflict", lease),
     )
     delay = timedelta(seconds=random.uniform(*CONFLICT_SECONDS))
-    return Ending.put_off(lease, delay, what, Happening.CONFLICT)
+    return Ending.put_off(lease, delay, what, EventKind.CONFLICT)
 
 
 def found_no_session(error: BaseException, holding: Holding) -> bool:

@@ -13,7 +13,7 @@ import psycopg
 from django.db import DatabaseError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from ..constants import Kind, State
+from ..constants import FailureKind, State
 from ..db.driver import ask
 from ..db.errors import first_line, is_outage
 from ..db.notify import CANCELLED, CHANNELS, RETOLD
@@ -273,5 +273,5 @@ def _cancelled(holding: Holding) -> Ending:
     if holding.run.completed:
         return Ending.of_itself(holding)
     error = JobCancelled(holding.lease.job_id)
-    ending = Ending.failed(holding.lease, render_exception(error), None, Kind.CANCELLED, error)
+    ending = Ending.failed(holding.lease, render_exception(error), None, FailureKind.CANCELLED, error)
     return ending._replace(seconds=holding.run.seconds)

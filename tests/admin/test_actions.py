@@ -112,7 +112,7 @@ def test_the_page_offers_only_what_fits_the_state(boss: Client, one_of_each: dic
     assert offered == {
         "scheduled": {"run_now", "reschedule", "move", "cancel"},
         "ready": {"reschedule", "move", "cancel"},
-        "running": {"take_away", "cancel"},
+        "running": {"revoke_lease", "cancel"},
         "done": {"retry"},
         "failed": {"retry"},
         "cancelled": {"retry"},
@@ -295,7 +295,7 @@ def test_an_answer_that_is_sent_twice_retries_done_jobs_once(
     assert set(Job.objects.values_list("state", flat=True)) == {"done"}
 
 
-@pytest.mark.parametrize("action", ["cancel_jobs", "run_jobs_now", "take_jobs_away"])
+@pytest.mark.parametrize("action", ["cancel_jobs", "run_jobs_now", "revoke_leases"])
 def test_what_is_for_a_whole_list_is_asked_about_with_its_count(
     action: str, boss: Client, make_job: MakeJob
 ) -> None:
@@ -344,17 +344,17 @@ def test_whatever_is_done_to_a_job_leads_back_to_the_same_filtered_list(
     assert len(back.context["cl"].result_list) == 50
 
 
-def test_a_job_is_taken_away_only_in_the_generation_that_the_page_showed(
+def test_lease_is_revoked_only_in_the_generation_that_the_page_showed(
     boss: Client, make_job: MakeJob
 ) -> None:
     job = make_job("running", generation=7)
     page = boss.get(f"{JOBS}{job.pk}/change/").content.decode()
     assert '<input type="hidden" name="seen_generation" value="7">' in page
     Job.objects.update(generation=8)
-    response = boss.post(f"{JOBS}{job.pk}/take_away/", {"seen_generation": "7"}, follow=True)
+    response = boss.post(f"{JOBS}{job.pk}/revoke_lease/", {"seen_generation": "7"}, follow=True)
     assert [str(message) for message in response.context["messages"]] == [
-        "Take away: 1 job was refused: the job has been claimed again."
+        "Revoke lease: 1 job was refused: the job has been claimed again."
     ]
-    boss.post(f"{JOBS}{job.pk}/take_away/", {"seen_generation": "8"})
+    boss.post(f"{JOBS}{job.pk}/revoke_lease/", {"seen_generation": "8"})
     assert Job.objects.get().state == "ready"
-    assert Event.objects.get().by == "boss"
+    assert Event.objects.get().actor == "boss"

@@ -9,10 +9,10 @@ from django.contrib import admin
 from django.test import Client
 
 from django_pgqueue.admin import actions
-from django_pgqueue.models import Event, Failure, Job, Limit, Queue, Rejection, Schedule, Worker
+from django_pgqueue.models import Event, Failure, Job, LimitState, Queue, Rejection, Schedule, Worker
 
 BASE = "/admin/django_pgqueue/"
-MODELS = [Event, Failure, Job, Limit, Queue, Rejection, Schedule, Worker]
+MODELS = [Event, Failure, Job, LimitState, Queue, Rejection, Schedule, Worker]
 NUL, TOO_LARGE = "%00", str(2**63)
 NO_NUMBERS = ["x", "-1", "1.5", "%C2%B2", TOO_LARGE, "9" * 5000, NUL, f"1{NUL}"]
 NO_TEXTS = [NUL, f"a{NUL}b"]

@@ -26,7 +26,7 @@ def fill(count: int, make_job: MakeJob) -> None:
     Rejection.objects.bulk_create(
         Rejection(job_id=job, action="complete", verdict="superseded", **told) for job in jobs
     )
-    Event.objects.bulk_create(Event(job_id=job, what="released", **told) for job in jobs)
+    Event.objects.bulk_create(Event(job_id=job, kind="released", **told) for job in jobs)
     Worker.objects.bulk_create(Worker(id=f"w{job}", host="h", pid=1, concurrency=1) for job in jobs)
 
 

@@ -40,7 +40,7 @@ def test_scheduled_jobs_are_listed_as_they_fall_due(boss: Client, make_job: Make
 
 def test_blocked_jobs_are_listed_whatever_they_wait_for(boss: Client, make_job: MakeJob) -> None:
     blocked: dict[str, Any] = {"state": "blocked", "finished_at": None}
-    flow = make_job(**blocked, waiting=True, limit_key="k")
+    flow = make_job(**blocked, awaits_prerequisites=True, limit_key="k")
     limited, better = make_job(**blocked, limit_key="k"), make_job(**blocked, limit_key="k", priority=1)
     other = make_job(**blocked, limit_key="other", queue="other")
     assert listed(boss, "state=blocked") == [flow.pk, limited.pk, better.pk, other.pk]
@@ -72,7 +72,8 @@ def test_waiting_jobs_are_found_behind_any_number_of_newer_ones_that_have_ended(
         cursor.execute(
             "UPDATE django_pgqueue_job SET finished_at = NULL, state = CASE mod(id, 4) WHEN 0 THEN 'scheduled'"
             " WHEN 1 THEN 'blocked' WHEN 2 THEN 'blocked' ELSE 'ready' END,"
-            " limit_key = CASE WHEN mod(id, 4) = 1 THEN 'k' END, waiting = CASE WHEN mod(id, 4) = 2 THEN true END"
+            " limit_key = CASE WHEN mod(id, 4) = 1 THEN 'k' END,"
+            " awaits_prerequisites = CASE WHEN mod(id, 4) = 2 THEN true END"
         )
     many_jobs(20_000, "done")
     with connection.cursor() as cursor:

@@ -82,7 +82,7 @@ def test_times_name_their_zone(boss: Client, make_job: MakeJob) -> None:
 def test_a_record_whose_job_is_gone_names_it_without_a_link(boss: Client, make_job: MakeJob) -> None:
     job = make_job()
     for job_id in (job.pk, 987654):
-        Event.objects.create(job_id=job_id, generation=1, what="released")
+        Event.objects.create(job_id=job_id, generation=1, kind="released")
         Rejection.objects.create(job_id=job_id, generation=1, action="complete", verdict="superseded")
     for model in (Event, Rejection):
         address = f"{BASE}{model._meta.model_name}/"

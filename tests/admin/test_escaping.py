@@ -38,11 +38,11 @@ def evil_job(make_job: MakeJob) -> Job:
     Rejection.objects.create(
         job_id=job.pk, generation=1, action="complete", verdict="superseded", worker=EVIL, seen_state="done"
     )
-    Event.objects.create(job_id=job.pk, generation=1, what="released", by=EVIL, note=EVIL)
+    Event.objects.create(job_id=job.pk, generation=1, kind="released", actor=EVIL, note=EVIL)
     Worker.objects.create(id=EVIL, host=EVIL, pid=1, concurrency=1, queues=[EVIL])
     with connection.cursor() as cursor:
         cursor.execute("UPDATE django_pgqueue_failure SET kind = %s", [EVIL[:20]])
-        cursor.execute("UPDATE django_pgqueue_event SET what = %s", [EVIL[:20]])
+        cursor.execute("UPDATE django_pgqueue_event SET kind = %s", [EVIL[:20]])
         cursor.execute(
             "UPDATE django_pgqueue_rejection SET verdict = %s, action = %s, seen_state = %s",
             [EVIL[:20], EVIL[:20], EVIL[:10]],
@@ -69,7 +69,7 @@ def test_data_is_escaped_on_every_page(boss: Client, evil_job: Job) -> None:
             f"{BASE}rejection/?verdict={EVIL}",
             f"{BASE}rejection/{Rejection.objects.get().pk}/change/",
             f"{BASE}event/",
-            f"{BASE}event/?what={EVIL}",
+            f"{BASE}event/?kind={EVIL}",
             f"{BASE}event/?q={EVIL}",
             f"{BASE}event/{Event.objects.get().pk}/change/",
             f"{BASE}worker/",
@@ -117,7 +117,7 @@ def test_ids_in_addresses_are_digits_in_every_locale(
     rejection = Rejection.objects.create(
         pk=8_654_321, job_id=job.pk, generation=1, action="complete", verdict="superseded"
     )
-    event = Event.objects.create(pk=9_654_321, job_id=job.pk, generation=4321, what="released")
+    event = Event.objects.create(pk=9_654_321, job_id=job.pk, generation=4321, kind="released")
     pages = {
         address: boss.get(address).content.decode()
         for address in (

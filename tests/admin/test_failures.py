@@ -76,7 +76,7 @@ def test_one_button_retries_what_a_kind_of_failure_has_ended(boss: Client, outag
     assert done.redirect_chain == [(f"{GROUPS}?over=24h", 302)]
     assert [str(message) for message in done.context["messages"]] == ["Retry: 3 jobs changed: ready."]
     assert set(Job.objects.filter(state="ready")) == set(outage)
-    assert LogEntry.objects.count() == Event.objects.filter(what="retried", by="boss").count() == 3
+    assert LogEntry.objects.count() == Event.objects.filter(kind="retried", actor="boss").count() == 3
     assert [row.failed for row in done.context["rows"]] == [0, 1, 0]
     again = boss.post(first, {"post": "yes"}, follow=True)
     assert "No job that failed in this way is left to be retried." in text_of(again)
@@ -85,7 +85,7 @@ def test_one_button_retries_what_a_kind_of_failure_has_ended(boss: Client, outag
 def test_older_failures_are_no_part_of_a_shorter_span(boss: Client, make_job: MakeJob) -> None:
     now = timezone.now()
     for age in (timedelta(minutes=50), timedelta(hours=23), timedelta(days=6), timedelta(days=8)):
-        fail(make_job("failed"), at=now - age)
+        fail(make_job("failed"), created_at=now - age)
     counts = {
         span: boss.get(f"{GROUPS}?over={span}").context["rows"][0].group.count for span in filters.SPANS
     }

@@ -89,9 +89,9 @@ def test_a_worker_is_a_link_away_whatever_its_id(boss, name):
 def test_numbers_that_cannot_be_read_leave_the_page_and_say_why(client):
     client.force_login(User.objects.create_superuser("root"))
     with connection.cursor() as cursor:
-        cursor.execute("ALTER TABLE django_pgqueue_minute RENAME TO elsewhere")
+        cursor.execute("ALTER TABLE django_pgqueue_jobstats RENAME TO elsewhere")
     page = client.get(ADDRESS).content.decode()
-    assert "numbers cannot be read" in page and "django_pgqueue_minute" in page
+    assert "numbers cannot be read" in page and "django_pgqueue_jobstats" in page
     assert reverse("admin:django_pgqueue_job_changelist") in page
 
 
@@ -100,7 +100,7 @@ def test_a_table_that_somebody_has_locked_holds_up_no_page_for_long(client, monk
     client.force_login(User.objects.create_superuser("root"))
     with psycopg.connect(address_of(connection.settings_dict["NAME"])) as somebody:
         somebody.execute("SET idle_in_transaction_session_timeout = '5s'")  # a page without a limit fails
-        somebody.execute("LOCK TABLE django_pgqueue_minute")
+        somebody.execute("LOCK TABLE django_pgqueue_jobstats")
         page = client.get(ADDRESS).content.decode()
         assert "numbers cannot be read" in page
         somebody.rollback()

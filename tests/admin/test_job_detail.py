@@ -49,10 +49,10 @@ def test_list_and_page_open_for_any_row(fields: dict[str, Any], boss: Client, ma
     job = make_job(fields.get("state", "ready"), **{k: v for k, v in fields.items() if k != "state"})
     Failure.objects.create(job=job, generation=9, kind="error")
     Rejection.objects.create(job_id=job.pk, generation=0, action="complete", verdict="missing")
-    Event.objects.create(job_id=job.pk, generation=-1, what="released")
+    Event.objects.create(job_id=job.pk, generation=-1, kind="released")
     with connection.cursor() as cursor:
         cursor.execute("UPDATE django_pgqueue_failure SET kind = 'novel'")
-        cursor.execute("UPDATE django_pgqueue_event SET what = 'novel'")
+        cursor.execute("UPDATE django_pgqueue_event SET kind = 'novel'")
         cursor.execute("UPDATE django_pgqueue_rejection SET verdict = 'novel', action = 'novel'")
     for address in (
         JOBS,
@@ -95,7 +95,7 @@ def test_hundreds_of_failures_and_claims_are_shown_in_part_and_linked(
         Failure(job=job, generation=number, kind="error", traceback="t" * 40_000) for number in range(1, 400)
     )
     Event.objects.bulk_create(
-        Event(job_id=job.pk, generation=number, what="snoozed", by="w", note="n" * 40_000)
+        Event(job_id=job.pk, generation=number, kind="snoozed", actor="w", note="n" * 40_000)
         for number in range(1, 400)
     )
     with CaptureQueriesContext(connection) as captured:
@@ -115,7 +115,7 @@ def test_the_page_takes_the_same_number_of_queries_for_any_history(boss: Client,
     for number in range(30):
         Failure.objects.create(job=busy, generation=number, kind="error", traceback="t")
         Rejection.objects.create(job_id=busy.pk, generation=number, action="complete", verdict="superseded")
-        Event.objects.create(job_id=busy.pk, generation=number, what="snoozed")
+        Event.objects.create(job_id=busy.pk, generation=number, kind="snoozed")
 
     def count(job: Job) -> int:
         with CaptureQueriesContext(connection) as captured:
@@ -170,7 +170,7 @@ def test_the_pages_have_nothing_to_edit_or_save(boss: Client, make_job: MakeJob)
 
 def test_the_priority_says_which_way_it_counts(boss: Client, make_job: MakeJob) -> None:
     """Report 122."""
-    assert "higher runs first" in boss.get(f"{JOBS}{make_job().pk}/change/").content.decode()
+    assert "Higher priorities run first" in boss.get(f"{JOBS}{make_job().pk}/change/").content.decode()
 
 
 def test_the_list_and_the_page_say_how_far_a_running_job_is(boss: Client, make_job: MakeJob) -> None:

@@ -9,7 +9,7 @@ from django.test import Client
 from django.utils import timezone
 
 from django_pgqueue import consumer
-from django_pgqueue.constants import Happening
+from django_pgqueue.constants import EventKind
 from django_pgqueue.jobs.outcomes import Ending
 from django_pgqueue.models import Event, Failure, Job, Rejection
 from django_pgqueue.operations import transitions
@@ -47,12 +47,14 @@ def test_the_timeline_tells_the_story_of_a_late_worker(boss: Client, make_job: M
         generation=1,
         kind="error",
         worker="box-1:1",
-        at=after(5),
+        created_at=after(5),
         exception_class="builtins.ValueError",
         message="no such order",
         traceback="Traceback (most recent call last): ...",
     )
-    Failure.objects.create(job=job, generation=2, kind="lease_expired", worker="box-2:2", at=after(65))
+    Failure.objects.create(
+        job=job, generation=2, kind="lease_expired", worker="box-2:2", created_at=after(65)
+    )
     Rejection.objects.create(
         job_id=job.pk,
         generation=2,
@@ -60,7 +62,7 @@ def test_the_timeline_tells_the_story_of_a_late_worker(boss: Client, make_job: M
         action="complete",
         verdict="superseded",
         worker="box-2:2",
-        at=after(265),
+        created_at=after(265),
         late_by=timedelta(seconds=200),
     )
     page = boss.get(f"{JOBS}{job.pk}/change/")
@@ -85,7 +87,7 @@ def test_a_reclaim_has_the_time_of_the_lost_lease(boss: Client, make_job: MakeJo
     now = timezone.now()
     job = make_job("running", generation=3, attempts=3, worker_ids=["a", "b", "c"], last_attempted_at=now)
     at = now - timedelta(seconds=60)
-    Failure.objects.create(job=job, generation=1, kind="lease_expired", at=at)
+    Failure.objects.create(job=job, generation=1, kind="lease_expired", created_at=at)
     page = boss.get(f"{JOBS}{job.pk}/change/")
     (claim,) = [event for event in page.context["timeline"] if event.title == "Claimed as generation 2"]
     assert claim.at == at
@@ -138,7 +140,7 @@ def test_a_waiting_job_that_is_cancelled_is_told_so_once_and_in_order(boss: Clie
 def test_the_timeline_says_that_a_worker_did_not_know_the_task_and_why(boss: Client) -> None:
     job_id = new_job()
     why = "ModuleNotFoundError: No module named 'shop.new'"
-    end_batch([Ending.put_off(claim_one("A"), timedelta(seconds=1), why, Happening.UNKNOWN_TASK)])
+    end_batch([Ending.put_off(claim_one("A"), timedelta(seconds=1), why, EventKind.UNKNOWN_TASK)])
     page = boss.get(f"{JOBS}{job_id}/change/")
     assert "Unknown task, generation 1" in events(page)
     assert "No module named" in page.content.decode()
@@ -149,7 +151,11 @@ def test_a_request_that_no_event_tells_of_is_shown_all_the_same(boss: Client, ma
     now = timezone.now()
     job = make_job("running", cancel_requested_at=now, enqueued_at=now - timedelta(minutes=5))
     Event.objects.create(
-        job_id=job.pk, generation=0, what="cancel_requested", at=now - timedelta(minutes=1), by="anna"
+        job_id=job.pk,
+        generation=0,
+        kind="cancel_requested",
+        created_at=now - timedelta(minutes=1),
+        actor="anna",
     )
     told = events(boss.get(f"{JOBS}{job.pk}/change/"))
     assert [title for title in told if "Cancellation" in title] == [

@@ -14,21 +14,21 @@ from django.test import Client
 from django.utils import timezone
 
 from django_pgqueue import Rate, operations
-from django_pgqueue.models import Job, Limit
+from django_pgqueue.models import Job, LimitState
 from tests.admin.reading import inputs_of, queries_of, text_of
 
-LIMITS = "/admin/django_pgqueue/limit/"
+LIMITS = "/admin/django_pgqueue/limitstate/"
 JOBS = "/admin/django_pgqueue/job/"
 KEY = "shop.tasks.send:tenant/42 <b>"
 PAGE = f"{LIMITS}{quote(KEY)}/change/"
 MakeJob = Callable[..., Job]
-NUMBERS = ("own_concurrency", "own_rate", "own_burst")
+NUMBERS = ("concurrency_override", "rate_override", "burst_override")
 
 
 @pytest.fixture
 def blocked(make_job: MakeJob) -> Job:
     """Return one of three blocked jobs, behind two in hand."""
-    Limit.objects.create(key=KEY, concurrency=2, rate=100 / 60, burst=5)
+    LimitState.objects.create(key=KEY, concurrency=2, rate=100 / 60, burst=5)
     for state in ("running", "ready", "blocked", "blocked"):
         make_job(state, limit_key=KEY, finished_at=None)
     return make_job("blocked", limit_key=KEY, finished_at=None)
@@ -52,7 +52,7 @@ def test_the_list_says_what_holds_and_how_many_jobs_are_in_hand_and_blocked(
 
 def test_the_list_has_the_same_queries_for_any_number_of_limits(boss: Client, blocked: Job) -> None:
     one = queries_of(boss, LIMITS)
-    Limit.objects.bulk_create([Limit(key=f"k{number}", concurrency=1) for number in range(30)])
+    LimitState.objects.bulk_create([LimitState(key=f"k{number}", concurrency=1) for number in range(30)])
     assert len(queries_of(boss, LIMITS)) == len(one)
 
 
@@ -61,13 +61,13 @@ def test_a_blocked_jobs_page_says_what_it_waits_for(boss: Client, blocked: Job) 
     assert "blocked: 2 of 2 jobs of limit shop.tasks.send:tenant/42 &lt;b&gt; are in hand" in text_of(page)
     assert f'href="{PAGE.replace(" ", "%20")}"' in page.content.decode()
     assert boss.get(PAGE).status_code == 200
-    Limit.objects.update(concurrency=9, rate=0.001, tokens=0, refilled_at=timezone.now())
+    LimitState.objects.update(concurrency=9, rate=0.001, tokens=0, refilled_at=timezone.now())
     assert "blocked: the next token of limit shop.tasks.send:tenant/42 &lt;b&gt; in 16 min" in told(
         boss, blocked
     )
-    Limit.objects.update(rate=None)
+    LimitState.objects.update(rate=None)
     assert "has room, which goes to the best of its jobs" in told(boss, blocked)
-    Limit.objects.all().delete()
+    LimitState.objects.all().delete()
     assert "blocked: no worker has met limit shop.tasks.send:tenant/42 &lt;b&gt; yet" in told(boss, blocked)
     assert "blocked:" not in told(boss, Job.objects.filter(state="ready")[0])
 
@@ -83,29 +83,35 @@ def test_the_jobs_of_a_limit_are_a_link_away(boss: Client, blocked: Job, make_jo
 
 
 def test_only_an_operators_numbers_are_written_in_the_name_of_who_did_it(staff: Any, blocked: Job) -> None:
-    client = staff("view_limit", "change_limit")
-    before = Limit.objects.values("concurrency", "rate", "burst", "tokens").get()
-    sent = {"own_concurrency": "7", "own_rate": "", "own_burst": "", "concurrency": "99", "tokens": "99"}
+    client = staff("view_limitstate", "change_limitstate")
+    before = LimitState.objects.values("concurrency", "rate", "burst", "tokens").get()
+    sent = {
+        "concurrency_override": "7",
+        "rate_override": "",
+        "burst_override": "",
+        "concurrency": "99",
+        "tokens": "99",
+    }
     assert client.post(PAGE, sent).status_code == 302
-    limit = Limit.objects.get()
+    limit = LimitState.objects.get()
     assert [getattr(limit, name) for name in NUMBERS] == [7, None, None]
-    assert Limit.objects.values("concurrency", "rate", "burst", "tokens").get() == before
+    assert LimitState.objects.values("concurrency", "rate", "burst", "tokens").get() == before
     assert limit.set_by.startswith("staff-")
     assert limit.set_at is not None
     assert LogEntry.objects.get().object_id == KEY
     client.post(PAGE, dict.fromkeys(NUMBERS, ""))
-    assert Limit.objects.get().own_concurrency is None
+    assert LimitState.objects.get().concurrency_override is None
 
 
 @pytest.mark.parametrize(
     "wrong",
     [
-        {"own_concurrency": "-1"},
-        {"own_rate": "0"},
-        {"own_rate": "nan"},
-        {"own_rate": "1e308"},  # times seconds it is more than PostgreSQL's numbers can hold
-        {"own_burst": "0"},
-        {"own_burst": "1e308"},
+        {"concurrency_override": "-1"},
+        {"rate_override": "0"},
+        {"rate_override": "nan"},
+        {"rate_override": "1e308"},  # times seconds it is more than PostgreSQL's numbers can hold
+        {"burst_override": "0"},
+        {"burst_override": "1e308"},
     ],
 )
 def test_a_number_that_can_be_no_limit_is_refused_by_the_form(
@@ -120,14 +126,14 @@ def test_what_somebody_else_has_set_since_the_page_was_opened_stays(boss: Client
     operations.set_limit(KEY, concurrency=3)
     shown = inputs_of(boss.get(PAGE))
     operations.set_limit(KEY, concurrency=0, by="anna")
-    assert boss.post(PAGE, {**shown, "own_burst": "4"}).status_code == 302
-    assert list(Limit.objects.values_list(*NUMBERS)) == [(0, None, 4)]
+    assert boss.post(PAGE, {**shown, "burst_override": "4"}).status_code == 302
+    assert list(LimitState.objects.values_list(*NUMBERS)) == [(0, None, 4)]
 
 
 def test_who_may_only_look_changes_nothing(staff: Any, blocked: Job) -> None:
-    client = staff("view_limit")
+    client = staff("view_limitstate")
     assert "2 at once" in text_of(client.get(PAGE))
-    assert client.post(PAGE, {"own_concurrency": "7"}).status_code == 403
+    assert client.post(PAGE, {"concurrency_override": "7"}).status_code == 403
     assert client.get(f"{LIMITS}add/").status_code == 403
     assert client.post(f"{LIMITS}{quote(KEY)}/delete/", {"post": "yes"}).status_code == 403
     assert staff("view_job").get(LIMITS).status_code == 403

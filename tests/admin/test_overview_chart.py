@@ -6,7 +6,7 @@ from datetime import timedelta
 from django.db.models.functions import Now
 from django.test import Client
 
-from django_pgqueue.models import Minute
+from django_pgqueue.models import JobStats
 from tests.admin.reading import text_of
 
 INDEX = "/admin/django_pgqueue/"
@@ -19,7 +19,9 @@ HOURS, MINUTES = timedelta(hours=1), timedelta(minutes=1)
 def add(ago: timedelta, **counts: float) -> None:
     """Record what two queues did in a minute."""
     for queue in ("a", "b"):
-        Minute.objects.create(minute=Now() - ago, queue=queue, task="t", waits=[], runs=[], **counts)
+        JobStats.objects.create(
+            minute=Now() - ago, queue=queue, task="t", wait_histogram=[], run_histogram=[], **counts
+        )
 
 
 def charts_of(boss: Client) -> dict[str, tuple[list[tuple[str, ...]], list[list[str]]]]:

@@ -19,7 +19,7 @@ ACTS = {
     "run_jobs_now": ("scheduled", "run_now_job"),
     "reschedule_jobs": ("ready", "reschedule_job"),
     "move_jobs": ("ready", "move_job"),
-    "take_jobs_away": ("running", "take_away_job"),
+    "revoke_leases": ("running", "revoke_lease_job"),
     "delete_selected": ("done", "delete_job"),
 }
 VERBS = {
@@ -28,7 +28,7 @@ VERBS = {
     "run_now": "run_jobs_now",
     "reschedule": "reschedule_jobs",
     "move": "move_jobs",
-    "take_away": "take_jobs_away",
+    "revoke_lease": "revoke_leases",
 }
 ALL = {needed for _state, needed in ACTS.values()} | {"change_job", "add_job"}
 ANSWERS = {"run_after": "2200-01-01T00:00", "priority": "5"}  # what rescheduling and moving ask for
@@ -58,7 +58,7 @@ def test_view_only_staff_see_everything(staff: Staff, make_job: MakeJob) -> None
     job = make_job("failed")
     failure = Failure.objects.create(job=job, generation=1, kind="error")
     rejection = Rejection.objects.create(job_id=job.pk, generation=1, action="complete", verdict="superseded")
-    event = Event.objects.create(job_id=job.pk, generation=1, what="released")
+    event = Event.objects.create(job_id=job.pk, generation=1, kind="released")
     worker = Worker.objects.create(id="w", host="h", pid=1, concurrency=1)
     for address in (
         JOBS,
@@ -150,7 +150,7 @@ def test_nobody_can_add_or_change_by_hand(name: str, boss: Client, make_job: Mak
     job = make_job("running")
     Failure.objects.create(pk=job.pk, job=job, generation=1, kind="error")
     Rejection.objects.create(pk=job.pk, job_id=job.pk, generation=1, action="complete", verdict="superseded")
-    Event.objects.create(pk=job.pk, job_id=job.pk, generation=1, what="released")
+    Event.objects.create(pk=job.pk, job_id=job.pk, generation=1, kind="released")
     Worker.objects.create(id=str(job.pk), host="h", pid=1, concurrency=1)
     before = snapshot()
     assert boss.get(f"{BASE}{name}/add/").status_code == 403
@@ -164,7 +164,7 @@ def test_records_are_not_deleted_by_hand(name: str, boss: Client, make_job: Make
     job = make_job()
     Rejection.objects.create(pk=job.pk, job_id=job.pk, generation=1, action="complete", verdict="superseded")
     Failure.objects.create(pk=job.pk, job=job, generation=1, kind="error")
-    Event.objects.create(pk=job.pk, job_id=job.pk, generation=1, what="released")
+    Event.objects.create(pk=job.pk, job_id=job.pk, generation=1, kind="released")
     Worker.objects.create(id=str(job.pk), host="h", pid=1, concurrency=1)
     assert boss.post(f"{BASE}{name}/{job.pk}/delete/", {"post": "yes"}).status_code == 403
     data = {"action": "delete_selected", "_selected_action": str(job.pk), "post": "yes"}
@@ -210,7 +210,7 @@ def told_job(make_job: MakeJob) -> Job:
     Rejection.objects.create(
         job_id=job.pk, generation=1, action="complete", verdict="superseded", worker="seen-rejection"
     )
-    Event.objects.create(job_id=job.pk, generation=2, what="retried", by="seen-event", note="seen-event")
+    Event.objects.create(job_id=job.pk, generation=2, kind="retried", actor="seen-event", note="seen-event")
     return job
 
 

@@ -39,7 +39,7 @@ def test_old_rejections_are_not_counted_as_recent(boss: Client, make_job: MakeJo
         generation=1,
         action="complete",
         verdict="superseded",
-        at=timezone.now() - timedelta(hours=25),
+        created_at=timezone.now() - timedelta(hours=25),
     )
     assert "0 rejected completions in the last 24 hours" in text_of(boss.get(JOBS))
 

@@ -73,7 +73,7 @@ def test_the_list_says_when_schedules_are_due_with_the_same_queries_for_any_numb
     assert len(queries_of(boss, SCHEDULES)) == before
 
 
-def test_the_page_has_the_next_slots_the_error_and_the_last_job(
+def test_the_page_has_the_next_occurrences_the_error_and_the_last_job(
     boss: Client, make_job: Callable[..., Job]
 ) -> None:
     job = make_job("failed")
@@ -99,7 +99,7 @@ def test_a_schedule_is_added_and_its_rule_written_as_it_is_stored(staff: Staff) 
     )
     assert client.post(f"{SCHEDULES}add/", given).status_code == 302
     found = Schedule.objects.get()
-    assert (found.name, found.rule, found.next_slot, found.enabled) == ("weekly", "0 4 * * SUN", None, True)
+    assert (found.name, found.rule, found.next_run_at, found.enabled) == ("weekly", "0 4 * * SUN", None, True)
     assert found.arguments == {"args": [], "kwargs": {"days": 7}}
     assert found.declared is None
 
@@ -131,8 +131,8 @@ def test_what_can_never_make_a_job_is_refused_with_the_reason(
 
 
 def test_only_what_was_changed_is_written_and_a_new_rule_fires_nothing_early(boss: Client) -> None:
-    slot = "2100-01-01T02:00Z"
-    schedule = add(next_slot=slot, arguments={"args": [], "kwargs": {"days": 7}})
+    occurrence = "2100-01-01T02:00Z"
+    schedule = add(next_run_at=occurrence, arguments={"args": [], "kwargs": {"days": 7}})
     boss.post(page(schedule), sent(boss, page(schedule)))
     assert LogEntry.objects.get().get_change_message() == "No fields changed."
     given = sent(boss, page(schedule), overlap="skip")
@@ -140,10 +140,10 @@ def test_only_what_was_changed_is_written_and_a_new_rule_fires_nothing_early(bos
     assert boss.post(page(schedule), given).status_code == 302
     schedule.refresh_from_db()
     assert (schedule.overlap, schedule.last_job_id, schedule.enabled) == ("skip", 7, False)
-    assert (schedule.next_slot is None, schedule.error) == (False, "the reason")
+    assert (schedule.next_run_at is None, schedule.error) == (False, "the reason")
     boss.post(page(schedule), sent(boss, page(schedule), rule="0 5 * * *"))
     schedule.refresh_from_db()
-    assert (schedule.rule, schedule.next_slot, schedule.error) == ("0 5 * * *", None, "")
+    assert (schedule.rule, schedule.next_run_at, schedule.error) == ("0 5 * * *", None, "")
 
 
 def test_a_schedule_that_is_deleted_while_its_page_is_made_is_no_error(
@@ -226,7 +226,7 @@ def test_a_rule_is_previewed_for_whoever_may_write_one(staff: Staff, boss: Clien
     address = f"{SCHEDULES}preview/"
     found = boss.get(address, {"rule": "0 3 * * *", "time_zone": "Europe/Berlin"}).json()
     assert found["words"] == "at 03:00 every day, Europe/Berlin time"
-    assert [slot[10:19] for slot in found["slots"]] == [" 03:00:00"] * 5
+    assert [occurrence[10:19] for occurrence in found["occurrences"]] == [" 03:00:00"] * 5
     assert "is no rule" in boss.get(address).json()["problem"]
     assert staff("view_schedule").get(address).status_code == 403
     text = boss.get(f"{SCHEDULES}add/").content.decode()

@@ -10,11 +10,11 @@ from django.contrib import admin
 from django.test import Client
 from django.urls import clear_url_caches, path
 
-from django_pgqueue.models import Event, Failure, Job, Limit, Queue, Rejection, Schedule, Worker
+from django_pgqueue.models import Event, Failure, Job, LimitState, Queue, Rejection, Schedule, Worker
 from django_pgqueue.monitoring import history
 
 MakeJob = Callable[..., Job]
-ALL = [Event, Failure, Job, Limit, Queue, Rejection, Schedule, Worker]
+ALL = [Event, Failure, Job, LimitState, Queue, Rejection, Schedule, Worker]
 OPS = "/staff/ops/"
 APP = "/django_pgqueue/"
 
@@ -47,12 +47,12 @@ def incident(make_job: MakeJob) -> Job:
     job = make_job("failed", generation=60, attempts=1, unique_key="k", limit_key="shop.tasks.x:1")
     make_job("ready", unique_key="k")
     make_job("blocked", limit_key="shop.tasks.x:1", finished_at=None)
-    Limit.objects.create(key="shop.tasks.x:1", concurrency=0)
+    LimitState.objects.create(key="shop.tasks.x:1", concurrency=0)
     Worker.objects.create(id="w", host="h", pid=1, concurrency=1)
     Schedule.objects.create(name="s", task="shop.tasks.x", rule="0 3 * * *", last_job_id=job.pk)
     many = range(history.SHOWN + 1)  # then the job's page has links to the rest
     Failure.objects.bulk_create(Failure(job=job, generation=each, kind="error") for each in many)
-    Event.objects.bulk_create(Event(job_id=job.pk, generation=each, what="released") for each in many)
+    Event.objects.bulk_create(Event(job_id=job.pk, generation=each, kind="released") for each in many)
     Rejection.objects.bulk_create(
         Rejection(job_id=job.pk, generation=each, action="complete", verdict="superseded") for each in many
     )

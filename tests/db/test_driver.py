@@ -194,7 +194,7 @@ def run(keeping: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Ta
     def run(each: Task) -> None:
         each.enqueue()
         worker._loop.listener.jobs()
-        until(lambda: not Job.objects.live().exists(), f"{each.name} is done", within=PATIENCE)
+        until(lambda: not Job.objects.unfinished().exists(), f"{each.name} is done", within=PATIENCE)
 
     yield run
     worker.stop()
@@ -222,7 +222,7 @@ def test_a_block_that_meets_a_changed_table_runs_again_with_its_attempt(
         alter()
         run(each)
     assert Job.objects.filter(state="done", attempts=1).count() == 4
-    assert list(Event.objects.values_list("what", flat=True)) == ["conflict"] * 2
+    assert list(Event.objects.values_list("kind", flat=True)) == ["conflict"] * 2
     assert not Failure.objects.exists()
 
 

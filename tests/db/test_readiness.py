@@ -59,22 +59,23 @@ def test_a_missing_right_ends_a_worker_at_once_with_the_grant_that_mends_it(poor
 
 @pytest.fixture
 def older(stage: Stage) -> Iterator[Stage]:
-    """Give a stage without the last table, as before its migration."""
-    record = "app = 'django_pgqueue' AND name = '0002_workers_and_rules'"
+    """Simulate an older schema: a table is missing, and only an earlier migration is recorded."""
     stage.sql("ALTER TABLE django_pgqueue_schedule RENAME TO later")
-    stage.sql(f"UPDATE django_migrations SET app = 'later' WHERE {record}")
+    stage.sql(
+        "UPDATE django_migrations SET name = '0000_older' WHERE app = 'django_pgqueue' AND name = '0001_initial'"
+    )
     try:
         yield stage
     finally:
         stage.sql("ALTER TABLE later RENAME TO django_pgqueue_schedule")
-        stage.sql("UPDATE django_migrations SET app = 'django_pgqueue' WHERE app = 'later'")
+        stage.sql("UPDATE django_migrations SET name = '0001_initial' WHERE name = '0000_older'")
 
 
 def test_new_code_on_an_older_schema_ends_with_one_line_that_says_migrate(older: Stage) -> None:
     worker = older.worker(wait=False)
     assert worker.wait() == 1
     assert worker.output.splitlines()[-1].endswith(
-        "are older than this code (missing: 0002_workers_and_rules): run manage.py migrate --database=default"
+        "are older than this code (missing: 0001_initial): run manage.py migrate --database=default"
     )
     assert "does not answer" not in worker.output and "Traceback" not in worker.output
 

@@ -82,7 +82,7 @@ def test_the_last_of_several_replaces_and_a_running_holder_stands(monkeypatch: p
         assert [result.args[1] for result in results] == ["running", "last", "last", "last", "last"]
         assert [results[0].id, results[1].id] == [running.id, waiting.id]
     assert set(Job.objects.exclude(pk=running.id).values_list("priority", "state")) == {(7, "scheduled")}
-    assert Event.objects.filter(what="replaced", job_id=waiting.id).exists()
+    assert Event.objects.filter(kind="replaced", job_id=waiting.id).exists()
 
 
 def test_receivers_hear_of_the_new_ones_alone() -> None:

@@ -23,7 +23,7 @@ def test_each_has_all_of_its_own_and_comes_back_in_order() -> None:
         PLAIN,
         PLAIN._replace(task="t.b", delay=timedelta(hours=1), priority=-5),
         PLAIN._replace(limit_key="k", limit_concurrency=2, headers='{"a": 1}'),
-        PLAIN._replace(waiting=True, expires_in=timedelta(hours=2)),
+        PLAIN._replace(awaits_prerequisites=True, expires_in=timedelta(hours=2)),
         PLAIN._replace(queue='a "queue", {with} marks\\', has_dependents=True),
     ]
     with CaptureQueriesContext(connection) as queries, transaction.atomic():
@@ -39,7 +39,11 @@ def test_each_has_all_of_its_own_and_comes_back_in_order() -> None:
     ]
     assert (found[2].limit_key, found[2].limit_concurrency, found[2].headers) == ("k", 2, {"a": 1})
     assert found[3].expires_at > found[0].enqueued_at + timedelta(hours=1)
-    assert (found[3].waiting, found[4].has_dependents, found[0].waiting) == (True, True, None)
+    assert (found[3].awaits_prerequisites, found[4].has_dependents, found[0].awaits_prerequisites) == (
+        True,
+        True,
+        None,
+    )
 
 
 def test_a_live_job_stands_for_one_with_its_key() -> None:

@@ -10,7 +10,7 @@ import pytest
 from django.db import IntegrityError, OperationalError, connection, transaction
 
 from django_pgqueue import consumer
-from django_pgqueue.constants import LAST_GENERATION, State, Verdict
+from django_pgqueue.constants import MAX_GENERATION, State, Verdict
 from django_pgqueue.jobs import claim, finish, outcomes
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Failure, Job
@@ -193,8 +193,8 @@ def test_an_expired_job_is_claimed_by_a_reclaim_only():
 
 def test_a_row_at_the_last_generation_is_left_alone_and_stops_no_other():
     """An overflow in one row cannot stop the others. Report 160."""
-    last = new_job(priority=100, generation=LAST_GENERATION)
-    last_but_one = new_job(priority=100, generation=LAST_GENERATION - 1)
+    last = new_job(priority=100, generation=MAX_GENERATION)
+    last_but_one = new_job(priority=100, generation=MAX_GENERATION - 1)
     usual = new_job()
     assert claimed_ids(limit=10) == [last_but_one, usual]
     assert row(last).state == "ready"
@@ -207,13 +207,13 @@ def test_a_row_at_the_last_generation_is_left_alone_and_stops_no_other():
 def claim_again(job_id):
     (lease,) = claim.orphans(worker="A", known=(), lease=timedelta(seconds=30), using="default")
     assert lease.job_id == job_id
-    assert lease.generation == LAST_GENERATION
+    assert lease.generation == MAX_GENERATION
     return lease
 
 
 def test_an_expired_row_at_the_last_generation_ends_instead_of_running_for_ever():
     """No row is both unfinished and never again claimable. Reports 46 and 160."""
-    job_id = new_job(generation=LAST_GENERATION - 1, max_attempts=5)
+    job_id = new_job(generation=MAX_GENERATION - 1, max_attempts=5)
     claim_one()
     expire(job_id)
     assert claim.reclaim(worker="B") == []
@@ -351,8 +351,8 @@ def test_ids_and_generations_are_64_bits_wide() -> None:
         ("django_pgqueue_job", "priority"),
         ("django_pgqueue_job", "limit_concurrency"),
         ("django_pgqueue_prerequisite", "position"),
-        ("django_pgqueue_limit", "concurrency"),
-        ("django_pgqueue_limit", "own_concurrency"),
+        ("django_pgqueue_limitstate", "concurrency"),
+        ("django_pgqueue_limitstate", "concurrency_override"),
         ("django_pgqueue_queue", "concurrency"),
         ("django_pgqueue_worker", "pid"),
         ("django_pgqueue_worker", "concurrency"),

@@ -141,7 +141,7 @@ def test_a_duplicate_replaces_all_that_a_waiting_job_was_given() -> None:
     assert (job.limit_key, job.limit_concurrency) == ("l", 1)
     replacing.enqueue("now")
     assert Job.objects.get().state == "ready"
-    assert list(Event.objects.values_list("job_id", "what")) == [(job.pk, "replaced")] * 2
+    assert list(Event.objects.values_list("job_id", "kind")) == [(job.pk, "replaced")] * 2
 
 
 @pytest.mark.django_db

@@ -255,7 +255,7 @@ def test_a_block_that_had_to_yield_to_another_transaction_runs_again_and_uses_up
         job = work_off(job_id)
     assert (job.state, job.attempts, job.generation, numbers()) == ("done", 1, 3, {"1"})
     assert not Failure.objects.exists()
-    assert list(Event.objects.order_by("id").values_list("generation", "what", "note")) == [
+    assert list(Event.objects.order_by("id").values_list("generation", "kind", "note")) == [
         (1, "conflict", "a conflict"),
         (2, "conflict", "a conflict"),
     ]
@@ -267,7 +267,7 @@ def test_after_many_conflicts_in_a_row_the_next_one_is_a_failed_attempt():
         job = work_off(job_id)
     assert (job.state, job.attempts, job.generation) == ("failed", 1, MOST_CONFLICTS + 1)
     assert Failure.objects.get().exception_class == "django.db.utils.OperationalError"
-    assert Event.objects.filter(what="conflict").count() == MOST_CONFLICTS
+    assert Event.objects.filter(kind="conflict").count() == MOST_CONFLICTS
 
 
 @task(max_attempts=1)

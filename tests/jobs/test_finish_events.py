@@ -23,7 +23,7 @@ TEXT = serialization.render_exception(ValueError("boom"))
 
 
 def events() -> list[tuple[int, int, str, str, str]]:
-    return list(Event.objects.order_by("pk").values_list("job_id", "generation", "what", "by", "note"))
+    return list(Event.objects.order_by("pk").values_list("job_id", "generation", "kind", "actor", "note"))
 
 
 def given_back(lease):
@@ -35,7 +35,7 @@ def test_a_release_after_the_start_leaves_one_event(lease):
     assert (reply.verdict, reply.state) == ("accepted", "ready")
     assert events() == [(lease.job_id, 1, "released", "A", "the worker stops")]
     newer = claim_one("B")
-    assert lease.claimed_at < Event.objects.get().at < newer.claimed_at
+    assert lease.claimed_at < Event.objects.get().created_at < newer.claimed_at
 
 
 def test_what_is_given_back_after_it_had_begun_is_due_from_then_on(lease):
@@ -98,7 +98,7 @@ def test_it_is_gone_with_a_transaction_that_is_rolled_back(lease):
 def test_a_consumer_hears_of_an_event_that_cannot_be_written_and_still_has_its_lease(lease):
     """The two are one transaction; a worker goes on without the record, as below."""
     with connection.cursor() as cursor:
-        cursor.execute("ALTER TABLE django_pgqueue_event ADD CONSTRAINT shut CHECK (what <> 'snoozed')")
+        cursor.execute("ALTER TABLE django_pgqueue_event ADD CONSTRAINT shut CHECK (kind <> 'snoozed')")
     try:
         with pytest.raises(DatabaseError, match="shut"):
             snooze(lease)

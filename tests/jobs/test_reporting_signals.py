@@ -15,7 +15,7 @@ from django.dispatch import Signal
 from django_pgqueue import Backoff, JobContext, task
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import TaskResultStatus, task_enqueued, task_finished, task_started
-from django_pgqueue.constants import Action, Kind, State, Verdict
+from django_pgqueue.constants import Action, FailureKind, State, Verdict
 from django_pgqueue.consumer import complete
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.jobs.reporting import tell_spent
@@ -110,7 +110,7 @@ def test_a_failed_job_has_finished_once_although_it_started_twice(told, listen) 
     (notice,) = failed
     assert notice["sender"] is Job
     assert (str(notice["job_id"]), notice["generation"], notice["queue"]) == (result.id, 2, "default")
-    assert (notice["task"], notice["kind"]) == (always_fail.module_path, Kind.ERROR)
+    assert (notice["task"], notice["kind"]) == (always_fail.module_path, FailureKind.ERROR)
 
 
 @pytest.mark.django_db(transaction=True)

@@ -27,7 +27,7 @@ def test_a_result_is_cancelled_with_an_honest_answer() -> None:
     assert isinstance(result, JobResult)
     claim_one()
     assert str(result.cancel(by="anna")) == "cancellation requested"
-    assert Event.objects.get().by == "anna"
+    assert Event.objects.get().actor == "anna"
     assert str(succeed.get_result(succeed.enqueue().id).cancel()) == "cancelled"
 
 

@@ -44,7 +44,7 @@ def test_a_job_that_waits_in_whatever_way_ends_as_cancelled_with_an_event() -> N
     assert {row(job_id).state for job_id in waiting.values()} == {"cancelled"}
     assert all(row(job_id).finished_at for job_id in waiting.values())
     assert [row(job_id).state for job_id in others] == ["ready", "ready", "done"]
-    assert sorted(Event.objects.values_list("job_id", "what")) == [
+    assert sorted(Event.objects.values_list("job_id", "kind")) == [
         (pk, "expired") for pk in sorted(waiting.values())
     ]
     assert told == [["k"]]  # the place in its limit is somebody else's now

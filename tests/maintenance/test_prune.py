@@ -269,7 +269,7 @@ def test_a_rejection_is_kept_for_its_own_time_whatever_became_of_its_job():
     assert set(Rejection.objects.values_list("job_id", flat=True)) == {pruned, kept, deleted}
     assert pruner(timedelta(0), None).run_once() == 1
     assert Rejection.objects.count() == 3
-    Rejection.objects.exclude(job_id=kept).update(at=Now() - 15 * DAY)
+    Rejection.objects.exclude(job_id=kept).update(created_at=Now() - 15 * DAY)
     assert PruneRecords(records=Rejection, using="default", keep=14 * DAY).run_once() == 2
     assert Rejection.objects.get().job_id == kept
 
@@ -277,7 +277,7 @@ def test_a_rejection_is_kept_for_its_own_time_whatever_became_of_its_job():
 def happened(ago: timedelta, count: int = 1, job_id: int = 1) -> list[int]:
     """Insert events of so long ago."""
     rows = Event.objects.bulk_create(
-        [Event(job_id=job_id, generation=1, what="released", at=Now() - ago) for _ in range(count)]
+        [Event(job_id=job_id, generation=1, kind="released", created_at=Now() - ago) for _ in range(count)]
     )
     return [row.pk for row in rows]
 

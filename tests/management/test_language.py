@@ -96,7 +96,7 @@ def night(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None:
         verdict="superseded",
     )
     for name, more in (("nightly", {"enabled": False}), ("broken", {"rule": "61 * * * *", "error": "!"})):
-        given = {"task": task, "rule": "0 3 * * *", "time_zone": "UTC", "last_slot": Now(), **more}
+        given = {"task": task, "rule": "0 3 * * *", "time_zone": "UTC", "last_run_at": Now(), **more}
         Schedule.objects.create(name=name, **given)
     held = Snapshot(holder="session", name="42", since=None, transactions=7, is_all_seen=False)
     monkeypatch.setattr(overview, "_snapshot", lambda using: held)

@@ -70,9 +70,9 @@ def test_filters_are_all_of_them_together() -> None:
 def test_jobs_are_changed_by_id_in_the_name_of_whoever_says_so() -> None:
     job_id = failed()
     assert run("retry", str(job_id), "--by", "anna") == "1 job changed (1 ready)\n"
-    assert Event.objects.get().by == "anna"
+    assert Event.objects.get().actor == "anna"
     run("cancel", "--force", str(job_id))
-    assert Event.objects.latest("pk").by != ""
+    assert Event.objects.latest("pk").actor != ""
 
 
 def test_what_was_left_as_it_was_is_told_and_is_exit_code_1() -> None:
@@ -112,7 +112,7 @@ def test_a_dry_run_lists_and_changes_nothing() -> None:
     assert Job.objects.ready().count() == 2
 
 
-def test_jobs_are_rescheduled_run_now_and_taken_away() -> None:
+def test_jobs_are_rescheduled_run_now_and_revoked() -> None:
     job_id = new_job(max_attempts=2)
     run("reschedule", "--run-after", "2h", str(job_id))
     assert row(job_id).run_after > timezone.now() + timedelta(minutes=110)
@@ -120,7 +120,7 @@ def test_jobs_are_rescheduled_run_now_and_taken_away() -> None:
     assert row(job_id).run_after.year == 2200
     run("run-now", "--all")
     claim_one()
-    run("take-away", str(job_id))
+    run("revoke-lease", str(job_id))
     assert (row(job_id).state, row(job_id).attempts) == ("ready", 1)
 
 
@@ -203,7 +203,7 @@ def test_a_customers_jobs_are_deleted_with_all_that_is_kept_of_them_but_no_runni
     for job_id in (ended, other):
         Failure.objects.create(job_id=job_id, generation=1, kind="error", message="Ann's address is wrong")
         Effect.objects.create(job_id=job_id, key="sent", generation=1, result="to Ann")
-        Event.objects.create(job_id=job_id, generation=1, what="retried")
+        Event.objects.create(job_id=job_id, generation=1, kind="retried")
         Rejection.objects.create(job_id=job_id, generation=1, action="complete", verdict="superseded")
     assert "delete would be for 3 jobs" in run("delete", "--header", "tenant=42", "--dry-run")
     assert Job.objects.count() == 4

@@ -9,7 +9,7 @@ import pytest
 from django.core.management import call_command
 from django.core.management.base import CommandError
 
-from django_pgqueue.models import Limit
+from django_pgqueue.models import LimitState
 from tests.support.tools import new_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -22,7 +22,7 @@ def run(*words: str) -> str:
 
 
 def test_the_list_shows_keys_with_blocked_jobs_first_and_those_that_no_worker_has_met() -> None:
-    Limit.objects.create(key="a", concurrency=2, rate=100 / 60, burst=1, tokens=1)
+    LimitState.objects.create(key="a", concurrency=2, rate=100 / 60, burst=1, tokens=1)
     new_job(state="blocked", limit_key="z\nz", limit_concurrency=1)
     new_job(limit_key="a")
     head, first, second = (line.split("  ") for line in run("list").splitlines())
@@ -38,10 +38,10 @@ def test_numbers_are_set_and_cleared_in_the_name_of_whoever_says_so() -> None:
     assert "3 at once, 80/h, burst 4" in run(
         *("set", "a", "--concurrency", "3", "--rate", "20/15m", "--burst", "4", "--by", "anna")
     )
-    assert Limit.objects.get().set_by == "anna"
+    assert LimitState.objects.get().set_by == "anna"
     run("clear", "a")
-    assert not Limit.objects.get().is_set
-    assert Limit.objects.get().set_by != ""
+    assert not LimitState.objects.get().has_overrides
+    assert LimitState.objects.get().set_by != ""
 
 
 def test_a_key_that_no_job_has_had_is_set_with_a_word_about_it(capsys) -> None:
@@ -70,4 +70,4 @@ def test_nonsense_is_one_clear_line(words: tuple[str, ...], code: int, message: 
     with pytest.raises(CommandError, match=message) as caught:
         run(*words)
     assert caught.value.returncode == code
-    assert not Limit.objects.exists()
+    assert not LimitState.objects.exists()

@@ -20,7 +20,7 @@ def test_the_command_prunes_by_the_backends_options_and_says_how_many(settings):
     ended("done", 2 * DAY, 3)
     ended("failed", 2 * DAY, 2)
     for age in (13, 15, 16):
-        Event.objects.create(job_id=1, generation=1, what="retried", at=Now() - age * DAY)
+        Event.objects.create(job_id=1, generation=1, kind="retried", created_at=Now() - age * DAY)
     out = StringIO()
     call_command("pgqueue_prune", stdout=out)
     assert (out.getvalue(), len(left())) == ("3 jobs, 2 events and 0 refused writes were deleted.\n", 2)
@@ -44,7 +44,7 @@ def test_a_dry_run_says_what_would_go_by_state_and_queue_and_changes_nothing():
     ids = ended("done", 2 * DAY, 12)
     Job.objects.filter(pk__in=ids[:3]).update(queue="emails")
     ended("failed", 2 * DAY, 2)
-    Event.objects.create(job_id=1, generation=1, what="retried", at=Now() - 15 * DAY)
+    Event.objects.create(job_id=1, generation=1, kind="retried", created_at=Now() - 15 * DAY)
     out = StringIO()
     call_command("pgqueue_prune", dry_run=True, stdout=out)
     assert [line.strip() for line in out.getvalue().splitlines()] == [

@@ -50,19 +50,19 @@ def add(name: str = "nightly", **columns: Any) -> Schedule:
     )
 
 
-def test_the_list_has_the_rule_in_words_and_the_next_slots_on_its_own_clocks() -> None:
-    add(last_slot="2026-07-01T01:00Z", error="the\nreason")
+def test_the_list_has_the_rule_in_words_and_the_next_occurrences_on_its_own_clocks() -> None:
+    add(last_run_at="2026-07-01T01:00Z", error="the\nreason")
     add("broken", rule="61 * * * *")
-    broken, problem, nightly, words, last, slots, error = (line.strip() for line in run().splitlines())
+    broken, problem, nightly, words, last, occurrences, error = (line.strip() for line in run().splitlines())
     assert (broken, nightly, words) == (
         "broken: enabled",
         "nightly: enabled",
         "at 03:00 every day, Europe/Berlin time",
     )
     assert "the minute must be 0 to 59" in problem
-    assert last == "last slot: 2026-07-01 03:00:00+02:00"
-    assert slots.startswith("next slots: ")
-    assert slots.count(" 03:00:00+0") == 5
+    assert last == "last run: 2026-07-01 03:00:00+02:00"
+    assert occurrences.startswith("next runs: ")
+    assert occurrences.count(" 03:00:00+0") == 5
     assert error == r"error: the\nreason"
 
 
@@ -70,7 +70,7 @@ def test_programs_get_the_list_as_json() -> None:
     add()
     add("other", enabled=False)
     (found,) = json.loads(run("nightly", "--json"))
-    assert (found["name"], found["enabled"], found["rule"], len(found["slots"])) == (
+    assert (found["name"], found["enabled"], found["rule"], len(found["occurrences"])) == (
         "nightly",
         True,
         "0 3 * * *",
@@ -84,7 +84,7 @@ def test_a_schedule_is_disabled_enabled_and_run() -> None:
     add()
     assert run("--disable", "nightly").splitlines()[0] == "nightly: disabled"
     assert run("--run", "nightly", "--by", "anna") == f"job {Job.objects.get().pk} is enqueued\n"
-    assert Event.objects.get().by == "anna"
+    assert Event.objects.get().actor == "anna"
     assert "last job: " in run("nightly")
     assert run("--enable", "nightly").splitlines()[0] == "nightly: enabled"
     add("only", task=f"{__name__}.only")

@@ -19,7 +19,7 @@ from django.utils import translation
 from django_pgqueue import operations
 from django_pgqueue.management.commands import pgqueue_status
 from django_pgqueue.management.commands.pgqueue_status import parts, plain
-from django_pgqueue.models import Failure, Job, Minute, Rejection, Worker
+from django_pgqueue.models import Failure, Job, JobStats, Rejection, Worker
 from django_pgqueue.monitoring.health import Snapshot
 from django_pgqueue.monitoring.overview import Overview
 from django_pgqueue.monitoring.stats import BUCKETS, bucket
@@ -58,7 +58,7 @@ def incident() -> None:
     )
     times = [0] * BUCKETS
     times[bucket(0.05)] = 100
-    Minute.objects.create(
+    JobStats.objects.create(
         minute=Now(), queue="receipts", task="t", claimed=100, done=30, failed=70, waits=times, runs=times
     )
     for name, ago in (("alive-1", timedelta(0)), ("gone-1", 9 * MINUTE)):
@@ -121,7 +121,7 @@ def test_json_has_every_field_of_the_overview_by_its_name(incident: None) -> Non
 def test_numbers_are_not_localized(incident: None) -> None:
     times = [0] * BUCKETS
     times[bucket(2.0)] = 100
-    Minute.objects.create(minute=Now(), queue="news", task="t", claimed=100, waits=times, runs=[])
+    JobStats.objects.create(minute=Now(), queue="news", task="t", claimed=100, waits=times, run_histogram=[])
     with translation.override("de"):
         text = status()
     assert "1.8 s, 2.4 s" in text and " 6.0 " in text  # German has commas there

@@ -84,7 +84,7 @@ BROKEN = [
     ("pgqueue_job_counters", {"max_attempts": "0", "state": "'done'"}),
     ("pgqueue_job_attempts_left", {"attempts": "5"}),
     ("pgqueue_job_attempts_left", {"attempts": "6", "state": "'scheduled'"}),
-    ("pgqueue_job_blocked_why", {"state": "'blocked'"}),
+    ("pgqueue_job_blocked_reason", {"state": "'blocked'"}),
     ("pgqueue_job_times", {"run_after": "'infinity'"}),
     ("pgqueue_job_times", {"enqueued_at": "'-infinity'"}),
     ("pgqueue_job_times", {"run_after": "'12000-01-01'", "state": "'scheduled'"}),
@@ -178,7 +178,7 @@ def test_the_jobs_table_has_partial_indexes_and_its_primary_key_only() -> None:
         "pgqueue_job_limited",
         "pgqueue_job_expires",
         "pgqueue_job_headers",
-        "pgqueue_job_waiting",
+        "pgqueue_job_awaits_prereqs",
     }
     columns = {
         name: definition.partition(" USING ")[2].removeprefix("btree ").partition(" WHERE ")[0]
@@ -193,7 +193,7 @@ def test_the_jobs_table_has_partial_indexes_and_its_primary_key_only() -> None:
         "pgqueue_job_limited": "(limit_key)",
         "pgqueue_job_expires": "(expires_at, id)",
         "pgqueue_job_headers": "gin (headers jsonb_path_ops)",
-        "pgqueue_job_waiting": "(id)",
+        "pgqueue_job_awaits_prereqs": "(id)",
     }
     for name, state in (("ready", "ready"), ("scheduled", "scheduled"), ("running", "running")):
         assert f"'{state}'" in found[f"pgqueue_job_{name}"][1]

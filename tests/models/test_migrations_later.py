@@ -169,7 +169,7 @@ def test_indexes_come_and_go_concurrently_outside_a_transaction(operation: Opera
         (RenameField("job", "progress", "advance"), "takes a name away"),
         (AlterField("job", "progress", models.JSONField(db_default={})), "refuses what old code writes"),
         (AlterField("job", "task", models.TextField()), "every row anew"),
-        (DeleteModel("flush"), "takes a name away"),
+        (DeleteModel("statsflush"), "takes a name away"),
         (RunPython(RunPython.noop), "cannot be reversed"),
         (SeparateDatabaseAndState([PostgresSQL("SELECT 1")]), "cannot be reversed"),
         (PostgresSQL("ALTER TABLE django_pgqueue_job ADD COLUMN new int NOT NULL", ""), "leaves out"),

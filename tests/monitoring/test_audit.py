@@ -14,7 +14,7 @@ from django.db import InternalError, connection, transaction
 from django.db.models.functions import Now
 
 from django_pgqueue import consumer
-from django_pgqueue.constants import KEPT_CLAIMS, RETRY_DELAY
+from django_pgqueue.constants import MAX_WORKER_IDS, RETRY_DELAY
 from django_pgqueue.jobs import claim
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import (
@@ -22,7 +22,7 @@ from django_pgqueue.models import (
     Event,
     Failure,
     Job,
-    Limit,
+    LimitState,
     Prerequisite,
     Queue,
     Rejection,
@@ -42,7 +42,7 @@ CONSTRAINTS = (
     "pgqueue_job_attempts_left",
     "pgqueue_job_counters",
     "pgqueue_job_state",
-    "pgqueue_job_blocked_why",
+    "pgqueue_job_blocked_reason",
 )
 
 
@@ -97,7 +97,7 @@ def effect(job_id: int, generation: int = 1) -> int:
 
 
 def event(job_id: int, generation: int, what: str = "released") -> int:
-    Event.objects.create(job_id=job_id, generation=generation, what=what)
+    Event.objects.create(job_id=job_id, generation=generation, kind=what)
     return job_id
 
 
@@ -111,7 +111,7 @@ def two_of_one_key() -> tuple[int, ...]:
 
 
 def in_hand_of_one_key(concurrency: int = 1, **rule: Any) -> int:
-    Limit.objects.create(key="k", **{"concurrency": concurrency, **rule})
+    LimitState.objects.create(key="k", **{"concurrency": concurrency, **rule})
     new_job(limit_key="k")
     return new_job(limit_key="k")
 
@@ -119,14 +119,14 @@ def in_hand_of_one_key(concurrency: int = 1, **rule: Any) -> int:
 def given_back_after_the_limit_was_lowered() -> None:
     in_hand_of_one_key(2)
     lease = claim_one("A")
-    Limit.objects.update(own_concurrency=1, set_at=Now())
+    LimitState.objects.update(concurrency_override=1, set_at=Now())
     consumer.release(lease, started=True)
 
 
 def blocked_for_long(**rule: Any) -> int:
     """Return a blocked job that has waited for ten minutes, for a limit of this rule if any, beside a worker."""
     if rule:
-        Limit.objects.create(key="k", **{"ruled_at": LONG_AGO, "refilled_at": LONG_AGO, **rule})
+        LimitState.objects.create(key="k", **{"rule_changed_at": LONG_AGO, "refilled_at": LONG_AGO, **rule})
     old_worker()
     return new_job(state="blocked", limit_key="k", enqueued_at=LONG_AGO, run_after=LONG_AGO)
 
@@ -139,24 +139,26 @@ def ended_long_ago(state: str) -> int:
     return change(done(), f"state = '{state}', finished_at = now() - interval '10 minutes'")
 
 
-def waits_for(*needs: int, any_end: bool | None = None, **columns: Any) -> int:
+def waits_for(*needs: int, allow_failure: bool | None = None, **columns: Any) -> int:
     """Return a job that has waited for these for ten minutes, beside a worker."""
     old_worker()
     old = {"enqueued_at": LONG_AGO, "run_after": LONG_AGO}
-    job_id = new_job(**{"state": "blocked", "waiting": True, **old, **columns})
+    job_id = new_job(**{"state": "blocked", "awaits_prerequisites": True, **old, **columns})
     for position, need in enumerate(needs):
-        Prerequisite.objects.create(job_id=job_id, needs_id=need, position=position, any_end=any_end)
+        Prerequisite.objects.create(
+            job_id=job_id, depends_on_id=need, position=position, allow_failure=allow_failure
+        )
     return job_id
 
 
-def of_slot(slot: str, task: str = "shop.tasks.nothing") -> int:
-    return new_job(task=task, headers={"schedule": "nightly", "slot": slot})
+def of_occurrence(occurrence: str, task: str = "shop.tasks.nothing") -> int:
+    return new_job(task=task, headers={"schedule": "nightly", "scheduled_for": occurrence})
 
 
-def two_of_one_slot() -> tuple[int, ...]:
+def two_of_one_occurrence() -> tuple[int, ...]:
     Schedule.objects.create(name="nightly", task="shop.tasks.nothing", rule="0 3 * * *")
-    of_slot("2026-12-22T03:00:00+00:00")
-    return of_slot("2026-12-23T03:00:00+00:00"), of_slot("2026-12-23T03:00:00+00:00")
+    of_occurrence("2026-12-22T03:00:00+00:00")
+    return of_occurrence("2026-12-23T03:00:00+00:00"), of_occurrence("2026-12-23T03:00:00+00:00")
 
 
 # How each invariant is broken; several ways where its statement has several sides. Each returns the id to be found.
@@ -176,17 +178,17 @@ BREAKS: list[tuple[str, Callable[[], int | tuple[int, ...]]]] = [
     ("late-does-not-wait", lambda: change(new_job(), "expires_at = now() - interval '61 minutes'")),
     ("blocked-has-reason", lambda: change(new_job(), "state = 'blocked'")),
     ("within-limit", in_hand_of_one_key),
-    ("within-limit", lambda: in_hand_of_one_key(5, own_concurrency=1, set_at=LONG_AGO)),
+    ("within-limit", lambda: in_hand_of_one_key(5, concurrency_override=1, set_at=LONG_AGO)),
     ("no-limit-stands-still", blocked_for_long),
     ("no-limit-stands-still", lambda: blocked_for_long(concurrency=1)),
     ("no-limit-stands-still", lambda: blocked_for_long(rate=0.005, burst=1.0)),
     ("flows-go-on", lambda: waits_for(ended_long_ago("done"), ended_long_ago("done"))),
     ("flows-go-on", lambda: waits_for(ended_long_ago("done"), limit_key="k")),
-    ("flows-go-on", lambda: waits_for(ended_long_ago("failed"), 987654321, any_end=True)),
+    ("flows-go-on", lambda: waits_for(ended_long_ago("failed"), 987654321, allow_failure=True)),
     ("none-waits-in-vain", lambda: waits_for(ended_long_ago("failed"), ended_long_ago("done"))),
     ("none-waits-in-vain", lambda: waits_for(ended_long_ago("cancelled"))),
     ("none-waits-in-vain", lambda: waits_for(987654321)),
-    ("one-job-per-slot", two_of_one_slot),
+    ("one-job-per-occurrence", two_of_one_occurrence),
     ("unique-keys", two_of_one_key),
     ("one-ending-per-generation", lambda: failure(done())),
     ("one-ending-per-generation", lambda: failure(failure(running()))),
@@ -211,7 +213,7 @@ def busy_queue() -> None:
     """Leave one job in every state, by every way in which workers and operators bring it there."""
     for delay in (None, 0):
         new_job(max_attempts=2)
-        consumer.fail(claim_one("A"), ValueError(), delay=None if delay is None else RETRY_DELAY.most)
+        consumer.fail(claim_one("A"), ValueError(), delay=None if delay is None else RETRY_DELAY.maximum)
     new_job(unique_key="k")
     consumer.complete(claim_one("A"), {"x": 1})
     new_job(unique_key="k")
@@ -223,7 +225,7 @@ def busy_queue() -> None:
     new_job()
     consumer.release(claim_one("A"))
     snoozed = claim_one("A")
-    consumer.release(snoozed, delay=RETRY_DELAY.most)
+    consumer.release(snoozed, delay=RETRY_DELAY.maximum)
     transitions.run_now(snoozed.job_id)
     transitions.cancel(claim_one("A").job_id)
     expire(*Job.objects.filter(state="running").values_list("pk", flat=True))
@@ -252,7 +254,7 @@ def test_events_of_a_job_that_is_gone_are_no_finding():
     """Its id may have been given again; its events are kept."""
     event(987654321, 5)
     job_id = event(running(), 5)
-    Event.objects.filter(job_id=job_id).update(at=Now() - timedelta(hours=1))
+    Event.objects.filter(job_id=job_id).update(created_at=Now() - timedelta(hours=1))
     assert [finding.ids for finding in audit() if finding.invariant.name == "events-of-claims"] == [[]]
 
 
@@ -260,12 +262,13 @@ def test_events_of_a_job_that_is_gone_are_no_finding():
     "change_it",
     [
         pytest.param(lambda: in_hand_of_one_key(2), id="as many as it allows"),
-        pytest.param(lambda: in_hand_of_one_key(1, own_concurrency=2), id="an operator allows more"),
+        pytest.param(lambda: in_hand_of_one_key(1, concurrency_override=2), id="an operator allows more"),
         pytest.param(
-            lambda: in_hand_of_one_key() and Limit.objects.update(ruled_at=Now()), id="a newer job lowered it"
+            lambda: in_hand_of_one_key() and LimitState.objects.update(rule_changed_at=Now()),
+            id="a newer job lowered it",
         ),
         pytest.param(
-            lambda: in_hand_of_one_key(5) and Limit.objects.update(own_concurrency=0, set_at=Now()),
+            lambda: in_hand_of_one_key(5) and LimitState.objects.update(concurrency_override=0, set_at=Now()),
             id="an operator lowered it",
         ),
         pytest.param(given_back_after_the_limit_was_lowered, id="given back since it was lowered"),
@@ -301,7 +304,7 @@ def test_a_limit_that_was_just_changed_or_has_no_room_is_no_finding(change_it):
             lambda: waits_for(ended_long_ago("done")) and Worker.objects.all().delete(), id="no worker"
         ),
         pytest.param(
-            lambda: waits_for(done(), waiting=None, limit_key="k"),
+            lambda: waits_for(done(), awaits_prerequisites=None, limit_key="k"),
             id="released just now, to wait for a limit",
         ),
         pytest.param(
@@ -327,7 +330,7 @@ def test_so_many_may_wait_that_the_sweep_takes_longer():
     sql("UPDATE django_pgqueue_job SET finished_at = now() - interval '305 seconds' WHERE state = 'done'")
     assert [finding.ids for finding in audit() if not finding.holds] == [[late]]
     sql(
-        "INSERT INTO django_pgqueue_job (task, payload, state, waiting)"
+        "INSERT INTO django_pgqueue_job (task, payload, state, awaits_prerequisites)"
         " SELECT 'shop.tasks.nothing', '{}', 'blocked', true FROM generate_series(1, 20000)"
     )
     assert [finding.ids for finding in audit() if not finding.holds] == []
@@ -336,8 +339,8 @@ def test_so_many_may_wait_that_the_sweep_takes_longer():
 def test_a_schedule_s_jobs_may_hand_their_headers_on():
     Schedule.objects.create(name="nightly", task="shop.tasks.nothing", rule="0 3 * * *")
     for task in ("shop.tasks.nothing", "shop.tasks.other", "shop.tasks.other"):
-        of_slot("2026-12-23T03:00:00+00:00", task)
-    new_jobs(2, headers={"schedule": "nightly"})  # an operator ran it twice, beside its slots
+        of_occurrence("2026-12-23T03:00:00+00:00", task)
+    new_jobs(2, headers={"schedule": "nightly"})  # an operator ran it twice, beside its occurrences
     assert [finding.invariant.name for finding in audit() if not finding.holds] == []
 
 
@@ -449,4 +452,4 @@ def test_it_is_one_read_only_snapshot(monkeypatch):
 
 def test_the_sentence_about_claims_that_are_kept_has_their_number() -> None:
     texts = {invariant.name: invariant.text for invariant in INVARIANTS}
-    assert f"the last {KEPT_CLAIMS} have" in texts["generation-counts-claims"]
+    assert f"the last {MAX_WORKER_IDS} have" in texts["generation-counts-claims"]

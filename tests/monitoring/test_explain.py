@@ -8,9 +8,9 @@ import pytest
 from django.utils import timezone
 
 from django_pgqueue import chain, consumer, operations, task
-from django_pgqueue.constants import Happening
+from django_pgqueue.constants import EventKind
 from django_pgqueue.jobs.outcomes import Ending
-from django_pgqueue.models import Event, Failure, Limit, Worker
+from django_pgqueue.models import Event, Failure, LimitState, Worker
 from tests.support.history import said
 from tests.support.tools import claim_one, end_batch, expire, new_job
 
@@ -41,7 +41,7 @@ def test_a_waiting_job_says_for_what_it_waits() -> None:
 def test_a_blocked_job_names_its_prerequisite_or_its_limit() -> None:
     first, second = chain(step.s(), step.s()).enqueue()
     assert said(int(second.id)) == [f"blocked: waits for job {first.id} (ready)"]
-    Limit.objects.create(key="k", concurrency=1)
+    LimitState.objects.create(key="k", concurrency=1)
     new_job(limit_key="k")
     assert said(new_job(state="blocked", limit_key="k")) == ["blocked: 1 of 1 jobs of limit k are in hand"]
 
@@ -49,7 +49,7 @@ def test_a_blocked_job_names_its_prerequisite_or_its_limit() -> None:
 def test_a_job_whose_task_no_worker_knows_says_so() -> None:
     job_id = new_job()
     end_batch(
-        [Ending.put_off(claim_one(), timedelta(hours=1), "No module named 'x'", Happening.UNKNOWN_TASK)]
+        [Ending.put_off(claim_one(), timedelta(hours=1), "No module named 'x'", EventKind.UNKNOWN_TASK)]
     )
     assert said(job_id)[0] == "No worker that took it since T knew its task: No module named 'x'."
 
@@ -86,7 +86,7 @@ def test_a_job_that_was_cancelled_by_nobody_says_why_where_that_is_on_record() -
     ]
     Failure.objects.create(job_id=job_id, generation=0, kind="prerequisite")
     assert said(job_id) == ["Cancelled at T: a job that it needs was not done."]
-    Event.objects.create(job_id=job_id, generation=0, what="expired", note="not begun by noon")
+    Event.objects.create(job_id=job_id, generation=0, kind="expired", note="not begun by noon")
     assert said(job_id) == ["Cancelled at T: it had expired (not begun by noon)."]
 
 

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from django_pgqueue import consumer, operations
-from django_pgqueue.constants import Happening
+from django_pgqueue.constants import EventKind
 from django_pgqueue.jobs.outcomes import Ending
 from django_pgqueue.models import Event, Failure, Job
 from tests.support.history import said
@@ -58,13 +58,13 @@ def test_a_retry_by_the_policy_is_told_from_one_by_a_person() -> None:
 @pytest.mark.parametrize(
     ("event", "why"),
     [
-        (Happening.RELEASED, "generation 1 was released at T (why)"),
-        (Happening.SNOOZED, "generation 1 snoozed at T (why)"),
-        (Happening.CONFLICT, "generation 1 was rolled back in a conflict at T"),
-        (Happening.UNKNOWN_TASK, "the worker of generation 1 did not know the task at T"),
+        (EventKind.RELEASED, "generation 1 was released at T (why)"),
+        (EventKind.SNOOZED, "generation 1 snoozed at T (why)"),
+        (EventKind.CONFLICT, "generation 1 was rolled back in a conflict at T"),
+        (EventKind.UNKNOWN_TASK, "the worker of generation 1 did not know the task at T"),
     ],
 )
-def test_a_job_that_was_given_back_says_why(event: Happening, why: str) -> None:
+def test_a_job_that_was_given_back_says_why(event: EventKind, why: str) -> None:
     job_id = new_job()
     end_batch([Ending.put_off(claim_one(), timedelta(hours=1), "why", event)])
     operations.run_now(job_id, by="ben")
@@ -73,14 +73,14 @@ def test_a_job_that_was_given_back_says_why(event: Happening, why: str) -> None:
     assert "; ben ran it now at T." in said(job_id)[0]
 
 
-def test_a_job_that_was_taken_away_says_by_whom_and_what_its_worker_still_tried() -> None:
+def test_a_job_that_was_revoked_says_by_whom_and_what_its_worker_still_tried() -> None:
     job_id = new_job()
     lease = claim_one("box-1")
-    operations.take_away(job_id, generation=1, by="anna")
+    operations.revoke_lease(job_id, generation=1, by="anna")
     newer = claim_one("box-2")
     consumer.fail(lease, ValueError("late"))
     assert said(job_id)[0] == (
-        "Claimed twice: anna took generation 1 away at T; its late failure, by box-1, was refused N s later."
+        "Claimed twice: anna revoked the lease of generation 1 at T; its late failure, by box-1, was refused N s later."
     )
     consumer.complete(newer)
     operations.retry(job_id, by="cleo")

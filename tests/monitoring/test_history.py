@@ -24,8 +24,10 @@ def test_each_attempt_has_the_times_that_the_rows_tell() -> None:
     assert (lost.outcome, lost.worker, lost.waited_since) == (Outcome.LOST, "A", job.enqueued_at)
     assert lost.claimed_at == first_claim
     assert lost.ended_at is not None
-    assert lost.ended_at < Failure.objects.get().at  # the lease's end, not the moment at which it was found
-    assert lost.heard_until == Rejection.objects.get().at
+    assert (
+        lost.ended_at < Failure.objects.get().created_at
+    )  # the lease's end, not the moment at which it was found
+    assert lost.heard_until == Rejection.objects.get().created_at
     assert (done.outcome, done.waited_since) == (Outcome.DONE, lost.ended_at)
     assert (done.claimed_at, done.ended_at, done.refusals) == (job.last_attempted_at, job.finished_at, ())
 

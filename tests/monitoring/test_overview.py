@@ -10,7 +10,7 @@ from django.db import connection
 from django.db.models.functions import Now
 
 from django_pgqueue import operations
-from django_pgqueue.models import Failure, Job, Minute, Rejection, Schedule, Worker
+from django_pgqueue.models import Failure, Job, JobStats, Rejection, Schedule, Worker
 from django_pgqueue.monitoring.health import Level
 from django_pgqueue.monitoring.stats import BUCKETS, bucket
 
@@ -89,7 +89,9 @@ def test_each_kind_of_problem_is_told_with_its_cure() -> None:
         Failure(job=failed, generation=1, kind="error", task="t", exception_class="builtins.ValueError")
         for _ in range(10)
     )
-    Minute.objects.create(minute=Now(), queue="emails", task="t", claimed=1, rejected=1, waits=[], runs=[])
+    JobStats.objects.create(
+        minute=Now(), queue="emails", task="t", claimed=1, rejected=1, wait_histogram=[], run_histogram=[]
+    )
     Schedule.objects.create(name="nightly", task="t", rule="0 3 * * *", enabled=False, error="no such task")
     found = operations.overview()
     assert [problem.about for problem in found.problems] == [
@@ -102,7 +104,7 @@ def test_the_rates_are_those_of_the_last_hour_and_five_minutes() -> None:
     waits = [0] * BUCKETS
     waits[bucket(2.0)] = 60
     for ago in (0, 30, 70):
-        Minute.objects.create(
+        JobStats.objects.create(
             minute=Now() - ago * MINUTE,
             queue="q",
             task="t",
@@ -110,7 +112,7 @@ def test_the_rates_are_those_of_the_last_hour_and_five_minutes() -> None:
             done=30,
             retried=10,
             waits=waits,
-            runs=[],
+            run_histogram=[],
         )
     queue = of("q")
     assert (queue.hour.done, queue.five_minutes.done) == (60, 30)
@@ -127,7 +129,7 @@ def test_failures_are_told_apart_by_task_and_exception() -> None:
                 job=job, generation=number, kind=kind, task="t", exception_class=name, message=str(number)
             )
     Failure.objects.create(
-        job=job, generation=9, kind="error", task="t", exception_class="A", at=Now() - 61 * MINUTE
+        job=job, generation=9, kind="error", task="t", exception_class="A", created_at=Now() - 61 * MINUTE
     )
     groups = operations.overview().failures
     assert [(group.kind, group.exception_class, group.count, group.message) for group in groups] == [

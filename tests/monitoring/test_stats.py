@@ -16,7 +16,7 @@ from django_pgqueue.constants import State, Verdict
 from django_pgqueue.db.connections import patience
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import Ending, Settled
-from django_pgqueue.models import Flush, Minute
+from django_pgqueue.models import JobStats, StatsFlush
 from django_pgqueue.monitoring import stats
 from django_pgqueue.monitoring.stats import (
     BUCKETS,
@@ -39,7 +39,7 @@ def flush_of(counting: Counting, worker: str = "w-1") -> FlushMinutes:
 
 def totals(**filters: Any) -> dict[str, int]:
     names = ("claimed", "done", "failed", "retried", "released", "rejected")
-    return Minute.objects.filter(**filters).aggregate(**{name: Sum(name) for name in names})
+    return JobStats.objects.filter(**filters).aggregate(**{name: Sum(name) for name in names})
 
 
 def accepted(ending: Ending, state: State) -> Settled:
@@ -65,7 +65,7 @@ def test_each_end_of_an_attempt_is_counted_as_what_became_of_the_job() -> None:
     (count,) = counting.counts().values()
     assert (count.done, count.failed, count.retried, count.released, count.cancelled) == (1, 2, 1, 2, 1)
     assert count.rejected == 2
-    assert count.runs[bucket(0.2)] == 1
+    assert count.run_histogram[bucket(0.2)] == 1
 
 
 def test_only_a_claim_that_ends_a_wait_tells_how_long_it_was() -> None:
@@ -78,7 +78,7 @@ def test_only_a_claim_that_ends_a_wait_tells_how_long_it_was() -> None:
         ]
     )
     (count,) = counting.counts().values()
-    assert (count.claimed, sum(count.waits), count.wait_seconds) == (3, 2, 2.0)
+    assert (count.claimed, sum(count.wait_histogram), count.wait_seconds) == (3, 2, 2.0)
 
 
 def test_queues_and_tasks_without_end_are_counted_together() -> None:
@@ -103,10 +103,10 @@ def test_the_numbers_of_several_workers_add_up() -> None:
         flush.run_once()  # nothing new
     one.claimed(jobs)
     flushes[0].run_once()
-    rows = list(Minute.objects.all())
+    rows = list(JobStats.objects.all())
     assert sum(row.claimed for row in rows) == 6
-    assert sum(row.waits[bucket(0.2)] for row in rows) == 3
-    assert {len(row.waits) for row in rows} == {BUCKETS}
+    assert sum(row.wait_histogram[bucket(0.2)] for row in rows) == 3
+    assert {len(row.wait_histogram) for row in rows} == {BUCKETS}
 
 
 @pytest.mark.django_db
@@ -135,7 +135,9 @@ def test_numbers_whose_reply_was_lost_are_not_added_twice(monkeypatch: pytest.Mo
 @pytest.mark.django_db
 def test_a_table_that_refuses_the_numbers_stops_nothing(caplog: pytest.LogCaptureFixture) -> None:
     with connection.cursor() as cursor:
-        cursor.execute("ALTER TABLE django_pgqueue_minute ADD CONSTRAINT none CHECK (claimed < 0) NOT VALID")
+        cursor.execute(
+            "ALTER TABLE django_pgqueue_jobstats ADD CONSTRAINT none CHECK (claimed < 0) NOT VALID"
+        )
     counting = Counting()
     flush = flush_of(counting)
     for _ in range(2):
@@ -147,8 +149,8 @@ def test_a_table_that_refuses_the_numbers_stops_nothing(caplog: pytest.LogCaptur
 @pytest.mark.django_db
 def test_numbers_are_deleted_after_two_days() -> None:
     for age in (47, 49):
-        Minute.objects.create(minute=Now() - timedelta(hours=age), queue="q", task="t", claimed=age)
-        Flush.objects.create(worker=str(age), sequence=1, at=Now() - timedelta(hours=age))
+        JobStats.objects.create(minute=Now() - timedelta(hours=age), queue="q", task="t", claimed=age)
+        StatsFlush.objects.create(worker=str(age), sequence=1, flushed_at=Now() - timedelta(hours=age))
     assert PruneMinutes(using="default").run_once() == 1
     assert totals()["claimed"] == 47
-    assert Flush.objects.get().worker == "47"
+    assert StatsFlush.objects.get().worker == "47"

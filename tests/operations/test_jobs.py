@@ -14,7 +14,7 @@ from django.utils import timezone
 
 import django_pgqueue
 from django_pgqueue import consumer, operations
-from django_pgqueue.constants import MAX_BY, Verdict
+from django_pgqueue.constants import MAX_ACTOR, Verdict
 from django_pgqueue.jobs import claim
 from django_pgqueue.models import Event, Job
 from django_pgqueue.operations import jobs as operations_jobs
@@ -40,7 +40,7 @@ def test_a_job_is_named_by_id_digits_result_or_row() -> None:
             ("cancelled", "cancelled"),
             ("the job has already ended as cancelled", "cancelled"),
         }
-    assert Event.objects.get().by == "anna"
+    assert Event.objects.get().actor == "anna"
 
 
 def test_a_row_that_was_read_from_a_replica_is_changed_where_the_queue_is() -> None:
@@ -58,8 +58,8 @@ def test_what_names_no_job_is_refused_and_what_can_name_none_is_an_error() -> No
 
 
 def test_who_did_it_is_cut_to_what_an_event_holds() -> None:
-    operations.cancel(new_job(), by="x" * (MAX_BY + 5))
-    assert Event.objects.get().by == "x" * MAX_BY
+    operations.cancel(new_job(), by="x" * (MAX_ACTOR + 5))
+    assert Event.objects.get().actor == "x" * MAX_ACTOR
 
 
 def test_reschedule_moves_waiting_jobs_and_a_past_time_means_now() -> None:
@@ -70,7 +70,7 @@ def test_reschedule_moves_waiting_jobs_and_a_past_time_means_now() -> None:
     assert operations.reschedule(job_id, at, by="anna").state == "scheduled"
     assert row(job_id).run_after == at
     event = Event.objects.latest("pk")
-    assert (event.what, event.by, event.note[:13]) == ("rescheduled", "anna", "to 2200-01-01")
+    assert (event.kind, event.actor, event.note[:13]) == ("rescheduled", "anna", "to 2200-01-01")
     assert operations.reschedule(job_id, datetime(2000, 1, 1, tzinfo=UTC)).message == "ready"
     claim_one()
     assert operations.reschedule(job_id, HOUR).message == "the job is running"
@@ -95,40 +95,40 @@ def test_a_time_that_is_none_is_named(time: object, error: type[Exception] | Non
         operations.reschedule(job_id, time)  # type: ignore[arg-type]
 
 
-def test_a_job_taken_away_is_ready_at_once_and_its_owner_is_refused() -> None:
+def test_revoked_job_is_ready_and_stale_completion_is_rejected() -> None:
     job_id = new_job(max_attempts=3)
     lease = claim_one("A")
-    reply = operations.take_away(job_id, generation=lease.generation, by="anna")
+    reply = operations.revoke_lease(job_id, generation=lease.generation, by="anna")
     assert (reply.accepted, reply.message) == (True, "ready")
     job = row(job_id)
     assert (job.state, job.generation, job.attempts, job.lease_until) == ("ready", 1, 1, None)
     event = Event.objects.get()
-    assert (event.what, event.generation, event.by, event.note) == ("taken_away", 1, "anna", "from A")
+    assert (event.kind, event.generation, event.actor, event.note) == ("lease_revoked", 1, "anna", "from A")
     assert consumer.complete(lease) == Verdict.NOT_RUNNING
     assert claim.renew([lease]).lost
     assert claim_one("B").attempt == 2
     assert consumer.complete(lease) == Verdict.SUPERSEDED
 
 
-def test_only_the_claim_that_was_seen_is_taken_away() -> None:
+def test_only_the_claim_that_was_seen_is_revoked() -> None:
     job_id = new_job()
     claim_one("A")
     expire(job_id)
     (newer,) = claim.reclaim(worker="B")
-    reply = operations.take_away(job_id, generation=1)
+    reply = operations.revoke_lease(job_id, generation=1)
     assert (reply.accepted, reply.message) == (False, "the job has been claimed again")
     assert consumer.complete(newer) == Verdict.ACCEPTED
-    assert operations.take_away(job_id, generation=2).message == "the job has already ended as done"
+    assert operations.revoke_lease(job_id, generation=2).message == "the job has already ended as done"
 
 
-def test_a_job_in_its_last_attempt_is_not_taken_away_but_one_to_be_cancelled_is() -> None:
+def test_a_job_in_its_last_attempt_is_not_revoked_but_one_to_be_cancelled_is() -> None:
     """It may not be run again, so there is nobody to give it to."""
     job_id = new_job(max_attempts=1)
     claim_one()
-    reply = operations.take_away(job_id, generation=1)
+    reply = operations.revoke_lease(job_id, generation=1)
     assert (reply.accepted, reply.message) == (False, "the job is in its last attempt; cancel it instead")
     assert operations.cancel(job_id).message == "cancellation requested"
-    assert operations.take_away(job_id, generation=1).message == "cancelled"
+    assert operations.revoke_lease(job_id, generation=1).message == "cancelled"
     job = row(job_id)
     assert job.finished_at >= job.cancel_requested_at
 
@@ -140,7 +140,7 @@ def test_a_waiting_job_is_moved_to_another_queue_and_priority_and_its_event_says
     assert operations.move(job_id, queue="receipts").accepted
     job = row(job_id)
     assert (job.queue, job.priority, job.state) == ("receipts", -100, "ready")
-    events = Event.objects.order_by("pk").values_list("what", "by", "note")
+    events = Event.objects.order_by("pk").values_list("kind", "actor", "note")
     assert list(events) == [
         ("changed", "anna", "queue default -> receipts, priority 1 -> 5"),
         ("changed", "", "priority 5 -> -100"),
@@ -247,7 +247,7 @@ def test_many_are_changed_in_batches_and_the_refused_are_counted(monkeypatch: py
     assert str(changes) == (
         "22 jobs changed (20 cancelled, 2 cancellation requested); 1 refused: has already ended as done"
     )
-    assert Event.objects.filter(by="anna").count() == 22
+    assert Event.objects.filter(actor="anna").count() == 22
     assert Job.objects.ready().count() == 2
     assert str(operations.run_now_many(Job.objects.none())) == "0 jobs changed"
 
@@ -259,7 +259,7 @@ def test_each_operation_has_a_form_for_many() -> None:
     assert operations.run_now_many(jobs).became == {"ready": 2}
     assert operations.move_many(jobs, priority=5).became == {"ready": 2}
     claim.claim(worker="A", limit=2)
-    assert operations.take_away_many(jobs).became == {"ready": 2}
+    assert operations.revoke_lease_many(jobs).became == {"ready": 2}
     assert operations.cancel_many(jobs).became == {"cancelled": 2}
     assert operations.retry_many(jobs).became == {"ready": 2}
     assert operations.retry_many(jobs).refused == {"is ready": 2}

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from django_pgqueue import Rate, operations, task
-from django_pgqueue.models import Job, Limit
+from django_pgqueue.models import Job, LimitState
 from django_pgqueue.monitoring.status import per_time
 from tests.worker.batches import run_worker
 
@@ -29,7 +29,7 @@ def test_what_is_set_holds_at_the_next_admission_and_clearing_brings_the_jobs_ru
     (status,) = operations.limit_status([f"{HERE}:a"])
     assert (status.rule, status.in_hand, status.blocked) == ("0 at once", 0, 1)
     assert operations.clear_limit(f"{HERE}:a", by="ben")
-    assert Limit.objects.get().set_by == "ben"
+    assert LimitState.objects.get().set_by == "ben"
     assert not operations.clear_limit(f"{HERE}:a")
     run_worker()
     assert Job.objects.get().state == "done"
@@ -64,7 +64,7 @@ def test_a_key_that_no_worker_has_met_is_told_with_its_jobs() -> None:
 def test_what_can_be_no_limit_is_refused_by_name(key: str, given: dict[str, Any], message: str) -> None:
     with pytest.raises((TypeError, ValueError), match=message):
         operations.set_limit(key, **given)
-    assert not Limit.objects.exists()
+    assert not LimitState.objects.exists()
 
 
 @pytest.mark.parametrize(

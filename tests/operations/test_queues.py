@@ -8,7 +8,7 @@ import pytest
 from django.db import connection
 
 from django_pgqueue import operations
-from django_pgqueue.constants import MAX_BY
+from django_pgqueue.constants import MAX_ACTOR
 from django_pgqueue.models import Queue
 from tests.integration.plans.explaining import explain
 from tests.support.tools import new_job, new_jobs
@@ -23,7 +23,7 @@ def test_a_queue_is_paused_for_a_time_or_until_it_is_resumed() -> None:
     assert (status.is_paused, status.ready, status.scheduled) == (True, 3, 1)
     assert status.resume_at is not None and status.paused_at is not None
     assert status.resume_at - status.paused_at == timedelta(hours=1)
-    assert len(status.paused_by) <= MAX_BY
+    assert len(status.paused_by) <= MAX_ACTOR
     assert operations.pause("emails").resume_at is None
     assert not operations.pause("emails", until=datetime(2020, 1, 1)).is_paused
     assert not operations.resume("emails").is_paused
@@ -53,11 +53,11 @@ def test_the_list_has_queues_with_jobs_in_tasks_or_told_something() -> None:
 
 def test_jobs_count_as_blocked_whether_they_wait_for_a_limit_or_for_other_jobs() -> None:
     new_job(queue="emails", state="blocked", limit_key="key")
-    new_job(queue="emails", state="blocked", waiting=True)
-    new_job(queue="emails", state="blocked", waiting=True, limit_key="key")
+    new_job(queue="emails", state="blocked", awaits_prerequisites=True)
+    new_job(queue="emails", state="blocked", awaits_prerequisites=True, limit_key="key")
     assert operations.queue_status(["emails"])[0].blocked == 3
     plan = explain(lambda: operations.queue_status(["emails"]), using="default", kept=True)
-    assert {"pgqueue_job_blocked", "pgqueue_job_waiting"} <= plan.indexes
+    assert {"pgqueue_job_blocked", "pgqueue_job_awaits_prereqs"} <= plan.indexes
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from django.db import connection
 from django.utils import timezone
 
 from django_pgqueue import operations, task
-from django_pgqueue.constants import MAX_BY
+from django_pgqueue.constants import MAX_ACTOR
 from django_pgqueue.models import Event, Job, Schedule
 from django_pgqueue.policies.schedules import Fire
 from tests.worker.batches import run_worker
@@ -39,37 +39,39 @@ def status(name: str = "nightly") -> operations.ScheduleStatus:
     return found
 
 
-def test_a_schedule_says_its_rule_in_words_and_its_next_slots() -> None:
+def test_a_schedule_says_its_rule_in_words_and_its_next_occurrences() -> None:
     add(time_zone="Europe/Berlin")
     found = status()
     assert found.words == "at 03:00 every day, Europe/Berlin time"
-    assert len(found.slots) == 5
-    assert {slot.astimezone(found.zone).hour for slot in found.slots} == {3}
-    assert found.at < found.slots[0] <= found.at + timedelta(hours=25)
+    assert len(found.occurrences) == 5
+    assert {occurrence.astimezone(found.zone).hour for occurrence in found.occurrences} == {3}
+    assert found.at < found.occurrences[0] <= found.at + timedelta(hours=25)
     assert not (found.is_from_code or found.has_left_code or found.is_overdue or found.problem)
-    assert len(operations.schedule_status(slots=2)[0].slots) == 2
+    assert len(operations.schedule_status(occurrences=2)[0].occurrences) == 2
     assert operations.schedule_status(["unheard"]) == []
 
 
-def test_an_overdue_schedule_waits_for_its_slot_and_keeps_its_cadence() -> None:
+def test_an_overdue_schedule_waits_for_its_occurrence_and_keeps_its_cadence() -> None:
     Fire(using="default").run_once()
     first = datetime.now(UTC).replace(microsecond=0) - timedelta(minutes=100, seconds=5)
-    add(rule="every 10 minutes", next_slot=first if timezone.now().tzinfo else timezone.make_naive(first))
+    add(rule="every 10 minutes", next_run_at=first if timezone.now().tzinfo else timezone.make_naive(first))
     found = status()
     assert found.is_overdue
-    assert [slot - first for slot in found.slots[:3]] == [timedelta(minutes=each) for each in (0, 110, 120)]
+    assert [occurrence - first for occurrence in found.occurrences[:3]] == [
+        timedelta(minutes=each) for each in (0, 110, 120)
+    ]
 
 
-def test_a_disabled_schedule_has_no_next_slots_and_a_broken_rule_says_why() -> None:
+def test_a_disabled_schedule_has_no_next_occurrences_and_a_broken_rule_says_why() -> None:
     add(enabled=False)
-    assert status().slots == ()
+    assert status().occurrences == ()
     add("broken", rule="61 * * * *", time_zone="Europe/Berlin")
     found = status("broken")
     assert "the minute must be 0 to 59" in found.problem
-    assert (found.words, found.slots) == ("", ())
+    assert (found.words, found.occurrences) == ("", ())
 
 
-def test_a_job_now_leaves_the_slots_alone_and_says_who_asked_for_it() -> None:
+def test_a_job_now_leaves_the_occurrences_alone_and_says_who_asked_for_it() -> None:
     schedule = add(arguments={"args": [], "kwargs": {"what": "half"}})
     Fire(using="default").run_once()
     before = Schedule.objects.values().get()
@@ -78,8 +80,8 @@ def test_a_job_now_leaves_the_slots_alone_and_says_who_asked_for_it() -> None:
     assert job.headers == {"schedule": "nightly"}
     assert Schedule.objects.values().get() == {**before, "last_job_id": job.pk}
     event = Event.objects.get()
-    assert (event.job_id, event.what, event.by[:4]) == (job.pk, "run_now", "anna")
-    assert len(event.by) <= MAX_BY
+    assert (event.job_id, event.kind, event.actor[:4]) == (job.pk, "run_now", "anna")
+    assert len(event.actor) <= MAX_ACTOR
     assert status().last_job_state == "ready"
     run_worker()
     result.refresh()
@@ -128,15 +130,15 @@ def test_a_schedule_that_is_enabled_again_fires_nothing_early() -> None:
     add()
     Fire(using="default").run_once()
     assert not operations.disable_schedule("nightly").schedule.enabled
-    Schedule.objects.update(next_slot="2026-01-01T03:00Z", error="the reason")
+    Schedule.objects.update(next_run_at="2026-01-01T03:00Z", error="the reason")
     found = operations.enable_schedule("nightly")
-    assert (found.schedule.enabled, found.schedule.next_slot, found.schedule.error) == (True, None, "")
+    assert (found.schedule.enabled, found.schedule.next_run_at, found.schedule.error) == (True, None, "")
     Fire(using="default").run_once()
     assert not Job.objects.exists()
 
 
-def test_a_slot_that_is_due_is_not_lost_by_enabling_what_is_enabled() -> None:
-    add(next_slot="2026-01-01T03:00Z")
+def test_an_occurrence_that_is_due_is_not_lost_by_enabling_what_is_enabled() -> None:
+    add(next_run_at="2026-01-01T03:00Z")
     assert operations.enable_schedule("nightly").is_overdue
 
 
@@ -150,9 +152,9 @@ def test_a_name_that_no_schedule_has_is_refused(name: Any) -> None:
 def test_times_are_the_same_instants_without_time_zones(settings: Any) -> None:
     """Report 89. The clocks of New York show 01:30 twice on that day."""
     second = datetime(2026, 11, 1, 6, 30, tzinfo=UTC)
-    add(rule="every day", next_slot=second, last_slot=second - timedelta(hours=1), enabled=True)
+    add(rule="every day", next_run_at=second, last_run_at=second - timedelta(hours=1), enabled=True)
     settings.TIME_ZONE, settings.USE_TZ = "America/New_York", False
     connection.close()
     found = status()
-    assert (found.slots[0], found.last_slot) == (second, second - timedelta(hours=1))
+    assert (found.occurrences[0], found.last_run_at) == (second, second - timedelta(hours=1))
     connection.close()

@@ -49,25 +49,25 @@ def test_a_schedule_of_the_code_gets_a_row_once(declare: Declare) -> None:
     found = row()
     assert (found.task, found.rule, found.time_zone) == (f"{__name__}.clean", "0 3 * * *", "Europe/Berlin")
     assert found.arguments == {"args": [], "kwargs": {"what": "half"}}
-    assert found.enabled and found.next_slot is None
+    assert found.enabled and found.next_run_at is None
     assert Schedule.objects.get(name=f"{__name__}.clean").rule == "every 5 minutes"
 
 
 def test_what_an_operator_has_set_stays_until_the_code_says_something_new_of_it(declare: Declare) -> None:
     declare(nightly())
     sync_schedules()
-    Schedule.objects.update(catch_up="all", overlap="skip", next_slot="2100-01-01T03:00Z")
+    Schedule.objects.update(catch_up="all", overlap="skip", next_run_at="2100-01-01T03:00Z")
     operations.disable_schedule("nightly")
     declare(nightly(kwargs={"what": "half"}))
     assert sync_schedules() == Synced(changed=("nightly",))
     found = row()
     assert (found.enabled, found.catch_up, found.overlap) == (False, "all", "skip")
-    assert found.next_slot is not None
+    assert found.next_run_at is not None
     declare(nightly("0 4 * * *", catch_up="none"))
     sync_schedules()
     found = row()
     assert (found.enabled, found.catch_up, found.overlap) == (False, "none", "skip")
-    assert found.next_slot is None
+    assert found.next_run_at is None
 
 
 def test_a_schedule_that_leaves_the_code_is_disabled_and_enabled_once_it_is_back(declare: Declare) -> None:

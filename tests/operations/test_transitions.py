@@ -7,7 +7,7 @@ from django.db import DatabaseError, connection, transaction
 from django.utils import timezone
 
 from django_pgqueue import Backoff, JobContext, consumer, task
-from django_pgqueue.constants import FINISHED_STATES, LIVE_STATES, MAX_BY, State, Verdict
+from django_pgqueue.constants import FINISHED_STATES, MAX_ACTOR, UNFINISHED_STATES, State, Verdict
 from django_pgqueue.consumer import fail
 from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.jobs.claim import claim
@@ -129,7 +129,7 @@ def test_an_accepted_operation_leaves_one_event_and_a_refused_one_none(operation
     job = row(job_id)
     assert reply.accepted == ((operation, state) in EVENTS)
     expected = [(job_id, job.generation, "anna", *EVENTS[operation, state])] if reply.accepted else []
-    assert list(Event.objects.values_list("job_id", "generation", "by", "what", "note")) == expected
+    assert list(Event.objects.values_list("job_id", "generation", "actor", "kind", "note")) == expected
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)
@@ -138,7 +138,7 @@ def test_an_operation_and_its_event_are_one_statement(operation):
     job_id = job_in({"cancel": "ready", "retry": "failed", "run_now": "scheduled"}[operation])
     before, told = row(job_id).state, Event.objects.count()
     with connection.cursor() as cursor:
-        cursor.execute("ALTER TABLE django_pgqueue_event ADD CONSTRAINT shut CHECK (by <> 'anna')")
+        cursor.execute("ALTER TABLE django_pgqueue_event ADD CONSTRAINT shut CHECK (actor <> 'anna')")
     try:
         with pytest.raises(DatabaseError, match="shut"):
             OPERATIONS[operation](job_id, by="anna")
@@ -156,7 +156,7 @@ def test_each_request_to_cancel_a_running_job_is_told():
     job_id = job_in("running")
     transitions.cancel(job_id, by="anna")
     transitions.cancel(job_id, by="ben")
-    assert list(Event.objects.order_by("pk").values_list("by", flat=True)) == ["anna", "ben"]
+    assert list(Event.objects.order_by("pk").values_list("actor", flat=True)) == ["anna", "ben"]
 
 
 def test_an_event_stands_after_what_the_operation_waited_for():
@@ -178,8 +178,10 @@ def test_an_event_stands_after_what_the_operation_waited_for():
         owner.commit()
         assert operator.result().message == "cancelled"
     job, event = row(job_id), Event.objects.get()
-    assert job.enqueued_at < event.at
-    assert timedelta(0) <= event.at - job.finished_at < timedelta(milliseconds=10)  # each asks the clock
+    assert job.enqueued_at < event.created_at
+    assert (
+        timedelta(0) <= event.created_at - job.finished_at < timedelta(milliseconds=10)
+    )  # each asks the clock
 
 
 @pytest.mark.parametrize(
@@ -188,8 +190,8 @@ def test_an_event_stands_after_what_the_operation_waited_for():
 def test_any_text_may_say_who_did_it(name):
     job_id = job_in("ready")
     assert transitions.cancel(job_id, by=name).accepted
-    kept = Event.objects.get().by
-    assert kept == name[:MAX_BY].replace("\x00", "\u2400").replace("\ud800", "\ufffd")
+    kept = Event.objects.get().actor
+    assert kept == name[:MAX_ACTOR].replace("\x00", "\u2400").replace("\ud800", "\ufffd")
 
 
 def test_a_retry_grants_all_attempts_again_and_keeps_generation_and_history():
@@ -315,7 +317,7 @@ def test_the_end_of_a_job_frees_its_unique_key_and_a_retry_finds_it_taken(state)
     assert enqueue(KEYED).job_id == first.job_id
 
 
-@pytest.mark.parametrize("state", LIVE_STATES)
+@pytest.mark.parametrize("state", UNFINISHED_STATES)
 def test_a_live_job_holds_its_key_in_every_live_state(state):
     """It covers waiting, scheduled and running alike, so no transition between them can collide.
 

@@ -15,7 +15,7 @@ from django_pgqueue.db import notify
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.maintenance import expire as maintenance_expire
-from django_pgqueue.models import Job, Limit
+from django_pgqueue.models import Job, LimitState
 from django_pgqueue.operations import transitions
 from django_pgqueue.policies.limits import Admission, PruneLimits, Sweep, admit, write_rules
 from django_pgqueue.tasks.limits import Limit as Shared
@@ -89,7 +89,7 @@ def ready() -> list[int]:
 
 def later(by: timedelta) -> None:
     """Let so much time pass for the tokens."""
-    Limit.objects.update(refilled_at=F("refilled_at") - by)
+    LimitState.objects.update(refilled_at=F("refilled_at") - by)
 
 
 # Concurrency
@@ -154,11 +154,11 @@ def test_keys_do_not_share_places_and_a_limit_of_several_tasks_does():
 def test_an_operators_number_wins_and_zero_holds_everything_back():
     block(9, concurrency=2)
     write_rules(["key"], using="default")
-    Limit.objects.update(own_concurrency=0)
+    LimitState.objects.update(concurrency_override=0)
     assert ask("key").jobs == []
-    Limit.objects.update(own_concurrency=5)
+    LimitState.objects.update(concurrency_override=5)
     assert len(ask("key").jobs) == 5
-    Limit.objects.update(own_concurrency=None)
+    LimitState.objects.update(concurrency_override=None)
     assert ask("key").jobs == []
 
 
@@ -167,15 +167,15 @@ def test_the_newest_rule_wins_whatever_its_priority_and_a_retried_old_job_does_n
     block(concurrency=1)
     (newest,) = block(concurrency=3, priority=50)
     write_rules(["key"], using="default")
-    assert Limit.objects.get().concurrency == 3
+    assert LimitState.objects.get().concurrency == 3
     Job.objects.exclude(pk=old).update(state="cancelled")
     write_rules(["key"], using="default")
-    assert (Limit.objects.get().concurrency, Limit.objects.get().job_id) == (3, newest)
+    assert (LimitState.objects.get().concurrency, LimitState.objects.get().job_id) == (3, newest)
 
 
 def test_the_newest_rule_wins_also_where_ids_have_begun_anew():
     """After a TRUNCATE … RESTART IDENTITY of the jobs, say."""
-    Limit.objects.create(key="key", concurrency=9, job_id=10**12)
+    LimitState.objects.create(key="key", concurrency=9, job_id=10**12)
     block(5, concurrency=1)
     assert len(ask("key").jobs) == 1
 
@@ -185,7 +185,7 @@ def test_a_key_that_somebody_has_is_said_to_be_locked_and_one_without_a_rule_unk
     assert ask("key", "nobody's", rules=False) == Admission([], {}, [], ["key", "nobody's"])
     write_rules(["key"], using="default")
     with session() as other:
-        other.execute("SELECT FROM django_pgqueue_limit FOR NO KEY UPDATE")
+        other.execute("SELECT FROM django_pgqueue_limitstate FOR NO KEY UPDATE")
         assert ask("key") == Admission([], {}, ["key"], [])
     assert len(ask("key").jobs) == 1
 
@@ -210,7 +210,7 @@ def test_enqueuing_into_a_new_key_waits_for_nobody():
                 " UNION ALL SELECT 'x', 'blocked', %s, 1",
                 [f"{one_at_a_time.module_path}:"],
             )
-    assert not Limit.objects.exists()
+    assert not LimitState.objects.exists()
 
 
 # Rates
@@ -288,17 +288,17 @@ def test_a_sweep_finds_every_key_with_room_page_by_page_and_no_other():
 
 def test_rules_that_nobody_needs_are_deleted_and_others_stay():
     for key in ("idle", "young", "blocked", "in hand", "set", "without tokens"):
-        Limit.objects.create(key=key, concurrency=1)
-    Limit.objects.filter(key="set").update(own_concurrency=3)
-    Limit.objects.filter(key="without tokens").update(rate=1 / 86400, burst=1, tokens=0)
+        LimitState.objects.create(key=key, concurrency=1)
+    LimitState.objects.filter(key="set").update(concurrency_override=3)
+    LimitState.objects.filter(key="without tokens").update(rate=1 / 86400, burst=1, tokens=0)
     block(1, "blocked", concurrency=1)
     new_job(state="ready", limit_key="in hand")
     later(2 * HOUR)
-    Limit.objects.filter(key="young").update(refilled_at=F("refilled_at") + 2 * HOUR)
+    LimitState.objects.filter(key="young").update(refilled_at=F("refilled_at") + 2 * HOUR)
     prune = PruneLimits(using="default", page=2)
     while prune.run_once() or prune.after:
         pass
-    assert sorted(Limit.objects.values_list("key", flat=True)) == [
+    assert sorted(LimitState.objects.values_list("key", flat=True)) == [
         "blocked",
         "in hand",
         "set",
@@ -337,14 +337,14 @@ def test_a_scheduled_job_brings_its_newer_rule_although_it_never_has_to_wait():
     Job.objects.filter(state=State.SCHEDULED).update(run_after="2000-01-01T00:00Z", limit_concurrency=1)
     run_worker()
     assert states() == {"done": 2}
-    assert Limit.objects.get().concurrency == 1
+    assert LimitState.objects.get().concurrency == 1
 
 
 def test_a_batch_does_not_wait_for_a_key_that_is_held_back():
     by_tenant.enqueue(1)
     by_tenant.enqueue(2)
     write_rules([Job.objects.earliest("pk").limit_key or ""], using="default")
-    Limit.objects.update(own_concurrency=0)
+    LimitState.objects.update(concurrency_override=0)
     run_worker()
     assert states() == {"blocked": 1, "done": 1}
 

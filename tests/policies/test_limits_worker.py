@@ -9,7 +9,7 @@ from django.db import connection, transaction
 
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import Ending
-from django_pgqueue.models import Job, Limit
+from django_pgqueue.models import Job, LimitState
 from django_pgqueue.policies import limits
 from django_pgqueue.policies.limits import Admission, Admitting, admit
 from tests.support.tools import claim_one, new_job, session
@@ -58,11 +58,11 @@ def test_a_locked_key_is_asked_again_until_it_was_not_and_the_worker_stays_for_i
     monkeypatch.setattr(limits, "LOCKED_SECONDS", 0.0)
     monkeypatch.setattr(limits, "LONGEST_LOCKED_SECONDS", 0.0)
     block("key")
-    Limit.objects.create(key="key", concurrency=1)
+    LimitState.objects.create(key="key", concurrency=1)
     keeper = Admitting(using="default")
     keeper.hear(["key"])
     with session() as other:
-        other.execute("SELECT FROM django_pgqueue_limit FOR NO KEY UPDATE")
+        other.execute("SELECT FROM django_pgqueue_limitstate FOR NO KEY UPDATE")
         for _ in range(3):
             assert exchange(keeper).locked == ["key"]
             assert keeper.is_owed()
@@ -89,7 +89,7 @@ def test_a_key_without_tokens_waits_for_its_next_one_only_once() -> None:
         keeper.hear(["key"], is_new=True)
         exchange(keeper)
     assert 3000 < keeper.again_in <= 3600
-    Limit.objects.update(tokens=1)
+    LimitState.objects.update(tokens=1)
     Job.objects.filter(state="ready").update(state="done")
     Job.objects.filter(state="blocked").update(state="cancelled")
     keeper.hear(["key"])
@@ -125,11 +125,11 @@ def ask_until_left(keeper: Admitting, clock: SimpleNamespace, most: int) -> list
 
 def test_a_key_that_an_outsider_keeps_is_asked_ever_less(clock: SimpleNamespace) -> None:
     block("key")
-    Limit.objects.create(key="key", concurrency=1)
+    LimitState.objects.create(key="key", concurrency=1)
     keeper = Admitting(using="default")
     keeper.hear(["key"])
     with session() as other:
-        other.execute("SELECT FROM django_pgqueue_limit FOR NO KEY UPDATE")
+        other.execute("SELECT FROM django_pgqueue_limitstate FOR NO KEY UPDATE")
         pauses = ask_until_left(keeper, clock, 50)
     assert pauses[1] == pytest.approx(limits.LOCKED_SECONDS)
     assert pauses[-1] == pytest.approx(limits.LONGEST_LOCKED_SECONDS)
@@ -147,7 +147,7 @@ def test_a_key_whose_burst_nobody_claims_is_asked_ever_less_and_then_left_to_the
     keeper = Admitting(using="default")
     keeper.hear(["key"], is_new=True)
     assert len(exchange(keeper).jobs) == 1
-    Limit.objects.update(tokens=1)
+    LimitState.objects.update(tokens=1)
     pauses = ask_until_left(keeper, clock, 50)
     assert len(pauses) < 50
     assert sum(pauses) > limits.UNCLAIMED_SECONDS
@@ -170,7 +170,7 @@ def test_a_batch_waits_for_the_next_start_of_a_rate_whoever_had_the_last(
     seconds: int, queues: list[str] | None, excluded: list[str], has_left: bool
 ) -> None:
     new_job(state="blocked", limit_key="key", limit_rate=1 / seconds, limit_burst=1)
-    Limit.objects.create(key="key", rate=1 / seconds, burst=1, tokens=0)
+    LimitState.objects.create(key="key", rate=1 / seconds, burst=1, tokens=0)
     keeper = Admitting(using="default")
     assert bool(keeper.get_unblock_delays({"queues": queues, "excluded": excluded})) is has_left
     if has_left:
@@ -183,7 +183,7 @@ def test_a_rule_that_somebody_is_making_holds_up_no_exchange_and_no_other_rule(m
     keeper = Admitting(using="default")
     keeper.hear(["key"], is_new=True)
     with session() as other:
-        other.execute("INSERT INTO django_pgqueue_limit (key) VALUES ('key')")
+        other.execute("INSERT INTO django_pgqueue_limitstate (key) VALUES ('key')")
         assert exchange(keeper) is None
         assert not connection.in_atomic_block
         keeper.hear(["key", "another"], is_new=True)

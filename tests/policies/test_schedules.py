@@ -32,9 +32,9 @@ def nightly(what: str = "all") -> str:
 
 
 @task(takes_context=True)
-def slot_of(context: JobContext) -> str:
-    assert context.slot is not None
-    return context.slot.isoformat()
+def occurrence_of(context: JobContext) -> str:
+    assert context.scheduled_for is not None
+    return context.scheduled_for.isoformat()
 
 
 @task(unique_key="only")
@@ -63,9 +63,9 @@ def now() -> datetime:
         return datetime.fromtimestamp(cursor.fetchone()[0], UTC)
 
 
-def slots() -> list[datetime]:
+def occurrences() -> list[datetime]:
     headers = Job.objects.order_by("pk").values_list("headers", flat=True)
-    return [datetime.fromisoformat(each["slot"]) for each in headers]
+    return [datetime.fromisoformat(each["scheduled_for"]) for each in headers]
 
 
 @contextmanager
@@ -85,123 +85,130 @@ def clock_moved(by: timedelta) -> Iterator[None]:
             cursor.execute("DROP SCHEMA moved CASCADE")
 
 
-def test_a_new_schedule_fires_nothing_early_and_then_its_slot() -> None:
-    schedule = add(rule="0 3 * * *", task=slot_of.module_path)
+def test_a_new_schedule_fires_nothing_early_and_then_its_occurrence() -> None:
+    schedule = add(rule="0 3 * * *", task=occurrence_of.module_path)
     assert fire() == 1
     schedule.refresh_from_db()
-    assert schedule.next_slot > now()
+    assert schedule.next_run_at > now()
     assert not Job.objects.exists()
-    slot = schedule.next_slot - DAY
-    Schedule.objects.update(next_slot=slot)
+    occurrence = schedule.next_run_at - DAY
+    Schedule.objects.update(next_run_at=occurrence)
     assert fire() == 1
     job = Job.objects.get()
-    assert job.headers == {"schedule": "s", "slot": slot.isoformat()}
+    assert job.headers == {"schedule": "s", "scheduled_for": occurrence.isoformat()}
     schedule.refresh_from_db()
-    assert (schedule.last_slot, schedule.last_job_id) == (slot, job.pk)
+    assert (schedule.last_run_at, schedule.last_job_id) == (occurrence, job.pk)
     run_worker()
-    assert Job.objects.get().result == slot.isoformat()
+    assert Job.objects.get().result == occurrence.isoformat()
 
 
 @pytest.mark.parametrize(("catch_up", "jobs"), [("none", 0), ("one", 1), ("all", 1000)])
-def test_after_a_day_without_workers_catch_up_says_what_becomes_of_the_slots(
+def test_after_a_day_without_workers_catch_up_says_what_becomes_of_the_occurrences(
     catch_up: str, jobs: int
 ) -> None:
-    """A slot a minute for a day is 1,441 of them: the last thousand at most. Report 83."""
+    """An occurrence a minute for a day is 1,441 of them: the last thousand at most. Report 83."""
     first = now() - DAY - timedelta(seconds=90)
     schedule = add(
-        next_slot=first, catch_up=catch_up, rule="every 2 minutes" if catch_up == "none" else "every minute"
+        next_run_at=first, catch_up=catch_up, rule="every 2 minutes" if catch_up == "none" else "every minute"
     )
     assert fire() == 1
     schedule.refresh_from_db()
-    found = slots()
+    found = occurrences()
     assert len(found) == jobs
     assert found == sorted({*found})
-    assert all((slot - first) % timedelta(minutes=1) == timedelta(0) for slot in [*found, schedule.next_slot])
-    assert now() < schedule.next_slot < now() + timedelta(minutes=2)
+    assert all(
+        (occurrence - first) % timedelta(minutes=1) == timedelta(0)
+        for occurrence in [*found, schedule.next_run_at]
+    )
+    assert now() < schedule.next_run_at < now() + timedelta(minutes=2)
     assert fire() == 0
 
 
-def test_a_slot_of_just_now_is_not_missed() -> None:
+def test_an_occurrence_of_just_now_is_not_missed() -> None:
     """A worker that is restarted at three must not leave out the night."""
-    slot = now() - timedelta(seconds=30)
-    add(next_slot=slot, catch_up="none")
+    occurrence = now() - timedelta(seconds=30)
+    add(next_run_at=occurrence, catch_up="none")
     fire()
-    assert slots() == [slot]
+    assert occurrences() == [occurrence]
 
 
 @pytest.mark.parametrize("hours", [1, -1])
-def test_a_clock_that_jumps_an_hour_and_back_gives_no_slot_two_jobs(hours: int) -> None:
+def test_a_clock_that_jumps_an_hour_and_back_gives_no_occurrence_two_jobs(hours: int) -> None:
     """Forth, what it skips is caught up with; back, the hour that comes again fires nothing."""
-    slot = now() - timedelta(seconds=10)
-    add(rule="every 15 minutes", next_slot=slot, catch_up="all")
+    occurrence = now() - timedelta(seconds=10)
+    add(rule="every 15 minutes", next_run_at=occurrence, catch_up="all")
     if hours < 0:
         fire()
     with clock_moved(hours * HOUR):
         fire()
         fire()
     fire()
-    assert slots() == [slot + number * timedelta(minutes=15) for number in range(5 if hours > 0 else 1)]
-    assert Schedule.objects.get().next_slot == slots()[-1] + timedelta(minutes=15)
+    assert occurrences() == [
+        occurrence + number * timedelta(minutes=15) for number in range(5 if hours > 0 else 1)
+    ]
+    assert Schedule.objects.get().next_run_at == occurrences()[-1] + timedelta(minutes=15)
 
 
-def test_overlap_skip_leaves_slots_out_while_the_last_job_lives(caplog: pytest.LogCaptureFixture) -> None:
-    schedule = add(overlap="skip", catch_up="all", next_slot=now() - HOUR)
+def test_overlap_skip_leaves_occurrences_out_while_the_last_job_lives(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    schedule = add(overlap="skip", catch_up="all", next_run_at=now() - HOUR)
     fire()
-    assert len(slots()) == 1  # of the hour that was missed too: the second would overlap the first
-    Schedule.objects.update(next_slot=now())
+    assert len(occurrences()) == 1  # of the hour that was missed too: the second would overlap the first
+    Schedule.objects.update(next_run_at=now())
     with caplog.at_level(logging.INFO, "django_pgqueue"):
         assert fire() == 1
-    assert len(slots()) == 1
+    assert len(occurrences()) == 1
     assert "its last job has not ended" in caplog.text
     schedule.refresh_from_db()
-    assert schedule.next_slot > now()
+    assert schedule.next_run_at > now()
     run_worker()
-    Schedule.objects.update(next_slot=now())
+    Schedule.objects.update(next_run_at=now())
     fire()
-    assert len(slots()) == 2
+    assert len(occurrences()) == 2
 
 
-def test_a_slot_whose_job_is_a_duplicate_has_had_its_turn() -> None:
+def test_an_occurrence_whose_job_is_a_duplicate_has_had_its_turn() -> None:
     """Report 86."""
     there = only.enqueue()
-    schedule = add(task=only.module_path, next_slot=now())
+    schedule = add(task=only.module_path, next_run_at=now())
     assert fire() == 1
     schedule.refresh_from_db()
-    assert schedule.next_slot > now()
+    assert schedule.next_run_at > now()
     assert [str(job.pk) for job in Job.objects.all()] == [there.id]
     assert schedule.last_job_id == int(there.id)
 
 
-def test_a_slot_whose_job_is_blocked_has_had_its_turn() -> None:
-    """It waits for room under its limit, and the next slot gets a job of its own."""
+def test_an_occurrence_whose_job_is_blocked_has_had_its_turn() -> None:
+    """It waits for room under its limit, and the next occurrence gets a job of its own."""
     schedule = add(task=narrow.module_path)
     moments = [now() - timedelta(seconds=2), now() - timedelta(seconds=1)]
-    for slot in moments:
-        Schedule.objects.update(next_slot=slot)
+    for occurrence in moments:
+        Schedule.objects.update(next_run_at=occurrence)
         assert fire() == 1
         schedule.refresh_from_db()
-        assert (schedule.last_slot, schedule.next_slot > now()) == (slot, True)
+        assert (schedule.last_run_at, schedule.next_run_at > now()) == (occurrence, True)
     assert [job.state for job in Job.objects.all()] == ["blocked", "blocked"]
-    assert slots() == moments
+    assert occurrences() == moments
 
 
 def test_five_hundred_that_are_due_at_once_fire_in_a_few_turns() -> None:
     """Report 87."""
-    slot = now()
+    occurrence = now()
     Schedule.objects.bulk_create(
-        Schedule(name=f"s{number}", task=NIGHTLY, rule="every minute", next_slot=slot)
+        Schedule(name=f"s{number}", task=NIGHTLY, rule="every minute", next_run_at=occurrence)
         for number in range(500)
     )
     firing = Fire(using="default")
     assert [firing.run_once() for _ in range(6)] == [MOST_DUE] * 5 + [0]
-    assert slots() == [slot] * 500
+    assert occurrences() == [occurrence] * 500
     assert firing.next_in() is None
 
 
 def test_after_a_long_outage_a_turn_makes_so_many_jobs_and_leaves_the_rest_to_the_next() -> None:
     """Else a hundred thousand jobs are made in one transaction, while the worker's other upkeep waits."""
     Schedule.objects.bulk_create(
-        Schedule(name=name, task=NIGHTLY, rule=rule, catch_up="all", next_slot=now() - 2 * DAY)
+        Schedule(name=name, task=NIGHTLY, rule=rule, catch_up="all", next_run_at=now() - 2 * DAY)
         for name, rule in {"a": "every minute", "b": "every hour", "c": "every minute"}.items()
     )
     firing, made = Fire(using="default"), []
@@ -220,22 +227,22 @@ def test_after_a_long_outage_a_turn_makes_so_many_jobs_and_leaves_the_rest_to_th
 def test_a_broken_schedule_disables_itself_alone_and_says_why(
     columns: dict[str, Any], why: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    slot = now()
-    broken = add("broken", next_slot=slot, **columns)
-    add("whole", next_slot=slot)
+    occurrence = now()
+    broken = add("broken", next_run_at=occurrence, **columns)
+    add("whole", next_run_at=occurrence)
     assert fire() == 1
     broken.refresh_from_db()
     assert not broken.enabled
     assert why in broken.error
     assert "Schedule broken is disabled" in caplog.text
-    assert slots() == [slot]
+    assert occurrences() == [occurrence]
 
 
 def test_a_task_that_is_gone_is_left_to_other_workers_and_given_up_after_the_grace() -> None:
-    """In a rolling deploy old and new workers know different tasks: whoever knows one fires its slots."""
-    slot = now()
-    schedule = add(task="tests.worker.batches.gone", next_slot=slot)
-    add("whole", next_slot=slot)
+    """In a rolling deploy old and new workers know different tasks: whoever knows one fires its occurrences."""
+    occurrence = now()
+    schedule = add(task="tests.worker.batches.gone", next_run_at=occurrence)
+    add("whole", next_run_at=occurrence)
     old = Fire(using="default")
     assert old.run_once() == 1
     assert old.run_once() == 0
@@ -249,8 +256,8 @@ def test_a_task_that_is_gone_is_left_to_other_workers_and_given_up_after_the_gra
     finally:
         del module.gone  # type: ignore[attr-defined]
     schedule.refresh_from_db()
-    assert (schedule.error, schedule.last_slot) == ("", slot)
-    Schedule.objects.filter(name="s").update(next_slot=now())
+    assert (schedule.error, schedule.last_run_at) == ("", occurrence)
+    Schedule.objects.filter(name="s").update(next_run_at=now())
     assert fire(grace=timedelta(0)) == 0
     schedule.refresh_from_db()
     assert not schedule.enabled
@@ -258,7 +265,7 @@ def test_a_task_that_is_gone_is_left_to_other_workers_and_given_up_after_the_gra
 
 def test_a_task_that_takes_other_arguments_here_is_left_to_other_workers_too() -> None:
     """As in a rolling deploy that gives a task an argument, and its schedule a value for it."""
-    schedule = add(next_slot=now(), arguments={"args": [], "kwargs": {"hwat": 1}})
+    schedule = add(next_run_at=now(), arguments={"args": [], "kwargs": {"hwat": 1}})
     assert fire() == 0
     schedule.refresh_from_db()
     assert schedule.enabled
@@ -270,7 +277,7 @@ def test_a_task_that_takes_other_arguments_here_is_left_to_other_workers_too() -
 
 def test_one_that_is_enabled_again_has_its_whole_grace_also_from_a_worker_that_had_given_it_up() -> None:
     """The deploy that brings the task back enables the schedule while workers of the version before still run."""
-    schedule = add(task="testproject.shop.tasks.gone", next_slot=now())
+    schedule = add(task="testproject.shop.tasks.gone", next_run_at=now())
     old = Fire(using="default", grace=timedelta(seconds=0.2))
     for _ in range(2):
         old.run_once()
@@ -278,7 +285,7 @@ def test_one_that_is_enabled_again_has_its_whole_grace_also_from_a_worker_that_h
         Event().wait(0.3)
     schedule.refresh_from_db()
     assert not schedule.enabled
-    Schedule.objects.update(enabled=True, error="", next_slot=now())
+    Schedule.objects.update(enabled=True, error="", next_run_at=now())
     old.run_once()
     schedule.refresh_from_db()
     assert schedule.enabled
@@ -286,12 +293,12 @@ def test_one_that_is_enabled_again_has_its_whole_grace_also_from_a_worker_that_h
 
 def test_a_module_that_ends_the_process_ends_no_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     """As a script does without `if __name__ == "__main__"`."""
-    slot = now()
-    add("leaving", task="testproject.shop.leaving.main", next_slot=slot)
-    add("whole", next_slot=slot)
+    occurrence = now()
+    add("leaving", task="testproject.shop.leaving.main", next_run_at=occurrence)
+    add("whole", next_run_at=occurrence)
     monkeypatch.setattr("django_pgqueue.tasks.registry.import_string", _import_or_leave)
     assert fire() == 1
-    assert slots() == [slot]
+    assert occurrences() == [occurrence]
     assert "SystemExit" in Schedule.objects.get(name="leaving").error
 
 
@@ -303,17 +310,17 @@ def _import_or_leave(path: str) -> Any:
 
 def test_a_hundred_that_can_make_no_job_leave_the_turn_to_those_behind_them() -> None:
     """A worker with --batch stops after a turn without a job."""
-    slot = now()
+    occurrence = now()
     Schedule.objects.bulk_create(
-        Schedule(name=f"s{number}", task=f"{NIGHTLY}_gone", rule="every minute", next_slot=slot)
+        Schedule(name=f"s{number}", task=f"{NIGHTLY}_gone", rule="every minute", next_run_at=occurrence)
         for number in range(MOST_DUE)
     )
-    add("whole", next_slot=now())
+    add("whole", next_run_at=now())
     assert fire() == 1
 
 
-def test_headers_that_have_no_room_for_the_slot_are_a_reason_and_no_end_of_the_worker() -> None:
-    schedule = add(task=f"{__name__}.laden", next_slot=now())
+def test_headers_that_have_no_room_for_the_occurrence_are_a_reason_and_no_end_of_the_worker() -> None:
+    schedule = add(task=f"{__name__}.laden", next_run_at=now())
     assert fire() == 0
     schedule.refresh_from_db()
     assert "headers take" in schedule.error
@@ -322,7 +329,7 @@ def test_headers_that_have_no_room_for_the_slot_are_a_reason_and_no_end_of_the_w
 def test_a_job_that_is_deleted_before_anybody_is_told_of_it_ends_no_worker() -> None:
     """It may have run meanwhile, and be kept for no time."""
     Schedule.objects.bulk_create(
-        Schedule(name=name, task=NIGHTLY, rule="every minute", next_slot=now()) for name in ("a", "b")
+        Schedule(name=name, task=NIGHTLY, rule="every minute", next_run_at=now()) for name in ("a", "b")
     )
     told = []
 
@@ -339,9 +346,12 @@ def test_a_job_that_is_deleted_before_anybody_is_told_of_it_ends_no_worker() -> 
 
 
 def test_a_schedule_whose_row_or_unique_key_somebody_holds_keeps_no_other_waiting() -> None:
-    slot = now()
-    held, keyed = add("held", next_slot=slot), add("keyed", task=only.module_path, next_slot=slot)
-    add("free", next_slot=slot)
+    occurrence = now()
+    held, keyed = (
+        add("held", next_run_at=occurrence),
+        add("keyed", task=only.module_path, next_run_at=occurrence),
+    )
+    add("free", next_run_at=occurrence)
     with session() as other:
         other.execute("SELECT 1 FROM django_pgqueue_schedule WHERE id = %s FOR UPDATE", [held.pk])
         other.execute(
@@ -351,13 +361,13 @@ def test_a_schedule_whose_row_or_unique_key_somebody_holds_keeps_no_other_waitin
         assert list(Job.objects.values_list("headers__schedule", flat=True)) == ["free"]
         other.rollback()
     assert fire() == 2
-    assert Schedule.objects.filter(pk__in=[held.pk, keyed.pk], last_slot=slot).count() == 2
+    assert Schedule.objects.filter(pk__in=[held.pk, keyed.pk], last_run_at=occurrence).count() == 2
 
 
 def test_a_schedule_that_is_changed_while_its_job_is_made_fires_as_it_is_now(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    schedule = add(next_slot=now())
+    schedule = add(next_run_at=now())
     firing = Fire(using="default")
     due = Fire._due
 
@@ -373,29 +383,31 @@ def test_a_schedule_that_is_changed_while_its_job_is_made_fires_as_it_is_now(
     assert not schedule.enabled
 
 
-def test_without_time_zone_support_the_repeated_hour_has_its_slots_once_each(settings: Any) -> None:
+def test_without_time_zone_support_the_repeated_hour_has_its_occurrences_once_each(settings: Any) -> None:
     settings.USE_TZ = False
     settings.TIME_ZONE = "Europe/Berlin"
     first = datetime(2026, 10, 25, 0, 0, tzinfo=UTC)  # 02:00 summer time; an hour later it is 02:00 again
-    add(rule="*/30 * * * *", catch_up="all", task=slot_of.module_path)
+    add(rule="*/30 * * * *", catch_up="all", task=occurrence_of.module_path)
     with connection.cursor() as cursor:
-        cursor.execute("UPDATE django_pgqueue_schedule SET next_slot = %s::timestamptz", [first.isoformat()])
+        cursor.execute(
+            "UPDATE django_pgqueue_schedule SET next_run_at = %s::timestamptz", [first.isoformat()]
+        )
     with clock_moved(first + 2 * HOUR - now()):
         fire()
-    assert slots() == [first + number * timedelta(minutes=30) for number in range(5)]
+    assert occurrences() == [first + number * timedelta(minutes=30) for number in range(5)]
 
 
 def test_a_schedule_that_others_fire_is_not_disabled_by_a_worker_that_never_knows_its_task() -> None:
-    """Such as one of another project on the same database, which is sometimes the first to see a slot."""
+    """Such as one of another project on the same database, which is sometimes the first to see an occurrence."""
     gone = "testproject.shop.tasks.gone"
-    add(task=gone, next_slot=now())
+    add(task=gone, next_run_at=now())
     ignorant = Fire(using="default", grace=timedelta(seconds=1))
     ignorant.run_once()
     Schedule.objects.update(task=NIGHTLY)
     assert fire() == 1  # by a worker that knows it
     Event().wait(1.1)
-    Schedule.objects.update(task=gone, next_slot=now())
-    for is_enabled in (True, False):  # nobody fires the second slot
+    Schedule.objects.update(task=gone, next_run_at=now())
+    for is_enabled in (True, False):  # nobody fires the second occurrence
         ignorant._left.clear()
         ignorant.run_once()
         assert Schedule.objects.get().enabled == is_enabled

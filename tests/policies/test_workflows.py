@@ -10,7 +10,7 @@ import pytest
 from django.db import connection, transaction
 
 from django_pgqueue import JobContext, Snooze, chain, consumer, group, operations, task
-from django_pgqueue.constants import Kind, State, Verdict
+from django_pgqueue.constants import FailureKind, State, Verdict
 from django_pgqueue.exceptions import PrerequisiteFailed
 from django_pgqueue.jobs import finish, outcomes
 from django_pgqueue.maintenance import expire as maintenance_expire
@@ -86,7 +86,7 @@ def test_a_chain_runs_in_order_and_each_step_has_the_result_before() -> None:
     run_worker()
     assert states() == ["done"] * 3
     assert [result.return_value for result in results] == [1, 3, 6]
-    assert not Job.objects.filter(waiting__isnull=False).exists()
+    assert not Job.objects.filter(awaits_prerequisites__isnull=False).exists()
 
 
 def test_groups_in_a_chain_have_all_results_in_order() -> None:
@@ -113,8 +113,8 @@ def test_a_failed_step_cancels_all_that_follows_and_its_retry_revives_them() -> 
     assert states() == ["done", "failed", "cancelled", "cancelled"]
     failed, *others = (int(result.id) for result in list(results)[1:])
     assert [(item.job_id, item.kind) for item in Failure.objects.order_by("pk")][1:] == [
-        (others[0], Kind.PREREQUISITE),
-        (others[1], Kind.PREREQUISITE),
+        (others[0], FailureKind.PREREQUISITE),
+        (others[1], FailureKind.PREREQUISITE),
     ]
     assert f"Job {failed} ({fail.module_path}), which it needs, has failed." in results[2].errors[0].traceback
     assert results[2].errors[0].exception_class is PrerequisiteFailed
@@ -168,7 +168,7 @@ def test_on_failure_run_waits_for_every_end_and_has_none_for_what_is_not_done() 
     assert results.last.return_value == [[None, None, 3]]
 
 
-@pytest.mark.parametrize("how", ["cancel", "delete", "expire", "exhaust", "consumer", "take away"])
+@pytest.mark.parametrize("how", ["cancel", "delete", "expire", "exhaust", "consumer", "revoke lease"])
 def test_whatever_ends_a_step_decides_on_those_that_wait(how: str) -> None:
     """No path forgets them: there is no sweep here."""
     given = {"expires": timedelta(seconds=0.1)} if how == "expire" else {}
@@ -188,10 +188,10 @@ def test_whatever_ends_a_step_decides_on_those_that_wait(how: str) -> None:
             assert maintenance_expire.Exhaust(using="default").run_once() == 1
         case "consumer":
             assert consumer.fail(claim_one(), ValueError("no")) == Verdict.ACCEPTED
-        case "take away":
+        case "revoke lease":
             lease = claim_one()
             operations.cancel(first)
-            operations.take_away(first, generation=lease.generation)
+            operations.revoke_lease(first, generation=lease.generation)
     assert states()[-2:] == ["cancelled", "cancelled"]
 
 
@@ -226,7 +226,7 @@ def test_a_released_step_with_a_limit_waits_for_that_and_one_with_a_time_for_tha
     assert states() == ["ready", "blocked", "blocked", "scheduled"]
     assert consumer.complete(claim_one()) == Verdict.ACCEPTED
     assert states() == ["done", "blocked", "scheduled", "scheduled"]
-    assert not Job.objects.filter(waiting__isnull=False).exists()
+    assert not Job.objects.filter(awaits_prerequisites__isnull=False).exists()
     delayed = Job.objects.order_by("pk")[2]
     finished = Job.objects.order_by("pk")[0].finished_at
     assert (
@@ -319,7 +319,7 @@ def test_a_step_that_the_database_refuses_to_release_holds_up_no_other(
         cursor.execute(
             "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'not this one'; END $$;"
             f"CREATE TRIGGER refuse BEFORE UPDATE ON django_pgqueue_job FOR EACH ROW WHEN (OLD.id = {first[1].id}"
-            " AND OLD.waiting AND NEW.waiting IS NULL) EXECUTE FUNCTION refuse()"
+            " AND OLD.awaits_prerequisites AND NEW.awaits_prerequisites IS NULL) EXECUTE FUNCTION refuse()"
         )
     try:
         run_worker()
@@ -390,7 +390,7 @@ def test_results_that_are_gone_are_an_error_and_not_a_none() -> None:
     operations.delete(first)
     operations.retry(last)
     assert row(int(last.id)).state == "blocked"  # it needs that one done, and never will have it
-    Job.objects.filter(pk=int(last.id)).update(state="ready", waiting=None, max_attempts=1)
+    Job.objects.filter(pk=int(last.id)).update(state="ready", awaits_prerequisites=None, max_attempts=1)
     run_worker()
     last.refresh()
     assert f"job {first.id}, whose result this one needs, was deleted" in last.errors[-1].traceback

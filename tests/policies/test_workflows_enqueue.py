@@ -35,8 +35,11 @@ def test_each_link_needs_the_last_one_that_has_any_steps() -> None:
 
 def test_an_empty_link_hands_on_that_any_end_will_do() -> None:
     before, empty, after = links(1, 0, 1)
-    assert [joint.any_end for joint in joints([before, empty, after])] == [False, False]
-    assert [joint.any_end for joint in joints([before, empty._replace(any_end=True), after])] == [False, True]
+    assert [joint.allow_failure for joint in joints([before, empty, after])] == [False, False]
+    assert [joint.allow_failure for joint in joints([before, empty._replace(allow_failure=True), after])] == [
+        False,
+        True,
+    ]
 
 
 def test_groups_that_need_each_other_in_too_many_ways_are_refused() -> None:
@@ -57,7 +60,7 @@ def test_no_step_may_replace_another_job() -> None:
 def test_only_steps_with_something_before_or_after_them_are_marked() -> None:
     enqueue_flow(links(2))
     enqueue_flow(links(1, 1, 1))
-    marks = Job.objects.order_by("pk").values_list("state", "waiting", "has_dependents")
+    marks = Job.objects.order_by("pk").values_list("state", "awaits_prerequisites", "has_dependents")
     assert list(marks) == [
         *[("ready", None, None)] * 2,
         ("ready", None, True),
@@ -69,7 +72,9 @@ def test_only_steps_with_something_before_or_after_them_are_marked() -> None:
 @pytest.mark.django_db
 def test_what_a_step_needs_has_the_positions_of_its_results() -> None:
     results = chain(group(build.s("a"), build.s("b")), build.s("c")).enqueue()
-    rows = Prerequisite.objects.order_by("position").values_list("job_id", "needs_id", "position", "any_end")
+    rows = Prerequisite.objects.order_by("position").values_list(
+        "job_id", "depends_on_id", "position", "allow_failure"
+    )
     assert list(rows) == [(results.ids[2], results.ids[place], place, None) for place in (0, 1)]
 
 
@@ -79,4 +84,6 @@ def test_a_job_that_stands_for_a_step_is_marked_as_needed() -> None:
     results = chain(build.s("b"), build.s("a"), build.s("c")).enqueue()
     assert results.ids[1] == int(held.id)
     assert Job.objects.get(pk=held.id).has_dependents is True
-    assert list(Prerequisite.objects.values_list("job_id", "needs_id")) == [(results.ids[2], results.ids[1])]
+    assert list(Prerequisite.objects.values_list("job_id", "depends_on_id")) == [
+        (results.ids[2], results.ids[1])
+    ]

@@ -19,8 +19,8 @@ from django.utils import timezone
 
 from django_pgqueue import operations
 from django_pgqueue.admin import JobAdmin
-from django_pgqueue.constants import Action, Happening, Kind, Verdict
-from django_pgqueue.models import Event, Failure, Job, Limit, Queue, Rejection, Schedule, Worker
+from django_pgqueue.constants import Action, EventKind, FailureKind, Verdict
+from django_pgqueue.models import Event, Failure, Job, LimitState, Queue, Rejection, Schedule, Worker
 from django_pgqueue.tasks.schedules import parse
 from testproject.shop.tasks import summarize_orders
 from tests.browser.pages import APP, MODELS, pages_of
@@ -58,8 +58,8 @@ def put_into_wide_letters() -> None:
 def record_everything(job: Job) -> None:
     """Write one of each kind of record about a job."""
     about: dict[str, Any] = {"job_id": job.pk, "generation": 1}
-    Event.objects.bulk_create(Event(**about, what=what, by=wide("anna")) for what in Happening)
-    Failure.objects.bulk_create(Failure(**about, kind=kind, task=job.task) for kind in Kind)
+    Event.objects.bulk_create(Event(**about, kind=kind, actor=wide("anna")) for kind in EventKind)
+    Failure.objects.bulk_create(Failure(**about, kind=kind, task=job.task) for kind in FailureKind)
     Rejection.objects.bulk_create(
         Rejection(**about, action=action, verdict=verdict, current_generation=current, late_by=HOUR)
         for action, verdict, current in product(Action, Verdict, (None, 1, 2))
@@ -72,8 +72,10 @@ def tell_everything() -> None:
     operations.pause("reports", until=HOUR, by=wide("anna"))
     Queue.objects.create(name="*", paused_at=now)
     Queue.objects.create(name="default", concurrency=3)
-    for number, told in enumerate([{"rate": 2.0, "burst": 5.0}, {"own_concurrency": 0}, {"concurrency": 1}]):
-        Limit.objects.create(key=f"{number}", set_at=now, set_by=wide("anna"), **told)
+    for number, told in enumerate(
+        [{"rate": 2.0, "burst": 5.0}, {"concurrency_override": 0}, {"concurrency": 1}]
+    ):
+        LimitState.objects.create(key=f"{number}", set_at=now, set_by=wide("anna"), **told)
     rules = [
         "every 15 minutes",
         "every day",
@@ -92,7 +94,7 @@ def operate_on_jobs(by: str) -> None:
     ready, scheduled, running, done = (
         Job.objects.filter(state=state).order_by("pk") for state in ("ready", "scheduled", "running", "done")
     )
-    assert operations.take_away(running[0], generation=1, by=by)
+    assert operations.revoke_lease(running[0], generation=1, by=by)
     assert operations.cancel(running[0], force=True, by=by)
     assert operations.retry(done[1], by=by)
     assert operations.run_now(scheduled[0], by=by)
@@ -164,7 +166,7 @@ def reader(db: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Reader]:
 
 
 # Of each table the rows that differ in this: of the others one page says what the next one does.
-DIFFERENCE = {Job: "state", Event: "what", Failure: "kind", Rejection: "verdict"}
+DIFFERENCE = {Job: "state", Event: "kind", Failure: "kind", Rejection: "verdict"}
 
 
 def rows_of(model: type[models.Model]) -> list[Any]:

@@ -17,8 +17,8 @@ from django_pgqueue.models import (
     Event,
     Failure,
     Job,
-    Limit,
-    Minute,
+    JobStats,
+    LimitState,
     Prerequisite,
     Queue,
     Rejection,
@@ -160,12 +160,12 @@ def _run_twice(at: datetime) -> int:
     job.started_at, job.result = first, {"charge": "ch_2048"}
     job.save(force_insert=True)
     Failure.objects.create(
-        job=job, generation=1, task=job.task, kind="lease_expired", worker=DEAD, claimed_at=first, at=second,
+        job=job, generation=1, task=job.task, kind="lease_expired", worker=DEAD, claimed_at=first, created_at=second,
         message=f"The lease expired at {expired.isoformat(sep=' ')}; the job was claimed again.",
     )  # fmt: skip
     Rejection.objects.create(
         job_id=job.pk, generation=1, current_generation=2, action="complete", verdict="superseded", worker=DEAD,
-        claimed_at=first, seen_claimed_at=second, seen_state="done", at=late, late_by=late - second,
+        claimed_at=first, seen_claimed_at=second, seen_state="done", created_at=late, late_by=late - second,
     )  # fmt: skip
     return job.pk
 
@@ -193,7 +193,7 @@ def _failed(at: datetime) -> int:
     Failure.objects.bulk_create(
         Failure(
             job=job, generation=1, task=job.task, kind="error", worker=ALIVE, claimed_at=job.last_attempted_at,
-            at=job.finished_at, exception_class=name, message=message,
+            created_at=job.finished_at, exception_class=name, message=message,
             traceback=TRACEBACK if job.task == SYNC else "",
         )
         for job, (_task, name, message) in zip(jobs, reasons, strict=True)
@@ -210,14 +210,18 @@ def _told(at: datetime) -> None:
     """Write what people have said: a paused queue, a limit, a schedule, and a job run again."""
     Queue.objects.create(name="newsletter", paused_at=at - minutes(90), paused_by="ada")
     key = "shop.tasks.export tenant-7"
-    Limit.objects.create(key=key, concurrency=2, own_concurrency=1, set_by="ada", set_at=at - minutes(80))
+    LimitState.objects.create(
+        key=key, concurrency=2, concurrency_override=1, set_by="ada", set_at=at - minutes(80)
+    )
     Schedule.objects.create(
         name="nightly summary", task="testproject.shop.tasks.summarize_orders", rule="0 3 * * *",
-        next_slot=at + minutes(200), last_slot=at - minutes(1240),
+        next_run_at=at + minutes(200), last_run_at=at - minutes(1240),
     )  # fmt: skip
     job = _ended(at - minutes(50), seconds(2), task="shop.tasks.export", limit_key=key, generation=2)
     job.save(force_insert=True)
-    Event.objects.create(job_id=job.pk, generation=1, what="retried", by="ada", at=at - minutes(51))
+    Event.objects.create(
+        job_id=job.pk, generation=1, kind="retried", actor="ada", created_at=at - minutes(51)
+    )
 
 
 def _flow(at: datetime) -> None:
@@ -225,28 +229,30 @@ def _flow(at: datetime) -> None:
     first = Job.objects.create(
         task="shop.tasks.collect", queue=UNSERVED, enqueued_at=at - minutes(60), has_dependents=True
     )
-    last = Job.objects.create(task="shop.tasks.publish", queue=UNSERVED, state="blocked", waiting=True)
-    Prerequisite.objects.create(job_id=last.pk, needs_id=first.pk, position=0)
+    last = Job.objects.create(
+        task="shop.tasks.publish", queue=UNSERVED, state="blocked", awaits_prerequisites=True
+    )
+    Prerequisite.objects.create(job_id=last.pk, depends_on_id=first.pk, position=0)
 
 
 def _minutes(at: datetime) -> None:
     """Write what the workers have counted in a day: of the last hour each minute, before it each tenth."""
     this = at.replace(second=0, microsecond=0)
     ages = [*range(61), *range(70, 1440, 10)]
-    Minute.objects.bulk_create(each for age in ages for each in _minute(this, age))
+    JobStats.objects.bulk_create(each for age in ages for each in _minute(this, age))
 
 
-def _minute(this: datetime, age: int) -> Iterator[Minute]:
+def _minute(this: datetime, age: int) -> Iterator[JobStats]:
     same = sum(_ago(number) // minutes(1) == age for number in range(SAME_FAILURES))
     waited, scale = max(1.0, (18 - age) * 60.0), 1 if age <= 60 else 10
     for queue, task, claimed, failed, waits, took in (
         (BEHIND, "shop.tasks.send_receipt", (30 + age % 7) * scale, 0, waited, 2.4),
         ("default", SYNC, 2 * scale, same, 0.2, 0.6),
     ):
-        yield Minute(
+        yield JobStats(
             minute=this - minutes(age), queue=queue, task=task, claimed=claimed, done=claimed - failed, failed=failed,
-            wait_seconds=waits * claimed, run_seconds=took * claimed, waits=_all_in(bucket(waits), claimed),
-            runs=_all_in(bucket(took), claimed), rejected=int(queue == BEHIND and age == 40),
+            wait_seconds=waits * claimed, run_seconds=took * claimed, wait_histogram=_all_in(bucket(waits), claimed),
+            run_histogram=_all_in(bucket(took), claimed), rejected=int(queue == BEHIND and age == 40),
         )  # fmt: skip
 
 

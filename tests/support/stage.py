@@ -252,7 +252,7 @@ class Stage:
     def events(self, job_id: int) -> list[tuple[int, str, str, str]]:
         """Return generation, what, by and note of the job's events, oldest first."""
         rows = self.sql("SELECT * FROM django_pgqueue_event WHERE job_id = %s ORDER BY id", job_id)
-        return [(row["generation"], row["what"], row["by"], row["note"]) for row in rows]
+        return [(row["generation"], row["kind"], row["actor"], row["note"]) for row in rows]
 
     def sessions(self, worker: Worker, role: str = "") -> list[Row]:
         """Return the worker's sessions by what application_name says."""

@@ -22,15 +22,15 @@ def at(text: str) -> datetime:
     return datetime.fromisoformat(text)
 
 
-def slots(rule: str, zone: str, start: str, end: str) -> list[str]:
-    """Return the slots after one instant and up to another as the clocks of the zone show them, with their offset."""
+def occurrences(rule: str, zone: str, start: str, end: str) -> list[str]:
+    """Return the occurrences after `start` and up to `end` as local times with their UTC offset."""
     found = []
-    for slot in parse(rule, zone).slots(at(start)):
-        assert slot.tzinfo is UTC
-        if slot > at(end):
+    for occurrence in parse(rule, zone).occurrences(at(start)):
+        assert occurrence.tzinfo is UTC
+        if occurrence > at(end):
             return found
-        found.append(slot.astimezone(ZoneInfo(zone)).isoformat(timespec="minutes"))
-    raise AssertionError("slots never end")
+        found.append(occurrence.astimezone(ZoneInfo(zone)).isoformat(timespec="minutes"))
+    raise AssertionError("occurrences never end")
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,7 @@ def slots(rule: str, zone: str, start: str, end: str) -> list[str]:
             "2026-03-07T12:00-05:00",
             "2026-03-09T02:10-04:00",
             ["2026-03-08T03:00-04:00", "2026-03-09T02:00-04:00"],
-            id="New York, three slots in the skipped hour: one",
+            id="New York, three occurrences in the skipped hour: one",
         ),
         pytest.param(
             "30 1 * * *",
@@ -106,11 +106,11 @@ def test_a_fixed_time_is_due_once_on_each_local_day(
     rule: str, zone: str, start: str, end: str, expected: list[str]
 ) -> None:
     """Reports 80 and 81."""
-    assert slots(rule, zone, start, end) == expected
+    assert occurrences(rule, zone, start, end) == expected
 
 
 @pytest.mark.parametrize("fold", [0, 1])
-def test_a_slot_is_later_than_the_moment_also_from_inside_the_repeated_hour(fold: int) -> None:
+def test_an_occurrence_is_later_than_the_moment_also_from_inside_the_repeated_hour(fold: int) -> None:
     berlin = ZoneInfo("Europe/Berlin")
     early, late = (datetime(2026, 10, 25, 2, minute, tzinfo=berlin, fold=fold) for minute in (10, 50))
     today, tomorrow = at("2026-10-25T02:30+02:00"), at("2026-10-26T02:30+01:00")
@@ -143,7 +143,7 @@ def test_wildcards_and_intervals_keep_their_cadence_while_clocks_are_shifted(zon
     assert (start + DAY - HOUR / 60).astimezone(local).utcoffset() != at(change).astimezone(local).utcoffset()
     quarters = [start + number * HOUR / 4 for number in range(1, 200)]
     for rule in ("*/15 * * * *", "every 15 minutes"):
-        assert list(islice(parse(rule, zone).slots(start), 199)) == quarters, rule
+        assert list(islice(parse(rule, zone).occurrences(start), 199)) == quarters, rule
     # With hours given, whenever the clocks show one of them: all that can be asked is the clocks themselves.
     minutes = [start + number * HOUR / 60 for number in range(1, 2 * 24 * 60)]
     for hours, shown in (("0-3", range(4)), ("2", [2]), ("*/2", range(0, 24, 2)), ("8-17", range(8, 18))):
@@ -152,7 +152,7 @@ def test_wildcards_and_intervals_keep_their_cadence_while_clocks_are_shifted(zon
             for minute in minutes
             if minute.astimezone(local).minute % 10 == 0 and minute.astimezone(local).hour in shown
         ]
-        found = parse(f"*/10 {hours} * * *", zone).slots(start)
+        found = parse(f"*/10 {hours} * * *", zone).occurrences(start)
         assert list(islice(found, len(expected))) == expected, hours
 
 
@@ -160,18 +160,21 @@ def test_wildcards_and_intervals_keep_their_cadence_while_clocks_are_shifted(zon
     "zone", ["Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "Asia/Kolkata", "America/Santiago"]
 )
 @pytest.mark.parametrize("time", ["30 2", "0 0", "45 1", "59 23"])
-def test_a_year_of_daily_slots_has_one_on_each_local_day(zone: str, time: str) -> None:
+def test_a_year_of_daily_occurrences_has_one_on_each_local_day(zone: str, time: str) -> None:
     """Reports 80 and 81."""
     local = ZoneInfo(zone)
     start = datetime(2025, 12, 31, 23, 59, 30, tzinfo=local)
-    days = [slot.astimezone(local).date() for slot in islice(parse(f"{time} * * *", zone).slots(start), 365)]
+    days = [
+        occurrence.astimezone(local).date()
+        for occurrence in islice(parse(f"{time} * * *", zone).occurrences(start), 365)
+    ]
     assert days == [date(2026, 1, 1) + number * DAY for number in range(365)]
 
 
-def test_ten_thousand_slots_of_an_interval_have_not_drifted() -> None:
+def test_ten_thousand_occurrences_of_an_interval_have_not_drifted() -> None:
     """Report 92."""
     start = at("2026-03-28T12:00:07.5+01:00")
-    *_, last = islice(parse("every 7 seconds").slots(start), 10_000)
+    *_, last = islice(parse("every 7 seconds").occurrences(start), 10_000)
     assert last == start + timedelta(seconds=70_000)
 
 
@@ -188,12 +191,12 @@ def test_without_a_time_zone_the_projects_own_holds(
     rule = parse("0 3 * * *")
     assert rule.words == f"at 03:00 every day, {zone} time"
     start = at(f"2026-01-10T{hours}") - HOUR
-    due = [slot for slot in islice(rule.slots(start), 3) if slot <= start + 2 * DAY]
+    due = [occurrence for occurrence in islice(rule.occurrences(start), 3) if occurrence <= start + 2 * DAY]
     assert due == [at(f"2026-01-10T{hours}"), at(f"2026-01-11T{hours}")]
 
 
 def test_a_29_february_comes_in_leap_years_only() -> None:
-    days = islice(parse("0 12 29 2 *", "Europe/Berlin").slots(at("2095-01-01T00:00Z")), 3)
+    days = islice(parse("0 12 29 2 *", "Europe/Berlin").occurrences(at("2095-01-01T00:00Z")), 3)
     assert [str(day) for day in days] == [f"{year}-02-29 11:00:00+00:00" for year in (2096, 2104, 2108)]
 
 
@@ -251,11 +254,11 @@ def test_the_years_that_datetime_can_hold_end_in_words(rule: str, zone: str) -> 
     parsed = parse(rule, zone)
 
     def until_the_end() -> Iterator[datetime]:
-        yield from islice(parsed.slots(at("9999-12-30T00:00Z")), 1000)
+        yield from islice(parsed.occurrences(at("9999-12-30T00:00Z")), 1000)
 
-    with pytest.raises(ValueError, match="has no slot after 9999-12-3"):
+    with pytest.raises(ValueError, match="has no occurrence after 9999-12-3"):
         list(until_the_end())
-    with pytest.raises(ValueError, match="has no slot after 9999-12-31 23:59:59.999999"):
+    with pytest.raises(ValueError, match="has no occurrence after 9999-12-31 23:59:59.999999"):
         parsed.after(datetime.max.replace(tzinfo=UTC))
 
 

@@ -27,7 +27,7 @@ def test_a_job_that_has_not_begun_by_then_is_cancelled() -> None:
     assert states() == ["scheduled"] * 2
     assert len(run_jobs(at=HOUR)) == 0
     assert states() == ["cancelled", "scheduled"]
-    assert Event.objects.get().what == "expired"
+    assert Event.objects.get().kind == "expired"
     assert len(run_jobs(at=2 * HOUR)) == 1
 
 

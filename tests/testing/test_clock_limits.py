@@ -8,7 +8,7 @@ import pytest
 
 from django_pgqueue import Backoff, Rate, task
 from django_pgqueue.constants import State
-from django_pgqueue.models import Job, Limit
+from django_pgqueue.models import Job, LimitState
 from django_pgqueue.testing import run_jobs
 
 pytestmark = pytest.mark.django_db
@@ -84,7 +84,9 @@ def test_a_rate_counts_from_the_time_that_was_moved_to() -> None:
 def test_the_speed_of_the_machine_lets_no_more_through() -> None:
     enqueue(fast, 8)
     assert len(run_jobs()) == 3
-    assert not Limit.objects.filter(refilled_at__year__gt=Job.objects.latest("pk").enqueued_at.year).exists()
+    assert not LimitState.objects.filter(
+        refilled_at__year__gt=Job.objects.latest("pk").enqueued_at.year
+    ).exists()
     assert len(run_jobs(at=timedelta(milliseconds=2))) == 5
 
 

@@ -19,10 +19,10 @@ def run_until_nothing_waits() -> None:
     """Run workers, moving scheduled jobs to now, until every job has ended."""
     for _ in range(100):
         run_worker()
-        if not Job.objects.live().exists():
+        if not Job.objects.unfinished().exists():
             return
         Job.objects.filter(state=State.SCHEDULED).update(run_after="2000-01-01T00:00Z")
-    raise AssertionError(f"still waiting: {Job.objects.live().values()}")
+    raise AssertionError(f"still waiting: {Job.objects.unfinished().values()}")
 
 
 def note_start(kind: str, key: object) -> int:

@@ -10,7 +10,7 @@ from django.db import connection, connections
 
 from django_pgqueue import Backoff, JobContext, task
 from django_pgqueue.compat import TaskResultStatus
-from django_pgqueue.constants import Kind, State, Verdict
+from django_pgqueue.constants import FailureKind, State, Verdict
 from django_pgqueue.models import Failure, Job, Rejection
 from testproject.shop.models import Order
 from tests.support.tools import claim_one
@@ -133,7 +133,7 @@ def test_whatever_a_job_raises_is_recorded_and_the_worker_goes_on() -> None:
         result.refresh()
         assert result.status == TaskResultStatus.FAILED, name
         failure = Failure.objects.get(job_id=result.id)
-        assert failure.kind == Kind.ERROR, name
+        assert failure.kind == FailureKind.ERROR, name
         assert failure.exception_class, name
         assert len(failure.message) < 10_000 and len(failure.traceback) < 100_000, name
     messages = dict(Failure.objects.values_list("job_id", "message"))
@@ -203,7 +203,7 @@ def test_a_job_whose_row_is_deleted_while_it_runs_is_one_rejection(caplog) -> No
         result.refresh()
     assert good.return_value == "good"
     assert missing.errors[0].exception_class_path.endswith("Order.DoesNotExist")
-    rejection = Rejection.objects.endings().get()  # a heartbeat may have been refused as well
+    rejection = Rejection.objects.completions().get()  # a heartbeat may have been refused as well
     assert (str(rejection.job_id), rejection.verdict) == (gone.id, Verdict.MISSING)
     assert len([record for record in caplog.records if getattr(record, "event", "") == "rejected"]) == 1
 

@@ -10,7 +10,7 @@ import pytest
 
 from django_pgqueue import Backoff, DoNotRetry, JobContext, Retry, Snooze, task
 from django_pgqueue.compat import TaskResultStatus
-from django_pgqueue.constants import FINISHED_STATES, Kind, State, Verdict
+from django_pgqueue.constants import FINISHED_STATES, FailureKind, State, Verdict
 from django_pgqueue.consumer import complete, fail, release
 from django_pgqueue.jobs.claim import claim, reclaim
 from django_pgqueue.maintenance.expire import exhaust
@@ -59,7 +59,7 @@ def test_an_attempt_counts_when_it_is_claimed_so_a_killed_worker_uses_it_up(
         claims += len(reclaim(worker=f"w-{number}"))
     job = Job.objects.get()
     assert (claims, job.attempts, job.state) == (max_attempts, max_attempts, State.FAILED)
-    assert [failure.kind for failure in job.failures.all()] == [Kind.LEASE_EXPIRED] * max_attempts
+    assert [failure.kind for failure in job.failures.all()] == [FailureKind.LEASE_EXPIRED] * max_attempts
 
 
 @pytest.mark.django_db(transaction=True)

@@ -50,7 +50,7 @@ def test_a_job_that_was_claimed_a_moment_too_late_ends_unbegun_unless_it_has_beg
     assert ending is not None
     end_batch([ending])
     job = Job.objects.get(pk=job_id)
-    events = list(Event.objects.values_list("what", "by"))
+    events = list(Event.objects.values_list("kind", "actor"))
     if attempts:
         assert (job.state, job.attempts, events) == ("done", 2, [])
     else:

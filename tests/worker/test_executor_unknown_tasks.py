@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from django.db.models import F
 
-from django_pgqueue.constants import LIVE_STATES, Happening, State
+from django_pgqueue.constants import UNFINISHED_STATES, EventKind, State
 from django_pgqueue.consumer import complete, fail, release
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.finish import end
@@ -38,7 +38,7 @@ def warnings(caplog) -> list[str]:
 def move_on(time: timedelta = timedelta(0)) -> None:
     """Let so much time have passed, and every scheduled job be due."""
     Job.objects.update(enqueued_at=F("enqueued_at") - time)
-    Event.objects.update(at=F("at") - time)
+    Event.objects.update(created_at=F("created_at") - time)
     Job.objects.filter(state=State.SCHEDULED).update(state=State.READY, run_after="2000-01-01T00:00Z")
 
 
@@ -62,10 +62,10 @@ def test_a_job_of_an_unknown_task_is_given_back_with_its_attempt(caplog) -> None
         for job in jobs:
             claims = job.generation
             job.refresh_from_db()
-            assert job.state in LIVE_STATES and job.attempts == 0 and job.generation > claims
+            assert job.state in UNFINISHED_STATES and job.attempts == 0 and job.generation > claims
         assert len(warnings(caplog)) == len(paths) * workers  # one for each task and worker
         move_on()
-    events = Event.objects.filter(what=Happening.UNKNOWN_TASK).values_list("job_id", flat=True)
+    events = Event.objects.filter(kind=EventKind.UNKNOWN_TASK).values_list("job_id", flat=True)
     assert sorted(events) == [job.pk for job in jobs]  # one for each job
     assert not Failure.objects.exists()
 
@@ -101,7 +101,7 @@ def test_a_module_that_raises_is_told_with_its_place_and_its_jobs_wait_too(
     jobs = new_jobs(20, task="raising_jobs.send", max_attempts=1)
     run_worker()
     assert Event.objects.filter(job_id=jobs[0]).count() == 1
-    assert Job.objects.live().filter(attempts=0).count() == len(jobs)
+    assert Job.objects.unfinished().filter(attempts=0).count() == len(jobs)
     (line,) = warnings(caplog)
     assert "ZeroDivisionError: division by zero" in line and "raising_jobs.py, line 3" in line
     assert len((tmp_path / "raising_jobs.py.log").read_text()) < len(jobs)  # not imported for each job
@@ -127,7 +127,7 @@ def test_it_fails_once_it_has_been_unknown_for_the_grace_and_a_retry_starts_that
     fail(lease, ImportError("gone"))
     assert retry(job_id).accepted
     assert look(claim_one())
-    assert Event.objects.filter(job_id=job_id, what=Happening.UNKNOWN_TASK).count() == 2
+    assert Event.objects.filter(job_id=job_id, kind=EventKind.UNKNOWN_TASK).count() == 2
 
 
 @pytest.mark.parametrize("how", ["failed", "snoozed", "released"])
@@ -149,8 +149,8 @@ def test_the_grace_starts_anew_once_somebody_has_run_the_job(how: str) -> None:
 def test_events_of_an_earlier_job_of_the_same_id_count_for_nothing() -> None:
     """As after TRUNCATE … RESTART IDENTITY."""
     job_id = new_job()
-    event = Event.objects.create(job_id=job_id, generation=1, what=Happening.UNKNOWN_TASK)
-    Event.objects.filter(pk=event.pk).update(at=F("at") - 2 * HOUR)
+    event = Event.objects.create(job_id=job_id, generation=1, kind=EventKind.UNKNOWN_TASK)
+    Event.objects.filter(pk=event.pk).update(created_at=F("created_at") - 2 * HOUR)
     assert look(claim_one())
 
 

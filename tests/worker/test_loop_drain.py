@@ -88,9 +88,9 @@ def test_what_was_given_back_while_it_ran_is_explained_when_it_starts_again(
     assert stage.wait_state(job, "done")["worker_ids"] == [first.id, second.id]
     assert stage.failures(job) == stage.rejections(job) == []
     assert stage.events(job) == [(1, "released", first.id, "still running at the shutdown timeout")]
-    (event,) = stage.sql("SELECT at FROM django_pgqueue_event")
+    (event,) = stage.sql("SELECT created_at FROM django_pgqueue_event")
     row = stage.job(job)
-    assert row["started_at"] < event["at"] < row["last_attempted_at"]
+    assert row["started_at"] < event["created_at"] < row["last_attempted_at"]
 
 
 def test_what_had_not_begun_is_given_back_without_an_event(stage: Stage, start: Start) -> None:

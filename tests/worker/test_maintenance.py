@@ -23,7 +23,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 def test_a_worker_prunes_by_itself(settings):
     ended("done", 2 * DAY, 3)
     for age in (15, 13):  # of the 14 days
-        Event.objects.create(job_id=age, generation=1, what="snoozed", at=Now() - age * DAY)
+        Event.objects.create(job_id=age, generation=1, kind="snoozed", created_at=Now() - age * DAY)
     from django_pgqueue.conf import Options
     from django_pgqueue.worker.main import Worker as RunningWorker
     from django_pgqueue.worker.options import WorkerSettings

@@ -11,7 +11,7 @@ from django.db import DatabaseError, InterfaceError
 from django.utils import translation
 
 from ... import conf
-from ...constants import ANSWER
+from ...constants import STATUS_TIMEOUT
 from ...log import one_line
 from ...monitoring.health import NO_WORKER, REJECTIONS, Level, Problem, Standing
 from ...monitoring.overview import Overview
@@ -85,7 +85,7 @@ def _judged(options: dict[str, Any]) -> tuple[Code, str]:
         names,
         thresholds=thresholds_given(options),
         using=queue_alias(options["database"]),
-        within=seconds("--timeout", options["timeout"], ANSWER),
+        within=seconds("--timeout", options["timeout"], STATUS_TIMEOUT),
     )
     if names and (lost := _mistaken(found)):
         return Code.UNKNOWN, f"no backend in TASKS lists the queue {lost!r}, and it has no jobs"

@@ -12,7 +12,7 @@ from django.utils import translation
 from django.utils.text import capfirst
 
 from ... import operations
-from ...constants import LIVE_STATES, WAITING_STATES, State
+from ...constants import UNFINISHED_STATES, WAITING_STATES, State
 from ...db.connections import commit_by_itself
 from ...log import one_line
 from ...monitoring.explain import History, history_of
@@ -56,7 +56,7 @@ class Action(NamedTuple):
 ACTIONS = {
     "cancel": Action(
         operations.cancel_many,
-        LIVE_STATES,
+        UNFINISHED_STATES,
         "Cancel waiting jobs, and ask running ones to stop.",
     ),
     "retry": Action(
@@ -71,8 +71,8 @@ ACTIONS = {
         WAITING_STATES,
         "Move waiting jobs to another queue, another priority or both.",
     ),
-    "take-away": Action(
-        operations.take_away_many,
+    "revoke-lease": Action(
+        operations.revoke_lease_many,
         (State.RUNNING,),
         "Take running jobs from their workers and make them ready at once; the attempts stay used.",
     ),
@@ -290,7 +290,7 @@ def _more(entry: Entry, tracebacks: bool) -> Iterator[str]:
 def _attempt(attempt: Attempt) -> dict[str, Any]:
     return {name: getattr(attempt, name) for name in Attempt.__slots__ if name != "refusals"} | {
         "refusals": [
-            {"at": refusal.at, "action": refusal.action, "verdict": refusal.verdict}
+            {"created_at": refusal.created_at, "action": refusal.action, "verdict": refusal.verdict}
             for refusal in attempt.refusals
         ]
     }

@@ -11,10 +11,10 @@ from django.core.management.base import CommandError, CommandParser
 from django.utils import translation
 
 from ... import operations
-from ...constants import BURST, IN_HAND, MAX_TASKS, Bound
+from ...constants import BURST, LIMIT_CONCURRENCY, MAX_TASKS, Bound
 from ...db.connections import commit_by_itself
 from ...log import one_line
-from ...models import Limit
+from ...models import LimitState
 from ...monitoring.status import MAX_COUNTED_PER_LIMIT, LimitStatus
 from ...policies.limits import blocked_keys
 from ...tasks.limits import Rate
@@ -77,7 +77,7 @@ class Command(QueueCommand):
                 return
             commit_by_itself(using)
             by = options["by"] or system_user()
-            is_known = Limit.objects.using(using).filter(pk=options["key"]).exists()
+            is_known = LimitState.objects.using(using).filter(pk=options["key"]).exists()
             if options["action"] == "set":
                 _set(options, by=by, using=using)
             elif not operations.clear_limit(options["key"], by=by, using=using):
@@ -114,7 +114,7 @@ class Command(QueueCommand):
 def _keys(most: int, using: str) -> list[str]:
     """Return keys with blocked jobs, also those that no worker has met, then others that have a rule."""
     blocked = blocked_keys(limit=most, using=using)
-    others = Limit.objects.using(using).exclude(pk__in=blocked).order_by("pk")
+    others = LimitState.objects.using(using).exclude(pk__in=blocked).order_by("pk")
     return [*blocked, *others.values_list("pk", flat=True)[: most - len(blocked)]]
 
 
@@ -127,7 +127,7 @@ def _set(options: dict[str, Any], *, by: str, using: str) -> None:
             options["key"],
             concurrency=None
             if concurrency is None
-            else whole_number("--concurrency", concurrency, Bound(None, 0, IN_HAND.most)),
+            else whole_number("--concurrency", concurrency, Bound(None, 0, LIMIT_CONCURRENCY.maximum)),
             rate=None if rate is None else _rate(rate, options["burst"]),
             by=by,
             using=using,

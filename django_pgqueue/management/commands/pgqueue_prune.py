@@ -68,7 +68,7 @@ class Command(QueueCommand):
 
 
 def _count_old(records: Records, keep: timedelta | None, using: str) -> int:
-    return 0 if keep is None else records.objects.using(using).filter(at__lt=Now() - keep).count()
+    return 0 if keep is None else records.objects.using(using).filter(created_at__lt=Now() - keep).count()
 
 
 def _walk(chore: Prune | PruneRecords) -> int:

@@ -8,7 +8,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from ... import operations
-from ...constants import EVERY_QUEUE, IN_HAND
+from ...constants import ALL_QUEUES, LIMIT_CONCURRENCY
 from ...db.connections import commit_by_itself
 from ...log import one_line
 from ...monitoring.status import BLOCKED_COUNTED, QueueStatus, counted
@@ -85,7 +85,7 @@ class Command(QueueCommand):
         if action == "resume":
             return operations.resume(name, using=using)
         given = options["concurrency"]
-        most = None if given == NO_LIMIT else whole_number("N", given, IN_HAND)
+        most = None if given == NO_LIMIT else whole_number("N", given, LIMIT_CONCURRENCY)
         return operations.set_concurrency(name, most, using=using)
 
     def _print(self, found: list[QueueStatus]) -> None:
@@ -94,7 +94,7 @@ class Command(QueueCommand):
         for queue in found:
             counts = [counted(count) for count in (queue.ready, queue.running, queue.scheduled)]
             counts.append(counted(queue.blocked, BLOCKED_COUNTED))
-            shown = ["" if queue.name == EVERY_QUEUE else count for count in counts]
+            shown = ["" if queue.name == ALL_QUEUES else count for count in counts]
             lines.append((*shown, str(queue.concurrency or ""), one_line(queue.name), _pause(queue)))
         for line in table(lines):
             self.stdout.write(line)

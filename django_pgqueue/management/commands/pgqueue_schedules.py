@@ -40,17 +40,19 @@ COLUMNS = (
 class Command(QueueCommand):
     """Exit codes: 0 all was done, 1 it could not be done or the database fails, 2 wrong usage."""
 
-    help = "Lists schedules with their next slots; runs, enables or disables one; writes those that tasks declare."
+    help = "Lists, runs, enables, disables or synchronizes schedules."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the names, and an option for each action."""
         parser.add_argument("names", nargs="*", metavar="NAME", help="List only these.")
         actions = parser.add_mutually_exclusive_group()
         actions.add_argument(
-            "--run", metavar="NAME", help="Make a job of it now, beside its slots, also if it is disabled."
+            "--run",
+            metavar="NAME",
+            help="Make a job of it now, beside its occurrences, also if it is disabled.",
         )
         actions.add_argument(
-            "--enable", metavar="NAME", help="Let it go on, from its next slot on: nothing fires early."
+            "--enable", metavar="NAME", help="Let it go on, from its next occurrence on: nothing fires early."
         )
         actions.add_argument(
             "--disable", metavar="NAME", help="Let it make no more jobs; those that it has made stay."
@@ -125,8 +127,8 @@ class Command(QueueCommand):
                 "is_from_code": status.is_from_code,
                 "is_overdue": status.is_overdue,
                 "last_job_state": status.last_job_state,
-                "last_slot": status.last_slot,
-                "slots": status.slots,
+                "last_run_at": status.last_run_at,
+                "occurrences": status.occurrences,
             }
             for status in found
         ]
@@ -154,14 +156,14 @@ def _found(names: list[str], using: str) -> list[ScheduleStatus]:
 
 
 def _lines(status: ScheduleStatus) -> Iterator[str]:
-    """Give what there is to say of a schedule; its slots as the clocks of its own time zone show them."""
+    """Give what there is to say of a schedule; its occurrences as the clocks of its own time zone show them."""
     yield status.words or f"its rule cannot be read: {one_line(status.problem)}"
-    if status.last_slot is not None:
-        yield f"last slot: {status.on_clocks(status.last_slot)}"
+    if status.last_run_at is not None:
+        yield f"last run: {status.on_clocks(status.last_run_at)}"
     if status.last_job_state is not None:
         yield f"last job: {status.schedule.last_job_id}, {status.last_job_state}"
-    if status.slots:
-        yield f"next slots: {', '.join(map(status.on_clocks, status.slots))}"
+    if status.occurrences:
+        yield f"next runs: {', '.join(map(status.on_clocks, status.occurrences))}"
     if status.is_overdue:
         yield "overdue: no worker runs, or none can make its job"
     if status.has_left_code:

@@ -17,7 +17,7 @@ from django.db import DatabaseError, InterfaceError
 from django.utils import translation
 from django.utils.formats import number_format
 
-from ...constants import ANSWER, REDRAW
+from ...constants import STATUS_TIMEOUT, WATCH_INTERVAL
 from ...formatting import spoken
 from ...log import one_line
 from ...monitoring.health import Level, QueueOverview, Snapshot, Standing
@@ -49,9 +49,9 @@ class Command(QueueCommand):
         parser.add_argument("--watch", action="store_true", help="Show it again and again, until Ctrl-C.")
         parser.add_argument(
             "--interval",
-            default=REDRAW.default.total_seconds(),
+            default=WATCH_INTERVAL.default.total_seconds(),
             metavar="SECONDS",
-            help=f"How long --watch waits in between (default: {REDRAW.default.total_seconds():g}).",
+            help=f"How long --watch waits in between (default: {WATCH_INTERVAL.default.total_seconds():g}).",
         )
         add_judging(parser)
 
@@ -61,9 +61,9 @@ class Command(QueueCommand):
         asked = {
             "thresholds": thresholds_given(options),
             "using": queue_alias(options["database"]),
-            "within": seconds("--timeout", options["timeout"], ANSWER),
+            "within": seconds("--timeout", options["timeout"], STATUS_TIMEOUT),
         }
-        pause = seconds("--interval", options["interval"], REDRAW)
+        pause = seconds("--interval", options["interval"], WATCH_INTERVAL)
         if options["watch"]:
             if options["json"]:
                 raise misused("--json shows it once: leave out --watch")

@@ -12,7 +12,7 @@ from django.core import mail
 from django.db import connections, transaction
 
 from ...compat import Task
-from ...constants import LEASE, LIVE_STATES, State
+from ...constants import LEASE, UNFINISHED_STATES, State
 from ...db.routing import queue_database
 from ...jobs.claim import reclaim
 from ...jobs.enqueue import Request, enqueue
@@ -96,7 +96,9 @@ class Scene:
         )
         if request.unique_key is not None:  # which a job of the test's own may hold
             held = (
-                Job.objects.using(self.using).live().filter(task=request.task, unique_key=request.unique_key)
+                Job.objects.using(self.using)
+                .unfinished()
+                .filter(task=request.task, unique_key=request.unique_key)
             )
             held.update(unique_key=None)
         return enqueue(request, hint=False, using=self.using).job_id
@@ -135,7 +137,7 @@ class Scene:
         if self.state == State.SCHEDULED:
             run_now(self.job_id, using=self.using)
         if self.state != State.RUNNING:
-            return turns.claim(self.job_id) if self.state in LIVE_STATES else None
+            return turns.claim(self.job_id) if self.state in UNFINISHED_STATES else None
         self._session.execute(_EXPIRE, [self.job_id])
         sent_at = uptime()
         (lease,) = reclaim(worker=turns.id, among=[self.job_id], lease=LEASE.default, using=self.using)

@@ -1,4 +1,4 @@
-"""Jobs that wait for others, and slots of schedules, where a worker dies at each commit that they depend on."""
+"""Jobs that wait for others, and occurrences of schedules, where a worker dies at each commit that they depend on."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from ..target import ALIAS
 scenarios = Scenarios("flows")
 
 SCHEDULE = f"""
-    INSERT INTO django_pgqueue_schedule (name, task, rule, next_slot)
+    INSERT INTO django_pgqueue_schedule (name, task, rule, next_run_at)
     VALUES ('nightly', '{TASKS}.transactional', 'every day', statement_timestamp()) RETURNING id
 """
-JOBS_OF_SLOTS = "SELECT count(*) FROM django_pgqueue_job WHERE headers ? 'slot'"
+JOBS_OF_OCCURRENCES = "SELECT count(*) FROM django_pgqueue_job WHERE headers ? 'scheduled_for'"
 HAS_DONE = "SELECT count(*) = %s FROM django_pgqueue_job WHERE state = 'done'"
-WAITS = "SELECT next_slot > clock_timestamp() FROM django_pgqueue_schedule"
+WAITS = "SELECT next_run_at > clock_timestamp() FROM django_pgqueue_schedule"
 
 
 @scenarios.add(
@@ -103,7 +103,7 @@ def two_ends(stage: Stage) -> None:
 def killed_after_failure(stage: Stage) -> None:
     proxy = stage.proxy()
     failed, cancelled, cleaned = _enqueue(
-        stage, [_step("flaky", max_attempts=1)], [_step("plain")], [_step("plain")], any_end=True
+        stage, [_step("flaky", max_attempts=1)], [_step("plain")], [_step("plain")], allow_failure=True
     )
     trap = proxy.set_trap(points.END, at="reply", isolate=True)
     doomed = stage.worker("A", via=proxy.target, wait=False)
@@ -119,27 +119,27 @@ def killed_after_failure(stage: Stage) -> None:
 
 
 @scenarios.add(
-    "schedule-killed-in-slot",
-    "SIGKILL between a schedule's lock and the commit, or right after that: its slot gets one job",
+    "schedule-killed-in-occurrence",
+    "SIGKILL between a schedule's lock and the commit, or right after that: its occurrence gets one job",
 )
-def killed_in_slot(stage: Stage) -> None:
+def killed_in_occurrence(stage: Stage) -> None:
     proxy = stage.proxy()
     for number, at, (doomed_letter, letter) in ((1, "request", "AB"), (2, "reply", "CD")):
         trap = proxy.set_trap(points.ADVANCE, at=at)
         doomed = stage.worker(doomed_letter, via=proxy.target)
-        stage.facts.run(SCHEDULE if number == 1 else "UPDATE django_pgqueue_schedule SET next_slot = now()")
-        stage.until(f"the commit that makes the slot's job is held, at its {at}", trap.caught.is_set)
+        stage.facts.run(SCHEDULE if number == 1 else "UPDATE django_pgqueue_schedule SET next_run_at = now()")
+        stage.until(f"the commit that makes the occurrence's job is held, at its {at}", trap.caught.is_set)
         stage.worker(letter)
         seen = 0 if at == "request" else 2
-        stage.check_value(f"others see {seen} jobs of slots", JOBS_OF_SLOTS, seen)
+        stage.check_value(f"others see {seen} jobs of occurrences", JOBS_OF_OCCURRENCES, seen)
         doomed.kill()
         stage.record.event(f"SIGKILL to {doomed.name}")
         trap.drop()
-        stage.until_row("the slot has its job, which is done", HAS_DONE, number)
+        stage.until_row("the occurrence has its job, which is done", HAS_DONE, number)
         stage.until_row("the schedule waits for the next one", WAITS)
         stage.stop_workers()
     rows = stage.facts.run("SELECT kind, count(*) FROM lab_effects GROUP BY kind")
-    stage.check("two slots had one effect each", rows == [["transactional", 2]], rows)
+    stage.check("two occurrences had one effect each", rows == [["transactional", 2]], rows)
     invariants.check(stage)
 
 
@@ -148,9 +148,9 @@ def _step(task: str, *, max_attempts: int = 1000, **kwargs: object) -> Request:
     return Request(f"{TASKS}.{task}", payload, "default", 0, max_attempts, "default")
 
 
-def _enqueue(stage: Stage, *links: list[Request], any_end: bool = False) -> list[int]:
-    """Enqueue a flow; with `any_end` the last link runs whatever becomes of the one before."""
-    flow = [Link(link, any_end and number == len(links)) for number, link in enumerate(links, 1)]
+def _enqueue(stage: Stage, *links: list[Request], allow_failure: bool = False) -> list[int]:
+    """Enqueue a flow; with `allow_failure` the last link runs whatever becomes of the one before."""
+    flow = [Link(link, allow_failure and number == len(links)) for number, link in enumerate(links, 1)]
     ids = [*enqueue_flow(flow, using=ALIAS).ids]
     stage.record.call(f"enqueue a flow of {' → '.join(str(len(link)) for link in links)} jobs", ids)
     return ids

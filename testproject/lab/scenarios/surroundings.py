@@ -60,7 +60,8 @@ def clocks(stage: Stage) -> None:
         2,
     )
     early = stage.facts.value(
-        "SELECT count(*) FROM django_pgqueue_failure WHERE kind = 'lease_expired' AND at < substring(message from "
+        "SELECT count(*) FROM django_pgqueue_failure WHERE kind = 'lease_expired'"
+        " AND created_at < substring(message from "
         "'expired at (.+?);')::timestamptz"
     )
     stage.check("no lease was taken before its end, by the database's clock", early == 0, early)

@@ -14,7 +14,7 @@ import pytest
 from django.db.models import F
 
 from django_pgqueue.constants import State
-from django_pgqueue.models import Job, Limit
+from django_pgqueue.models import Job, LimitState
 from django_pgqueue.testing import run_jobs
 from testproject.lab.processes import ROOT, WorkerProcess
 from testproject.lab.waiting import pause
@@ -62,8 +62,8 @@ def test_with_a_real_worker(worker_process: Callable[..., WorkerProcess]) -> Non
         scheduled = Job.objects.filter(state=State.SCHEDULED)
         scheduled.filter(expires_at__lt=F("run_after")).update(expires_at=LONG_AGO)
         scheduled.update(run_after=LONG_AGO)
-        Limit.objects.update(refilled_at=LONG_AGO)
-        return not Job.objects.live().exists()
+        LimitState.objects.update(refilled_at=LONG_AGO)
+        return not Job.objects.unfinished().exists()
 
     worker.wait_for(have_all_ended, PATIENCE.total_seconds(), "all jobs have ended")
     disagreeing: dict[str, Any] = {}

@@ -4,7 +4,7 @@ import pytest
 from django.db import connection
 
 from django_pgqueue.jobs import claim as jobs_claim
-from django_pgqueue.models import Limit
+from django_pgqueue.models import LimitState
 from django_pgqueue.policies.limits import ADMIT, WITH_ROOM, WRITE_RULES, admit, blocked_keys, write_rules
 from tests.integration.plans.explaining import Plan, explain
 
@@ -52,7 +52,7 @@ def test_a_million_blocked_jobs_of_one_key_slow_nobody_down() -> None:
     write = plan_of(WRITE_RULES, keys)
     assert write.buffers <= 500 * 40, write
     write_rules(keys, using="default")
-    assert Limit.objects.get(pk="crowded").concurrency == 5
+    assert LimitState.objects.get(pk="crowded").concurrency == 5
     assert plan_of(WRITE_RULES, keys).buffers <= 500 * 25  # as a sweep finds them mostly: nothing has changed
     assert plan_of(WITH_ROOM, keys).buffers <= 500 * 8
 
@@ -63,5 +63,5 @@ def test_a_million_blocked_jobs_of_one_key_slow_nobody_down() -> None:
         for plan in (one, fifty):
             assert {"pgqueue_job_blocked", "pgqueue_job_limited"} <= plan.indexes
             scanned = {node["Relation Name"] for node in plan.nodes() if node["Node Type"] == "Seq Scan"}
-            assert scanned <= {"django_pgqueue_limit"}  # which is small
+            assert scanned <= {"django_pgqueue_limitstate"}  # which is small
     assert len(admit(["crowded"], using="default").jobs) == 5

@@ -361,7 +361,7 @@ def test_a_page_of_events_is_read_and_deleted_by_the_primary_key(measured):
     """By their own age: the 40,000 that are kept are not looked at, nor is any job."""
     with connections[BIG].cursor() as cursor:
         cursor.execute(
-            "INSERT INTO django_pgqueue_event (job_id, generation, what, by, note, at)"
+            "INSERT INTO django_pgqueue_event (job_id, generation, kind, actor, note, created_at)"
             " SELECT n, 1, 'released', 'worker', '', now() - CASE WHEN n <= 20000 THEN 20 ELSE 2 END * interval '1 day'"
             " FROM generate_series(1, 60000) AS n; ANALYZE django_pgqueue_event"
         )
@@ -512,7 +512,7 @@ def test_no_index_contains_the_lease_and_there_are_no_others_than_these():
         "pgqueue_job_limited",
         "pgqueue_job_expires",
         "pgqueue_job_headers",
-        "pgqueue_job_waiting",
+        "pgqueue_job_awaits_prereqs",
     }
     assert not [name for name, definition in indexes.items() if "lease_until" in definition]
     partial = [name for name, definition in indexes.items() if "WHERE" in definition]

@@ -23,11 +23,11 @@ JOB = """'shop.tasks.send_receipt', '{"args": [], "kwargs": {}}'"""
 # one job after it; and one that many wait for.
 FILL = f"""
     REINDEX TABLE django_pgqueue_job;
-    INSERT INTO django_pgqueue_job (id, task, payload, state, waiting, has_dependents)
+    INSERT INTO django_pgqueue_job (id, task, payload, state, awaits_prerequisites, has_dependents)
     SELECT {FIRST} + n, {JOB}, CASE WHEN n % 2 = 0 THEN 'ready' ELSE 'blocked' END,
            CASE WHEN n % 2 = 1 THEN true END, CASE WHEN n % 2 = 0 THEN true END
     FROM generate_series(1, {OTHERS}) AS n;
-    INSERT INTO django_pgqueue_prerequisite (job_id, needs_id, position)
+    INSERT INTO django_pgqueue_prerequisite (job_id, depends_on_id, position)
     SELECT {FIRST} + n, {FIRST} + n - 1, 0 FROM generate_series(3, {OTHERS}, 2) AS n;
 
     INSERT INTO django_pgqueue_job (id, task, payload, state, has_dependents, generation, attempts, worker_ids,
@@ -35,17 +35,18 @@ FILL = f"""
     SELECT {GROUPED} + n, {JOB}, CASE WHEN n <= {GROUP} / 2 THEN 'done' ELSE 'ready' END, true, 1, 1, '{{A}}',
            now()
     FROM generate_series(1, {GROUP}) AS n;
-    INSERT INTO django_pgqueue_job (id, task, payload, state, waiting) VALUES ({AFTER_GROUP}, {JOB}, 'blocked', true);
-    INSERT INTO django_pgqueue_prerequisite (job_id, needs_id, position)
+    INSERT INTO django_pgqueue_job (id, task, payload, state, awaits_prerequisites)
+    VALUES ({AFTER_GROUP}, {JOB}, 'blocked', true);
+    INSERT INTO django_pgqueue_prerequisite (job_id, depends_on_id, position)
     SELECT {AFTER_GROUP}, {GROUPED} + n, n FROM generate_series(1, {GROUP}) AS n;
 
     INSERT INTO django_pgqueue_job (id, task, payload, state, has_dependents) VALUES ({NEEDED}, {JOB}, 'done', true);
-    INSERT INTO django_pgqueue_job (id, task, payload, state, waiting)
+    INSERT INTO django_pgqueue_job (id, task, payload, state, awaits_prerequisites)
     SELECT {NEEDED} + n, {JOB}, 'blocked', true FROM generate_series(1, {GROUP}) AS n;
-    INSERT INTO django_pgqueue_prerequisite (job_id, needs_id, position)
+    INSERT INTO django_pgqueue_prerequisite (job_id, depends_on_id, position)
     SELECT {NEEDED} + n, {NEEDED}, 0 FROM generate_series(1, {GROUP}) AS n;
 
-    INSERT INTO django_pgqueue_schedule (name, task, rule, next_slot)
+    INSERT INTO django_pgqueue_schedule (name, task, rule, next_run_at)
     SELECT 'schedule ' || n, 'shop.tasks.send_receipt', '0 3 * * *', now() + interval '1 hour' + n * interval '1 second'
     FROM generate_series(1, {SCHEDULES}) AS n;
     ANALYZE django_pgqueue_job, django_pgqueue_prerequisite, django_pgqueue_schedule

@@ -84,8 +84,8 @@ def test_jobs_that_conflict_under_serializable_are_all_done_once_with_one_attemp
     stage.enqueue_many("count_up", 40)
     stage.wait_all_done(40)
     assert stage.sql("SELECT n FROM counted") == [{"n": 40}]
-    assert stage.count("django_pgqueue_event", "what = 'conflict'") > 0
-    assert stage.count("django_pgqueue_event", "what <> 'conflict'") == 0
+    assert stage.count("django_pgqueue_event", "kind = 'conflict'") > 0
+    assert stage.count("django_pgqueue_event", "kind <> 'conflict'") == 0
     assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
 
 

@@ -60,7 +60,9 @@ def test_prefetched_jobs_are_all_reclaimed_promptly(stage: Stage, pool: str) -> 
     stage.open("never")
     start_worker(stage, "--pool", pool)
     stage.wait_all_done(2400, seconds=40)
-    (row,) = stage.sql("SELECT max(at) - min(at) AS duration, count(*) FROM django_pgqueue_failure")
+    (row,) = stage.sql(
+        "SELECT max(created_at) - min(created_at) AS duration, count(*) FROM django_pgqueue_failure"
+    )
     assert row["duration"].total_seconds() < row["count"] / SLOTS / 4  # Several batches per scan, not one.
 
 

@@ -67,9 +67,9 @@ def test_a_limit_is_lowered_and_raised_while_its_jobs_run(stage: Stage) -> None:
         return stage.count("django_pgqueue_job", "state IN ('ready', 'running')")
 
     stage.wait(lambda: len(stage.notes("started")) == 3, "three run")
-    stage.sql("UPDATE django_pgqueue_limit SET own_concurrency = 6")
+    stage.sql("UPDATE django_pgqueue_limitstate SET concurrency_override = 6")
     stage.wait(lambda: len(stage.notes("started")) == 6, "six run")
-    stage.sql("UPDATE django_pgqueue_limit SET own_concurrency = 1")
+    stage.sql("UPDATE django_pgqueue_limitstate SET concurrency_override = 1")
     for number in range(5):
         stage.open(f"gate {number}")
     stage.wait(lambda: running() == 1, "one is left")

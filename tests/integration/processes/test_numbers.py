@@ -18,7 +18,7 @@ def test_the_numbers_of_many_jobs_add_up_although_sessions_and_a_worker_die(
     stage: Stage,
 ) -> None:
     """What a killed worker had not written yet is missing; nothing is there twice."""
-    stage.sql("TRUNCATE django_pgqueue_minute, django_pgqueue_flush")
+    stage.sql("TRUNCATE django_pgqueue_jobstats, django_pgqueue_statsflush")
     stage.enqueue_many("noop", JOBS - BAD)
     stage.enqueue_many("one_argument", BAD, max_attempts=1, priority=1)  # they have none
     workers = [stage.worker(faults="quick-flushes") for _ in range(3)]
@@ -39,12 +39,12 @@ def test_the_numbers_of_many_jobs_add_up_although_sessions_and_a_worker_die(
         assert worker.wait() == 0
 
     (counted,) = stage.sql(
-        "SELECT sum(done) AS done, sum(failed) AS failed, sum(claimed) AS claimed FROM django_pgqueue_minute"
+        "SELECT sum(done) AS done, sum(failed) AS failed, sum(claimed) AS claimed FROM django_pgqueue_jobstats"
     )
     unsent = stage.count(
         "django_pgqueue_job",
         "worker_ids[cardinality(worker_ids)] = %s AND finished_at > now() - interval '1 s'"
-        " - (SELECT now() - at FROM django_pgqueue_flush WHERE worker = %s)",
+        " - (SELECT now() - at FROM django_pgqueue_statsflush WHERE worker = %s)",
         *(killed.id, killed.id),
     )
     assert stage.states() == {"done": JOBS - BAD, "failed": BAD}

@@ -33,7 +33,7 @@ def enqueue(stage: Stage, name: str, number: int = 1) -> list[int]:
 def wait_given_back(stage: Stage, jobs: list[int]) -> None:
     """Wait until one of these jobs was claimed and given back."""
     stage.wait(
-        lambda: stage.count("django_pgqueue_event", "job_id = ANY(%s) AND what = 'unknown_task'", jobs) > 0,
+        lambda: stage.count("django_pgqueue_event", "job_id = ANY(%s) AND kind = 'unknown_task'", jobs) > 0,
         lambda: f"a job is given back; {stage.states()}\n{stage.logs()}",
         SECONDS,
     )

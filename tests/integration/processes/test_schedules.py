@@ -8,22 +8,22 @@ from tests.support.stage import TASKS, Stage
 
 
 @pytest.mark.slow
-def test_five_hundred_schedules_of_one_moment_have_one_job_for_each_slot(stage: Stage) -> None:
+def test_five_hundred_schedules_of_one_moment_have_one_job_for_each_occurrence(stage: Stage) -> None:
     """How soon is a benchmark's to say: `python -m benchmarks --only schedules`."""
     for _ in range(2):
         stage.worker("--lease", "30")
     stage.sql(
-        "INSERT INTO django_pgqueue_schedule (name, task, rule, next_slot)"
+        "INSERT INTO django_pgqueue_schedule (name, task, rule, next_run_at)"
         " SELECT 'schedule ' || n, %s, 'every 4 seconds', date_trunc('second', clock_timestamp()) + interval '4 s'"
         " FROM generate_series(1, 500) AS n",
         f"{TASKS}.noop",
     )
     stage.wait_all_done(1500)
-    late = "enqueued_at - (headers ->> 'slot')::timestamptz"
+    late = "enqueued_at - (headers ->> 'scheduled_for')::timestamptz"
     found = stage.sql(
-        f"SELECT headers ->> 'slot' AS slot, count(*) AS jobs, min({late}) AS earliest,"
+        f"SELECT headers ->> 'scheduled_for' AS occurrence, count(*) AS jobs, min({late}) AS earliest,"
         " count(DISTINCT headers ->> 'schedule') AS schedules FROM django_pgqueue_job GROUP BY 1"
     )
     assert len(found) >= 3
-    assert all(slot["jobs"] == slot["schedules"] for slot in found)
-    assert all(slot["earliest"].total_seconds() >= 0 for slot in found)
+    assert all(occurrence["jobs"] == occurrence["schedules"] for occurrence in found)
+    assert all(occurrence["earliest"].total_seconds() >= 0 for occurrence in found)

@@ -43,7 +43,7 @@ class Need(NamedTuple):
     """What a job needs."""
 
     job_id: int
-    any_end: bool
+    allow_failure: bool
 
 
 Jobs = dict[int, Seen]
@@ -53,7 +53,7 @@ Needs = dict[int, list[Need]]
 def look() -> Jobs:
     """Return every job as it is now."""
     late = {*Job.objects.filter(expires_at__lte=Now(), attempts=0).values_list("pk", flat=True)}
-    rows = Job.objects.values_list("pk", "state", "waiting", "cancel_requested_at")
+    rows = Job.objects.values_list("pk", "state", "awaits_prerequisites", "cancel_requested_at")
     return {
         pk: Seen(
             state, bool(waiting) and state in ("scheduled", "blocked"), cancelled is not None, pk in late
@@ -65,8 +65,10 @@ def look() -> Jobs:
 def needs_of_all() -> Needs:
     """Return what each job needs."""
     found: Needs = {}
-    for job_id, needs_id, any_end in Prerequisite.objects.values_list("job_id", "needs_id", "any_end"):
-        found.setdefault(job_id, []).append(Need(needs_id, bool(any_end)))
+    for job_id, depends_on_id, allow_failure in Prerequisite.objects.values_list(
+        "job_id", "depends_on_id", "allow_failure"
+    ):
+        found.setdefault(job_id, []).append(Need(depends_on_id, bool(allow_failure)))
     return found
 
 
@@ -84,9 +86,9 @@ def check_change(before: Jobs, now: Jobs, needs: Needs) -> None:
         ]
         if now[job_id].state != "cancelled":
             for need, end in ends:
-                assert end - {*LIVE} if need.any_end else "done" in end, (job_id, need, end)
+                assert end - {*LIVE} if need.allow_failure else "done" in end, (job_id, need, end)
         elif not (now[job_id].is_cancelled_by_hand or now[job_id].is_late):
-            assert any(not need.any_end and end & {*BAD, "gone"} for need, end in ends), (job_id, ends)
+            assert any(not need.allow_failure and end & {*BAD, "gone"} for need, end in ends), (job_id, ends)
 
 
 def wait_in_vain(now: Jobs, needs: Needs) -> bool:
@@ -95,7 +97,8 @@ def wait_in_vain(now: Jobs, needs: Needs) -> bool:
         job_id in now
         and now[job_id].waits
         and any(
-            not need.any_end and (need.job_id not in now or now[need.job_id].state in BAD) for need in needed
+            not need.allow_failure and (need.job_id not in now or now[need.job_id].state in BAD)
+            for need in needed
         )
         for job_id, needed in needs.items()
     )

@@ -24,7 +24,7 @@ from hypothesis.stateful import (
 )
 
 from django_pgqueue import consumer, serialization
-from django_pgqueue.constants import Action, Kind
+from django_pgqueue.constants import Action, FailureKind
 from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.jobs import finish as jobs_finish
 from django_pgqueue.jobs import outcomes
@@ -466,7 +466,7 @@ def ending_of(lease: Lease, how: str) -> outcomes.Ending:
             return outcomes.Ending.released(lease)
         case "snooze":
             return outcomes.Ending.snoozed(lease, HOUR)
-    return outcomes.Ending.failed(lease, text, None, Kind.CANCELLED)
+    return outcomes.Ending.failed(lease, text, None, FailureKind.CANCELLED)
 
 
 WRITES: dict[str, Callable[[Lease], Any]] = {

@@ -82,7 +82,7 @@ class AnyOrderOfFlows(RuleBasedStateMachine):
             assert self.third.do(lambda: Job.objects.filter(state__in=LIVE).count()) == 0
         self.work_off(sweeps=True)
         left = self.third.do(
-            lambda: list(Job.objects.filter(state__in=LIVE).values("pk", "state", "waiting"))
+            lambda: list(Job.objects.filter(state__in=LIVE).values("pk", "state", "awaits_prerequisites"))
         )
         assert left == []
 

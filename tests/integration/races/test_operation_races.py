@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from django_pgqueue import consumer, operations
-from django_pgqueue.constants import LIVE_STATES, Verdict
+from django_pgqueue.constants import UNFINISHED_STATES, Verdict
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.enqueue import Request, enqueue
 from django_pgqueue.jobs.lease import Lease
@@ -21,12 +21,12 @@ pytestmark = pytest.mark.django_db(transaction=True)
 ROUNDS = 30
 
 
-def test_a_job_is_either_taken_away_or_completed() -> None:
+def test_a_job_is_either_revoked_or_completed() -> None:
     job_ids = new_jobs(ROUNDS, max_attempts=3)
     held = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
     replies, verdicts = in_step(
         ROUNDS,
-        lambda number: operations.take_away(job_ids[number], generation=1),
+        lambda number: operations.revoke_lease(job_ids[number], generation=1),
         lambda number: consumer.complete(held[job_ids[number]]),
     )
     for job_id, reply, verdict in zip(job_ids, replies, verdicts, strict=True):
@@ -52,7 +52,7 @@ def test_retries_of_many_and_new_jobs_with_the_same_keys_leave_one_live_job_each
     changes, _ = at_once(lambda: operations.retry_many(Job.objects.filter(state="failed")), enqueue_all)
     assert changes.changed + sum(changes.refused.values()) == ROUNDS
     assert set(changes.refused) <= {"another live job holds its unique key"}
-    keys = list(Job.objects.filter(state__in=LIVE_STATES).values_list("unique_key", flat=True))
+    keys = list(Job.objects.filter(state__in=UNFINISHED_STATES).values_list("unique_key", flat=True))
     assert sorted(keys) == sorted({f"k{number}" for number in range(ROUNDS)})
 
 

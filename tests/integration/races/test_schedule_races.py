@@ -1,4 +1,4 @@
-"""Two workers look at one slot at the same moment: it gets one job."""
+"""Two workers look at one occurrence at the same moment: it gets one job."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ def report() -> None: ...
 
 
 @pytest.mark.slow
-def test_a_slot_that_two_workers_find_gets_one_job_a_thousand_times() -> None:
-    """The first worker sets the next slot while the second may still be at the last one."""
+def test_an_occurrence_that_two_workers_find_gets_one_job_a_thousand_times() -> None:
+    """The first worker sets the next occurrence while the second may still be at the last one."""
     Schedule.objects.create(name="s", task=report.module_path, rule="every day")
     looking = [Fire(using="default"), Fire(using="default")]
 
     def first(number: int) -> int:
         with connection.cursor() as cursor:
             cursor.execute(
-                "UPDATE django_pgqueue_schedule SET next_slot = date_trunc('hour', clock_timestamp()) - %s",
+                "UPDATE django_pgqueue_schedule SET next_run_at = date_trunc('hour', clock_timestamp()) - %s",
                 [timedelta(milliseconds=number)],
             )
         return looking[0].run_once()
@@ -40,8 +40,8 @@ def test_a_slot_that_two_workers_find_gets_one_job_a_thousand_times() -> None:
         return looking[1].run_once()
 
     fired = in_step(ROUNDS, first, second)
-    slots = Counter(Job.objects.values_list("headers__slot", flat=True))
-    assert set(slots.values()) == {1}
-    assert len(slots) == sum(map(sum, fired))
-    assert len(slots) >= ROUNDS  # one more for each time that the hour has changed since
+    occurrences = Counter(Job.objects.values_list("headers__slot", flat=True))
+    assert set(occurrences.values()) == {1}
+    assert len(occurrences) == sum(map(sum, fired))
+    assert len(occurrences) >= ROUNDS  # one more for each time that the hour has changed since
     assert min(map(sum, fired)) > 0  # each was the first one sometimes

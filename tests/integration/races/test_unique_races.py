@@ -110,7 +110,7 @@ def operate_on_some() -> None:
             lambda: [operations.retry(job) for job in ended.order_by("?")[:2]],
             lambda: operations.run_now_many(Job.objects.all()),
             lambda: operations.reschedule_many(Job.objects.all(), timedelta(milliseconds=5)),
-            lambda: operations.take_away_many(Job.objects.all()),
+            lambda: operations.revoke_lease_many(Job.objects.all()),
             lambda: [operations.cancel(job) for job in Job.objects.order_by("?")[:1]],
         )
     )()
@@ -133,7 +133,7 @@ def test_whatever_happens_at_once_no_unique_key_is_violated_and_every_job_is_som
     assert {job_id for job_id, _ in enqueued} == set(new)
     # No row that only stood in for a job while its key was taken is left.
     assert set(Job.objects.values_list("pk", flat=True)) == set(new)
-    assert Event.objects.filter(what="replaced").exists() and Event.objects.filter(what="retried").exists()
+    assert Event.objects.filter(kind="replaced").exists() and Event.objects.filter(kind="retried").exists()
 
 
 @pytest.mark.parametrize("on_duplicate", ["existing", "replace"])

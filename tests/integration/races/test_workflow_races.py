@@ -79,4 +79,4 @@ def test_a_cancel_against_the_last_end_leaves_the_next_job_cancelled_or_ready_an
         Job.objects.filter(pk__in=[int(flow.last.id) for flow in flows]).values_list("state", flat=True)
     )
     assert after == {"cancelled": rounds}
-    assert Event.objects.filter(what="cancel_requested").count() == rounds
+    assert Event.objects.filter(kind="cancel_requested").count() == rounds

@@ -43,7 +43,9 @@ def test_a_child_that_dies_ends_only_its_own_attempt_at_once_and_is_replaced(sta
         assert stage.failures(job) == [(1, "crashed", "django_pgqueue.exceptions.JobCrashed")]
         (failure,) = stage.sql("SELECT * FROM django_pgqueue_failure WHERE job_id = %s", job)
         assert code in failure["message"]
-        assert row["started_at"] < row["run_after"] <= failure["at"]  # the task's own retry policy: at once
+        assert (
+            row["started_at"] < row["run_after"] <= failure["created_at"]
+        )  # the task's own retry policy: at once
         assert row["result"] != first["pid"]
         assert not is_alive(first["pid"])
         assert code in worker.output

@@ -1,4 +1,4 @@
-"""What workers have done, minute by minute."""
+"""Models for the per-minute job statistics that `monitoring.stats` writes and reads."""
 
 from __future__ import annotations
 
@@ -10,13 +10,15 @@ from ..constants import MAX_QUEUE_NAME, MAX_TASK_PATH
 from .fields import IntegerArrayField
 
 
-class Minute(models.Model):
-    """The claims, and the ends of attempts, of one task in one queue that all workers wrote in one minute.
+class JobStats(models.Model):
+    """Job counts and durations for one task, queue and minute, summed over all workers and kept for two days.
 
-    Kept for two days. `waits` and `runs` are histograms: how many jobs waited, and attempts ran, for how long; the
-    bounds are `monitoring.stats.BOUNDS`. `released` counts what was given back with its attempt, `rejected`
-    attempts that no
-    longer owned their job at their end, `reclaimed` those of the claims that took an expired job over.
+    Attributes:
+        reclaimed: The number of claims of jobs whose lease had expired. They are included in `claimed`.
+        released: The number of jobs returned to the queue without using an attempt.
+        rejected: The number of rejected completions.
+        wait_histogram: Job counts by wait time. The bucket boundaries are `monitoring.stats.BOUNDS`.
+        run_histogram: Attempt counts by run time, with the same buckets.
     """
 
     pk = models.CompositePrimaryKey("minute", "queue", "task")
@@ -33,29 +35,32 @@ class Minute(models.Model):
     rejected = models.BigIntegerField(_("rejected"), default=0, db_default=0)
     wait_seconds = models.FloatField(_("wait seconds"), default=0.0, db_default=0.0)
     run_seconds = models.FloatField(_("run seconds"), default=0.0, db_default=0.0)
-    waits = IntegerArrayField(_("waits"), default=list, blank=True)
-    runs = IntegerArrayField(_("runs"), default=list, blank=True)
+    wait_histogram = IntegerArrayField(_("wait histogram"), default=list, blank=True)
+    run_histogram = IntegerArrayField(_("run histogram"), default=list, blank=True)
 
     class Meta:
         required_db_vendor = "postgresql"
-        verbose_name = _("minute")
-        verbose_name_plural = _("minutes")
+        verbose_name = _("job statistics")
+        verbose_name_plural = _("job statistics")
 
     def __str__(self) -> str:
         return f"{self.minute:%Y-%m-%d %H:%M} {self.queue} {self.task}"
 
 
-class Flush(models.Model):
-    """The last numbers of a worker that were added to `Minute`: what is sent again is not added again."""
+class StatsFlush(models.Model):
+    """The sequence number of the last batch that a worker added to `JobStats`.
+
+    It prevents double counting when the worker sends a batch again after a connection error.
+    """
 
     worker = models.CharField(_("worker"), max_length=200, primary_key=True)
     sequence = models.BigIntegerField(_("sequence"))
-    at = models.DateTimeField(_("at"), db_default=Now())
+    flushed_at = models.DateTimeField(_("statistics flushed at"), db_default=Now())
 
     class Meta:
         required_db_vendor = "postgresql"
-        verbose_name = _("flush")
-        verbose_name_plural = _("flushes")
+        verbose_name = _("statistics flush")
+        verbose_name_plural = _("statistics flushes")
 
     def __str__(self) -> str:
         return f"{self.worker}: {self.sequence}"

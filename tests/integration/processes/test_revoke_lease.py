@@ -10,15 +10,15 @@ from tests.support.stage import Stage
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 
-def test_a_job_taken_away_runs_again_and_its_first_owner_is_refused(stage: Stage) -> None:
+def test_revoked_job_runs_again_and_stale_completion_is_rejected(stage: Stage) -> None:
     job = stage.enqueue("hold_first", "end")
     worker = stage.worker("--lease", "60")
     stage.wait_note("started", job, seconds=60)
-    assert operations.take_away(job, generation=1, by="anna").message == "ready"
+    assert operations.revoke_lease(job, generation=1, by="anna").message == "ready"
     assert stage.wait_state(job, "done", seconds=60)["result"] == 2
     stage.open("end")
     late = stage.wait_note("ended", job, count=2, seconds=60)
     assert late["generation"] == 1
     stage.wait(lambda: bool(stage.rejections(job)), "the refusal is kept", seconds=60)
     assert stage.brief(job) == ("done", 2, 2)
-    assert ("taken_away", f"from {worker.id}") in [(what, note) for _, what, _, note in stage.events(job)]
+    assert ("lease_revoked", f"from {worker.id}") in [(what, note) for _, what, _, note in stage.events(job)]

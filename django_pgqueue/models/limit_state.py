@@ -1,0 +1,71 @@
+"""The `LimitState` model, which workers use to enforce concurrency limits and rate limits."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from django.db import models
+from django.db.models import Q
+from django.db.models.functions import Now
+from django.utils.translation import gettext_lazy as _
+
+from ..constants import MAX_ACTOR, MAX_LIMIT_KEY
+
+
+class LimitState(models.Model):
+    """The current limits and the token bucket of one limit key.
+
+    Workers copy the rule (`concurrency`, `rate` and `burst`) from the newest job with the key, and prune idle rows.
+    An operator can set the `*_override` fields, each of which takes precedence over the copied value.
+
+    Attributes:
+        concurrency: The maximum number of ready or running jobs.
+        rate: The number of job starts allowed per second.
+        burst: The capacity of the token bucket.
+        tokens: The number of tokens in the bucket at `refilled_at`.
+        job_id: The job from which the rule was copied.
+        rule_changed_at: When the rule was copied.
+        set_by: The user who last changed the overrides.
+        set_at: When the overrides were last changed.
+    """
+
+    OVERRIDE_FIELDS: ClassVar[tuple[str, ...]] = ("concurrency_override", "rate_override", "burst_override")
+
+    key = models.CharField(_("key"), max_length=MAX_LIMIT_KEY, primary_key=True)
+    concurrency = models.IntegerField(_("concurrency"), null=True, blank=True, editable=False)
+    rate = models.FloatField(_("rate"), null=True, blank=True, editable=False)
+    burst = models.FloatField(_("burst"), null=True, blank=True, editable=False)
+    tokens = models.FloatField(_("tokens"), default=0, db_default=0, editable=False)
+    refilled_at = models.DateTimeField(_("refilled at"), db_default=Now(), editable=False)
+    job_id = models.BigIntegerField(_("job id"), null=True, blank=True, editable=False)
+    rule_changed_at = models.DateTimeField(_("rule changed at"), db_default=Now(), editable=False)
+    concurrency_override = models.IntegerField(
+        _("concurrency override"), null=True, blank=True, help_text=_("Set to 0 to stop unblocking jobs.")
+    )
+    rate_override = models.FloatField(
+        _("rate override"), null=True, blank=True, help_text=_("The number of job starts allowed per second.")
+    )
+    burst_override = models.FloatField(_("burst override"), null=True, blank=True)
+    set_by = models.CharField(_("set by"), max_length=MAX_ACTOR, blank=True, db_default="", editable=False)
+    set_at = models.DateTimeField(_("set at"), null=True, blank=True, editable=False)
+
+    class Meta:
+        required_db_vendor = "postgresql"
+        verbose_name = _("limit")
+        verbose_name_plural = _("limits")
+        constraints = [
+            models.CheckConstraint(
+                name="pgqueue_limitstate_overrides",
+                condition=(Q(concurrency_override__isnull=True) | Q(concurrency_override__gte=0))
+                & (Q(rate_override__isnull=True) | Q(rate_override__gt=0))
+                & (Q(burst_override__isnull=True) | Q(burst_override__gte=1)),
+            )
+        ]
+
+    def __str__(self) -> str:
+        return self.key
+
+    @property
+    def has_overrides(self) -> bool:
+        """Whether the concurrency, rate or burst is overridden."""
+        return any(getattr(self, name) is not None for name in self.OVERRIDE_FIELDS)
