@@ -835,7 +835,7 @@ class Migration(migrations.Migration):
                         choices=[("none", "none"), ("one", "one"), ("all", "all")],
                         db_default="one",
                         default="one",
-                        help_text="Which missed occurrences to run after worker downtime: none, the latest one, or all.",
+                        help_text="Which missed occurrences to run after downtime: none, the latest one, or all.",
                         max_length=10,
                         verbose_name="catch up",
                     ),

@@ -70,7 +70,7 @@ class Schedule(models.Model):
         choices=CatchUp,
         default=CatchUp.ONE,
         db_default=CatchUp.ONE,
-        help_text=_("Which missed occurrences to run after worker downtime: none, the latest one, or all."),
+        help_text=_("Which missed occurrences to run after downtime: none, the latest one, or all."),
     )
     overlap = models.CharField(
         _("overlap"),

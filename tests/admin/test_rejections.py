@@ -61,5 +61,5 @@ def test_a_claim_of_the_same_number_is_told_apart_by_both_times(boss: Client, ma
     assert "1 against another claim of this number" in text_of(boss.get(f"{BASE}rejection/"))
     page = text_of(boss.get(f"{BASE}rejection/{rejection.pk}/change/"))
     assert "Claimed at:" in page
-    assert "Seen claimed at:" in page
+    assert "Claim time at rejection:" in page
     assert "the number had been given to another claim" in text_of(boss.get(f"{JOBS}{job.pk}/change/"))

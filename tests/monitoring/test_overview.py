@@ -111,7 +111,7 @@ def test_the_rates_are_those_of_the_last_hour_and_five_minutes() -> None:
             claimed=60,
             done=30,
             retried=10,
-            waits=waits,
+            wait_histogram=waits,
             run_histogram=[],
         )
     queue = of("q")
