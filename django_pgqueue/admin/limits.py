@@ -90,7 +90,7 @@ class SetFilter(WordFilter):
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
         """Return the one choice."""
-        return [("set", _("set here"))]
+        return [("set", _("overridden"))]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the limits with a number of an operator's."""
@@ -140,7 +140,7 @@ class LimitAdmin(ReadOnlyAdmin):
     fieldsets = [
         (None, {"fields": [(in_hand, blocked, next_token), holds, jobs_rule]}),
         (
-            gettext_lazy("Set here: wins over the rule of its jobs"),
+            gettext_lazy("Overrides"),
             {"fields": [*LimitState.OVERRIDE_FIELDS, set_by]},
         ),
     ]

@@ -74,4 +74,5 @@ class GinIndex(models.Index):
     """A PostgreSQL GIN index."""
 
     def create_sql(self, model: Any, schema_editor: Any, using: str = "", **kwargs: Any) -> Any:
+        """Return the CREATE INDEX statement with the GIN access method."""
         return super().create_sql(model, schema_editor, using=" USING gin", **kwargs)

@@ -59,7 +59,14 @@ def incident() -> None:
     times = [0] * BUCKETS
     times[bucket(0.05)] = 100
     JobStats.objects.create(
-        minute=Now(), queue="receipts", task="t", claimed=100, done=30, failed=70, waits=times, runs=times
+        minute=Now(),
+        queue="receipts",
+        task="t",
+        claimed=100,
+        done=30,
+        failed=70,
+        wait_histogram=times,
+        run_histogram=times,
     )
     for name, ago in (("alive-1", timedelta(0)), ("gone-1", 9 * MINUTE)):
         Worker.objects.create(
@@ -121,7 +128,9 @@ def test_json_has_every_field_of_the_overview_by_its_name(incident: None) -> Non
 def test_numbers_are_not_localized(incident: None) -> None:
     times = [0] * BUCKETS
     times[bucket(2.0)] = 100
-    JobStats.objects.create(minute=Now(), queue="news", task="t", claimed=100, waits=times, run_histogram=[])
+    JobStats.objects.create(
+        minute=Now(), queue="news", task="t", claimed=100, wait_histogram=times, run_histogram=[]
+    )
     with translation.override("de"):
         text = status()
     assert "1.8 s, 2.4 s" in text and " 6.0 " in text  # German has commas there
