@@ -26,13 +26,6 @@ README = {
     "`enqueue`, one commit each": "enqueue/one by one",
     "`enqueue_many`": "enqueue/enqueue_many",
 }
-COMPARED = {
-    "**django_pgqueue**, defaults": DEFAULTS,
-    "PgQueuer {pgqueuer}": "against/pgqueuer, best",
-    "procrastinate {procrastinate}": "against/procrastinate, best",
-    "django-ox {django-ox}": "against/django-ox, best",
-    "django-tasks-db {django-tasks-db}": "against/django-tasks-db, defaults",
-}
 
 
 def readme(results: Results) -> str:
@@ -48,16 +41,6 @@ def readme(results: Results) -> str:
     return table(("", "", "CPU of the worker for each"), rows)
 
 
-def compared(results: Results) -> str:
-    """Return the table of several queues, the fastest first."""
-    rates = {title.format(**results.facts): median(results.samples[name]) for title, name in COMPARED.items()}
-    fastest_first = sorted(rates.items(), key=lambda rate: -rate[1])
-    return table(
-        (f"on {results.facts['date']}", "jobs a second"),
-        [(title, number(rate)) for title, rate in fastest_first],
-    )
-
-
 def _middle(results: Results, name: str) -> str:
     return number(median(results.samples[name]))
 
@@ -67,7 +50,7 @@ def _cpu(results: Results, name: str) -> str:
 
 
 WHOLE = ROOT / "docs" / "benchmarks.md"
-PAGES = {ROOT / "README.md": readme, ROOT / "docs" / "compared.md": compared, WHOLE: markdown}
+PAGES = {ROOT / "README.md": readme, WHOLE: markdown}
 
 
 def written(page: Path) -> str:

@@ -80,7 +80,7 @@ def test_a_job_is_told_once_its_worker_has_learned_that_the_lease_is_lost():
     assert [(item.action, item.verdict) for item in Rejection.objects.all()] == [("renew", "superseded")]
 
 
-def test_a_lease_that_nobody_could_renew_for_its_whole_length_counts_as_lost_by_the_workers_own_clock():
+def test_unrenewed_lease_counts_as_lost():
     new_job()
     context = context_of(claim_one(lease=timedelta(seconds=30)))
     holding = context.holding

@@ -55,7 +55,7 @@ def done(attempt: int, queue: str = "q", seconds: float = 0.2) -> Settled:
 
 
 @pytest.mark.django_db
-def test_a_refused_completion_is_counted_and_an_accepted_one_is_not() -> None:
+def test_only_rejected_completions_are_counted() -> None:
     def counts() -> tuple[float, float]:
         """Return how many there were of this kind, and in all."""
         family = worker_metrics()["pgqueue_rejections"]

@@ -174,7 +174,7 @@ def test_fix_1_a_heartbeat_of_an_old_attempt_touches_no_row(a, b):
     assert (a.beat(), b.beat()) == (0, 1)
 
 
-def test_fix_2_the_fencing_token_refuses_the_late_completion_and_rolls_its_effect_back(a, b):
+def test_fencing_token_rejects_stale_completion(a, b):
     a.claim()
     the_lease_runs_out(b)
     b.claim()
@@ -195,7 +195,7 @@ def test_fix_2_a_completion_before_the_replacement_s_leaves_nothing_to_claim(a, 
     assert b.claim() is None  # and now it is done
 
 
-def test_fix_2_a_late_completion_that_nobody_reclaimed_is_accepted(a):
+def test_token_fencing_accepts_late_completion(a):
     a.claim()
     the_lease_runs_out(a)
     a.finish_fenced()

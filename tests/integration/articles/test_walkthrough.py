@@ -63,7 +63,7 @@ def test_the_article_s_statements_give_its_own_numbers_on_this_table():
     assert changed == [0, 1]
 
 
-def test_an_expired_lease_is_reclaimed_as_generation_2_and_only_that_generation_completes():
+def test_only_new_generation_completes_reclaimed_job():
     job_id = new_job()
     old = claim_one("A")
     assert claim.reclaim(worker="B") == []  # within the lease nobody may
@@ -105,7 +105,7 @@ def test_a_claim_counts_the_generation_stamps_the_lease_and_names_the_worker():
     assert lease.claimed_at == job.last_attempted_at == job.started_at
 
 
-def test_a_lease_written_late_in_a_long_transaction_counts_from_the_clock_not_from_its_start():
+def test_lease_ignores_transaction_start_time():
     """now() is the transaction's start: a lease of 1 s would be born expired here."""
     new_job()
     duration = timedelta(seconds=1)
@@ -148,7 +148,7 @@ def test_a_late_completion_that_nobody_reclaimed_is_accepted_by_the_token_policy
     assert not Rejection.objects.exists()
 
 
-def test_a_late_completion_that_nobody_reclaimed_is_refused_by_the_strict_policy_and_the_job_is_reclaimed():
+def test_strict_fencing_rejects_late_completion():
     """The first article's predicate: also lease_until > clock_timestamp()."""
     new_job()
     lease = claim_one()._replace(fencing="strict")
@@ -162,7 +162,7 @@ def test_a_late_completion_that_nobody_reclaimed_is_refused_by_the_strict_policy
     assert claim.reclaim(worker="B")[0].generation == 2
 
 
-def test_a_refused_write_is_never_repeated_with_a_newly_read_generation():
+def test_rejected_write_is_not_retried_with_new_generation():
     """However often the old worker asks, it asks as generation 1 and changes nothing."""
     new_job()
     old = claim_one("A")
@@ -256,7 +256,7 @@ def test_a_claim_whose_reply_was_lost_is_found_by_its_worker_and_by_no_other():
     assert consumer.complete(found) == Verdict.ACCEPTED
 
 
-def test_a_job_that_kills_every_worker_is_claimed_max_attempts_times_and_not_for_ever():
+def test_job_that_kills_workers_stops_at_max_attempts():
     """Both articles: cap the claims, and let the exhausted job go somewhere."""
     job_id = new_job(max_attempts=3)
     claim_one("A")

@@ -29,7 +29,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 LOCK = "SELECT id FROM django_pgqueue_job WHERE id = %s FOR UPDATE"
 
 
-def test_while_job_1_is_locked_another_session_claims_job_2_and_job_1_after_the_rollback():
+def test_claim_skips_locked_job():
     first, second = new_jobs(2)
     with session("locker") as locker:
         locker.execute(LOCK, [first])

@@ -160,7 +160,7 @@ def test_of_two_reclaimed_and_racing_workers_exactly_one_ends_each_job():
     assert Rejection.objects.count() == 60
 
 
-def test_completion_and_reclaim_of_expired_leases_at_once_leave_one_winner_each():
+def test_concurrent_completion_and_reclaim_have_one_winner():
     """Per job either the late completion is the only result, or the reclaim makes it a refused one.
 
     Reports 15 and 20.

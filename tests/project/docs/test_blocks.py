@@ -12,7 +12,7 @@ from .blocks import PAGES, ROOT, Page, find_unchecked_blocks
 TEST_SOURCE = "".join(path.read_text() for path in Path(__file__).parent.glob("test_*.py"))
 PAGES_WITH_DEDICATED_TEST = {
     *re.findall(r'with open_page\(\s*"([^"]+)"', TEST_SOURCE),
-    "docs/start.md",  # Runs in a new project.
+    "docs/tutorial/quickstart.md",  # test_quickstart.py runs it in a new project.
 }
 
 

@@ -1,4 +1,4 @@
-"""The rights that docs/security.md grants are enough for each role, and none is too many."""
+"""The privileges in docs/topics/security.md are sufficient and necessary for each role."""
 
 from __future__ import annotations
 
@@ -28,36 +28,36 @@ from django_pgqueue.models import Job, Schedule, Worker
 from tests.support.stage import Stage
 from tests.support.tools import session
 
-PAGE = (Path(__file__).parents[3] / "docs/security.md").read_text()
-CREATED, GRANTED = re.findall(r"```sql\n(.*?)```", PAGE, re.DOTALL)
-ROLES = re.findall(r"CREATE ROLE shop_(\w+)", CREATED)
-(TO_CREATE_TABLES,) = re.findall(r"^GRANT CREATE .*$", CREATED, re.MULTILINE)
+PAGE = (Path(__file__).parents[3] / "docs/topics/security.md").read_text()
+ROLES_SQL, GRANTS_SQL = re.findall(r"```sql\n(.*?)```", PAGE, re.DOTALL)
+ROLES = re.findall(r"CREATE ROLE shop_(\w+)", ROLES_SQL)
+(GRANT_CREATE_SQL,) = re.findall(r"^GRANT CREATE .*$", ROLES_SQL, re.MULTILINE)
 
 
-class Right(NamedTuple):
-    """A privilege on one thing, or membership in another role."""
+class Grant(NamedTuple):
+    """A privilege on a table or sequence, or membership in another role."""
 
     role: str
     privilege: str
     on: str
 
     def __str__(self) -> str:
-        """Return what stands behind GRANT and REVOKE."""
+        """Return the SQL that follows GRANT or REVOKE."""
         return f"{self.privilege}{self.on}"
 
 
-def rights_of(role: str) -> Iterator[Right]:
-    """Give each right that the page grants to a role by itself."""
-    granted = re.findall(rf"GRANT ([\w, ]+?)(?:\s+ON\s+([^;]+?))? TO shop_{role};", CREATED + GRANTED)
-    for privileges, things in granted:
-        kind = "SEQUENCE " if "SEQUENCE" in things else ""
-        for thing in re.findall(r"django_\w+", things) or [""]:
+def get_grants(role: str) -> Iterator[Grant]:
+    """Yield each privilege that the page grants directly to a role."""
+    granted = re.findall(rf"GRANT ([\w, ]+?)(?:\s+ON\s+([^;]+?))? TO shop_{role};", ROLES_SQL + GRANTS_SQL)
+    for privileges, targets in granted:
+        kind = "SEQUENCE " if "SEQUENCE" in targets else ""
+        for target in re.findall(r"django_\w+", targets) or [""]:
             for privilege in privileges.split(", "):
-                yield Right(role, privilege, f" ON {kind}{thing}" if thing else "")
+                yield Grant(role, privilege, f" ON {kind}{target}" if target else "")
 
 
 class Roles:
-    """The roles of the page; under names of their own, for all databases of a server have the same."""
+    """The documented roles. Their names get a random suffix, because all databases on a server share roles."""
 
     def __init__(self, administrator: psycopg.Connection) -> None:
         self._suffix = uuid4().hex[:8]
@@ -66,22 +66,22 @@ class Roles:
     def name(self, role: str) -> str:
         return f"shop_{role}_{self._suffix}"
 
-    def named(self, sql: str) -> str:
-        """Return statements of the page with the names of these roles."""
+    def add_suffix(self, sql: str) -> str:
+        """Add the suffix to the role names in the SQL."""
         return re.sub(rf"\bshop_({'|'.join(ROLES)})\b", lambda match: self.name(match[1]), sql)
 
     def run(self, sql: str) -> None:
         """Run statements of the page as the administrator, on the test database."""
-        self._administrator.execute(self.named(sql))
+        self._administrator.execute(self.add_suffix(sql))
 
     def address(self, role: str, url: str) -> str:
-        """Return the address with which a role logs in."""
+        """Return the database URL for a role."""
         parts = urlsplit(url)
         return parts._replace(netloc=f"{self.name(role)}@{parts.netloc.rpartition('@')[2]}").geturl()
 
     @contextmanager
     def logged_in(self, role: str) -> Iterator[None]:
-        """Let this thread be the role for a while."""
+        """Connect this thread's default connection as the role."""
         settings = connection.settings_dict
         before = settings["USER"]
         connection.close()
@@ -95,16 +95,16 @@ class Roles:
 
 @pytest.fixture(scope="module")
 def roles(django_db_setup: None, django_db_blocker: DjangoDbBlocker) -> Iterator[Roles]:
-    """Give the roles of the page, with their rights on the test database."""
+    """Create the documented roles and grant their privileges on the test database."""
     with django_db_blocker.unblock(), session("the administrator") as administrator:
         administrator.autocommit = True
         roles = Roles(administrator)
-        roles.run(CREATED)
-        roles.run(GRANTED)
+        roles.run(ROLES_SQL)
+        roles.run(GRANTS_SQL)
         yield roles
-        all_of_them = ", ".join(f"shop_{role}" for role in ROLES)
-        roles.run(f"DROP OWNED BY {all_of_them}")
-        roles.run(f"DROP ROLE {all_of_them}")
+        role_names = ", ".join(f"shop_{role}" for role in ROLES)
+        roles.run(f"DROP OWNED BY {role_names}")
+        roles.run(f"DROP ROLE {role_names}")
 
 
 # What each role does
@@ -116,7 +116,7 @@ def add(one: int, other: int = 0) -> int:
 
 
 @task(unique_key="{key}", on_duplicate="replace")
-def once_for(key: str) -> str:
+def unique_task(key: str) -> str:
     return key
 
 
@@ -130,7 +130,7 @@ def enqueue() -> None:
     add.using(run_after=timedelta(hours=1), headers={"tenant": "42"}).enqueue(1)
 
 
-def read_a_result() -> None:
+def read_result() -> None:
     assert add.get_result(add.enqueue(1).id).errors == []
 
 
@@ -138,35 +138,35 @@ def enqueue_many() -> None:
     add.enqueue_many([1, 2])
 
 
-def enqueue_a_flow() -> None:
+def enqueue_workflow() -> None:
     chain(add.s(1), group(add.s(2), add.s(3))).enqueue()
 
 
-def enqueue_a_duplicate() -> None:
+def enqueue_duplicate() -> None:
     key = uuid4().hex
-    assert once_for.enqueue(key).id == once_for.enqueue(key).id
-    assert [result.existing for result in once_for.enqueue_many([key, uuid4().hex])] == [True, False]
+    assert unique_task.enqueue(key).id == unique_task.enqueue(key).id
+    assert [result.existing for result in unique_task.enqueue_many([key, uuid4().hex])] == [True, False]
 
 
 def cancel() -> None:
     assert add.enqueue(1).cancel(by="anna")
 
 
-def begin_to_work() -> None:
-    if found := obstacle("default"):
-        raise PermissionError(found)
+def check_worker_startup() -> None:
+    if problem := obstacle("default"):
+        raise PermissionError(problem)
 
 
 def command(name: str) -> Callable[[], None]:
-    """Return a function that runs a command, and raises what it says if it could not see everything."""
+    """Return a function that runs a command, and raises PermissionError if its status is UNKNOWN."""
 
     def run() -> None:
-        said = io.StringIO()
+        output = io.StringIO()
         try:
-            call_command(name, stdout=said)
-        except SystemExit as left:
-            if left.code == 3:
-                raise PermissionError(said.getvalue()) from None
+            call_command(name, stdout=output)
+        except SystemExit as error:
+            if error.code == 3:
+                raise PermissionError(output.getvalue()) from None
 
     return run
 
@@ -181,7 +181,7 @@ def change_jobs() -> None:
     assert operations.delete(job)
 
 
-def tell_queues_and_limits() -> None:
+def change_queues_and_limits() -> None:
     name = uuid4().hex
     operations.pause(name)
     operations.resume(name)
@@ -205,48 +205,46 @@ def drain() -> None:
     operations.drain("box-1:1:a")
 
 
-DUTIES: dict[str, list[Callable[[], None]]] = {
-    "worker": [begin_to_work],
-    "web": [enqueue, read_a_result, enqueue_many, enqueue_a_flow, enqueue_a_duplicate, cancel],
+OPERATIONS: dict[str, list[Callable[[], None]]] = {
+    "worker": [check_worker_startup],
+    "web": [enqueue, read_result, enqueue_many, enqueue_workflow, enqueue_duplicate, cancel],
     "reader": [command("pgqueue_health"), command("pgqueue_status"), command("pgqueue_audit")],
-    "operator": [change_jobs, tell_queues_and_limits, change_schedules, drain],
+    "operator": [change_jobs, change_queues_and_limits, change_schedules, drain],
 }
 
 
-def refusal(role: str) -> str:
-    """Return what the database says to the first duty that the role cannot do; nothing if it can do them all."""
+def get_first_error(role: str) -> str:
+    """Run the role's operations and return the first error message, or an empty string."""
     try:
-        for duty in DUTIES[role]:
-            duty()
+        for operation in OPERATIONS[role]:
+            operation()
     except (DatabaseError, CommandError, PermissionError) as error:
         return str(error)
     return ""
 
 
 @pytest.fixture
-def a_worker(transactional_db: None) -> None:
+def worker_row(transactional_db: None) -> None:
     Worker.objects.create(id="box-1:1:a", host="box-1", pid=1, concurrency=4, queues=["*"])
 
 
-@pytest.mark.parametrize("role", DUTIES)
-def test_each_role_can_do_its_work_and_not_without_any_of_its_rights(
-    roles: Roles, a_worker: None, role: str
-) -> None:
-    rights = list(rights_of(role))
-    assert rights
-    needless = []
+@pytest.mark.parametrize("role", OPERATIONS)
+def test_privileges_are_sufficient_and_necessary(roles: Roles, worker_row: None, role: str) -> None:
+    grants = list(get_grants(role))
+    assert grants
+    unnecessary = []
     with roles.logged_in(role):
-        assert refusal(role) == ""
-        for right in rights:
-            roles.run(f"REVOKE {right} FROM shop_{role}")
-            said = refusal(role)
-            if not re.search("permission denied|lacks rights", said):
-                needless.append((str(right), said))
-            roles.run(f"GRANT {right} TO shop_{role}")
-    assert needless == []
+        assert get_first_error(role) == ""
+        for grant in grants:
+            roles.run(f"REVOKE {grant} FROM shop_{role}")
+            output = get_first_error(role)
+            if not re.search("permission denied|lacks rights", output):
+                unnecessary.append((str(grant), output))
+            roles.run(f"GRANT {grant} TO shop_{role}")
+    assert unnecessary == []
 
 
-REFUSED = {
+FORBIDDEN = {
     "worker": ["DROP TABLE django_pgqueue_job", "TRUNCATE django_pgqueue_job", "CREATE TABLE mine (id int)"],
     "web": [
         "DELETE FROM django_pgqueue_job",
@@ -266,8 +264,10 @@ REFUSED = {
 }
 
 
-@pytest.mark.parametrize(("role", "statement"), [(role, each) for role in REFUSED for each in REFUSED[role]])
-def test_what_a_role_should_not_do_is_refused(
+@pytest.mark.parametrize(
+    ("role", "statement"), [(role, each) for role in FORBIDDEN for each in FORBIDDEN[role]]
+)
+def test_forbidden_statement_is_denied(
     roles: Roles, transactional_db: None, role: str, statement: str
 ) -> None:
     with (
@@ -278,8 +278,8 @@ def test_what_a_role_should_not_do_is_refused(
         cursor.execute(statement)
 
 
-def test_the_buttons_of_the_admin_work_for_its_role(roles: Roles, transactional_db: None) -> None:
-    """Beside what Django's own pages write."""
+def test_operator_role_can_retry_in_admin(roles: Roles, transactional_db: None) -> None:
+    # The admin also needs Django's own tables.
     roles.run(
         "GRANT SELECT, INSERT, UPDATE, DELETE ON auth_group, auth_permission, auth_user, auth_user_groups,"
         " auth_user_user_permissions, django_admin_log, django_content_type, django_session TO shop_operator"
@@ -288,29 +288,27 @@ def test_the_buttons_of_the_admin_work_for_its_role(roles: Roles, transactional_
     client = Client()
     client.force_login(User.objects.create(username="boss", is_staff=True, is_superuser=True))
     with roles.logged_in("operator"):
-        answer = client.post(f"/admin/django_pgqueue/job/{job.pk}/retry/", follow=True)
-        assert answer.status_code == 200
+        response = client.post(f"/admin/django_pgqueue/job/{job.pk}/retry/", follow=True)
+        assert response.status_code == 200
         assert client.get("/admin/django_pgqueue/").status_code == 200
     job.refresh_from_db()
     assert job.state == "ready"
 
 
 @pytest.mark.slow
-def test_the_owner_of_the_tables_migrates_and_a_worker_works(
-    roles: Roles, scratch: str, tmp_path: Path
-) -> None:
+def test_separate_roles_migrate_enqueue_and_run_job(roles: Roles, scratch: str, tmp_path: Path) -> None:
     stage = Stage(scratch, tmp_path)
 
     def migrate(role: str) -> str:
         with stage.child("migrate", PGQUEUE_DATABASE_URL=roles.address(role, scratch)) as child:
-            said, _ = child.communicate()
-            return said.decode() if child.returncode else ""
+            output, _ = child.communicate()
+            return output.decode() if child.returncode else ""
 
     try:
         assert "permission denied for schema public" in migrate("migrate")
-        stage.sql(roles.named(TO_CREATE_TABLES))
+        stage.sql(roles.add_suffix(GRANT_CREATE_SQL))
         assert migrate("migrate") == ""
-        stage.sql(roles.named(GRANTED), url=roles.address("migrate", scratch))
+        stage.sql(roles.add_suffix(GRANTS_SQL), url=roles.address("migrate", scratch))
         job = stage.enqueue("report_traces", url=roles.address("web", scratch))
         worker = stage.worker(env={"PGQUEUE_DATABASE_URL": roles.address("worker", scratch)})
         assert stage.wait_state(job, "done")["result"]["role"] == roles.name("worker")

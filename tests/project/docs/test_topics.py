@@ -1,0 +1,292 @@
+"""Run the examples in the tutorial and the topic guides, and check the behavior that the text describes."""
+
+from __future__ import annotations
+
+import re
+import unittest
+from datetime import UTC, datetime, timedelta
+from unittest.mock import Mock
+
+import pytest
+from django.contrib.auth.models import Permission, User
+from django.core.management import call_command
+from django.db import ProgrammingError, connection, transaction
+from django.utils import timezone
+
+from django_pgqueue import InvalidPayload, Snooze, operations
+from django_pgqueue.models import Event, Failure, Job, Queue, Schedule
+from django_pgqueue.policies.schedules import Fire
+from django_pgqueue.testing import assert_enqueued, run_jobs
+from testproject.shop.models import Order, Receipt
+
+
+def get_outcomes(**options) -> list[str]:
+    return [attempt.outcome for attempt in run_jobs(**options)]
+
+
+def get_retry_delay(result) -> float:
+    """Return the seconds between a job's latest failure and its next attempt."""
+    failure = Failure.objects.filter(job_id=result.id).latest("id")
+    return (Job.objects.get(pk=result.id).run_after - failure.created_at).total_seconds()
+
+
+def test_index(open_page) -> None:
+    with open_page("docs/index.md") as page:
+        page.run()
+    assert Job.objects.get().result == "Hello, Ada!"
+
+
+def test_overview(open_page) -> None:
+    with open_page("docs/tutorial/overview.md") as page:
+        examples = page.run()
+    assert Receipt.objects.get().order == examples.order
+
+
+def test_installation(open_page) -> None:
+    with open_page("docs/tutorial/installation.md") as page:
+        assert page.run().result.return_value == "Hello, Ada!"
+    with connection.cursor() as cursor, pytest.raises(ProgrammingError):
+        cursor.execute("SELECT number FROM shop_order WHERE id IN %s", [(1, 2, 3)])
+
+
+def test_tasks(open_page, order, mailoutbox) -> None:
+    with open_page("docs/topics/tasks.md", order=order) as page:
+        examples = page.run(through="send_confirmation.enqueue")
+        assert examples.result.status == "READY"
+        assert get_outcomes() == ["done"]
+        assert [message.to for message in mailoutbox] == [[order.email]]
+        assert examples.send_confirmation.call(order.pk) == order.email
+        with pytest.raises(TypeError, match="order_id"):
+            examples.send_confirmation.enqueue()
+        for value in (order, "\0", "x" * 2**20, timezone.now(), Order.objects.get().amount):
+            with pytest.raises(InvalidPayload):
+                examples.send_confirmation.enqueue(value)
+
+        page.run(through="get_result")
+        assert examples.result.return_value == order.email
+
+        page.run(through="run_after")
+        jobs = Job.objects.filter(queue="emails").order_by("pk")
+        assert list(jobs.values_list("max_attempts", "priority", "state")) == [
+            (2, 0, "ready"),
+            (8, 10, "ready"),
+            (8, 0, "scheduled"),
+        ]
+
+        page.run()
+        assert_enqueued(examples.send_reminder.using(headers={"tenant": 7}), 42)
+        assert [result.args for result in examples.results] == [[order.pk]]
+        expired = examples.send_login_code.enqueue(1)
+        Job.objects.filter(pk=expired.id, expires_at__isnull=False).update(expires_at="2000-01-01T00:00Z")
+        download = examples.download.enqueue("data:,rates")
+        imported = examples.import_orders.enqueue([["B-1", 5], ["B-2", 6]])
+        run_jobs(raise_errors=True)
+        assert Job.objects.get(pk=expired.id).state == "cancelled"
+        assert Job.objects.get(pk=download.id).result == "rates"
+        assert Job.objects.get(pk=examples.result.id).result == 1
+        imported.refresh()
+        assert (imported.progress.fraction, imported.progress.note) == (1, "Imported 2 orders")
+
+
+def test_retries(open_page, order) -> None:
+    warehouse = Mock()
+    with open_page("docs/topics/retries.md", warehouse=warehouse) as page:
+        examples = page.run(through="def fetch_label")
+
+        warehouse.sync.side_effect = ConnectionError
+        sync = examples.sync_order.enqueue(order.pk)
+        assert get_outcomes(until_idle=True) == ["retried"] * 7 + ["failed"]
+
+        anonymous = Order.objects.create(number="B-1", amount=1)
+        examples.ship_order.enqueue_many([0, anonymous.pk, order.pk])
+        assert get_outcomes() == ["failed", "failed", "done"]
+
+        warehouse.get_stock.side_effect = [examples.RateLimited(900), PermissionError]
+        stock = examples.fetch_stock.enqueue(1)
+        assert get_outcomes() == ["retried"]
+        assert get_retry_delay(stock) == pytest.approx(900, abs=30)
+        assert get_outcomes(at=timedelta(minutes=16)) == ["failed"]
+
+        warehouse.get_label.side_effect = [None, ConnectionError, "label"]
+        label = examples.fetch_label.enqueue(order.pk)
+        assert get_outcomes(until_idle=True) == ["snoozed", "retried", "done"]
+        assert Job.objects.get(pk=label.id).attempts == 2
+        assert Failure.objects.get(job_id=label.id).exception_class.endswith("ConnectionError")
+
+        page.run(through="jobs retry")
+        assert Job.objects.get(state="ready").pk == int(sync.id)
+
+
+def test_transactions(open_page) -> None:
+    render_pdf, payments, warehouse = Mock(side_effect=["old.pdf", "new.pdf"]), Mock(), Mock()
+    with open_page(
+        "docs/topics/transactions.md", render_pdf=render_pdf, payments=payments, warehouse=warehouse
+    ) as page:
+        examples = page.run()
+        order = examples.order
+        with transaction.atomic():
+            examples.create_receipt.enqueue(order.pk)
+            transaction.set_rollback(True)
+        assert get_outcomes() == ["done"]
+        assert Receipt.objects.get().pdf == "old.pdf"
+
+        examples.apply_discount.enqueue(order.pk)
+        examples.regenerate_receipts.enqueue([order.pk])
+        assert get_outcomes() == ["done", "done"]
+        assert (Order.objects.get().amount, Receipt.objects.get().pdf) == (10, "new.pdf")
+
+        payments.charge.side_effect = [ConnectionError, "payment-1", "payment-2"]
+        warehouse.ship.side_effect = [ConnectionError, None]
+        for task in (examples.charge, examples.fulfill):
+            task.enqueue(order.pk)
+            assert get_outcomes(until_idle=True) == ["retried", "done"]
+        first_attempt, second_attempt, other_job = payments.charge.call_args_list
+        assert first_attempt == second_attempt != other_job
+        assert warehouse.ship.call_args.args == (order.pk, "payment-2")
+
+
+def test_leases(open_page, order) -> None:
+    with open_page("docs/topics/leases.md", order=order) as page:
+        examples = page.run(through="def convert_video")
+        assert examples.convert_video.get_result(examples.result.id).task.lease == timedelta(minutes=10)
+        page.run()
+        assert Job.objects.values_list("state", "generation").get(pk=examples.result.id) == ("done", 2)
+
+
+def test_workers(open_page, order, monkeypatch, database_url) -> None:
+    monkeypatch.setenv("PGQUEUE_DATABASE_URL", database_url)  # For the process pool.
+    with open_page("docs/topics/workers.md") as page:
+        examples = page.run(through="def create_missing_receipts")
+        with pytest.raises(Snooze):
+            examples.create_missing_receipts.call(Mock(should_stop=True))
+        examples.create_missing_receipts.enqueue()
+        page.run(through="runworker")
+        assert Receipt.objects.get().order == order
+
+
+def test_periodic_tasks(open_page, order) -> None:
+    with open_page("docs/topics/periodic-tasks.md") as page:
+        page.run()
+        assert Job.objects.get().task == "shop.tasks.clear_sessions"
+        assert get_outcomes() == ["done"]
+
+        operations.sync_schedules()
+        for name, days in {"daily-digest": 1, "weekly-digest": 7, "monthly-digest": 30}.items():
+            operations.run_schedule(name)
+            assert_enqueued(page.module.send_digest, days=days)
+        assert Schedule.objects.get(name="shop.tasks.sync_inventory").overlap == "skip"
+
+        missed = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0) - timedelta(days=1)
+        Order.objects.update(placed_at=missed - timedelta(hours=1))
+        Schedule.objects.filter(name="shop.tasks.count_daily_orders").update(next_run_at=missed)
+        Fire(using="default").run_once()
+        run_jobs(raise_errors=True)
+        jobs = Job.objects.filter(task="shop.tasks.count_daily_orders").order_by("pk")
+        assert [job.result for job in jobs[:2]] == [1, 0]
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(("rule", "only_first_tuesdays"), [("0 9 * * TUE#1", True), ("0 9 1-7 * tue", False)])
+def test_first_tuesday_warning(rule: str, only_first_tuesdays: bool) -> None:
+    Schedule.objects.create(name="report", task="shop.tasks.report", rule=rule, time_zone="UTC")
+    (status,) = operations.schedule_status(["report"])
+    assert status.occurrences
+    assert all(time.day <= 7 and time.weekday() == 1 for time in status.occurrences) == only_first_tuesdays
+
+
+def test_limits(open_page) -> None:
+    with open_page("docs/topics/limits.md") as page:
+        examples = page.run(through="PAYMENTS")
+        examples.rebuild_index.enqueue()
+        examples.import_orders.enqueue(42, "orders.csv")
+        examples.crawl.enqueue_many(["https://example.com/a", "/no-host"])
+        examples.charge.enqueue(1)
+        examples.refund.enqueue(1)
+        assert list(Job.objects.order_by("pk").values_list("limit_key", "limit_concurrency", "state")) == [
+            ("shop.tasks.rebuild_index", 1, "blocked"),
+            ("shop.tasks.import_orders:tenant-42", 2, "blocked"),
+            ("shop.tasks.crawl:example.com", 2, "blocked"),
+            (None, None, "ready"),
+            ("payments", 5, "blocked"),
+            ("payments", 5, "blocked"),
+        ]
+        assert get_outcomes() == ["done"] * 6
+
+        for task, burst in ((examples.geocode, 1), (examples.send_webhook, 10)):
+            task.enqueue_many([1] * 12)
+            assert len(run_jobs().done) == burst
+            assert len(run_jobs(until_idle=True).done) == 12 - burst
+
+        page.run(through="limits set")
+        assert operations.limit_status(["shop.tasks.import_orders:tenant-42"])[0].concurrency == 5
+
+        page.run(through="queues pause")
+        examples.send_newsletter.enqueue(1)
+        assert get_outcomes() == []
+        page.run()
+        assert get_outcomes() == ["done"]
+        assert Queue.objects.get(name="reports").concurrency == 2
+
+
+def test_debounce_processes_change_made_while_job_runs(open_page, order) -> None:
+    indexed = []
+
+    def index_and_change(order: Order) -> None:
+        indexed.append(order.customer)
+        if len(indexed) == 1:
+            Order.objects.update(customer="Grace")
+            examples.order_changed(order)
+
+    with open_page("docs/topics/unique-jobs.md", search_index=Mock(update=index_and_change)) as page:
+        examples = page.run()
+        jobs = Job.objects.filter(task="shop.tasks.index_order")
+        examples.order_changed(order)
+        first_run_after = jobs.get().run_after
+        examples.order_changed(order)
+        assert jobs.get().run_after > first_run_after
+        run_jobs(until_idle=True, at=timedelta(minutes=1), raise_errors=True)
+        assert indexed == ["Ada", "Grace"]
+
+
+def test_workflows(open_page) -> None:
+    with open_page("docs/topics/workflows.md") as page:
+        for expected in ("2026-12.csv.gz", 6, "1 of 3 failed"):
+            examples = page.run(through=".enqueue()")
+            run_jobs()
+            assert examples.results.last.return_value == expected
+        page.run()
+        assert get_outcomes() == ["done"]
+        assert [attempt.value for attempt in run_jobs(at=timedelta(hours=2))] == ["2027-01.csv.gz"]
+
+
+def test_testing(open_page) -> None:
+    with open_page("docs/topics/testing.md") as page:
+        examples = page.run(through="class AsyncTests")
+        result = unittest.TestResult()
+        unittest.defaultTestLoader.loadTestsFromModule(examples).run(result)
+        assert (result.testsRun, result.errors, result.failures) == (8, [], [])
+        examples.test_discount(run_jobs)
+
+        order = Order.objects.create(number="B-1", amount=200)
+        with pytest.raises(AssertionError) as error:
+            examples.assert_idempotent(examples.apply_discount_unsafely, order.number)
+        (difference,) = re.findall(r"```text\n(.*)\n```", page.path.read_text())
+        assert difference.replace(" 1:", f" {order.pk}:") in str(error.value).splitlines()
+
+
+def test_security(open_page, mailoutbox) -> None:
+    with open_page("docs/topics/security.md") as page:
+        examples = page.run()
+        examples.send_reset_token.enqueue(User.objects.create(username="ada", email="ada@example.com").pk)
+        for path in ("os.system", "antigravity.fly"):
+            Job.objects.create(task=path, payload={"args": ["true"], "kwargs": {}})
+        call_command("runworker", "--batch", verbosity=0)
+    assert [message.to for message in mailoutbox] == [["ada@example.com"]]
+    notes = list(Event.objects.order_by("job_id").values_list("note", flat=True))
+    assert "not a task" in notes[0]
+    assert "TASK_MODULES" in notes[1]
+
+    table = page.path.read_text().partition("| Permission |")[2].partition("\n\n")[0]
+    documented = set(re.findall(r"`(\w+)`", table))
+    assert documented
+    assert documented <= set(Permission.objects.values_list("codename", flat=True))
