@@ -297,10 +297,6 @@ def _call(sessions: Sessions | None, function: Callable[..., Any], /, *args: Any
         leave_none()
 
 
-async def _leave_as_it_is(timeout: float | None = None) -> None:
-    """Take the place of `shutdown_default_executor`: after that no job could call anything outside the loop."""
-
-
 LAST_STEPS_SECONDS = 0.1
 MOST_IN_A_TURN = 16
 _NUMBERS = count()
@@ -317,7 +313,6 @@ class EventLoop:
         self._loop = asyncio.new_event_loop()
         self._calls = f"pgqueue-calls-{next(_NUMBERS)}"
         self._loop.set_default_executor(_Calls(thread_name_prefix=self._calls))
-        self._loop.shutdown_default_executor = _leave_as_it_is  # type: ignore[method-assign]
         self.given_up: list[str] = []  # the tasks of its jobs that were given up; not its own
         self._ended_at: float | None = None
         # Read and written on its own thread only.

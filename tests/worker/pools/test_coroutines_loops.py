@@ -222,22 +222,6 @@ def test_a_job_that_stops_its_loop_stops_no_other_job(place: Place) -> None:
         assert place.ended()[0] is holding
 
 
-def test_a_job_that_shuts_the_threads_of_its_loop_down_leaves_them_to_the_others(place: Place) -> None:
-    called = []
-
-    async def shut_down() -> None:
-        await asyncio.get_running_loop().shutdown_default_executor()
-
-    async def call() -> None:
-        called.append(await asyncio.to_thread(threading.get_ident))
-
-    for body in (call, shut_down, call):
-        place.start(body)
-        place.ended()
-    assert len(called) == 2
-    assert threading.get_ident() not in called
-
-
 def test_what_a_loop_does_next_knows_nothing_of_the_job_that_has_ended() -> None:
     """Nor keeps it: while there is work, one begins the next."""
     own: ContextVar[str] = ContextVar("of a job")
