@@ -6,7 +6,6 @@ import asyncio
 import sys
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -298,7 +297,6 @@ def _call(sessions: Sessions | None, function: Callable[..., Any], /, *args: Any
 
 
 LAST_STEPS_SECONDS = 0.1
-MOST_IN_A_TURN = 16
 _NUMBERS = count()
 _AT_ONCE: dict[str, Any] = {"eager_start": True} if sys.version_info >= (3, 12) else {}
 
@@ -317,9 +315,6 @@ class EventLoop:
         self._ended_at: float | None = None
         # Read and written on its own thread only.
         self._jobs = 0
-        self._soon: deque[Callable[[], object]] = deque()
-        self._is_following = False
-        self._context = Context()  # for that: else it would keep what belongs to a job that has ended
         self._is_retired = False
         self._is_over = False
         self._thread = threading.Thread(target=self._run, name="pgqueue-coroutines", daemon=True)
@@ -341,15 +336,10 @@ class EventLoop:
         return self.given_up[: self._calls_left()]
 
     def call(self, function: Callable[..., object], *args: Any) -> None:
-        """Call it soon on the thread of the loop; not at all if that has ended. For any thread."""
-        with suppress(RuntimeError):  # it is closed
-            if threading.get_ident() != self._thread.ident:
-                self._loop.call_soon_threadsafe(function, *args)
-                return
-            self._soon.append(partial(function, *args))
-            if not self._is_following:
-                self._is_following = True
-                self._loop.call_soon(self._follow, context=self._context)
+        """Schedule a call on the loop's thread, from any thread. Do nothing if the loop is closed."""
+        with suppress(RuntimeError):
+            # A copy of the current context would keep the variables of a finished job alive.
+            self._loop.call_soon_threadsafe(function, *args, context=Context())
 
     def begin(self, job: Coroutine[Any, Any, None], *, ended: Callable[[], object]) -> asyncio.Task[None]:
         """Begin a job in a context of its own; on the thread of the loop.
@@ -373,21 +363,6 @@ class EventLoop:
     def join(self, timeout: float) -> None:
         """Wait up to `timeout` seconds for its end; one that a coroutine holds up ends with the process."""
         self._thread.join(timeout)
-
-    def _follow(self) -> None:
-        """Do what the loop's own thread has asked for, and what that asks for in turn: mostly to begin the next job.
-
-        Together, because each turn of the loop costs a system call.
-        """
-        left = MOST_IN_A_TURN
-        try:
-            while self._soon and left:
-                left -= 1
-                self._soon.popleft()()
-        finally:
-            self._is_following = bool(self._soon)
-            if self._soon:
-                self._loop.call_soon(self._follow, context=self._context)
 
     def _calls_left(self) -> int:
         return sum(thread.name.startswith(f"{self._calls}_") for thread in threading.enumerate())
