@@ -3,6 +3,9 @@
 The pools and the test helpers use `Execution`, which catches everything that a task raises. A job can be
 released without using an attempt after a transaction conflict, when no connection is available, or when its
 task is unknown. During a deployment, another worker may know that task.
+
+A pool's threads share one `Execution`. The state of an attempt is on the job's `Holding`. The task caches need
+no lock, because a race only repeats a lookup. `UnknownTasks`, which the worker loop reads, has its own lock.
 """
 
 from __future__ import annotations

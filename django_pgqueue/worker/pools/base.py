@@ -1,4 +1,8 @@
-"""The `Pool` interface that the worker loop uses, and the code that both pools run around each job."""
+"""The `Pool` interface that the worker loop uses, and the code that both pools run around each job.
+
+Each thread that runs sync jobs owns one `Bench`, which tracks that thread's database connections and cleans
+them up after each job. Other threads only touch those connections to interrupt or clean up after a stuck job.
+"""
 
 from __future__ import annotations
 
@@ -19,32 +23,6 @@ LOST_AFTER_SECONDS = 5.0
 
 # Runs the body of a thread under a name; what it raises is the worker's end, said aloud.
 Guard = Callable[[str, Callable[[], None]], None]
-
-
-def unguarded(role: str, body: Callable[[], None]) -> None:
-    """Run it as it is, for a pool without a worker."""
-    body()
-
-
-def tend(given_up: Mapping[Holding, float]) -> list[str]:
-    """Do as `tend_lost` for these jobs, each with the monotonic second when it was given up."""
-    lost = [
-        holding for holding, since in list(given_up.items()) if time.monotonic() - since > LOST_AFTER_SECONDS
-    ]
-    for holding in lost:
-        if holding.sessions is not None:
-            holding.sessions.free()
-    return [holding.lease.task for holding in lost]
-
-
-class Reach(Enum):
-    """How far a cancellation has come, in the words of the log."""
-
-    NOT_NOW = "it can be neither told nor interrupted at this moment"
-    TAKEN_BACK = "it had not begun, and does not"
-    TOLD = "it is told at its next check()"
-    IN_ITS_COROUTINE = "CancelledError is raised in its coroutine"
-    INTERRUPTED = "it is interrupted"
 
 
 class Pool(Protocol):
@@ -90,6 +68,16 @@ class Pool(Protocol):
         """
 
 
+class Reach(Enum):
+    """How far a cancellation has come, in the words of the log."""
+
+    NOT_NOW = "it can be neither told nor interrupted at this moment"
+    TAKEN_BACK = "it had not begun, and does not"
+    TOLD = "it is told at its next check()"
+    IN_ITS_COROUTINE = "CancelledError is raised in its coroutine"
+    INTERRUPTED = "it is interrupted"
+
+
 class Bench:
     """Where one thread runs its jobs, one after the other; `name` is what its sessions say they are."""
 
@@ -120,3 +108,19 @@ class Bench:
     def close(self) -> None:
         """Clean up for good, at the thread's end."""
         self._cleaning.close()
+
+
+def unguarded(role: str, body: Callable[[], None]) -> None:
+    """Run it as it is, for a pool without a worker."""
+    body()
+
+
+def tend(given_up: Mapping[Holding, float]) -> list[str]:
+    """Do as `tend_lost` for these jobs, each with the monotonic second when it was given up."""
+    lost = [
+        holding for holding, since in list(given_up.items()) if time.monotonic() - since > LOST_AFTER_SECONDS
+    ]
+    for holding in lost:
+        if holding.sessions is not None:
+            holding.sessions.free()
+    return [holding.lease.task for holding in lost]

@@ -1,4 +1,10 @@
-"""The main loop of a child of the process pool: run one job at a time and send its outcome to the parent."""
+"""The code that runs in a child of the process pool. `spawn` calls `main()` after setting up Django.
+
+The main thread runs jobs and signal receivers in order, and records each job's start in shared memory. A
+listener thread reads the parent's messages, queues work for the main thread, updates the state of leases and
+reports progress. The listener adds jobs to `Child._held` and the main thread removes them. Both threads send
+messages under `Child._speaking`.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +49,7 @@ def main(line: Line, tally: Tally, settings: ChildSettings) -> None:
     options = read_options(settings.backend, raw_options(settings.backend))
     reuse = IDLE_CONNECTIONS.reusing(name=settings.name, enabled=options.reuse_connections)
     with guarding(lease=settings.lease, name=settings.name), reuse:
-        Child(line, tally, settings).serve()
+        _or_die(Child(line, tally, settings).serve)
 
 
 class Child:
@@ -69,10 +75,7 @@ class Child:
         self._bench = Bench(self._execution, name=settings.name)
 
     def serve(self) -> None:
-        """Run jobs until told to stop."""
-        _or_die(self._serve)
-
-    def _serve(self) -> None:
+        """Run jobs until the parent sends STOP."""
         threading.Thread(target=_or_die, args=(self._listen,), name="pgqueue-parent", daemon=True).start()
         self._say(Word.READY)
         while (item := self._todo.get()) is not None:

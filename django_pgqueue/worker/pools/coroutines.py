@@ -1,4 +1,12 @@
-"""Run async tasks for a pool. They share an event loop on a separate thread, and each has its own context."""
+"""Run the thread pool's async jobs on a shared event loop, each in its own context.
+
+`Coroutines` tracks the jobs that occupy a slot. Job threads add jobs, the worker loop cancels or abandons them,
+and the event loop's thread starts and finishes them. `Coroutines._lock` protects that shared state.
+
+`EventLoop` owns an asyncio loop and its thread. Only that thread touches asyncio tasks; other threads go through
+`EventLoop.call()`. An abandoned job may block its loop permanently, so that loop is retired and unstarted jobs
+move to a new one.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +35,10 @@ from ..executor import Execution
 from .base import LOST_AFTER_SECONDS, Reach, tend
 
 NO_LOOP_DELAY = timedelta(seconds=1)
+
+LAST_STEPS_SECONDS = 0.1
+_NUMBERS = count()
+_AT_ONCE: dict[str, Any] = {"eager_start": True} if sys.version_info >= (3, 12) else {}
 
 
 class Coroutines:
@@ -254,53 +266,6 @@ class _Attempt:
         self.is_over = False
 
 
-def _cancel(attempt: _Attempt) -> None:
-    """Cancel a job's own code, not what is done after it; on the thread of its loop."""
-    if attempt.task is not None and not attempt.is_leaving:
-        attempt.task.cancel()
-
-
-def _may_have_sync_thread(context: ThreadSensitiveContext) -> bool:
-    """Return whether a job may have run sync code on a thread, whose connections then need cleaning up.
-
-    Only an undocumented attribute of asgiref shows this. If the attribute is missing, always clean up, at the
-    cost of starting a thread for jobs that had none.
-    """
-    executors = getattr(SyncToAsync, "context_to_thread_executor", None)
-    return executors is None or context in executors
-
-
-def _leave(ending: Ending | None) -> None:
-    """Release or close the connections of the thread that ran an async job's sync code."""
-    if ending is not None and ending.cause is not None:
-        unwind(ending.cause)
-    end_blocks()
-    release_connections()
-    close_all()
-
-
-class _Calls(ThreadPoolExecutor):
-    """The loop's default executor. Its threads serve many jobs, so connections are released after each call."""
-
-    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Call it on one of the threads."""
-        return super().submit(_call, OPENED_BY.get(), function, *args, **kwargs)
-
-
-def _call(sessions: Sessions | None, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    try:
-        enable_reuse(sessions)
-        return function(*args, **kwargs)
-    finally:
-        release_connections()
-        leave_none()
-
-
-LAST_STEPS_SECONDS = 0.1
-_NUMBERS = count()
-_AT_ONCE: dict[str, Any] = {"eager_start": True} if sys.version_info >= (3, 12) else {}
-
-
 class EventLoop:
     """Runs jobs until it is stopped, or retired and without a job; nothing that a job does to it ends it sooner.
 
@@ -400,3 +365,45 @@ class EventLoop:
     def _end(self) -> None:
         self._is_over = True
         self._loop.stop()
+
+
+def _cancel(attempt: _Attempt) -> None:
+    """Cancel a job's own code, not what is done after it; on the thread of its loop."""
+    if attempt.task is not None and not attempt.is_leaving:
+        attempt.task.cancel()
+
+
+def _may_have_sync_thread(context: ThreadSensitiveContext) -> bool:
+    """Return whether a job may have run sync code on a thread, whose connections then need cleaning up.
+
+    Only an undocumented attribute of asgiref shows this. If the attribute is missing, always clean up, at the
+    cost of starting a thread for jobs that had none.
+    """
+    executors = getattr(SyncToAsync, "context_to_thread_executor", None)
+    return executors is None or context in executors
+
+
+def _leave(ending: Ending | None) -> None:
+    """Release or close the connections of the thread that ran an async job's sync code."""
+    if ending is not None and ending.cause is not None:
+        unwind(ending.cause)
+    end_blocks()
+    release_connections()
+    close_all()
+
+
+class _Calls(ThreadPoolExecutor):
+    """The loop's default executor. Its threads serve many jobs, so connections are released after each call."""
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        """Call it on one of the threads."""
+        return super().submit(_call, OPENED_BY.get(), function, *args, **kwargs)
+
+
+def _call(sessions: Sessions | None, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    try:
+        enable_reuse(sessions)
+        return function(*args, **kwargs)
+    finally:
+        release_connections()
+        leave_none()

@@ -1,6 +1,10 @@
 """The process pool's handle on a child process, and the messages that parent and child exchange.
 
-Times in messages are seconds on the system's monotonic clock.
+`ChildProcess` lives in the parent. The pool's thread and the worker loop update its assigned jobs under the
+pool's lock, and only the pool's thread reads its channel. Each handle has a sender thread, so that a child that
+stops reading cannot block the pool.
+
+Times in messages are seconds on system-wide clocks, so they are valid in both processes.
 """
 
 from __future__ import annotations
@@ -11,7 +15,6 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from enum import Enum
@@ -384,21 +387,3 @@ class Result(NamedTuple):
         if ending is not None and ending.cause is not None:
             ending = ending._replace(cause=None)
         return cls(key=key, ending=ending, seconds=seconds, refused=refused)
-
-
-def heed_of(
-    holding: Holding, said: Completed | Progressed | OwnOptions, on_options: Callable[[Holding], object]
-) -> None:
-    """Note what a child says of the job that it is in; `on_options` is called if it has options of its own."""
-    run = holding.run
-    match said:
-        case Completed():
-            run.result, run.finished_at = said.result, said.finished_at
-            run.completed = True
-        case Progressed():
-            run.progress = said.progress
-        case OwnOptions():
-            holding.lease = holding.lease._replace(duration=said.duration, fencing=said.fencing)
-            run.started, run.timeout = said.since, said.timeout  # the time limit counts from there
-            run.retry, run.no_retry = said.retry, said.no_retry
-            on_options(holding)

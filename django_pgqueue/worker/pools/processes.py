@@ -1,7 +1,12 @@
 """The pool behind `--pool processes`, which runs jobs in child processes.
 
-This module runs in the parent. It starts and replaces children, and decides the outcome of a job whose child
-has died.
+This module runs in the parent. It starts and replaces children, assigns jobs to them, and decides the outcome
+of a job whose child has died.
+
+The worker loop submits, cancels and abandons jobs. The pool's own thread, "pgqueue-children", starts the
+children, reads their messages and reports outcomes. Only that thread changes the list of children.
+`ProcessPool._lock` protects the state that both threads use: the waiting jobs, each child's assigned jobs, the
+pending signals and the duration statistics.
 """
 
 from __future__ import annotations
@@ -30,22 +35,30 @@ from .ipc import (
     Returned,
     Unknown,
     Word,
-    heed_of,
 )
 from .spawn import ChildSettings, Wear, spawn
 
 TICK_SECONDS = 0.25
+
+# A child receives short jobs in batches and reports plain successes through shared memory. With one job and one
+# result message at a time, jobs that insert a row measured 22% fewer jobs/s and 24% more worker CPU per job.
 MOST_AT_ONCE = 50
-# What a child is given shall take it no longer.
+# The maximum expected duration of a batch.
 AHEAD_SECONDS = 0.002
+
+SHORTEST_LIFE_SECONDS = 2.0
+LONGEST_RESPAWN_PAUSE = 30.0
+LONGEST_WITHOUT_SECONDS = 180.0
+
+LAST_WORDS_SECONDS = 5.0
 
 
 class ProcessPool:
-    """`size` children; the same face as the pool of threads.
+    """Run jobs in `size` child processes, and pass each job and its outcome to `ended`.
 
-    A child that dies ends only the attempt it was in, at once, as `crashed`; what it had not begun is given
-    to another one, and a new child takes its place. One thread hears them all, and never waits for one: a child that
-    is frozen in the middle of a message holds up nobody. What cannot be understood is its child's death.
+    When a child dies, its running job fails as crashed and its unstarted jobs go to other children. Reads never
+    block, so a child that freezes in the middle of a message does not delay the others. A child that sends an
+    unreadable message is killed.
     """
 
     def __init__(
@@ -71,7 +84,9 @@ class ProcessPool:
         self._waiting: deque[Holding] = deque()
         self._members: list[ChildProcess] = []
         self._announcements: deque[Settled] = deque()
-        self._measure = Measure()
+        self._finished_jobs = 0  # Reset by take_measure(), as is the next attribute.
+        self._finished_seconds = 0.0
+        self._mean_seconds: float | None = None  # A moving average of job durations.
         self._births = Births()
         self._stopping = False
         self._leave_within = 0.0
@@ -98,9 +113,11 @@ class ProcessPool:
         return False
 
     def take_measure(self) -> tuple[int, float]:
-        """Return how many jobs have ended since the last call, and for how many seconds they ran in all."""
+        """Return the number and total duration in seconds of the jobs finished since the last call."""
         with self._lock:
-            return self._measure.take()
+            totals = self._finished_jobs, self._finished_seconds
+            self._finished_jobs, self._finished_seconds = 0, 0.0
+            return totals
 
     def longest_wait(self) -> float:
         """Return for how many seconds the first waiting job has waited for a child."""
@@ -180,7 +197,7 @@ class ProcessPool:
                 patience, stopping = self._look_behind(), self._stopping
             self._end_done()
             if stopping:
-                return dismiss(self._members, within=self._leave_within)
+                return self._stop_children()
             self._wait(patience)
 
     def _wait(self, patience: float) -> None:
@@ -227,10 +244,10 @@ class ProcessPool:
             member.give([self._waiting.popleft() for _ in range(count)])
 
     def _share(self, idle: int) -> int:
-        """Several short jobs at once spare the talk; a long one must not stand in front of others."""
-        if self._measure.mean is None:
+        """Return the batch size for each of `idle` children, based on recent job durations."""
+        if self._mean_seconds is None:
             return 1
-        most = min(MOST_AT_ONCE, int(AHEAD_SECONDS / max(self._measure.mean, 1e-6)))
+        most = min(MOST_AT_ONCE, int(AHEAD_SECONDS / max(self._mean_seconds, 1e-6)))
         return max(1, min(most, len(self._waiting) // idle))
 
     def _hear(self, member: ChildProcess) -> None:
@@ -264,19 +281,34 @@ class ProcessPool:
                     self._waiting.extendleft(member.take_returned(message))
             case Completed() | Progressed() | OwnOptions():
                 if head is not None and head.lease.key == message.key:
-                    heed_of(head, message, self._on_options)
+                    self._update_running_job(head, message)
             case Word.READY:
                 pass  # to have said it is enough
             case _:
                 raise TypeError(f"{message!r:.200} is no message of a child process")
 
+    def _update_running_job(self, holding: Holding, message: Completed | Progressed | OwnOptions) -> None:
+        """Apply a child's message to the parent's copy of the job."""
+        run = holding.run
+        match message:
+            case Completed():
+                run.result, run.finished_at = message.result, message.finished_at
+                run.completed = True
+            case Progressed():
+                run.progress = message.progress
+            case OwnOptions():
+                holding.lease = holding.lease._replace(duration=message.duration, fencing=message.fencing)
+                run.started, run.timeout = message.since, message.timeout
+                run.retry, run.no_retry = message.retry, message.no_retry
+                self._on_options(holding)
+
     def _end_done(self) -> None:
-        """End what children have noted as done, of which they say nothing more."""
+        """Report the successes that children have recorded in shared memory."""
         for member in self._members:
             with self._lock:
                 done = member.take_done()
                 for _, seconds in done:
-                    self._measure.note(seconds)
+                    self._record_duration(seconds)
             for holding, seconds in done:
                 self._ended(holding, Ending.done(holding.lease, seconds=seconds))
 
@@ -287,14 +319,14 @@ class ProcessPool:
                 return
             holding = member.given.popleft()
             member.told.pop(message.key, None)
-            self._measure.note(message.seconds)
+            self._record_duration(message.seconds)
         ending = message.ending
         if ending is not None:
             ending = ending._replace(lease=holding.lease)
         self._ended(holding, ending)
 
     def _bury(self, member: ChildProcess) -> None:
-        """End the attempt that a dead child was in, and give what it had not begun to others."""
+        """Remove a dead child, report the outcomes of its started jobs, and requeue the others."""
         member.end(TICK_SECONDS)
         member.hang_up()
         self._end_done()
@@ -305,19 +337,52 @@ class ProcessPool:
             self._births.note_death(member, in_a_job=bool(begun or member.retired))
         how = member.say_how_it_ended()
         for place, holding in enumerate(begun):
-            ending = ending_with(member, holding, how, is_first=place == 0, execution=self._execution)
+            ending = self._get_outcome_after_exit(member, holding, how, is_first=place == 0)
             if ending is not None:
                 self._ended(holding, ending)
         self._wake()
 
+    def _get_outcome_after_exit(
+        self, member: ChildProcess, holding: Holding, reason: str, *, is_first: bool
+    ) -> Ending | None:
+        """Return the outcome of a job that a dead child had started, or None if it is already decided.
 
-SHORTEST_LIFE_SECONDS = 2.0
-LONGEST_RESPAWN_PAUSE = 30.0
-LONGEST_WITHOUT_SECONDS = 180.0
+        `is_first` is true for the earliest job whose outcome the child did not report.
+        """
+        if holding.run.completed:
+            return Ending.of_itself(holding)
+        if member.killed_in not in (None, holding):
+            note = "its process was killed for the job before it"
+            return Ending.released(holding.lease, started=True, note=note)
+        if not is_first:  # The first job's message was unreadable, so this job is not at fault.
+            return Ending.released(holding.lease, started=True, note=reason)
+        return None if holding.fate.abandoned else self._execution.crashed(holding, reason)
+
+    def _record_duration(self, seconds: float) -> None:
+        """Add a finished job to the statistics. The caller holds the lock."""
+        self._finished_jobs += 1
+        self._finished_seconds += seconds
+        mean = self._mean_seconds
+        self._mean_seconds = seconds if mean is None else mean + (seconds - mean) * 0.1
+
+    def _stop_children(self) -> None:
+        """Ask the children to exit, and kill those that do not exit in time.
+
+        This runs on the pool's thread, because Linux kills the children as soon as that thread exits.
+        """
+        for member in self._members:
+            member.say(Word.STOP)
+        deadline = time.monotonic() + LAST_WORDS_SECONDS
+        for member in self._members:
+            if (member.ready or member.retired) and not member.given:
+                # An idle child may still be running signal receivers.
+                member.end(max(deadline - time.monotonic(), 0.0))
+            else:
+                member.end(self._leave_within / len(self._members))
 
 
 class Births:
-    """Says when: at once, unless the last ones died young, each a little later then."""
+    """Delay respawning with exponential backoff when children repeatedly exit at startup."""
 
     def __init__(self) -> None:
         self._early_deaths = 0
@@ -348,60 +413,3 @@ class Births:
         self.put_off(
             min(0.1 * 2**self._early_deaths, LONGEST_RESPAWN_PAUSE) if self._early_deaths > 1 else 0.0
         )
-
-
-LAST_WORDS_SECONDS = 5.0
-
-
-def dismiss(members: Sequence[ChildProcess], *, within: float) -> None:
-    """Let the children leave, and kill those that stay: in the thread that started them, with which they die.
-
-    `within` is how many seconds those have in all that are in a job.
-    """
-    for member in members:
-        member.say(Word.STOP)
-    until = time.monotonic() + LAST_WORDS_SECONDS
-    for member in members:
-        idle = (
-            member.ready or member.retired
-        ) and not member.given  # it tells receivers of the last ends, and leaves
-        share = within / len(members)
-        member.end(max(until - time.monotonic(), 0.0) if idle else share)
-
-
-def ending_with(
-    member: ChildProcess, holding: Holding, how: str, *, is_first: bool, execution: Execution
-) -> Ending | None:
-    """Return the ending of a job that a dead child had begun; None if that was decided when it was killed.
-
-    `how` it died is for the record; `is_first` says that no other job was begun before this one and not heard of.
-    """
-    if holding.run.completed:
-        return Ending.of_itself(holding)
-    if member.killed_in not in (None, holding):
-        note = "its process was killed for the job before it"  # which had just ended
-        return Ending.released(holding.lease, started=True, note=note)
-    if not is_first:  # what was said of the first was not understood, and this one may even have ended
-        return Ending.released(holding.lease, started=True, note=how)
-    return None if holding.fate.abandoned else execution.crashed(holding, how)
-
-
-class Measure:
-    """Counts for whoever asks from time to time; its owner sees to the lock."""
-
-    def __init__(self) -> None:
-        self._jobs = 0
-        self._seconds = 0.0
-        self.mean: float | None = None  # of the last ones, in seconds
-
-    def note(self, seconds: float) -> None:
-        """Take note of a job that has ended after so many seconds."""
-        self._jobs += 1
-        self._seconds += seconds
-        self.mean = seconds if self.mean is None else self.mean + (seconds - self.mean) * 0.1
-
-    def take(self) -> tuple[int, float]:
-        """Return how many have ended since the last call, and for how many seconds they ran in all."""
-        taken = self._jobs, self._seconds
-        self._jobs, self._seconds = 0, 0.0
-        return taken

@@ -1,4 +1,7 @@
-"""Start a child of the process pool, with its message channel and its memory and job limits.
+"""Start a child of the process pool, with its message channel, shared counters and recycling limits.
+
+The pool's thread calls `spawn()`. Each process owns one end of the channel (`Line`). The child writes the
+shared counters (`Tally`), except for `asked_back`, which the parent writes.
 
 The child imports this module before Django is set up, so it must not import models.
 """
@@ -29,6 +32,16 @@ import django
 from ...log import Levels, show
 
 PR_SET_PDEATHSIG = 1  # prctl(2)
+
+# For how many jobs a child's word on their ends stays: more than it is ever given.
+MOST_ENDS = 256
+_MICROSECONDS = 1 << 21
+
+_LENGTH = struct.Struct("!Q")
+_READ_BYTES = 1 << 16
+_LONGEST_BYTES = 1 << 40  # more is no message: something else has written into the line
+
+_MEGABYTE = 1 << 20
 
 
 def spawn(settings: ChildSettings) -> tuple[BaseProcess, Line, Tally]:
@@ -82,11 +95,6 @@ class ChildSettings:
     lease: timedelta
     names: dict[str, str]
     shown: Levels | None = None
-
-
-# For how many jobs a child's word on their ends stays: more than it is ever given.
-MOST_ENDS = 256
-_MICROSECONDS = 1 << 21
 
 
 class Tally:
@@ -155,11 +163,6 @@ class Tally:
         self._shared[0] -= 1
 
 
-_LENGTH = struct.Struct("!Q")
-_READ_BYTES = 1 << 16
-_LONGEST_BYTES = 1 << 40  # more is no message: something else has written into the line
-
-
 class Line:
     """One end. At most one thread speaks, and at most one reads.
 
@@ -226,9 +229,6 @@ class Line:
     def close(self) -> None:
         """Give the descriptor back."""
         self._end.close()
-
-
-_MEGABYTE = 1 << 20
 
 
 def memory() -> int:

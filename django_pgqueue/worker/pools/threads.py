@@ -1,4 +1,12 @@
-"""The default pool, which runs the jobs that the worker loop claims on threads of the worker process."""
+"""The default pool, which runs the jobs that the worker loop claims on threads of the worker process.
+
+The worker loop appends jobs to a deque, wakes idle threads, and replaces threads whose jobs were abandoned. Job
+threads pop from the deque without a lock. They run sync jobs themselves and pass async jobs to `Coroutines`.
+When an async job finishes, the event loop's thread may take the next async job from the deque directly.
+
+Each job thread owns a `Post` with its current job and counters. Other threads read it and use it to wake the
+thread. `Post.lock` ensures that a timeout or cancellation interrupts only the job that it was meant for.
+"""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ def test_a_child_is_killed_once_it_has_only_that_job(child: Any) -> None:
     killed: list[Child] = []
     one.member.process.kill = lambda: killed.append(one)
     pool._members = [one.member]
-    pool._measure.note(0.001)  # so short that a child gets several at once
+    pool._record_duration(0.001)  # so short that a child gets several at once
     first, behind, waiting = (hold(claimed_from("q")._replace(job_id=number)) for number in range(3))
     pool.submit([first, behind])
     pool._hand_out()

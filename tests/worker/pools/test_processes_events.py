@@ -115,7 +115,7 @@ def test_a_late_word_on_an_earlier_handing_over_does_not_give_the_job_to_two_chi
     """A child that was stopped says that it was too late for a job which it has been given again since."""
     monkeypatch.setattr(ipc, "BEGINS_WITHIN_SECONDS", 0.0)
     pool = pool_of(1)
-    pool._measure.note(0.001)  # so short that a child gets several at once
+    pool._record_duration(0.001)  # so short that a child gets several at once
     one, other = child(), child()
     jobs = [hold(claimed_from("default")._replace(job_id=number)) for number in (1, 2)]
     pool._members = [one.member]

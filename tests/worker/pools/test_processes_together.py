@@ -28,7 +28,7 @@ def given(one: Child, jobs: int) -> tuple[ProcessPool, list[Holding], Ended]:
     ended: Ended = []
     pool = pool_of(1, ended=lambda holding, ending: ended.append((holding, ending)))
     pool._members = [one.member]
-    pool._measure.note(0.00001)
+    pool._record_duration(0.00001)
     held = [hold(claimed_from("q")._replace(job_id=number)) for number in range(jobs)]
     pool.submit(held)
     pool._hand_out()
