@@ -115,7 +115,8 @@ class Execution:
         self._on_options = on_options
         self._finder = Finder(options, on_options=on_options)
         self._async: dict[str, bool] = {}
-        # The functions of tasks whose jobs need nothing but a call, by path.
+        # The functions of tasks whose jobs need nothing but a call, by path. Without this cache, empty jobs
+        # measured 34 instead of 30 microseconds of worker CPU, and the worker has no margin over plain psycopg.
         self._functions: dict[str, Callable[..., Any]] = {}
         # Whether anybody hears that an attempt begins; None: not known, and asked for each. The loop asks for a batch.
         self.is_start_heard: bool | None = None

@@ -29,6 +29,8 @@ from .coroutines import Coroutines
 
 LAST_COROUTINES_SECONDS = 0.5
 # Jobs that take less than this, on average, run one after the other on one thread.
+# Without this and the executor's function cache, empty jobs measured 34 instead of 30 microseconds of worker CPU,
+# and the worker has no margin over a plain psycopg loop.
 SHORT_SECONDS = 0.0002
 
 # How long jobs may wait behind one that does not end, while there are threads without a job.
