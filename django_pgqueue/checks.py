@@ -303,7 +303,7 @@ def _other_runworker() -> Iterable[CheckMessage]:
         if config.name != APP and "runworker" in find_commands(f"{config.path}/management"):
             yield Warning(
                 f"{config.label} has a command runworker too, and only one of them can be found.",
-                hint="Run this queue's workers with manage.py pgqueue_worker.",
+                hint="Run this queue's workers with manage.py pgqueue runworker.",
                 id="django_pgqueue.W001",
                 obj=config.label,
             )

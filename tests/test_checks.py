@@ -134,7 +134,7 @@ def test_another_app_with_a_runworker_command_is_a_warning(settings, tmp_path: P
         sys.modules.pop("channels_like", None)
     assert (message.id, message.level) == ("django_pgqueue.W001", checks.WARNING)
     assert "channels_like has a command runworker too" in message.msg
-    assert "pgqueue_worker" in message.hint
+    assert "pgqueue runworker" in message.hint
 
 
 def test_autocommit_turned_off_on_the_queues_database_is_a_warning(monkeypatch) -> None:

@@ -1,6 +1,6 @@
 """Delete finished jobs, events and rejections that are older than their retention period.
 
-Workers and the `pgqueue_prune` command delete one page of rows at a time, and skip rows that the database
+Workers and the `pgqueue prune` command delete one page of rows at a time, and skip rows that the database
 cannot delete. Each backend sets retention by state and queue. A job's failures and effects are deleted with
 it.
 """

@@ -215,10 +215,15 @@ def add_database(parser: CommandParser) -> None:
 def add_usual(parser: CommandParser) -> None:
     """Add the database, and Django's own options, which would else have to stand before the word."""
     add_database(parser)
+    add_django_options(parser)
+
+
+def add_django_options(parser: CommandParser) -> None:
+    """Accept Django's standard options in a subparser."""
     for name in ("--settings", "--pythonpath"):
         parser.add_argument(name, default=SUPPRESS, help=SUPPRESS)
     parser.add_argument("-v", "--verbosity", type=int, default=SUPPRESS, help=SUPPRESS)
-    for name in ("--traceback", "--no-color", "--force-color"):
+    for name in ("--traceback", "--no-color", "--force-color", "--skip-checks"):
         parser.add_argument(name, action="store_true", default=SUPPRESS, help=SUPPRESS)
 
 

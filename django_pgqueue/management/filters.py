@@ -1,4 +1,4 @@
-"""The command-line arguments with which `pgqueue_jobs` selects jobs, by id or by filter."""
+"""The command-line arguments with which `pgqueue jobs` selects jobs, by id or by filter."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from .base import add_usual, is_storable, misused, queue_names, whole_number
 if TYPE_CHECKING:
     from ..models.querysets import JobQuerySet
 
-FILTERS = ("state", "queue", "task", "older_than", "unique_key", "header")
+FILTERS = ("state", "queue_name", "task", "older_than", "unique_key", "header")
 _UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 
 
@@ -33,7 +33,7 @@ def add_arguments(parser: CommandParser, states: Sequence[State]) -> None:
         of_states = f"Only jobs in these states, comma-separated (default: {', '.join(states)})."
     parser.add_argument("ids", nargs="*", metavar="ID", help="Ids of jobs.")
     parser.add_argument("--state", help=of_states)
-    parser.add_argument("--queue", help="Only jobs of these queues, comma-separated.")
+    parser.add_argument("--queue-name", help="Only jobs of these queues, comma-separated.")
     parser.add_argument("--task", help="Only jobs of this task: its dotted path, or the end of it.")
     parser.add_argument(
         "--older-than",
@@ -64,7 +64,7 @@ def chosen(options: dict[str, Any], states: Sequence[State], *, using: str) -> J
         jobs = jobs.filter(state__in=[_state(name) for name in options["state"].split(",")])
     elif states and not options["ids"]:
         jobs = jobs.filter(state__in=states)
-    names = queue_names("--queue", options["queue"]) if options["queue"] is not None else None
+    names = queue_names("--queue-name", options["queue_name"]) if options["queue_name"] is not None else None
     if names is not None:
         jobs = jobs.filter(queue__in=names)
     if (task := options["task"]) is not None:
@@ -97,7 +97,7 @@ def _has_header(text: str) -> Q:
 
 
 def add_place(parser: CommandParser) -> None:
-    """Add the queue and the priority to which waiting jobs are moved; `--queue` says which jobs are meant."""
+    """Add the queue and the priority to which waiting jobs are moved; `--queue-name` says which jobs are meant."""
     parser.add_argument("--to-queue", metavar="QUEUE", help="The queue in which they shall wait.")
     parser.add_argument(
         "--to-priority",

@@ -1,4 +1,4 @@
-"""The threshold flags and the time-limited status query shared by `pgqueue_status` and `pgqueue_health`."""
+"""The threshold flags and the time-limited status query shared by `pgqueue status` and `pgqueue health`."""
 
 from __future__ import annotations
 

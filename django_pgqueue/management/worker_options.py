@@ -21,6 +21,7 @@ def add_worker_arguments(parser: CommandParser) -> None:
     """Add the options; their values are checked in `worker_settings`, to answer nonsense with one line."""
     add = parser.add_argument
     add(
+        "-Q",
         "--queue-name",
         default="*",
         metavar="A,B",
@@ -29,7 +30,7 @@ def add_worker_arguments(parser: CommandParser) -> None:
     add("--exclude-queues", default="", metavar="A,B", help="Queues to leave alone.")
     slots = constants.CONCURRENCY.default
     at_once = "Jobs run at the same time (default: %(slots)s)."
-    add("--concurrency", default=slots, metavar="N", help=at_once % {"slots": slots})
+    add("-c", "--concurrency", default=slots, metavar="N", help=at_once % {"slots": slots})
     add(
         "--prefetch",
         default=constants.PREFETCH.default,

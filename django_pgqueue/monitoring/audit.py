@@ -1,4 +1,4 @@
-"""Check the queue's invariants with read-only queries, for the `pgqueue_audit` command.
+"""Check the queue's invariants with read-only queries, for the `pgqueue audit` command.
 
 Each query selects the ids that violate one invariant. It reads a single snapshot and locks no rows, so it can
 run while workers are active. The queries scan tables, so run them off-peak on a large queue.

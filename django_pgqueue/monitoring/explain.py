@@ -1,6 +1,6 @@
 """Explain a job's current state, what it is waiting for, and why it ran more than once.
 
-The admin's job page and `pgqueue_jobs explain` both display the result of `history_of()`.
+The admin's job page and `pgqueue jobs explain` both display the result of `history_of()`.
 """
 
 from __future__ import annotations

@@ -314,7 +314,7 @@ def of_left_out(judged: int) -> Iterator[Problem]:
             subject="",
             text=text % {"count": judged},
             cure=_("ask for the others by name: %(command)s")
-            % {"command": "manage.py pgqueue_health --queue-name …"},
+            % {"command": "manage.py pgqueue health --queue-name …"},
         )
 
 

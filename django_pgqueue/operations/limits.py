@@ -1,6 +1,6 @@
 """Limits: how they stand, and what people set instead of the rule that the jobs bring.
 
-A limit is named by its key, as `pgqueue_limits list` and the admin show it: `shop.tasks.send:tenant-42`, where the
+A limit is named by its key, as `pgqueue limits list` and the admin show it: `shop.tasks.send:tenant-42`, where the
 task's path stands before a key of its own, or the key alone if tasks share it.
 """
 

@@ -1,6 +1,6 @@
 """Public operations that inspect, run, enable, disable and synchronize schedules, identified by exact name.
 
-`migrate` and `pgqueue_schedules --sync` save the schedules declared in code. Workers never do, so old and new
+`migrate` and `pgqueue schedules sync` save the schedules declared in code. Workers never do, so old and new
 processes cannot overwrite each other's schedules during a rolling deployment.
 """
 
@@ -183,7 +183,7 @@ def _found(name: str, using: str) -> Schedule:
     if isinstance(name, str) and storable(name, len(name)) == name:
         row = Schedule.objects.using(using).filter(name=name).first()
     if row is None:
-        raise ValueError(f"there is no schedule {name!r:.210}: `manage.py pgqueue_schedules` lists them")
+        raise ValueError(f"there is no schedule {name!r:.210}: `manage.py pgqueue schedules list` lists them")
     return row
 
 

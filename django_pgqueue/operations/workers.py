@@ -57,5 +57,5 @@ def answer_of(worker: WorkerStatus) -> str:
 def _unknown(worker_id: object) -> ValueError:
     return ValueError(
         f"there is no worker {worker_id!r:.210}: it has ended, or its id is another one;"
-        " `manage.py pgqueue_workers list` has them"
+        " `manage.py pgqueue workers list` has them"
     )

@@ -57,7 +57,7 @@ def _tell_where(screen: Screen, cast: Cast) -> None:
     folder, manage = _short(cast.folder), f"{_short(Path(sys.executable))} manage.py"
     print_line = screen.console.print
     print_line(f"\nPDFs   {folder}/receipts\nMails  {folder}/mails\nLogs   {folder}/*.log")
-    print_line(f"Why    {manage} pgqueue_jobs explain {cast.slow_job_id}")
+    print_line(f"Why    {manage} pgqueue jobs explain {cast.slow_job_id}")
     if settings.DEBUG:
         print_line(f"Admin  {manage} runserver, then http://127.0.0.1:8000/admin/")
         if password := reset_demo_user():

@@ -118,9 +118,9 @@ def test_the_ends_of_time_break_no_page_and_no_list_in_a_zone_that_cannot_have_t
     with timezone.override(zone):
         for page in (QUEUES, f"{QUEUES}emails/change/", f"/admin/django_pgqueue/job/{job.pk}/change/"):
             assert boss.get(page).status_code == 200
-        for command in ("pgqueue_queues", "pgqueue_jobs"):
+        for subcommand in ("queues", "jobs"):
             out = StringIO()
-            call_command(command, "list", stdout=out)
+            call_command("pgqueue", subcommand, "list", stdout=out)
             assert "emails" in out.getvalue()
 
 

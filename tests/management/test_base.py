@@ -16,7 +16,7 @@ from django_pgqueue.management.base import PipeSafeCommand
 from tests.support.stage import MANAGE
 
 OURS = "django_pgqueue.backend.PgQueueBackend"
-COMMANDS = ["runworker", "pgqueue_prune", "pgqueue_audit"]
+COMMANDS = ["runworker", "pgqueue prune", "pgqueue audit"]
 
 
 class Lost:
@@ -52,7 +52,7 @@ def test_settings_that_cannot_work_are_one_line_and_exit_code_2(
     command: str, settings: dict[str, Any], named: str
 ) -> None:
     with override_settings(**settings), pytest.raises(CommandError) as refusal:
-        call_command(command, skip_checks=False)
+        call_command(*command.split(), skip_checks=False)
     assert refusal.value.returncode == 2
     assert named in str(refusal.value)
     assert "\n" not in str(refusal.value)
@@ -62,13 +62,13 @@ def test_settings_that_cannot_work_are_one_line_and_exit_code_2(
 @pytest.mark.parametrize("command", COMMANDS[:2])
 def test_a_project_without_the_backend_is_told_so(command: str, tasks: dict[str, Any] | None) -> None:
     with override_settings(TASKS=tasks), pytest.raises(CommandError, match="no backend in TASKS") as refusal:
-        call_command(command)
+        call_command(*command.split())
     assert refusal.value.returncode == 2
 
 
 def test_an_alias_on_the_command_line_that_is_none_is_wrong_usage() -> None:
     with pytest.raises(CommandError, match=r"no alias 'gone' in DATABASES \(default, other\)") as refusal:
-        call_command("pgqueue_audit", database="gone")
+        call_command("pgqueue", "audit", database="gone")
     assert refusal.value.returncode == 2
 
 

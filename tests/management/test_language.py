@@ -105,20 +105,20 @@ def night(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "words",
     [
-        "pgqueue_status --timeout 60",
-        "pgqueue_health --timeout 60",
-        "pgqueue_jobs list",
-        "pgqueue_jobs cancel --all --dry-run",
-        "pgqueue_jobs cancel --all",
-        "pgqueue_limits list",
-        "pgqueue_queues list",
-        "pgqueue_schedules",
-        "pgqueue_workers list",
-        "pgqueue_workers drain alive",
-        "pgqueue_schedules --sync",
-        "pgqueue_prune --dry-run",
-        "pgqueue_prune",
-        "pgqueue_audit",
+        "pgqueue status --timeout 60",
+        "pgqueue health --timeout 60",
+        "pgqueue jobs list",
+        "pgqueue jobs cancel --all --dry-run",
+        "pgqueue jobs cancel --all",
+        "pgqueue limits list",
+        "pgqueue queues list",
+        "pgqueue schedules list",
+        "pgqueue workers list",
+        "pgqueue workers drain alive",
+        "pgqueue schedules sync",
+        "pgqueue prune --dry-run",
+        "pgqueue prune",
+        "pgqueue audit",
     ],
 )
 def test_output_is_english(words: str, night: None) -> None:
@@ -131,22 +131,22 @@ def test_output_is_english(words: str, night: None) -> None:
 @pytest.mark.parametrize(
     "words",
     [
-        "pgqueue_jobs cancel",
-        "pgqueue_jobs cancel 1 --state 1",
-        "pgqueue_jobs list 1x",
-        "pgqueue_jobs list --limit 0",
-        "pgqueue_jobs list --older-than 1y",
-        "pgqueue_jobs list --header 1",
-        "pgqueue_jobs explain 987",
-        "pgqueue_jobs move 1",
-        "pgqueue_jobs move 1 --to-queue 1",
-        "pgqueue_queues limit default 0",
-        "pgqueue_limits set 1",
-        "pgqueue_limits clear 1",
-        "pgqueue_schedules 1",
-        "pgqueue_schedules 1 --sync",
-        "pgqueue_status --timeout 0",
-        "pgqueue_audit --database 1",
+        "pgqueue jobs cancel",
+        "pgqueue jobs cancel 1 --state 1",
+        "pgqueue jobs list 1x",
+        "pgqueue jobs list --limit 0",
+        "pgqueue jobs list --older-than 1y",
+        "pgqueue jobs list --header 1",
+        "pgqueue jobs explain 987",
+        "pgqueue jobs move 1",
+        "pgqueue jobs move 1 --to-queue 1",
+        "pgqueue queues limit default 0",
+        "pgqueue limits set 1",
+        "pgqueue limits clear 1",
+        "pgqueue schedules list 1",
+        "pgqueue schedules run 1",
+        "pgqueue status --timeout 0",
+        "pgqueue audit --database 1",
         "runworker --backend 1",
         "runworker --pool 1",
         "runworker --queue-name ,",
@@ -162,7 +162,7 @@ def test_errors_are_english(words: str, db: None) -> None:
 
 def test_job_history_is_english(night: None) -> None:
     out = StringIO()
-    call_command("pgqueue_jobs", "explain", str(Job.objects.get(state="failed").pk), stdout=out)
+    call_command("pgqueue", "jobs", "explain", str(Job.objects.get(state="failed").pk), stdout=out)
     assert_english(out.getvalue())
 
 
@@ -173,18 +173,21 @@ def test_json_is_the_same_in_every_language(night: None) -> None:
             call_command(*words, "--json", stdout=out)
         return json.loads(out.getvalue())
 
-    assert said("pgqueue_status", "--timeout", "60")["problems"][0]["cure"].startswith("start a worker: ")
-    assert [each["text"] for each in said("pgqueue_audit")["invariants"]] == [
+    assert said("pgqueue", "status", "--timeout", "60")["problems"][0]["cure"].startswith("start a worker: ")
+    assert [each["text"] for each in said("pgqueue", "audit")["invariants"]] == [
         each.text for each in INVARIANTS
     ]
-    assert [each["words"] for each in said("pgqueue_schedules")] == ["", "at 03:00 every day, UTC time"]
-    assert said("pgqueue_jobs", "explain", str(Job.objects.get(state="failed").pk))["summary"][0].isascii()
+    assert [each["words"] for each in said("pgqueue", "schedules", "list")] == [
+        "",
+        "at 03:00 every day, UTC time",
+    ]
+    assert said("pgqueue", "jobs", "explain", str(Job.objects.get(state="failed").pk))["summary"][0].isascii()
 
 
 def test_the_line_for_monitoring_begins_with_its_word_in_every_language(night: None) -> None:
     out = StringIO()
     with pytest.raises(SystemExit) as end:
-        call_command("pgqueue_health", "--timeout", "60", stdout=out)
+        call_command("pgqueue", "health", "--timeout", "60", stdout=out)
     assert (end.value.code, out.getvalue()[:10]) == (2, "CRITICAL: ")
 
 

@@ -1,4 +1,4 @@
-"""`pgqueue_health`: one line, and the exit code of a monitoring plugin."""
+"""`pgqueue health`: one line, and the exit code of a monitoring plugin."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from django.db import connections
 from django.db.models.functions import Now
 from django.test import override_settings
 
-from django_pgqueue.management.commands.pgqueue_health import Command
+from django_pgqueue.management.subcommands.health import Command
 from django_pgqueue.models import Job, Worker
 from tests.project.docs.test_references import ROOT
 from tests.support.tools import new_job, session
@@ -28,7 +28,7 @@ def health(*words: str, timeout: str = "60") -> tuple[int, str]:
     """Return exit code and line; on a busy machine the usual time may be too short."""
     out, code = StringIO(), 0
     try:
-        call_command("pgqueue_health", *words, "--timeout", timeout, stdout=out)
+        call_command("pgqueue", "health", *words, "--timeout", timeout, stdout=out)
     except SystemExit as end:
         code = int(end.code or 0)
     (line,) = out.getvalue().splitlines()
@@ -59,7 +59,7 @@ def test_the_worst_problem_is_named_and_gives_the_exit_code() -> None:
     due("reports", minutes=3)
     code, line = health()
     assert (code, line[:49]) == (2, "CRITICAL: Queue reports: nobody serves it, no wor")
-    assert line.endswith("(and 1 more: manage.py pgqueue_status)")
+    assert line.endswith("(and 1 more: manage.py pgqueue status)")
 
 
 def test_queues_thresholds_and_levels_can_be_chosen() -> None:
@@ -96,7 +96,7 @@ def test_any_name_may_be_a_queue_where_a_backend_lists_none() -> None:
 def test_an_unknown_flag_is_not_taken_for_a_critical_state() -> None:
     out = StringIO()
     with pytest.raises(SystemExit) as end:
-        Command(stdout=out).run_from_argv(["manage.py", "pgqueue_health", "--nonsense"])
+        Command(stdout=out).run_from_argv(["manage.py", "pgqueue health", "--nonsense"])
     assert (end.value.code, out.getvalue()) == (3, "UNKNOWN: unrecognized arguments: --nonsense\n")
 
 
@@ -129,12 +129,12 @@ def test_a_table_that_somebody_has_locked_holds_up_no_probe() -> None:
 
 
 def samples() -> list[list[str]]:
-    """Return the arguments of each `pgqueue_health` on the page: in a list as JSON has it, or as a shell's words."""
+    """Return the arguments of each `pgqueue health` on the page: in a list as JSON has it, or as a shell's words."""
     found = []
-    for line in re.findall(r"^.*manage\.py.*pgqueue_health.*$", PAGE, re.MULTILINE):
+    for line in re.findall(r"^.*manage\.py.*pgqueue\W+health.*$", PAGE, re.MULTILINE):
         _, is_list, rest = line.partition("command: ")
         words = json.loads(rest) if is_list else shlex.split(line, comments=True)
-        found.append(words[words.index("pgqueue_health") + 1 :])
+        found.append(words[words.index("health") + 1 :])
     return found
 
 
@@ -150,7 +150,7 @@ def test_the_sample_probes_of_the_docs_tell_a_good_queue_from_a_bad_one() -> Non
 
 def test_the_thresholds_of_the_docs_are_the_defaults() -> None:
     out = StringIO()
-    Command(stdout=out).create_parser("manage.py", "pgqueue_health").print_help(out)
+    Command(stdout=out).create_parser("manage.py", "pgqueue health").print_help(out)
     said = dict(
         re.findall(r"(--[\w-]+) (?:SECONDS|N)\s(?:.(?!--))*?\(default:\s+(\d+)\)", out.getvalue(), re.S)
     )

@@ -1,4 +1,4 @@
-"""`pgqueue_import`: what waits in the table of the real django-tasks-db becomes jobs here, and is in one table only."""
+"""`pgqueue import`: what waits in the table of the real django-tasks-db becomes jobs here, and is in one table only."""
 
 from __future__ import annotations
 
@@ -91,14 +91,14 @@ def enqueue_there(called: Any, *args: Any, **kwargs: Any) -> str:
 
 def run(*words: str, **options: Any) -> str:
     out = StringIO()
-    call_command("pgqueue_import", *words, stdout=out, **options)
+    call_command("pgqueue", "import", *words, stdout=out, **options)
     return out.getvalue()
 
 
 def refused(*words: str) -> tuple[str, CommandError]:
     out = StringIO()
     with pytest.raises(CommandError) as caught:
-        call_command("pgqueue_import", *words, stdout=out)
+        call_command("pgqueue", "import", *words, stdout=out)
     return out.getvalue(), caught.value
 
 
@@ -130,14 +130,14 @@ def test_jobs_keep_all_that_they_were_enqueued_with_and_run_here(old: Any) -> No
     assert echo.get_result(str(jobs[0].pk)).return_value == "früh"
 
     found = StringIO()
-    call_command("pgqueue_jobs", "list", "--header", f"django_tasks_db_id={second}", stdout=found)
+    call_command("pgqueue", "jobs", "list", "--header", f"django_tasks_db_id={second}", stdout=found)
     assert [line.split()[0] for line in found.getvalue().splitlines()] == ["ID", str(jobs[1].pk)]
 
 
 def test_it_can_be_run_again_and_takes_the_queues_that_it_is_told(old: Any) -> None:
     enqueue_there(summarize_orders)
     enqueue_there(echo, "a")
-    assert "1 job was moved" in run("--queue", "reports")
+    assert "1 job was moved" in run("--queue-name", "reports")
     assert [row.queue_name for row in old.objects.all()] == ["default"]
     assert "1 job was moved" in run()
     assert run() == "0 jobs were moved.\n"
@@ -279,8 +279,8 @@ def test_jobs_go_to_the_backend_whose_name_they_have(old: Any, settings: Any) ->
 
 @pytest.mark.parametrize("given", ["", "mail*", "a,,b"])
 def test_nonsense_is_one_line_and_exit_code_2(old: Any, given: str) -> None:
-    _, error = refused("--queue", given)
-    assert str(error) == f"--queue must be * or a comma-separated list of queue names, not {given!r}"
+    _, error = refused("--queue-name", given)
+    assert str(error) == f"--queue-name must be * or a comma-separated list of queue names, not {given!r}"
     assert error.returncode == 2
 
 

@@ -1,4 +1,4 @@
-"""`pgqueue_jobs`: what it lists, what it changes, and what it refuses to guess."""
+"""`pgqueue jobs`: what it lists, what it changes, and what it refuses to guess."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 def run(*words: str) -> str:
     out = StringIO()
-    call_command("pgqueue_jobs", *words, stdout=out)
+    call_command("pgqueue", "jobs", *words, stdout=out)
     return out.getvalue()
 
 
@@ -63,7 +63,7 @@ def test_filters_are_all_of_them_together() -> None:
     new_job(queue="emails", task="shop.tasks.send")
     new_job(queue="other", task="shop.tasks.send", enqueued_at=timezone.now() - timedelta(hours=3))
     new_job(queue="emails", task="shop.tasks.resend", enqueued_at=timezone.now() - timedelta(hours=3))
-    words = ("--state", "ready,scheduled", "--queue", "emails,b", "--task", "send", "--older-than", "2h")
+    words = ("--state", "ready,scheduled", "--queue-name", "emails,b", "--task", "send", "--older-than", "2h")
     assert [job["id"] for job in json.loads(run("list", "--json", *words))] == [wanted]
 
 
@@ -79,7 +79,7 @@ def test_what_was_left_as_it_was_is_told_and_is_exit_code_1() -> None:
     ready, other = new_job(), failed()
     out = StringIO()
     with pytest.raises(CommandError, match="some jobs were left as they were") as caught:
-        call_command("pgqueue_jobs", "retry", str(ready), str(other), "987654321", stdout=out)
+        call_command("pgqueue", "jobs", "retry", str(ready), str(other), "987654321", stdout=out)
     assert caught.value.returncode == 1
     assert out.getvalue().splitlines() == [
         "1 job changed (1 ready); 1 refused: is ready",
@@ -88,10 +88,10 @@ def test_what_was_left_as_it_was_is_told_and_is_exit_code_1() -> None:
 
 
 def test_a_retry_by_filter_is_of_failed_jobs_unless_another_state_is_named() -> None:
-    """Nobody who says `retry --queue emails` wants to send again what was sent."""
+    """Nobody who says `retry --queue-name emails` wants to send again what was sent."""
     done = new_job(state="done", finished_at=timezone.now())
     broken = failed()
-    assert run("retry", "--queue", "default") == "1 job changed (1 ready)\n"
+    assert run("retry", "--queue-name", "default") == "1 job changed (1 ready)\n"
     assert (row(done).state, row(broken).state) == ("done", "ready")
     assert run("retry", "--state", "done") == "1 job changed (1 ready)\n"
 
@@ -116,7 +116,7 @@ def test_jobs_are_rescheduled_run_now_and_revoked() -> None:
     job_id = new_job(max_attempts=2)
     run("reschedule", "--run-after", "2h", str(job_id))
     assert row(job_id).run_after > timezone.now() + timedelta(minutes=110)
-    run("reschedule", "--run-after", "2200-01-31T08:00", "--queue", "default")
+    run("reschedule", "--run-after", "2200-01-31T08:00", "--queue-name", "default")
     assert row(job_id).run_after.year == 2200
     run("run-now", "--all")
     claim_one()
@@ -126,7 +126,7 @@ def test_jobs_are_rescheduled_run_now_and_revoked() -> None:
 
 def test_waiting_jobs_go_to_another_queue_and_priority_and_an_unserved_one_is_pointed_out() -> None:
     job_id = new_job(queue="slow")
-    said = run("move", "--queue", "slow", "--to-queue", "receipts", "--to-priority", "-5")
+    said = run("move", "--queue-name", "slow", "--to-queue", "receipts", "--to-priority", "-5")
     assert said.splitlines() == [
         "1 job changed (1 ready)",
         "No worker serves queue receipts now: they wait for one",
@@ -146,9 +146,15 @@ def test_waiting_jobs_go_to_another_queue_and_priority_and_an_unserved_one_is_po
         (["move", "--all", "--to-queue", "mail*"], "no wildcards"),
         (["list", "--limit", "0"], "--limit must be between 1"),
         # What a script writes whose variable is empty: it must not mean every task.
-        (["cancel", "--queue", "default", "--task", ""], "--task must be a task's path, or the end of it"),
-        (["cancel", "--queue", "default", "--state", ""], "--state must be one of scheduled, blocked, ready"),
-        (["cancel", "--queue", "default", "--older-than", ""], "--older-than must be a time like"),
+        (
+            ["cancel", "--queue-name", "default", "--task", ""],
+            "--task must be a task's path, or the end of it",
+        ),
+        (
+            ["cancel", "--queue-name", "default", "--state", ""],
+            "--state must be one of scheduled, blocked, ready",
+        ),
+        (["cancel", "--queue-name", "default", "--older-than", ""], "--older-than must be a time like"),
         (
             ["reschedule", "--all", "--run-after", "2030-02-31T08:00"],
             "--run-after must be a time that exists",
@@ -189,7 +195,7 @@ def test_a_header_that_only_python_takes_for_a_number_is_a_text(name: str) -> No
     assert [job["id"] for job in json.loads(run("list", "--header", f"tenant={name}", "--json"))] == [job_id]
 
 
-@pytest.mark.parametrize("option", ["--header", "--task", "--queue", "--unique-key"])
+@pytest.mark.parametrize("option", ["--header", "--task", "--queue-name", "--unique-key"])
 def test_a_text_that_no_job_can_have_is_wrong_usage(option: str) -> None:
     """Bytes that are no UTF-8 come from the command line like this."""
     assert f"{option} must be" in failing(2, "list", option, "a=\udcff")

@@ -1,4 +1,4 @@
-"""`pgqueue_limits`: what it lists and sets, and what it refuses."""
+"""`pgqueue limits`: what it lists and sets, and what it refuses."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 def run(*words: str) -> str:
     out = StringIO()
-    call_command("pgqueue_limits", *words, stdout=out)
+    call_command("pgqueue", "limits", *words, stdout=out)
     return out.getvalue()
 
 

@@ -22,7 +22,7 @@ def test_the_command_prunes_by_the_backends_options_and_says_how_many(settings):
     for age in (13, 15, 16):
         Event.objects.create(job_id=1, generation=1, kind="retried", created_at=Now() - age * DAY)
     out = StringIO()
-    call_command("pgqueue_prune", stdout=out)
+    call_command("pgqueue", "prune", stdout=out)
     assert (out.getvalue(), len(left())) == ("3 jobs, 2 events and 0 refused writes were deleted.\n", 2)
     assert Event.objects.count() == 1
 
@@ -34,7 +34,7 @@ def test_the_command_prunes_by_the_backends_options_and_says_how_many(settings):
     }
     ended("done", 2 * DAY, 1)
     out = StringIO()
-    call_command("pgqueue_prune", stdout=out, verbosity=0)
+    call_command("pgqueue", "prune", stdout=out, verbosity=0)
     assert out.getvalue() == ""
     assert Event.objects.count() == 0  # KEEP_FAILED is an hour now
     assert {job.state for job in Job.objects.all()} == {"done"}
@@ -46,7 +46,7 @@ def test_a_dry_run_says_what_would_go_by_state_and_queue_and_changes_nothing():
     ended("failed", 2 * DAY, 2)
     Event.objects.create(job_id=1, generation=1, kind="retried", created_at=Now() - 15 * DAY)
     out = StringIO()
-    call_command("pgqueue_prune", dry_run=True, stdout=out)
+    call_command("pgqueue", "prune", dry_run=True, stdout=out)
     assert [line.strip() for line in out.getvalue().splitlines()] == [
         "9 done of the queue default",
         "3 done of the queue emails",
@@ -60,7 +60,7 @@ def test_it_prunes_although_databases_turn_autocommit_off():
     connection.close()
     connection.settings_dict["AUTOCOMMIT"] = False
     try:
-        call_command("pgqueue_prune", verbosity=0)
+        call_command("pgqueue", "prune", verbosity=0)
     finally:
         connection.settings_dict["AUTOCOMMIT"] = True
         connection.close()

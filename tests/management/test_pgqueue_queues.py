@@ -1,4 +1,4 @@
-"""`pgqueue_queues`: how queues stand, and what they are told."""
+"""`pgqueue queues`: how queues stand, and what they are told."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 def run(*words: str) -> str:
     out = StringIO()
-    call_command("pgqueue_queues", *words, stdout=out)
+    call_command("pgqueue", "queues", *words, stdout=out)
     return out.getvalue()
 
 

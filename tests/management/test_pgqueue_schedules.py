@@ -1,4 +1,4 @@
-"""`pgqueue_schedules`: how schedules stand, and what they are told."""
+"""`pgqueue schedules`: how schedules stand, and what they are told."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def weekly(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def run(*words: str) -> str:
     out = StringIO()
-    call_command("pgqueue_schedules", *words, stdout=out)
+    call_command("pgqueue", "schedules", *words, stdout=out)
     return out.getvalue()
 
 
@@ -53,7 +53,9 @@ def add(name: str = "nightly", **columns: Any) -> Schedule:
 def test_the_list_has_the_rule_in_words_and_the_next_occurrences_on_its_own_clocks() -> None:
     add(last_run_at="2026-07-01T01:00Z", error="the\nreason")
     add("broken", rule="61 * * * *")
-    broken, problem, nightly, words, last, occurrences, error = (line.strip() for line in run().splitlines())
+    broken, problem, nightly, words, last, occurrences, error = (
+        line.strip() for line in run("list").splitlines()
+    )
     assert (broken, nightly, words) == (
         "broken: enabled",
         "nightly: enabled",
@@ -69,7 +71,7 @@ def test_the_list_has_the_rule_in_words_and_the_next_occurrences_on_its_own_cloc
 def test_programs_get_the_list_as_json() -> None:
     add()
     add("other", enabled=False)
-    (found,) = json.loads(run("nightly", "--json"))
+    (found,) = json.loads(run("list", "nightly", "--json"))
     assert (found["name"], found["enabled"], found["rule"], len(found["occurrences"])) == (
         "nightly",
         True,
@@ -77,48 +79,47 @@ def test_programs_get_the_list_as_json() -> None:
         5,
     )
     assert "arguments" not in found
-    assert len(json.loads(run("--json"))) == 2
+    assert len(json.loads(run("list", "--json"))) == 2
 
 
 def test_a_schedule_is_disabled_enabled_and_run() -> None:
     add()
-    assert run("--disable", "nightly").splitlines()[0] == "nightly: disabled"
-    assert run("--run", "nightly", "--by", "anna") == f"job {Job.objects.get().pk} is enqueued\n"
+    assert run("disable", "nightly").splitlines()[0] == "nightly: disabled"
+    assert run("run", "nightly", "--by", "anna") == f"job {Job.objects.get().pk} is enqueued\n"
     assert Event.objects.get().actor == "anna"
-    assert "last job: " in run("nightly")
-    assert run("--enable", "nightly").splitlines()[0] == "nightly: enabled"
+    assert "last job: " in run("list", "nightly")
+    assert run("enable", "nightly").splitlines()[0] == "nightly: enabled"
     add("only", task=f"{__name__}.only")
-    run("--run", "only")
-    assert "holds its unique key already" in run("--run", "only")
+    run("run", "only")
+    assert "holds its unique key already" in run("run", "only")
 
 
 def test_the_end_of_a_name_is_enough_where_it_is_one_schedules() -> None:
     """Those of the code have the path of their task."""
     add("shop.tasks.clean_up")
-    assert run("clean_up").startswith("shop.tasks.clean_up: enabled")
-    assert run("--run", "tasks.clean_up").endswith("is enqueued\n")
+    assert run("list", "clean_up").startswith("shop.tasks.clean_up: enabled")
+    assert run("run", "tasks.clean_up").endswith("is enqueued\n")
     add("blog.tasks.clean_up")
     with pytest.raises(CommandError, match="there is no schedule 'clean_up'"):
-        run("--run", "clean_up")
+        run("run", "clean_up")
     add("clean_up")
-    assert run("--disable", "clean_up").startswith("clean_up: disabled")
+    assert run("disable", "clean_up").startswith("clean_up: disabled")
 
 
 def test_the_schedules_of_the_code_are_written(weekly: None) -> None:
-    assert "There are no schedules" in run()
-    assert "weekly" in run("--sync")
+    assert "There are no schedules" in run("list")
+    assert "weekly" in run("sync")
     assert Schedule.objects.get(name="weekly").rule == "0 4 * * SUN"
-    assert run("--sync") == "nothing has changed\n"
+    assert run("sync") == "nothing has changed\n"
 
 
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [
-        (["unheard"], 2, "there is no schedule 'unheard': .* lists them"),
-        (["--run", "nul\x00"], 2, "there is no schedule"),
-        (["--run", ""], 2, "there is no schedule"),
-        (["nightly", "--enable", "nightly"], 2, "names are for the list"),
-        (["--run", "gone"], 1, "'gone' can make no job"),
+        (["list", "unheard"], 2, "there is no schedule 'unheard': .* lists them"),
+        (["run", "nul\x00"], 2, "there is no schedule"),
+        (["run", ""], 2, "there is no schedule"),
+        (["run", "gone"], 1, "'gone' can make no job"),
     ],
 )
 def test_what_cannot_be_done_is_one_line(words: list[str], code: int, said: str) -> None:
@@ -133,5 +134,5 @@ def test_what_cannot_be_done_is_one_line(words: list[str], code: int, said: str)
 def test_a_schedule_of_the_code_with_the_name_of_another_is_refused(weekly: None) -> None:
     add("weekly")
     with pytest.raises(CommandError, match="have the names of others") as caught:
-        run("--sync")
+        run("sync")
     assert caught.value.returncode == 1

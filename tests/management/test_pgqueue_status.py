@@ -1,4 +1,4 @@
-"""`pgqueue_status`: the questions of a bad night, answered on one screen."""
+"""`pgqueue status`: the questions of a bad night, answered on one screen."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from django.test import override_settings
 from django.utils import translation
 
 from django_pgqueue import operations
-from django_pgqueue.management.commands import pgqueue_status
-from django_pgqueue.management.commands.pgqueue_status import parts, plain
+from django_pgqueue.management.subcommands import status as status_module
+from django_pgqueue.management.subcommands.status import parts, plain
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Worker
 from django_pgqueue.monitoring.health import Snapshot
 from django_pgqueue.monitoring.overview import Overview
@@ -31,7 +31,7 @@ MINUTE = timedelta(minutes=1)
 
 def status(*words: str) -> str:
     out = StringIO()
-    call_command("pgqueue_status", *words, "--timeout", "60", stdout=out)
+    call_command("pgqueue", "status", *words, "--timeout", "60", stdout=out)
     return out.getvalue()
 
 
@@ -163,7 +163,7 @@ def between() -> Iterator[Callable[..., None]]:
             steps.pop(0)()
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(pgqueue_status, "Event", Pause)
+        patch.setattr(status_module, "Event", Pause)
         yield lambda *given: steps.extend(given)
     assert not steps
 

@@ -7,7 +7,7 @@ import re
 import pytest
 from django.core.management.color import make_style
 
-from django_pgqueue.management.commands.pgqueue_status import Part, plain
+from django_pgqueue.management.subcommands.status import Part, plain
 
 TABLE = Part(
     heading="HEADING",

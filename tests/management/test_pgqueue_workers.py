@@ -1,4 +1,4 @@
-"""`pgqueue_workers`: which are there, and how they are asked to drain."""
+"""`pgqueue workers`: which are there, and how they are asked to drain."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 def run(*words: str) -> str:
     out = StringIO()
-    call_command("pgqueue_workers", *words, stdout=out)
+    call_command("pgqueue", "workers", *words, stdout=out)
     return out.getvalue()
 
 

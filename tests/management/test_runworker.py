@@ -104,7 +104,7 @@ def test_an_ambiguous_backend_must_be_named(settings) -> None:
 @pytest.mark.django_db(transaction=True)
 def test_the_worker_has_a_second_name() -> None:
     result = shout.enqueue("x")
-    call_command("pgqueue_worker", "--batch", verbosity=0)
+    call_command("pgqueue", "runworker", "--batch", verbosity=0)
     result.refresh()
     assert result.return_value == "X"
 

@@ -78,7 +78,7 @@ def test_every_option_that_takes_a_value_is_among_the_refused() -> None:
     """Report 124."""
     parser = Command().create_parser("manage.py", "runworker")
     own = {
-        action.option_strings[0]
+        action.option_strings[-1]
         for action in parser._actions
         if action.nargs != 0
         and action.option_strings

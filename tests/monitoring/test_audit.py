@@ -1,4 +1,4 @@
-"""`pgqueue_audit`: each invariant is found when it is broken, with the ids, and nothing is written."""
+"""`pgqueue audit`: each invariant is found when it is broken, with the ids, and nothing is written."""
 
 from __future__ import annotations
 
@@ -370,7 +370,7 @@ def test_a_broken_invariant_is_found_with_its_jobs_and_no_other(number):
 
     report = StringIO()
     with pytest.raises(CommandError) as caught:
-        call_command("pgqueue_audit", "--json", stdout=report)
+        call_command("pgqueue", "audit", "--json", stdout=report)
     assert caught.value.returncode == 1
     shown = {item["name"]: item for item in json.loads(report.getvalue())["invariants"]}
     assert (shown[name]["holds"], shown[name]["ids"]) == (False, expected)
@@ -386,7 +386,7 @@ def test_only_the_first_of_very_many_ids_are_listed():
 def test_a_clean_database_ends_with_exit_code_0_and_a_line_for_each_invariant():
     busy_queue()
     out = StringIO()
-    assert call_command("pgqueue_audit", stdout=out, no_color=True) is None
+    assert call_command("pgqueue", "audit", stdout=out, no_color=True) is None
     assert out.getvalue().splitlines() == [f"holds   {invariant.text}" for invariant in INVARIANTS]
 
 
@@ -395,13 +395,13 @@ def test_the_report_for_people_names_the_jobs():
     job_id = change(running(), "lease_until = NULL")
     out = StringIO()
     with pytest.raises(CommandError, match=f"1 of {len(INVARIANTS)} invariants are broken"):
-        call_command("pgqueue_audit", stdout=out, no_color=True)
+        call_command("pgqueue", "audit", stdout=out, no_color=True)
     assert f"BROKEN  A job has a lease exactly while it is running (jobs {job_id})" in out.getvalue()
 
 
 def test_the_json_report_is_one_object_of_a_stable_shape():
     out = StringIO()
-    call_command("pgqueue_audit", "--json", stdout=out)
+    call_command("pgqueue", "audit", "--json", stdout=out)
     report = json.loads(out.getvalue())
     assert list(report) == ["holds", "invariants"]
     assert report["holds"] is True
@@ -414,7 +414,7 @@ def test_the_json_report_is_one_object_of_a_stable_shape():
 
 def test_it_runs_on_the_alias_that_was_named():
     with pytest.raises(Exception, match="nobody"):
-        call_command("pgqueue_audit", "--database", "nobody")
+        call_command("pgqueue", "audit", "--database", "nobody")
 
 
 @pytest.mark.django_db(transaction=True)

@@ -157,13 +157,13 @@ def check_worker_startup() -> None:
         raise PermissionError(problem)
 
 
-def command(name: str) -> Callable[[], None]:
+def command(*args: str) -> Callable[[], None]:
     """Return a function that runs a command, and raises PermissionError if its status is UNKNOWN."""
 
     def run() -> None:
         output = io.StringIO()
         try:
-            call_command(name, stdout=output)
+            call_command(*args, stdout=output)
         except SystemExit as error:
             if error.code == 3:
                 raise PermissionError(output.getvalue()) from None
@@ -208,7 +208,7 @@ def drain() -> None:
 OPERATIONS: dict[str, list[Callable[[], None]]] = {
     "worker": [check_worker_startup],
     "web": [enqueue, read_result, enqueue_many, enqueue_workflow, enqueue_duplicate, cancel],
-    "reader": [command("pgqueue_health"), command("pgqueue_status"), command("pgqueue_audit")],
+    "reader": [command("pgqueue", "health"), command("pgqueue", "status"), command("pgqueue", "audit")],
     "operator": [change_jobs, change_queues_and_limits, change_schedules, drain],
 }
 

@@ -1,4 +1,4 @@
-"""`manage.py pgqueue_status`: show problems, queues, workers, failures and the oldest snapshot."""
+"""`manage.py pgqueue status`: show problems, queues, workers, failures and the oldest snapshot."""
 
 from __future__ import annotations
 

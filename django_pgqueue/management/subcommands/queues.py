@@ -1,4 +1,4 @@
-"""`manage.py pgqueue_queues`: how queues stand; pause them, resume them, let no more than so many of their jobs run."""
+"""`manage.py pgqueue queues`: how queues stand; pause them, resume them, let no more than so many of their jobs run."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Command(QueueCommand):
             word.add_argument("queues", nargs="+", metavar="QUEUE", help="Names, or '*' for every queue.")
         limiting = words.add_parser("limit", help="Let no more than N of a queue's jobs run at once.")
         limiting.add_argument("queues", nargs=1, metavar="QUEUE", help="Its name.")
-        limiting.add_argument("concurrency", metavar="N", help=f"How many, or {NO_LIMIT} for no limit.")
+        limiting.add_argument("max_running", metavar="N", help=f"How many, or {NO_LIMIT} for no limit.")
         for word in (listing, pausing, resuming, limiting):
             add_usual(word)
 
@@ -84,7 +84,7 @@ class Command(QueueCommand):
             return operations.pause(name, until=until, by=options["by"] or system_user(), using=using)
         if action == "resume":
             return operations.resume(name, using=using)
-        given = options["concurrency"]
+        given = options["max_running"]
         most = None if given == NO_LIMIT else whole_number("N", given, LIMIT_CONCURRENCY)
         return operations.set_concurrency(name, most, using=using)
 

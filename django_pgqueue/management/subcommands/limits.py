@@ -1,4 +1,4 @@
-"""`manage.py pgqueue_limits`: how limits stand, and other numbers for them."""
+"""`manage.py pgqueue limits`: how limits stand, and other numbers for them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`manage.py pgqueue_jobs`: list jobs, explain one job's history, or apply an operation to jobs."""
+"""`manage.py pgqueue jobs`: list jobs, explain one job's history, or apply an operation to jobs."""
 
 from __future__ import annotations
 
@@ -233,12 +233,12 @@ def _which(action: Action) -> CommandError:
     """Return the answer to whoever names no jobs at all."""
     if not action.states:
         return misused(
-            "which jobs? Give ids or filters (--state, --queue, --task, --older-than, --unique-key, --header), or"
+            "which jobs? Give ids or filters (--state, --queue-name, --task, --older-than, --unique-key, --header), or"
             " --all for every job"
         )
     return misused(
         (
-            "which jobs? Give ids or filters (--state, --queue, --task, --older-than, --unique-key, --header), or"
+            "which jobs? Give ids or filters (--state, --queue-name, --task, --older-than, --unique-key, --header), or"
             " --all for every job that is %(states)s"
         ),
         states=" or ".join(action.states),

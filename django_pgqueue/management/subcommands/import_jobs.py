@@ -1,4 +1,4 @@
-"""`manage.py pgqueue_import`: move waiting jobs from the table of django-tasks-db into this queue."""
+"""`manage.py pgqueue import`: move waiting jobs from the table of django-tasks-db into this queue."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ class Command(QueueCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options."""
-        parser.add_argument("--queue", metavar="A,B", help="Only jobs of these queues, comma-separated.")
+        parser.add_argument("--queue-name", metavar="A,B", help="Only jobs of these queues, comma-separated.")
         parser.add_argument(
             "--dry-run", action="store_true", help="Only say what would be moved, and what would not."
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Move what waits; say what stays where it is, and why."""
-        names = None if options["queue"] is None else queue_names("--queue", options["queue"])
+        names = None if options["queue_name"] is None else queue_names("--queue-name", options["queue_name"])
         if not backend_aliases():
             raise misused("no backend in TASKS is of this queue, which is to have the jobs")
         try:

@@ -1,4 +1,4 @@
-"""`manage.py pgqueue_workers`: which workers are there; ask some to drain."""
+"""`manage.py pgqueue workers`: which workers are there; ask some to drain."""
 
 from __future__ import annotations
 

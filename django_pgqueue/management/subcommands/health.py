@@ -1,4 +1,4 @@
-"""`manage.py pgqueue_health`: whether the queue needs somebody, as one line and an exit code for monitoring."""
+"""`manage.py pgqueue health`: whether the queue needs somebody, as one line and an exit code for monitoring."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def _worst(problems: list[Problem]) -> tuple[Code, str]:
     first, *others = problems
     said = first.text
     if others:
-        said = f"{said} (and {len(others)} more: manage.py pgqueue_status)"
+        said = f"{said} (and {len(others)} more: manage.py pgqueue status)"
     return Code.CRITICAL if first.level == Level.CRITICAL else Code.WARNING, said
 
 

@@ -1,4 +1,4 @@
-"""`manage.py pgqueue_prune`: delete what has been kept long enough, now."""
+"""`manage.py pgqueue prune`: delete what has been kept long enough, now."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`manage.py pgqueue_audit`: check the queue's invariants, read-only."""
+"""`manage.py pgqueue audit`: check the queue's invariants, read-only."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`manage.py pgqueue_schedules`: how schedules stand; run one now, enable or disable it, write those of the code."""
+"""`manage.py pgqueue schedules`: how schedules stand; run one now, enable or disable it, write those of the code."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ...models import Schedule
 from ...operations import ScheduleStatus
 from ..base import (
     QueueCommand,
-    add_database,
+    add_usual,
     is_storable,
     misused,
     queue_alias,
@@ -43,47 +43,33 @@ class Command(QueueCommand):
     help = "Lists, runs, enables, disables or synchronizes schedules."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the names, and an option for each action."""
-        parser.add_argument("names", nargs="*", metavar="NAME", help="List only these.")
-        actions = parser.add_mutually_exclusive_group()
-        actions.add_argument(
-            "--run",
-            metavar="NAME",
-            help="Make a job of it now, beside its occurrences, also if it is disabled.",
-        )
-        actions.add_argument(
-            "--enable", metavar="NAME", help="Let it go on, from its next occurrence on: nothing fires early."
-        )
-        actions.add_argument(
-            "--disable", metavar="NAME", help="Let it make no more jobs; those that it has made stay."
-        )
-        actions.add_argument(
-            "--sync",
-            action="store_true",
-            help="Write the schedules that tasks declare, as migrate does; disable those that left the code.",
-        )
-        actions.add_argument("--json", action="store_true", help="Print the list as a JSON array of objects.")
-        parser.add_argument("--by", help="With --run: who does it (default: the system's user).")
-        add_database(parser)
+        """Add a subparser for each action."""
+        actions = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
+        listing = actions.add_parser("list", help="List schedules and their next run times.")
+        listing.add_argument("names", nargs="*", metavar="NAME", help="List only these schedules.")
+        listing.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
+        run = actions.add_parser("run", help="Enqueue an extra job now.")
+        run.add_argument("--by", help="The name to record.")
+        enable = actions.add_parser("enable", help="Enable a schedule.")
+        disable = actions.add_parser("disable", help="Disable a schedule.")
+        sync = actions.add_parser("sync", help="Save the schedules declared in code.")
+        for action in (run, enable, disable):
+            action.add_argument("name", metavar="NAME", help="The schedule name.")
+        for action in (listing, run, enable, disable, sync):
+            add_usual(action)
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """List the schedules, or do what an option says and tell what has come of it."""
-        using = queue_alias(options["database"])
-        names = list(dict.fromkeys(_full_name(name, using) for name in options["names"]))
-        action = next(
-            (word for word in ("run", "enable", "disable", "sync") if options[word] not in (None, False)),
-            None,
-        )
-        if names and action:
-            raise misused("names are for the list; %(option)s takes none of them", option=f"--{action}")
+        """Run the action."""
+        using, action = queue_alias(options["database"]), options["action"]
         with told_in_one_line():
-            if action is None:
+            if action == "list":
+                names = list(dict.fromkeys(_full_name(name, using) for name in options["names"]))
                 found = _found(names, using)
                 self._print_json(found) if options["json"] else self._print(found)
                 return
             commit_by_itself(using)
             if action != "sync":
-                options[action] = _full_name(options[action], using)
+                options[action] = _full_name(options["name"], using)
                 _found([options[action]], using)
             try:
                 self._do(action, using, options)
@@ -116,7 +102,7 @@ class Command(QueueCommand):
             for line in _lines(status):
                 self.stdout.write(f"    {line}")
         if not found:
-            self.stdout.write("There are no schedules. Those that tasks declare are written by --sync.")
+            self.stdout.write("There are no schedules. Those that tasks declare are written by `sync`.")
 
     def _print_json(self, found: Sequence[ScheduleStatus]) -> None:
         rows = [
@@ -150,7 +136,7 @@ def _found(names: list[str], using: str) -> list[ScheduleStatus]:
     known = {status.schedule.name for status in found}
     for name in names:
         if name not in known:
-            text = "there is no schedule %(name)s: `manage.py pgqueue_schedules` lists them"
+            text = "there is no schedule %(name)s: `manage.py pgqueue schedules list` lists them"
             raise misused(text, name=f"{name!r:.210}")
     return found
 

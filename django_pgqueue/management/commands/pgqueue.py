@@ -1,0 +1,47 @@
+"""`manage.py pgqueue`: dispatch to one of the commands in `management.subcommands`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.core.management.base import CommandParser
+
+from ..base import USAGE, PipeSafeCommand, add_django_options
+from ..subcommands import SUBCOMMANDS, load_subcommand
+
+
+class Command(PipeSafeCommand):
+    """Delegate to a subcommand, which runs its own system checks and sets the exit status."""
+
+    help = "Runs workers, and monitors and manages the job queue. Use SUBCOMMAND --help for details."
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        """Declare every subcommand's arguments, so that `call_command()` accepts them as keywords."""
+        subparsers = parser.add_subparsers(title="subcommands", dest="subcommand", metavar="SUBCOMMAND")
+        for name in SUBCOMMANDS:
+            command = load_subcommand(name)
+            subparser = subparsers.add_parser(name, help=command.help, description=command.help)
+            command.add_arguments(subparser)
+            add_django_options(subparser)
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        """Pass the command line to the subcommand, without importing the other subcommands."""
+        program, command_name, *args = argv
+        name = next((arg for arg in args if arg in SUBCOMMANDS), None)
+        if name is None:
+            super().run_from_argv(argv)  # Prints the help or a usage error.
+        elif name != args[0]:
+            self.stderr.write(f"The subcommand must come first: {command_name} {name} [options]")
+            raise SystemExit(USAGE)
+        else:
+            load_subcommand(name).run_from_argv([program, f"{command_name} {name}", *args[1:]])
+
+    def execute(self, *args: Any, **options: Any) -> str | None:
+        """Run the subcommand for `call_command()`, or print the help if there is no subcommand."""
+        if name := options.pop("subcommand"):
+            return load_subcommand(name).execute(*args, **options)
+        return super().execute(*args, **{**options, "skip_checks": True})
+
+    def handle(self, *args: Any, **options: Any) -> None:
+        """Print the help."""
+        self.stdout.write(self.create_parser("manage.py", "pgqueue").format_help())

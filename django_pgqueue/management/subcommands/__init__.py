@@ -1,0 +1,28 @@
+"""The subcommands of `manage.py pgqueue`. Each module defines an ordinary Django `Command` class."""
+
+from __future__ import annotations
+
+from importlib import import_module
+
+from django.core.management.base import BaseCommand
+
+# Maps each name to its module, in the order of `pgqueue --help`.
+SUBCOMMANDS = {
+    "runworker": "..commands.runworker",
+    "status": ".status",
+    "health": ".health",
+    "jobs": ".jobs",
+    "queues": ".queues",
+    "workers": ".workers",
+    "schedules": ".schedules",
+    "limits": ".limits",
+    "prune": ".prune",
+    "audit": ".audit",
+    "import": ".import_jobs",
+}
+
+
+def load_subcommand(name: str) -> BaseCommand:
+    """Import a subcommand's module and return a new instance of its command."""
+    command: BaseCommand = import_module(SUBCOMMANDS[name], __name__).Command()
+    return command

@@ -1,0 +1,61 @@
+"""Tests for dispatching from `pgqueue` to its subcommands."""
+
+from __future__ import annotations
+
+from io import StringIO
+from typing import Any
+
+import pytest
+from django.core.management import CommandError, call_command, execute_from_command_line
+
+from django_pgqueue.management.subcommands import SUBCOMMANDS
+from django_pgqueue.models import Event, Job
+from tests.support.tools import new_job
+
+
+def run_from_command_line(*args: str) -> int | str | None:
+    """Run `manage.py pgqueue` in this process and return its exit status."""
+    try:
+        execute_from_command_line(["manage.py", "pgqueue", *args])
+    except SystemExit as error:
+        return error.code
+    return 0
+
+
+@pytest.mark.parametrize(("args", "status"), [([], 0), (["--help"], 0), (["unknown"], 2)])
+def test_missing_or_unknown_subcommand_lists_subcommands(args: list[str], status: int, capsys: Any) -> None:
+    assert run_from_command_line(*args) == status
+    output = "".join(capsys.readouterr())
+    assert [name for name in SUBCOMMANDS if name not in output] == []
+
+
+def test_option_before_subcommand_is_usage_error(capsys: Any) -> None:
+    assert run_from_command_line("--no-color", "runworker") == 2
+    assert "The subcommand must come first" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("args", ["jobs --traceback list x", "jobs list x --traceback -v 2 --no-color"])
+def test_django_options_apply_before_and_after_action(args: str) -> None:
+    with pytest.raises(CommandError, match="'x'"):
+        run_from_command_line(*args.split())
+
+
+def test_subcommand_runs_system_checks_unless_skipped(settings: Any, capsys: Any) -> None:
+    settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": "emails"}}
+    assert run_from_command_line("jobs", "list", "x") == 2
+    assert "QUEUES" in capsys.readouterr().err
+    assert run_from_command_line("jobs", "list", "x", "--skip-checks") == 2
+    assert "'x'" in capsys.readouterr().err
+
+
+@pytest.mark.django_db(transaction=True)
+def test_call_command_accepts_keyword_options() -> None:
+    job_id = new_job(state="failed")
+    out = StringIO()
+    call_command("pgqueue", "jobs", "retry", job_id, by="anna", stdout=out)
+    assert out.getvalue().startswith("1 job changed")
+    assert Event.objects.get().actor == "anna"
+    call_command("pgqueue", "jobs", "reschedule", queue_name="default", run_after="2h", stdout=out)
+    assert Job.objects.get().state == "scheduled"
+    with pytest.raises(CommandError, match="--concurrency must be between"):
+        call_command("pgqueue", "runworker", concurrency=0)
