@@ -318,8 +318,12 @@ def _key(key: Any) -> str:
             except ValueError as error:
                 raise _Misfit(f"{{}} has a key that JSON cannot hold: {error}") from None
         case Mapping() | Sequence() if not isinstance(key, str):
-            made = "dict" if isinstance(key, Mapping) else "list"
-            _refuse_key(key, f"unhashable type: '{made}'")
+            # Django normalizes such a key to a dict or list and then fails with Python's own error,
+            # whose text depends on the Python version.
+            try:
+                dict.fromkeys([{} if isinstance(key, Mapping) else []])
+            except TypeError as error:
+                _refuse_key(key, str(error))
     if not isinstance(key, str):
         _refuse_key(key, f"Unsupported type: {type(key)}")
     return _text(key, "a key of {}")

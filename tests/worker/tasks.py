@@ -11,6 +11,7 @@ import time
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+import django
 from django.db import connection
 
 from django_pgqueue import Backoff, JobContext, Retry, task
@@ -426,7 +427,8 @@ def double(number: int) -> int:
 
 @task()
 def compute_in_a_pool() -> list[int]:
-    with multiprocessing.Pool(2) as pool:
+    # Only forked processes inherit the app registry, and Python 3.14 no longer forks by default.
+    with multiprocessing.Pool(2, initializer=django.setup) as pool:
         return pool.map(double, [1, 2, 3])
 
 
