@@ -1,5 +1,6 @@
 """Fixtures that all tests share."""
 
+import gc
 import os
 import signal
 from collections.abc import Callable, Generator, Iterator
@@ -29,6 +30,23 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 def pytest_xdist_auto_num_workers() -> int:
     """Return how many processes `-n auto` starts: tests mostly wait, so one more than there are cores."""
     return (os.cpu_count() or 1) + 1
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Deselect nightly tests unless `-m` names that marker or is empty.
+
+    A nightly parameter of a slow test has both markers, and `-m slow` must not select it.
+    """
+    expression = config.getoption("markexpr")
+    if expression and "nightly" not in expression:
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("nightly")])
+        items[:] = [item for item in items if not item.get_closest_marker("nightly")]
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector from repeatedly scanning the imported modules and collected tests."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -3,14 +3,16 @@
 import threading
 
 from django.core.mail import EmailMessage
-from fpdf import FPDF
 
 from .models import Order
 from .outbox import KEY_HEADER
 
 
 def render(order: Order) -> bytes:
-    """Return the receipt as a PDF, after as long as the PDF service takes for this order."""
+    """Return the receipt as a PDF, after a delay that simulates a slow PDF service."""
+    # A module-level import would add a quarter of a second to every management command.
+    from fpdf import FPDF
+
     threading.Event().wait(order.rendering_seconds)
     page = FPDF(format=(148, 210))
     page.set_title(f"Receipt {order.number}")

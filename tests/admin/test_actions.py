@@ -151,7 +151,7 @@ def test_who_did_it_is_in_the_jobs_history(boss: Client, make_job: MakeJob, run_
     ]
 
 
-@pytest.mark.parametrize("number", [1_500, pytest.param(5_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("number", [1_500, pytest.param(5_000, marks=pytest.mark.nightly)])
 @pytest.mark.django_db(transaction=True)
 def test_retry_of_thousands_selected_across_pages(
     number: int, boss: Client, many_jobs: Callable[..., None], make_job: MakeJob, run_action: RunAction

@@ -29,7 +29,7 @@ from testproject.lab.waiting import until
 from tests.support.stage import Stage
 from tests.support.tools import PATIENCE, InThread
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 
 READ = "SELECT * FROM pantry"
 Alter = Callable[[], None]

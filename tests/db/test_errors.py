@@ -87,7 +87,6 @@ def test_a_session_that_cannot_be_had_is_told_from_one_that_was_lost(why: str) -
     elif why == "no place":
         wanted.settings_dict["USER"] = role
     else:
-        pytest.importorskip("psycopg_pool")
         wanted.alias = "a pool of its own"
         wanted.settings_dict["OPTIONS"]["pool"] = {"min_size": 1, "max_size": 1, "timeout": 0.1}
     with connection.cursor() as cursor:

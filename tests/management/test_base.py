@@ -72,6 +72,7 @@ def test_an_alias_on_the_command_line_that_is_none_is_wrong_usage() -> None:
     assert refusal.value.returncode == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_buffered", [True, False])
 def test_a_reader_who_stops_reading_ends_a_command_quietly(is_buffered: bool) -> None:
     reader, writer = os.pipe()

@@ -17,6 +17,8 @@ from django.db import connection, connections
 from django.db.migrations.loader import MigrationLoader
 from django.test.utils import CaptureQueriesContext
 
+pytestmark = pytest.mark.compat
+
 ROOT = Path(__file__).resolve().parents[2]
 TABLES = {
     f"django_pgqueue_{name}"
@@ -303,12 +305,13 @@ class UuidAutoField(models.AutoField):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "field",
     [
         "django.db.models.AutoField",
-        "django.db.models.SmallAutoField",
-        "django.db.models.BigAutoField",
+        pytest.param("django.db.models.SmallAutoField", marks=pytest.mark.nightly),
+        pytest.param("django.db.models.BigAutoField", marks=pytest.mark.nightly),
         "own_fields.UuidAutoField",
     ],
 )

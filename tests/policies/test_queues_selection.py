@@ -125,6 +125,7 @@ def test_scan_for_expired_jobs_does_not_use_up_a_turn(monkeypatch) -> None:
     assert first_queues == ["a", "b", "a", "b"]
 
 
+@pytest.mark.slow
 def test_cursor_is_used_only_while_an_old_snapshot_slows_the_scan(stage: Stage) -> None:
     def get_positions_after_claim() -> dict:
         cursor = ClaimCursor(using="default")

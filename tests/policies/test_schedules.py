@@ -397,6 +397,7 @@ def test_without_time_zone_support_the_repeated_hour_has_its_occurrences_once_ea
     assert occurrences() == [first + number * timedelta(minutes=30) for number in range(5)]
 
 
+@pytest.mark.slow
 def test_a_schedule_that_others_fire_is_not_disabled_by_a_worker_that_never_knows_its_task() -> None:
     """Such as one of another project on the same database, which is sometimes the first to see an occurrence."""
     gone = "testproject.shop.tasks.gone"

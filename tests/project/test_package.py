@@ -128,10 +128,8 @@ def test_importing_the_package_imports_no_models() -> None:
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Build the wheel and the sdist without a network."""
-    hatchling = pytest.importorskip("hatchling.build", reason="hatchling is not installed")
     folder = tmp_path_factory.mktemp("dist")
     code = "import sys, hatchling.build as b; print(b.build_wheel(sys.argv[1])); print(b.build_sdist(sys.argv[1]))"
-    assert hatchling
     done = subprocess.run(
         [sys.executable, "-c", code, str(folder)], cwd=ROOT, capture_output=True, text=True, timeout=100
     )

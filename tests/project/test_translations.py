@@ -177,6 +177,7 @@ def rows_of(model: type[models.Model]) -> list[Any]:
     return list(rows.values_list("pk", flat=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", MODELS, ids=lambda model: model.__name__)
 def test_all_that_pages_say_can_be_translated(
     model: type[models.Model], night: Incident, reader: Reader
@@ -208,6 +209,7 @@ ANSWERS = {"run_after": "2200-01-01T08:00", "queue": "reports", "priority": "7",
 WRONG = {"run_after": "?", "queue": "*", "priority": "1"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [Job, Queue, Schedule, Worker])
 def test_all_that_is_asked_and_replied_can_be_translated(
     model: type[models.Model], night: Incident, reader: Reader, monkeypatch: pytest.MonkeyPatch

@@ -85,6 +85,7 @@ KINDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_row_that_cannot_be_taken_is_passed_over_and_named_once(refusing: Stage, kind: str) -> None:
     columns, change, said = KINDS[kind]
@@ -115,6 +116,7 @@ def test_a_lease_that_cannot_be_renewed_takes_no_other_along(refusing: Stage) ->
     assert refusing.wait_state(good, "done")["generation"] == 1
 
 
+@pytest.mark.slow
 def test_a_worker_s_own_row_that_cannot_be_written_costs_the_heartbeat_no_session(refusing: Stage) -> None:
     refusing.sql(
         "CREATE TRIGGER refuse BEFORE INSERT ON django_pgqueue_worker FOR EACH ROW EXECUTE FUNCTION refuse()"

@@ -273,7 +273,7 @@ def mixed(context: JobContext, key: int, fate: str) -> int:
     return number
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.django_db(transaction=True)
 def test_attempts_equal_the_audited_starts_of_300_mixed_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Report 47."""

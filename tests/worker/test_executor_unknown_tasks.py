@@ -70,6 +70,7 @@ def test_a_job_of_an_unknown_task_is_given_back_with_its_attempt(caplog) -> None
     assert not Failure.objects.exists()
 
 
+@pytest.mark.slow
 def test_thousands_of_jobs_of_one_unknown_task_hold_up_no_other_and_are_left_to_those_who_know_it(
     monkeypatch, caplog
 ) -> None:

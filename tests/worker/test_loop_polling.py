@@ -70,9 +70,8 @@ def start_seconds(stage: Stage, *flags: str) -> float:
     return took
 
 
-@pytest.mark.parametrize(
-    "listen", [True, pytest.param(False, marks=pytest.mark.slow)], ids=["listening", "polling"]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("listen", [True, False], ids=["listening", "polling"])
 def test_scheduled_jobs_start_on_time_although_the_worker_polls_rarely(stage: Stage, listen: bool) -> None:
     """The poll comes every five seconds. A nearer job than the one that is waited for is not late either."""
     flags = ("--interval", "5", "--lease", "120", *([] if listen else ["--no-listen"]))
@@ -91,6 +90,7 @@ def test_scheduled_jobs_start_on_time_although_the_worker_polls_rarely(stage: St
     assert max(late) < QUICK_SECONDS, late
 
 
+@pytest.mark.slow
 def test_a_job_that_shall_run_again_soon_does_not_wait_for_the_next_poll(stage: Stage) -> None:
     """It comes after ten minutes."""
     stage.worker("--interval", "600", "--lease", "120")

@@ -74,7 +74,7 @@ def test_a_job_that_holds_the_interpreter_ends_its_worker_and_the_other_worker_g
     assert "Fatal Python error" not in second.output
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("task", "arguments"),
     [("match_for_ever", ()), ("amatch_for_ever", ()), ("hold_the_interpreter", (60,))],
@@ -112,12 +112,13 @@ def test_the_job_of_the_longest_lease_decides_how_long_it_may_take(stage: Stage)
     assert "Fatal Python error" not in worker.output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("busy", "times", "seconds"),
     [
         pytest.param(True, 1, 4.5, id="busy"),
-        pytest.param(True, 3, 6.5, id="busy thrice", marks=pytest.mark.slow),
-        pytest.param(False, 3, 6.5, id="idle thrice", marks=pytest.mark.slow),
+        pytest.param(True, 3, 6.5, id="busy thrice", marks=pytest.mark.nightly),
+        pytest.param(False, 3, 6.5, id="idle thrice", marks=pytest.mark.nightly),
     ],
 )
 def test_a_worker_that_was_stopped_and_continued_goes_on(
@@ -170,7 +171,7 @@ def freezer() -> Iterator[Path]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("task", ["spin", "nap"])
+@pytest.mark.parametrize("task", [pytest.param("spin", marks=pytest.mark.nightly), "nap"])
 def test_a_worker_that_is_frozen_without_its_watcher_goes_on(stage: Stage, freezer: Path, task: str) -> None:
     """Its threads seem to sleep then."""
     worker = stage.worker()
@@ -217,7 +218,7 @@ def crowded(pid: int, *, is_apart: bool = True) -> Iterator[None]:
             hog.wait()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_worker_that_gets_no_core_on_a_busy_machine_goes_on(stage: Stage) -> None:
     """It is silent for longer than it may be, and its leases expire, but it does not run."""
     worker = stage.worker("--concurrency", str(THREADS))
@@ -235,7 +236,7 @@ def test_a_worker_that_gets_no_core_on_a_busy_machine_goes_on(stage: Stage) -> N
     assert "Fatal Python error" not in worker.output
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_process_whose_short_call_gets_no_core_goes_on() -> None:
     """Among threads of one session those that only wake for a moment do get one, the pulse's among them."""
     code = """
@@ -298,6 +299,7 @@ def test_the_watcher_ends_with_its_worker_whatever_ends_that(stage: Stage) -> No
         stage.wait(lambda watcher=watcher: not is_running(watcher.pid), "it is gone", 3)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("leftovers")
 @pytest.mark.parametrize("dies", [False, True])
 def test_a_process_that_a_job_left_does_not_keep_the_watcher(stage: Stage, dies: bool) -> None:

@@ -22,6 +22,8 @@ from testproject.lab.waiting import pause
 from . import cases, flows, policies  # noqa: F401  they fill the table
 from .table import CASES, finish, start
 
+pytestmark = pytest.mark.compat
+
 IMMEDIATE = "django_pgqueue.testing.ImmediateBackend"
 PATIENCE = timedelta(seconds=80)
 LONG_AGO = "2000-01-01T00:00Z"

@@ -52,6 +52,7 @@ CANNOT_APPLY = {
 }
 
 
+@pytest.mark.compat
 @pytest.mark.slow
 @pytest.mark.timeout(300)  # the first run fetches 11 MB
 @pytest.mark.skipif(

@@ -43,7 +43,7 @@ from tests.integration.plans.explaining import explain
 from tests.worker.held import lease_of
 
 BIG = "plans"
-pytestmark = pytest.mark.django_db(databases=["default", BIG])
+pytestmark = [pytest.mark.slow, pytest.mark.compat, pytest.mark.django_db(databases=["default", BIG])]
 
 DONE, RUNNING, READY, SCHEDULED = 300_000, 20_000, 200_000, 200_000
 FILL = f"""

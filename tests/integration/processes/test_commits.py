@@ -67,10 +67,10 @@ def test_a_callback_of_the_commit_may_use_its_session_for_long(stage: Stage, blo
     assert stage.brief(job) == ("done", 1, 1)
 
 
-@pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
 @pytest.mark.parametrize(
     ("block", "state"),
-    [("complete", "done"), pytest.param("fence", "failed", marks=pytest.mark.slow)],
+    [("complete", "done"), pytest.param("fence", "failed", marks=pytest.mark.nightly)],
 )
 def test_a_job_that_hangs_after_its_commit_loses_its_slot_to_its_time_limit(
     stage: Stage, pool: str, block: str, state: str

@@ -80,7 +80,6 @@ def test_connections_are_bounded_and_say_whose_they_are(stage: Stage, age: int |
 
 def test_a_pool_smaller_than_the_concurrency_stops_nobody(stage: Stage) -> None:
     """Report 64."""
-    pytest.importorskip("psycopg_pool")
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 4}}}
     worker = stage.worker("--concurrency", "8", settings=settings)
     held = [stage.enqueue("ask", "end") for _ in range(4)]  # these take the whole pool
@@ -99,7 +98,6 @@ def test_a_pool_smaller_than_the_concurrency_stops_nobody(stage: Stage) -> None:
 
 def test_a_pool_whose_size_is_left_open_has_a_session_for_each_job(stage: Stage) -> None:
     """`"pool": True` means four for everybody else."""
-    pytest.importorskip("psycopg_pool")
     stage.worker("--concurrency", "8", settings={"database": {"CONN_MAX_AGE": 0}, "options": {"pool": True}})
     jobs = [stage.enqueue("ask", "end") for _ in range(8)]
     for job in jobs:
@@ -110,7 +108,6 @@ def test_a_pool_whose_size_is_left_open_has_a_session_for_each_job(stage: Stage)
 
 @pytest.mark.slow
 def test_a_job_that_finds_no_place_in_the_pool_is_given_back_with_its_attempt(stage: Stage) -> None:
-    pytest.importorskip("psycopg_pool")
     pool = {"min_size": 1, "max_size": 1, "timeout": 0.2}
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": pool}}
     worker = stage.worker("--concurrency", "2", "--lease", "30", settings=settings)
@@ -167,6 +164,7 @@ def test_a_connection_opened_while_django_started_is_not_shared_with_a_thread(st
     assert worker.wait() == 0, worker.output
 
 
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 def test_a_queue_on_its_own_alias_leaves_the_jobs_transaction_on_another_alone(stage: Stage) -> None:
     """Report 67."""
@@ -240,7 +238,7 @@ def count_flat(stage: Stage, worker: Worker, most: int, seconds: float) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pool", ["threads", "processes"])
+@pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
 def test_a_table_lock_of_many_times_the_patience_costs_no_session_more(stage: Stage, pool: str) -> None:
     """Each stuck thread is cut and connects again; the server process that waits for the lock goes with it."""
     worker = stage.worker("--concurrency", "2", "--lease", "60", "--pool", pool, faults="impatient")
@@ -258,12 +256,11 @@ def test_a_table_lock_of_many_times_the_patience_costs_no_session_more(stage: St
         assert stage.brief(job) == ("done", 1, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-@pytest.mark.parametrize("alias", ["default", pytest.param("other", marks=pytest.mark.slow)])
-@pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
-@pytest.mark.parametrize(
-    "task", ["ask_a_locked_table", pytest.param("aask_a_locked_table", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("alias", ["default", pytest.param("other", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("task", ["ask_a_locked_table", "aask_a_locked_table"])
 def test_jobs_that_run_out_of_time_behind_a_lock_leave_no_session_behind(
     stage: Stage, pool: str, task: str, alias: str
 ) -> None:
@@ -307,6 +304,7 @@ def test_a_stop_behind_a_locked_table_ends_soon_after_the_shutdown_timeout(stage
         assert time.monotonic() - since < 20 + 1  # a stuck statement alone is waited for for 20 s
 
 
+@pytest.mark.slow
 def test_the_sessions_of_a_worker_that_was_killed_behind_a_lock_end_while_the_lock_is_still_held(
     stage: Stage,
 ) -> None:
@@ -347,8 +345,9 @@ def test_a_thread_is_cleaned_although_its_first_job_put_another_connection_in_th
     assert stage.count("plain_rows") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pooled", [False, True])
-@pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
 def test_a_worker_commits_although_databases_turn_autocommit_off(
     stage: Stage, pool: str, pooled: bool
 ) -> None:

@@ -58,6 +58,7 @@ def test_every_job_starts_exactly_once_among_three_workers(stage: Stage) -> None
         assert len(worker.output.splitlines()) == 1, worker.output  # its greeting, and no error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("isolation", ["REPEATABLE_READ", "SERIALIZABLE"])
 def test_the_isolation_level_of_the_project_neither_loses_nor_repeats_a_job(
     stage: Stage, isolation: str

@@ -36,6 +36,7 @@ def count_running(stage: Stage) -> int:
     return stage.count(JOBS, "state = 'running'")
 
 
+@pytest.mark.slow
 @both_pools
 def test_crash_fails_at_most_one_job_per_slot(stage: Stage, pool: str) -> None:
     worker = start_prefetching_worker(stage, "--pool", pool)
@@ -50,6 +51,7 @@ def test_crash_fails_at_most_one_job_per_slot(stage: Stage, pool: str) -> None:
     assert len(started_ids) == SLOTS
 
 
+@pytest.mark.slow
 @both_pools
 def test_prefetched_jobs_are_all_reclaimed_promptly(stage: Stage, pool: str) -> None:
     worker = start_prefetching_worker(stage)
@@ -67,7 +69,7 @@ def test_prefetched_jobs_are_all_reclaimed_promptly(stage: Stage, pool: str) -> 
 
 
 @both_pools
-@pytest.mark.parametrize("max_attempts", [5, pytest.param(2, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("max_attempts", [5, pytest.param(2, marks=pytest.mark.nightly)])
 def test_backlog_does_not_delay_recovery(stage: Stage, pool: str, max_attempts: int) -> None:
     job_id = stage.enqueue("hold_first", "never", priority=100, max_attempts=max_attempts)
     victim = start_worker(stage, "--concurrency", "1")
@@ -99,8 +101,11 @@ def test_only_the_job_that_kills_its_worker_fails(stage: Stage) -> None:
     assert [stage.brief(job_id) for job_id in healthy_ids] == [("done", 3, 3)] * 3
 
 
+@pytest.mark.slow
 @both_pools
-@pytest.mark.parametrize(("concurrency", "max_attempts"), [(2, 5), (None, 1), (2, 1)])
+@pytest.mark.parametrize(
+    ("concurrency", "max_attempts"), [(2, 5), (None, 1), pytest.param(2, 1, marks=pytest.mark.nightly)]
+)
 def test_backlog_does_not_starve_jobs_that_need_a_free_slot(
     stage: Stage, pool: str, concurrency: int | None, max_attempts: int
 ) -> None:
@@ -123,8 +128,9 @@ def test_new_job_with_higher_priority_runs_first(stage: Stage) -> None:
     assert [note["job"] for note in stage.notes("ran")] == [high_id, low_id]
 
 
+@pytest.mark.slow
 @both_pools
-@pytest.mark.parametrize("task", ["hold", pytest.param("ahold", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("task", ["hold", pytest.param("ahold", marks=pytest.mark.nightly)])
 def test_resumed_worker_starts_no_prefetched_job(stage: Stage, pool: str, task: str) -> None:
     paused = start_prefetching_worker(stage, "--pool", pool, "--lease", "1.5")
     enqueue(stage, 50, task, "gate")
@@ -154,12 +160,15 @@ def test_prefetch_option_bounds_the_claimed_jobs(stage: Stage, prefetch: int) ->
     assert count_running(stage) == SLOTS + prefetch
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "columns",
     [
         {"state": "ready"},
-        pytest.param({"state": "scheduled"}, marks=pytest.mark.slow),
-        pytest.param({"state": "blocked", "limit_key": "k", "limit_concurrency": 1}, marks=pytest.mark.slow),
+        pytest.param({"state": "scheduled"}, marks=pytest.mark.nightly),
+        pytest.param(
+            {"state": "blocked", "limit_key": "k", "limit_concurrency": 1}, marks=pytest.mark.nightly
+        ),
     ],
     ids=lambda columns: columns["state"],
 )

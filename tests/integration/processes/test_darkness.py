@@ -59,7 +59,9 @@ def test_a_power_cut_inside_the_exchange_holds_up_its_jobs_for_a_lease_and_a_lit
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("task", ["complete_at_once", "transactional_note"])
+@pytest.mark.parametrize(
+    "task", ["complete_at_once", pytest.param("transactional_note", marks=pytest.mark.nightly)]
+)
 def test_a_power_cut_in_a_jobs_own_commit_holds_it_up_for_a_lease_and_a_little(
     lonely: Stage, proxy: Proxy, task: str
 ) -> None:
@@ -79,16 +81,9 @@ def test_a_power_cut_in_a_jobs_own_commit_holds_it_up_for_a_lease_and_a_little(
 # The worker does not know that the way to the server is gone
 
 
-QUICK = ("loop", "replies")
-
-
-@pytest.mark.parametrize(
-    ("role", "direction"),
-    [
-        pytest.param(*each, marks=[] if each == QUICK else pytest.mark.slow)
-        for each in product(ROLES, ("requests", "replies"))
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("role", ROLES)
+@pytest.mark.parametrize("direction", ["replies", pytest.param("requests", marks=pytest.mark.nightly)])
 def test_a_service_whose_session_is_dark_goes_on_with_a_new_one_and_the_old_one_is_ended(
     lonely: Stage, proxy: Proxy, role: str, direction: str
 ) -> None:
@@ -143,10 +138,11 @@ OWN_COMMITS = {
 OFTEN = {("complete_at_once", "none"), ("acomplete_at_once", "timeout")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "limit"),
     [
-        pytest.param(*each, marks=[] if each in OFTEN else pytest.mark.slow)
+        pytest.param(*each, marks=[] if each in OFTEN else pytest.mark.nightly)
         for each in product(OWN_COMMITS, ("none", "timeout"))
     ],
 )
@@ -187,6 +183,7 @@ def test_a_child_process_settles_a_lost_reply_to_its_jobs_own_commit_by_itself(
     assert "the reply to its own commit has not come" in worker.output
 
 
+@pytest.mark.slow
 def test_a_lost_reply_to_the_commit_of_a_fence_is_an_error_of_the_job_which_runs_again(
     lonely: Stage, proxy: Proxy
 ) -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import product
-
 import pytest
 
 from testproject.lab.points import CLAIM, END
@@ -24,16 +22,9 @@ POINTS = {
 }
 
 
-OFTEN = {("END", "cut"), ("the reply", "cut")}
-
-
-@pytest.mark.parametrize(
-    ("point", "way"),
-    [
-        pytest.param(*each, marks=[] if each in OFTEN else pytest.mark.slow)
-        for each in product(POINTS, ("cut", "dark"))
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("point", POINTS)
+@pytest.mark.parametrize("way", ["cut", pytest.param("dark", marks=pytest.mark.nightly)])
 def test_no_job_is_lost_or_run_twice_whichever_part_of_the_exchange_the_server_has_seen(
     lonely: Stage, proxy: Proxy, point: str, way: str
 ) -> None:

@@ -8,6 +8,8 @@ from django_pgqueue.compat import task_backends
 from tests.integration.processes import tasks
 from tests.support.stage import LEASE, Stage, Worker, is_alive
 
+pytestmark = pytest.mark.compat
+
 RECOVERED_WITHIN = LEASE + 5
 
 
@@ -39,6 +41,7 @@ def test_a_job_runs_again_although_every_trace_of_its_worker_is_gone(stage: Stag
     assert not is_alive(killed.pid)
 
 
+@pytest.mark.slow
 def test_a_new_process_under_the_same_worker_id_does_not_keep_the_orphan_alive(stage: Stage) -> None:
     """Report 2."""
     job = stage.enqueue("hold_first", "never")
@@ -50,6 +53,7 @@ def test_a_new_process_under_the_same_worker_id_does_not_keep_the_orphan_alive(s
     assert killed.id.startswith("same-") and again.id.startswith("same-")
 
 
+@pytest.mark.slow
 def test_as_many_orphans_as_slots_do_not_stop_a_new_worker(stage: Stage) -> None:
     """Reports 3 and 13."""
     orphans = [stage.enqueue("hold_first", "never") for _ in range(2)]
@@ -90,7 +94,7 @@ with transaction.atomic():
     assert stage.brief(job) == ("done", 2, 2)
 
 
-@pytest.mark.parametrize("attempts", [1, pytest.param(3, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("attempts", [1, pytest.param(3, marks=pytest.mark.nightly)])
 def test_a_job_that_takes_its_worker_down_is_failed_after_its_last_attempt(
     stage: Stage, attempts: int
 ) -> None:

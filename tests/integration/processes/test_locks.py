@@ -18,14 +18,15 @@ def two_leases() -> None:
     threading.Event().wait(2 * LEASE_SECONDS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "lock",
     [
         "SELECT FROM django_pgqueue_worker FOR UPDATE",
-        pytest.param("LOCK TABLE django_pgqueue_worker IN SHARE MODE", marks=pytest.mark.slow),
-        pytest.param("LOCK TABLE django_pgqueue_rejection IN SHARE MODE", marks=pytest.mark.slow),
-        pytest.param("LOCK TABLE django_pgqueue_event IN SHARE MODE", marks=pytest.mark.slow),
-        pytest.param("LOCK TABLE django_pgqueue_failure IN SHARE MODE", marks=pytest.mark.slow),
+        pytest.param("LOCK TABLE django_pgqueue_worker IN SHARE MODE", marks=pytest.mark.nightly),
+        pytest.param("LOCK TABLE django_pgqueue_rejection IN SHARE MODE", marks=pytest.mark.nightly),
+        pytest.param("LOCK TABLE django_pgqueue_event IN SHARE MODE", marks=pytest.mark.nightly),
+        pytest.param("LOCK TABLE django_pgqueue_failure IN SHARE MODE", marks=pytest.mark.nightly),
     ],
 )
 def test_a_locked_table_of_records_holds_up_neither_renewals_nor_claims_nor_ends(
@@ -64,8 +65,8 @@ def test_a_locked_table_of_records_holds_up_neither_renewals_nor_claims_nor_ends
     "lock",
     [
         "SELECT FROM django_pgqueue_job ORDER BY id FOR UPDATE",
-        "LOCK TABLE django_pgqueue_job IN SHARE MODE",
-        "LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE",
+        pytest.param("LOCK TABLE django_pgqueue_job IN SHARE MODE", marks=pytest.mark.nightly),
+        pytest.param("LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE", marks=pytest.mark.nightly),
     ],
 )
 def test_jobs_that_others_have_locked_for_longer_than_their_lease_stay_their_workers(
@@ -97,11 +98,12 @@ def test_jobs_that_others_have_locked_for_longer_than_their_lease_stay_their_wor
         assert stage.brief(job) == ("done", 1, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "lock",
     [
         "SELECT FROM django_pgqueue_job WHERE state <> 'running' FOR UPDATE",
-        pytest.param("LOCK TABLE django_pgqueue_failure IN SHARE MODE", marks=pytest.mark.slow),
+        pytest.param("LOCK TABLE django_pgqueue_failure IN SHARE MODE", marks=pytest.mark.nightly),
     ],
 )
 def test_a_batch_does_not_end_before_it_has_run_what_was_locked(stage: Stage, lock: str) -> None:

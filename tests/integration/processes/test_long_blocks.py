@@ -6,7 +6,7 @@ from tests.support.stage import LEASE, Stage
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pool", ["threads", "processes"])
+@pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("fencing", ["token", "strict"])
 @pytest.mark.parametrize("block", ["fence", "complete"])
 def test_a_block_that_takes_longer_than_the_lease_neither_fails_nor_hands_the_job_to_another_worker(

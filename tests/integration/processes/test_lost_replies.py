@@ -118,7 +118,7 @@ ENDINGS = {
 }
 
 
-@pytest.mark.parametrize("at", ["reply", "request"])
+@pytest.mark.parametrize("at", ["reply", pytest.param("request", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_an_ending_on_a_line_that_breaks_happens_once_under_its_own_generation_and_is_no_rejection(
     ending: str, at: str, stage: Stage, proxy: Proxy
@@ -150,6 +150,7 @@ def test_an_ending_on_a_line_that_breaks_happens_once_under_its_own_generation_a
     assert worker.wait() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", ["reply", "request"])
 def test_the_release_of_a_worker_that_stops_is_settled_before_it_leaves(
     at: str, stage: Stage, proxy: Proxy

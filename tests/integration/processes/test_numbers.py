@@ -1,26 +1,21 @@
 """What workers have counted is what the jobs' own rows say."""
 
-import os
 import threading
 
 import pytest
 
 from tests.support.stage import Stage
 
-# A hundred thousand in .ci/nightly.
-JOBS = int(os.environ.get("PGQUEUE_COUNTED_JOBS", "20000"))
-BAD = JOBS // 100
-
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_the_numbers_of_many_jobs_add_up_although_sessions_and_a_worker_die(
-    stage: Stage,
-) -> None:
-    """What a killed worker had not written yet is missing; nothing is there twice."""
+@pytest.mark.parametrize("total", [20_000, pytest.param(100_000, marks=pytest.mark.nightly)])
+def test_the_numbers_of_many_jobs_add_up_although_sessions_and_a_worker_die(stage: Stage, total: int) -> None:
+    """Only the killed worker's unflushed counts may be missing, and no job is counted twice."""
+    failing = total // 100
     stage.sql("TRUNCATE django_pgqueue_jobstats, django_pgqueue_statsflush")
-    stage.enqueue_many("noop", JOBS - BAD)
-    stage.enqueue_many("one_argument", BAD, max_attempts=1, priority=1)  # they have none
+    stage.enqueue_many("noop", total - failing)
+    stage.enqueue_many("one_argument", failing, max_attempts=1, priority=1)  # they have none
     workers = [stage.worker(faults="quick-flushes") for _ in range(3)]
     killed = workers[0]
 
@@ -30,7 +25,7 @@ def test_the_numbers_of_many_jobs_add_up_although_sessions_and_a_worker_die(
     while (left := count_left()) > 0:
         for worker in workers:
             stage.terminate(worker, "upkeep")
-        if left < JOBS / 2 and killed in workers:
+        if left < total / 2 and killed in workers:
             killed.kill()
             workers.remove(killed)
         threading.Event().wait(0.3)
@@ -44,11 +39,11 @@ def test_the_numbers_of_many_jobs_add_up_although_sessions_and_a_worker_die(
     unsent = stage.count(
         "django_pgqueue_job",
         "worker_ids[cardinality(worker_ids)] = %s AND finished_at > now() - interval '1 s'"
-        " - (SELECT now() - at FROM django_pgqueue_statsflush WHERE worker = %s)",
+        " - (SELECT now() - flushed_at FROM django_pgqueue_statsflush WHERE worker = %s)",
         *(killed.id, killed.id),
     )
-    assert stage.states() == {"done": JOBS - BAD, "failed": BAD}
-    missing = JOBS - counted["done"] - counted["failed"]
+    assert stage.states() == {"done": total - failing, "failed": failing}
+    missing = total - counted["done"] - counted["failed"]
     assert 0 <= missing <= unsent
-    assert counted["failed"] <= BAD
+    assert counted["failed"] <= failing
     assert counted["claimed"] >= counted["done"] + counted["failed"]

@@ -25,8 +25,9 @@ def server() -> Iterator[Server]:
         yield server
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("immediately", "lasts"), [pytest.param(False, OUTAGE_SECONDS, marks=pytest.mark.slow), (True, 1.0)]
+    ("immediately", "lasts"), [pytest.param(False, OUTAGE_SECONDS, marks=pytest.mark.nightly), (True, 1.0)]
 )
 def test_an_outage_is_waited_out(lonely: Stage, server: Server, immediately: bool, lasts: float) -> None:
     """With jobs waiting, one running through it, and one that ends in the middle of it. Report 58."""
@@ -206,13 +207,7 @@ def freeze(stage: Stage, server: Server, worker: Worker, role: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "role",
-    [
-        pytest.param(role, marks=pytest.mark.slow) if role in ("heartbeat", "upkeep") else role
-        for role in ROLES
-    ],
-)
+@pytest.mark.parametrize("role", ROLES)
 def test_a_frozen_session_is_cut_and_replaced(lonely: Stage, server: Server, role: str) -> None:
     """Report 60."""
     worker = lonely.worker("--lease", "6", "--queue-name", "default", faults="impatient")

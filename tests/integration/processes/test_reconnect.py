@@ -87,6 +87,7 @@ def terminate_job_connections(stage: Stage) -> None:
     )
 
 
+@pytest.mark.slow
 @pools
 @pytest.mark.parametrize("outage", [stopped, read_only])
 def test_blocks_wait_for_the_database(lonely, server, pool, outage):
@@ -100,9 +101,8 @@ def test_blocks_wait_for_the_database(lonely, server, pool, outage):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("outage", [stopped, read_only])
+@pytest.mark.parametrize("outage", [stopped, pytest.param(read_only, marks=pytest.mark.nightly)])
 def test_blocks_wait_with_a_connection_pool(lonely, server, outage):
-    pytest.importorskip("psycopg_pool")
     worker = start_worker(lonely, database={"CONN_MAX_AGE": 0}, options={"pool": {"timeout": 3}})
     jobs = [start(lonely, name, "complete") for name in ("enter", "aenter")]
     with outage(lonely, server):
@@ -128,6 +128,7 @@ def test_connection_lost_in_a_transaction_fails_the_attempt(lonely):
     assert lonely.count("written") == 0
 
 
+@pytest.mark.slow
 @pools
 @pytest.mark.parametrize("reason", ["shutdown", "cancellation", "lost lease"])
 def test_wait_is_interrupted(lonely, server, pool, reason):

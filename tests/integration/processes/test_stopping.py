@@ -144,9 +144,10 @@ def test_a_drain_claims_nothing_more(stage: Stage) -> None:
     assert stage.brief(later) == ("ready", 0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120 + 2 * MANY)
 @pytest.mark.parametrize(
-    "rounds", [pytest.param(FEW, id="few"), pytest.param(MANY, id="many", marks=pytest.mark.slow)]
+    "rounds", [pytest.param(FEW, id="few"), pytest.param(MANY, id="many", marks=pytest.mark.nightly)]
 )
 def test_a_signal_around_a_claim_strands_nothing(stage: Stage, rounds: int) -> None:
     """SIGTERM comes at a random moment up to 60 ms after an enqueue; PROCESS_ROUNDS=300 for more of it.
@@ -205,6 +206,7 @@ def test_batch_takes_up_jobs_that_are_due_and_not_yet_promoted(stage: Stage) -> 
     assert stage.brief(job) == ("done", 1, 1)
 
 
+@pytest.mark.slow
 def test_batch_ends_what_a_dead_worker_has_left_in_its_last_attempt(stage: Stage) -> None:
     """Whoever runs batches alone, from cron say, would never hear that such a job has failed."""
     job = stage.enqueue("hold", "never", max_attempts=1)

@@ -116,6 +116,7 @@ def test_losing_a_connection_is_not_losing_the_lease(stage: Stage) -> None:
     assert len(worker.output.splitlines()) < 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("taken", [False, True])
 def test_a_locked_row_does_not_pile_up_heartbeats(stage: Stage, taken: bool) -> None:
     """The row is locked for longer than a lease; `taken` says whether the job moves on behind the lock.

@@ -9,7 +9,7 @@ from tests.support.stage import LEASE, Stage
 FLOWING = "tests.integration.processes.flowing"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_ten_thousand_wait_for_one_and_one_waits_for_them(stage: Stage) -> None:
     width = 10_000
     stage.worker("--lease", "30")
@@ -21,7 +21,7 @@ def test_ten_thousand_wait_for_one_and_one_waits_for_them(stage: Stage) -> None:
     assert stage.count("django_pgqueue_job", "generation <> 1") == 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_each_of_many_groups_under_two_workers_goes_on_once(stage: Stage) -> None:
     """Their last members often end in both at the same moment."""
     flows = 1000

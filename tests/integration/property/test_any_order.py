@@ -1,6 +1,6 @@
 """Several sessions do what workers and operators do, in any order; a small model says what must come of it.
 
-More of it: PROPERTY_EXAMPLES=2000 PROPERTY_STEPS=80 and `-m slow`; then it starts from chance, and shrinks what fails.
+More of it: PROPERTY_EXAMPLES=2000 PROPERTY_STEPS=80 and `-m nightly`, which also randomizes and shrinks.
 """
 
 from __future__ import annotations
@@ -521,7 +521,7 @@ def snapshot() -> tuple[Any, ...]:
 
 @pytest.mark.timeout(max(120, MANY * STEPS // 5))
 @pytest.mark.parametrize(
-    "examples", [pytest.param(FEW, id="few"), pytest.param(MANY, id="many", marks=pytest.mark.slow)]
+    "examples", [pytest.param(FEW, id="few"), pytest.param(MANY, id="many", marks=pytest.mark.nightly)]
 )
 @pytest.mark.django_db(transaction=True)
 def test_whatever_the_order_every_transition_and_every_verdict_is_the_models(examples: int) -> None:

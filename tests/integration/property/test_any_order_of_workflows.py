@@ -281,9 +281,10 @@ class AnyOrderOfFlows(RuleBasedStateMachine):
                 return
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(max(120, MANY * STEPS // 5))
 @pytest.mark.parametrize(
-    "examples", [pytest.param(FEW // 2, id="few"), pytest.param(MANY, id="many", marks=pytest.mark.slow)]
+    "examples", [pytest.param(FEW // 2, id="few"), pytest.param(MANY, id="many", marks=pytest.mark.nightly)]
 )
 @pytest.mark.django_db(transaction=True)
 def test_no_flow_goes_on_too_early_and_none_stands_still(examples: int) -> None:

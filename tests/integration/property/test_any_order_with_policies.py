@@ -218,9 +218,10 @@ class WithPolicies(AnyOrder):
             job.becomes_due(later=later)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(max(120, MANY * STEPS // 5))
 @pytest.mark.parametrize(
-    "examples", [pytest.param(FEW, id="few"), pytest.param(MANY, id="many", marks=pytest.mark.slow)]
+    "examples", [pytest.param(FEW, id="few"), pytest.param(MANY, id="many", marks=pytest.mark.nightly)]
 )
 @pytest.mark.django_db(transaction=True)
 def test_whatever_holds_jobs_back_every_transition_is_the_models(examples: int) -> None:

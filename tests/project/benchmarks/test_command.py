@@ -13,7 +13,7 @@ import pytest
 ROOT = Path(__file__).parents[3]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(600)
 def test_a_quick_run_measures_and_finds_no_job_lost_or_run_twice(tmp_path: Path) -> None:
     measures = "enqueueing,naps,endings,pickup"

@@ -15,6 +15,8 @@ import pytest
 
 from .blocks import ROOT
 
+pytestmark = pytest.mark.compat
+
 PAGE = (ROOT / "docs/tutorial/quickstart.md").read_text()
 # The blocks that have no skip comment.
 BLOCKS = re.findall(r"(?<!-->\n)```(python|sh)\n(.*?)```", PAGE, re.DOTALL)

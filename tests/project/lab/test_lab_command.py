@@ -8,6 +8,7 @@ import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import jsonschema
 import psycopg
 import pytest
 
@@ -37,7 +38,6 @@ def inhabited_database(server_url: str) -> Iterator[str]:
             session.execute(f"DROP DATABASE {name} WITH (FORCE)")
 
 
-@pytest.mark.slow
 def test_the_articles_scenarios_hold_and_leave_evidence(lab: Callable[..., Run], server_url: str) -> None:
     run = lab("--only", QUICK, "--seed", "7")
     assert run.code == 0, run.output
@@ -55,13 +55,13 @@ def test_a_real_worker_and_the_proxy_settle_a_lost_reply(lab: Callable[..., Run]
     assert run.evidence["settings"]["listen"] is False
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_limit_outlives_the_workers_that_hold_its_places(lab: Callable[..., Run]) -> None:
     run = lab("--only", "limit-killed-holder,limit-crash-before-admission,paused-queue")
     assert run.code == 0, run.output
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", [scenario.name for scenario in ALL if scenario.group == "flows"])
 def test_flows_and_schedules_outlive_the_workers_that_carry_them_on(
     lab: Callable[..., Run], name: str
@@ -70,7 +70,7 @@ def test_flows_and_schedules_outlive_the_workers_that_carry_them_on(
     assert run.code == 0, run.output
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_two_runs_differ_only_where_the_evidence_says_so(lab: Callable[..., Run]) -> None:
     first, second = (lab("--only", f"{QUICK},double-run", "--seed", "7") for _ in range(2))
     assert first.stable == second.stable
@@ -140,7 +140,6 @@ def test_the_list_names_every_scenario_once() -> None:
 
 @pytest.mark.slow
 def test_new_evidence_and_the_committed_one_follow_the_schema(lab: Callable[..., Run]) -> None:
-    jsonschema = pytest.importorskip("jsonschema")
     schema = json.loads(SCHEMA.read_text())
     validator = jsonschema.Draft202012Validator
     validator.check_schema(schema)

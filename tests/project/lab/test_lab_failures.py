@@ -30,6 +30,7 @@ def _waiting_in_vain(stage: Stage) -> None:
     stage.until_row("pigs fly", "SELECT false", within=timedelta(milliseconds=100))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tell", "said"),
     [

@@ -85,7 +85,7 @@ def run_the_tests(source: Path, folder: Path) -> None:
     with tarfile.open(source) as packed:
         packed.extractall(folder, filter="data")
     (unpacked,) = folder.iterdir()
-    programs = environment(unpacked / ".venv", "--editable", f"{unpacked}[dev]")
+    programs = environment(unpacked / ".venv", "--editable", f"{unpacked}[test]")
     subprocess.run(
         [programs / "python", "-m", "pytest", "-q", "-n0", *TESTS], cwd=unpacked, env=bare(), check=True
     )

@@ -92,7 +92,7 @@ def closing_table(output: str) -> dict[str, list[str]]:
     return {name.strip(): [cell.strip() for cell in cells] for name, *cells in rows}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_demo_holds_also_when_it_is_run_again(scratch, manage):
     for _ in range(2):
         code, output = finish(manage("demo", "--orders", "4"))
@@ -117,7 +117,7 @@ def test_the_demo_holds_also_when_it_is_run_again(scratch, manage):
         assert_that_nothing_is_left(scratch)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_demo_fails_and_says_what_when_refused_writes_are_not_kept(scratch, manage):
     assert finish(manage("migrate", "--verbosity=0")) == (0, "")
     with psycopg.connect(scratch) as session:
@@ -155,9 +155,10 @@ def test_the_demo_fails_and_says_what_when_there_is_no_contrast(scratch, manage)
     assert_that_nothing_is_left(scratch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("signum", "code", "freezes"),
-    [(signal.SIGTERM, 143, 1), pytest.param(signal.SIGINT, 130, 2, marks=pytest.mark.slow)],
+    [(signal.SIGTERM, 143, 1), pytest.param(signal.SIGINT, 130, 2, marks=pytest.mark.nightly)],
 )
 def test_the_demo_takes_its_workers_along_when_it_is_ended_early(scratch, manage, signum, code, freezes):
     process = manage("demo", "--orders", "2")
@@ -168,6 +169,7 @@ def test_the_demo_takes_its_workers_along_when_it_is_ended_early(scratch, manage
     assert_that_nothing_is_left(scratch)
 
 
+@pytest.mark.nightly
 def test_the_workers_end_with_a_demo_that_is_killed(scratch, manage):
     """One of the four is frozen."""
     process = manage("demo", "--orders", "2")
@@ -194,6 +196,7 @@ def test_a_signal_waits_until_the_worker_that_is_being_started_is_known(tmp_path
     assert [process.returncode for process in started] == [-signal.SIGKILL] * 2
 
 
+@pytest.mark.slow
 def test_a_second_demo_is_refused_in_one_line_and_the_first_goes_on(scratch, manage):
     first = manage("demo", "--orders", "2")
     assert "migrating the database" in first.stdout.readline()

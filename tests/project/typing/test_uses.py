@@ -1,4 +1,4 @@
-"""What `python -m tests.project.typing` asks type checkers about; the checks of CONTRIBUTING.md run it."""
+"""What `python -m tests.project.typing` asks type checkers about; `tox -e checks` runs it."""
 
 from __future__ import annotations
 

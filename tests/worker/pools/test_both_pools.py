@@ -10,6 +10,8 @@ import pytest
 from tests.support.stage import Stage
 from tests.worker.tools import LONG, TASKS, Start, effects_of, enqueue
 
+pytestmark = pytest.mark.compat
+
 ENDINGS = {
     "add": (("add", 1, 2), ("done", 1, 1), []),
     "fails and is tried again": (

@@ -30,9 +30,8 @@ def stop_in_a_message(stage: Stage, worker: Worker, job: int) -> psutil.Process:
     return child
 
 
-@pytest.mark.parametrize(
-    "end", ["go on", *(pytest.param(end, marks=pytest.mark.slow) for end in ("killed", "time-out"))]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["go on", *(end for end in ("killed", "time-out"))])
 def test_a_child_stopped_in_the_middle_of_a_large_message_holds_up_nobody(stage: Stage, end: str) -> None:
     worker = start_processes(
         stage, "--lease", "30", settings={"tasks": {"TIMEOUT": 6}} if end == "time-out" else {}
@@ -116,6 +115,7 @@ def test_what_a_child_has_run_since_it_was_last_understood_is_run_again_and_an_e
     assert stage.count("django_pgqueue_rejection") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("thread", ["pgqueue-children", "pgqueue-job"])
 def test_a_thread_of_a_pool_that_breaks_ends_the_worker_which_gives_its_jobs_back(
     stage: Stage, thread: str

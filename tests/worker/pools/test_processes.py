@@ -15,7 +15,7 @@ import pytest
 from tests.support.stage import Stage, is_alive
 from tests.worker.tools import children, enqueue, is_running, start_processes
 
-pytestmark = pytest.mark.usefixtures("effects")
+pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("effects")]
 
 DEATHS = {
     "exit": "exit code 7",

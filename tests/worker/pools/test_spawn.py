@@ -11,11 +11,12 @@ from tests.support.stage import Stage
 from tests.worker.tools import children, enqueue, is_running, start_processes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "state",
     [
-        pytest.param("at rest", marks=pytest.mark.slow),
-        pytest.param("in a job", marks=pytest.mark.slow),
+        pytest.param("at rest", marks=pytest.mark.nightly),
+        pytest.param("in a job", marks=pytest.mark.nightly),
         "in a job that holds the interpreter",
         "stopped",
     ],

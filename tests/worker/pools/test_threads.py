@@ -427,7 +427,6 @@ def test_a_worker_that_has_lost_too_many_threads_drains_and_fails_saying_why(sta
 
 @pytest.mark.slow
 def test_a_job_that_never_comes_back_leaves_its_place_in_the_pool_of_sessions(stage: Stage) -> None:
-    pytest.importorskip("psycopg_pool")
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 1}}}
     stage.worker(*LONG, "--concurrency", "1", settings=settings)
     stage.wait_state(enqueue(stage, "never_come_back", max_attempts=1), "failed")
