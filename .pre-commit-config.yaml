@@ -1,4 +1,4 @@
-# The commands of the activated environment, which holds `.[dev]`: the same versions everywhere, and none installed twice.
+# The hooks run in the active virtual environment, so they use the tool versions from the `dev` extra.
 repos:
   - repo: local
     hooks:

@@ -1,0 +1,33 @@
+# shellcheck shell=bash
+# Setup shared by .ci/run and .ci/nightly.
+
+unset PGQUEUE_DATABASE_URL DJANGO_SETTINGS_MODULE
+# Without cached bytecode, each of the hundreds of worker processes would compile the package again.
+unset PYTHONDONTWRITEBYTECODE
+
+TEMP_DIR=$(mktemp -d)
+chmod 755 "$TEMP_DIR" # PostgreSQL runs as an unprivileged user.
+trap 'rm -rf "$TEMP_DIR"' EXIT
+
+print_heading() {
+    printf '\n=== [%d:%02d] %s\n' $((SECONDS / 60)) $((SECONDS % 60)) "$*"
+}
+
+# Install PACKAGE at VERSION into $TEMP_DIR/PACKAGE-VERSION.
+install_from_conda_forge() {
+    local package=$1 version=$2
+    if ! command -v micromamba > /dev/null; then
+        echo "micromamba is required to install $package $version." >&2
+        return 1
+    fi
+    micromamba create -q -y -p "$TEMP_DIR/$package-$version" -c conda-forge --override-channels "$package=$version"
+}
+
+# Run tox in new environments, with any Python versions that were installed from conda-forge.
+run_tox() {
+    local directory search_path=$PATH
+    for directory in "$TEMP_DIR"/python-*/bin; do
+        [ ! -d "$directory" ] || search_path="$directory:$search_path"
+    done
+    PATH=$search_path .venv/bin/python -m tox run --workdir "$TEMP_DIR/tox" "$@"
+}
