@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from . import operations
-    from .exceptions import DoNotRetry, InvalidPayload, JobCancelled, LeaseLost, Retry, Snooze
+    from .exceptions import DoNotRetry, InvalidPayload, JobCancelled, JobTimeout, LeaseLost, Retry, Snooze
     from .jobs.context import JobContext
+    from .jobs.results import JobResult
     from .monitoring.tracing import PgQueueInstrumentor
     from .retry import Backoff
     from .tasks.base import PgTask, task
@@ -30,6 +31,8 @@ _HOMES = {
     "InvalidPayload": ".exceptions",
     "JobCancelled": ".exceptions",
     "JobContext": ".jobs.context",
+    "JobResult": ".jobs.results",
+    "JobTimeout": ".exceptions",
     "LeaseLost": ".exceptions",
     "Limit": ".tasks.limits",
     "PgQueueInstrumentor": ".monitoring.tracing",
@@ -52,6 +55,8 @@ __all__ = [
     "InvalidPayload",
     "JobCancelled",
     "JobContext",
+    "JobResult",
+    "JobTimeout",
     "LeaseLost",
     "Limit",
     "PgQueueInstrumentor",

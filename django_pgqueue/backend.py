@@ -33,10 +33,10 @@ from .tasks.limits import rule_of
 if TYPE_CHECKING:
     from .jobs.bulk import Many
     from .jobs.enqueue import Enqueued, Request
-    from .jobs.results import FlowResults
-    from .operations.base import Reply
+    from .jobs.results import WorkflowResults
+    from .operations.base import OperationResult
     from .policies.workflows import Link
-    from .tasks.workflows import Flow
+    from .tasks.workflows import Workflow
 
 Made = TypeVar("Made")
 
@@ -140,12 +140,12 @@ class PgQueueBackend(BaseTaskBackend):
 
     @async_unsafe("In async code write `await flow.aenqueue()`, not `flow.enqueue()`.")
     @traced
-    def enqueue_flow(self, flow: Flow) -> FlowResults:
-        """Insert the jobs of a flow: see `Flow.enqueue`."""
+    def enqueue_workflow(self, flow: Workflow) -> WorkflowResults:
+        """Insert the jobs of a flow: see `Workflow.enqueue`."""
         from .jobs.reporting import tell_enqueued
-        from .jobs.results import FlowResults
+        from .jobs.results import WorkflowResults
 
-        results = FlowResults(*self._insert_flow(self._links(flow)), self.get_result)
+        results = WorkflowResults(*self._insert_flow(self._links(flow)), self.get_result)
         tell_enqueued(type(self), results.new())
         return results
 
@@ -163,7 +163,7 @@ class PgQueueBackend(BaseTaskBackend):
             raise TaskResultDoesNotExist(result_id)
         return result_of(*found)
 
-    def cancel(self, result: TaskResult, *, force: bool = False, by: str = "") -> Reply:
+    def cancel(self, result: TaskResult, *, force: bool = False, by: str = "") -> OperationResult:
         """Cancel a job on behalf of `JobResult.cancel()`.
 
         Args:
@@ -172,7 +172,7 @@ class PgQueueBackend(BaseTaskBackend):
             by: The actor to record in the job's events.
 
         Returns:
-            A `Reply` that says what was done, or why the job could not be cancelled.
+            A `OperationResult` that says what was done, or why the job could not be cancelled.
         """
         from .operations import cancel
 
@@ -206,19 +206,19 @@ class PgQueueBackend(BaseTaskBackend):
             headers=encode_headers(own.headers) if own and own.headers else None,
         )
 
-    def _links(self, flow: Flow) -> list[Link]:
+    def _links(self, flow: Workflow) -> list[Link]:
         from .policies.workflows import Link
 
         valid: dict[Task, PgQueueBackend] = {}
         links = []
-        for link in flow.links:
+        for stage in flow.stages:
             requests = []
-            for step in link.steps:
+            for step in stage.steps:
                 if step.task not in valid:
                     valid[step.task] = self._backend_in_flow(step.task)
                 arguments = plain_arguments(step.args, step.kwargs)
                 requests.append(valid[step.task].request_of(step.task, *arguments))
-            links.append(Link(requests, link.allow_failure))
+            links.append(Link(requests, stage.allow_failure))
         return links
 
     def _backend_in_flow(self, task: Task) -> PgQueueBackend:
@@ -247,9 +247,9 @@ class PgQueueBackend(BaseTaskBackend):
         return enqueue_each(requests, hint=self.conf.listen, using=self.database)
 
     def _insert_flow(self, links: Sequence[Link]) -> Many:
-        from .policies.workflows import enqueue_flow
+        from .policies.workflows import enqueue_workflow
 
-        return enqueue_flow(links, hint=self.conf.listen, using=self.database)
+        return enqueue_workflow(links, hint=self.conf.listen, using=self.database)
 
     def _find(self, job_id: int) -> tuple[Any, ...] | None:
         """Return the arguments of `result_of`: a job and its failures."""

@@ -20,12 +20,12 @@ from .retry import DEFAULT_BACKOFF, RetryPolicy, problem_with
 BACKEND_PATH = "django_pgqueue.backend.PgQueueBackend"
 _DURATIONS = {
     "lease": constants.LEASE,
-    "heartbeat": constants.HEARTBEAT,
+    "heartbeat_interval": constants.HEARTBEAT_INTERVAL,
     "poll_interval": constants.POLL_INTERVAL,
     "timeout": constants.TIMEOUT,
     "unknown_task_grace": constants.UNKNOWN_TASK_GRACE,
 }
-_OPTIONAL = ("heartbeat", "timeout")
+_OPTIONAL = ("heartbeat_interval", "timeout")
 # One time for all queues, or times by the names of queues; ALL_QUEUES is for all others, and need not be there.
 _KEEP = {
     "keep_done": constants.KEEP_DONE,
@@ -47,8 +47,8 @@ class Options:
     database: str | None = None
     #: How long a claim holds without a renewal.
     lease: timedelta = constants.LEASE.default
-    #: Time between renewals: at most half of the lease; else a third of it.
-    heartbeat: timedelta | None = constants.HEARTBEAT.default
+    #: The interval between lease renewals. Defaults to one third of `LEASE`, and must not exceed half of it.
+    heartbeat_interval: timedelta | None = constants.HEARTBEAT_INTERVAL.default
     #: All runs of a job, the first included.
     max_attempts: int = constants.MAX_ATTEMPTS.default
     #: The delay before a retry: a `Backoff`, or a function of (attempt, exception) that returns a `timedelta`, or
@@ -87,8 +87,8 @@ class Options:
 
     @property
     def beat(self) -> timedelta:
-        """Time between two renewals: HEARTBEAT, or a third of the lease."""
-        return self.heartbeat or self.lease / 3
+        """The interval between lease renewals: `HEARTBEAT_INTERVAL`, or one third of `LEASE`."""
+        return self.heartbeat_interval or self.lease / 3
 
     @property
     def kept_queues(self) -> set[str]:
@@ -107,9 +107,9 @@ class Options:
                 yield from _time_problems(name.upper(), value, bound)
         for name, bound in _KEEP.items():
             yield from _keep_problems(name.upper(), getattr(self, name), bound)
-        if self.heartbeat is not None and self.heartbeat * 2 > self.lease:
+        if self.heartbeat_interval is not None and self.heartbeat_interval * 2 > self.lease:
             yield (
-                f"HEARTBEAT ({self.heartbeat}) must be at most half of LEASE ({self.lease}), "
+                f"HEARTBEAT_INTERVAL ({self.heartbeat_interval}) must be at most half of LEASE ({self.lease}), "
                 "or a healthy job would lose its lease; a third is the default"
             )
         if not isinstance(self.max_attempts, int) or isinstance(self.max_attempts, bool):

@@ -151,7 +151,7 @@ _ZERO = timedelta(0)
 _DAY = timedelta(days=1)
 
 LEASE = Bound(timedelta(seconds=30), _MIN_DURATION, 365 * _DAY)
-HEARTBEAT = Bound(None, _MIN_DURATION, 365 * _DAY)  # Also limited to half of the lease.
+HEARTBEAT_INTERVAL = Bound(None, _MIN_DURATION, 365 * _DAY)  # Also limited to half of the lease.
 TIMEOUT = Bound(None, _MIN_DURATION, 3650 * _DAY)
 POLL_INTERVAL = Bound(timedelta(seconds=1), timedelta(milliseconds=10), _DAY)
 SHUTDOWN_TIMEOUT = Bound(timedelta(seconds=30), _ZERO, _DAY)

@@ -75,7 +75,7 @@ class PrerequisiteFailed(Exception):
     """Recorded for a job that was cancelled because one that it needs has failed, or was cancelled or deleted."""
 
 
-class ForeignWrite(RuntimeError):
+class CrossDatabaseWrite(RuntimeError):
     """A write to another database inside a fenced block, which the fence could not guard."""
 
 

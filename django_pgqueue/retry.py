@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from .constants import RETRY_DELAY
-from .exceptions import DoNotRetry, ForeignWrite, InvalidPayload, Retry
+from .exceptions import CrossDatabaseWrite, DoNotRetry, InvalidPayload, Retry
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,7 +75,7 @@ def next_delay(
     max_attempts: int,
     exception: BaseException,
     policies: Sequence[RetryPolicy | None],
-    no_retry: tuple[type[BaseException], ...] = (),
+    no_retry_on: tuple[type[BaseException], ...] = (),
     may_call: bool = True,
 ) -> timedelta | None:
     """Return the delay before the next attempt, or None if the job has failed permanently.
@@ -92,7 +92,7 @@ def next_delay(
                 return _within_bounds(exception.after)
             if exception.__cause__ is not None:
                 exception = exception.__cause__
-        elif isinstance(exception, (DoNotRetry, ForeignWrite, InvalidPayload, *no_retry)):
+        elif isinstance(exception, (DoNotRetry, CrossDatabaseWrite, InvalidPayload, *no_retry_on)):
             return None
         policy = next(
             (

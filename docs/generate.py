@@ -49,7 +49,7 @@ def reference() -> str:
             "",
             *_table(("option", "type", ""), _task_options()),
             "",
-            "`task.using(…)` takes the same for one job, but what only the task itself can say (`no_retry`, `fencing`,",
+            "`task.using(…)` takes the same for one job, except for task-level options (`no_retry_on`, `fencing`,",
             "`transactional`, `aliases`, `concurrency`, `rate`, `schedule`); and `run_after` and `headers`.",
             "",
             "## Commands",

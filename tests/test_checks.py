@@ -42,7 +42,11 @@ def test_the_test_projects_settings_are_clean_and_no_query_is_made() -> None:
     [
         ({"OPTIONS": {"LAESE": 1}}, "E001", "unknown option LAESE"),
         ({"OPTIONS": {"LEASE": 30}}, "E001", "LEASE must be a datetime.timedelta"),
-        ({"OPTIONS": {"HEARTBEAT": timedelta(seconds=20)}}, "E001", "HEARTBEAT .* at most half of LEASE"),
+        (
+            {"OPTIONS": {"HEARTBEAT_INTERVAL": timedelta(seconds=20)}},
+            "E001",
+            "HEARTBEAT_INTERVAL .* at most half of LEASE",
+        ),
         ({"OPTIONS": {"DATABASE": "nowhere"}}, "E001", "DATABASE must be one of"),
         ({"OPTIONS": {"DATABASE": ["default"]}}, "E001", "DATABASE must be one of"),
         ({"OPTIONS": None}, "E001", "must be a dict"),

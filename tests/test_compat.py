@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from django_pgqueue import task
-from django_pgqueue.testing import assert_enqueued, assert_one_effect, run_jobs
+from django_pgqueue.testing import assert_enqueued, assert_idempotent, run_jobs
 from testproject.shop.models import Order
 
 if TYPE_CHECKING:
@@ -30,4 +30,4 @@ def test_annotation_imported_under_type_checking() -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_fault_injection_accepts_annotation_imported_under_type_checking() -> None:
-    assert_one_effect(total, 1, [2, 3])
+    assert_idempotent(total, 1, [2, 3])

@@ -38,8 +38,14 @@ def test_queues_without_a_time_of_their_own_have_the_default() -> None:
     [
         {"LEASE": timedelta(milliseconds=100)},
         {"LEASE": timedelta(days=365)},
-        {"LEASE": 2 * SECOND, "HEARTBEAT": SECOND},
-        {"HEARTBEAT": None, "TIMEOUT": None, "KEEP_DONE": None, "KEEP_FAILED": None, "DATABASE": None},
+        {"LEASE": 2 * SECOND, "HEARTBEAT_INTERVAL": SECOND},
+        {
+            "HEARTBEAT_INTERVAL": None,
+            "TIMEOUT": None,
+            "KEEP_DONE": None,
+            "KEEP_FAILED": None,
+            "DATABASE": None,
+        },
         {"KEEP_DONE": timedelta(0), "KEEP_FAILED": timedelta(0), "KEEP_CANCELLED": timedelta(0)},
         {"KEEP_DONE": {"emails": SECOND, "audit": None, "*": timedelta(0)}},
         {"MAX_ATTEMPTS": 1},
@@ -64,7 +70,7 @@ def test_a_value_in_its_domain_is_taken(raw: dict[str, Any]) -> None:
         ({"LEASE": timedelta(0)}, "LEASE must be at least 0:00:00.1"),
         ({"LEASE": -SECOND}, "LEASE must be at least 0:00:00.1"),
         ({"LEASE": timedelta(days=366)}, "LEASE must be at most 365 days"),
-        ({"HEARTBEAT": 5}, "HEARTBEAT must be a datetime.timedelta"),
+        ({"HEARTBEAT_INTERVAL": 5}, "HEARTBEAT_INTERVAL must be a datetime.timedelta"),
         ({"POLL_INTERVAL": timedelta(0)}, "POLL_INTERVAL must be at least"),
         ({"POLL_INTERVAL": 0.5}, "POLL_INTERVAL must be a datetime.timedelta"),
         ({"KEEP_DONE": -SECOND}, "KEEP_DONE must be at least 0:00:00 and"),
@@ -108,16 +114,18 @@ def test_a_value_out_of_its_domain_is_refused_and_named(raw: Any, message: str) 
 @pytest.mark.parametrize("beat", [16, 30, 31, 3600])
 def test_a_heartbeat_that_could_lose_a_healthy_lease_is_refused(beat: int) -> None:
     """Reports 16 and 26."""
-    with pytest.raises(ImproperlyConfigured, match="HEARTBEAT .* must be at most half of LEASE"):
-        Options(lease=timedelta(seconds=30), heartbeat=timedelta(seconds=beat))
-    with pytest.raises(ImproperlyConfigured, match="HEARTBEAT"):
-        read_options("default", {"HEARTBEAT": timedelta(seconds=beat)})
+    with pytest.raises(ImproperlyConfigured, match="HEARTBEAT_INTERVAL .* must be at most half of LEASE"):
+        Options(lease=timedelta(seconds=30), heartbeat_interval=timedelta(seconds=beat))
+    with pytest.raises(ImproperlyConfigured, match="HEARTBEAT_INTERVAL"):
+        read_options("default", {"HEARTBEAT_INTERVAL": timedelta(seconds=beat)})
 
 
 def test_the_heartbeat_follows_the_lease() -> None:
     """Report 16."""
     assert Options(lease=timedelta(seconds=3)).beat == SECOND
-    assert Options(lease=timedelta(seconds=30), heartbeat=timedelta(seconds=15)).beat == timedelta(seconds=15)
+    assert Options(lease=timedelta(seconds=30), heartbeat_interval=timedelta(seconds=15)).beat == timedelta(
+        seconds=15
+    )
 
 
 def test_only_the_backends_of_this_package_are_its_own(settings) -> None:

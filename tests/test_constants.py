@@ -73,4 +73,4 @@ def test_without_a_word_the_options_the_flags_and_a_workers_settings_have_the_ta
         assert settings.concurrency == constants.CONCURRENCY.default
         assert settings.shutdown_timeout == constants.SHUTDOWN_TIMEOUT.default
         assert settings.max_tasks == constants.MAX_TASKS.default
-    assert (options.max_attempts, options.timeout, options.heartbeat) == (5, None, None)
+    assert (options.max_attempts, options.timeout, options.heartbeat_interval) == (5, None, None)

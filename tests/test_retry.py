@@ -125,11 +125,11 @@ def test_the_last_attempt_is_not_followed_by_another(max_attempts):
 @pytest.mark.parametrize("exception", [DoNotRetry("no"), InvalidPayload("x"), KeyError("k")])
 def test_a_permanent_failure_is_not_retried(exception):
     """By the exception that says so, or by the task's own list. Report 49."""
-    assert decide(STEADY, exception=exception, no_retry=(LookupError,)) is None
+    assert decide(STEADY, exception=exception, no_retry_on=(LookupError,)) is None
 
 
 def test_an_exception_that_no_list_names_is_retried():
-    assert decide(STEADY, exception=ValueError(), no_retry=(LookupError,)) == SECOND
+    assert decide(STEADY, exception=ValueError(), no_retry_on=(LookupError,)) == SECOND
 
 
 def test_a_callable_policy_decides_by_attempt_and_exception():
@@ -186,9 +186,9 @@ def test_a_callable_s_delay_is_clamped_between_now_and_the_longest(given, used):
     assert decide(lambda attempt, exception: given) == used
 
 
-@pytest.mark.parametrize("no_retry", [("not a class",), (int,), (None,)])
-def test_a_wrong_no_retry_list_does_not_stop_the_recording(no_retry):
-    assert decide(STEADY, no_retry=no_retry) is not None
+@pytest.mark.parametrize("no_retry_on", [("not a class",), (int,), (None,)])
+def test_a_wrong_no_retry_list_does_not_stop_the_recording(no_retry_on):
+    assert decide(STEADY, no_retry_on=no_retry_on) is not None
 
 
 HOUR = timedelta(hours=1)
@@ -200,7 +200,7 @@ SLOW = Backoff(base=HOUR, cap=HOUR, jitter=0)
     ("after", "used"), [(HOUR, HOUR), (-HOUR, timedelta(0)), (timedelta.max, RETRY_DELAY.maximum)], ids=str
 )
 def test_a_task_that_asks_for_another_try_has_it_after_that_whatever_its_policy(policy, after, used):
-    assert decide(policy, exception=Retry(after=after), no_retry=(Exception,)) == used
+    assert decide(policy, exception=Retry(after=after), no_retry_on=(Exception,)) == used
     assert decide(policy, exception=Retry(after=after), attempt=5) is None  # the last one
 
 

@@ -30,7 +30,7 @@ from ..constants import State, parse_id
 from ..db.routing import queue_database
 from ..models import Failure, Job
 from ..operations import transitions
-from ..operations.base import Reply
+from ..operations.base import OperationResult
 from ..operations.jobs import BATCH, REFERRED_TO, delete_batch
 from ..operations.transitions import Operation, lock_wait, operate_on
 from . import confirmation, display
@@ -265,7 +265,7 @@ def apply(
     by: str = "",
     seen: Mapping[int, int] | None = None,
     longest: timedelta = LONGEST_REQUEST,
-) -> tuple[dict[int, Reply], int]:
+) -> tuple[dict[int, OperationResult], int]:
     """Apply an operation to the jobs on behalf of `by`, stopping after `longest`.
 
     `seen` maps job ids to the generations that the page displayed. Other jobs use their current generation.
@@ -277,7 +277,7 @@ def apply(
     found = dict(jobs.values_list("pk", "generation"))
     found |= {job_id: generation for job_id, generation in (seen or {}).items() if job_id in found}
     in_time = takewhile(lambda _: time.monotonic() < deadline, found.items())
-    replies: dict[int, Reply] = {}
+    replies: dict[int, OperationResult] = {}
     for batch in operate_on(operation, in_time, by=by, using=using, within=LOCK_WAIT):
         replies.update(batch)
     return replies, len(found) - len(replies)
@@ -295,7 +295,9 @@ def log(request: HttpRequest, verb: Verb, job_ids: Sequence[int]) -> None:
         )
 
 
-def report(request: HttpRequest, verb: Verb, replies: Mapping[int, Reply], not_reached: int) -> None:
+def report(
+    request: HttpRequest, verb: Verb, replies: Mapping[int, OperationResult], not_reached: int
+) -> None:
     """Add a message with the number of jobs for each outcome."""
     accepted = Counter(reply.message for reply in replies.values() if reply.accepted)
     refused = Counter(reply.message for reply in replies.values() if not reply.accepted)

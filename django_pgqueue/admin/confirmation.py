@@ -18,7 +18,7 @@ from django.utils.translation import gettext_lazy, ngettext
 from ..constants import MAX_QUEUE_NAME, PRIORITY, State
 from ..db.routing import queue_database
 from ..models import Job
-from ..operations import is_served, transitions
+from ..operations import queue_has_worker, transitions
 from ..operations.jobs import place_given
 from ..operations.transitions import Operation
 
@@ -78,7 +78,7 @@ class PlaceForm(forms.Form):
     def warning(self) -> str:
         """Say so if no worker serves the queue."""
         queue = self.cleaned_data["queue"]
-        if not queue or is_served(queue, using=queue_database()):
+        if not queue or queue_has_worker(queue, using=queue_database()):
             return ""
         return _("No worker serves queue %(queue)s now: the jobs wait for one.") % {"queue": queue}
 

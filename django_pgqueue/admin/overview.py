@@ -18,7 +18,7 @@ from ..db.connections import limited
 from ..db.errors import first_line
 from ..db.routing import queue_database
 from ..monitoring import health
-from ..monitoring.health import Problem, Standing
+from ..monitoring.health import Problem, QueueHealth
 from ..monitoring.overview import Overview, overview
 from ..monitoring.stats import Step, history
 from ..monitoring.status import BLOCKED_COUNTED, FailureGroup, Health, counted
@@ -93,23 +93,23 @@ def context(request: HttpRequest) -> dict[str, Any]:
     }
 
 
-def _tone(standing: Standing) -> str:
+def _tone(standing: QueueHealth) -> str:
     """Return the class of a badge that says how a queue fares."""
     return {
-        Standing.IDLE: "plain",
-        Standing.BUSY: "done",
-        Standing.PAUSED: "scheduled",
-        Standing.BEHIND: "cancelled",
+        QueueHealth.IDLE: "plain",
+        QueueHealth.BUSY: "done",
+        QueueHealth.PAUSED: "scheduled",
+        QueueHealth.BEHIND: "cancelled",
     }.get(standing, "failed")
 
 
 def _way_to(problem: Problem, found: Overview) -> str:
     """Return the address of the page from which a problem can be mended; empty if there is none for the user."""
     match problem.about:
-        case Standing.STUCK:
+        case QueueHealth.STUCK:
             expired = any(queue.name == problem.subject and queue.status.expired for queue in found.queues)
             return admin_url("job_changelist", queue=problem.subject, state="expired" if expired else "ready")
-        case Standing.UNSERVED | Standing.BEHIND:
+        case QueueHealth.UNSERVED | QueueHealth.BEHIND:
             return admin_url("job_changelist", queue=problem.subject)
         case health.NO_WORKER:
             return admin_url("worker_changelist")

@@ -23,7 +23,7 @@ from ..formatting import showable, spoken
 from ..models import Queue
 from ..models.querysets import IS_PAUSED
 from ..monitoring.status import BLOCKED_COUNTED, COUNTED, QueueStatus, counted, queue_status
-from ..operations.queues import pause, resume, set_concurrency
+from ..operations.queues import pause_queue, resume_queue, set_queue_concurrency
 from . import display
 from .base import ReadOnlyAdmin, ShownForm
 from .changelist import BoundedChangeList
@@ -81,13 +81,13 @@ COUNTS = [_counter(of) for of in (State.READY, State.RUNNING, State.SCHEDULED, S
 @admin.action(permissions=["change"], description=gettext_lazy("Pause selected queues"))
 def pause_queues(queue_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
     """Let no more of their jobs begin."""
-    queue_admin.tell_each(request, partial(pause, by=request.user.get_username()), _("Paused"))
+    queue_admin.tell_each(request, partial(pause_queue, by=request.user.get_username()), _("Paused"))
 
 
 @admin.action(permissions=["change"], description=gettext_lazy("Resume selected queues"))
 def resume_queues(queue_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
     """Let their jobs begin again."""
-    queue_admin.tell_each(request, resume, _("Resumed"))
+    queue_admin.tell_each(request, resume_queue, _("Resumed"))
 
 
 def with_status(status: QueueStatus) -> Queue:
@@ -200,11 +200,11 @@ class QueueAdmin(ReadOnlyAdmin):
         given = form.cleaned_data
         if {"is_paused", "resume_at"} & {*form.changed_data}:
             if given["is_paused"]:
-                pause(obj.name, until=given["resume_at"], by=request.user.get_username())
+                pause_queue(obj.name, until=given["resume_at"], by=request.user.get_username())
             else:
-                resume(obj.name)
+                resume_queue(obj.name)
         if "concurrency" in form.changed_data:
-            set_concurrency(obj.name, given["concurrency"])
+            set_queue_concurrency(obj.name, given["concurrency"])
 
     def tell_each(self, request: HttpRequest, what: Callable[[str], QueueStatus], done: str) -> None:
         """Tell the ticked queues something; say so of what can be no queue's name."""

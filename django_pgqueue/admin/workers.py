@@ -22,7 +22,7 @@ from ..formatting import spoken
 from ..models import Job, Worker
 from ..monitoring.history import LastItem
 from ..monitoring.status import Health, health_of
-from ..operations.workers import answer_of, drain
+from ..operations.workers import answer_of, drain_worker
 from . import confirmation, display
 from .base import ReadOnlyAdmin
 
@@ -185,7 +185,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         answers: dict[str, list[str]] = defaultdict(list)
         for worker_id in ids:
             try:
-                worker = drain(worker_id, by=request.user.get_username(), using=queue_database())
+                worker = drain_worker(worker_id, by=request.user.get_username(), using=queue_database())
             except ValueError:
                 answers[_("there is no such worker any more.")].append(worker_id)
             else:

@@ -25,7 +25,7 @@ from ..db.routing import queue_database
 from ..db.sql import CLAIMED, CLAIMS, claimed_at, fetch_all, rows_of
 from ..models import Job
 from .lease import NOWHERE, START, Key, Lease, Position, best_first, columns, leases_of, left_alone
-from .rejections import Refused, record, sort_out
+from .rejections import RejectedWrite, record, sort_out
 
 # Conditions on the claim's candidates. They refer to the "wanted" row and the parameters of the outer statement.
 _IN_QUEUE_AFTER_CURSOR = RawSQL(
@@ -407,7 +407,7 @@ class Renewal:
     renewed: frozenset[Key] = frozenset()
     cancel_requested: frozenset[Key] = frozenset()
     busy: frozenset[Key] = frozenset()
-    lost: tuple[Refused, ...] = ()
+    lost: tuple[RejectedWrite, ...] = ()
     refused: Mapping[Key, DatabaseError] = field(default_factory=dict)
 
 
@@ -482,7 +482,7 @@ def _pushed(asked: Sequence[Lease], using: str) -> list[Any]:
     return fetch_all(RENEW, params, using)
 
 
-def _let_locked_be(judged: list[Refused | None], using: str) -> list[Refused | None]:
+def _let_locked_be(judged: list[RejectedWrite | None], using: str) -> list[RejectedWrite | None]:
     """Take back the verdict `expired` on jobs whose rows are locked: by their own fences, maybe, which renew them."""
     expired = [reply.job_id for reply in judged if reply and reply.verdict == Verdict.EXPIRED]
     if not expired:

@@ -183,7 +183,7 @@ class JobContext(TaskContext):
 
         Raises:
             LeaseLost: If the worker no longer owns the job. The block is rolled back.
-            ForeignWrite: If the block writes to a database other than the queue's.
+            CrossDatabaseWrite: If the block writes to a database other than the queue's.
             TransactionManagementError: If the block runs COMMIT or ROLLBACK itself.
             JobCancelled: If the job is cancelled while waiting for the database.
             JobTimeout: If the job times out while waiting for the database.

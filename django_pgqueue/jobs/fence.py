@@ -40,7 +40,7 @@ from ..db.connections import (
 )
 from ..db.errors import first_line, is_conflict, is_unavailable, retry_conflicts, sqlstate
 from ..db.sessions import end_predecessor
-from ..exceptions import ForeignWrite, JobCancelled, JobTimeout, LeaseLost, Snooze
+from ..exceptions import CrossDatabaseWrite, JobCancelled, JobTimeout, LeaseLost, Snooze
 from ..log import about, logger
 from ..models import Event
 from ..serialization import encode_result
@@ -529,7 +529,7 @@ _FOREIGN_WRITE_HINT = (
 
 
 def no_writes_elsewhere(using: str) -> AbstractContextManager[None]:
-    """Raise ForeignWrite for what the block would write to, or lock in, another database than `using`."""
+    """Raise CrossDatabaseWrite for what the block would write to, or lock in, another database than `using`."""
     others = [alias for alias in connections if alias != using]
     return _reject_writes(others, using) if others else nullcontext()
 
@@ -541,7 +541,7 @@ def _reject_writes(others: list[str], using: str) -> Iterator[None]:
     ) -> Any:
         connection = context["connection"]
         if not is_read(_get_sql_text(statement, connection.connection)):
-            raise ForeignWrite(
+            raise CrossDatabaseWrite(
                 f"a fenced block writes to the database {connection.alias!r}, but the queue is in {using!r}: "
                 f"the fence cannot guard that write. {_FOREIGN_WRITE_HINT}"
             )
@@ -556,7 +556,7 @@ def _reject_writes(others: list[str], using: str) -> Iterator[None]:
             if "select_for_update" not in str(error):
                 raise
             # Django says "outside of a transaction": there is one, but on the queue's alias alone.
-            raise ForeignWrite(
+            raise CrossDatabaseWrite(
                 f"a fenced block locks rows (select_for_update) in another database than the queue's, {using!r}: "
                 f"the fence cannot guard what depends on that lock. {_FOREIGN_WRITE_HINT}"
             ) from error

@@ -26,7 +26,7 @@ from ..serialization import ErrorText
 from .lease import Key, columns
 from .outcomes import Ending, Settled
 from .progress import write
-from .rejections import Refused, record, sort_out
+from .rejections import RejectedWrite, record, sort_out
 
 # The new state and the end of what was accepted.
 Accepted = dict[Key, tuple[str, datetime | None]]
@@ -171,7 +171,7 @@ def settle(
             )
         else:
             rest.setdefault(item.action, []).append(item)
-    refused: dict[Key, Refused] = {}
+    refused: dict[Key, RejectedWrite] = {}
     for action, asked in rest.items():
         for item, reply in zip(
             asked, sort_out([each.lease for each in asked], action, using=using), strict=True

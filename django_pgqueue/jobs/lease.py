@@ -208,7 +208,7 @@ class Run:
 
     `timeout` is in seconds from `started`. `closing` is set while the job itself ends its lease, `committing_since`
     (monotonic seconds) once a block of its own is through, `completed` once that has ended the job and is committed,
-    with `result` as JSON text, at `finished_at`. `retry` and `no_retry` are the task's own, known once its code was
+    with `result` as JSON text, at `finished_at`. `backoff` and `no_retry_on` come from the task, once its code was
     found; None is the backend's policy.
     """
 
@@ -223,8 +223,8 @@ class Run:
     conflict: BaseException | None = None
     result: str | None = None  # read after `completed`
     finished_at: datetime | None = None  # by the database's clock; read after `completed`
-    retry: RetryPolicy | None = None  # read by whoever ends the attempt
-    no_retry: tuple[type[BaseException], ...] = ()  # read by the same
+    backoff: RetryPolicy | None = None  # read by whoever ends the attempt
+    no_retry_on: tuple[type[BaseException], ...] = ()  # read by the same
     # The last that it has said; read by the heartbeat, and at the end.
     progress: Progress | None = None
 

@@ -25,7 +25,7 @@ from ..signals import completion_rejected, tell
 from .lease import Key, Lease, columns
 
 
-def sort_out(leases: Sequence[Lease], action: Action, *, using: str) -> list[Refused | None]:
+def sort_out(leases: Sequence[Lease], action: Action, *, using: str) -> list[RejectedWrite | None]:
     """Say of each lease whose write changed nothing how it was refused; None if it still owns its job."""
     if not leases:
         return []
@@ -33,9 +33,11 @@ def sort_out(leases: Sequence[Lease], action: Action, *, using: str) -> list[Ref
     return [_judged(lease, action, seen.get(lease.key)) for lease in leases]
 
 
-def _judged(lease: Lease, action: Action, row: Observed | None) -> Refused | None:
+def _judged(lease: Lease, action: Action, row: Observed | None) -> RejectedWrite | None:
     verdict = judge(row, lease, action)
-    return None if verdict is None else Refused(lease=lease, action=action, verdict=verdict, observed=row)
+    return (
+        None if verdict is None else RejectedWrite(lease=lease, action=action, verdict=verdict, observed=row)
+    )
 
 
 class Observed(NamedTuple):
@@ -66,7 +68,7 @@ class Observed(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Refused:
+class RejectedWrite:
     """One refused write and its verdict."""
 
     lease: Lease
@@ -179,7 +181,7 @@ def judge(observed: Observed | None, lease: Lease, action: Action) -> Verdict | 
     return Verdict.ALREADY_ACCEPTED if repeated else Verdict.NOT_RUNNING
 
 
-def record(refused: Sequence[Refused], *, using: str, wait: bool = True) -> None:
+def record(refused: Sequence[RejectedWrite], *, using: str, wait: bool = True) -> None:
     """Keep refused writes as rows, in a transaction of their own, and tell who listens.
 
     Raises only if the database is away, or, without `wait`, if somebody has locked the ledger (`db.errors.is_locked`):
@@ -205,7 +207,7 @@ def record(refused: Sequence[Refused], *, using: str, wait: bool = True) -> None
         if is_outage(error):
             raise
         logger.error(
-            "Refused writes could not be recorded (%s); the jobs are not affected",
+            "Rejected writes could not be recorded (%s); the jobs are not affected",
             first_line(error),
             exc_info=True,
             extra=about("unrecorded"),
@@ -216,7 +218,7 @@ def record(refused: Sequence[Refused], *, using: str, wait: bool = True) -> None
             _tell(item)
 
 
-def _tell(item: Refused) -> None:
+def _tell(item: RejectedWrite) -> None:
     facts = _facts(item)
     logger.warning(
         "Job %(job_id)s (%(task)s): %(action)s by generation %(generation)s was refused (%(verdict)s; %(why)s)",
@@ -226,7 +228,7 @@ def _tell(item: Refused) -> None:
     tell(completion_rejected, Rejection, **facts)
 
 
-def _why(item: Refused) -> str:
+def _why(item: RejectedWrite) -> str:
     seen = item.observed
     if seen is None:
         return "the job is gone"
@@ -235,12 +237,12 @@ def _why(item: Refused) -> str:
     return f"the job is at generation {seen.generation}"
 
 
-def _seen_claim(item: Refused) -> FromEpochMicroseconds | None:
+def _seen_claim(item: RejectedWrite) -> FromEpochMicroseconds | None:
     seen = item.observed
     return None if seen is None or seen.claimed < 0 else FromEpochMicroseconds(seen.claimed)
 
 
-def _facts(item: Refused) -> dict[str, Any]:
+def _facts(item: RejectedWrite) -> dict[str, Any]:
     return {
         "job_id": item.lease.job_id,
         "generation": item.lease.generation,

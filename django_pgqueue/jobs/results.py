@@ -48,16 +48,16 @@ from .progress import Progress, progress_of
 
 if TYPE_CHECKING:
     from ..backend import PgQueueBackend
-    from ..operations.base import Reply
+    from ..operations.base import OperationResult
 
 R_co = TypeVar("R_co", covariant=True)
 Made = TypeVar("Made")
 
 
 class JobResult(TaskResult, Generic[R_co]):
-    """The result of a job, which can also be waited for and cancelled.
+    """The `TaskResult` that `enqueue()` returns, with methods to wait for the job and to cancel it.
 
-    Its `attempts` count every claim, also those whose workers the row no longer tells.
+    Like any `TaskResult`, it is a snapshot. Call `refresh()` to load the job's current status.
     """
 
     __slots__ = ("_existing",)  # set where it is true
@@ -92,7 +92,7 @@ class JobResult(TaskResult, Generic[R_co]):
         return shown(getattr(self.task, "headers", None))
 
     @async_unsafe("In async code write `await result.acancel()`, not `result.cancel()`.")
-    def cancel(self, *, force: bool = False, by: str = "") -> Reply:
+    def cancel(self, *, force: bool = False, by: str = "") -> OperationResult:
         """Cancel the job, or ask it to stop if it is running.
 
         Args:
@@ -100,11 +100,11 @@ class JobResult(TaskResult, Generic[R_co]):
             by: The actor to record in the job's events.
 
         Returns:
-            A `Reply` that says what was done, or why the job could not be cancelled.
+            A `OperationResult` that says what was done, or why the job could not be cancelled.
         """
         return _get_queue_backend(self.backend).cancel(self, force=force, by=by)
 
-    async def acancel(self, *, force: bool = False, by: str = "") -> Reply:
+    async def acancel(self, *, force: bool = False, by: str = "") -> OperationResult:
         """Do as `cancel`."""
         return await sync_to_async(self.cancel)(force=force, by=by)
 
@@ -413,7 +413,7 @@ class EnqueuedMany(Sequence[JobResult[R_co]]):
         return result
 
 
-class FlowResults(EnqueuedMany[Any]):
+class WorkflowResults(EnqueuedMany[Any]):
     """The results of a flow's jobs in the order of its steps."""
 
     @property

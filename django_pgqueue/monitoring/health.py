@@ -17,7 +17,7 @@ from .stats import Rates
 from .status import FailureGroup, Health, QueueStatus, WorkerStatus, counted
 
 
-class Standing(TextChoices):
+class QueueHealth(TextChoices):
     """How a queue fares."""
 
     IDLE = "idle", gettext_lazy("idle")
@@ -51,37 +51,37 @@ def judge(
     workers: Sequence[WorkerStatus],
     thresholds: Thresholds,
     every: QueueStatus | None = None,
-) -> tuple[Standing, str]:
+) -> tuple[QueueHealth, str]:
     """Return how a queue fares, and why, in the present language.
 
     `lately` is its last hour at least; `every` is what all queues are told, if anything.
     """
     if queue.is_paused:
-        return Standing.PAUSED, _why_paused(queue, every)
+        return QueueHealth.PAUSED, _why_paused(queue, every)
     # A job that is scheduled needs no worker yet, and one that runs has its own, which may be draining.
     due, waits = queue.ready + queue.overdue, queue.waits or timedelta(0)
     needs_worker = due or queue.expired or queue.blocked
     if needs_worker and not any(worker.serves(queue.name) for worker in workers):
-        return Standing.UNSERVED, _why_unserved(due, waits, workers)
+        return QueueHealth.UNSERVED, _why_unserved(due, waits, workers)
     if queue.expired_for is not None and queue.expired_for > thresholds.behind_after:
-        return Standing.STUCK, _why_not_taken_over(queue)
+        return QueueHealth.STUCK, _why_not_taken_over(queue)
     if (
         due
         and waits > thresholds.stuck_after
         and _silence(queue, lately) > thresholds.stuck_after
         and _has_room(queue, workers)
     ):
-        return Standing.STUCK, _("the oldest job has been due for %(time)s, and none was claimed lately") % {
-            "time": spoken(waits)
-        }
+        return QueueHealth.STUCK, _(
+            "the oldest job has been due for %(time)s, and none was claimed lately"
+        ) % {"time": spoken(waits)}
     if due and waits > thresholds.behind_after:
-        return Standing.BEHIND, _("the oldest job has been due for %(time)s") % {"time": spoken(waits)}
+        return QueueHealth.BEHIND, _("the oldest job has been due for %(time)s") % {"time": spoken(waits)}
     if due or queue.running:
-        return Standing.BUSY, _("%(due)s due, %(running)s running") % {
+        return QueueHealth.BUSY, _("%(due)s due, %(running)s running") % {
             "due": counted(due),
             "running": counted(queue.running),
         }
-    return Standing.IDLE, _("no job is due")
+    return QueueHealth.IDLE, _("no job is due")
 
 
 def _has_room(queue: QueueStatus, workers: Sequence[WorkerStatus]) -> bool:
@@ -142,7 +142,7 @@ class QueueOverview:
     five_minutes: Rates
     hour: Rates
     served_by: tuple[str, ...]
-    standing: Standing
+    standing: QueueHealth
     reason: str
 
     @property
@@ -212,7 +212,7 @@ HOLDERS = (
 )
 
 
-class Level(TextChoices):
+class Severity(TextChoices):
     """How bad it is: jobs stand still, or somebody should look."""
 
     CRITICAL = "critical", gettext_lazy("critical")
@@ -223,14 +223,14 @@ class Level(TextChoices):
 class Problem:
     """One thing that is wrong, and its cure. `about` names its kind, `subject` the queue, task, worker or holder."""
 
-    level: Level
+    level: Severity
     about: str
     subject: str
     text: str
     cure: str
 
 
-# The kinds, beside the words of `Standing`.
+# The kinds, beside the words of `QueueHealth`.
 NO_WORKER, QUEUES = "no_worker", "queues"
 FAILURES, DEAD_WORKER, REJECTIONS, SNAPSHOT, SCHEDULE = (
     "failures",
@@ -242,7 +242,7 @@ FAILURES, DEAD_WORKER, REJECTIONS, SNAPSHOT, SCHEDULE = (
 NAMED = 5
 HOUR = timedelta(hours=1)
 MEANT = (FailureKind.CANCELLED, FailureKind.PREREQUISITE)
-BAD = (Standing.UNSERVED, Standing.STUCK, Standing.BEHIND)
+BAD = (QueueHealth.UNSERVED, QueueHealth.STUCK, QueueHealth.BEHIND)
 NOTHING = timedelta(0)
 # For so long a worker that died is news, if others have taken over its jobs.
 NEWS = timedelta(minutes=10)
@@ -258,7 +258,7 @@ def of_queues(
     While the only worker is being replaced nobody serves its queues: that is critical only once a job waits for long.
     """
     queues = sorted(queues, key=_lateness, reverse=True)
-    unserved = [queue.name for queue in queues if queue.standing == Standing.UNSERVED]
+    unserved = [queue.name for queue in queues if queue.standing == QueueHealth.UNSERVED]
     is_alone = not any(worker.health == Health.ALIVE for worker in workers)
     if unserved and is_alone:
         text = _("No worker is alive, and there are jobs in: %(queues)s")
@@ -266,21 +266,21 @@ def of_queues(
             _lateness(queue) > thresholds.behind_after for queue in queues if queue.name in unserved
         )
         yield Problem(
-            level=Level.CRITICAL if is_late else Level.WARNING,
+            level=Severity.CRITICAL if is_late else Severity.WARNING,
             about=NO_WORKER,
             subject="",
             text=text % {"queues": _enumerated(unserved)},
             cure=_("start a worker: %(command)s") % {"command": "manage.py runworker"},
         )
     for queue in queues:
-        if queue.standing == Standing.UNSERVED and is_alone:
+        if queue.standing == QueueHealth.UNSERVED and is_alone:
             continue
         if queue.standing in BAD:
-            is_late = queue.standing == Standing.UNSERVED and _lateness(queue) > thresholds.behind_after
-            is_critical = is_late or queue.standing == Standing.STUCK
+            is_late = queue.standing == QueueHealth.UNSERVED and _lateness(queue) > thresholds.behind_after
+            is_critical = is_late or queue.standing == QueueHealth.STUCK
             text = _("Queue %(queue)s: %(standing)s, %(reason)s")
             yield Problem(
-                level=Level.CRITICAL if is_critical else Level.WARNING,
+                level=Severity.CRITICAL if is_critical else Severity.WARNING,
                 about=str(queue.standing),
                 subject=queue.name,
                 text=text % {"queue": queue.name, "standing": queue.standing.label, "reason": queue.reason},
@@ -294,7 +294,7 @@ def of_queues(
                 refused,
             )
             yield Problem(
-                level=Level.WARNING,
+                level=Severity.WARNING,
                 about=REJECTIONS,
                 subject=queue.name,
                 text=text % {"queue": queue.name, "count": refused},
@@ -309,7 +309,7 @@ def of_left_out(judged: int) -> Iterator[Problem]:
     if judged:
         text = _("There are more queues than the %(count)s that were looked at, the first by name")
         yield Problem(
-            level=Level.WARNING,
+            level=Severity.WARNING,
             about=QUEUES,
             subject="",
             text=text % {"count": judged},
@@ -332,7 +332,7 @@ def of_failures(groups: Sequence[FailureGroup], thresholds: Thresholds) -> Itera
         if group.count >= thresholds.failures and group.is_open and group.kind not in MEANT:
             text = _("%(task)s: %(count)s attempts of the last hour failed, all with %(what)s")
             yield Problem(
-                level=Level.WARNING,
+                level=Severity.WARNING,
                 about=FAILURES,
                 subject=group.task,
                 text=text
@@ -361,7 +361,7 @@ def of_workers(workers: Sequence[WorkerStatus], at: datetime, *, are_missed: boo
             else _("no job waits for it any more; see its log and its host")
         )
         yield Problem(
-            level=Level.WARNING,
+            level=Severity.WARNING,
             about=DEAD_WORKER,
             subject=dead[0].id,
             text=text % {"count": len(dead), "time": spoken(at - dead[0].seen_at), "names": names},
@@ -382,7 +382,7 @@ def of_snapshot(snapshot: Snapshot, at: datetime, thresholds: Thresholds) -> Ite
             "The %(holder)s %(name)s has kept old rows from being removed for %(time)s: claims take longer"
         )
         yield Problem(
-            level=Level.WARNING,
+            level=Severity.WARNING,
             about=SNAPSHOT,
             subject=snapshot.name,
             text=text % {"holder": snapshot.kind, "name": snapshot.name, "time": span},
@@ -395,7 +395,7 @@ def of_schedules(broken: Sequence[tuple[str, str]]) -> Iterator[Problem]:
     for name, error in broken:
         text = _("Schedule %(name)s makes no jobs: %(error)s")
         yield Problem(
-            level=Level.WARNING,
+            level=Severity.WARNING,
             about=SCHEDULE,
             subject=name,
             text=text % {"name": name, "error": error},
@@ -405,11 +405,11 @@ def of_schedules(broken: Sequence[tuple[str, str]]) -> Iterator[Problem]:
 
 def worst_first(problems: Iterator[Problem]) -> tuple[Problem, ...]:
     """Return the problems, those for which jobs stand still first."""
-    return tuple(sorted(problems, key=lambda problem: problem.level != Level.CRITICAL))
+    return tuple(sorted(problems, key=lambda problem: problem.level != Severity.CRITICAL))
 
 
 def _cure_of_queue(queue: QueueOverview) -> str:
-    if queue.standing == Standing.BEHIND:
+    if queue.standing == QueueHealth.BEHIND:
         return _("start more workers, or give them a higher --concurrency")
     return _("start a worker: %(command)s") % {
         "command": f"manage.py runworker --queue-name {quote(queue.name)}"

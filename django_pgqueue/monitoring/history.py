@@ -461,7 +461,7 @@ def _rejected(rejection: Rejection) -> Entry:
     return Entry(
         at=rejection.created_at,
         tone="rejected",
-        title=_("Refused: %(action)s by generation %(generation)s, %(verdict)s")
+        title=_("Rejected: %(action)s by generation %(generation)s, %(verdict)s")
         % {"action": action, "generation": rejection.generation, "verdict": verdict},
         detail=", ".join(detail),
         worker=rejection.worker,

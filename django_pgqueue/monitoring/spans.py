@@ -17,7 +17,7 @@ from ..exceptions import INTERRUPTIONS, JobTimeout, LeaseLost
 from ..log import about, logger
 from ..serialization import decode_headers
 from ..tasks.base import PgTask
-from ..tasks.workflows import Flow
+from ..tasks.workflows import Workflow
 
 try:
     from opentelemetry import context, trace
@@ -156,13 +156,13 @@ class Spans:
                 )
 
 
-def _tasks_of(wanted: Task | Flow) -> list[Task]:
-    if isinstance(wanted, Flow):
-        return [step.task for link in wanted.links for step in link.steps]
+def _tasks_of(wanted: Task | Workflow) -> list[Task]:
+    if isinstance(wanted, Workflow):
+        return [step.task for stage in wanted.stages for step in stage.steps]
     return [wanted]
 
 
-def _of_call(wanted: Task | Flow) -> dict[str, Any]:
+def _of_call(wanted: Task | Workflow) -> dict[str, Any]:
     """Return the attributes of a call that enqueues; a flow has a queue and a task if its steps have one."""
     tasks = _tasks_of(wanted)
     queues, paths = {task.queue_name for task in tasks}, {task.module_path for task in tasks}
@@ -184,12 +184,12 @@ def _carrying(wanted: Any, span: Span) -> Any:
     for task in _tasks_of(wanted):
         if id(task) not in made:
             made[id(task)] = _with_headers(task, carrier)
-    if not isinstance(wanted, Flow):
+    if not isinstance(wanted, Workflow):
         return made[id(wanted)]
-    return Flow(
+    return Workflow(
         tuple(
-            link._replace(steps=tuple(replace(step, task=made[id(step.task)]) for step in link.steps))
-            for link in wanted.links
+            stage._replace(steps=tuple(replace(step, task=made[id(step.task)]) for step in stage.steps))
+            for stage in wanted.stages
         )
     )
 

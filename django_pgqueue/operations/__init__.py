@@ -8,7 +8,7 @@ drain; and how all of it fares, as one value.
 from ..monitoring.health import Thresholds
 from ..monitoring.overview import Overview, overview
 from ..monitoring.status import LimitStatus, QueueStatus, WorkerStatus, limit_status, queue_status
-from .base import Changes, Reply
+from .base import BulkResult, OperationResult
 from .jobs import (
     cancel,
     cancel_many,
@@ -26,26 +26,26 @@ from .jobs import (
     run_now_many,
 )
 from .limits import clear_limit, set_limit
-from .queues import pause, resume, set_concurrency
+from .queues import pause_queue, resume_queue, set_queue_concurrency
 from .schedules import (
     ScheduleStatus,
-    Synced,
+    SyncResult,
     disable_schedule,
     enable_schedule,
     run_schedule,
     schedule_status,
     sync_schedules,
 )
-from .workers import drain, is_served, worker_status
+from .workers import drain_worker, queue_has_worker, worker_status
 
 __all__ = [
-    "Changes",
+    "BulkResult",
     "LimitStatus",
+    "OperationResult",
     "Overview",
     "QueueStatus",
-    "Reply",
     "ScheduleStatus",
-    "Synced",
+    "SyncResult",
     "Thresholds",
     "WorkerStatus",
     "cancel",
@@ -54,28 +54,28 @@ __all__ = [
     "delete",
     "delete_many",
     "disable_schedule",
-    "drain",
+    "drain_worker",
     "enable_schedule",
-    "is_served",
     "limit_status",
     "move",
     "move_many",
     "overview",
-    "pause",
+    "pause_queue",
+    "queue_has_worker",
     "queue_status",
     "reschedule",
     "reschedule_many",
-    "resume",
+    "resume_queue",
     "retry",
     "retry_many",
+    "revoke_lease",
+    "revoke_lease_many",
     "run_now",
     "run_now_many",
     "run_schedule",
     "schedule_status",
-    "set_concurrency",
     "set_limit",
+    "set_queue_concurrency",
     "sync_schedules",
-    "revoke_lease",
-    "revoke_lease_many",
     "worker_status",
 ]

@@ -22,7 +22,7 @@ JobName: TypeAlias = "int | str | TaskResult | Job"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Reply:
+class OperationResult:
     """Whether the job was changed, and what to tell whoever asked: the new state, or why not. True if it was.
 
     `state` is the job's state now, as far as it is known; empty for a job that no longer exists. `holder` is the job
@@ -42,20 +42,20 @@ class Reply:
 
 
 # Messages are in English, because programs compare them. They are marked for the admin, which translates them.
-GONE = Reply(accepted=False, message=gettext_noop("the job no longer exists"))
+GONE = OperationResult(accepted=False, message=gettext_noop("the job no longer exists"))
 # Held by a session of somebody else: in `context.fence()`, or for the whole run of a transactional task.
-IN_USE = Reply(accepted=False, message=gettext_noop("the job's row is in use; try again"))
+IN_USE = OperationResult(accepted=False, message=gettext_noop("the job's row is in use; try again"))
 
 
-def changed(state: str) -> Reply:
+def changed(state: str) -> OperationResult:
     """Say that the job is in `state` now; a running one was only asked to stop."""
     message = "cancellation requested" if state == State.RUNNING else str(state)
-    return Reply(accepted=True, message=message, state=str(state))
+    return OperationResult(accepted=True, message=message, state=str(state))
 
 
-def refused(message: str, state: str, *, holder: int | None = None) -> Reply:
+def refused(message: str, state: str, *, holder: int | None = None) -> OperationResult:
     """Say why the job was left as it is."""
-    return Reply(accepted=False, message=message, state=state, holder=holder)
+    return OperationResult(accepted=False, message=message, state=state, holder=holder)
 
 
 _WRONG_STATE_MESSAGES: dict[str, str] = {
@@ -69,13 +69,13 @@ _WRONG_STATE_MESSAGES: dict[str, str] = {
 }
 
 
-def wrong_state(state: str) -> Reply:
+def wrong_state(state: str) -> OperationResult:
     """Return the reply for an operation that does not apply to a job in `state`."""
     return refused(_WRONG_STATE_MESSAGES.get(state, f"the job is {state}"), state)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Changes:
+class BulkResult:
     """How many jobs were `changed`, into what (`became`), and how many were `refused`, by reason."""
 
     changed: int = 0
@@ -93,7 +93,7 @@ class Changes:
 THE_JOB = "the job "
 
 
-def counted(replies: Iterable[Reply]) -> Changes:
+def counted(replies: Iterable[OperationResult]) -> BulkResult:
     """Count the replies; the most frequent come first."""
     became: Counter[str] = Counter()
     refused: Counter[str] = Counter()
@@ -102,7 +102,7 @@ def counted(replies: Iterable[Reply]) -> Changes:
             became[reply.message] += 1
         else:
             refused[reply.message.removeprefix(THE_JOB)] += 1
-    return Changes(
+    return BulkResult(
         changed=became.total(), refused=dict(refused.most_common()), became=dict(became.most_common())
     )
 

@@ -27,7 +27,18 @@ from ..constants import ALL_QUEUES, PRIORITY, State
 from ..log import about, logger
 from ..models import Event, Job, Prerequisite, Rejection
 from ..policies.workflows import follow_after_commit
-from .base import GONE, IN_USE, Changes, JobName, Reply, counted, database_of_all, named, refused, time_given
+from .base import (
+    GONE,
+    IN_USE,
+    BulkResult,
+    JobName,
+    OperationResult,
+    counted,
+    database_of_all,
+    named,
+    refused,
+    time_given,
+)
 from .queues import check_name
 from .transitions import (
     ANY_GENERATION,
@@ -48,7 +59,9 @@ if TYPE_CHECKING:
     Jobs = QuerySet[Job, Any]
 
 
-def cancel(job: JobName, /, *, force: bool = False, by: str = "", using: str | None = None) -> Reply:
+def cancel(
+    job: JobName, /, *, force: bool = False, by: str = "", using: str | None = None
+) -> OperationResult:
     """Cancel a waiting job, or ask a running one to stop: the reply says which it was.
 
     With `force` a running one is interrupted, as by a timeout, instead of being told at its next `context.check()`.
@@ -56,19 +69,19 @@ def cancel(job: JobName, /, *, force: bool = False, by: str = "", using: str | N
     return _operate(cancelling(force=force), job, by, using)
 
 
-def retry(job: JobName, /, *, by: str = "", using: str | None = None) -> Reply:
+def retry(job: JobName, /, *, by: str = "", using: str | None = None) -> OperationResult:
     """Make an ended job ready again, with all its attempts; refused while another live job holds its unique key."""
     return _operate(RETRYING, job, by, using)
 
 
-def run_now(job: JobName, /, *, by: str = "", using: str | None = None) -> Reply:
+def run_now(job: JobName, /, *, by: str = "", using: str | None = None) -> OperationResult:
     """Make a scheduled job ready at once, whether it waits for its time or to be tried again."""
     return _operate(RUNNING_NOW, job, by, using)
 
 
 def reschedule(
     job: JobName, /, run_after: datetime | timedelta, *, by: str = "", using: str | None = None
-) -> Reply:
+) -> OperationResult:
     """Let a waiting job run at another time: a datetime, or so long from now. Past times mean now.
 
     Raises TypeError or ValueError for what is no such time.
@@ -84,7 +97,7 @@ def move(
     priority: int | None = None,
     by: str = "",
     using: str | None = None,
-) -> Reply:
+) -> OperationResult:
     """Move a waiting job to another queue, another priority (-100 to 100, higher runs first) or both.
 
     Raises TypeError or ValueError, naming the value, for what `enqueue` would refuse too.
@@ -92,7 +105,9 @@ def move(
     return _operate(place_given(queue, priority), job, by, using)
 
 
-def revoke_lease(job: JobName, /, *, generation: int, by: str = "", using: str | None = None) -> Reply:
+def revoke_lease(
+    job: JobName, /, *, generation: int, by: str = "", using: str | None = None
+) -> OperationResult:
     """Revoke the lease of a running job and make the job ready immediately.
 
     The worker is not stopped, but its later writes for the job are rejected. The attempt still counts, so a job on
@@ -112,46 +127,46 @@ def revoke_lease(job: JobName, /, *, generation: int, by: str = "", using: str |
 
 def _operate(
     operation: Operation, job: JobName, by: str, using: str | None, generation: int = ANY_GENERATION
-) -> Reply:
+) -> OperationResult:
     job_id, using = named(job, using)
     if job_id is None:
         return GONE
     return operate_alone(operation, job_id, generation=generation, by=str(by), within=LOCK_WAIT, using=using)
 
 
-def cancel_many(jobs: Jobs, /, *, force: bool = False, by: str = "") -> Changes:
+def cancel_many(jobs: Jobs, /, *, force: bool = False, by: str = "") -> BulkResult:
     """Cancel these jobs where they wait, and ask them to stop where they run; see `cancel`."""
     return _operate_many(cancelling(force=force), jobs, by)
 
 
-def retry_many(jobs: Jobs, /, *, by: str = "") -> Changes:
+def retry_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
     """Make these jobs ready again where they have ended; of several with one unique key, only the first."""
     return _operate_many(RETRYING, jobs, by)
 
 
-def run_now_many(jobs: Jobs, /, *, by: str = "") -> Changes:
+def run_now_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
     """Make these jobs ready at once where they are scheduled."""
     return _operate_many(RUNNING_NOW, jobs, by)
 
 
-def reschedule_many(jobs: Jobs, /, run_after: datetime | timedelta, *, by: str = "") -> Changes:
+def reschedule_many(jobs: Jobs, /, run_after: datetime | timedelta, *, by: str = "") -> BulkResult:
     """Let these jobs run at another time where they wait; see `reschedule`."""
     return _operate_many(rescheduling(time_given(run_after)), jobs, by)
 
 
 def move_many(
     jobs: Jobs, /, *, queue: str | None = None, priority: int | None = None, by: str = ""
-) -> Changes:
+) -> BulkResult:
     """Move these jobs to another queue, another priority or both where they wait; see `move`."""
     return _operate_many(place_given(queue, priority), jobs, by)
 
 
-def revoke_lease_many(jobs: Jobs, /, *, by: str = "") -> Changes:
+def revoke_lease_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
     """Call `revoke_lease()` for each running job in `jobs`, with the generation read when it is selected."""
     return _operate_many(REVOKING_LEASE, jobs, by)
 
 
-def _operate_many(operation: Operation, jobs: Jobs, by: str) -> Changes:
+def _operate_many(operation: Operation, jobs: Jobs, by: str) -> BulkResult:
     using = database_of_all(jobs)
     batches = operate_on(operation, seen_in(jobs, using), by=str(by), using=using)
     return counted(reply for batch in batches for reply in batch.values())
@@ -160,12 +175,12 @@ def _operate_many(operation: Operation, jobs: Jobs, by: str) -> Changes:
 BATCH = 500
 # Seconds before each look at the rows that others have locked.
 PAUSES = (0.0, 0.05, 0.2, 0.5, 1.0, 2.0)
-DELETED = Reply(accepted=True, message="deleted")
+DELETED = OperationResult(accepted=True, message="deleted")
 REFERRED_TO = refused("other rows refer to the job and forbid it", "")
 RUNNING = refused("the job is running: cancel it, and delete it once it has ended", State.RUNNING)
 
 
-def delete(job: JobName, /, *, by: str = "", using: str | None = None) -> Reply:
+def delete(job: JobName, /, *, by: str = "", using: str | None = None) -> OperationResult:
     """Delete a job that is not running, and all that the queue keeps of it."""
     job_id, using = named(job, using)
     if job_id is None:
@@ -174,13 +189,13 @@ def delete(job: JobName, /, *, by: str = "", using: str | None = None) -> Reply:
     return reply
 
 
-def delete_many(jobs: Jobs, /, *, by: str = "") -> Changes:
+def delete_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
     """Delete these jobs where they are not running, and all that the queue keeps of them."""
     using = database_of_all(jobs)
     return counted(_deleted(array("q", (job_id for job_id, _ in seen_in(jobs, using))), by, using))
 
 
-def _deleted(ids: Sequence[int], by: str, using: str) -> Iterator[Reply]:
+def _deleted(ids: Sequence[int], by: str, using: str) -> Iterator[OperationResult]:
     count = 0
     for replies in _in_batches(ids, using):
         count += sum(reply.accepted for reply in replies.values())
@@ -189,7 +204,7 @@ def _deleted(ids: Sequence[int], by: str, using: str) -> Iterator[Reply]:
         logger.info("%s jobs deleted by %s", count, by or "?", extra=about("jobs_deleted"))
 
 
-def _in_batches(ids: Sequence[int], using: str) -> Iterator[Mapping[int, Reply]]:
+def _in_batches(ids: Sequence[int], using: str) -> Iterator[Mapping[int, OperationResult]]:
     for pause in PAUSES:
         threading.Event().wait(pause)
         locked: list[int] = []
@@ -211,7 +226,7 @@ def delete_batch(
     running_too: bool = False,
     records_too: bool = True,
     before: Callable[[Jobs], object] = lambda jobs: None,
-) -> dict[int, Reply]:
+) -> dict[int, OperationResult]:
     """Delete these jobs in one transaction; one that others have locked has no reply.
 
     `before` is called with those that go, in the transaction. Locks are taken in id order. Without `records_too` events

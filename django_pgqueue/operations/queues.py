@@ -21,13 +21,23 @@ from ..serialization import storable
 from .base import time_given
 
 
-def pause(
+def pause_queue(
     queue: str, /, *, until: datetime | timedelta | None = None, by: str = "", using: str | None = None
 ) -> QueueStatus:
-    """Let no job of a queue begin, until `resume` or a time: a datetime, or so long from now. Running ones finish.
+    """Stop workers from starting jobs in a queue. Running jobs continue.
 
-    `*` is every queue. A time that has passed means not paused. Raises TypeError or ValueError, naming the value, for
-    what is no name or no time.
+    Args:
+        queue: The queue name, or `"*"` for all queues.
+        until: When to resume, as a datetime or a timedelta from now. By default, the queue stays paused
+            until `resume_queue()` is called.
+        by: The name to record in `Queue.paused_by`.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The queue's updated status.
+
+    Raises:
+        TypeError, ValueError: If `queue` or `until` is invalid.
     """
     end = None if until is None else time_given(until, name="until")
     resume_at = Now() + Value(end, DurationField()) if isinstance(end, timedelta) else end
@@ -35,15 +45,35 @@ def pause(
     return _tell(queue, using, paused_at=Now(), resume_at=resume_at, paused_by=who)
 
 
-def resume(queue: str, /, *, using: str | None = None) -> QueueStatus:
-    """Let the jobs of a queue begin again. `resume("*")` ends the pause of `pause("*")`, and none of a single queue."""
+def resume_queue(queue: str, /, *, using: str | None = None) -> QueueStatus:
+    """Let workers start jobs in a paused queue again.
+
+    Args:
+        queue: The queue name. `"*"` undoes `pause_queue("*")`, but queues paused by name stay paused.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The queue's updated status.
+
+    Raises:
+        TypeError, ValueError: If `queue` is invalid.
+    """
     return _tell(queue, using, paused_at=None, resume_at=None, paused_by="")
 
 
-def set_concurrency(queue: str, concurrency: int | None, /, *, using: str | None = None) -> QueueStatus:
-    """Let no more than so many jobs of a queue run at once, over all workers; None: as many as there are slots.
+def set_queue_concurrency(queue: str, concurrency: int | None, /, *, using: str | None = None) -> QueueStatus:
+    """Limit how many of a queue's jobs run concurrently across all workers. Running jobs continue.
 
-    Jobs that run already are left alone. Raises TypeError or ValueError, naming the value.
+    Args:
+        queue: The queue name. `"*"` is not allowed.
+        concurrency: A positive integer, or `None` to remove the limit.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The queue's updated status.
+
+    Raises:
+        TypeError, ValueError: If `queue` or `concurrency` is invalid.
     """
     if isinstance(concurrency, bool) or not isinstance(concurrency, int | None):
         raise TypeError(f"concurrency must be a whole number or None, not {concurrency!r:.100}")

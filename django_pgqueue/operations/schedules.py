@@ -232,7 +232,7 @@ def _next_occurrences(rule: Rule, next_at: int | None, now: datetime) -> Iterato
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Synced:
+class SyncResult:
     """The names of the schedules that were written.
 
     `kept` are those that no task declares, and that were left alone: a module could not be imported, and may do so.
@@ -263,7 +263,7 @@ class Synced:
                 yield text % {"names": ", ".join(names)}
 
 
-def sync_schedules(*, using: str | None = None) -> Synced:
+def sync_schedules(*, using: str | None = None) -> SyncResult:
     """Write what the code says of its schedules to their rows, as far as it says something new.
 
     What an operator has set stays until then. A schedule that has left the code is disabled, and enabled once it is
@@ -278,7 +278,7 @@ def sync_schedules(*, using: str | None = None) -> Synced:
     has_all = not discover(*{task.rpartition(".")[0] for task in known})
     said = {each.name: _as_said(each) for each in declared().values() if _database(each) == using}
     if not (known or said):
-        return Synced()
+        return SyncResult()
     names: dict[str, list[str]] = {"added": [], "changed": [], "disabled": [], "enabled": [], "kept": []}
     taken = []
     with transaction.atomic(using=using):
@@ -303,7 +303,7 @@ def sync_schedules(*, using: str | None = None) -> Synced:
             f"schedules of the code have the names of others, which people have made: {both}. Give those of the code"
             " another name=…, or delete the others"
         )
-    return Synced(**{what: tuple(sorted(each)) for what, each in names.items()})
+    return SyncResult(**{what: tuple(sorted(each)) for what, each in names.items()})
 
 
 def _as_said(declaration: Declaration) -> dict[str, Any]:

@@ -30,7 +30,7 @@ from ..db.routing import queue_database
 from ..db.sql import HOLDS_KEY, enters
 from ..policies.workflows import AWAITS, DEPENDENTS, UNMET, follow_after_commit
 from ..serialization import storable
-from .base import GONE, IN_USE, Reply, changed, refused, wrong_state
+from .base import GONE, IN_USE, OperationResult, changed, refused, wrong_state
 
 if TYPE_CHECKING:
     from django.db.models import QuerySet
@@ -215,7 +215,7 @@ def cancel(
     by: str = "",
     within: timedelta | None = None,
     using: str | None = None,
-) -> Reply:
+) -> OperationResult:
     """Cancel a waiting job, or ask a running one to stop; its owner or the end of its lease confirms that.
 
     The reply is one of "cancelled", "cancellation requested" and, refused, the state the job has already ended in.
@@ -224,7 +224,9 @@ def cancel(
     return operate_alone(cancelling(force=force), job_id, by=by, within=within, using=using)
 
 
-def retry(job_id: int, *, by: str = "", within: timedelta | None = None, using: str | None = None) -> Reply:
+def retry(
+    job_id: int, *, by: str = "", within: timedelta | None = None, using: str | None = None
+) -> OperationResult:
     """Make an ended job ready again with all its attempts; its generation and history are kept.
 
     Refused for a job that has not ended, and for one whose unique key another live job holds.
@@ -232,7 +234,9 @@ def retry(job_id: int, *, by: str = "", within: timedelta | None = None, using: 
     return operate_alone(RETRYING, job_id, by=by, within=within, using=using)
 
 
-def run_now(job_id: int, *, by: str = "", within: timedelta | None = None, using: str | None = None) -> Reply:
+def run_now(
+    job_id: int, *, by: str = "", within: timedelta | None = None, using: str | None = None
+) -> OperationResult:
     """Make a scheduled job ready at once, whether it waits for its time or for a retry."""
     return operate_alone(RUNNING_NOW, job_id, by=by, within=within, using=using)
 
@@ -245,12 +249,12 @@ def operate_alone(
     by: str = "",
     within: timedelta | None = None,
     using: str | None = None,
-) -> Reply:
+) -> OperationResult:
     """Do it to one job, waiting for its row; `generation` is the one that was seen, where that matters."""
     using = queue_database(using)
     seen = {job_id: generation}
 
-    def work() -> Mapping[int, Reply]:
+    def work() -> Mapping[int, OperationResult]:
         with lock_wait(using, within):
             return operate(operation, seen, by=by, using=using, wait=True)
 
@@ -281,7 +285,7 @@ TAKE_KEYS = f"""
 
 def operate(
     operation: Operation, seen: Mapping[int, int], *, by: str, using: str, wait: bool = False
-) -> dict[int, Reply]:
+) -> dict[int, OperationResult]:
     """Do it to these jobs, ids with the generations that were seen, in one statement; return the replies.
 
     In a transaction. Without `wait`, rows that others have locked are skipped. A job without a reply is to be asked
@@ -329,7 +333,7 @@ def _change(
     keys: set[str],
     *,
     wait: bool,
-) -> dict[int, Reply]:
+) -> dict[int, OperationResult]:
     cursor.execute(operation.statement.format(wait=_waiting(wait)), {**given, **_of(seen)})
     replies = {}
     ended = []
@@ -367,7 +371,7 @@ REVIVABLE = f"""
 """
 
 
-def _revivable(cursor: Any, replies: Mapping[int, Reply]) -> dict[int, int]:
+def _revivable(cursor: Any, replies: Mapping[int, OperationResult]) -> dict[int, int]:
     """Return the jobs that were cancelled because one of these was not done, and go on with it."""
     retried = [job_id for job_id, reply in replies.items() if reply.accepted]
     if retried:
@@ -385,7 +389,7 @@ def _waiting(wait: bool) -> str:
 
 def _why_not(
     operation: Operation, seen: int, state: str, generation: int, is_last: bool, holder: int | None
-) -> Reply | None:
+) -> OperationResult | None:
     """Say why a job was not changed; None if it could be now."""
     if state not in operation.states:
         return wrong_state(state)
@@ -414,7 +418,7 @@ def lock_wait(using: str, longest: timedelta | None) -> Iterator[None]:
             cursor.execute(setting, [before])  # the caller's transaction may go on
 
 
-def whole(work: Callable[[], Mapping[int, Reply]], using: str) -> Mapping[int, Reply]:
+def whole(work: Callable[[], Mapping[int, OperationResult]], using: str) -> Mapping[int, OperationResult]:
     """Run a transaction again after a conflict, unless it is a part of the caller's, which is lost then."""
     return work() if connections[using].in_atomic_block else retry_conflicts(work)
 
@@ -465,7 +469,7 @@ def operate_on(
     by: str,
     using: str,
     within: timedelta = LONGEST_WAIT,
-) -> Iterator[Mapping[int, Reply]]:
+) -> Iterator[Mapping[int, OperationResult]]:
     """Do it to these jobs, in id order; give the replies batch by batch, each after its commit.
 
     Rows that others have locked are passed over and asked again at the end, for as long as `within`.
@@ -496,15 +500,15 @@ def operate_on(
 
 def _operate_on_batch(
     operation: Operation, batch: Mapping[int, int], by: str, using: str
-) -> Mapping[int, Reply]:
+) -> Mapping[int, OperationResult]:
     """Apply an operation to a batch. Jobs that are locked get no result, and the caller retries them.
 
     A unique key that another transaction is inserting cannot be skipped, so the batch is bisected to isolate its job.
     """
-    results: dict[int, Reply] = {}
+    results: dict[int, OperationResult] = {}
     deadline = None
 
-    def apply(part: Sequence[tuple[int, int]]) -> Mapping[int, Reply]:
+    def apply(part: Sequence[tuple[int, int]]) -> Mapping[int, OperationResult]:
         with lock_wait(using, KEY_WAIT):
             return operate(operation, dict(part), by=by, using=using)
 

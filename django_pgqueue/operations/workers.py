@@ -20,16 +20,29 @@ def worker_status(*, using: str | None = None) -> list[WorkerStatus]:
     return workers(using=queue_database(using))
 
 
-def is_served(queue: str, /, *, using: str | None = None) -> bool:
-    """Return whether a worker takes jobs from a queue now, as far as the workers have said."""
+def queue_has_worker(queue: str, /, *, using: str | None = None) -> bool:
+    """Return whether a worker that is alive and not draining serves a queue.
+
+    Args:
+        queue: The queue name.
+        using: The database alias. Defaults to the queue's database.
+    """
     return any(worker.serves(queue) for worker in worker_status(using=using))
 
 
-def drain(worker_id: str, /, *, by: str = "", using: str | None = None) -> WorkerStatus:
-    """Ask a worker to stop as the first SIGTERM does: no new jobs, its shutdown timeout for the running ones.
+def drain_worker(worker_id: str, /, *, by: str = "", using: str | None = None) -> WorkerStatus:
+    """Request a worker's graceful shutdown, as SIGTERM does. The worker reacts at its next heartbeat.
 
-    It reads that with its next heartbeat; one that is dead, only if it comes back: look at `health`. A supervisor that
-    starts it again starts another one, with an id of its own. Raises ValueError if there is no such worker.
+    Args:
+        worker_id: The worker's ID, as listed by `worker_status()`.
+        by: The name to record in `Worker.drain_requested_by`.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The worker's status. If its `health` is `dead`, it may never receive the request.
+
+    Raises:
+        ValueError: If the worker does not exist.
     """
     using = queue_database(using)
     if not isinstance(worker_id, str) or storable(worker_id, len(worker_id)) != worker_id:

@@ -1,6 +1,6 @@
 """Enqueue workflows, and unblock or cancel dependent jobs when their prerequisites finish.
 
-The backend calls `enqueue_flow()`. The worker loop resolves dependencies through `Following`, and maintenance
+The backend calls `enqueue_workflow()`. The worker loop resolves dependencies through `Following`, and maintenance
 runs `SweepFlows` to recover jobs that a crash left waiting.
 
 A blocked or scheduled job waits for other jobs while `awaits_prerequisites` is set. There is no counter
@@ -34,7 +34,7 @@ from ..jobs.outcomes import Ending, Settled, Spent
 MOST_NEEDS = 1_000_000
 
 
-def enqueue_flow(links: Sequence[Link], *, hint: bool = True, using: str | None = None) -> Many:
+def enqueue_workflow(links: Sequence[Link], *, hint: bool = True, using: str | None = None) -> Many:
     """Insert a job for each request, and what it needs, in one transaction, or in the caller's; return them in order.
 
     Where a live job holds a unique key, it stands for the step: what follows waits for it, it waits for nobody new.
@@ -95,7 +95,7 @@ def joints(links: Sequence[Link]) -> Iterator[Joint]:
 
 
 def check_links(links: Sequence[Link]) -> None:
-    """Raise InvalidTask for links that make no flow: see `enqueue_flow`."""
+    """Raise InvalidTask for links that make no flow: see `enqueue_workflow`."""
     for request in (request for link in links for request in link.requests):
         if request.replaces:
             raise InvalidTask(

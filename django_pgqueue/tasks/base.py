@@ -73,7 +73,7 @@ class PgTask(Task, Generic[P, R_co]):
     """A task of `django.tasks` with the options of this queue; None means the backend's option.
 
     `P` are the parameters that callers give, `R_co` is what the function returns. `max_attempts` counts all starts, the
-    first included. `no_retry` names exceptions that end the job at once. `lease`, `timeout` and `run_in` are durations;
+    first included. `no_retry_on` lists exceptions that are not retried. `lease`, `timeout` and `run_in` are durations;
     `run_in` is what `using(run_after=timedelta)` sets and is added to the database's clock. While a job with the same
     `unique_key` is scheduled, ready or running, enqueueing again returns that job. `carried` names the options that
     `using` gave, which hold for the task's next jobs wherever they run. Jobs under one of the `aliases`, the former
@@ -81,8 +81,8 @@ class PgTask(Task, Generic[P, R_co]):
     """
 
     max_attempts: int | None = None
-    retry: RetryPolicy | None = field(default=None, hash=False)  # it may be a dict
-    no_retry: tuple[type[BaseException], ...] = ()
+    backoff: RetryPolicy | None = field(default=None, hash=False)  # it may be a dict
+    no_retry_on: tuple[type[BaseException], ...] = ()
     timeout: timedelta | None = None
     lease: timedelta | None = None
     fencing: str | None = None
@@ -150,11 +150,11 @@ class PgTask(Task, Generic[P, R_co]):
         headers: Mapping[str, Any] | None = None,
         timeout: timedelta | None = None,
         lease: timedelta | None = None,
-        retry: Backoff | None = None,
+        backoff: Backoff | None = None,
     ) -> PgTask[P, R_co]:
         """Return a copy with other defaults; `run_after` is an aware datetime or a timedelta from now.
 
-        `timeout`, `lease` and `retry` travel with the job. `headers` are added to those that the task has. Raises
+        `timeout`, `lease` and `backoff` travel with the job. `headers` are added to those that the task has. Raises
         InvalidTask if a value is out of its domain.
         """
         given = {
@@ -170,7 +170,7 @@ class PgTask(Task, Generic[P, R_co]):
             "headers": merged(self.headers, headers),
             "timeout": timeout,
             "lease": lease,
-            "retry": retry,
+            "backoff": backoff,
         }
         changes: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
         if isinstance(run_after, timedelta):
@@ -333,9 +333,9 @@ class TaskOptions(TypedDict, total=False):
     #: All runs of a job, the first included; else `MAX_ATTEMPTS`.
     max_attempts: int | None
     #: Wait before the next attempt, like `BACKOFF`; a dict: by exception.
-    retry: RetryPolicy | None
+    backoff: RetryPolicy | None
     #: Exceptions that fail the job at once.
-    no_retry: tuple[type[BaseException], ...]
+    no_retry_on: tuple[type[BaseException], ...]
     #: How long one run may take; else `TIMEOUT`.
     timeout: timedelta | None
     #: How long a claim of its jobs holds without a renewal; else the worker's.
@@ -386,7 +386,7 @@ class ContextDecorator(Protocol):
 
 # What its worker heeds. The others are in the row too, as they came out for this job: here they are as they were given,
 # for its result.
-HEEDED = ("lease", "retry", "timeout")
+HEEDED = ("lease", "backoff", "timeout")
 CARRIED = (*HEEDED, "expires", "limit", "on_duplicate")
 _BOUNDS = {"lease": LEASE, "timeout": TIMEOUT, "expires": EXPIRES}
 
@@ -445,7 +445,7 @@ def _read(name: str, value: Any) -> Any:
         if name in _BOUNDS:
             length = timedelta(seconds=value)
             return length if _BOUNDS[name].contains(length) else None
-        if name == "retry":
+        if name == "backoff":
             times = {key: timedelta(seconds=value[key]) for key in ("base", "cap")}
             return Backoff(**times, factor=value["factor"], jitter=value["jitter"])
         if name == "on_duplicate":
@@ -526,10 +526,10 @@ def _check_own_options(task: PgTask[..., Any]) -> None:
         raise InvalidTask(f"max_attempts must be between 1 and {MAX_ATTEMPTS.maximum}, not {attempts!r}.")
     if not (task.lease is task.timeout is task.expires is task.run_in is None):
         _check_durations(task)
-    if task.no_retry != () and not (
-        isinstance(task.no_retry, tuple) and all(_is_exception_class(item) for item in task.no_retry)
+    if task.no_retry_on != () and not (
+        isinstance(task.no_retry_on, tuple) and all(_is_exception_class(item) for item in task.no_retry_on)
     ):
-        raise InvalidTask(f"no_retry must be a tuple of exception classes, not {task.no_retry!r}.")
+        raise InvalidTask(f"no_retry_on must be a tuple of exception classes, not {task.no_retry_on!r}.")
     if task.fencing is not None and task.fencing not in Fencing.values:
         raise InvalidTask(f"fencing must be one of {', '.join(Fencing.values)}, not {task.fencing!r}.")
     if task.unique_until not in ("end", "start"):
@@ -538,13 +538,13 @@ def _check_own_options(task: PgTask[..., Any]) -> None:
         raise InvalidTask(f"on_duplicate must be existing or replace, not {task.on_duplicate!r:.100}.")
     if not task.is_plain:
         _check_policies(task)
-    if "retry" in task.carried and type(task.retry) is not Backoff:
+    if "backoff" in task.carried and type(task.backoff) is not Backoff:
         raise InvalidTask(
-            f"using(retry=…) takes a Backoff, which a job can carry, not {task.retry!r}:"
-            " give anything else to @task(retry=…)."
+            f"using(backoff=…) takes a Backoff, which a job can carry, not {task.backoff!r}:"
+            " give anything else to @task(backoff=…)."
         )
-    if task.retry is not None and (problem := problem_with(task.retry)) is not None:
-        raise InvalidTask(f"retry {problem}.")
+    if task.backoff is not None and (problem := problem_with(task.backoff)) is not None:
+        raise InvalidTask(f"backoff {problem}.")
 
 
 def _check_durations(task: PgTask[..., Any]) -> None:

@@ -16,7 +16,7 @@ from ..compat import InvalidTask, Task, is_task
 from .arguments import check_call
 
 if TYPE_CHECKING:
-    from ..jobs.results import FlowResults
+    from ..jobs.results import WorkflowResults
 
 OnFailure = Literal["cancel", "run"]
 
@@ -34,55 +34,55 @@ class Step:
             raise TypeError(f"a step is made of a task, not of {self.task!r:.100}: decorate it with @task")
         check_call(self.task, self.args, self.kwargs)
 
-    def then(self, *parts: Part, on_failure: OnFailure = "cancel") -> Flow:
-        """Return a flow that begins with this step: see `Flow.then`."""
+    def then(self, *parts: Part, on_failure: OnFailure = "cancel") -> Workflow:
+        """Return a flow that begins with this step: see `Workflow.then`."""
         return chain(self).then(*parts, on_failure=on_failure)
 
 
-class Link(NamedTuple):
-    """Steps that wait for nothing but the link before; with `allow_failure` whatever becomes of that."""
+class WorkflowStage(NamedTuple):
+    """Steps that can run concurrently. With `allow_failure`, they run even if the previous stage fails."""
 
     steps: tuple[Step, ...]
     allow_failure: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class Flow:
-    """Links of steps, each of which needs all steps of the link before. `enqueue()` makes a job of each step."""
+class Workflow:
+    """A sequence of stages, each of which waits for the previous one. `enqueue()` creates a job per step."""
 
-    links: tuple[Link, ...]
+    stages: tuple[WorkflowStage, ...]
 
-    def then(self, *parts: Part, on_failure: OnFailure = "cancel") -> Flow:
+    def then(self, *parts: Part, on_failure: OnFailure = "cancel") -> Workflow:
         """Return this flow with more steps or groups, each to run once all before it are done.
 
         If one of those fails, or is cancelled or deleted, what follows is cancelled; with `on_failure="run"` it runs
         all the same. Raises TypeError or ValueError, naming the value, for what is no such thing.
         """
         _check(on_failure)
-        links = [*self.links]
+        stages = [*self.stages]
         for part in parts:
-            first, *rest = chain(part).links
-            links += [first._replace(allow_failure=on_failure == "run"), *rest]
-        return Flow(tuple(links))
+            first, *rest = chain(part).stages
+            stages += [first._replace(allow_failure=on_failure == "run"), *rest]
+        return Workflow(tuple(stages))
 
-    def enqueue(self) -> FlowResults:
+    def enqueue(self) -> WorkflowResults:
         """Enqueue a job for each step in the caller's transaction; return their results in order, and `last`.
 
         Raises InvalidTask and InvalidPayload as `task.enqueue` does, before any job is enqueued.
         """
-        first = next((step for link in self.links for step in link.steps), None)
+        first = next((step for stage in self.stages for step in stage.steps), None)
         if first is None:
             raise ValueError("a flow without a single step cannot be enqueued")
         backend: Any = first.task.get_backend()
-        if not hasattr(backend, "enqueue_flow"):
+        if not hasattr(backend, "enqueue_workflow"):
             raise InvalidTask(
                 f"{type(backend).__name__} knows no flows: the BACKEND of {first.task.backend!r} in TASKS must be "
                 "django_pgqueue.backend.PgQueueBackend or, in tests, django_pgqueue.testing.ImmediateBackend"
             )
-        results: FlowResults = backend.enqueue_flow(self)
+        results: WorkflowResults = backend.enqueue_workflow(self)
         return results
 
-    async def aenqueue(self) -> FlowResults:
+    async def aenqueue(self) -> WorkflowResults:
         """Do as `enqueue`, on the thread that holds the caller's transaction."""
         return await sync_to_async(self.enqueue, thread_sensitive=True)()
 
@@ -92,7 +92,7 @@ def _check(on_failure: object) -> None:
         raise ValueError(f'on_failure is "cancel" or "run", not {on_failure!r:.100}')
 
 
-Part = Step | Flow
+Part = Step | Workflow
 
 
 def step(task: Task, /, *args: Any, **kwargs: Any) -> Step:
@@ -103,14 +103,14 @@ def step(task: Task, /, *args: Any, **kwargs: Any) -> Step:
     return Step(task, args, kwargs)
 
 
-def chain(*parts: Part, on_failure: OnFailure = "cancel") -> Flow:
-    """Return a flow of steps and groups, each to run once the one before is done: see `Flow.then`."""
+def chain(*parts: Part, on_failure: OnFailure = "cancel") -> Workflow:
+    """Return a flow of steps and groups, each to run once the one before is done: see `Workflow.then`."""
     _check(on_failure)
     if len(parts) == 1:
         (part,) = parts
         if isinstance(part, Step):
-            return Flow((Link((part,)),))
-        if isinstance(part, Flow):
+            return Workflow((WorkflowStage((part,)),))
+        if isinstance(part, Workflow):
             return part
         raise TypeError(f"a chain is made of steps, as task.s(1), and of groups, not of {_shown(part)}")
     if not parts:
@@ -118,24 +118,24 @@ def chain(*parts: Part, on_failure: OnFailure = "cancel") -> Flow:
     return chain(parts[0]).then(*parts[1:], on_failure=on_failure)
 
 
-def group(*steps: Step | Iterable[Step]) -> Flow:
+def group(*steps: Step | Iterable[Step]) -> Workflow:
     """Return a flow of steps that wait for none of each other: given one by one, or as one iterable, maybe empty.
 
     A group holds steps only: let what belongs together be one task, or a chain hold the group.
     """
-    given = steps[0] if len(steps) == 1 and not isinstance(steps[0], Step | Flow) else steps
+    given = steps[0] if len(steps) == 1 and not isinstance(steps[0], Step | Workflow) else steps
     if not isinstance(given, Iterable):
         raise TypeError(f"a group is made of steps, as task.s(1), not of {_shown(given)}")
     members = []
     for member in given:
-        if isinstance(member, Flow):
+        if isinstance(member, Workflow):
             raise TypeError(
                 "a group holds steps only, no chain and no other group: a chain may hold the group"
             )
         if not isinstance(member, Step):
             raise TypeError(f"a group is made of steps, as task.s(1), not of {_shown(member)}")
         members.append(member)
-    return Flow((Link(tuple(members)),))
+    return Workflow((WorkflowStage(tuple(members)),))
 
 
 def _shown(part: object) -> str:

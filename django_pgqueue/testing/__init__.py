@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from .assertions import assert_enqueued, assert_not_enqueued, enqueued
     from .backend import ImmediateBackend
-    from .faults import assert_one_effect, crash, lose_lease, run_twice
+    from .faults import assert_idempotent, crash, lose_lease, run_twice
     from .runner import Attempt, Attempts, Outcome, arun_jobs, run_jobs
 
 _HOMES = {
@@ -22,7 +22,7 @@ _HOMES = {
     "arun_jobs": ".runner",
     "assert_enqueued": ".assertions",
     "assert_not_enqueued": ".assertions",
-    "assert_one_effect": ".faults",
+    "assert_idempotent": ".faults",
     "crash": ".faults",
     "enqueued": ".assertions",
     "lose_lease": ".faults",
@@ -37,8 +37,8 @@ __all__ = [
     "Outcome",
     "arun_jobs",
     "assert_enqueued",
+    "assert_idempotent",
     "assert_not_enqueued",
-    "assert_one_effect",
     "crash",
     "enqueued",
     "lose_lease",

@@ -22,9 +22,9 @@ from ..conf import Options
 if TYPE_CHECKING:
     from ..jobs.bulk import Many
     from ..jobs.enqueue import Enqueued, Request
-    from ..jobs.results import FlowResults
+    from ..jobs.results import WorkflowResults
     from ..policies.workflows import Link
-    from ..tasks.workflows import Flow
+    from ..tasks.workflows import Workflow
 
 
 class ImmediateBackend(PgQueueBackend):
@@ -63,12 +63,12 @@ class ImmediateBackend(PgQueueBackend):
         with line():
             return super().enqueue_many(task, calls)
 
-    def enqueue_flow(self, flow: Flow) -> FlowResults:
-        """Run the jobs of a flow in order, once all of them are known to be valid: see `Flow.enqueue`."""
+    def enqueue_workflow(self, flow: Workflow) -> WorkflowResults:
+        """Run the jobs of a flow in order, once all of them are known to be valid: see `Workflow.enqueue`."""
         from .memory import line  # imports models
 
         with line():
-            return super().enqueue_flow(flow)
+            return super().enqueue_workflow(flow)
 
     def _insert(self, request: Request) -> Enqueued:
         from .memory import line  # imports models

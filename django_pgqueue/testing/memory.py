@@ -35,7 +35,7 @@ from ..jobs.progress import column
 from ..jobs.results import JobResult, Watch, result_of, sender_of
 from ..jobs.store import RowLock, Rows, get_transaction_id
 from ..log import about, logger
-from ..operations.base import GONE, Reply, changed, wrong_state
+from ..operations.base import GONE, OperationResult, changed, wrong_state
 from ..serialization import ErrorText
 from ..worker.executor import Execution
 from .transactions import unready_rows
@@ -277,7 +277,7 @@ class MemoryJob:
             fencing=self.options.fencing,
         )
 
-    def cancel(self) -> Reply:
+    def cancel(self) -> OperationResult:
         """Cancel the job if it waits; ask it to stop if it is running."""
         if not self.is_live:
             return wrong_state(self.state)
@@ -386,7 +386,7 @@ class MemoryResult(JobResult[Any]):
 
     __slots__ = ()
 
-    def cancel(self, *, force: bool = False, by: str = "") -> Reply:
+    def cancel(self, *, force: bool = False, by: str = "") -> OperationResult:
         """Cancel the job if it still waits for its turn, or ask it to stop if it is the running one."""
         job = _job(self.id)
         return GONE if job is None else job.cancel()

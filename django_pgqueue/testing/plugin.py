@@ -51,9 +51,9 @@ def _assert_not_enqueued() -> Callable[..., Any]:
     return assert_not_enqueued
 
 
-@pytest.fixture(name="assert_one_effect")
-def _assert_one_effect() -> Callable[..., Any]:
+@pytest.fixture(name="assert_idempotent")
+def _assert_idempotent() -> Callable[..., Any]:
     """Fails if a crash, a lost lease or a second run at once changes what a task leaves in the database."""
-    from . import assert_one_effect
+    from . import assert_idempotent
 
-    return assert_one_effect
+    return assert_idempotent

@@ -154,14 +154,14 @@ class Outcome(StrEnum):
     SNOOZED = "snoozed"
     RELEASED = "released"
     CANCELLED = "cancelled"
-    REFUSED = "refused"
+    REJECTED = "rejected"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Attempt:
     """One run of a job. `value` is what its task returned, `error` what it raised, `delay` the time to its next run.
 
-    `outcome` is `refused` if the job had moved on before it ended; `note` says why a job was released.
+    `outcome` is `rejected` if the job had moved on before it ended; `note` says why a job was released.
     """
 
     job_id: int
@@ -188,7 +188,7 @@ class Attempt:
 
     @classmethod
     def of(cls, holding: Holding, settled: Settled | None) -> Attempt:
-        """Return what a turn came to; `settled` is None if a write of the job's own was refused."""
+        """Return what a turn came to; `settled` is None if a write of the job's own was rejected."""
         lease = holding.lease
         args, kwargs = arguments_in(readable(lease.payload))
         ending = settled.ending if settled is not None else None
@@ -268,9 +268,9 @@ class Attempts(Sequence[Attempt]):
         return self.of(Outcome.CANCELLED)
 
     @property
-    def refused(self) -> list[Attempt]:
+    def rejected(self) -> list[Attempt]:
         """Those whose jobs had moved on."""
-        return self.of(Outcome.REFUSED)
+        return self.of(Outcome.REJECTED)
 
 
 def call(task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> str:
@@ -290,7 +290,7 @@ def short(value: Any) -> str:
 
 def _outcome(settled: Settled | None) -> Outcome:
     if settled is None or settled.verdict is None or settled.verdict.is_rejection:
-        return Outcome.REFUSED
+        return Outcome.REJECTED
     if settled.state in (State.DONE, State.FAILED, State.CANCELLED):
         return Outcome(settled.state)
     if settled.ending.kind is not None:

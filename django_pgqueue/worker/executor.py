@@ -209,7 +209,7 @@ class Execution:
     def _note_function(self, holding: Holding, task: Task) -> None:
         """Remember the function of a task that has no options which a job would have to heed."""
         run, lease = holding.run, holding.lease
-        has_options = run.timeout or run.retry or run.no_retry or lease.is_strict
+        has_options = run.timeout or run.backoff or run.no_retry_on or lease.is_strict
         is_called = type(task).call is Task.call and not iscoroutinefunction(task.func)
         if is_called and not has_options and getattr(task, "lease", None) is None:
             self._functions[lease.task] = task.func
@@ -254,7 +254,7 @@ class Execution:
             grace = self._options.unknown_task_grace
             if ending := put_off(lease, why, grace=grace, using=holding.using):
                 return ending
-            error, holding.run.no_retry = error.cause, (BaseException,)
+            error, holding.run.no_retry_on = error.cause, (BaseException,)
         return self._ending_of(error, holding)
 
     def timed_out(self, holding: Holding) -> Ending:
@@ -284,11 +284,11 @@ class Execution:
             if options.fencing is not None and options.fencing in Fencing.values:
                 fencing = Fencing(options.fencing)
             timeout = options.timeout or timeout
-            run.retry, run.no_retry = options.retry, options.no_retry
+            run.backoff, run.no_retry_on = options.backoff, options.no_retry_on
         run.timeout = timeout.total_seconds() if timeout else None
         if (duration, fencing) != (lease.duration, lease.fencing):
             holding.lease = lease._replace(duration=duration, fencing=fencing)
-        elif not (run.timeout or run.retry or run.no_retry):
+        elif not (run.timeout or run.backoff or run.no_retry_on):
             return
         self._on_options(holding)
 
@@ -316,8 +316,8 @@ class Execution:
             attempt=lease.attempt,
             max_attempts=lease.max_attempts,
             exception=error,
-            policies=(holding.run.retry, self._options.backoff),
-            no_retry=holding.run.no_retry,
+            policies=(holding.run.backoff, self._options.backoff),
+            no_retry_on=holding.run.no_retry_on,
             # After these no thread of the job is left: the loop asks, which a slow function would hold up.
             may_call=kind not in (FailureKind.TIMEOUT, FailureKind.CRASHED),
         )

@@ -23,7 +23,7 @@ from ..db.errors import Refusals, first_line, in_parts, is_locked, is_outage
 from ..jobs.claim import push
 from ..jobs.lease import Holding, Key, uptime
 from ..jobs.progress import Report, write
-from ..jobs.rejections import Refused, record
+from ..jobs.rejections import RejectedWrite, record
 from ..log import about, logger, one_line
 from ..models import Job, Worker
 from ..monitoring.stats import Histogram
@@ -83,7 +83,7 @@ class Heartbeat:
         # The thread's own: leases that run out before the next beat because others have locked their rows, and refused
         # renewals that are not on record yet.
         self._locked_out: list[Holding] = []
-        self._unrecorded: list[Refused] = []
+        self._unrecorded: list[RejectedWrite] = []
         self._is_unseen = False
         self._refused: Refusals[Key] = Refusals("The lease of job %s cannot be renewed")
 
@@ -240,7 +240,7 @@ class Heartbeat:
         return (holding.lease.duration.total_seconds() for holding in self._holdings())
 
 
-def _has_ended(holding: Holding, refused: Refused) -> bool:
+def _has_ended(holding: Holding, refused: RejectedWrite) -> bool:
     """Whether the job is not lost but over: its ending went through, or is on its way and will be judged itself."""
     return holding.is_over or refused.state_left == State.DONE
 

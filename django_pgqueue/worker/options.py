@@ -71,7 +71,7 @@ class WorkerSettings:
 
     @property
     def beat(self) -> timedelta:
-        """Time between renewals: HEARTBEAT, but never more than a third of this worker's lease."""
+        """Time between renewals: HEARTBEAT_INTERVAL, but never more than a third of this worker's lease."""
         return min(self.options.beat, self.lease / 3)
 
     @property

@@ -74,7 +74,7 @@ def test_the_timeline_tells_the_story_of_a_late_worker(boss: Client, make_job: M
         "Attempt of generation 2 failed: lease expired",
         "Claimed as generation 3",
         "Ended as done",
-        "Refused: complete by generation 2, superseded",
+        "Rejected: complete by generation 2, superseded",
     ]
     html = page.content.decode()
     assert "the job was at generation 3, 3 min 20 s too late" in html

@@ -83,7 +83,7 @@ def test_a_pause_that_began_after_the_page_was_opened_stays(
     make_job(queue="emails")
     client, page = staff("view_queue", "change_queue"), f"{QUEUES}emails/change/"
     shown = inputs_of(client.get(page))
-    operations.pause("emails", by="anna")
+    operations.pause_queue("emails", by="anna")
     assert client.post(page, {**shown, "concurrency": "3"}).status_code == 302
     (status,) = operations.queue_status(["emails"])
     assert (status.is_paused, status.paused_by, status.concurrency) == (True, "anna", 3)
@@ -114,7 +114,7 @@ def test_the_ends_of_time_break_no_page_and_no_list_in_a_zone_that_cannot_have_t
 ) -> None:
     """`datetime.max` stands for "never"."""
     job = make_job("scheduled", queue="emails", run_after=end.replace(tzinfo=UTC))
-    operations.pause("emails", until=end.replace(tzinfo=UTC))
+    operations.pause_queue("emails", until=end.replace(tzinfo=UTC))
     with timezone.override(zone):
         for page in (QUEUES, f"{QUEUES}emails/change/", f"/admin/django_pgqueue/job/{job.pk}/change/"):
             assert boss.get(page).status_code == 200
@@ -142,6 +142,6 @@ def test_a_jobs_page_and_the_list_say_that_its_queue_is_paused(
     mark = '<span class="pgqueue-quiet">paused</span>'
     for paused in ("emails", "*"):
         assert not any(mark in client.get(address).content.decode() for address in addresses)
-        operations.pause(paused)
+        operations.pause_queue(paused)
         assert all(mark in client.get(address).content.decode() for address in addresses)
-        operations.resume(paused)
+        operations.resume_queue(paused)

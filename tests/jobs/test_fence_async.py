@@ -10,7 +10,7 @@ from django.db import connections
 
 from django_pgqueue import LeaseLost
 from django_pgqueue.db.connections import close_all
-from django_pgqueue.exceptions import ForeignWrite
+from django_pgqueue.exceptions import CrossDatabaseWrite
 from django_pgqueue.jobs import claim, fence
 from django_pgqueue.models import Rejection
 from django_pgqueue.serialization import encode_result
@@ -169,7 +169,7 @@ def test_a_write_to_another_database_is_an_error(context):
             await write()
             await write("2", using="other")
 
-    with pytest.raises(ForeignWrite):
+    with pytest.raises(CrossDatabaseWrite):
         body()
     assert numbers() == set()
 

@@ -7,7 +7,7 @@ from django.db.backends.signals import connection_created
 from psycopg import sql
 
 from django_pgqueue import task
-from django_pgqueue.exceptions import ForeignWrite
+from django_pgqueue.exceptions import CrossDatabaseWrite
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.fence import is_read
 from django_pgqueue.models import Failure, Job
@@ -27,7 +27,10 @@ def context():
 
 @both_blocks
 def test_a_write_to_another_database_is_an_error_that_names_both_and_rolls_the_block_back(block, context):
-    with pytest.raises(ForeignWrite, match=r"'other'.*queue is in 'default'"), getattr(context, block)():
+    with (
+        pytest.raises(CrossDatabaseWrite, match=r"'other'.*queue is in 'default'"),
+        getattr(context, block)(),
+    ):
         write()
         write("2", using="other")
     assert numbers() == numbers("other") == set()
@@ -51,7 +54,7 @@ def test_a_write_to_another_database_is_an_error_that_names_both_and_rolls_the_b
     ],
 )
 def test_whatever_could_write_to_another_database_is_refused_before_it_is_sent(statement, context):
-    with pytest.raises(ForeignWrite), context.fence(), connections["other"].cursor() as cursor:
+    with pytest.raises(CrossDatabaseWrite), context.fence(), connections["other"].cursor() as cursor:
         cursor.execute(statement)
 
 
@@ -66,7 +69,7 @@ def test_a_queue_on_another_alias_fences_that_alias_and_refuses_the_default_one(
     job_id = Job.objects.using("other").create(task="shop.tasks.nothing").pk
     (lease,) = claim.claim(worker="A", using="other")
     context = context_of(lease, using="other")
-    with pytest.raises(ForeignWrite, match=r"'default'.*queue is in 'other'"), context.fence():
+    with pytest.raises(CrossDatabaseWrite, match=r"'default'.*queue is in 'other'"), context.fence():
         write()
     with context.complete():
         write("2", using="other")
@@ -138,7 +141,7 @@ def test_querysets_read_another_database_in_every_form(context):
 )
 def test_a_write_in_disguise_is_refused(statement, context):
     with (
-        pytest.raises(ForeignWrite, match="'other'"),
+        pytest.raises(CrossDatabaseWrite, match="'other'"),
         context.fence(),
         connections["other"].cursor() as cursor,
     ):
@@ -161,6 +164,6 @@ def test_rows_locked_in_another_database_are_an_error_that_says_so_once():
     call_command("runworker", "--batch", verbosity=0)
     assert (row(job_id).state, row(job_id).attempts) == ("failed", 1)
     failure = Failure.objects.get()
-    assert failure.exception_class == "django_pgqueue.exceptions.ForeignWrite"
+    assert failure.exception_class == "django_pgqueue.exceptions.CrossDatabaseWrite"
     assert "select_for_update" in failure.message
     assert "another database than the queue's, 'default'" in failure.message

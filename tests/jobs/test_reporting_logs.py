@@ -34,7 +34,7 @@ async def afail() -> None:
     raise LookupError("no such order")
 
 
-@task(max_attempts=2, retry=SOON)
+@task(max_attempts=2, backoff=SOON)
 def fail_twice() -> None:
     raise LookupError("not yet")
 

@@ -39,7 +39,7 @@ async def treble(number: int) -> int:
     return number * 3
 
 
-@task(max_attempts=2, retry=AT_ONCE)
+@task(max_attempts=2, backoff=AT_ONCE)
 def always_fail() -> None:
     raise LookupError("no")
 

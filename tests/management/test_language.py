@@ -81,7 +81,7 @@ def night(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None:
     new_job(queue="news", task=task, state="scheduled", run_after=Now() + timedelta(days=300))
     new_job(queue="news", task=task, state="blocked", limit_key="key", limit_concurrency=1)
     new_job(task=task, state="running", lease_until=Now(), cancel_requested_at=Now(), generation=1)
-    operations.pause("letters", until=timedelta(hours=1), by=anna)
+    operations.pause_queue("letters", until=timedelta(hours=1), by=anna)
     operations.set_limit("other", concurrency=2, by=anna)
     failed = Job.objects.get(pk=new_job(task=task, state="failed"))
     Failure.objects.bulk_create(

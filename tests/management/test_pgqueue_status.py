@@ -47,7 +47,7 @@ def incident() -> None:
     new_jobs(3, queue="reports")
     Job.objects.update(enqueued_at=Now() - 41 * MINUTE, run_after=Now() - 41 * MINUTE)
     new_jobs(2, queue="letters")
-    operations.pause("letters", by="anna")
+    operations.pause_queue("letters", by="anna")
     new_job(queue="news", state="scheduled", run_after=Now() + timedelta(days=300))
     failed = Job.objects.get(pk=new_job(queue="receipts", state="failed"))
     Failure.objects.bulk_create(

@@ -119,14 +119,14 @@ def test_the_process_says_one_line_and_exits_with_2(stage: Stage) -> None:
             lines = process.stdout.read().decode().splitlines()
         assert len([line for line in lines if "rror" in line]) == 1, lines
         assert "Traceback" not in "".join(lines)
-    heartbeat = json.dumps({"tasks": {"HEARTBEAT": 60}})
+    heartbeat = json.dumps({"tasks": {"HEARTBEAT_INTERVAL": 60}})
     with stage.child("runworker", PROCESS_SETTINGS=heartbeat) as process:
         code = process.wait(60)
         assert process.stdout
         output = process.stdout.read().decode()
     assert code == 2
     (line,) = output.splitlines()
-    assert "HEARTBEAT" in line
+    assert "HEARTBEAT_INTERVAL" in line
 
 
 @pytest.mark.django_db(databases=["default", "other"], transaction=True)

@@ -109,7 +109,7 @@ def test_excluding_all_queues_that_are_named_is_refused() -> None:
 @pytest.mark.parametrize(
     ("options", "named"),
     [
-        ({"HEARTBEAT": timedelta(seconds=60)}, "HEARTBEAT"),
+        ({"HEARTBEAT_INTERVAL": timedelta(seconds=60)}, "HEARTBEAT_INTERVAL"),
         ({"LEASE": timedelta(seconds=0)}, "LEASE"),
         ({"LEASE": 30}, "LEASE"),
         ({"MAX_ATTEMPTS": 0}, "MAX_ATTEMPTS"),

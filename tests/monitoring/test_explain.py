@@ -25,8 +25,8 @@ def step() -> None:
 def test_a_waiting_job_says_for_what_it_waits() -> None:
     job_id = new_job(queue="emails")
     assert said(job_id) == ["Ready: waits for a worker of queue emails."]
-    operations.pause("emails", by="anna", until=timedelta(hours=1))
-    operations.pause("*", by="ben")
+    operations.pause_queue("emails", by="anna", until=timedelta(hours=1))
+    operations.pause_queue("*", by="ben")
     assert said(job_id)[1:] == [
         "Queue emails is paused, by anna since T.",
         "It goes on at T.",

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from django_pgqueue.monitoring.health import (
-    Level,
+    QueueHealth,
     QueueOverview,
-    Standing,
+    Severity,
     Thresholds,
     judge,
     of_queues,
@@ -63,7 +63,7 @@ def status(**given: Any) -> QueueStatus:
 
 def judged(
     queue: QueueStatus, *, workers: Any = None, claimed: timedelta | None = None, **limits: Any
-) -> Standing:
+) -> QueueHealth:
     lately = Rates(over=HOUR, claimed_at=None if claimed is None else NOW - claimed)
     processes = [worker()] if workers is None else workers
     return judge(queue, lately=lately, workers=processes, thresholds=Thresholds(**limits))[0]
@@ -72,28 +72,28 @@ def judged(
 @pytest.mark.parametrize(
     "numbers, standing",
     [
-        ({}, Standing.IDLE),
-        ({"scheduled": 3}, Standing.IDLE),
-        ({"running": 1}, Standing.BUSY),
-        ({"ready": 5, "waits": SECOND}, Standing.BUSY),
-        ({"ready": 5, "waits": 61 * SECOND}, Standing.BEHIND),
-        ({"scheduled": 5, "overdue": 5, "waits": 61 * SECOND}, Standing.BEHIND),
-        ({"running": 1, "expired": 1, "expired_for": 59 * SECOND}, Standing.BUSY),
-        ({"running": 1, "expired": 1, "expired_for": 61 * SECOND}, Standing.STUCK),
-        ({"ready": 5, "waits": HOUR, "has_pause": True}, Standing.PAUSED),
-        ({"ready": 5, "waits": HOUR, "are_all_paused": True}, Standing.PAUSED),
+        ({}, QueueHealth.IDLE),
+        ({"scheduled": 3}, QueueHealth.IDLE),
+        ({"running": 1}, QueueHealth.BUSY),
+        ({"ready": 5, "waits": SECOND}, QueueHealth.BUSY),
+        ({"ready": 5, "waits": 61 * SECOND}, QueueHealth.BEHIND),
+        ({"scheduled": 5, "overdue": 5, "waits": 61 * SECOND}, QueueHealth.BEHIND),
+        ({"running": 1, "expired": 1, "expired_for": 59 * SECOND}, QueueHealth.BUSY),
+        ({"running": 1, "expired": 1, "expired_for": 61 * SECOND}, QueueHealth.STUCK),
+        ({"ready": 5, "waits": HOUR, "has_pause": True}, QueueHealth.PAUSED),
+        ({"ready": 5, "waits": HOUR, "are_all_paused": True}, QueueHealth.PAUSED),
     ],
 )
-def test_a_queue_with_a_worker(numbers: dict[str, Any], standing: Standing) -> None:
+def test_a_queue_with_a_worker(numbers: dict[str, Any], standing: QueueHealth) -> None:
     assert judged(status(**numbers), claimed=SECOND) == standing
 
 
 def test_a_queue_is_stuck_once_nothing_is_claimed_from_it_while_jobs_are_due() -> None:
     waits = status(ready=5, waits=6 * MINUTE)
-    assert judged(waits, claimed=2 * MINUTE) == Standing.BEHIND
-    assert judged(waits, claimed=7 * MINUTE) == Standing.STUCK
-    assert judged(waits, claimed=None) == Standing.STUCK
-    assert judged(waits, claimed=None, stuck_after=10 * MINUTE) == Standing.BEHIND
+    assert judged(waits, claimed=2 * MINUTE) == QueueHealth.BEHIND
+    assert judged(waits, claimed=7 * MINUTE) == QueueHealth.STUCK
+    assert judged(waits, claimed=None) == QueueHealth.STUCK
+    assert judged(waits, claimed=None, stuck_after=10 * MINUTE) == QueueHealth.BEHIND
 
 
 @pytest.mark.parametrize(
@@ -108,8 +108,8 @@ def test_a_queue_is_stuck_once_nothing_is_claimed_from_it_while_jobs_are_due() -
 def test_nobody_serves_a_queue_whose_jobs_no_living_worker_takes(other: dict[str, Any]) -> None:
     expired = {"running": 1, "expired": 1, "expired_for": SECOND}
     for waits in ({"ready": 1}, {"scheduled": 1, "overdue": 1}, {"blocked": 1}, expired):
-        assert judged(status(**waits), workers=[worker(**other)]) == Standing.UNSERVED
-    assert judged(status(), workers=[worker(**other)]) == Standing.IDLE
+        assert judged(status(**waits), workers=[worker(**other)]) == QueueHealth.UNSERVED
+    assert judged(status(), workers=[worker(**other)]) == QueueHealth.IDLE
 
 
 def test_what_was_not_counted_to_its_end_is_not_told_as_a_number() -> None:
@@ -119,8 +119,8 @@ def test_what_was_not_counted_to_its_end_is_not_told_as_a_number() -> None:
 
 
 def test_jobs_for_later_and_those_that_a_draining_worker_runs_need_no_other_worker() -> None:
-    assert judged(status(scheduled=1), workers=[]) == Standing.IDLE
-    assert judged(status(running=1), workers=[worker(health=Health.DRAINING)]) == Standing.BUSY
+    assert judged(status(scheduled=1), workers=[]) == QueueHealth.IDLE
+    assert judged(status(running=1), workers=[worker(health=Health.DRAINING)]) == QueueHealth.BUSY
 
 
 def overview_of(found: QueueStatus, *workers: WorkerStatus) -> QueueOverview:
@@ -134,7 +134,7 @@ def overview_of(found: QueueStatus, *workers: WorkerStatus) -> QueueOverview:
 @pytest.mark.parametrize("workers", [[], [worker(queues=("reports",))]], ids=["none", "others"])
 def test_a_queue_that_nobody_serves_is_critical_only_once_a_job_has_waited(workers: Any) -> None:
     """Else each restart of the only worker would wake somebody."""
-    for waits, level in ((SECOND, Level.WARNING), (2 * MINUTE, Level.CRITICAL)):
+    for waits, level in ((SECOND, Severity.WARNING), (2 * MINUTE, Severity.CRITICAL)):
         found = overview_of(status(ready=2, waits=waits), *workers)
         (problem,) = of_queues([found], workers, Thresholds())
         assert problem.level == level
@@ -164,9 +164,9 @@ def test_a_dead_worker_is_a_problem_for_as_long_as_others_have_not_made_up_for_i
 def test_a_job_that_waits_for_a_slot_is_behind_and_not_stuck() -> None:
     waits = {"ready": 1, "running": 4, "waits": 6 * MINUTE}
     full = worker(running=4)
-    assert judged(status(**waits), workers=[full]) == Standing.BEHIND
-    assert judged(status(**waits, concurrency=4)) == Standing.BEHIND
-    assert judged(status(**waits, concurrency=5), workers=[full, worker()]) == Standing.STUCK
+    assert judged(status(**waits), workers=[full]) == QueueHealth.BEHIND
+    assert judged(status(**waits, concurrency=4)) == QueueHealth.BEHIND
+    assert judged(status(**waits, concurrency=5), workers=[full, worker()]) == QueueHealth.STUCK
 
 
 def test_a_pause_says_whose_it_is_and_for_how_long() -> None:

@@ -11,7 +11,7 @@ from django.db.models.functions import Now
 
 from django_pgqueue import operations
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Schedule, Worker
-from django_pgqueue.monitoring.health import Level
+from django_pgqueue.monitoring.health import Severity
 from django_pgqueue.monitoring.stats import BUCKETS, bucket
 
 pytestmark = pytest.mark.django_db
@@ -63,7 +63,7 @@ def test_without_any_worker_there_is_one_problem_and_not_one_for_each_queue() ->
     for name in ("a", "b"):
         add_job(queue=name, ago=2 * MINUTE)
     (problem,) = operations.overview().problems
-    assert (problem.about, problem.level) == ("no_worker", Level.CRITICAL)
+    assert (problem.about, problem.level) == ("no_worker", Severity.CRITICAL)
     assert "a, b" in problem.text
 
 

@@ -19,31 +19,31 @@ pytestmark = pytest.mark.django_db(transaction=True)
 def test_a_queue_is_paused_for_a_time_or_until_it_is_resumed() -> None:
     new_jobs(3, queue="emails")
     new_job(queue="emails", state="scheduled")
-    status = operations.pause("emails", until=timedelta(hours=1), by="anna" * 100)
+    status = operations.pause_queue("emails", until=timedelta(hours=1), by="anna" * 100)
     assert (status.is_paused, status.ready, status.scheduled) == (True, 3, 1)
     assert status.resume_at is not None and status.paused_at is not None
     assert status.resume_at - status.paused_at == timedelta(hours=1)
     assert len(status.paused_by) <= MAX_ACTOR
-    assert operations.pause("emails").resume_at is None
-    assert not operations.pause("emails", until=datetime(2020, 1, 1)).is_paused
-    assert not operations.resume("emails").is_paused
+    assert operations.pause_queue("emails").resume_at is None
+    assert not operations.pause_queue("emails", until=datetime(2020, 1, 1)).is_paused
+    assert not operations.resume_queue("emails").is_paused
 
 
 def test_the_pause_of_every_queue_and_of_one_are_two() -> None:
-    operations.pause("emails")
-    operations.pause("*")
-    assert operations.resume("emails").is_paused  # with every queue
-    operations.pause("emails")
-    assert not operations.resume("*").is_paused
+    operations.pause_queue("emails")
+    operations.pause_queue("*")
+    assert operations.resume_queue("emails").is_paused  # with every queue
+    operations.pause_queue("emails")
+    assert not operations.resume_queue("*").is_paused
     paused = {status.name: status.is_paused for status in operations.queue_status()}
     assert paused["emails"] and not paused["default"]
 
 
 def test_the_list_has_queues_with_jobs_in_tasks_or_told_something() -> None:
     new_job(queue="with a job")
-    operations.pause("paused, 100%")
-    operations.pause("resumed")
-    operations.resume("resumed")
+    operations.pause_queue("paused, 100%")
+    operations.pause_queue("resumed")
+    operations.resume_queue("resumed")
     found = {status.name: status.is_known for status in operations.queue_status()}
     assert found["with a job"] and found["default"]
     assert found["paused, 100%"] is False  # its name may be a mistake
@@ -72,7 +72,11 @@ def test_jobs_count_as_blocked_whether_they_wait_for_a_limit_or_for_other_jobs()
 )
 def test_what_can_be_no_name_is_refused(name: str, error: type[Exception], said: str) -> None:
     """Report 124."""
-    for tell in (operations.pause, operations.resume, lambda queue: operations.set_concurrency(queue, 1)):
+    for tell in (
+        operations.pause_queue,
+        operations.resume_queue,
+        lambda queue: operations.set_queue_concurrency(queue, 1),
+    ):
         with pytest.raises(error, match=said):
             tell(name)
     assert not Queue.objects.exists()
@@ -81,20 +85,20 @@ def test_what_can_be_no_name_is_refused(name: str, error: type[Exception], said:
 def test_what_can_be_no_number_or_no_time_is_refused() -> None:
     for number, said in ((0, "pause the queue"), (-1, "between 1 and"), (2**31, "between 1 and")):
         with pytest.raises(ValueError, match=said):
-            operations.set_concurrency("reports", number)
+            operations.set_queue_concurrency("reports", number)
     for wrong in (True, "2"):
         with pytest.raises(TypeError, match="whole number"):
-            operations.set_concurrency("reports", wrong)  # type: ignore[arg-type]
+            operations.set_queue_concurrency("reports", wrong)  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="for one queue"):
-        operations.set_concurrency("*", 1)
+        operations.set_queue_concurrency("*", 1)
     with pytest.raises(TypeError, match="until must be a datetime or a timedelta, not 3600"):
-        operations.pause("reports", until=3600)  # type: ignore[arg-type]
+        operations.pause_queue("reports", until=3600)  # type: ignore[arg-type]
 
 
 def test_listening_workers_are_told_after_the_commit() -> None:
     with connection.cursor() as cursor:
         cursor.execute("LISTEN django_pgqueue_retold")
-        operations.pause("emails")
+        operations.pause_queue("emails")
         assert [each.channel for each in connection.connection.notifies(timeout=60, stop_after=1)] == [
             "django_pgqueue_retold"
         ]

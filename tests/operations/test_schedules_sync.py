@@ -12,7 +12,7 @@ from django.db import connection, connections
 
 from django_pgqueue import operations, task
 from django_pgqueue.models import Schedule
-from django_pgqueue.operations.schedules import LEFT_CODE, Synced, sync_schedules
+from django_pgqueue.operations.schedules import LEFT_CODE, SyncResult, sync_schedules
 from django_pgqueue.tasks import registry
 from django_pgqueue.tasks import schedules as tasks_schedules
 from django_pgqueue.tasks.schedules import Cron, Every
@@ -44,7 +44,7 @@ def row() -> Schedule:
 
 def test_a_schedule_of_the_code_gets_a_row_once(declare: Declare) -> None:
     declare(nightly(tz="Europe/Berlin", kwargs={"what": "half"}), Every(timedelta(minutes=5)))
-    assert sync_schedules() == Synced(added=("nightly", f"{__name__}.clean"))
+    assert sync_schedules() == SyncResult(added=("nightly", f"{__name__}.clean"))
     assert not sync_schedules()
     found = row()
     assert (found.task, found.rule, found.time_zone) == (f"{__name__}.clean", "0 3 * * *", "Europe/Berlin")
@@ -59,7 +59,7 @@ def test_what_an_operator_has_set_stays_until_the_code_says_something_new_of_it(
     Schedule.objects.update(catch_up="all", overlap="skip", next_run_at="2100-01-01T03:00Z")
     operations.disable_schedule("nightly")
     declare(nightly(kwargs={"what": "half"}))
-    assert sync_schedules() == Synced(changed=("nightly",))
+    assert sync_schedules() == SyncResult(changed=("nightly",))
     found = row()
     assert (found.enabled, found.catch_up, found.overlap) == (False, "all", "skip")
     assert found.next_run_at is not None
@@ -74,11 +74,11 @@ def test_a_schedule_that_leaves_the_code_is_disabled_and_enabled_once_it_is_back
     declare(nightly())
     sync_schedules()
     declare()
-    assert sync_schedules() == Synced(disabled=("nightly",))
+    assert sync_schedules() == SyncResult(disabled=("nightly",))
     assert (row().enabled, row().error, row().declared) == (False, LEFT_CODE, {})
     assert not sync_schedules()
     declare(nightly())
-    assert sync_schedules() == Synced(enabled=("nightly",))
+    assert sync_schedules() == SyncResult(enabled=("nightly",))
     assert (row().enabled, row().error) == (True, "")
 
 
@@ -96,7 +96,7 @@ def test_a_schedule_that_had_disabled_itself_is_tried_again_with_new_code(declar
     declare(nightly())
     sync_schedules()
     Schedule.objects.update(enabled=False, error="its task is not known")
-    assert sync_schedules() == Synced(enabled=("nightly",))
+    assert sync_schedules() == SyncResult(enabled=("nightly",))
     assert (row().enabled, row().error) == (True, "")
 
 
@@ -116,7 +116,7 @@ def test_the_schedules_of_another_project_on_the_same_database_are_left_alone(de
     said = {"task": "billing.tasks.invoice", "rule": "0 3 * * *"}
     Schedule.objects.create(name="invoices", declared=said, **said)
     declare(nightly())
-    assert sync_schedules() == Synced(added=("nightly",))
+    assert sync_schedules() == SyncResult(added=("nightly",))
     assert Schedule.objects.get(name="invoices").enabled
 
 
@@ -128,7 +128,7 @@ def test_nothing_is_disabled_while_a_module_of_tasks_cannot_be_imported(
     declare()
     monkeypatch.setitem(registry._LOOKED_AT, "shop.tasks", "ImportError: no such name")
     synced = sync_schedules()
-    assert synced == Synced(kept=("nightly",))
+    assert synced == SyncResult(kept=("nightly",))
     assert "a module of tasks cannot be imported: nightly" in str(synced)
     assert row().enabled
 
@@ -136,7 +136,7 @@ def test_nothing_is_disabled_while_a_module_of_tasks_cannot_be_imported(
 def test_syncs_at_one_time_make_one_row_each(declare: Declare) -> None:
     declare(*(nightly(name=f"s{number}") for number in range(50)))
 
-    def sync(_: int) -> Synced:
+    def sync(_: int) -> SyncResult:
         try:
             return sync_schedules()
         finally:

@@ -350,7 +350,7 @@ WORKER = "somebody-1"
 AT_ONCE = Backoff(base=timedelta(0), cap=timedelta(0))
 
 
-@task(max_attempts=2, retry=AT_ONCE, takes_context=True)
+@task(max_attempts=2, backoff=AT_ONCE, takes_context=True)
 def enqueue_a_sibling_and_fail(context: JobContext) -> str:
     sibling = enqueue_a_sibling_and_fail.using(unique_key="k").enqueue()
     assert sibling.id == str(context.job_id)

@@ -36,11 +36,11 @@ def new_worker(name: str, **columns: Any) -> Worker:
 def test_a_queue_is_served_by_a_worker_that_names_it_or_takes_every_queue_and_is_there() -> None:
     new_worker("dead", queues=["emails"], seen_at=timezone.now() - timedelta(hours=1))
     new_worker("leaving", queues=["*"], draining=True)
-    assert not operations.is_served("emails")
+    assert not operations.queue_has_worker("emails")
     new_worker("one", queues=["emails", "reports"])
-    assert operations.is_served("emails") and not operations.is_served("default")
+    assert operations.queue_has_worker("emails") and not operations.queue_has_worker("default")
     new_worker("all", queues=["*"])
-    assert operations.is_served("default")
+    assert operations.queue_has_worker("default")
 
 
 def test_a_worker_is_there_by_the_databases_word_not_by_the_times_that_python_has(
@@ -68,7 +68,7 @@ def test_a_worker_that_is_asked_to_drain_takes_no_new_job_lets_the_running_one_e
         try:
             until(lambda: Job.objects.running().exists(), "the job runs", within=PATIENCE)
             until(lambda: Worker.objects.exists(), "the worker says so", within=PATIENCE)
-            assert operations.drain(settings.id, by="anna").is_to_drain
+            assert operations.drain_worker(settings.id, by="anna").is_to_drain
             until(lambda: Worker.objects.get().draining, "it has read that", within=PATIENCE)
             later = hold.enqueue()
         finally:
@@ -83,14 +83,14 @@ def test_a_worker_that_is_asked_to_drain_takes_no_new_job_lets_the_running_one_e
 
 def test_a_dead_worker_and_an_unknown_one_are_told_apart() -> None:
     new_worker("dead", seen_at=timezone.now() - timedelta(hours=1))
-    status = operations.drain("dead", by="anna")
+    status = operations.drain_worker("dead", by="anna")
     assert (status.health, status.is_to_drain) == (Health.DEAD, True)
     first = Worker.objects.get().drain_requested_at
-    operations.drain("dead", by="ben")
+    operations.drain_worker("dead", by="ben")
     assert (Worker.objects.get().drain_requested_at, Worker.objects.get().drain_requested_by) == (
         first,
         "anna",
     )
     for name in ("box-1", "", "nul\x00", None):
         with pytest.raises(ValueError, match="there is no worker"):
-            operations.drain(name)  # type: ignore[arg-type]
+            operations.drain_worker(name)  # type: ignore[arg-type]

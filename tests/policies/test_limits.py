@@ -352,7 +352,7 @@ def test_a_batch_does_not_wait_for_a_key_that_is_held_back():
 @pytest.mark.parametrize("flags", [(), ("--queue-name", "another")])
 def test_a_batch_ends_although_a_burst_is_ready_that_it_may_not_claim(flags: tuple[str, ...]):
     if not flags:
-        operations.pause("default")
+        operations.pause_queue("default")
     for _ in range(9):
         rated.enqueue()
     run_worker(*flags)

@@ -36,18 +36,18 @@ def test_nothing_is_claimed_from_a_paused_queue_and_no_expired_job_of_it_reclaim
     claim_one("gone")
     expire(lost)
     waiting, other = new_job(queue="emails"), new_job(queue="other")
-    operations.pause(paused)
+    operations.pause_queue(paused)
     assert claimed() == ([] if paused == "*" else [other])
     assert claimed(queues=["emails"]) == []
     assert consumer.reclaim(worker="w", limit=10) == []
-    operations.resume(paused)
+    operations.resume_queue(paused)
     assert waiting in claimed()
     assert [lease.job_id for lease in consumer.reclaim(worker="w", limit=10)] == [lost]
 
 
 def test_a_pause_ends_at_its_time_by_the_databases_clock() -> None:
     job = new_job(queue="emails")
-    assert operations.pause("emails", until=HOUR).is_paused
+    assert operations.pause_queue("emails", until=HOUR).is_paused
     assert claimed() == []
     Queue.objects.update(resume_at="2000-01-01T00:00Z")
     assert look_up(ready=True, using="default") == Told(ready=frozenset({"emails"}))
@@ -56,20 +56,20 @@ def test_a_pause_ends_at_its_time_by_the_databases_clock() -> None:
 
 def test_a_queue_with_a_concurrency_is_claimed_up_to_it_beside_others() -> None:
     few, many = new_jobs(5, queue="few"), new_jobs(3, queue="many")
-    operations.set_concurrency("few", 2)
+    operations.set_queue_concurrency("few", 2)
     assert sorted(claimed()) == [*few[:2], *many]
     assert claimed() == []
     Job.objects.filter(pk=few[0]).update(state="done", lease_until=None)
     assert claimed(queues=["few"]) == [few[2]]
-    operations.set_concurrency("few", 1)  # those that run are left alone
+    operations.set_queue_concurrency("few", 1)  # those that run are left alone
     assert claimed() == []
-    operations.set_concurrency("few", None)
+    operations.set_queue_concurrency("few", None)
     assert claimed() == few[3:]
 
 
 def test_expired_jobs_of_a_queue_with_a_concurrency_hold_their_places_until_they_are_reclaimed() -> None:
     lost, waiting = new_jobs(2, queue="few")
-    operations.set_concurrency("few", 1)
+    operations.set_queue_concurrency("few", 1)
     assert claimed() == [lost]
     expire(lost)
     assert claimed() == []
@@ -80,7 +80,7 @@ def test_expired_jobs_of_a_queue_with_a_concurrency_hold_their_places_until_they
 def test_a_queue_that_another_claim_has_in_hand_is_left_to_it_and_asked_again_soon() -> None:
     new_job(queue="few")
     other = new_job(queue="many")
-    operations.set_concurrency("few", 1)
+    operations.set_queue_concurrency("few", 1)
     told = look_up(ready=True, using="default")
     given = {"limit": 5, "free_slots": 5, "worker": "w", "using": "default"}
     with psycopg.connect(address_of(connection.settings_dict["NAME"])) as session:
@@ -106,7 +106,7 @@ def test_a_claim_of_plain_queues_is_one_statement_also_beside_one_with_a_concurr
 def test_a_batch_does_not_wait_for_a_place_that_another_worker_holds(waiting: dict[str, object]) -> None:
     """Else those that are started every minute would pile up behind one long job."""
     new_job(queue="few", task=TASK)
-    operations.set_concurrency("few", 1)
+    operations.set_queue_concurrency("few", 1)
     lease = claim_one("another")
     new_job(queue="few", task=TASK, **waiting)
     run_worker()
@@ -124,14 +124,14 @@ def test_a_batch_ends_although_a_paused_queue_holds_jobs_and_says_so(
     new_jobs(2, task=TASK, queue="other")
     new_job(task=TASK, queue="emails", state="scheduled", run_after="2000-01-01T00:00Z")
     lost = new_job(task=TASK, queue="emails", state="running", lease_until="2000-01-01T00:00Z", attempts=1)
-    operations.pause("emails")
+    operations.pause_queue("emails")
     for flags in ([], ["--queue-name", "other,emails"], ["--max-tasks", "1"]):
         run_worker(*flags)
         assert "Paused, jobs wait there: queue emails" in caplog.messages
         caplog.clear()
     assert states("other") == ["done", "done"]
     assert states("emails") == ["ready", "ready", "ready", "running"]
-    operations.resume("emails")
+    operations.resume_queue("emails")
     run_worker("--queue-name", "emails")
     assert states("emails") == ["done"] * 4
     assert Job.objects.get(pk=lost).attempts == 2
@@ -139,7 +139,7 @@ def test_a_batch_ends_although_a_paused_queue_holds_jobs_and_says_so(
 
 def test_limited_queue_stops_a_prefetch_only_if_it_has_ready_jobs() -> None:
     new_jobs(10, queue="many")
-    operations.set_concurrency("few", 1)
+    operations.set_queue_concurrency("few", 1)
     told = look_up(ready=False, using="default")
     options = {"limit": 5, "free_slots": 0, "worker": "w", "using": "default"}
     assert len(claim_as_told(["few", "many"], told, **options).leases) == 5

@@ -8,7 +8,7 @@ from django_pgqueue import chain, group, task
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.jobs.enqueue import Request
 from django_pgqueue.models import Job, Prerequisite
-from django_pgqueue.policies.workflows import Link, check_links, enqueue_flow, joints
+from django_pgqueue.policies.workflows import Link, check_links, enqueue_workflow, joints
 
 REQUEST = Request(
     task="tasks.send", payload="{}", queue="default", priority=0, max_attempts=1, backend="default"
@@ -58,8 +58,8 @@ def test_no_step_may_replace_another_job() -> None:
 
 @pytest.mark.django_db
 def test_only_steps_with_something_before_or_after_them_are_marked() -> None:
-    enqueue_flow(links(2))
-    enqueue_flow(links(1, 1, 1))
+    enqueue_workflow(links(2))
+    enqueue_workflow(links(1, 1, 1))
     marks = Job.objects.order_by("pk").values_list("state", "awaits_prerequisites", "has_dependents")
     assert list(marks) == [
         *[("ready", None, None)] * 2,

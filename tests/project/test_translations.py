@@ -69,7 +69,7 @@ def record_everything(job: Job) -> None:
 def tell_everything() -> None:
     """Let people have said whatever can be said of queues, limits and schedules."""
     now = timezone.now()
-    operations.pause("reports", until=HOUR, by=wide("anna"))
+    operations.pause_queue("reports", until=HOUR, by=wide("anna"))
     Queue.objects.create(name="*", paused_at=now)
     Queue.objects.create(name="default", concurrency=3)
     for number, told in enumerate(

@@ -39,7 +39,7 @@ def with_context(context: object) -> None:
     """Take a context."""
 
 
-@task(max_attempts=7, no_retry=(KeyError,), retry=Backoff(base=timedelta(seconds=9)))
+@task(max_attempts=7, no_retry_on=(KeyError,), backoff=Backoff(base=timedelta(seconds=9)))
 def add(left: int, right: int) -> int:
     return left + right
 
@@ -74,8 +74,8 @@ def test_the_decorator_works_bare_and_called() -> None:
         {"fencing": "strict"},
         {"fencing": "token"},
         {"transactional": True},
-        {"retry": lambda attempt, error: None},
-        {"no_retry": (ValueError, OSError)},
+        {"backoff": lambda attempt, error: None},
+        {"no_retry_on": (ValueError, OSError)},
     ],
 )
 def test_every_option_in_its_domain_is_taken(options: dict[str, object]) -> None:
@@ -108,12 +108,12 @@ def test_every_option_in_its_domain_is_taken(options: dict[str, object]) -> None
         ({"lease": timedelta(seconds=-5)}, "lease must be at least 0.1 seconds"),
         ({"lease": timedelta.max}, "lease must be a timedelta of at most"),
         ({"fencing": "none"}, "fencing must be one of token, strict, not 'none'"),
-        ({"retry": 5}, "retry must be a Backoff or a callable"),
-        ({"retry": Backoff}, "retry must be a Backoff or a callable"),
-        ({"retry": {"ValueError": None}}, "retry must have exception classes as keys, not 'ValueError'"),
-        ({"retry": {OSError: 5}}, "retry must have a Backoff, a callable or None for OSError, not 5"),
-        ({"no_retry": ("ValueError",)}, "no_retry must be a tuple of exception classes"),
-        ({"no_retry": ValueError}, "no_retry must be a tuple of exception classes"),
+        ({"backoff": 5}, "backoff must be a Backoff or a callable"),
+        ({"backoff": Backoff}, "backoff must be a Backoff or a callable"),
+        ({"backoff": {"ValueError": None}}, "backoff must have exception classes as keys, not 'ValueError'"),
+        ({"backoff": {OSError: 5}}, "backoff must have a Backoff, a callable or None for OSError, not 5"),
+        ({"no_retry_on": ("ValueError",)}, "no_retry_on must be a tuple of exception classes"),
+        ({"no_retry_on": ValueError}, "no_retry_on must be a tuple of exception classes"),
         ({"unique_key": ""}, "unique_key must be a non-empty string"),
     ],
 )
@@ -194,7 +194,7 @@ def test_using_keeps_every_other_option() -> None:
         2,
         "k",
     )
-    assert changed.no_retry == (KeyError,) and changed.retry == add.retry
+    assert changed.no_retry_on == (KeyError,) and changed.backoff == add.backoff
     again = changed.using(run_after=timedelta(hours=1))
     assert (again.priority, again.max_attempts, again.unique_key) == (5, 2, "k")
     assert add.priority == 0 and add.unique_key is None
@@ -283,14 +283,14 @@ def test_a_result_survives_pickling() -> None:
 # Under other backends, as projects have them in tests
 
 
-@task(max_attempts=7, retry=Backoff(base=timedelta(seconds=9)))
+@task(max_attempts=7, backoff=Backoff(base=timedelta(seconds=9)))
 def double(number: int) -> int:
     return number * 2
 
 
 def test_a_task_runs_under_the_immediate_backend_with_every_option(settings) -> None:
     settings.TASKS = {"default": {"BACKEND": f"{DJANGOS}.immediate.ImmediateBackend"}}
-    made = task(max_attempts=2, fencing="strict", lease=timedelta(minutes=1), no_retry=(KeyError,))(
+    made = task(max_attempts=2, fencing="strict", lease=timedelta(minutes=1), no_retry_on=(KeyError,))(
         double.func
     )
     for one in (made, double):

@@ -45,11 +45,11 @@ def test_a_job_carries_only_what_using_gave() -> None:
 @pytest.mark.django_db
 @pytest.mark.parametrize("many", [False, True])
 def test_a_result_names_the_task_as_it_was_enqueued(many: bool) -> None:
-    changed = fail.using(timeout=HOUR, lease=timedelta(minutes=2), retry=SLOWLY)
+    changed = fail.using(timeout=HOUR, lease=timedelta(minutes=2), backoff=SLOWLY)
     result = changed.enqueue_many(["text"])[0] if many else changed.enqueue("text")
     read = fail.get_result(result.id).task
     assert read == result.task == changed
-    assert (read.timeout, read.lease, read.retry) == (HOUR, timedelta(minutes=2), SLOWLY)
+    assert (read.timeout, read.lease, read.backoff) == (HOUR, timedelta(minutes=2), SLOWLY)
 
 
 @task(unique_key="order-{order_id}", on_duplicate="replace", concurrency=2, expires=HOUR)
@@ -81,7 +81,7 @@ def test_it_also_names_what_held_the_job_back(changes: dict[str, Any]) -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_a_worker_heeds_them_also_after_an_operators_retry() -> None:
-    result = fail.using(timeout=HOUR, lease=timedelta(minutes=2), retry=SLOWLY).enqueue()
+    result = fail.using(timeout=HOUR, lease=timedelta(minutes=2), backoff=SLOWLY).enqueue()
     execution = Execution(Options(), on_options=lambda holding: None)
     for _ in range(2):
         holding = hold(claim_one())
@@ -98,7 +98,7 @@ def test_another_job_of_the_task_has_the_tasks_own() -> None:
     holding = hold(claim_one())
     Execution(Options(), on_options=lambda holding: None).run(holding)
     assert (holding.run.timeout, holding.lease.duration) == (5, timedelta(seconds=40))
-    assert holding.run.retry is None
+    assert holding.run.backoff is None
 
 
 @pytest.mark.parametrize(
@@ -107,8 +107,8 @@ def test_another_job_of_the_task_has_the_tasks_own() -> None:
         ({"timeout": 5}, "timeout must be a timedelta"),
         ({"timeout": timedelta(0)}, "timeout must be at least 0.1 seconds"),
         ({"lease": timedelta(days=999)}, "lease must be a timedelta of at most 365 days"),
-        ({"retry": print}, r"using\(retry=…\) takes a Backoff.*@task\(retry=…\)"),
-        ({"retry": 3}, r"using\(retry=…\) takes a Backoff"),
+        ({"backoff": print}, r"using\(backoff=…\) takes a Backoff.*@task\(backoff=…\)"),
+        ({"backoff": 3}, r"using\(backoff=…\) takes a Backoff"),
     ],
     ids=str,
 )
@@ -126,8 +126,8 @@ def test_what_a_job_cannot_carry_is_refused(changes: dict[str, Any], said: str) 
         {"timeout": 1e300},
         {"timeout": -1},
         {"lease": None},
-        {"retry": {"base": 1}},
-        {"retry": {"base": 9, "cap": 1, "factor": 1, "jitter": 0}},
+        {"backoff": {"base": 1}},
+        {"backoff": {"base": 9, "cap": 1, "factor": 1, "jitter": 0}},
         {"colour": "red"},
         {"expires": 0},
         {"on_duplicate": "explode"},
@@ -146,8 +146,8 @@ def test_what_cannot_be_read_is_left_out(using: object) -> None:
 
 @pytest.mark.django_db
 def test_the_text_that_a_claim_returns_tells_of_them() -> None:
-    fail.using(retry=SLOWLY).enqueue()
+    fail.using(backoff=SLOWLY).enqueue()
     with connection.cursor() as cursor:
         cursor.execute("SELECT payload::text FROM django_pgqueue_job")
         (text,) = cursor.fetchone()
-    assert carried_by(text) == {"retry": SLOWLY, "carried": ("retry",)}
+    assert carried_by(text) == {"backoff": SLOWLY, "carried": ("backoff",)}

@@ -28,7 +28,7 @@ def plain(a: int) -> int:
 
 
 def sizes(flow: Any) -> list[int]:
-    return [len(link.steps) for link in flow.links]
+    return [len(stage.steps) for stage in flow.stages]
 
 
 def test_parts_are_put_one_after_the_other() -> None:
@@ -47,7 +47,7 @@ def test_parts_are_put_one_after_the_other() -> None:
 
 def test_on_failure_is_of_the_joint_where_it_was_given() -> None:
     flow = chain(add.s(1)).then(chain(add.s(2), add.s(3)), on_failure="run")
-    assert [link.allow_failure for link in flow.links] == [False, True, False]
+    assert [stage.allow_failure for stage in flow.stages] == [False, True, False]
 
 
 def test_a_step_of_djangos_own_task_is_made_with_step() -> None:

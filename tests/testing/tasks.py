@@ -38,7 +38,7 @@ async def order_async(number: str) -> str:
     return f"ordered {number}"
 
 
-@task(max_attempts=3, retry=Backoff(base=timedelta(minutes=10), jitter=0))
+@task(max_attempts=3, backoff=Backoff(base=timedelta(minutes=10), jitter=0))
 def stumble(times: int) -> None:
     """Fail so many times."""
     said.append("stumble")

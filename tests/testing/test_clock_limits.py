@@ -21,7 +21,7 @@ def count_in_hand() -> int:
     return Job.objects.filter(state__in=(State.READY, State.RUNNING)).count()
 
 
-@task(limit="one", concurrency=1, max_attempts=2, retry=AT_ONCE)
+@task(limit="one", concurrency=1, max_attempts=2, backoff=AT_ONCE)
 def stumble(number: int) -> int:
     if number == 1 and not Job.objects.filter(attempts=2).exists():
         raise ValueError

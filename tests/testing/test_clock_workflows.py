@@ -22,7 +22,7 @@ def tell(context: JobContext, name: str = "") -> list[Any]:
     return [name, *context.results]
 
 
-@task(takes_context=True, max_attempts=2, retry=Backoff(base=10 * MINUTE, jitter=0))
+@task(takes_context=True, max_attempts=2, backoff=Backoff(base=10 * MINUTE, jitter=0))
 def stumble(context: JobContext, attempts: int = 1) -> int:
     """Fail in the first so many attempts."""
     if context.attempt <= attempts:
@@ -37,7 +37,7 @@ def take_turns(context: JobContext, number: int) -> int:
 
 
 @task
-def enqueue_flow() -> None:
+def enqueue_workflow() -> None:
     """Enqueue a flow."""
     chain(tell.s("a"), tell.s("b")).enqueue()
 
@@ -70,7 +70,7 @@ class FlowTests(TestCase):
         assert states() == ["cancelled"] * 3
 
     def test_what_a_job_enqueues_is_run_until_idle(self) -> None:
-        enqueue_flow.enqueue()
+        enqueue_workflow.enqueue()
         assert len(run_jobs().done) == 1
         assert len(run_jobs(until_idle=True).done) == 2
 

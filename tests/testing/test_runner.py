@@ -103,7 +103,7 @@ class Common:
     def test_a_refused_write_is_on_record_though_its_transaction_is_gone(self) -> None:
         tasks.lose.enqueue()
         ran = run_jobs()
-        assert (len(ran), len(ran.refused), orders()) == (1, 1, [])
+        assert (len(ran), len(ran.rejected), orders()) == (1, 1, [])
         assert Rejection.objects.get().action == "fence"
 
     def test_each_database_commits_by_itself(self) -> None:

@@ -53,18 +53,18 @@ def begin(context: JobContext) -> None:
     started(context)
 
 
-@task(retry=Backoff(base=timedelta(seconds=2)))
+@task(backoff=Backoff(base=timedelta(seconds=2)))
 def fail_with_backoff() -> None:
     """Fail, and retry late enough for the reporter thread to have logged the previous attempt."""
     fail.func()
 
 
-@task(retry=AT_ONCE)
+@task(backoff=AT_ONCE)
 def fail() -> None:
     raise Deliberate("always")
 
 
-@task(takes_context=True, retry=AT_ONCE)
+@task(takes_context=True, backoff=AT_ONCE)
 def fail_first(context: JobContext) -> int:
     if context.attempt == 1:
         raise Deliberate("the first time")
@@ -78,7 +78,7 @@ def snooze_first(context: JobContext) -> int:
     return context.attempt
 
 
-@task(takes_context=True, retry={Exception: None})
+@task(takes_context=True, backoff={Exception: None})
 def try_again_once(context: JobContext) -> int:
     if context.attempt == 1:
         try:
@@ -88,12 +88,12 @@ def try_again_once(context: JobContext) -> int:
     return context.attempt
 
 
-@task(retry={LookupError: AT_ONCE, KeyError: None})
+@task(backoff={LookupError: AT_ONCE, KeyError: None})
 def miss_a_key() -> None:
     raise KeyError("wrong")
 
 
-@task(takes_context=True, timeout=SHORT, retry={Exception: None, JobTimeout: AT_ONCE})
+@task(takes_context=True, timeout=SHORT, backoff={Exception: None, JobTimeout: AT_ONCE})
 def spin_the_first_time(context: JobContext) -> int:
     while context.attempt == 1:
         pass
@@ -242,14 +242,14 @@ def fence_and_fail(context: JobContext) -> None:
         raise Deliberate("inside the block")
 
 
-@task(takes_context=True, transactional=True, retry=AT_ONCE)
+@task(takes_context=True, transactional=True, backoff=AT_ONCE)
 def write_and_fail_first(context: JobContext) -> None:
     insert(context, f"attempt {context.attempt}")
     if context.attempt == 1:
         raise Deliberate("half way")
 
 
-@task(takes_context=True, retry=AT_ONCE)
+@task(takes_context=True, backoff=AT_ONCE)
 def send_once(context: JobContext) -> Any:
     def send() -> str:
         note("sent", job=context.job_id, generation=context.generation)
@@ -270,7 +270,7 @@ def naps(context: JobContext, seconds: float) -> None:
 # Only for child processes
 
 
-@task(takes_context=True, retry=AT_ONCE)
+@task(takes_context=True, backoff=AT_ONCE)
 def die_first(context: JobContext, how: str) -> int:
     """End the process in the first attempt."""
     started(context)

@@ -107,7 +107,7 @@ DAMAGE = {
 }
 
 
-@task(max_attempts=2, retry=AT_ONCE, takes_context=True)
+@task(max_attempts=2, backoff=AT_ONCE, takes_context=True)
 def damage_and_fail(context: JobContext, name: str) -> None:
     DAMAGE[name]()
     raise ValueError(f"attempt {context.attempt}")

@@ -38,7 +38,7 @@ def test_after_a_timeout_no_function_of_the_users_is_asked() -> None:
 
     nothing.enqueue()
     holding = hold(claim_one())
-    holding.run.retry, holding.run.timeout = policy, 1.0
+    holding.run.backoff, holding.run.timeout = policy, 1.0
     backoff = Backoff(base=timedelta(seconds=7), jitter=0)
     execution = Execution(Options(backoff=backoff), on_options=lambda holding: None)
     assert execution.timed_out(holding).delay == timedelta(seconds=7)

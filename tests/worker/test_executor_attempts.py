@@ -23,12 +23,12 @@ WORKER = "somebody-1"
 AT_ONCE = Backoff(base=timedelta(0), cap=timedelta(0))
 
 
-@task(max_attempts=1_000_000, retry=Backoff(base=timedelta(days=1), cap=timedelta(days=2)))
+@task(max_attempts=1_000_000, backoff=Backoff(base=timedelta(days=1), cap=timedelta(days=2)))
 def fail_slowly() -> None:
     raise ValueError("no")
 
 
-@task(retry=AT_ONCE)
+@task(backoff=AT_ONCE)
 def audit_and_fail(key: int) -> None:
     note_start("fail", key)
     raise ValueError("no")
@@ -119,22 +119,22 @@ def _past_policy(attempt: int, error: BaseException) -> timedelta | None:
     return timedelta(days=-9)
 
 
-@task(max_attempts=2, retry=_raising_policy)
+@task(max_attempts=2, backoff=_raising_policy)
 def with_raising_policy() -> None:
     raise ValueError("no")
 
 
-@task(max_attempts=2, retry=_nonsense_policy)
+@task(max_attempts=2, backoff=_nonsense_policy)
 def with_nonsense_policy() -> None:
     raise ValueError("no")
 
 
-@task(max_attempts=2, retry=_longest_policy)
+@task(max_attempts=2, backoff=_longest_policy)
 def with_longest_policy() -> None:
     raise ValueError("no")
 
 
-@task(max_attempts=2, retry=_past_policy)
+@task(max_attempts=2, backoff=_past_policy)
 def with_past_policy() -> None:
     raise ValueError("no")
 
@@ -151,7 +151,7 @@ def test_a_retry_policy_cannot_fail_nor_name_the_past(failing) -> None:
     assert (result.status, result.attempts) == (TaskResultStatus.FAILED, 2)
 
 
-@task(max_attempts=9, retry=AT_ONCE, no_retry=(KeyError,))
+@task(max_attempts=9, backoff=AT_ONCE, no_retry_on=(KeyError,))
 def fail_for_good(how: str) -> None:
     note_start("good", how)
     if how == "DoNotRetry":
@@ -160,7 +160,7 @@ def fail_for_good(how: str) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("how", ["DoNotRetry", "no_retry"])
+@pytest.mark.parametrize("how", ["DoNotRetry", "no_retry_on"])
 def test_a_permanent_failure_ends_the_job_at_once(how: str) -> None:
     """Report 49."""
     result = fail_for_good.enqueue(how)
@@ -169,7 +169,7 @@ def test_a_permanent_failure_ends_the_job_at_once(how: str) -> None:
     assert (result.status, result.attempts, starts("good", how)) == (TaskResultStatus.FAILED, 1, 1)
 
 
-@task(retry=AT_ONCE, max_attempts=2)
+@task(backoff=AT_ONCE, max_attempts=2)
 async def say_in_a_group(how: str) -> None:
     async def say() -> None:
         raise {
@@ -259,7 +259,7 @@ def test_no_sequence_of_transitions_strands_a_job(seed: int) -> None:
         assert_every_job_has_ended_or_can_be_claimed_again()
 
 
-@task(takes_context=True, retry=AT_ONCE)
+@task(takes_context=True, backoff=AT_ONCE)
 def mixed(context: JobContext, key: int, fate: str) -> int:
     number = note_start("mixed", key)
     if fate == "retries" and number < 3:

@@ -36,7 +36,7 @@ def charge(number):
     return {"charged": number}
 
 
-@task(transactional=True, takes_context=True, max_attempts=2, retry=AT_ONCE)
+@task(transactional=True, takes_context=True, max_attempts=2, backoff=AT_ONCE)
 def charge_and_fail_first(context, number):
     write(f"{number}-{context.attempt}")
     if context.attempt == 1:

@@ -13,13 +13,13 @@ from django.utils import translation
 from ... import conf
 from ...constants import STATUS_TIMEOUT
 from ...log import one_line
-from ...monitoring.health import NO_WORKER, REJECTIONS, Level, Problem, Standing
+from ...monitoring.health import NO_WORKER, REJECTIONS, Problem, QueueHealth, Severity
 from ...monitoring.overview import Overview
 from ...monitoring.status import Health, counted
 from ..base import PipeSafeCommand, queue_alias, queue_names, seconds, told
 from ..thresholds import add_judging, look, thresholds_given
 
-OF_A_QUEUE = {*Standing.values, NO_WORKER, REJECTIONS}
+OF_A_QUEUE = {*QueueHealth.values, NO_WORKER, REJECTIONS}
 
 
 class Code(IntEnum):
@@ -105,7 +105,7 @@ def _worst(problems: list[Problem]) -> tuple[Code, str]:
     said = first.text
     if others:
         said = f"{said} (and {len(others)} more: manage.py pgqueue status)"
-    return Code.CRITICAL if first.level == Level.CRITICAL else Code.WARNING, said
+    return Code.CRITICAL if first.level == Severity.CRITICAL else Code.WARNING, said
 
 
 def _well(found: Overview) -> str:

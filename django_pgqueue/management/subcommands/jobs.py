@@ -48,7 +48,7 @@ UNKNOWN_TIME = "?"
 class Action(NamedTuple):
     """What the command can do to jobs: the operation, and the states that are meant where none is named."""
 
-    operate: Callable[..., operations.Changes]
+    operate: Callable[..., operations.BulkResult]
     states: tuple[State, ...]
     help: str
 
@@ -191,7 +191,11 @@ class Command(QueueCommand):
             jobs if most is None else jobs[:most], by=options["by"] or system_user(), **given
         )
         self.stdout.write(str(changes))
-        if changes.changed and given.get("queue") and not operations.is_served(given["queue"], using=using):
+        if (
+            changes.changed
+            and given.get("queue")
+            and not operations.queue_has_worker(given["queue"], using=using)
+        ):
             self.stdout.write(f"No worker serves queue {one_line(given['queue'])} now: they wait for one")
         if missing > 0:
             self.stdout.write(f"{missing} of the ids given: no such job, or another filter leaves it out")

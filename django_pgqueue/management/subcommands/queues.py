@@ -81,12 +81,12 @@ class Command(QueueCommand):
     def _tell(self, action: str, name: str, using: str, options: dict[str, Any]) -> QueueStatus:
         if action == "pause":
             until = None if options["until"] is None else moment("--until", options["until"])
-            return operations.pause(name, until=until, by=options["by"] or system_user(), using=using)
+            return operations.pause_queue(name, until=until, by=options["by"] or system_user(), using=using)
         if action == "resume":
-            return operations.resume(name, using=using)
+            return operations.resume_queue(name, using=using)
         given = options["max_running"]
         most = None if given == NO_LIMIT else whole_number("N", given, LIMIT_CONCURRENCY)
-        return operations.set_concurrency(name, most, using=using)
+        return operations.set_queue_concurrency(name, most, using=using)
 
     def _print(self, found: list[QueueStatus]) -> None:
         head = ("READY", "RUNNING", "SCHEDULED", "BLOCKED", "AT ONCE", "QUEUE", "")

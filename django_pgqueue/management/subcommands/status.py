@@ -20,7 +20,7 @@ from django.utils.formats import number_format
 from ...constants import STATUS_TIMEOUT, WATCH_INTERVAL
 from ...formatting import spoken
 from ...log import one_line
-from ...monitoring.health import Level, QueueOverview, Snapshot, Standing
+from ...monitoring.health import QueueHealth, QueueOverview, Severity, Snapshot
 from ...monitoring.overview import Overview
 from ...monitoring.status import BLOCKED_COUNTED, GROUPS, FailureGroup, Health, WorkerStatus, counted
 from ..base import QueueCommand, json_text, local, misused, queue_alias, seconds, table, told
@@ -33,8 +33,8 @@ PLAIN_WIDTH = 160
 MAX_ROWS = 20
 MOST_WORKERS = 8
 _WORST_FIRST = (
-    *(Standing.UNSERVED, Standing.STUCK, Standing.BEHIND),
-    *(Standing.PAUSED, Standing.BUSY, Standing.IDLE),
+    *(QueueHealth.UNSERVED, QueueHealth.STUCK, QueueHealth.BEHIND),
+    *(QueueHealth.PAUSED, QueueHealth.BUSY, QueueHealth.IDLE),
 )
 
 
@@ -157,7 +157,7 @@ def _wrong(overview: Overview) -> Part:
     count = f"{len(lines)} problem" if len(lines) == 1 else f"{len(lines)} problems"
     heading = _headed(local(overview.at), count if lines else "nothing is wrong")
     for queue in overview.queues:
-        if queue.standing == Standing.PAUSED:
+        if queue.standing == QueueHealth.PAUSED:
             text = f"Queue {queue.name}: {queue.reason}"
             lines.append((str(queue.standing.label), one_line(text)))
     return Part(heading=heading, rows=_shortened(lines, MAX_ROWS))
@@ -186,7 +186,7 @@ def _queues(overview: Overview) -> Iterator[Part]:
 def _is_quiet(queue: QueueOverview) -> bool:
     status, hour = queue.status, queue.hour
     has_jobs = status.running or status.scheduled or status.blocked
-    return queue.standing == Standing.IDLE and not (has_jobs or hour.claimed or hour.failed_attempts)
+    return queue.standing == QueueHealth.IDLE and not (has_jobs or hour.claimed or hour.failed_attempts)
 
 
 def _queue(queue: QueueOverview) -> tuple[str, ...]:
@@ -309,12 +309,12 @@ COLUMN_GAP = 2
 NARROWEST = 20
 # The role in Django's colour palette for rows in each state.
 STYLE_ROLES = {
-    Level.CRITICAL: "ERROR",
-    Level.WARNING: "WARNING",
-    Standing.UNSERVED: "ERROR",
-    Standing.STUCK: "ERROR",
-    Standing.BEHIND: "WARNING",
-    Standing.PAUSED: "WARNING",
+    Severity.CRITICAL: "ERROR",
+    Severity.WARNING: "WARNING",
+    QueueHealth.UNSERVED: "ERROR",
+    QueueHealth.STUCK: "ERROR",
+    QueueHealth.BEHIND: "WARNING",
+    QueueHealth.PAUSED: "WARNING",
     Health.DRAINING: "WARNING",
     Health.DEAD: "ERROR",
 }

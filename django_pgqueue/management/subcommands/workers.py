@@ -60,7 +60,7 @@ class Command(QueueCommand):
         unknown = []
         for worker_id in dict.fromkeys(options["workers"]):
             try:
-                worker = operations.drain(worker_id, by=options["by"] or system_user(), using=using)
+                worker = operations.drain_worker(worker_id, by=options["by"] or system_user(), using=using)
             except ValueError as error:
                 unknown.append(str(error))
             else:

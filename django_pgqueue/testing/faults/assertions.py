@@ -1,4 +1,4 @@
-"""`assert_one_effect()` and related helpers, with which a project tests that a task is idempotent.
+"""`assert_idempotent()` and related helpers, with which a project tests that a task is idempotent.
 
 The job runs without faults first, then again for each fault at each injection point. A failed assertion names
 the fault, its location, the difference in effects and a possible fix.
@@ -14,7 +14,7 @@ from typing import Any
 from ...compat import Task, get_signature, is_task
 from ...constants import State
 from ..worker import Turns, options_of_all
-from .injection import Crash, Point
+from .injection import Crash, InjectionPoint
 from .runs import ROUNDS, Rival, Scene
 from .snapshots import Difference, Effect, Seen
 
@@ -30,47 +30,70 @@ FAULTS = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Proof:
-    """What `assert_one_effect` has tried: the task's points, at how many it was struck, and how often in all."""
+class FaultReport:
+    """A summary of the faults that `assert_idempotent()` injected.
 
-    points: Sequence[Point]
-    struck: int
-    strikes: int
+    Attributes:
+        points: All injection points found in the task.
+        points_tested: The number of points at which at least one fault was injected.
+        faults_injected: The total number of faults.
+    """
+
+    points: Sequence[InjectionPoint]
+    points_tested: int
+    faults_injected: int
 
     def __str__(self) -> str:
         """Say it in one line."""
-        return f"one effect after {self.strikes} faults at {self.struck} of {len(self.points)} points"
+        return f"one effect after {self.faults_injected} faults at {self.points_tested} of {len(self.points)} points"
 
 
-def assert_one_effect(
+def assert_idempotent(
     task: Task,
     /,
     *args: Any,
-    shows: Callable[[], Any] | None = None,
+    observe: Callable[[], Any] | None = None,
     rows: bool = True,
     faults: Collection[str] = tuple(FAULTS),
     at: str = "",
-    most: int | None = None,
+    max_points: int | None = None,
     **kwargs: Any,
-) -> Proof:
-    """Run a job of `task` undisturbed, then once for each fault at each point: the effect must be the same.
+) -> FaultReport:
+    """Assert that a crash, a lost lease or a concurrent run does not change a task's effect.
 
-    The arguments are those of `enqueue`. Every row counts that the task writes, and also what `shows` returns, such as
-    the keys that another service has got; with `rows=False` that alone. `faults` are some of "lose_lease", "run_twice"
-    and "crash". `at` is a part of the points' names: a line, or a word of the statement. Each fault strikes at up to
-    `most` of them, evenly spread: 20, down to 5 for a task with hundreds. Nothing is left of it all.
+    The task first runs normally, then once for each fault at each selected injection point. The database
+    changes of each run are undone.
 
-    Raises AssertionError, which says what was struck where, what differs then, and the cure; ValueError if
-    no point has `at` in its name.
+    Args:
+        task: The task to test.
+        *args: The task's positional arguments.
+        observe: A function that returns an additional effect to compare, such as the idempotency keys that
+            an external service received.
+        rows: Whether to compare the rows that the task writes. `False` requires `observe`.
+        faults: Any of `"lose_lease"`, `"run_twice"` and `"crash"`. Defaults to all three.
+        at: Use only points whose description contains this text, such as a line number or an SQL keyword.
+        max_points: The maximum number of evenly spaced points per fault. Defaults to between 5 and 20,
+            with fewer for tasks that have many points.
+        **kwargs: The task's keyword arguments.
+
+    Returns:
+        A summary of the injected faults.
+
+    Raises:
+        AssertionError: If the effect differs between runs, or the task has no observable effect.
+        TypeError: If `task` is not a task, or has a parameter named like an option that was passed.
+        ValueError: If an option is invalid, or no injection point matches `at`.
     """
-    _refuse_misuse(task, faults, {"shows": shows, "rows": rows is not True, "at": at, "most": most})
-    scene = Scene(task, args, kwargs, afterwards=shows is not None)
+    _refuse_misuse(
+        task, faults, {"observe": observe, "rows": rows is not True, "at": at, "max_points": max_points}
+    )
+    scene = Scene(task, args, kwargs, afterwards=observe is not None)
     with scene.opened():
-        trial = Trial(scene, shows=shows, rows=rows)
+        trial = Trial(scene, observe=observe, rows=rows)
         points = trial.run_undisturbed()
-        if most is None:
-            most = max(LEAST, min(MOST, _MANY_POINTS // len(points)))
-        chosen = {fault: _chosen(points, fault, at, most) for fault in faults}
+        if max_points is None:
+            max_points = max(LEAST, min(MOST, _MANY_POINTS // len(points)))
+        chosen = {fault: _chosen(points, fault, at, max_points) for fault in faults}
         if not any(chosen.values()):
             known = "\n".join(map(str, points))
             raise ValueError(
@@ -80,34 +103,34 @@ def assert_one_effect(
             for number in numbers:
                 trial.strike(fault, number, points[number - 1])
     numbers = [number for some in chosen.values() for number in some]
-    return Proof(points=points, struck=len(set(numbers)), strikes=len(numbers))
+    return FaultReport(points=points, points_tested=len(set(numbers)), faults_injected=len(numbers))
 
 
-def lose_lease(task: Task, /, *args: Any, **kwargs: Any) -> Proof:
-    """Do as `assert_one_effect` with one fault: another worker takes the job and runs it whole; the first goes on."""
-    return assert_one_effect(task, *args, faults=("lose_lease",), **kwargs)
+def lose_lease(task: Task, /, *args: Any, **kwargs: Any) -> FaultReport:
+    """Like `assert_idempotent()`, with one fault: another worker completes the job before the first resumes."""
+    return assert_idempotent(task, *args, faults=("lose_lease",), **kwargs)
 
 
-def run_twice(task: Task, /, *args: Any, **kwargs: Any) -> Proof:
-    """Do as `assert_one_effect` with one fault: a second run begins in the middle of the first, and both finish."""
-    return assert_one_effect(task, *args, faults=("run_twice",), **kwargs)
+def run_twice(task: Task, /, *args: Any, **kwargs: Any) -> FaultReport:
+    """Like `assert_idempotent()`, with one fault: a second run starts during the first, and both finish."""
+    return assert_idempotent(task, *args, faults=("run_twice",), **kwargs)
 
 
-def crash(task: Task, /, *args: Any, **kwargs: Any) -> Proof:
-    """Do as `assert_one_effect` with one fault: the run stops dead, and the job is run again."""
-    return assert_one_effect(task, *args, faults=("crash",), **kwargs)
+def crash(task: Task, /, *args: Any, **kwargs: Any) -> FaultReport:
+    """Like `assert_idempotent()`, with one fault: the worker crashes and the job runs again."""
+    return assert_idempotent(task, *args, faults=("crash",), **kwargs)
 
 
-def _chosen(points: Sequence[Point], fault: str, at: str, most: int) -> list[int]:
-    """Return the numbers of up to `most` points where a fault can strike, evenly spread, first and last included."""
+def _chosen(points: Sequence[InjectionPoint], fault: str, at: str, max_points: int) -> list[int]:
+    """Return the 1-based indexes of up to `max_points` evenly spaced points that allow `fault`."""
     fit = [
         number
         for number, point in enumerate(points, 1)
-        if (point.can_crash if fault == "crash" else point.is_free) and at in str(point)
+        if (point.can_crash if fault == "crash" else point.can_reclaim) and at in str(point)
     ]
-    if len(fit) <= most:
+    if len(fit) <= max_points:
         return fit
-    return [fit[index * (len(fit) - 1) // max(most - 1, 1)] for index in range(most)]
+    return [fit[index * (len(fit) - 1) // max(max_points - 1, 1)] for index in range(max_points)]
 
 
 def _refuse_misuse(task: object, faults: Collection[str], options: dict[str, Any]) -> None:
@@ -121,38 +144,38 @@ def _refuse_misuse(task: object, faults: Collection[str], options: dict[str, Any
     for name in get_signature(task.func).parameters:
         if options.get(name):
             raise TypeError(f"{task.name} has an argument {name!r} of its own: give that one by its position")
-    if options["rows"] and options["shows"] is None:
-        raise ValueError("rows=False: give shows=, which returns what counts instead")
-    if options["most"] is not None and options["most"] < 1:
-        raise ValueError(f"most={options['most']}: give 1 or more")
+    if options["rows"] and options["observe"] is None:
+        raise ValueError("rows=False: give observe=, which returns what counts instead")
+    if options["max_points"] is not None and options["max_points"] < 1:
+        raise ValueError(f"max_points={options['max_points']}: give 1 or more")
 
 
 class Trial:
     """What the runs of a scene show: first the undisturbed one, then struck ones against it."""
 
-    def __init__(self, scene: Scene, *, shows: Callable[[], Any] | None, rows: bool) -> None:
+    def __init__(self, scene: Scene, *, observe: Callable[[], Any] | None, rows: bool) -> None:
         self._scene = scene
         self._path = scene.task.module_path
         self._turns, self._others = Turns(using=scene.using), Turns(using=scene.using)
-        self._effect = Effect(scene.using, job_id=scene.job_id, shows=shows, rows=rows)
-        self._has_shows = shows is not None
+        self._effect = Effect(scene.using, job_id=scene.job_id, observe=observe, rows=rows)
+        self._has_observer = observe is not None
         self._expected = self._effect.nothing
 
-    def run_undisturbed(self) -> list[Point]:
+    def run_undisturbed(self) -> list[InjectionPoint]:
         """Note what a run shows that nothing disturbs; return its points. Raises AssertionError if it shows nothing."""
-        points: list[Point] = []
+        points: list[InjectionPoint] = []
         self._expected = self._run(points)
         self._refuse_nothing()
         if varies := self._vary():
             raise AssertionError(
                 f"{self._path} shows another effect on each run, though nothing disturbs it:\n{varies}\n"
-                "Say by shows= what must stay the same, without generated ids and times, and by rows=False that only "
+                "Say by observe= what must stay the same, without generated ids and times, and by rows=False that only "
                 "that counts. What has an effect elsewhere passes on context.idempotency_key, and no key that each run "
                 "makes anew."
             )
         return points
 
-    def strike(self, fault: str, number: int, point: Point) -> None:
+    def strike(self, fault: str, number: int, point: InjectionPoint) -> None:
         """Let a fault strike a run at its point of that number, and the job then come to its end.
 
         Raises AssertionError if it leaves another effect than the undisturbed run.
@@ -160,7 +183,7 @@ class Trial:
         rival = Rival(self._scene, self._others, pause_at=number if fault == "run_twice" else None)
         left = number
 
-        def meet(_: Point) -> bool:
+        def meet(_: InjectionPoint) -> bool:
             nonlocal left
             left -= 1
             if left != 0:
@@ -194,15 +217,16 @@ class Trial:
 
     def _refuse_nothing(self) -> None:
         done = self._effect.difference(self._expected, self._effect.nothing)
-        if self._has_shows and not done.value:
+        if self._has_observer and not done.value:
             raise AssertionError(
-                f"{self._path} was run undisturbed, and `shows` returned {self._expected.value!r} after it as before. "
+                f"{self._path} was run undisturbed, and `observe` returned {self._expected.value!r} "
+                "after it as before. "
                 "Let it return what the task has done, or leave it out if only rows count."
             )
         if not done:
             raise AssertionError(
                 f"{self._path} was run undisturbed, and the database shows nothing of it. Give it arguments with which "
-                "it has something to do, or say by shows= where its effect can be seen."
+                "it has something to do, or say by observe= where its effect can be seen."
             )
 
     def _vary(self) -> Difference:
@@ -212,8 +236,8 @@ class Trial:
         self._effect.learn(self._expected, again)
         return self._effect.difference(again, self._expected)
 
-    def _run(self, points: list[Point]) -> Seen:
-        def note(point: Point) -> bool:
+    def _run(self, points: list[InjectionPoint]) -> Seen:
+        def note(point: InjectionPoint) -> bool:
             points.append(point)
             return False
 
@@ -226,7 +250,7 @@ class Trial:
         return self._effect.look(self._scene.set_back)
 
 
-def _pass(_: Point) -> bool:
+def _pass(_: InjectionPoint) -> bool:
     return False
 
 
@@ -245,7 +269,7 @@ _STUCK = (
 _OUTSIDE_TWICE = (
     "What is outside the database (a mail, a payment) can happen twice, in whatever block it stands: a worker may die "
     "between the call and the commit. Give `context.idempotency_key` to the receiver, which drops the second call, and "
-    "let `shows` count distinct keys. `context.once()` saves repeated calls, but not after a crash before the save."
+    "let `observe` count distinct keys. `context.once()` saves repeated calls, but not after a crash before the save."
 )
 _OUTSIDE_LOST = (
     "What is outside the database (a mail, a payment) never happens if the worker dies after the commit that ends the "
@@ -254,7 +278,7 @@ _OUTSIDE_LOST = (
 )
 
 
-def accuse(path: str, fault: str, point: Point, difference: Difference, failure: str) -> str:
+def accuse(path: str, fault: str, point: InjectionPoint, difference: Difference, failure: str) -> str:
     """Return the message: `difference` is what there is too much or lacks, `failure` why the job fails."""
     lines = [f"{path} {_SINS[bool(difference)]} after the fault {fault!r}.", f"At {point}: {FAULTS[fault]}."]
     if difference.rows:

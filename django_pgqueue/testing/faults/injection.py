@@ -57,7 +57,7 @@ class Watch:
     """
 
     def __init__(
-        self, task: Task, holding: Holding, meet: Callable[[Point], bool], *, afterwards: bool
+        self, task: Task, holding: Holding, meet: Callable[[InjectionPoint], bool], *, afterwards: bool
     ) -> None:
         self._task = task
         self._afterwards = afterwards
@@ -106,7 +106,11 @@ class Watch:
         """Meet the last point: the task is through, and nothing says so yet."""
         if not self._holding.run.completed:
             last = last_line(self._task)
-            self._meet(Point(place=last, when="before the job's record", is_free=True, can_crash=True))
+            self._meet(
+                InjectionPoint(
+                    location=last, when="before the job's record", can_reclaim=True, can_crash=True
+                )
+            )
 
     @property
     def _is_in_block(self) -> bool:
@@ -147,14 +151,14 @@ class Watch:
             self._at("after", what, can_crash=True, may_be_free=False)
 
     def _at(self, order: str, what: str, *, can_crash: bool, may_be_free: bool = True) -> bool:
-        is_free = may_be_free and not self._holds and not self._holding.run.completed
-        if not (is_free or can_crash):
+        can_reclaim = may_be_free and not self._holds and not self._holding.run.completed
+        if not (can_reclaim or can_crash):
             return False
-        place, call = present(self._task)
+        location, call = present(self._task)
         when = f"{order} {what}"
         if call is not None:  # the queue's own statements say nothing to those who wrote the task
             when = call.start if order == "before" and what != _COMMIT else f"{order} the end of {call.name}"
-        point = Point(place=place, when=when, is_free=is_free, can_crash=can_crash)
+        point = InjectionPoint(location=location, when=when, can_reclaim=can_reclaim, can_crash=can_crash)
         try:
             others_moved = self._meet(point)
         except Crash:
@@ -211,21 +215,24 @@ def _text(sql: Any) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Point:
-    """A moment of a run: `place` is the task's own line, `when` says what comes next there, or what was last.
+class InjectionPoint:
+    """A point in a task's execution at which a fault can be injected.
 
-    `is_free`: the run holds no lock and has no uncommitted change, so that another worker may run the job here.
-    `can_crash` is not set inside a transaction: a crash there is one before its commit.
+    Attributes:
+        location: The file and line in the task's code.
+        when: The operation that precedes or follows the point.
+        can_reclaim: Whether another worker can run the job here: the task has no locks or uncommitted writes.
+        can_crash: False inside a transaction, where a crash is equivalent to one just before the commit.
     """
 
-    place: str
+    location: str
     when: str
-    is_free: bool
+    can_reclaim: bool
     can_crash: bool
 
     def __str__(self) -> str:
         """Say where it is, for people."""
-        return f"{self.place}, {self.when}"
+        return f"{self.location}, {self.when}"
 
 
 def present(task: Task) -> tuple[str, Call | None]:

@@ -24,14 +24,14 @@ from ...serialization import encode_headers, plain_arguments, write_payload
 from ...tasks.arguments import key_of
 from ...tasks.base import PgTask
 from ..worker import Turns
-from .injection import Crash, Point, Watch, checks_watched
+from .injection import Crash, InjectionPoint, Watch, checks_watched
 
 # For a run that waits for what the other one holds in this process, such as a threading.Lock.
 PATIENCE_SECONDS = 300.0
 # Nobody else may use the session before it has ended.
 END_SECONDS = 60.0
 
-Meet = Callable[[Point], bool]
+Meet = Callable[[InjectionPoint], bool]
 # Of a job that fails again and again: a worker would give it more.
 ROUNDS = 3
 MAX_ATTEMPTS = 10
@@ -225,9 +225,9 @@ class Rival:
             self._is_through = True
             self._has_stopped.set()
 
-    def _meet(self, point: Point) -> bool:
+    def _meet(self, point: InjectionPoint) -> bool:
         self._met += 1
-        if self._pause_at is None or self._met < self._pause_at or not point.is_free:
+        if self._pause_at is None or self._met < self._pause_at or not point.can_reclaim:
             return False
         self._pause_at = None
         self._may_move.clear()

@@ -21,7 +21,7 @@ from ...models import Job
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Seen:
-    """What a run has left: in the tables, if rows count, and as `shows` has it, if there is one."""
+    """What a run has left: in the tables, if rows count, and as `observe` has it, if there is one."""
 
     rows: Changes
     value: Any
@@ -29,7 +29,7 @@ class Seen:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Difference:
-    """What is not as after an undisturbed run: lines about `rows`, and one about the `value` of `shows`.
+    """What is not as after an undisturbed run: lines about `rows`, and one about the `value` of `observe`.
 
     `is_less`: the value lacks something. `is_outside`: it differs though the rows do not.
     """
@@ -51,14 +51,14 @@ class Difference:
 class Effect:
     """Looks at what each run has left, and compares it."""
 
-    def __init__(self, using: str, *, job_id: int, shows: Callable[[], Any] | None, rows: bool) -> None:
-        self._shows = shows
+    def __init__(self, using: str, *, job_id: int, observe: Callable[[], Any] | None, rows: bool) -> None:
+        self._observe = observe
         self._tables = Tables(using, job_id=job_id) if rows else None
         self._value()  # it may return and forget what the test has done before
         self.nothing = Seen(rows={}, value=self._value())
 
     def look(self, set_back: Callable[[], object]) -> Seen:
-        """Return what is there now, and call `set_back`. Raises AssertionError if `shows` does not forget."""
+        """Return what is there now, and call `set_back`. Raises AssertionError if `observe` does not forget."""
         value = self._value()
         if self._tables is None:
             rows: Changes = {}
@@ -67,7 +67,7 @@ class Effect:
             rows = self._tables.look(set_back)
         if (left := self._value()) != self.nothing.value:
             raise AssertionError(
-                f"`shows` returns {short(repr(left))} before the next run has begun, and returned "
+                f"`observe` returns {short(repr(left))} before the next run has begun, and returned "
                 f"{short(repr(self.nothing.value))} before the first: let it forget what it has returned, such as by "
                 "clear() on the list where the test notes the calls."
             )
@@ -83,7 +83,7 @@ class Effect:
         rows = "" if self._tables is None else self._tables.difference(seen.rows, expected.rows)
         value = ""
         if seen.value != expected.value:
-            value = f"`shows` returned {short(repr(seen.value))} instead of {short(repr(expected.value))}"
+            value = f"`observe` returned {short(repr(seen.value))} instead of {short(repr(expected.value))}"
         return Difference(
             rows=rows,
             value=value,
@@ -92,7 +92,7 @@ class Effect:
         )
 
     def _value(self) -> Any:
-        return None if self._shows is None else _kept(self._shows())
+        return None if self._observe is None else _kept(self._observe())
 
 
 def _kept(value: Any) -> Any:

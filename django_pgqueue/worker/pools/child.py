@@ -196,8 +196,8 @@ class Child:
                 duration=lease.duration,
                 fencing=lease.fencing,
                 timeout=holding.run.timeout,
-                retry=without_calls(holding.run.retry, DEATHS),
-                no_retry=tuple(kind for kind in DEATHS if issubclass(kind, holding.run.no_retry)),
+                backoff=without_calls(holding.run.backoff, DEATHS),
+                no_retry_on=tuple(kind for kind in DEATHS if issubclass(kind, holding.run.no_retry_on)),
             )
         )
 

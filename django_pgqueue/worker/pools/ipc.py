@@ -350,7 +350,7 @@ class OwnOptions:
     """Child: the options that hold for this job from `since` on: once its task is imported, the task's own.
 
     Of its retry policy only what can be sent: no function of the user's, whose code the parent must not run,
-    and of `no_retry` whether the deaths that the parent tells of are meant.
+    and of `no_retry_on` whether the deaths that the parent tells of are meant.
     """
 
     key: Key
@@ -358,8 +358,8 @@ class OwnOptions:
     duration: timedelta
     fencing: Fencing
     timeout: float | None
-    retry: Backoff | dict[type[BaseException], Backoff | None] | None
-    no_retry: tuple[type[BaseException], ...]
+    backoff: Backoff | dict[type[BaseException], Backoff | None] | None
+    no_retry_on: tuple[type[BaseException], ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

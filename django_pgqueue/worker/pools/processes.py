@@ -299,7 +299,7 @@ class ProcessPool:
             case OwnOptions():
                 holding.lease = holding.lease._replace(duration=message.duration, fencing=message.fencing)
                 run.started, run.timeout = message.since, message.timeout
-                run.retry, run.no_retry = message.retry, message.no_retry
+                run.backoff, run.no_retry_on = message.backoff, message.no_retry_on
                 self._on_options(holding)
 
     def _end_done(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from django_pgqueue.jobs.enqueue import Request
-from django_pgqueue.policies.workflows import Link, enqueue_flow
+from django_pgqueue.policies.workflows import Link, enqueue_workflow
 
 from .. import invariants, points
 from ..scenario import Scenarios
@@ -151,7 +151,7 @@ def _step(task: str, *, max_attempts: int = 1000, **kwargs: object) -> Request:
 def _enqueue(stage: Stage, *links: list[Request], allow_failure: bool = False) -> list[int]:
     """Enqueue a flow; with `allow_failure` the last link runs whatever becomes of the one before."""
     flow = [Link(link, allow_failure and number == len(links)) for number, link in enumerate(links, 1)]
-    ids = [*enqueue_flow(flow, using=ALIAS).ids]
+    ids = [*enqueue_workflow(flow, using=ALIAS).ids]
     stage.record.call(f"enqueue a flow of {' → '.join(str(len(link)) for link in links)} jobs", ids)
     return ids
 

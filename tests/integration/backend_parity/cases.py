@@ -115,7 +115,7 @@ def a_policy_of_ones_own_decides_on_retries(name: str) -> Iterator[None]:
 
 @case
 def a_policy_given_with_using_goes_with_the_job(name: str) -> Iterator[None]:
-    result = tasks.fail_by_policy.using(retry=tasks.AT_ONCE, max_attempts=3).enqueue(name)
+    result = tasks.fail_by_policy.using(backoff=tasks.AT_ONCE, max_attempts=3).enqueue(name)
     yield
     assert (fresh(result).status, notes(name)) == (FAILED, ["start"] * 3)
 

@@ -18,7 +18,7 @@ def tell(context: JobContext, case: str, what: str) -> list[Any]:
     return [what, *context.results]
 
 
-@task(max_attempts=2, retry=AT_ONCE)
+@task(max_attempts=2, backoff=AT_ONCE)
 def fail_first(case: str) -> int:
     if start(case) == 1:
         raise Broken
@@ -36,7 +36,7 @@ def build(case: str) -> str:
 
 
 @task
-def enqueue_flow(case: str) -> None:
+def enqueue_workflow(case: str) -> None:
     with transaction.atomic():
         chain(tell.s(case, "a"), tell.s(case, "b")).enqueue()
         note(case, "parent")

@@ -71,6 +71,6 @@ def a_duplicate_stands_for_a_step(name: str) -> Iterator[None]:
 
 @case
 def a_job_enqueues_a_flow(name: str) -> Iterator[None]:
-    flow_tasks.enqueue_flow.enqueue(name)
+    flow_tasks.enqueue_workflow.enqueue(name)
     yield
     assert notes(name) == ["parent", "a", "b"]

@@ -43,7 +43,7 @@ def limited_by_function(case: str, what: str = "") -> None:
     note(case, what)
 
 
-@task(limit="{case}", concurrency=1, max_attempts=3, retry=AT_ONCE)
+@task(limit="{case}", concurrency=1, max_attempts=3, backoff=AT_ONCE)
 def fail_in_turn(case: str) -> None:
     if start(case) < 3:
         raise Broken
@@ -74,7 +74,7 @@ def unique_by_function(case: str, what: str) -> None:
     note(case, what)
 
 
-@task(unique_key="{case}", unique_until="start", max_attempts=2, retry=AT_ONCE, takes_context=True)
+@task(unique_key="{case}", unique_until="start", max_attempts=2, backoff=AT_ONCE, takes_context=True)
 def reindex(context: JobContext, case: str) -> list[bool]:
     """Is changed once more while it runs, and then fails: it meets its own successor."""
     if start(case) > 1:
@@ -124,7 +124,7 @@ def retry_for_ever(case: str) -> None:
 # What goes with a job
 
 
-@task(takes_context=True, max_attempts=2, retry=AT_ONCE)
+@task(takes_context=True, max_attempts=2, backoff=AT_ONCE)
 def tell_headers(context: JobContext, case: str) -> dict[str, Any]:
     if start(case) == 1:
         raise Broken

@@ -46,13 +46,13 @@ def leave(case: str, what: str = "") -> None:
     note(case, what)
 
 
-@task(max_attempts=3, retry=AT_ONCE)
+@task(max_attempts=3, backoff=AT_ONCE)
 def fail(case: str) -> None:
     start(case)
     raise Broken("the shop is on fire")
 
 
-@task(max_attempts=5, retry=AT_ONCE)
+@task(max_attempts=5, backoff=AT_ONCE)
 def fail_until(case: str, attempt: int) -> int:
     started = start(case)
     if started < attempt:
@@ -60,19 +60,19 @@ def fail_until(case: str, attempt: int) -> int:
     return started
 
 
-@task(max_attempts=5, retry=AT_ONCE)
+@task(max_attempts=5, backoff=AT_ONCE)
 def give_up(case: str) -> None:
     start(case)
     raise DoNotRetry("there is no such order")
 
 
-@task(max_attempts=5, retry=AT_ONCE, no_retry=(Broken,))
+@task(max_attempts=5, backoff=AT_ONCE, no_retry_on=(Broken,))
 def fail_hopelessly(case: str) -> None:
     start(case)
     raise Broken
 
 
-@task(max_attempts=5, retry=lambda attempt, error: timedelta(0) if attempt < 2 else None)
+@task(max_attempts=5, backoff=lambda attempt, error: timedelta(0) if attempt < 2 else None)
 def fail_by_policy(case: str) -> None:
     start(case)
     raise Broken
@@ -91,7 +91,7 @@ def exit_hard(case: str) -> None:
     raise SystemExit(3)
 
 
-@task(takes_context=True, max_attempts=5, retry=AT_ONCE)
+@task(takes_context=True, max_attempts=5, backoff=AT_ONCE)
 def cancel_itself(context: JobContext, case: str) -> None:
     start(case)
     raise JobCancelled(context.job_id)
@@ -108,7 +108,7 @@ def give_odd(kind: str) -> Any:
     }[kind]
 
 
-@task(takes_context=True, max_attempts=2, retry=AT_ONCE)
+@task(takes_context=True, max_attempts=2, backoff=AT_ONCE)
 def tell_context(context: JobContext, case: str) -> dict[str, Any]:
     context.check()
     note(case, context.idempotency_key)
@@ -123,7 +123,7 @@ def tell_context(context: JobContext, case: str) -> dict[str, Any]:
     }
 
 
-@task(takes_context=True, max_attempts=2, retry=AT_ONCE)
+@task(takes_context=True, max_attempts=2, backoff=AT_ONCE)
 def have_effect_once(context: JobContext, case: str) -> Any:
     def send() -> dict[str, Any]:
         note(case, "sent")
@@ -135,7 +135,7 @@ def have_effect_once(context: JobContext, case: str) -> Any:
     return sent
 
 
-@task(takes_context=True, max_attempts=2, retry=AT_ONCE)
+@task(takes_context=True, max_attempts=2, backoff=AT_ONCE)
 async def have_effect_once_async(context: JobContext, case: str) -> Any:
     async def send(to: str) -> str:
         await Order.objects.acreate(number=uuid.uuid4().hex[:20], customer=f"{case}: sent", amount=1)
@@ -153,7 +153,7 @@ def have_effect_in_transaction(context: JobContext, case: str) -> None:
         context.once("mail", note, case, "sent")
 
 
-@task(takes_context=True, max_attempts=2, retry=AT_ONCE)
+@task(takes_context=True, max_attempts=2, backoff=AT_ONCE)
 def write_fenced(context: JobContext, case: str) -> None:
     with context.fence():
         note(case, f"fenced {context.attempt}")
@@ -170,7 +170,7 @@ async def write_fenced_async(context: JobContext, case: str) -> str:
     return "not kept"
 
 
-@task(takes_context=True, max_attempts=3, retry=AT_ONCE)
+@task(takes_context=True, max_attempts=3, backoff=AT_ONCE)
 def complete(context: JobContext, case: str, then: str = "") -> str:
     with context.complete() as completion:
         note(case, "completed")
@@ -185,7 +185,7 @@ def complete(context: JobContext, case: str, then: str = "") -> str:
     return "not kept"
 
 
-@task(takes_context=True, max_attempts=2, retry=AT_ONCE)
+@task(takes_context=True, max_attempts=2, backoff=AT_ONCE)
 def complete_at_second(context: JobContext, case: str) -> None:
     with context.complete(context.attempt):
         note(case, f"attempt {context.attempt}")
@@ -199,7 +199,7 @@ def complete_in_transaction(context: JobContext, case: str) -> None:
         note(case, "completed")
 
 
-@task(transactional=True, max_attempts=2, retry=AT_ONCE, takes_context=True)
+@task(transactional=True, max_attempts=2, backoff=AT_ONCE, takes_context=True)
 def charge(context: JobContext, case: str) -> str:
     note(case, f"charged {context.attempt}")
     if context.attempt == 1:

@@ -164,7 +164,7 @@ def backend_pid(alias: str = "default") -> int:
         return cursor.fetchone()[0]
 
 
-@task(takes_context=True, retry=SOON)
+@task(takes_context=True, backoff=SOON)
 def ask(context: JobContext, gate: str = "") -> int:
     """Use the connection; with a gate, again after it has opened."""
     pid = backend_pid()
@@ -207,7 +207,7 @@ class Deliberate(Exception):
     """Raised on purpose."""
 
 
-@task(retry=SOON)
+@task(backoff=SOON)
 def damage(how: str) -> str:
     """Leave the thread's connection in some unusual state."""
     cursor = connection.cursor()
@@ -472,7 +472,7 @@ def transactional_note(context: JobContext) -> None:
     note("in complete()", job=context.job_id, generation=context.generation)
 
 
-@task(takes_context=True, retry=SOON)
+@task(takes_context=True, backoff=SOON)
 def note_under_a_fence(context: JobContext) -> None:
     """Write a row under a fence, in the first generation only."""
     if context.generation == 1:
@@ -590,14 +590,14 @@ def own_block(context: JobContext, how: str) -> Any:
     return context.fence() if how == "fence" else context.complete()
 
 
-@task(takes_context=True, retry=SOON)
+@task(takes_context=True, backoff=SOON)
 def insert_under_a_block(context: JobContext, how: str, table: str) -> None:
     """Write a row in a transaction of the job's own."""
     with own_block(context, how), connection.cursor() as cursor:
         cursor.execute(f"INSERT INTO {table} VALUES (1)")
 
 
-@task(takes_context=True, retry=SOON)
+@task(takes_context=True, backoff=SOON)
 def work_after_the_commit(context: JobContext, how: str, seconds: float) -> None:
     """Let the database work in a callback of the commit."""
 

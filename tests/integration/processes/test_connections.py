@@ -172,7 +172,7 @@ def test_a_queue_on_its_own_alias_leaves_the_jobs_transaction_on_another_alone(s
     stage.sql("DROP TABLE IF EXISTS process_audit")
     stage.sql("CREATE TABLE process_audit (job_id bigint, generation bigint, pid int)")
     job = stage.enqueue("write_slowly", "end", url=other)
-    settings = {"tasks": {"DATABASE": "other", "HEARTBEAT": 0.2}}
+    settings = {"tasks": {"DATABASE": "other", "HEARTBEAT_INTERVAL": 0.2}}
     worker = stage.worker("--lease", "0.6", settings=settings, wait=False)
     stage.wait_working(worker, url=other)
     stage.wait_note("written", job)

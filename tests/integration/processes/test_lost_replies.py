@@ -123,7 +123,7 @@ ENDINGS = {
 def test_an_ending_on_a_line_that_breaks_happens_once_under_its_own_generation_and_is_no_rejection(
     ending: str, at: str, stage: Stage, proxy: Proxy
 ) -> None:
-    """Reply lost: already accepted. Request lost: still running, so sent again with the same generation."""
+    """OperationResult lost: already accepted. Request lost: still running, so sent again with the same generation."""
     task, columns, expected, failures = ENDINGS[ending]
     worker = worker_behind(stage, proxy)
     trap = proxy.set_trap(END, at=at)

@@ -29,7 +29,7 @@ def start(stage: Stage, name: str, *args: object) -> int:
 
 def start_worker(stage: Stage, pool: str = "threads", slots: int = 2, **settings: object) -> Worker:
     flags = ("--pool", pool, "--concurrency", str(slots), "--lease", "60")
-    worker = stage.worker(*flags, settings={"tasks": {"HEARTBEAT": 0.2}, **settings})
+    worker = stage.worker(*flags, settings={"tasks": {"HEARTBEAT_INTERVAL": 0.2}, **settings})
     stage.wait(lambda: bool(stage.sessions(worker, "loop")), "the worker loop is connected")
     return worker
 

@@ -22,7 +22,7 @@ from django_pgqueue.maintenance.expire import Exhaust, Expire
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.audit import audit
 from django_pgqueue.policies.workflows import SweepFlows
-from django_pgqueue.tasks.workflows import Flow
+from django_pgqueue.tasks.workflows import Workflow
 from tests.integration.property.flowing import (
     LIVE,
     TASKS,
@@ -114,7 +114,7 @@ class AnyOrderOfFlows(RuleBasedStateMachine):
     @precondition(lambda self: self.open is None)
     @rule(given=st.lists(links, min_size=1, max_size=4))
     def enqueue(self, given: list[tuple[list[str], str]]) -> None:
-        flow: Flow | None = None
+        flow: Workflow | None = None
         for names, on_failure in given:
             steps = group(TASKS[name].s() for name in names)
             flow = steps if flow is None else flow.then(steps, on_failure=on_failure)

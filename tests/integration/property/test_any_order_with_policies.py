@@ -149,14 +149,14 @@ class WithPolicies(AnyOrder):
 
     @rule(number=sessions, name=names)
     def pause(self, number: int, name: str) -> None:
-        self.on(number, lambda: operations.pause(name))
+        self.on(number, lambda: operations.pause_queue(name))
         self.paused.add(name)
 
     @precondition(lambda self: self.paused)
     @rule(number=sessions, all_of_them=st.booleans(), name=names)
     def resume(self, number: int, all_of_them: bool, name: str) -> None:
         for one in "ab*" if all_of_them else name:
-            self.on(number, lambda one=one: operations.resume(one))
+            self.on(number, lambda one=one: operations.resume_queue(one))
             self.paused.discard(one)
 
     def is_paused(self, job: Job) -> bool:

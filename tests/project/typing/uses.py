@@ -18,7 +18,7 @@ from django_pgqueue import (
     step,
     task,
 )
-from django_pgqueue.tasks.workflows import Flow, Step
+from django_pgqueue.tasks.workflows import Step, Workflow
 
 R = TypeVar("R")
 HOUR = timedelta(hours=1)
@@ -29,7 +29,7 @@ def add(a: int, b: int = 0) -> int:
     return a + b
 
 
-@task(queue_name="receipts", max_attempts=8, retry=Backoff(base=timedelta(seconds=5)), timeout=HOUR)
+@task(queue_name="receipts", max_attempts=8, backoff=Backoff(base=timedelta(seconds=5)), timeout=HOUR)
 def send(order_id: int, *, copy: bool = False) -> str:
     return f"{order_id} {copy}"
 
@@ -97,7 +97,7 @@ async def right(context: JobContext) -> None:
     send.using(run_after=HOUR, unique_key="receipt-42").enqueue(42)
     send.using(run_after=datetime(2030, 1, 1, tzinfo=UTC)).enqueue(order_id=42)
     report.using(timeout=HOUR, lease=HOUR).enqueue("2030-01-01")
-    add.using(retry=Backoff(base=HOUR), max_attempts=3).enqueue(1)
+    add.using(backoff=Backoff(base=HOUR), max_attempts=3).enqueue(1)
     assert_type(import_orders.using(limit="tenant-of-anna").enqueue(42).return_value, int)
     pay.using(limit=Limit("one", concurrency=1), unique_until="end", on_duplicate="existing").enqueue(
         "de", 42
@@ -120,9 +120,9 @@ async def right(context: JobContext) -> None:
     assert_type(add.s(1, b=2), Step)
     assert_type(add.using(run_after=HOUR).s(1), Step)
     assert_type(step(fetch, "https://example.org"), Step)
-    assert_type(chain(add.s(1), group(add.s(2), send.s(42)), clear.s(), on_failure="run"), Flow)
-    assert_type(group(add.s(number) for number in range(10)).then(report.s("2030-01-01")), Flow)
-    assert_type(add.s(1).then(clear.s(), group([add.s(2)]), on_failure="cancel"), Flow)
+    assert_type(chain(add.s(1), group(add.s(2), send.s(42)), clear.s(), on_failure="run"), Workflow)
+    assert_type(group(add.s(number) for number in range(10)).then(report.s("2030-01-01")), Workflow)
+    assert_type(add.s(1).then(clear.s(), group([add.s(2)]), on_failure="cancel"), Workflow)
     print(chain(add.s(1)).enqueue().last.return_value)  # noqa: T201
     print([result.id async for result in await chain(add.s(1)).aenqueue()])  # noqa: T201
     print(context.results, await context.aresults())  # noqa: T201

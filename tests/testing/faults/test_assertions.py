@@ -13,7 +13,7 @@ from django.test import TestCase, TransactionTestCase
 
 from django_pgqueue.compat import Task, is_task
 from django_pgqueue.models import Job
-from django_pgqueue.testing.faults import assert_one_effect, crash, lose_lease, run_twice, runs
+from django_pgqueue.testing.faults import assert_idempotent, crash, lose_lease, run_twice, runs
 from testproject.shop.models import Order, Receipt
 from testproject.shop.tasks import send_receipt
 
@@ -40,21 +40,21 @@ def test_there_are_enough_mistakes_and_cures() -> None:
 
 @pytest.mark.parametrize("task", tasks_of(careful))
 def test_a_careful_task_has_one_effect(task: Task, order: Order) -> None:
-    proof = assert_one_effect(task, order.pk)
-    assert proof.strikes >= 3
+    report = assert_idempotent(task, order.pk)
+    assert report.faults_injected >= 3
 
 
 def test_headers_and_a_key_that_the_test_has_taken_already(order: Order) -> None:
     careful.is_limited_and_enqueues_its_next.enqueue(order.pk)
-    assert_one_effect(careful.is_limited_and_enqueues_its_next, order.pk)
-    assert_one_effect(careful.enqueues_unique_work.using(headers={"tenant": 42}), order.pk)
+    assert_idempotent(careful.is_limited_and_enqueues_its_next, order.pk)
+    assert_idempotent(careful.enqueues_unique_work.using(headers={"tenant": 42}), order.pk)
     assert Job.objects.get().unique_key == str(order.pk)
 
 
 @pytest.mark.parametrize("task", tasks_of(careless))
 def test_a_careless_task_is_found_out(task: Task, order: Order) -> None:
     with pytest.raises(AssertionError) as found:
-        assert_one_effect(task, order.pk)
+        assert_idempotent(task, order.pk)
     said = str(found.value)
     assert said.startswith(f"{task.module_path} ")
     assert "\nAt faults/careless.py:" in said
@@ -75,8 +75,8 @@ def test_a_fault_can_strike_alone(prove: Any, task: Task, order: Order) -> None:
 
 
 def test_what_one_fault_cannot_show_another_does(order: Order) -> None:
-    assert crash(careless.looks_before_it_creates, order.pk).strikes == 2
-    assert lose_lease(careless.writes_after_the_commit, order.pk).strikes == 1
+    assert crash(careless.looks_before_it_creates, order.pk).faults_injected == 2
+    assert lose_lease(careless.writes_after_the_commit, order.pk).faults_injected == 1
 
 
 def test_the_message_names_fault_line_statement_and_difference(order: Order) -> None:
@@ -98,22 +98,22 @@ def test_a_job_that_can_never_end_is_no_success(order: Order) -> None:
 
 
 def test_a_part_of_a_points_name_chooses_where_to_strike(order: Order) -> None:
-    proof = assert_one_effect(careful.updates_or_creates, order.pk, at="INSERT INTO")
-    assert proof.struck == 1 < len(proof.points)
+    report = assert_idempotent(careful.updates_or_creates, order.pk, at="INSERT INTO")
+    assert report.points_tested == 1 < len(report.points)
     with pytest.raises(ValueError, match="at no point with 'shop_invoice' in it:\nfaults/careful.py"):
-        assert_one_effect(careful.updates_or_creates, order.pk, at="shop_invoice")
+        assert_idempotent(careful.updates_or_creates, order.pk, at="shop_invoice")
 
 
 def test_a_long_task_is_struck_at_points_evenly_spread(order: Order) -> None:
-    proof = crash(careful.writes_the_same_many_times, order.pk, most=3)
-    assert len(proof.points) == 6
-    assert str(proof) == "one effect after 3 faults at 3 of 6 points"
+    report = crash(careful.writes_the_same_many_times, order.pk, max_points=3)
+    assert len(report.points) == 6
+    assert str(report) == "one effect after 3 faults at 3 of 6 points"
 
 
 def test_nothing_is_left_of_a_proof(order: Order) -> None:
-    assert_one_effect(careful.completes, order.pk)
+    assert_idempotent(careful.completes, order.pk)
     with pytest.raises(AssertionError):
-        assert_one_effect(careless.creates, order.pk)
+        assert_idempotent(careless.creates, order.pk)
     assert not order.renderings.exists()
     assert not Job.objects.exists()
 
@@ -121,33 +121,33 @@ def test_nothing_is_left_of_a_proof(order: Order) -> None:
 def test_the_tests_own_function_says_what_counts(order: Order, settings: Any, tmp_path: Path) -> None:
     settings.SHOP_FILES = tmp_path
     with pytest.raises(AssertionError, match="shop_rendering, too much"):  # one for each attempt, on purpose
-        assert_one_effect(send_receipt, order.pk)
-    crash(send_receipt, order.pk, shows=lambda: Receipt.objects.values_list("order", "pdf"), rows=False)
+        assert_idempotent(send_receipt, order.pk)
+    crash(send_receipt, order.pk, observe=lambda: Receipt.objects.values_list("order", "pdf"), rows=False)
 
 
 def test_an_effect_elsewhere_is_shown_by_its_keys(order: Order) -> None:
-    shows = elsewhere.newly_received
-    assert_one_effect(elsewhere.sends_with_the_key, order.pk, shows=shows)
+    observe = elsewhere.newly_received
+    assert_idempotent(elsewhere.sends_with_the_key, order.pk, observe=observe)
     with pytest.raises(AssertionError, match="another effect on each run.*(?s:.*)context.idempotency_key"):
-        assert_one_effect(elsewhere.sends_with_a_new_key, order.pk, shows=shows)
+        assert_idempotent(elsewhere.sends_with_a_new_key, order.pk, observe=observe)
     with pytest.raises(
         AssertionError,
         match=r"(?s)fault 'crash'.*after the end of `with .*\[\] instead of \['",
     ):
-        assert_one_effect(elsewhere.notes_before_it_sends, order.pk, shows=shows)
+        assert_idempotent(elsewhere.notes_before_it_sends, order.pk, observe=observe)
 
 
 def test_misuse_is_named(order: Order) -> None:
     with pytest.raises(TypeError, match="is @task missing"):
-        assert_one_effect(careless.note, order.pk)  # type: ignore[arg-type]
+        assert_idempotent(careless.note, order.pk)  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="give a list of some of 'lose_lease', 'run_twice', 'crash'"):
-        assert_one_effect(careful.completes, order.pk, faults="crash")
-    with pytest.raises(ValueError, match="most=0"):
-        assert_one_effect(careful.completes, order.pk, most=0)
+        assert_idempotent(careful.completes, order.pk, faults="crash")
+    with pytest.raises(ValueError, match="max_points=0"):
+        assert_idempotent(careful.completes, order.pk, max_points=0)
     with pytest.raises(AssertionError, match="does not end done, though nothing disturbs it: TypeError"):
-        assert_one_effect(careful.completes)
+        assert_idempotent(careful.completes)
     with pytest.raises(AssertionError, match="the database shows nothing of it"):
-        assert_one_effect(careless.does_nothing, order.pk)
+        assert_idempotent(careless.does_nothing, order.pk)
 
 
 class InATestCase(TestCase):
@@ -155,15 +155,15 @@ class InATestCase(TestCase):
 
     def test_a_task_is_proven(self) -> None:
         order = new_order()
-        assert_one_effect(careful.gets_or_creates, order.pk)
+        assert_idempotent(careful.gets_or_creates, order.pk)
         with self.assertRaises(AssertionError):
-            assert_one_effect(careless.creates, order.pk)
+            assert_idempotent(careless.creates, order.pk)
         self.assertEqual(Order.objects.get(), order)
 
     async def test_a_task_is_proven_in_an_async_test(self) -> None:
         order = await sync_to_async(new_order)()
         for task in (careful.completes, careful.completes_in_async):
-            await sync_to_async(assert_one_effect)(task, order.pk)
+            await sync_to_async(assert_idempotent)(task, order.pk)
 
 
 class InATransactionTestCase(TransactionTestCase):
@@ -171,9 +171,9 @@ class InATransactionTestCase(TransactionTestCase):
 
     def test_a_task_is_proven(self) -> None:
         order = new_order()
-        assert_one_effect(careful.gets_or_creates, order.pk)
+        assert_idempotent(careful.gets_or_creates, order.pk)
         with self.assertRaises(AssertionError):
-            assert_one_effect(careless.creates, order.pk)
+            assert_idempotent(careless.creates, order.pk)
         self.assertFalse(connection.in_atomic_block)
         self.assertEqual(Order.objects.get(), order)
         self.assertFalse(Job.objects.exists())

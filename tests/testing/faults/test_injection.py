@@ -14,7 +14,7 @@ from . import careful
 
 
 def moments(prove: Any, task: Task, order: Order) -> list[str]:
-    return [point.when for point in prove(task, order.pk, most=1).points]
+    return [point.when for point in prove(task, order.pk, max_points=1).points]
 
 
 @pytest.mark.parametrize(

@@ -6,26 +6,26 @@ import pytest
 from django.core import mail
 
 from django_pgqueue.compat import Task
-from django_pgqueue.testing.faults import assert_one_effect, crash
+from django_pgqueue.testing.faults import assert_idempotent, crash
 from testproject.shop.models import Order, Receipt
 
 from . import careful, elsewhere
 
 
 def test_rows_count_also_with_a_function_of_the_tests_own(order: Order) -> None:
-    task, shows = elsewhere.sends_with_the_key_and_writes_two_rows, elsewhere.newly_received
+    task, observe = elsewhere.sends_with_the_key_and_writes_two_rows, elsewhere.newly_received
     with pytest.raises(AssertionError, match="shop_rendering, too much") as found:
-        crash(task, order.pk, shows=shows)
+        crash(task, order.pk, observe=observe)
     assert "outside the database" not in str(found.value)
-    crash(task, order.pk, shows=shows, rows=False)
+    crash(task, order.pk, observe=observe, rows=False)
 
 
 @pytest.mark.parametrize("task", [elsewhere.mails_inside_its_block, elsewhere.mails_once])
 def test_a_second_mail_is_told_another_cure_than_a_block(task: Task, order: Order) -> None:
     with pytest.raises(AssertionError) as found:
-        assert_one_effect(task, order.pk, shows=lambda: len(mail.outbox))
+        assert_idempotent(task, order.pk, observe=lambda: len(mail.outbox))
     *_, shown, cure = str(found.value).splitlines()
-    assert shown == "Against a run that nothing disturbs, `shows` returned 2 instead of 1."
+    assert shown == "Against a run that nothing disturbs, `observe` returned 2 instead of 1."
     assert cure.startswith("Cure: What is outside the database")
     assert "context.idempotency_key" in cure
     assert "context.complete()" not in cure
@@ -33,10 +33,10 @@ def test_a_second_mail_is_told_another_cure_than_a_block(task: Task, order: Orde
 
 def test_mails_with_the_key_are_one_and_none_is_left(order: Order) -> None:
     mail.EmailMessage("Before", to=["a@example.com"]).send()
-    assert_one_effect(
+    assert_idempotent(
         elsewhere.mails_inside_its_block,
         order.pk,
-        shows=lambda: {message.extra_headers.get("X-Key") for message in mail.outbox},
+        observe=lambda: {message.extra_headers.get("X-Key") for message in mail.outbox},
     )
     assert [message.subject for message in mail.outbox] == ["Before"]
 
@@ -48,25 +48,25 @@ def test_rows_of_a_function_have_the_cure_of_rows(order: Order) -> None:
         crash(
             elsewhere.sends_with_the_key_and_writes_two_rows,
             order.pk,
-            shows=order.renderings.count,
+            observe=order.renderings.count,
             rows=False,
         )
 
 
 def test_a_function_that_shows_nothing_or_forgets_nothing_is_refused(order: Order) -> None:
-    with pytest.raises(AssertionError, match=r"`shows` returned 1 after it as before"):
-        assert_one_effect(careful.completes, order.pk, shows=Order.objects.count)
+    with pytest.raises(AssertionError, match=r"`observe` returned 1 after it as before"):
+        assert_idempotent(careful.completes, order.pk, observe=Order.objects.count)
     with pytest.raises(AssertionError, match="let it forget what it has returned"):
-        assert_one_effect(elsewhere.sends_with_the_key, order.pk, shows=lambda: elsewhere.received)
+        assert_idempotent(elsewhere.sends_with_the_key, order.pk, observe=lambda: elsewhere.received)
     elsewhere.received.clear()
-    with pytest.raises(ValueError, match="rows=False: give shows="):
-        assert_one_effect(careful.completes, order.pk, rows=False)
+    with pytest.raises(ValueError, match="rows=False: give observe="):
+        assert_idempotent(careful.completes, order.pk, rows=False)
 
 
 def test_a_query_inside_what_is_returned_is_read_at_once(order: Order) -> None:
     crash(
         elsewhere.sends_with_the_key,
         order.pk,
-        shows=lambda: (elsewhere.newly_received(), Receipt.objects.values_list("order")),
+        observe=lambda: (elsewhere.newly_received(), Receipt.objects.values_list("order")),
         rows=False,
     )

@@ -28,7 +28,7 @@ from django_pgqueue.conf import backend_aliases
 from django_pgqueue.testing import (
     ImmediateBackend,
     assert_enqueued,
-    assert_one_effect,
+    assert_idempotent,
     enqueued,
     memory,
     run_jobs,
@@ -187,6 +187,6 @@ def test_there_is_nothing_for_a_worker() -> None:
 
 
 def test_whoever_looks_for_its_jobs_hears_that_they_have_run() -> None:
-    for look in (run_jobs, enqueued, partial(assert_enqueued, run), partial(assert_one_effect, run)):
+    for look in (run_jobs, enqueued, partial(assert_enqueued, run), partial(assert_idempotent, run)):
         with pytest.raises(ImproperlyConfigured, match="ImmediateBackend has run each"):
             look()

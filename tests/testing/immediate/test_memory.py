@@ -51,7 +51,7 @@ def wait_for_ever() -> None:
     raise Snooze(timedelta(hours=1))
 
 
-@task(max_attempts=2, retry=Backoff())
+@task(max_attempts=2, backoff=Backoff())
 def enqueue_and_fail() -> None:
     RUNS.append("attempt")
     with transaction.atomic():
