@@ -13,7 +13,7 @@ from django.core.management.base import CommandError
 from django_pgqueue import constants, task
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.conf import Options, read_options
-from django_pgqueue.management.worker_options import add_worker_arguments, worker_settings
+from django_pgqueue.management.worker_options import add_worker_arguments, build_worker_settings
 from django_pgqueue.worker.options import WorkerSettings
 
 BOTH = {"lease": constants.LEASE, "timeout": constants.TIMEOUT, "max_attempts": constants.MAX_ATTEMPTS}
@@ -27,7 +27,7 @@ def nothing() -> None:
 def settings_of(*flags: str) -> WorkerSettings:
     parser = ArgumentParser()
     add_worker_arguments(parser)  # type: ignore[arg-type]
-    return worker_settings(vars(parser.parse_args(flags)))
+    return build_worker_settings(vars(parser.parse_args(flags)))
 
 
 @pytest.mark.parametrize("name", BOTH)

@@ -19,97 +19,108 @@ from django.utils import autoreload
 from ..worker.os_signals import heard
 from ..worker.pools.spawn import die_with_parent
 
-SUFFIXES = (".py", ".mo")
-LOOK_SECONDS = 1.0
-LARGEST_SHARE = 0.05  # of a core, for looking through a large project
+WATCHED_SUFFIXES = (".py", ".mo")
+MIN_POLL_SECONDS = 1.0
+MAX_SCAN_FRACTION = 0.05  # Poll less often in large projects, to spend at most 5% of the time scanning.
 
 
 class Reloader:
-    """Runs this same command without `--reload`, again after each change.
+    """Run the current command in a subprocess, and restart it after each file change.
 
-    A worker that breaks, by a syntax error say, is started again once code changes: also a module's that this process
-    has never loaded, so it looks through whole folders.
+    A worker that crashes, for example on a syntax error, is restarted after the next change. This process does not
+    import every module that the worker does, so it scans the project's directories as well as its own modules.
     """
 
     def __init__(self) -> None:
         self._command = [*autoreload.get_child_arguments(), "--no-reload"]
-        self._loaded = list(map(str, autoreload.iter_all_python_module_files()))
-        self._is_stopped = False
+        self._module_files = list(map(str, autoreload.iter_all_python_module_files()))
+        self._is_stopping = False
         self._worker: subprocess.Popen[bytes] | None = None
-        self._seen: dict[str, int] = {}
-        self._pause = LOOK_SECONDS
+        self._mtimes: dict[str, int] = {}
+        self._poll_seconds = MIN_POLL_SECONDS
 
     def run(self) -> int:
-        """Return the exit code of the last worker, once one has ended that no change has ended."""
-        for number in heard():
-            signal.signal(number, self._stop if number == signal.SIGTERM else self._let_stop)
+        """Supervise the worker until it exits normally or is stopped by a signal, and return its exit status."""
+        for signum in heard():
+            signal.signal(
+                signum, self._forward_signal if signum == signal.SIGTERM else self._handle_terminal_signal
+            )
         while True:
-            self._has_changed()
-            code, is_outdated = self._run_one()
-            if self._is_stopped or not is_outdated and (code <= 0 or code >= 128):
-                return code if code >= 0 else 128 - code
-            if not is_outdated:
-                said = "The worker ended with exit code %(code)s; it starts again when code changes"
-                sys.stderr.write(f"{said % {'code': code}}\n")
-                while not self._has_changed() and not self._is_stopped:
-                    threading.Event().wait(self._pause)
-                if self._is_stopped:
-                    return code
+            self._poll_for_changes()
+            exit_code, needs_restart = self._run_worker()
+            if self._is_stopping or not needs_restart and (exit_code <= 0 or exit_code >= 128):
+                return exit_code if exit_code >= 0 else 128 - exit_code
+            if not needs_restart:
+                sys.stderr.write(
+                    f"The worker exited with status {exit_code}. Waiting for a file change to restart it.\n"
+                )
+                while not self._poll_for_changes() and not self._is_stopping:
+                    threading.Event().wait(self._poll_seconds)
+                if self._is_stopping:
+                    return exit_code
 
-    def _run_one(self) -> tuple[int, bool]:
-        """Run a worker until it ends; return its exit code, and whether it was asked to for a change."""
-        autoreload.ensure_echo_on()  # a debugger may have turned it off
-        is_outdated = False
-        # Its parent may be killed, and it would work on with old code for ever.
+    def _run_worker(self) -> tuple[int, bool]:
+        """Run one worker process. Return its exit status, and whether it was stopped because a file changed."""
+        autoreload.ensure_echo_on()  # A debugger may have disabled terminal echo.
+        needs_restart = False
+        # If the reloader is killed, the worker must not keep running outdated code.
         self._worker = subprocess.Popen(
             self._command, close_fds=False, preexec_fn=partial(die_with_parent, os.getpid())
         )
         while True:
             with suppress(subprocess.TimeoutExpired):
-                return self._worker.wait(self._pause), is_outdated
-            if not is_outdated and self._has_changed():
-                is_outdated = True
+                return self._worker.wait(self._poll_seconds), needs_restart
+            if not needs_restart and self._poll_for_changes():
+                needs_restart = True
                 self._worker.terminate()
 
-    def _stop(self, number: int, frame: object) -> None:
-        self._is_stopped = True
+    def _forward_signal(self, signum: int, frame: object) -> None:
+        self._is_stopping = True
         if self._worker is not None:
-            self._worker.send_signal(number)
+            self._worker.send_signal(signum)
 
-    def _let_stop(self, number: int, frame: object) -> None:
-        """Wait for the worker, which what comes from a terminal has reached too: a second one would cut its jobs."""
-        self._is_stopped = True
+    def _handle_terminal_signal(self, signum: int, frame: object) -> None:
+        """Stop restarting the worker, without forwarding the signal.
 
-    def _has_changed(self) -> bool:
-        """Return whether any code has changed since the last look."""
-        began = time.monotonic()
-        seen, self._seen = self._seen, dict(_times([*self._loaded, *_files()]))
-        self._pause = max(LOOK_SECONDS, (time.monotonic() - began) / LARGEST_SHARE)
-        return self._seen != seen
+        A terminal signals the whole process group. A second signal would interrupt the worker's running jobs.
+        """
+        self._is_stopping = True
+
+    def _poll_for_changes(self) -> bool:
+        """Return whether a file was added, modified or deleted since the previous call."""
+        started_at = time.monotonic()
+        previous_mtimes, self._mtimes = (
+            self._mtimes,
+            dict(_iter_mtimes([*self._module_files, *_iter_project_files()])),
+        )
+        self._poll_seconds = max(MIN_POLL_SECONDS, (time.monotonic() - started_at) / MAX_SCAN_FRACTION)
+        return self._mtimes != previous_mtimes
 
 
-def _times(paths: Iterable[str]) -> Iterator[tuple[str, int]]:
-    """Give each of these files with the time of its last change."""
+def _iter_mtimes(paths: Iterable[str]) -> Iterator[tuple[str, int]]:
+    """Yield each path with its modification time in nanoseconds."""
     for path in paths:
-        with suppress(OSError):  # just deleted
+        with suppress(OSError):  # The file may have been deleted since it was listed.
             yield path, os.stat(path).st_mtime_ns
 
 
-def _files() -> Iterator[str]:
-    """Give the project's code, translations and templates."""
-    for templates in get_template_directories():
-        for folder, _folders, names in os.walk(templates):
-            yield from (os.path.join(folder, name) for name in names)
+def _iter_project_files() -> Iterator[str]:
+    """Yield the paths of the project's templates, Python files and compiled translations."""
+    for template_dir in get_template_directories():
+        for directory, _subdirs, names in os.walk(template_dir):
+            yield from (os.path.join(directory, name) for name in names)
     for root in autoreload.sys_path_directories():
         if "site-packages" in root.parts or root.is_relative_to(Path(os.__file__).parent):
-            continue  # installed
-        for folder, inner, names in os.walk(root):
-            inner[:] = [name for name in inner if not _is_foreign(folder, name)]
-            yield from (os.path.join(folder, name) for name in names if name.endswith(SUFFIXES))
+            continue  # Skip installed packages and the standard library.
+        for directory, subdirs, names in os.walk(root):
+            subdirs[:] = [name for name in subdirs if not _is_ignored_directory(directory, name)]
+            yield from (os.path.join(directory, name) for name in names if name.endswith(WATCHED_SUFFIXES))
 
 
-def _is_foreign(folder: str, name: str) -> bool:
-    """Return whether a folder holds no code of the project's: hidden, of a virtual environment, of Node's."""
+def _is_ignored_directory(directory: str, name: str) -> bool:
+    """Return whether a directory is hidden, a virtual environment or node_modules."""
     return (
-        name[0] == "." or name == "node_modules" or os.path.exists(os.path.join(folder, name, "pyvenv.cfg"))
+        name[0] == "."
+        or name == "node_modules"
+        or os.path.exists(os.path.join(directory, name, "pyvenv.cfg"))
     )

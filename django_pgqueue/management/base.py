@@ -2,7 +2,7 @@
 
 Errors are reported in one line. Invalid arguments exit with status 2, and database errors with status 1.
 
-Commands write English. Those that share translated text with the admin use Django's `no_translations`. The base
+Commands write English. Those that share translated text with the admin deactivate translation. The base
 classes do not, because `runworker` and other commands run project code that expects the project's language.
 """
 
@@ -15,15 +15,16 @@ import re
 import select
 import signal
 import sys
-from argparse import SUPPRESS
-from collections.abc import Iterator, Sequence
+import textwrap
+from argparse import SUPPRESS, RawDescriptionHelpFormatter
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 from getpass import getuser
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import BaseCommand, CommandError, CommandParser, DjangoHelpFormatter
 from django.db import DatabaseError, InterfaceError, connections
 from django.utils import timezone
 from django.utils.connection import ConnectionDoesNotExist
@@ -36,7 +37,7 @@ from ..formatting import showable
 from ..serialization import storable
 from ..worker.options import Address
 
-USAGE = 2
+USAGE_EXIT_CODE = 2
 
 
 class PipeSafeCommand(BaseCommand):
@@ -48,140 +49,157 @@ class PipeSafeCommand(BaseCommand):
             output = super().execute(*args, **options)
             self.stdout.flush()
         except BrokenPipeError:
-            if not _is_unread():
+            if not _is_stdout_pipe_closed():
                 raise
-            with open(os.devnull, "w") as nobody:  # Python flushes once more at its end
-                os.dup2(nobody.fileno(), sys.stdout.fileno())
+            with open(os.devnull, "w") as devnull:  # Python flushes standard output again at exit.
+                os.dup2(devnull.fileno(), sys.stdout.fileno())
             raise SystemExit(128 + signal.SIGPIPE) from None
         return output
 
 
+class ExampleHelpFormatter(DjangoHelpFormatter, RawDescriptionHelpFormatter):
+    """A help formatter that preserves the line breaks in examples."""
+
+
 class QueueCommand(PipeSafeCommand):
-    """Looks at the settings of the queue before Django's system checks, which say the same in five lines."""
+    """The base class for `runworker` and the subcommands of `pgqueue`.
+
+    Attributes:
+        examples: Example arguments for `--help`, without the command name.
+        exit_codes: The meaning of each exit status, for `--help`.
+    """
+
+    examples: Sequence[str] = ()
+    exit_codes: Mapping[int, str] = {
+        0: "Success.",
+        1: "A database error occurred.",
+        2: "Invalid arguments or settings.",
+    }
+    # argparse would list these before the command's option groups. The epilog mentions them instead.
+    suppressed_base_arguments = DjangoHelpFormatter.show_last
+
+    def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
+        """Return the parser, with the examples and exit statuses in its help."""
+        parser = super().create_parser(prog_name, subcommand, **kwargs)
+        set_help(parser, self.help, self.examples, self.exit_codes)
+        return parser
 
     def check(self, *args: Any, **kwargs: Any) -> None:
-        """Run the checks. Raises CommandError with exit code 2 for the first error of this app's."""
+        """Run the system checks, reporting the first error in the queue settings as a one-line usage error."""
         try:
             messages = check_queue()
         except (ImproperlyConfigured, ConnectionDoesNotExist) as error:
-            raise CommandError(_on_one_line(str(error)), returncode=USAGE) from None
+            raise usage_error(_collapse_whitespace(str(error))) from None
         for message in messages:
             if message.is_serious() and not message.is_silenced():
-                said = f"{message.msg.rstrip('.')}. {message.hint or ''}"
-                raise CommandError(_on_one_line(said), returncode=USAGE)
+                text = f"{message.msg.rstrip('.')}. {message.hint or ''}"
+                raise usage_error(_collapse_whitespace(text))
         try:
             super().check(*args, **kwargs)
-        except ImproperlyConfigured as error:  # a misspelt BACKEND, which is nobody's here
-            raise CommandError(_on_one_line(str(error)), returncode=USAGE) from None
+        except ImproperlyConfigured as error:  # For example, a misspelled BACKEND, which check_queue() skips.
+            raise usage_error(_collapse_whitespace(str(error))) from None
 
 
-def _is_unread() -> bool:
-    """Return whether nobody is left who could read what the command writes."""
+def _is_stdout_pipe_closed() -> bool:
+    """Return whether standard output is a pipe whose reader has closed it."""
     try:
-        output = sys.stdout.fileno()
-    except OSError:  # it is no file
+        descriptor = sys.stdout.fileno()
+    except OSError:  # sys.stdout was replaced by an object without a file descriptor.
         return False
     poll = select.poll()
-    poll.register(output, 0)  # an error is told without having been asked for
+    poll.register(descriptor, 0)  # POLLERR is reported even with an empty event mask.
     return any(events & select.POLLERR for _, events in poll.poll(0))
 
 
-def queue_alias(given: str | None) -> str:
-    """Return the alias of the queue's database. Raises CommandError (exit code 2) if it is none of PostgreSQL."""
-    using = queue_database(given)
+def get_database_alias(alias: str | None) -> str:
+    """Return `alias`, or the alias of the queue's database if it is None.
+
+    Raises a usage error if the database is not configured or is not PostgreSQL.
+    """
+    using = queue_database(alias)
     if using not in connections:
-        text = "there is no alias %(alias)r in DATABASES (%(known)s)"
-        raise misused(text, alias=using, known=", ".join(connections))
+        raise usage_error(f"There is no alias {using!r} in DATABASES ({', '.join(connections)}).")
     try:
         vendor = connections[using].vendor
     except ImproperlyConfigured as error:
-        raise CommandError(_on_one_line(str(error)), returncode=USAGE) from None
+        raise usage_error(_collapse_whitespace(str(error))) from None
     if vendor != "postgresql":
-        raise misused("DATABASES[%(alias)r] is not PostgreSQL", alias=using)
+        raise usage_error(f"DATABASES[{using!r}] is not PostgreSQL.")
     return using
 
 
-def _on_one_line(text: str) -> str:
+def _collapse_whitespace(text: str) -> str:
     return " ".join(text.split())
 
 
-def misused(text: str, **given: Any) -> CommandError:
-    """Return a usage error (exit status 2), interpolating the keyword arguments into `text`."""
-    return CommandError(text % given, returncode=USAGE)
+def usage_error(message: str) -> CommandError:
+    """Return a CommandError with exit status 2, for invalid arguments or settings."""
+    return CommandError(message, returncode=USAGE_EXIT_CODE)
 
 
-def whole_number(option: str, text: str | int, bound: Bound) -> int:
-    """Return the whole number given for `option`. Raises CommandError (exit code 2) outside its bound."""
+def parse_integer(option: str, text: str | int, bound: Bound) -> int:
+    """Parse the value of `option` as an integer within `bound`, or raise a usage error."""
     try:
         number = int(text)
     except (TypeError, ValueError):
-        raise misused("%(option)s must be a whole number, not %(value)r", option=option, value=text) from None
+        raise usage_error(f"{option} must be an integer, got {text!r}.") from None
     if not bound.contains(number):
-        text = "%(option)s must be between %(least)s and %(most)s, not %(value)s"
-        raise misused(text, option=option, least=bound.minimum, most=bound.maximum, value=number)
+        raise usage_error(f"{option} must be between {bound.minimum} and {bound.maximum}, got {number}.")
     return number
 
 
-def seconds(option: str, text: str | float, bound: Bound) -> timedelta:
-    """Return the duration given in seconds for `option`. Raises CommandError (exit code 2) outside its bound."""
-    least, most = bound.minimum.total_seconds(), bound.maximum.total_seconds()
+def parse_seconds(option: str, text: str | float, bound: Bound) -> timedelta:
+    """Parse the value of `option` as a number of seconds within `bound`, or raise a usage error."""
+    minimum, maximum = bound.minimum.total_seconds(), bound.maximum.total_seconds()
     try:
         number = float(text)
     except (TypeError, ValueError):
         number = math.nan
-    if not least <= number <= most:
-        raise misused(
-            "%(option)s must be a number of seconds between %(least)s and %(most)s, not %(value)r",
-            option=option,
-            least=f"{least:.10g}",
-            most=f"{most:.10g}",
-            value=text,
+    if not minimum <= number <= maximum:
+        raise usage_error(
+            f"{option} must be a number of seconds between {minimum:.10g} and {maximum:.10g}, got {text!r}."
         )
     return timedelta(seconds=number)
 
 
 DEFAULT_HOST = "127.0.0.1"
-ADDRESS = re.compile(r"(?:(?:\[(?P<v6>[0-9A-Fa-f:.]+)\]|(?P<host>[\w.-]+)):)?(?P<port>[0-9]{1,5})")
-MOST_PORT = 65_535
+ADDRESS_PATTERN = re.compile(r"(?:(?:\[(?P<v6>[0-9A-Fa-f:.]+)\]|(?P<host>[\w.-]+)):)?(?P<port>[0-9]{1,5})")
+MAX_PORT = 65_535
 
 
-def address(option: str, text: str | None) -> Address | None:
-    """Return the address given for `option` as PORT, HOST:PORT or [IPv6]:PORT; without a host only this one is let in.
-
-    Raises CommandError (exit code 2) for anything else.
-    """
+def parse_address(option: str, text: str | None) -> Address | None:
+    """Parse PORT, HOST:PORT or [IPv6]:PORT, or raise a usage error. The host defaults to 127.0.0.1."""
     if text is None:
         return None
-    found = ADDRESS.fullmatch(str(text).strip())
-    if found is None or int(found["port"]) > MOST_PORT:
-        raise misused(
-            "%(option)s must be a port or HOST:PORT, such as 8001, 0.0.0.0:8001 or [::]:8001, not %(value)r",
-            option=option,
-            value=str(text)[:100],
+    match = ADDRESS_PATTERN.fullmatch(str(text).strip())
+    if match is None or int(match["port"]) > MAX_PORT:
+        raise usage_error(
+            f"{option} must be a port or HOST:PORT, such as 8001, 0.0.0.0:8001 or [::]:8001, got {str(text)[:100]!r}."
         )
-    return Address(found["v6"] or found["host"] or DEFAULT_HOST, int(found["port"]))
+    return Address(match["v6"] or match["host"] or DEFAULT_HOST, int(match["port"]))
 
 
 def is_storable(text: str) -> bool:
-    """Whether a column can hold the text; bytes that are no UTF-8 come from a command line as lone surrogates."""
+    """Return whether PostgreSQL can store the text.
+
+    Command-line arguments that are not valid UTF-8 contain lone surrogates, which PostgreSQL rejects.
+    """
     return storable(text, len(text)) == text
 
 
-def queue_names(option: str, text: str) -> list[str] | None:
-    """Return the names in a comma-separated list, None for `*` (every queue).
+def parse_queue_names(option: str, text: str) -> list[str] | None:
+    """Parse a comma-separated list of queue names. Return None for `*`, which means all queues.
 
-    Names are taken literally, but for white space around them: there are no wildcards, and a name with a comma
-    cannot be given. Raises CommandError (exit code 2) for an empty list or name, or a `*` inside one.
+    Surrounding whitespace and duplicates are removed. Raises a usage error for an invalid name, including a
+    pattern such as `mail*`.
     """
     names = [name.strip() for name in text.split(",")]
     if names == ["*"]:
         return None
     for name in names:
         if not name or "*" in name or not is_storable(name) or len(name) > MAX_QUEUE_NAME:
-            raise misused(
-                "%(option)s must be * or a comma-separated list of queue names, not %(value)r",
-                option=option,
-                value=text[:100],
+            raise usage_error(
+                f"{option} must be * or a comma-separated list of queue names, got {text[:100]!r}."
             )
     return list(dict.fromkeys(names))
 
@@ -189,37 +207,76 @@ def queue_names(option: str, text: str) -> list[str] | None:
 _MISSING_SCHEMA_SQLSTATES = ("42P01", "42703")  # undefined_table, undefined_column
 
 
-def told(error: DatabaseError | InterfaceError) -> str:
-    """Return in one line what the database said, or what to do if a table or a column is missing."""
+def format_database_error(error: DatabaseError | InterfaceError) -> str:
+    """Return a one-line error message, which suggests `migrate` if a table or column is missing."""
     if sqlstate(error) in _MISSING_SCHEMA_SQLSTATES:
-        text = "the queue's tables are missing, or older than this code: run manage.py migrate (%(error)s)"
-    else:
-        text = "the database says: %(error)s"
-    return text % {"error": first_line(error)}
+        return f"The queue's tables are missing or out of date; run manage.py migrate ({first_line(error)})."
+    return f"Database error: {first_line(error)}"
 
 
 @contextmanager
-def told_in_one_line() -> Iterator[None]:
-    """Turn an error of the database into a CommandError (exit code 1) with its first line."""
+def report_database_errors() -> Iterator[None]:
+    """Convert database errors to a one-line CommandError with exit status 1."""
     try:
         yield
     except (DatabaseError, InterfaceError) as error:
-        raise CommandError(told(error), returncode=1) from error
+        raise CommandError(format_database_error(error), returncode=1) from error
 
 
-def add_database(parser: CommandParser) -> None:
-    """Add the option that names the database."""
-    parser.add_argument("--database", help="Alias of the queue's database (default: what the routers say).")
+def set_help(
+    parser: CommandParser,
+    description: str,
+    examples: Sequence[str],
+    exit_codes: Mapping[int, str] | None = None,
+) -> None:
+    """Set the text that `--help` prints before and after the options."""
+    lines = ["examples:", *(f"  {parser.prog} {example}".rstrip() for example in examples)]
+    if exit_codes:
+        lines += ["", "exit status:", *(f"  {code:<4}{meaning}" for code, meaning in exit_codes.items())]
+    lines += ["", "Django's standard options, such as --settings and -v, are also accepted."]
+    parser.formatter_class = ExampleHelpFormatter
+    parser.description = textwrap.fill(description, 78, break_on_hyphens=False)
+    parser.epilog = "\n".join(lines)
 
 
-def add_usual(parser: CommandParser) -> None:
-    """Add the database, and Django's own options, which would else have to stand before the word."""
-    add_database(parser)
-    add_django_options(parser)
+class ActionParsers:
+    """The subparsers for a subcommand's actions, such as `retry` in `pgqueue jobs retry`."""
+
+    def __init__(self, parser: CommandParser) -> None:
+        self._subparsers = parser.add_subparsers(
+            title="actions", dest="action", required=True, metavar="ACTION"
+        )
+
+    def add(self, name: str, description: str, *, examples: Sequence[str]) -> CommandParser:
+        """Add an action and return its parser, which accepts `--database` and Django's standard options."""
+        parser = self._subparsers.add_parser(name, help=description)
+        set_help(parser, description, examples)
+        add_database_option(parser)
+        add_django_options(parser)
+        return parser
+
+
+def add_database_option(parser: CommandParser) -> None:
+    """Add the `--database` option."""
+    parser.add_argument(
+        "--database", metavar="ALIAS", help="The database to use (default: the queue's database)."
+    )
+
+
+def add_actor_option(parser: CommandParser) -> None:
+    """Add the `--by` option."""
+    parser.add_argument(
+        "--by",
+        metavar="NAME",
+        help="The user name to record for this change (default: the operating system user).",
+    )
 
 
 def add_django_options(parser: CommandParser) -> None:
-    """Accept Django's standard options in a subparser."""
+    """Accept Django's standard options in a subparser.
+
+    The defaults are suppressed so that they do not overwrite values that the parent parser has already read.
+    """
     for name in ("--settings", "--pythonpath"):
         parser.add_argument(name, default=SUPPRESS, help=SUPPRESS)
     parser.add_argument("-v", "--verbosity", type=int, default=SUPPRESS, help=SUPPRESS)
@@ -227,31 +284,42 @@ def add_django_options(parser: CommandParser) -> None:
         parser.add_argument(name, action="store_true", default=SUPPRESS, help=SUPPRESS)
 
 
-def table(lines: Sequence[Sequence[str]]) -> Iterator[str]:
-    """Give each line with its cells below each other."""
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    for line in lines:
-        yield "  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip()
+def format_table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
+    """Yield one line per row, with the columns aligned."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
 
 
-def system_user() -> str:
-    """Return the name of whoever runs the command; a container's user may have none."""
+def format_count(count: int, noun: str) -> str:
+    """Return a count followed by a singular or plural noun, such as "1 job" or "2 jobs"."""
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
+def format_queues(queues: Sequence[str] | None, excluded: Collection[str]) -> str:
+    """Describe the queues that a worker serves, such as "* except reports"."""
+    names = ", ".join(queues or ["*"])
+    return f"{names} except {', '.join(sorted(excluded))}" if excluded else names
+
+
+def get_system_user() -> str:
+    """Return the operating system user name, or "" if there is none, as in some containers."""
     try:
         return getuser()
     except (KeyError, OSError):
         return ""
 
 
-def json_text(value: Any) -> str:
-    """Return a value as JSON for other programs: times as ISO 8601 has them, durations as seconds."""
-    return json.dumps(value, indent=2, default=_plain)
+def format_json(value: Any) -> str:
+    """Serialize a value as JSON, with datetimes in ISO 8601 format and durations in seconds."""
+    return json.dumps(value, indent=2, default=_encode_time)
 
 
-def _plain(value: Any) -> Any:
+def _encode_time(value: Any) -> Any:
     return value.total_seconds() if isinstance(value, timedelta) else value.isoformat()
 
 
-def local(moment: datetime) -> str:
-    """Return a moment as people in the current time zone write it."""
-    shown = showable(moment)
-    return f"{timezone.localtime(shown) if timezone.is_aware(shown) else shown:%Y-%m-%d %H:%M:%S}"
+def format_datetime(value: datetime) -> str:
+    """Format a datetime in the current time zone."""
+    clamped = showable(value)
+    return f"{timezone.localtime(clamped) if timezone.is_aware(clamped) else clamped:%Y-%m-%d %H:%M:%S}"

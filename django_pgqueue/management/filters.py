@@ -1,4 +1,4 @@
-"""The command-line arguments with which `pgqueue jobs` selects jobs, by id or by filter."""
+"""Options that select jobs for `pgqueue jobs`, and parsers for job IDs, durations and times."""
 
 from __future__ import annotations
 
@@ -17,149 +17,147 @@ from django.utils.dateparse import parse_datetime
 from ..constants import MAX_TASKS, PRIORITY, RUN_AFTER, State, parse_id
 from ..models import Job
 from ..operations.jobs import place_given
-from .base import add_usual, is_storable, misused, queue_names, whole_number
+from .base import is_storable, parse_integer, parse_queue_names, usage_error
 
 if TYPE_CHECKING:
     from ..models.querysets import JobQuerySet
 
-FILTERS = ("state", "queue_name", "task", "older_than", "unique_key", "header")
-_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
+FILTER_OPTIONS = ("state", "queue_name", "task", "older_than", "unique_key", "header")
+_DURATION_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 
 
-def add_arguments(parser: CommandParser, states: Sequence[State]) -> None:
-    """Add the ids and filters, and what all commands have."""
-    of_states = "Only jobs in these states, comma-separated (default: all)."
-    if states:
-        of_states = f"Only jobs in these states, comma-separated (default: {', '.join(states)})."
-    parser.add_argument("ids", nargs="*", metavar="ID", help="Ids of jobs.")
-    parser.add_argument("--state", help=of_states)
-    parser.add_argument("--queue-name", help="Only jobs of these queues, comma-separated.")
-    parser.add_argument("--task", help="Only jobs of this task: its dotted path, or the end of it.")
-    parser.add_argument(
+def add_filter_options(parser: CommandParser, default_states: Sequence[State]) -> None:
+    """Add the arguments that `select_jobs()` and `parse_limit()` read."""
+    parser.add_argument("ids", nargs="*", metavar="ID", help="Job IDs.")
+    add = parser.add_argument_group("filters", "A job must match all of the given filters.").add_argument
+    default = f"{', '.join(default_states)}, unless IDs are given" if default_states else "all"
+    add("--state", metavar="STATES", help=f"Comma-separated job states (default: {default}).")
+    add("--queue-name", metavar="NAMES", help="Comma-separated queue names.")
+    add("--task", help="A task's dotted path or its last components, such as tasks.send_receipt.")
+    add(
         "--older-than",
-        metavar="TIME",
-        help="Only jobs enqueued longer ago than this: 90s, 15m, 2h or 3d.",
+        metavar="DURATION",
+        help="The minimum time since the job was enqueued, such as 90s, 15m, 2h or 3d.",
     )
-    parser.add_argument("--unique-key", metavar="KEY", help="Only jobs enqueued with this unique key.")
-    parser.add_argument(
+    add("--unique-key", metavar="KEY", help="The job's unique key.")
+    add(
         "--header",
         action="append",
         metavar="NAME=VALUE",
-        help="Only jobs enqueued with this header; more than once: with all of them.",
+        help="A header that the job must have. Can be repeated.",
     )
-    parser.add_argument("--limit", metavar="N", help="At most so many.")
-    add_usual(parser)
+    add("--limit", metavar="N", help="Select at most N jobs.")
 
 
-def chosen(options: dict[str, Any], states: Sequence[State], *, using: str) -> JobQuerySet:
-    """Return the jobs that the options name, in id order but for a limit.
+def select_jobs(options: dict[str, Any], default_states: Sequence[State], *, using: str) -> JobQuerySet:
+    """Return a queryset of the jobs that match the IDs and filters in `options`.
 
-    `states` are those meant where neither ids nor states are given; empty for all. Raises CommandError (exit code 2),
-    naming the option that is wrong.
+    `default_states` applies if neither IDs nor `--state` are given; an empty sequence means all states. The caller
+    applies the ordering and `--limit`. Raises a usage error for an invalid filter.
     """
     jobs = Job.objects.using(using)
     if options["ids"]:
-        jobs = jobs.filter(pk__in=[job_id(text) for text in options["ids"]])
+        jobs = jobs.filter(pk__in=[parse_job_id(text) for text in options["ids"]])
     if options["state"] is not None:
-        jobs = jobs.filter(state__in=[_state(name) for name in options["state"].split(",")])
-    elif states and not options["ids"]:
-        jobs = jobs.filter(state__in=states)
-    names = queue_names("--queue-name", options["queue_name"]) if options["queue_name"] is not None else None
+        jobs = jobs.filter(state__in=[_parse_state(name) for name in options["state"].split(",")])
+    elif default_states and not options["ids"]:
+        jobs = jobs.filter(state__in=default_states)
+    names = (
+        parse_queue_names("--queue-name", options["queue_name"])
+        if options["queue_name"] is not None
+        else None
+    )
     if names is not None:
         jobs = jobs.filter(queue__in=names)
     if (task := options["task"]) is not None:
-        if not (task.strip() and is_storable(task)):  # an empty variable of a script must not mean every task
-            raise misused("--task must be a task's path, or the end of it, not %(value)r", value=task)
+        # An unset shell variable must not select every task.
+        if not (task.strip() and is_storable(task)):
+            raise usage_error(f"--task must be a dotted path or its last components, got {task!r}.")
         jobs = jobs.filter(Q(task=task) | Q(task__endswith=f".{task}"))
     if options["older_than"] is not None:
-        jobs = jobs.filter(enqueued_at__lt=Now() - duration("--older-than", options["older_than"]))
+        jobs = jobs.filter(enqueued_at__lt=Now() - parse_duration("--older-than", options["older_than"]))
     if (key := options["unique_key"]) is not None:
         if not (key and is_storable(key)):
-            raise misused("--unique-key must be a key that a job can have, not %(value)r", value=key)
+            raise usage_error(f"--unique-key must be non-empty UTF-8 text, got {key!r}.")
         jobs = jobs.filter(unique_key=key)
     for text in options["header"] or ():
-        jobs = jobs.filter(_has_header(text))
+        jobs = jobs.filter(_parse_header_filter(text))
     return jobs
 
 
-def _has_header(text: str) -> Q:
-    """Return the condition of one --header: the value as a text, and as the number or word of JSON that it may be."""
-    name, is_given, value = text.partition("=")
-    if not (name and is_given and is_storable(text)):
-        raise misused("--header must be NAME=VALUE, such as tenant=42, not %(value)r", value=text)
-    found = Q(headers__contains={name: value})
+def _parse_header_filter(text: str) -> Q:
+    """Return the condition for one `--header`. For example, `tenant=42` matches both "42" and 42."""
+    name, separator, value = text.partition("=")
+    if not (name and separator and is_storable(text)):
+        raise usage_error(f"--header must be NAME=VALUE, such as tenant=42, got {text!r}.")
+    condition = Q(headers__contains={name: value})
     with suppress(ValueError):
-        other = json.loads(value)
-        json.dumps(other, allow_nan=False)  # Python reads NaN and Infinity too, which are texts to PostgreSQL
-        if not isinstance(other, str | list | dict):
-            found |= Q(headers__contains={name: other})
-    return found
+        json_value = json.loads(value)
+        json.dumps(json_value, allow_nan=False)  # PostgreSQL's JSON has no NaN or Infinity.
+        if not isinstance(json_value, str | list | dict):
+            condition |= Q(headers__contains={name: json_value})
+    return condition
 
 
-def add_place(parser: CommandParser) -> None:
-    """Add the queue and the priority to which waiting jobs are moved; `--queue-name` says which jobs are meant."""
-    parser.add_argument("--to-queue", metavar="QUEUE", help="The queue in which they shall wait.")
-    parser.add_argument(
+def add_destination_options(parser: CommandParser) -> None:
+    """Add the options of `pgqueue jobs move` that set the new queue and priority."""
+    add = parser.add_argument_group("destination").add_argument
+    add("--to-queue", metavar="QUEUE", help="The queue to move the jobs to.")
+    add(
         "--to-priority",
         metavar="N",
-        help=f"Their priority, from {PRIORITY.minimum} to {PRIORITY.maximum}; higher runs first.",
+        help=f"The new priority, from {PRIORITY.minimum} to {PRIORITY.maximum}. Higher priorities run first.",
     )
 
 
-def place(options: dict[str, Any]) -> dict[str, Any]:
-    """Return the queue and the priority to move to. Raises CommandError (exit code 2) for none, or none such."""
+def parse_destination(options: dict[str, Any]) -> dict[str, Any]:
+    """Return the `queue` and `priority` arguments for `move_many()`, or raise a usage error."""
     queue, priority = options["to_queue"], options["to_priority"]
     if queue is None and priority is None:
-        raise misused("move needs --to-queue QUEUE, --to-priority N or both")
-    given = {
+        raise usage_error("Specify --to-queue, --to-priority, or both.")
+    destination = {
         "queue": queue,
-        "priority": None if priority is None else whole_number("--to-priority", priority, PRIORITY),
+        "priority": None if priority is None else parse_integer("--to-priority", priority, PRIORITY),
     }
     try:
-        place_given(**given)
+        place_given(**destination)
     except (TypeError, ValueError) as error:
-        raise misused("--to-queue: %(error)s", error=str(error)) from None
-    return given
+        raise usage_error(f"--to-queue: {error}") from None
+    return destination
 
 
-def limit(options: dict[str, Any], usual: int | None = None) -> int | None:
-    """Return how many jobs the command is for at most; None for any number."""
-    return usual if options["limit"] is None else whole_number("--limit", options["limit"], MAX_TASKS)
+def parse_limit(options: dict[str, Any], default: int | None = None) -> int | None:
+    """Return the value of `--limit`, or `default` if it was not given."""
+    return default if options["limit"] is None else parse_integer("--limit", options["limit"], MAX_TASKS)
 
 
-def duration(option: str, text: str) -> timedelta:
-    """Return a length of time, as 90 or 90s, 15m, 2h, 3d. Raises CommandError (exit code 2) for anything else."""
-    found = re.fullmatch(r"(\d{1,9})([smhd]?)", text.strip(), re.ASCII)
-    length = timedelta(**{_UNITS[found[2] or "s"]: int(found[1])}) if found else None
-    if length is None or not RUN_AFTER.contains(length):
-        raise misused(
-            "%(option)s must be a time like 90s, 15m, 2h or 3d, not %(value)r", option=option, value=text
-        )
-    return length
+def parse_duration(option: str, text: str) -> timedelta:
+    """Parse a duration such as 90s, 15m, 2h or 3d, or raise a usage error. The default unit is seconds."""
+    match = re.fullmatch(r"(\d{1,9})([smhd]?)", text.strip(), re.ASCII)
+    duration = timedelta(**{_DURATION_UNITS[match[2] or "s"]: int(match[1])}) if match else None
+    if duration is None or not RUN_AFTER.contains(duration):
+        raise usage_error(f"{option} must be a duration such as 90s, 15m, 2h or 3d, got {text!r}.")
+    return duration
 
 
-def moment(option: str, text: str) -> datetime | timedelta:
-    """Return an instant, as 2030-01-31T08:00, or a length of time from now. Raises CommandError as `duration`."""
+def parse_time(option: str, text: str) -> datetime | timedelta:
+    """Parse an ISO 8601 datetime or a duration from now, or raise a usage error."""
     try:
-        return parse_datetime(text) or duration(option, text)
-    except ValueError:  # of the right form, like the 31st of February
-        raise misused(
-            "%(option)s must be a time that exists, not %(value)r", option=option, value=text
-        ) from None
+        return parse_datetime(text) or parse_duration(option, text)
+    except ValueError:  # Well formed but impossible, such as 31 February.
+        raise usage_error(f"{option} must be a valid date and time, got {text!r}.") from None
 
 
-def job_id(text: str) -> int:
-    """Return the id given. Raises CommandError (exit code 2) for what can be no row's."""
-    found = parse_id(text)
-    if found is None:
-        raise misused("a job's id is a whole number, not %(value)r", value=text)
-    return found
+def parse_job_id(text: str) -> int:
+    """Parse a job ID, or raise a usage error."""
+    job_id = parse_id(text)
+    if job_id is None:
+        raise usage_error(f"A job ID must be a positive 64-bit integer, got {text!r}.")
+    return job_id
 
 
-def _state(name: str) -> State:
+def _parse_state(name: str) -> State:
     try:
         return State(name.strip())
     except ValueError:
-        raise misused(
-            "--state must be one of %(states)s, not %(value)r", states=", ".join(State.values), value=name
-        ) from None
+        raise usage_error(f"--state must be one of {', '.join(State.values)}, got {name!r}.") from None

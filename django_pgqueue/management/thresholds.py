@@ -17,77 +17,87 @@ from ..db.connections import adopt, close_all, limited
 from ..db.sessions import cut
 from ..monitoring.health import Thresholds
 from ..monitoring.overview import Overview, overview
-from .base import add_database, seconds, whole_number
+from .base import add_database_option, parse_integer, parse_seconds
 
-_USUAL = Thresholds()
-_TIMES = {
-    "behind_after": "A queue is behind once a job has been due for so long (default: %(seconds)s).",
-    "stuck_after": (
-        "A queue is stuck once a job has been due, and none was claimed, for so long (default: %(seconds)s)."
-    ),
-    "snapshot_after": "A snapshot that keeps old rows is a warning after so long (default: %(seconds)s).",
+# Maps fields of Thresholds to their help text.
+_DURATION_OPTIONS = {
+    "behind_after": "Report a queue as behind when a job has been due for this long",
+    "stuck_after": "Report a queue as stuck when a job has been due, and none has been claimed, for this long",
+    "snapshot_after": "Warn when a database snapshot has held back VACUUM for this long",
 }
 
 
-def add_judging(parser: CommandParser) -> None:
-    """Add the database, how long it may take, and from when on something is wrong."""
-    add_database(parser)
-    times = {
-        "timeout": (STATUS_TIMEOUT.default, "How long the database may take (default: %(seconds)s)."),
-        **{name: (getattr(_USUAL, name), text) for name, text in _TIMES.items()},
-    }
-    for name, (usual, text) in times.items():
-        length = usual.total_seconds()
-        parser.add_argument(
-            _flag(name), default=length, metavar="SECONDS", help=text % {"seconds": f"{length:g}"}
-        )
+def add_threshold_options(parser: CommandParser) -> None:
+    """Add `--database`, `--timeout` and the thresholds for reporting a problem."""
+    add_database_option(parser)
     parser.add_argument(
+        "--timeout",
+        default=STATUS_TIMEOUT.default.total_seconds(),
+        metavar="SECONDS",
+        help="The maximum time to wait for the database (default: %(default)g).",
+    )
+    defaults = Thresholds()
+    add = parser.add_argument_group("thresholds").add_argument
+    for name, help_text in _DURATION_OPTIONS.items():
+        add(
+            _get_flag(name),
+            default=getattr(defaults, name).total_seconds(),
+            metavar="SECONDS",
+            help=f"{help_text} (default: %(default)g).",
+        )
+    add(
         "--failures",
-        default=_USUAL.failures,
+        default=defaults.failures,
         metavar="N",
-        help=f"So many failures of one kind within an hour are a warning (default: {_USUAL.failures}).",
+        help="Warn when a task fails N times in an hour with the same type of error (default: %(default)s).",
     )
 
 
-def thresholds_given(options: dict[str, Any]) -> Thresholds:
-    """Return from when on something is wrong. Raises CommandError (exit code 2) for nonsense."""
-    times = {name: seconds(_flag(name), options[name], HEALTH_THRESHOLD) for name in _TIMES}
-    return Thresholds(**times, failures=whole_number("--failures", options["failures"], FAILURE_THRESHOLD))
+def parse_thresholds(options: dict[str, Any]) -> Thresholds:
+    """Return the thresholds set by the options, or raise a usage error."""
+    durations = {
+        name: parse_seconds(_get_flag(name), options[name], HEALTH_THRESHOLD) for name in _DURATION_OPTIONS
+    }
+    return Thresholds(
+        **durations, failures=parse_integer("--failures", options["failures"], FAILURE_THRESHOLD)
+    )
 
 
-def look(
-    queues: Sequence[str] | None = None, /, *, thresholds: Thresholds, using: str, within: timedelta
+def fetch_overview(
+    queues: Sequence[str] | None = None, /, *, thresholds: Thresholds, using: str, timeout: timedelta
 ) -> Overview:
     """Return the overview of the given queues (by default, all queues), in English.
 
     The queries use a separate thread and connection, so an unresponsive server or a locked table cannot block the
-    caller. Raises TimeoutError after `within`. Database errors propagate.
+    caller. Raises TimeoutError after `timeout`. Database errors propagate.
     """
-    answer: SimpleQueue[Overview | Exception] = SimpleQueue()
-    session = []
+    results: SimpleQueue[Overview | Exception] = SimpleQueue()
+    open_connections = []
 
-    def ask() -> None:
+    def run_queries() -> None:
         try:
-            session.append(adopt(using, name="pgqueue look", opens_within=math.ceil(within.total_seconds())))
-            with limited(using, within), translation.override(None):
-                found = overview(queues, thresholds=thresholds, using=using)
-            answer.put(found)
-        except Exception as error:  # whatever it is, the caller's thread raises it
-            answer.put(error)
+            open_connections.append(
+                adopt(using, name="pgqueue status", opens_within=math.ceil(timeout.total_seconds()))
+            )
+            with limited(using, timeout), translation.override(None):
+                result = overview(queues, thresholds=thresholds, using=using)
+            results.put(result)
+        except Exception as error:  # Re-raised in the calling thread.
+            results.put(error)
         finally:
             close_all()
 
-    Thread(target=ask, name="pgqueue-look", daemon=True).start()
+    Thread(target=run_queries, name="pgqueue-status", daemon=True).start()
     try:
-        found = answer.get(timeout=within.total_seconds())
+        result = results.get(timeout=timeout.total_seconds())
     except Empty:
-        for connection in session:
+        for connection in open_connections:
             cut(connection)
-        raise TimeoutError(f"the database has not answered within {within.total_seconds():g} s") from None
-    if isinstance(found, Exception):
-        raise found
-    return found
+        raise TimeoutError(f"The database did not respond within {timeout.total_seconds():g} s.") from None
+    if isinstance(result, Exception):
+        raise result
+    return result
 
 
-def _flag(name: str) -> str:
+def _get_flag(name: str) -> str:
     return f"--{name.replace('_', '-')}"

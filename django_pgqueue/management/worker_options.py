@@ -1,4 +1,4 @@
-"""The options of `runworker`, and the settings that they make."""
+"""Define the options of `runworker`, and validate and convert them to `WorkerSettings`."""
 
 from __future__ import annotations
 
@@ -14,218 +14,265 @@ from ..conf import Options, backend_aliases, queues_of, raw_options, read_option
 from ..db.routing import queue_database
 from ..worker.options import Address, PoolKind, WorkerSettings, worker_id
 from ..worker.pools.spawn import memory
-from .base import address, misused, queue_alias, queue_names, seconds, whole_number
+from .base import (
+    get_database_alias,
+    parse_address,
+    parse_integer,
+    parse_queue_names,
+    parse_seconds,
+    usage_error,
+)
 
 
 def add_worker_arguments(parser: CommandParser) -> None:
-    """Add the options; their values are checked in `worker_settings`, to answer nonsense with one line."""
-    add = parser.add_argument
+    """Add the options of `runworker`.
+
+    `build_worker_settings()` validates the values, because keyword arguments of `call_command()` bypass argparse.
+    """
+    add = parser.add_argument_group("queues").add_argument
     add(
         "-Q",
         "--queue-name",
         default="*",
-        metavar="A,B",
-        help="Queues to work on, or * for every queue (default).",
+        metavar="NAMES",
+        help="Comma-separated queues to process, or * for all queues (default: *).",
     )
-    add("--exclude-queues", default="", metavar="A,B", help="Queues to leave alone.")
-    slots = constants.CONCURRENCY.default
-    at_once = "Jobs run at the same time (default: %(slots)s)."
-    add("-c", "--concurrency", default=slots, metavar="N", help=at_once % {"slots": slots})
+    add("--exclude-queues", default="", metavar="NAMES", help="Comma-separated queues to skip.")
+    add(
+        "--backend",
+        metavar="ALIAS",
+        help='The backend in TASKS to read options from (default: "default", or the only PgQueueBackend).',
+    )
+
+    add = parser.add_argument_group("execution").add_argument
+    add(
+        "-c",
+        "--concurrency",
+        default=constants.CONCURRENCY.default,
+        metavar="N",
+        help="The number of jobs to run concurrently (default: %(default)s).",
+    )
+    add(
+        "--pool",
+        default=PoolKind.THREADS,
+        metavar="|".join(PoolKind),
+        help="Run jobs in threads or in child processes (default: threads).",
+    )
     add(
         "--prefetch",
         default=constants.PREFETCH.default,
         metavar="N",
+        help="Claim at most N short jobs before a slot is free; 0 disables prefetch (default: %(default)s).",
+    )
+    add("--lease", metavar="SECONDS", help="The lease duration (default: the LEASE option).")
+
+    add = parser.add_argument_group("polling").add_argument
+    add(
+        "--interval",
+        metavar="SECONDS",
+        help="The maximum time between polls for jobs (default: the POLL_INTERVAL option).",
+    )
+    add(
+        "--no-listen",
+        action="store_true",
+        help="Poll without using LISTEN. Use this behind a connection pooler in transaction mode.",
+    )
+
+    add = parser.add_argument_group("shutdown and recycling").add_argument
+    add("--batch", action="store_true", help="Run all jobs that are due, then exit.")
+    add("--max-tasks", metavar="N", help="Exit after running N jobs.")
+    add(
+        "--max-memory",
+        metavar="MB",
         help=(
-            "Claim at most N short jobs before a slot is free;"
-            f" 0 disables prefetch (default: {constants.PREFETCH.default})."
+            "When resident memory exceeds MB, finish running jobs and exit with status 0; a supervisor must"
+            " restart the worker. With --pool processes, replace the child that exceeds it instead."
         ),
     )
-    pools = "|".join(PoolKind)
-    add("--pool", default=PoolKind.THREADS, metavar=pools, help="What runs the jobs (default: threads).")
-    add("--lease", metavar="SECONDS", help="Length of a lease (default: the LEASE option).")
-    add("--interval", metavar="SECONDS", help="Longest pause between polls (default: POLL_INTERVAL).")
-    add("--batch", action="store_true", help="Run what is due, then exit.")
-    add("--max-tasks", metavar="N", help="Exit after having run N jobs.")
-    add("--max-memory", metavar="MB", help="Be replaced after the running jobs once it has more memory.")
-    add("--max-tasks-per-child", metavar="N", help="Replace a child of --pool processes after N jobs.")
-    add("--worker-id", metavar="NAME", help="A name for this worker; a random suffix is added.")
-    add("--backend", metavar="ALIAS", help="The backend in TASKS whose options hold.")
-    add("--no-listen", action="store_true", help="Poll only: for a transaction-mode pooler.")
-    drain = constants.SHUTDOWN_TIMEOUT.default.total_seconds()
-    longest = "Longest drain (default: %(seconds)s)."
-    add("--shutdown-timeout", default=drain, metavar="SECONDS", help=longest % {"seconds": f"{drain:g}"})
+    add(
+        "--max-tasks-per-child",
+        metavar="N",
+        help="Replace each child process after it has run N jobs. Requires --pool processes.",
+    )
+    add(
+        "--shutdown-timeout",
+        default=constants.SHUTDOWN_TIMEOUT.default.total_seconds(),
+        metavar="SECONDS",
+        help="Seconds to wait for running jobs at shutdown before releasing them (default: %(default)g).",
+    )
+
+    add = parser.add_argument_group("monitoring").add_argument
+    add("--worker-id", metavar="NAME", help="A name for this worker. A random suffix is added.")
     add(
         "--health-port",
         metavar="[HOST:]PORT",
-        help="Answer /healthz and /readyz there (HOST: 127.0.0.1).",
+        help="Serve /healthz and /readyz on this port. HOST defaults to 127.0.0.1.",
     )
-    add(
-        "--health-file",
-        metavar="PATH",
-        help="Touch this file every few seconds while the worker is alive.",
-    )
+    add("--health-file", metavar="PATH", help="Touch this file every few seconds while the worker is alive.")
     add(
         "--metrics-port",
         metavar="[HOST:]PORT",
-        help="Answer /metrics there, for Prometheus (HOST: 127.0.0.1).",
+        help="Serve Prometheus metrics at /metrics on this port. HOST defaults to 127.0.0.1.",
     )
-    add("--reload", action="store_true", help="Restart when code changes, after running jobs have ended.")
-    add("--no-reload", action="store_false", dest="reload", help="Do not (default).")
+
+    add = parser.add_argument_group("development").add_argument
+    add("--reload", action="store_true", help="Restart the worker gracefully when code changes.")
+    add("--no-reload", action="store_false", dest="reload", help="Disable --reload (the default).")
 
 
-def worker_settings(options: dict[str, Any]) -> WorkerSettings:
-    """Return the worker's settings. Raises CommandError with exit code 2 for a value out of its domain."""
-    backend, own, using = backend_options(options["backend"])
-    lease = own.lease
+def build_worker_settings(options: dict[str, Any]) -> WorkerSettings:
+    """Combine the command's options with the backend's options. Raise a usage error for an invalid value."""
+    backend, backend_options, using = resolve_backend(options["backend"])
+    lease = backend_options.lease
     if options["lease"] is not None:
-        lease = seconds("--lease", options["lease"], constants.LEASE)
-    interval = own.poll_interval
+        lease = parse_seconds("--lease", options["lease"], constants.LEASE)
+    interval = backend_options.poll_interval
     if options["interval"] is not None:
-        interval = seconds("--interval", options["interval"], constants.POLL_INTERVAL)
+        interval = parse_seconds("--interval", options["interval"], constants.POLL_INTERVAL)
     max_tasks = None
     if options["max_tasks"] is not None:
-        max_tasks = whole_number("--max-tasks", options["max_tasks"], constants.MAX_TASKS)
-    pool = _pool(options["pool"])
-    queues, excluded = _queues(backend, using, options)
+        max_tasks = parse_integer("--max-tasks", options["max_tasks"], constants.MAX_TASKS)
+    pool = _parse_pool(options["pool"])
+    queues, excluded = _select_queues(backend, using, options)
     return WorkerSettings(
         using=using,
-        options=own,
+        options=backend_options,
         backend=backend,
-        id=worker_id(_name(options["worker_id"])),
+        id=worker_id(_parse_worker_name(options["worker_id"])),
         queues=queues,
         excluded=excluded,
-        concurrency=whole_number("--concurrency", options["concurrency"], constants.CONCURRENCY),
-        prefetch=whole_number("--prefetch", options["prefetch"], constants.PREFETCH),
+        concurrency=parse_integer("--concurrency", options["concurrency"], constants.CONCURRENCY),
+        prefetch=parse_integer("--prefetch", options["prefetch"], constants.PREFETCH),
         pool=pool,
         lease=lease,
         interval=interval,
-        shutdown_timeout=seconds(
+        shutdown_timeout=parse_seconds(
             "--shutdown-timeout", options["shutdown_timeout"], constants.SHUTDOWN_TIMEOUT
         ),
         batch=options["batch"],
-        listen=own.listen and not options["no_listen"],
+        listen=backend_options.listen and not options["no_listen"],
         max_tasks=max_tasks,
-        max_memory=_max_memory(options["max_memory"]),
-        max_tasks_per_child=_max_tasks_per_child(options["max_tasks_per_child"], pool),
-        health_port=address("--health-port", options["health_port"]),
-        health_file=_health_file(options["health_file"]),
-        metrics_port=_metrics_port(options["metrics_port"]),
+        max_memory=_parse_max_memory(options["max_memory"]),
+        max_tasks_per_child=_parse_max_tasks_per_child(options["max_tasks_per_child"], pool),
+        health_port=parse_address("--health-port", options["health_port"]),
+        health_file=_parse_health_file(options["health_file"]),
+        metrics_port=_parse_metrics_port(options["metrics_port"]),
     )
 
 
-def unknown_queues(settings: WorkerSettings) -> list[str]:
-    """Return the given queues that the backend does not list: a retired queue to be emptied, or a mistake."""
-    known = queues_of(settings.backend)
-    return [name for name in settings.queues or () if known and name not in known]
+def get_unknown_queues(settings: WorkerSettings) -> list[str]:
+    """Return the worker's queues that are missing from the backend's QUEUES setting.
+
+    This is not an error, because a worker may be emptying a queue that was removed from the setting.
+    """
+    configured = queues_of(settings.backend)
+    return [name for name in settings.queues or () if configured and name not in configured]
 
 
-def backend_options(given: str | None) -> tuple[str, Options, str]:
-    """Return the backend's alias, its options and the alias of its database. Raises CommandError (exit code 2)."""
-    backend = _backend(given)
-    own = _options_of(backend)
-    return backend, own, queue_alias(own.database)
+def resolve_backend(value: str | None) -> tuple[str, Options, str]:
+    """Return the backend alias, options and database alias for a `--backend` value, or raise a usage error."""
+    backend = _select_backend(value)
+    backend_options = _read_backend_options(backend)
+    return backend, backend_options, get_database_alias(backend_options.database)
 
 
-def _health_file(given: str | None) -> Path | None:
-    if given is not None and not (given and given.isprintable()):
-        raise misused("--health-file must be a path, not %(value)r", value=given[:100])
-    return None if given is None else Path(given).absolute()
+def _parse_health_file(value: str | None) -> Path | None:
+    if value is not None and not (value and value.isprintable()):
+        raise usage_error(f"--health-file must be a path, got {value[:100]!r}.")
+    return None if value is None else Path(value).absolute()
 
 
-def _metrics_port(given: str | None) -> Address | None:
-    if given is not None and find_spec("prometheus_client") is None:
-        raise misused(
-            "--metrics-port needs prometheus_client: %(command)s",
-            command="pip install 'django-pgqueue-leases[metrics]'",
+def _parse_metrics_port(value: str | None) -> Address | None:
+    if value is not None and find_spec("prometheus_client") is None:
+        raise usage_error(
+            "--metrics-port requires prometheus_client: pip install 'django-pgqueue-leases[metrics]'"
         )
-    return address("--metrics-port", given)
+    return parse_address("--metrics-port", value)
 
 
-def _pool(given: str) -> PoolKind:
+def _parse_pool(value: str) -> PoolKind:
     try:
-        return PoolKind(given)
+        return PoolKind(value)
     except ValueError:
-        raise misused("--pool must be threads or processes, not %(value)r", value=given) from None
+        raise usage_error(f"--pool must be threads or processes, got {value!r}.") from None
 
 
-def _max_memory(given: str | None) -> int | None:
-    if given is None:
+def _parse_max_memory(value: str | None) -> int | None:
+    if value is None:
         return None
-    most, least = whole_number("--max-memory", given, constants.MAX_MEMORY), memory()
-    if most <= least:  # a supervisor would start one after the other
-        raise misused(
-            (
-                "--max-memory must be more than the %(least)s MB that this worker has before its first job,"
-                " not %(value)s"
-            ),
-            least=least,
-            value=most,
+    limit, current_usage = parse_integer("--max-memory", value, constants.MAX_MEMORY), memory()
+    if limit <= current_usage:  # The worker would be restarted in an endless loop.
+        raise usage_error(
+            f"--max-memory must exceed the {current_usage} MB that the worker uses at startup, got {limit}."
         )
-    return most
+    return limit
 
 
-def _max_tasks_per_child(given: str | None, pool: PoolKind) -> int | None:
-    if given is None:
+def _parse_max_tasks_per_child(value: str | None, pool: PoolKind) -> int | None:
+    if value is None:
         return None
-    most = whole_number("--max-tasks-per-child", given, constants.MAX_TASKS)
+    limit = parse_integer("--max-tasks-per-child", value, constants.MAX_TASKS)
     if pool != PoolKind.PROCESSES:
-        raise misused(
-            "--max-tasks-per-child needs --pool processes: with %(pool)s there are no children. Use --max-tasks",
-            pool=pool,
+        raise usage_error(
+            f"--max-tasks-per-child requires --pool processes. With --pool {pool}, use --max-tasks."
         )
-    return most
+    return limit
 
 
-def _backend(given: str | None) -> str:
+def _select_backend(value: str | None) -> str:
     aliases = backend_aliases()
-    known = ", ".join(aliases) or "none"
-    if given is not None and given not in aliases:
-        text = "--backend must be an alias in TASKS with this queue's backend (%(known)s), not %(value)r"
-        raise misused(text, known=known, value=given)
-    if given is not None:
-        return given
+    configured = ", ".join(aliases) or "none"
+    if value is not None and value not in aliases:
+        raise usage_error(f"--backend must be a PgQueueBackend alias in TASKS ({configured}), got {value!r}.")
+    if value is not None:
+        return value
     if not aliases:
-        text = "no backend in TASKS is %(backend)s"
-        raise misused(text, backend="django_pgqueue.backend.PgQueueBackend")
+        raise usage_error("No backend in TASKS uses django_pgqueue.backend.PgQueueBackend.")
     if len(aliases) > 1 and "default" not in aliases:
-        raise misused(
-            "--backend is needed: TASKS has several of this queue's backends (%(known)s)", known=known
+        raise usage_error(
+            f"--backend is required because TASKS has several PgQueueBackend aliases ({configured})."
         )
     return "default" if "default" in aliases else aliases[0]
 
 
-def _options_of(backend: str) -> Options:
+def _read_backend_options(backend: str) -> Options:
     try:
         return read_options(backend, raw_options(backend))
     except ImproperlyConfigured as error:
-        raise misused("%(error)s", error=error) from None
+        raise usage_error(str(error)) from None
 
 
-def _queues(backend: str, using: str, options: dict[str, Any]) -> tuple[list[str] | None, frozenset[str]]:
-    names = queue_names("--queue-name", options["queue_name"])
+def _select_queues(
+    backend: str, using: str, options: dict[str, Any]
+) -> tuple[list[str] | None, frozenset[str]]:
+    """Return the queues to process (None for all) and the queues to exclude."""
+    names = parse_queue_names("--queue-name", options["queue_name"])
     excluded: set[str] = set()
     if options["exclude_queues"]:
-        listed = queue_names("--exclude-queues", options["exclude_queues"])
-        if listed is None:
-            raise misused("--exclude-queues must name queues, not *")
-        excluded.update(listed)
+        excluded_names = parse_queue_names("--exclude-queues", options["exclude_queues"])
+        if excluded_names is None:
+            raise usage_error("--exclude-queues must be a list of queue names, got *.")
+        excluded.update(excluded_names)
     if names is None:
-        excluded |= _queues_of_others(backend, using)
+        excluded |= _get_other_backends_queues(backend, using)
     elif not set(names) - excluded:
-        raise misused("--exclude-queues leaves no queue to work on")
+        raise usage_error("--exclude-queues leaves no queue to process.")
     return names, frozenset(excluded)
 
 
-def _queues_of_others(backend: str, using: str) -> set[str]:
-    """Return the queues that only other backends on the same database list: their jobs have other options."""
-    others: set[str] = set()
+def _get_other_backends_queues(backend: str, using: str) -> set[str]:
+    """Return the queues that belong only to other backends on the same database.
+
+    `*` excludes these queues, because their jobs must run with the options of those backends.
+    """
+    other_queues: set[str] = set()
     for alias in backend_aliases():
-        if alias != backend and queue_database(_options_of(alias).database) == using:
-            others |= queues_of(alias)
-    return others - queues_of(backend)
+        if alias != backend and queue_database(_read_backend_options(alias).database) == using:
+            other_queues |= queues_of(alias)
+    return other_queues - queues_of(backend)
 
 
-def _name(given: str | None) -> str | None:
-    if given is not None and (not given.strip() or len(given) > 100 or not given.isprintable()):
-        raise misused("--worker-id must be 1 to 100 printable characters, not %(value)r", value=given[:100])
-    return given
+def _parse_worker_name(value: str | None) -> str | None:
+    if value is not None and (not value.strip() or len(value) > 100 or not value.isprintable()):
+        raise usage_error(f"--worker-id must be 1 to 100 printable characters, got {value[:100]!r}.")
+    return value

@@ -168,12 +168,12 @@ def test_a_cancelled_job_is_no_error(heard) -> None:
 
 @pytest.mark.parametrize("debug", [False, True])
 def test_a_worker_shows_each_job_that_is_done_only_with_debug_or_if_asked_for_more(debug: bool) -> None:
-    from django_pgqueue.management.commands.runworker import levels_shown
+    from django_pgqueue.management.commands.runworker import get_log_levels
 
     with override_settings(DEBUG=debug):
-        assert levels_shown(1) == (logging.INFO, logging.INFO if debug else logging.WARNING)
-        assert levels_shown(2) == (logging.INFO, logging.INFO)
-        assert levels_shown(0) == (logging.ERROR, logging.ERROR)
+        assert get_log_levels(1) == (logging.INFO, logging.INFO if debug else logging.WARNING)
+        assert get_log_levels(2) == (logging.INFO, logging.INFO)
+        assert get_log_levels(0) == (logging.ERROR, logging.ERROR)
 
 
 def test_django_logs_an_expired_last_lease_without_importing_the_task(caplog, monkeypatch) -> None:

@@ -1,4 +1,4 @@
-"""`--reload`: a change restarts the worker, a broken one is waited out, and a stop cuts no job."""
+"""Tests for `runworker --reload`."""
 
 from __future__ import annotations
 
@@ -16,53 +16,55 @@ INSTALLED_APPS = [*INSTALLED_APPS, "changing"]
 
 
 @pytest.fixture
-def module(tmp_path: Path) -> Path:
-    """Give a module that Django loads at its start, of an app of its own."""
+def watched_module(tmp_path: Path) -> Path:
+    """Create a temporary app and return the path of its models module."""
     (tmp_path / "changing").mkdir()
     (tmp_path / "changing" / "__init__.py").touch()
     (tmp_path / "changing_settings.py").write_text(SETTINGS)
-    module = tmp_path / "changing" / "models.py"
-    module.write_text("answer = 41\n")
-    return module
+    watched_module = tmp_path / "changing" / "models.py"
+    watched_module.write_text("answer = 41\n")
+    return watched_module
 
 
-def start(stage: Stage, module: Path, *flags: str) -> Worker:
-    env = {"PYTHONPATH": str(module.parents[1]), "DJANGO_SETTINGS_MODULE": "changing_settings"}
+def start_worker(stage: Stage, watched_module: Path, *flags: str) -> Worker:
+    env = {"PYTHONPATH": str(watched_module.parents[1]), "DJANGO_SETTINGS_MODULE": "changing_settings"}
     worker = stage.worker("--reload", *flags, env=env, wait=False)
-    wait_starts(stage, worker, 1)
+    wait_for_starts(stage, worker, 1)
     return worker
 
 
-def wait_starts(stage: Stage, worker: Worker, number: int) -> None:
-    """Wait until a worker has started that often, and works."""
+def wait_for_starts(stage: Stage, worker: Worker, count: int) -> None:
+    """Wait until the worker has started `count` times and the latest process has registered."""
     worker.wait_for(
-        lambda: worker.output.count("\nWorker ") + worker.output.startswith("Worker ") == number, 60
+        lambda: worker.output.count("\nWorker ") + worker.output.startswith("Worker ") == count, 60
     )
-    identity = [
+    worker_ids = [
         line.split()[1].rstrip(":") for line in worker.output.splitlines() if line.startswith("Worker ")
     ]
-    stage.wait(lambda: stage.count("django_pgqueue_worker", "id = %s", identity[-1]) == 1, "it works")
+    stage.wait(
+        lambda: stage.count("django_pgqueue_worker", "id = %s", worker_ids[-1]) == 1, "the worker registers"
+    )
 
 
-def test_a_syntax_error_is_waited_out(stage: Stage, module: Path) -> None:
-    worker = start(stage, module)
-    module.write_text("answer = = 42\n")
-    worker.wait_for(lambda: "it starts again when code changes" in worker.output, 60)
+def test_worker_restarts_after_syntax_error_is_fixed(stage: Stage, watched_module: Path) -> None:
+    worker = start_worker(stage, watched_module)
+    watched_module.write_text("answer = = 42\n")
+    worker.wait_for(lambda: "Waiting for a file change" in worker.output, 60)
     assert "SyntaxError" in worker.output
-    module.write_text("answer = 42\n")
-    wait_starts(stage, worker, 2)
+    watched_module.write_text("answer = 42\n")
+    wait_for_starts(stage, worker, 2)
     worker.stop()
     assert worker.wait() == 0, worker.output
 
 
-def test_a_running_job_ends_before_a_restart_and_before_a_stop(stage: Stage, module: Path) -> None:
+def test_running_job_finishes_before_restart_and_shutdown(stage: Stage, watched_module: Path) -> None:
     first = stage.enqueue("hold", "first")
-    worker = start(stage, module)
+    worker = start_worker(stage, watched_module)
     stage.wait_note("started", first)
-    module.write_text("answer = 42\n")
-    stage.wait(lambda: stage.count("django_pgqueue_worker", "draining") == 1, "it drains")
+    watched_module.write_text("answer = 42\n")
+    stage.wait(lambda: stage.count("django_pgqueue_worker", "draining") == 1, "the worker starts draining")
     stage.open("first")
-    wait_starts(stage, worker, 2)
+    wait_for_starts(stage, worker, 2)
     second = stage.enqueue("hold", "second")
     stage.wait_note("started", second)
     worker.stop()
@@ -72,6 +74,6 @@ def test_a_running_job_ends_before_a_restart_and_before_a_stop(stage: Stage, mod
     assert [stage.brief(job) for job in (first, second)] == [("done", 1, 1)] * 2
 
 
-def test_a_wrong_flag_is_not_waited_for(stage: Stage) -> None:
+def test_invalid_option_exits_without_waiting_for_changes(stage: Stage) -> None:
     with stage.child("runworker", "--reload", "--concurrency", "0") as process:
         assert process.wait(60) == 2

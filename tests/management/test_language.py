@@ -7,29 +7,29 @@ from __future__ import annotations
 
 import json
 import re
-from argparse import ArgumentParser, _SubParsersAction
 from contextlib import suppress
 from datetime import timedelta
 from io import StringIO
 from typing import Any
 
 import pytest
-from django.core.management import CommandError, call_command, find_commands, load_command_class
+from django.core.management import CommandError, call_command
 from django.db.models.functions import Now
 from django.utils import translation
 from django.utils.translation import trans_real
 
 from django_pgqueue import operations, task
 from django_pgqueue.checks import Deployed, _check_settings, check_deployment, check_queue
+from django_pgqueue.management.subcommands import SUBCOMMANDS
 from django_pgqueue.models import Failure, Job, Rejection, Schedule, Worker
 from django_pgqueue.monitoring import overview
 from django_pgqueue.monitoring.audit import INVARIANTS
 from django_pgqueue.monitoring.health import Snapshot
-from tests.support.languages import PACKAGE, Wide
+from tests.management.test_pgqueue import get_parsers
+from tests.support.languages import Wide
 from tests.support.tools import new_job, new_jobs
 
-COMMANDS = sorted(find_commands(str(PACKAGE / "management")))
-WIDE = re.compile("[Ａ-ｚ]")
+FULL_WIDTH_LETTER = re.compile("[Ａ-ｚ]")
 
 
 @pytest.fixture(autouse=True)
@@ -37,35 +37,25 @@ def german_project(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make German the default language of all threads."""
     settings.LANGUAGE_CODE = "de"
     monkeypatch.setitem(trans_real._translations, "de", Wide())
-    assert WIDE.search(translation.gettext("ready"))
+    assert FULL_WIDTH_LETTER.search(translation.gettext("ready"))
 
 
 def assert_english(text: str) -> None:
     assert text
-    assert not WIDE.search(text), text
+    assert not FULL_WIDTH_LETTER.search(text), text
 
 
-def parsers(parser: ArgumentParser) -> dict[str, ArgumentParser]:
-    """Return the parser of a command under no word, and those of its words."""
-    found = {"": parser}
-    for action in parser._actions:
-        if isinstance(action, _SubParsersAction):
-            found |= action.choices
-    return found
-
-
-@pytest.mark.parametrize("name", COMMANDS)
+@pytest.mark.parametrize("name", SUBCOMMANDS)
 def test_help_is_english(name: str) -> None:
-    command = load_command_class("django_pgqueue", name)
-    for parser in parsers(command.create_parser("manage.py", name)).values():
+    for parser in get_parsers(name):
         assert_english(parser.format_help())
 
 
 @pytest.fixture
-def night(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Write rows of all that the commands list."""
+def sample_rows(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Create rows of every kind that the commands display."""
     mails, anna, task = "mails", "anna", "shop.tasks.send"
-    for name, ago in (("alive", 0), ("gone", 9)):
+    for name, minutes_ago in (("alive", 0), ("gone", 9)):
         Worker.objects.create(
             id=name,
             host="",
@@ -73,11 +63,11 @@ def night(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None:
             concurrency=4,
             queues=["*"],
             excluded=[mails],
-            seen_at=Now() - timedelta(minutes=ago),
+            seen_at=Now() - timedelta(minutes=minutes_ago),
             drain_requested_at=Now(),
         )
-    late = Now() - timedelta(hours=1)
-    new_jobs(3, queue=mails, task=task, enqueued_at=late, run_after=late)
+    hour_ago = Now() - timedelta(hours=1)
+    new_jobs(3, queue=mails, task=task, enqueued_at=hour_ago, run_after=hour_ago)
     new_job(queue="news", task=task, state="scheduled", run_after=Now() + timedelta(days=300))
     new_job(queue="news", task=task, state="blocked", limit_key="key", limit_concurrency=1)
     new_job(task=task, state="running", lease_until=Now(), cancel_requested_at=Now(), generation=1)
@@ -95,15 +85,18 @@ def night(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None:
         action="complete",
         verdict="superseded",
     )
-    for name, more in (("nightly", {"enabled": False}), ("broken", {"rule": "61 * * * *", "error": "!"})):
-        given = {"task": task, "rule": "0 3 * * *", "time_zone": "UTC", "last_run_at": Now(), **more}
-        Schedule.objects.create(name=name, **given)
-    held = Snapshot(holder="session", name="42", since=None, transactions=7, is_all_seen=False)
-    monkeypatch.setattr(overview, "_snapshot", lambda using: held)
+    for name, overrides in (
+        ("nightly", {"enabled": False}),
+        ("broken", {"rule": "61 * * * *", "error": "!"}),
+    ):
+        fields = {"task": task, "rule": "0 3 * * *", "time_zone": "UTC", "last_run_at": Now(), **overrides}
+        Schedule.objects.create(name=name, **fields)
+    snapshot = Snapshot(holder="session", name="42", since=None, transactions=7, is_all_seen=False)
+    monkeypatch.setattr(overview, "_snapshot", lambda using: snapshot)
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         "pgqueue status --timeout 60",
         "pgqueue health --timeout 60",
@@ -121,15 +114,15 @@ def night(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None:
         "pgqueue audit",
     ],
 )
-def test_output_is_english(words: str, night: None) -> None:
+def test_output_is_english(args: str, sample_rows: None) -> None:
     out = StringIO()
     with suppress(CommandError, SystemExit):
-        call_command(*words.split(), stdout=out)
+        call_command(*args.split(), stdout=out)
     assert_english(out.getvalue())
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         "pgqueue jobs cancel",
         "pgqueue jobs cancel 1 --state 1",
@@ -154,47 +147,51 @@ def test_output_is_english(words: str, night: None) -> None:
         "runworker --exclude-queues *",
     ],
 )
-def test_errors_are_english(words: str, db: None) -> None:
-    with pytest.raises(CommandError) as caught:
-        call_command(*words.split(), stdout=StringIO())
-    assert_english(str(caught.value))
+def test_errors_are_english(args: str, db: None) -> None:
+    with pytest.raises(CommandError) as excinfo:
+        call_command(*args.split(), stdout=StringIO())
+    assert_english(str(excinfo.value))
 
 
-def test_job_history_is_english(night: None) -> None:
+def test_job_history_is_english(sample_rows: None) -> None:
     out = StringIO()
     call_command("pgqueue", "jobs", "explain", str(Job.objects.get(state="failed").pk), stdout=out)
     assert_english(out.getvalue())
 
 
-def test_json_is_the_same_in_every_language(night: None) -> None:
-    def said(*words: str) -> Any:
+def test_json_is_english(sample_rows: None) -> None:
+    def run_json(*args: str) -> Any:
         out = StringIO()
         with suppress(CommandError):
-            call_command(*words, "--json", stdout=out)
+            call_command(*args, "--json", stdout=out)
         return json.loads(out.getvalue())
 
-    assert said("pgqueue", "status", "--timeout", "60")["problems"][0]["cure"].startswith("start a worker: ")
-    assert [each["text"] for each in said("pgqueue", "audit")["invariants"]] == [
-        each.text for each in INVARIANTS
+    assert run_json("pgqueue", "status", "--timeout", "60")["problems"][0]["cure"].startswith(
+        "start a worker: "
+    )
+    assert [item["text"] for item in run_json("pgqueue", "audit")["invariants"]] == [
+        item.text for item in INVARIANTS
     ]
-    assert [each["words"] for each in said("pgqueue", "schedules", "list")] == [
+    assert [item["words"] for item in run_json("pgqueue", "schedules", "list")] == [
         "",
         "at 03:00 every day, UTC time",
     ]
-    assert said("pgqueue", "jobs", "explain", str(Job.objects.get(state="failed").pk))["summary"][0].isascii()
+    assert run_json("pgqueue", "jobs", "explain", str(Job.objects.get(state="failed").pk))["summary"][
+        0
+    ].isascii()
 
 
-def test_the_line_for_monitoring_begins_with_its_word_in_every_language(night: None) -> None:
+def test_health_prefix_is_english(sample_rows: None) -> None:
     out = StringIO()
-    with pytest.raises(SystemExit) as end:
+    with pytest.raises(SystemExit) as excinfo:
         call_command("pgqueue", "health", "--timeout", "60", stdout=out)
-    assert (end.value.code, out.getvalue()[:10]) == (2, "CRITICAL: ")
+    assert (excinfo.value.code, out.getvalue()[:10]) == (2, "CRITICAL: ")
 
 
 def test_checks_are_english(settings: Any) -> None:
-    ours = {"BACKEND": "django_pgqueue.backend.PgQueueBackend", "QUEUES": ["1"]}
+    backend = {"BACKEND": "django_pgqueue.backend.PgQueueBackend", "QUEUES": ["1"]}
     options = {"LEASE": timedelta(seconds=1), "KEEP_DONE": {"2": timedelta(0)}}
-    settings.TASKS = {"default": {**ours, "OPTIONS": options}, "other": ours}
+    settings.TASKS = {"default": {**backend, "OPTIONS": options}, "other": backend}
     settings.DEBUG = True
     server = Deployed(
         settings={"fsync": "off", "statement_timeout": "1"},
@@ -204,10 +201,10 @@ def test_checks_are_english(settings: Any) -> None:
         is_read_only=True,
         unvacuumed=["1"],
     )
-    found = [*check_queue(), *check_deployment(), *_check_settings("1", server)]
-    ids = sorted(message.id.partition(".")[2] for message in found)
+    messages = [*check_queue(), *check_deployment(), *_check_settings("1", server)]
+    ids = sorted(message.id.partition(".")[2] for message in messages)
     assert ids == ["E003", "W011", "W012", "W015", "W016", "W017", "W018", "W019", "W020"]
-    for message in found:
+    for message in messages:
         assert_english(f"{message.msg} {message.hint}")
 
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import shlex
+from argparse import ArgumentParser, _SubParsersAction
 from io import StringIO
 from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command, execute_from_command_line
 
-from django_pgqueue.management.subcommands import SUBCOMMANDS
+from django_pgqueue.management.subcommands import SUBCOMMANDS, load_subcommand
 from django_pgqueue.models import Event, Job
 from tests.support.tools import new_job
 
@@ -20,6 +22,23 @@ def run_from_command_line(*args: str) -> int | str | None:
     except SystemExit as error:
         return error.code
     return 0
+
+
+def get_parsers(name: str) -> list[ArgumentParser]:
+    """Return the parser of a subcommand, followed by the parsers of its actions."""
+    parser = load_subcommand(name).create_parser("manage.py", f"pgqueue {name}")
+    groups = [action for action in parser._actions if isinstance(action, _SubParsersAction)]
+    return [parser, *(subparser for group in groups for subparser in group.choices.values())]
+
+
+@pytest.mark.parametrize("name", SUBCOMMANDS)
+def test_help_has_examples_that_parse(name: str) -> None:
+    for parser in get_parsers(name):
+        prefix = f"  {parser.prog}"
+        examples = [line for line in parser.format_help().splitlines() if line.startswith(prefix)]
+        assert examples, parser.prog
+        for example in examples:
+            parser.parse_args(shlex.split(example.removeprefix(prefix)))
 
 
 @pytest.mark.parametrize(("args", "status"), [([], 0), (["--help"], 0), (["unknown"], 2)])

@@ -1,16 +1,17 @@
-"""`pgqueue health`: one line, and the exit code of a monitoring plugin."""
+"""Tests for the output and exit status of `pgqueue health`."""
 
 from __future__ import annotations
 
 import json
 import re
 import shlex
+from contextlib import redirect_stdout
 from datetime import timedelta
 from io import StringIO
 from typing import Any
 
 import pytest
-from django.core.management import call_command
+from django.core.management import call_command, execute_from_command_line
 from django.db import connections
 from django.db.models.functions import Now
 from django.test import override_settings
@@ -21,140 +22,140 @@ from tests.project.docs.test_references import ROOT
 from tests.support.tools import new_job, session
 
 pytestmark = pytest.mark.django_db(transaction=True)
-PAGE = (ROOT / "docs/monitoring.md").read_text()
+MONITORING_PAGE = (ROOT / "docs/monitoring.md").read_text()
 
 
-def health(*words: str, timeout: str = "60") -> tuple[int, str]:
-    """Return exit code and line; on a busy machine the usual time may be too short."""
+def run_health(*args: str, timeout: str = "60") -> tuple[int, str]:
+    """Return the exit status and output line. The long timeout allows for a loaded machine."""
     out, code = StringIO(), 0
     try:
-        call_command("pgqueue", "health", *words, "--timeout", timeout, stdout=out)
-    except SystemExit as end:
-        code = int(end.code or 0)
+        call_command("pgqueue", "health", *args, "--timeout", timeout, stdout=out)
+    except SystemExit as error:
+        code = int(error.code or 0)
     (line,) = out.getvalue().splitlines()
     return code, line
 
 
-def due(queue: str, **ago: int) -> None:
-    since = Now() - timedelta(**ago)
-    Job.objects.filter(pk=new_job(queue=queue)).update(enqueued_at=since, run_after=since)
+def create_due_job(queue: str, **age: int) -> None:
+    due_at = Now() - timedelta(**age)
+    Job.objects.filter(pk=new_job(queue=queue)).update(enqueued_at=due_at, run_after=due_at)
 
 
-def alive(*queues: str) -> None:
+def create_worker(*queues: str) -> None:
     Worker.objects.create(id="w", host="h", pid=1, concurrency=4, queues=[*queues])
 
 
-def test_an_empty_queue_is_ok_also_without_a_worker() -> None:
-    assert health() == (0, "OK: 0 jobs due, 0 running, 0 workers")
+def test_empty_queue_without_workers_is_ok() -> None:
+    assert run_health() == (0, "OK: 0 jobs due, 0 running, 0 workers")
     new_job(state="scheduled", run_after=Now() + timedelta(days=365))
-    assert health()[0] == 0
+    assert run_health()[0] == 0
 
 
-def test_the_worst_problem_is_named_and_gives_the_exit_code() -> None:
-    alive("default", "receipts")
-    due("default", minutes=2)
-    code, line = health()
+def test_most_severe_problem_sets_message_and_exit_status() -> None:
+    create_worker("default", "receipts")
+    create_due_job("default", minutes=2)
+    code, line = run_health()
     assert code == 1
     assert line.startswith("WARNING: Queue default: behind, the oldest job has been due for 2 min ")
-    due("reports", minutes=3)
-    code, line = health()
+    create_due_job("reports", minutes=3)
+    code, line = run_health()
     assert (code, line[:49]) == (2, "CRITICAL: Queue reports: nobody serves it, no wor")
     assert line.endswith("(and 1 more: manage.py pgqueue status)")
 
 
-def test_queues_thresholds_and_levels_can_be_chosen() -> None:
-    alive("default", "receipts")
-    due("default", minutes=2)
-    assert health("--queue-name", "receipts,reports")[0] == 0
-    assert health("--queue-name", "default")[0] == 1
-    code, line = health("--critical-only")
+def test_options_select_queues_thresholds_and_severity() -> None:
+    create_worker("default", "receipts")
+    create_due_job("default", minutes=2)
+    assert run_health("--queue-name", "receipts,reports")[0] == 0
+    assert run_health("--queue-name", "default")[0] == 1
+    code, line = run_health("--critical-only")
     assert (code, line[:9]) == (0, "WARNING: ")
-    assert health("--behind-after", "600")[0] == 0
-    assert health("--stuck-after", "60")[0] == 2
+    assert run_health("--behind-after", "600")[0] == 0
+    assert run_health("--stuck-after", "60")[0] == 2
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("args", "message"),
     [
-        (["--queue-name", "emials"], "no backend in TASKS lists the queue 'emials', and it has no jobs"),
+        (["--queue-name", "emials"], "Queue 'emials' is not configured in TASKS and has no jobs."),
         (["--behind-after", "soon"], "--behind-after must be a number of seconds"),
-        (["--database", "gone"], "there is no alias 'gone' in DATABASES"),
+        (["--database", "gone"], "There is no alias 'gone' in DATABASES"),
     ],
 )
-def test_what_cannot_be_judged_is_unknown(words: list[str], said: str) -> None:
-    code, line = health(*words)
+def test_invalid_option_value_reports_unknown(args: list[str], message: str) -> None:
+    code, line = run_health(*args)
     assert code == 3
-    assert line.startswith(f"UNKNOWN: {said}")
+    assert line.startswith(f"UNKNOWN: {message}")
 
 
-def test_any_name_may_be_a_queue_where_a_backend_lists_none() -> None:
+def test_any_queue_name_is_valid_if_queues_setting_is_empty() -> None:
     backend = {"BACKEND": "django_pgqueue.backend.PgQueueBackend", "QUEUES": []}
     with override_settings(TASKS={"default": backend}):
-        assert health("--queue-name", "emails")[0] == 0
+        assert run_health("--queue-name", "emails")[0] == 0
 
 
-def test_an_unknown_flag_is_not_taken_for_a_critical_state() -> None:
+def test_unrecognized_option_reports_unknown() -> None:
     out = StringIO()
-    with pytest.raises(SystemExit) as end:
-        Command(stdout=out).run_from_argv(["manage.py", "pgqueue health", "--nonsense"])
-    assert (end.value.code, out.getvalue()) == (3, "UNKNOWN: unrecognized arguments: --nonsense\n")
+    with pytest.raises(SystemExit) as excinfo, redirect_stdout(out):
+        execute_from_command_line(["manage.py", "pgqueue", "health", "--invalid"])
+    assert (excinfo.value.code, out.getvalue()) == (3, "UNKNOWN: unrecognized arguments: --invalid\n")
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.parametrize(
-    ("changed", "said"),
+    ("changed", "message"),
     [
         ({"NAME": "postgres"}, "run manage.py migrate"),
-        ({"NAME": "nowhere"}, "the database says: "),
-        ({"HOST": "127.0.0.1", "PORT": "1"}, "the database says: "),
+        ({"NAME": "nowhere"}, "Database error: "),
+        ({"HOST": "127.0.0.1", "PORT": "1"}, "Database error: "),
     ],
     ids=["no tables", "no database", "no server"],
 )
-def test_without_tables_or_a_database_nobody_can_tell(
-    changed: dict[str, Any], said: str, monkeypatch: pytest.MonkeyPatch
+def test_database_error_reports_unknown(
+    overrides: dict[str, Any], message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, value in changed.items():
+    for name, value in overrides.items():
         monkeypatch.setitem(connections.settings["other"], name, value)
-    code, line = health("--database", "other")
+    code, line = run_health("--database", "other")
     assert code == 3
-    assert said in line
+    assert message in line
 
 
-def test_a_table_that_somebody_has_locked_holds_up_no_probe() -> None:
+def test_locked_table_times_out_and_reports_unknown() -> None:
     with session() as holder:
         holder.execute("LOCK TABLE django_pgqueue_job")
-        code, line = health(timeout="0.3")
+        code, line = run_health(timeout="0.3")
     assert code == 3
-    assert "timeout" in line or "has not answered within 0.3 s" in line
+    assert "timeout" in line or "did not respond within 0.3 s" in line
 
 
-def samples() -> list[list[str]]:
-    """Return the arguments of each `pgqueue health` on the page: in a list as JSON has it, or as a shell's words."""
-    found = []
-    for line in re.findall(r"^.*manage\.py.*pgqueue\W+health.*$", PAGE, re.MULTILINE):
+def get_documented_probes() -> list[list[str]]:
+    """Return the arguments of each documented `pgqueue health` call, in JSON or shell syntax."""
+    probes = []
+    for line in re.findall(r"^.*manage\.py.*pgqueue\W+health.*$", MONITORING_PAGE, re.MULTILINE):
         _, is_list, rest = line.partition("command: ")
-        words = json.loads(rest) if is_list else shlex.split(line, comments=True)
-        found.append(words[words.index("health") + 1 :])
-    return found
+        args = json.loads(rest) if is_list else shlex.split(line, comments=True)
+        probes.append(args[args.index("health") + 1 :])
+    return probes
 
 
-def test_the_sample_probes_of_the_docs_tell_a_good_queue_from_a_bad_one() -> None:
-    probes = [words for words in samples() if "emails,reports" not in words]
+def test_documented_probes_detect_unhealthy_queue() -> None:
+    probes = [args for args in get_documented_probes() if "emails,reports" not in args]
     assert len(probes) == 4
-    alive("*")
-    assert [health(*words)[0] for words in probes] == [0, 0, 0, 0]
+    create_worker("*")
+    assert [run_health(*args)[0] for args in probes] == [0, 0, 0, 0]
     Worker.objects.all().delete()
-    due("default", minutes=11)
-    assert [health(*words)[0] for words in probes] == [2, 2, 2, 2]
+    create_due_job("default", minutes=11)
+    assert [run_health(*args)[0] for args in probes] == [2, 2, 2, 2]
 
 
-def test_the_thresholds_of_the_docs_are_the_defaults() -> None:
+def test_documented_thresholds_match_defaults() -> None:
     out = StringIO()
     Command(stdout=out).create_parser("manage.py", "pgqueue health").print_help(out)
-    said = dict(
+    defaults = dict(
         re.findall(r"(--[\w-]+) (?:SECONDS|N)\s(?:.(?!--))*?\(default:\s+(\d+)\)", out.getvalue(), re.S)
     )
-    assert said == {
+    assert defaults == {
         "--timeout": "5",
         "--behind-after": "60",
         "--stuck-after": "300",
@@ -162,4 +163,4 @@ def test_the_thresholds_of_the_docs_are_the_defaults() -> None:
         "--failures": "10",
     }
     for text in ("1 min (`--behind-after`)", "5 min (`--stuck-after`)", "10 min (`--snapshot-after`)"):
-        assert text in PAGE
+        assert text in MONITORING_PAGE

@@ -1,4 +1,4 @@
-"""`pgqueue import`: what waits in the table of the real django-tasks-db becomes jobs here, and is in one table only."""
+"""Tests for `pgqueue import`, using the real django-tasks-db package."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any
 import psycopg
 import pytest
 from django.apps import apps
-from django.conf import settings as present
+from django.conf import settings as django_settings
 from django.contrib import admin
 from django.core.management import call_command
 from django.core.management.base import CommandError
@@ -34,17 +34,17 @@ pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "othe
 
 LABEL = "django_tasks_database"
 TABLE = "django_tasks_database_dbtaskresult"
-OLD = {"default": {"BACKEND": "django_tasks_db.DatabaseBackend", "QUEUES": []}}
-LATER = datetime(2090, 5, 4, 12, tzinfo=UTC)
+SOURCE_TASKS = {"default": {"BACKEND": "django_tasks_db.DatabaseBackend", "QUEUES": []}}
+FUTURE = datetime(2090, 5, 4, 12, tzinfo=UTC)
 
-KEPT_HERE = f"""
-    CREATE FUNCTION stay() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'nobody leaves'; END $$;
-    CREATE TRIGGER stay BEFORE DELETE ON {TABLE} EXECUTE FUNCTION stay()
+PREVENT_DELETE_SQL = f"""
+    CREATE FUNCTION no_delete() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'no deletes'; END $$;
+    CREATE TRIGGER no_delete BEFORE DELETE ON {TABLE} EXECUTE FUNCTION no_delete()
 """
 
 
-class ElsewhereRouter:
-    """Keeps the rows of django-tasks-db in the other database."""
+class SourceRouter:
+    """Route django-tasks-db to the "other" database."""
 
     def db_for_write(self, model: Any, **hints: Any) -> str | None:
         return "other" if model._meta.app_label == LABEL else None
@@ -53,65 +53,65 @@ class ElsewhereRouter:
 
 
 @task(unique_key="the only one")
-def only_once() -> None: ...
+def unique_task() -> None: ...
 
 
 @pytest.fixture(scope="module")
-def old_tables(django_db_setup: None, django_db_blocker: Any) -> Iterator[None]:
-    """Let the app's own migrations make its table, in both databases."""
-    with override_settings(INSTALLED_APPS=[*present.INSTALLED_APPS, "django_tasks_db"]):
+def source_tables(django_db_setup: None, django_db_blocker: Any) -> Iterator[None]:
+    """Apply the migrations of django-tasks-db to both databases."""
+    with override_settings(INSTALLED_APPS=[*django_settings.INSTALLED_APPS, "django_tasks_db"]):
         with django_db_blocker.unblock():
             for alias in connections:
                 executor = MigrationExecutor(connections[alias])
                 executor.migrate(executor.loader.graph.leaf_nodes(LABEL))
         yield
         with django_db_blocker.unblock():
-            for alias in connections:  # some of its migrations have no way back
+            for alias in connections:  # Some of the migrations are irreversible.
                 with connections[alias].cursor() as cursor:
                     cursor.execute(f"DROP TABLE {TABLE}; DELETE FROM django_migrations WHERE app = '{LABEL}'")
     for model in [model for model in admin.site._registry if model._meta.app_label == LABEL]:
-        admin.site.unregister(model)  # else no later test of the admin in this process could name its app
+        admin.site.unregister(model)  # Later admin tests would fail on the uninstalled app.
 
 
 @pytest.fixture
-def old(old_tables: None, transactional_db: None) -> Iterator[Any]:
-    """Give the model of the old queue, without rows."""
+def source_model(source_tables: None, transactional_db: None) -> Iterator[Any]:
+    """Yield the DBTaskResult model, and empty its tables afterwards."""
     model = apps.get_model(LABEL, "DBTaskResult")
     yield model
     for alias in connections:
         with connections[alias].cursor() as cursor:
-            cursor.execute(f"DROP FUNCTION IF EXISTS stay CASCADE; DELETE FROM {TABLE}")
+            cursor.execute(f"DROP FUNCTION IF EXISTS no_delete CASCADE; DELETE FROM {TABLE}")
 
 
-def enqueue_there(called: Any, *args: Any, **kwargs: Any) -> str:
-    """Enqueue as a project did whose TASKS named the old queue; return the result's id."""
-    with override_settings(TASKS=OLD):
-        return str(called.enqueue(*args, **kwargs).id)
+def enqueue_in_source(source_task: Any, *args: Any, **kwargs: Any) -> str:
+    """Enqueue a task with the django-tasks-db backend and return the result ID."""
+    with override_settings(TASKS=SOURCE_TASKS):
+        return str(source_task.enqueue(*args, **kwargs).id)
 
 
-def run(*words: str, **options: Any) -> str:
+def run_command(*args: str, **options: Any) -> str:
     out = StringIO()
-    call_command("pgqueue", "import", *words, stdout=out, **options)
+    call_command("pgqueue", "import", *args, stdout=out, **options)
     return out.getvalue()
 
 
-def refused(*words: str) -> tuple[str, CommandError]:
+def run_failing_command(*args: str) -> tuple[str, CommandError]:
     out = StringIO()
-    with pytest.raises(CommandError) as caught:
-        call_command("pgqueue", "import", *words, stdout=out)
-    return out.getvalue(), caught.value
+    with pytest.raises(CommandError) as excinfo:
+        call_command("pgqueue", "import", *args, stdout=out)
+    return out.getvalue(), excinfo.value
 
 
-def test_jobs_keep_all_that_they_were_enqueued_with_and_run_here(old: Any) -> None:
-    first = enqueue_there(echo.using(priority=7), text="früh")
-    second = enqueue_there(send_receipt.using(run_after=LATER), 42)
-    assert run().splitlines() == [
+def test_imported_jobs_keep_their_options_and_run(source_model: Any) -> None:
+    first = enqueue_in_source(echo.using(priority=7), text="früh")
+    second = enqueue_in_source(send_receipt.using(run_after=FUTURE), 42)
+    assert run_command().splitlines() == [
         "JOBS  QUEUE     TASK",
         "1     default   testproject.shop.tasks.echo",
         "1     receipts  testproject.shop.tasks.send_receipt",
-        "2 jobs were moved.",
+        "Moved 2 jobs.",
     ]
-    assert old.objects.count() == 0
+    assert source_model.objects.count() == 0
     jobs = Job.objects.order_by("pk")
     columns = ("task", "queue", "priority", "state", "max_attempts", "backend", "headers")
     assert list(jobs.values_list(*columns)) == [
@@ -125,32 +125,32 @@ def test_jobs_keep_all_that_they_were_enqueued_with_and_run_here(old: Any) -> No
         ([], {"text": "früh"}),
         ([42], {}),
     ]
-    assert jobs[1].run_after == LATER
+    assert jobs[1].run_after == FUTURE
     run_jobs()
     assert echo.get_result(str(jobs[0].pk)).return_value == "früh"
 
-    found = StringIO()
-    call_command("pgqueue", "jobs", "list", "--header", f"django_tasks_db_id={second}", stdout=found)
-    assert [line.split()[0] for line in found.getvalue().splitlines()] == ["ID", str(jobs[1].pk)]
+    out = StringIO()
+    call_command("pgqueue", "jobs", "list", "--header", f"django_tasks_db_id={second}", stdout=out)
+    assert [line.split()[0] for line in out.getvalue().splitlines()] == ["ID", str(jobs[1].pk)]
 
 
-def test_it_can_be_run_again_and_takes_the_queues_that_it_is_told(old: Any) -> None:
-    enqueue_there(summarize_orders)
-    enqueue_there(echo, "a")
-    assert "1 job was moved" in run("--queue-name", "reports")
-    assert [row.queue_name for row in old.objects.all()] == ["default"]
-    assert "1 job was moved" in run()
-    assert run() == "0 jobs were moved.\n"
+def test_import_filters_by_queue_and_can_be_repeated(source_model: Any) -> None:
+    enqueue_in_source(summarize_orders)
+    enqueue_in_source(echo, "a")
+    assert "Moved 1 job" in run_command("--queue-name", "reports")
+    assert [row.queue_name for row in source_model.objects.all()] == ["default"]
+    assert "Moved 1 job" in run_command()
+    assert run_command() == "Moved 0 jobs.\n"
     assert Job.objects.count() == 2
 
 
-def test_more_than_a_batch_arrives_in_the_order_of_the_enqueueing(old: Any) -> None:
-    old.objects.bulk_create(
-        old(
+def test_enqueue_order_is_preserved_across_batches(source_model: Any) -> None:
+    source_model.objects.bulk_create(
+        source_model(
             task_path=echo.module_path,
             args_kwargs={"args": [str(number)], "kwargs": {}},
             backend_name="default",
-            run_after=LATER,
+            run_after=FUTURE,
         )
         for number in reversed(range(1101))
     )
@@ -158,12 +158,14 @@ def test_more_than_a_batch_arrives_in_the_order_of_the_enqueueing(old: Any) -> N
         cursor.execute(
             f"UPDATE {TABLE} SET enqueued_at = now() + (args_kwargs->'args'->>0)::int * interval '1 second'"
         )
-    assert "1101 jobs were moved." in run()
-    arrived = [payload["args"][0] for payload in Job.objects.order_by("pk").values_list("payload", flat=True)]
-    assert arrived == [str(number) for number in range(1101)]
+    assert "Moved 1101 jobs." in run_command()
+    imported = [
+        payload["args"][0] for payload in Job.objects.order_by("pk").values_list("payload", flat=True)
+    ]
+    assert imported == [str(number) for number in range(1101)]
 
 
-def test_what_cannot_come_stays_and_is_told_with_its_reason(old: Any) -> None:
+def test_invalid_rows_are_skipped_with_reason(source_model: Any) -> None:
     for change in (
         {"task_path": "testproject.shop.tasks.gone"},
         {"task_path": "os.path.join"},
@@ -175,154 +177,156 @@ def test_what_cannot_come_stays_and_is_told_with_its_reason(old: Any) -> None:
         {"status": "FAILED"},
         {},
     ):
-        row_id = enqueue_there(echo, "a")
-        old.objects.filter(pk=row_id).update(**change)
-    before = list(old.objects.order_by("pk").values())
+        row_id = enqueue_in_source(echo, "a")
+        source_model.objects.filter(pk=row_id).update(**change)
+    before = list(source_model.objects.order_by("pk").values())
 
-    said, error = refused("--dry-run")
-    assert "1 job would be moved. Nothing was changed." in said
-    assert list(old.objects.order_by("pk").values()) == before
+    output, error = run_failing_command("--dry-run")
+    assert "Would move 1 job." in output
+    assert list(source_model.objects.order_by("pk").values()) == before
     assert not Job.objects.exists()
 
-    said, error = refused()
-    assert (str(error), error.returncode) == ("5 waiting jobs cannot be moved, and are left", 1)
-    assert "1 job was moved." in said
-    assert "2 finished jobs are left." in said
-    reasons = [line for line in said.splitlines() if line.startswith("1 ")]
+    output, error = run_failing_command()
+    assert (str(error), error.returncode) == ("5 waiting jobs cannot be moved.", 1)
+    assert "Moved 1 job." in output
+    assert "Skipped 2 finished jobs." in output
+    reasons = [line for line in output.splitlines() if line.startswith("1 ")]
     for reason in (
         'does not define a "gone" attribute',
         "os.path.join is a function, not a task",
         "Queue 'letters' is not valid for backend",
         "echo() got an unexpected keyword argument 'txt'",
-        "a worker of the old queue runs it, or has died with it",
+        "The job is running in django-tasks-db, or its worker crashed.",
     ):
-        assert [line for line in reasons if reason in line], said
-    assert old.objects.count() == len(before) - 1
+        assert [line for line in reasons if reason in line], output
+    assert source_model.objects.count() == len(before) - 1
 
 
-def test_rows_of_the_first_versions_come_too(old: Any) -> None:
-    """Until django-tasks 0.7 a row that waited was NEW, and had no time, which its table does not allow any more."""
-    enqueue_there(echo, "a")
-    old.objects.update(status="NEW")
+def test_legacy_rows_are_imported(source_model: Any) -> None:
+    """Until django-tasks 0.7, waiting rows had the status NEW and `run_after` could be NULL."""
+    enqueue_in_source(echo, "a")
+    source_model.objects.update(status="NEW")
     with connection.cursor() as cursor:
         cursor.execute(
             f"ALTER TABLE {TABLE} ALTER run_after DROP NOT NULL; UPDATE {TABLE} SET run_after = NULL"
         )
-    assert "1 job was moved." in run()
+    assert "Moved 1 job." in run_command()
     assert Job.objects.get().state == "ready"
 
 
-def test_a_row_that_its_worker_is_just_claiming_is_left_to_it(old: Any) -> None:
-    enqueue_there(echo, "a")
-    enqueue_there(echo, "b")
+def test_locked_row_is_skipped(source_model: Any) -> None:
+    enqueue_in_source(echo, "a")
+    enqueue_in_source(echo, "b")
     with psycopg.connect(address_of(connection.settings_dict["NAME"])) as worker:
         worker.execute(f"UPDATE {TABLE} SET status = 'RUNNING' WHERE args_kwargs->'args'->>0 = 'a'")
-        assert "1 job was moved." in run()
-    assert [row.status for row in old.objects.all()] == ["RUNNING"]
+        assert "Moved 1 job." in run_command()
+    assert [row.status for row in source_model.objects.all()] == ["RUNNING"]
     assert [job.payload["args"] for job in Job.objects.all()] == [["b"]]
 
 
-def test_what_a_dead_worker_had_can_be_put_back(old: Any) -> None:
-    enqueue_there(echo, "a")
-    old.objects.update(status="RUNNING")
-    assert "0 jobs were moved." in run()
-    old.objects.running().update(status="READY")  # as docs/coming-from.md has it
-    assert "1 job was moved." in run()
+def test_running_row_is_imported_after_reset_to_ready(source_model: Any) -> None:
+    enqueue_in_source(echo, "a")
+    source_model.objects.update(status="RUNNING")
+    assert "Moved 0 jobs." in run_command()
+    source_model.objects.running().update(status="READY")  # The migration guide recommends this.
+    assert "Moved 1 job." in run_command()
 
 
-def test_a_batch_that_cannot_leave_does_not_arrive_either(old: Any) -> None:
-    enqueue_there(echo, "a")
+def test_failed_delete_rolls_back_imported_jobs(source_model: Any) -> None:
+    enqueue_in_source(echo, "a")
     with connection.cursor() as cursor:
-        cursor.execute(KEPT_HERE)
-    _, error = refused()
-    assert (str(error), error.returncode) == ("the database says: nobody leaves", 1)
-    assert (old.objects.count(), Job.objects.count()) == (1, 0)
+        cursor.execute(PREVENT_DELETE_SQL)
+    _, error = run_failing_command()
+    assert (str(error), error.returncode) == ("Database error: no deletes", 1)
+    assert (source_model.objects.count(), Job.objects.count()) == (1, 0)
 
 
-def test_from_another_database_a_job_may_be_in_both_tables_but_never_in_none(old: Any, settings: Any) -> None:
-    settings.DATABASE_ROUTERS = [ElsewhereRouter()]
-    enqueue_there(echo, "a")
+def test_failed_delete_in_other_database_duplicates_job_without_losing_it(
+    source_model: Any, settings: Any
+) -> None:
+    settings.DATABASE_ROUTERS = [SourceRouter()]
+    enqueue_in_source(echo, "a")
     with connections["other"].cursor() as cursor:
-        cursor.execute(KEPT_HERE)
-    refused()
-    assert (old.objects.count(), Job.objects.count()) == (1, 1)
+        cursor.execute(PREVENT_DELETE_SQL)
+    run_failing_command()
+    assert (source_model.objects.count(), Job.objects.count()) == (1, 1)
     with connections["other"].cursor() as cursor:
-        cursor.execute("DROP FUNCTION stay CASCADE")
-    assert "1 job was moved." in run()
-    assert (old.objects.count(), Job.objects.count()) == (0, 2)
+        cursor.execute("DROP FUNCTION no_delete CASCADE")
+    assert "Moved 1 job." in run_command()
+    assert (source_model.objects.count(), Job.objects.count()) == (0, 2)
 
 
-def test_a_live_job_with_the_same_unique_key_stands_for_a_row(old: Any) -> None:
-    enqueue_there(only_once)
-    enqueue_there(only_once)
-    assert "2 jobs were moved; for 1 of them stands a live job with the same unique key." in run()
-    assert (old.objects.count(), Job.objects.count()) == (0, 1)
+def test_rows_with_same_unique_key_are_deduplicated(source_model: Any) -> None:
+    enqueue_in_source(unique_task)
+    enqueue_in_source(unique_task)
+    assert "Moved 2 jobs, of which 1 matched an unfinished job with the same unique key." in run_command()
+    assert (source_model.objects.count(), Job.objects.count()) == (0, 1)
 
 
-def test_jobs_go_to_the_backend_whose_name_they_have(old: Any, settings: Any) -> None:
-    own = present.TASKS["default"]
-    enqueue_there(echo, "a")
-    old.objects.update(backend_name="second")
-    settings.TASKS = {"default": own, "second": own}
-    run()
-    settings.TASKS = {"default": own}
-    enqueue_there(echo, "b")
-    old.objects.update(backend_name="gone")
-    run()
+def test_backend_is_taken_from_row_and_defaults_to_task_backend(source_model: Any, settings: Any) -> None:
+    backend = django_settings.TASKS["default"]
+    enqueue_in_source(echo, "a")
+    source_model.objects.update(backend_name="second")
+    settings.TASKS = {"default": backend, "second": backend}
+    run_command()
+    settings.TASKS = {"default": backend}
+    enqueue_in_source(echo, "b")
+    source_model.objects.update(backend_name="gone")
+    run_command()
     assert list(Job.objects.order_by("pk").values_list("backend", flat=True)) == ["second", "default"]
 
-    settings.TASKS = {**OLD, "second": own}
-    enqueue_there(echo, "c")
-    said, _ = refused()
-    assert "its backend in TASKS, “default”, is none of this queue" in said
+    settings.TASKS = {**SOURCE_TASKS, "second": backend}
+    enqueue_in_source(echo, "c")
+    output, _ = run_failing_command()
+    assert "Backend 'default' is not a PgQueueBackend." in output
 
 
-@pytest.mark.parametrize("given", ["", "mail*", "a,,b"])
-def test_nonsense_is_one_line_and_exit_code_2(old: Any, given: str) -> None:
-    _, error = refused("--queue-name", given)
-    assert str(error) == f"--queue-name must be * or a comma-separated list of queue names, not {given!r}"
+@pytest.mark.parametrize("value", ["", "mail*", "a,,b"])
+def test_invalid_queue_name_is_usage_error(source_model: Any, value: str) -> None:
+    _, error = run_failing_command("--queue-name", value)
+    assert str(error) == f"--queue-name must be * or a comma-separated list of queue names, got {value!r}."
     assert error.returncode == 2
 
 
-def test_it_says_what_is_missing_in_the_settings(settings: Any) -> None:
+def test_missing_app_or_backend_is_usage_error(settings: Any) -> None:
     settings.INSTALLED_APPS = [name for name in settings.INSTALLED_APPS if name != "django_tasks_db"]
-    _, error = refused()
+    _, error = run_failing_command()
     assert "django_tasks_db is not in INSTALLED_APPS" in str(error)
     assert error.returncode == 2
-    settings.TASKS = OLD
-    _, error = refused()
-    assert "no backend in TASKS is of this queue" in str(error)
+    settings.TASKS = SOURCE_TASKS
+    _, error = run_failing_command()
+    assert "No backend in TASKS uses django_pgqueue" in str(error)
     assert error.returncode == 2
 
 
 @pytest.mark.slow
-def test_beside_workers_of_the_old_queue_each_job_is_in_one_table(old: Any, tmp_path: Path) -> None:
-    """Two real `db_worker` with the settings of yesterday take jobs from the table while it is emptied."""
-    (tmp_path / "yesterday.py").write_text(
+def test_concurrent_source_workers_cause_no_lost_or_duplicate_jobs(source_model: Any, tmp_path: Path) -> None:
+    """Two `db_worker` processes claim rows while the import runs."""
+    (tmp_path / "source_settings.py").write_text(
         f"""
 from testproject.settings import *
 INSTALLED_APPS += ["django_tasks_db"]
-TASKS = {OLD!r}
+TASKS = {SOURCE_TASKS!r}
 """
     )
-    ids = {enqueue_there(echo, str(number)) for number in range(1000)}
+    ids = {enqueue_in_source(echo, str(number)) for number in range(1000)}
     environment = {
         **os.environ,
         "PGQUEUE_DATABASE_URL": address_of(connection.settings_dict["NAME"]),
-        "DJANGO_SETTINGS_MODULE": "yesterday",
+        "DJANGO_SETTINGS_MODULE": "source_settings",
         "PYTHONPATH": str(tmp_path),
     }
     command = [sys.executable, MANAGE, "db_worker", "--batch", "--no-reload", "--no-startup-delay"]
     workers = [subprocess.Popen(command, env=environment) for _ in range(2)]
     try:
-        until(lambda: old.objects.exclude(status="READY").count() > 20, "the old workers run jobs")
-        run()
+        until(lambda: source_model.objects.exclude(status="READY").count() > 20, "the old workers run jobs")
+        run_command()
         assert [worker.wait(60) for worker in workers] == [0, 0]
     finally:
         for worker in workers:
             worker.kill()
             worker.wait()
-    ran = {str(row.pk) for row in old.objects.filter(status="SUCCESSFUL")}
-    came = {job.headers["django_tasks_db_id"] for job in Job.objects.all()}
-    assert (ran | came, ran & came) == (ids, set())
-    assert ran and came
+    executed_ids = {str(row.pk) for row in source_model.objects.filter(status="SUCCESSFUL")}
+    imported_ids = {job.headers["django_tasks_db_id"] for job in Job.objects.all()}
+    assert (executed_ids | imported_ids, executed_ids & imported_ids) == (ids, set())
+    assert executed_ids and imported_ids

@@ -1,4 +1,4 @@
-"""The command that deletes old jobs."""
+"""Tests for `pgqueue prune`."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from tests.support.rows import DAY, ended, left
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def test_the_command_prunes_by_the_backends_options_and_says_how_many(settings):
+def test_prune_applies_retention_options_and_prints_totals(settings):
     ended("done", 2 * DAY, 3)
     ended("failed", 2 * DAY, 2)
     for age in (13, 15, 16):
         Event.objects.create(job_id=1, generation=1, kind="retried", created_at=Now() - age * DAY)
     out = StringIO()
     call_command("pgqueue", "prune", stdout=out)
-    assert (out.getvalue(), len(left())) == ("3 jobs, 2 events and 0 refused writes were deleted.\n", 2)
+    assert (out.getvalue(), len(left())) == ("Deleted 3 jobs, 2 events and 0 rejections.\n", 2)
     assert Event.objects.count() == 1
 
     settings.TASKS = {
@@ -36,11 +36,11 @@ def test_the_command_prunes_by_the_backends_options_and_says_how_many(settings):
     out = StringIO()
     call_command("pgqueue", "prune", stdout=out, verbosity=0)
     assert out.getvalue() == ""
-    assert Event.objects.count() == 0  # KEEP_FAILED is an hour now
+    assert Event.objects.count() == 0  # Events are retained for KEEP_FAILED.
     assert {job.state for job in Job.objects.all()} == {"done"}
 
 
-def test_a_dry_run_says_what_would_go_by_state_and_queue_and_changes_nothing():
+def test_dry_run_counts_by_state_and_queue_without_deleting():
     ids = ended("done", 2 * DAY, 12)
     Job.objects.filter(pk__in=ids[:3]).update(queue="emails")
     ended("failed", 2 * DAY, 2)
@@ -48,14 +48,14 @@ def test_a_dry_run_says_what_would_go_by_state_and_queue_and_changes_nothing():
     out = StringIO()
     call_command("pgqueue", "prune", dry_run=True, stdout=out)
     assert [line.strip() for line in out.getvalue().splitlines()] == [
-        "9 done of the queue default",
-        "3 done of the queue emails",
-        "12 jobs, 1 events and 0 refused writes would be deleted. Nothing was changed.",
+        "9 done in queue default",
+        "3 done in queue emails",
+        "Would delete 12 jobs, 1 event and 0 rejections.",
     ]
     assert (len(left()), Event.objects.count()) == (14, 1)
 
 
-def test_it_prunes_although_databases_turn_autocommit_off():
+def test_prune_commits_when_autocommit_is_disabled():
     ended("done", 2 * DAY, 3)
     connection.close()
     connection.settings_dict["AUTOCOMMIT"] = False

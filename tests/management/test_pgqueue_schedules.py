@@ -1,4 +1,4 @@
-"""`pgqueue schedules`: how schedules stand, and what they are told."""
+"""Tests for `pgqueue schedules`."""
 
 from __future__ import annotations
 
@@ -22,23 +22,23 @@ def clean() -> None: ...
 
 
 @task(unique_key="only")
-def only() -> None: ...
+def unique_task() -> None: ...
 
 
 @pytest.fixture
-def weekly(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the code have this schedule and no other."""
+def declared_schedule(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make "weekly" the only schedule declared in code."""
     monkeypatch.setattr(schedules, "_DECLARED", {})
     schedules.note_declared(clean, (Cron("0 4 * * SUN", name="weekly"),))
 
 
-def run(*words: str) -> str:
+def run_command(*args: str) -> str:
     out = StringIO()
-    call_command("pgqueue", "schedules", *words, stdout=out)
+    call_command("pgqueue", "schedules", *args, stdout=out)
     return out.getvalue()
 
 
-def add(name: str = "nightly", **columns: Any) -> Schedule:
+def create_schedule(name: str = "nightly", **columns: Any) -> Schedule:
     return Schedule.objects.create(
         **{
             "name": name,
@@ -50,13 +50,13 @@ def add(name: str = "nightly", **columns: Any) -> Schedule:
     )
 
 
-def test_the_list_has_the_rule_in_words_and_the_next_occurrences_on_its_own_clocks() -> None:
-    add(last_run_at="2026-07-01T01:00Z", error="the\nreason")
-    add("broken", rule="61 * * * *")
-    broken, problem, nightly, words, last, occurrences, error = (
-        line.strip() for line in run("list").splitlines()
+def test_list_shows_description_and_times_in_schedule_time_zone() -> None:
+    create_schedule(last_run_at="2026-07-01T01:00Z", error="the\nreason")
+    create_schedule("broken", rule="61 * * * *")
+    broken, problem, nightly, description, last, occurrences, error = (
+        line.strip() for line in run_command("list").splitlines()
     )
-    assert (broken, nightly, words) == (
+    assert (broken, nightly, description) == (
         "broken: enabled",
         "nightly: enabled",
         "at 03:00 every day, Europe/Berlin time",
@@ -68,71 +68,71 @@ def test_the_list_has_the_rule_in_words_and_the_next_occurrences_on_its_own_cloc
     assert error == r"error: the\nreason"
 
 
-def test_programs_get_the_list_as_json() -> None:
-    add()
-    add("other", enabled=False)
-    (found,) = json.loads(run("list", "nightly", "--json"))
-    assert (found["name"], found["enabled"], found["rule"], len(found["occurrences"])) == (
+def test_list_prints_json_without_task_arguments() -> None:
+    create_schedule()
+    create_schedule("other", enabled=False)
+    (data,) = json.loads(run_command("list", "nightly", "--json"))
+    assert (data["name"], data["enabled"], data["rule"], len(data["occurrences"])) == (
         "nightly",
         True,
         "0 3 * * *",
         5,
     )
-    assert "arguments" not in found
-    assert len(json.loads(run("list", "--json"))) == 2
+    assert "arguments" not in data
+    assert len(json.loads(run_command("list", "--json"))) == 2
 
 
-def test_a_schedule_is_disabled_enabled_and_run() -> None:
-    add()
-    assert run("disable", "nightly").splitlines()[0] == "nightly: disabled"
-    assert run("run", "nightly", "--by", "anna") == f"job {Job.objects.get().pk} is enqueued\n"
+def test_disable_run_and_enable_apply_to_named_schedule() -> None:
+    create_schedule()
+    assert run_command("disable", "nightly").splitlines()[0] == "nightly: disabled"
+    assert run_command("run", "nightly", "--by", "anna") == f"Enqueued job {Job.objects.get().pk}.\n"
     assert Event.objects.get().actor == "anna"
-    assert "last job: " in run("list", "nightly")
-    assert run("enable", "nightly").splitlines()[0] == "nightly: enabled"
-    add("only", task=f"{__name__}.only")
-    run("run", "only")
-    assert "holds its unique key already" in run("run", "only")
+    assert "last job: " in run_command("list", "nightly")
+    assert run_command("enable", "nightly").splitlines()[0] == "nightly: enabled"
+    create_schedule("only", task=f"{__name__}.unique_task")
+    run_command("run", "only")
+    assert "already has the same unique key" in run_command("run", "only")
 
 
-def test_the_end_of_a_name_is_enough_where_it_is_one_schedules() -> None:
-    """Those of the code have the path of their task."""
-    add("shop.tasks.clean_up")
-    assert run("list", "clean_up").startswith("shop.tasks.clean_up: enabled")
-    assert run("run", "tasks.clean_up").endswith("is enqueued\n")
-    add("blog.tasks.clean_up")
-    with pytest.raises(CommandError, match="there is no schedule 'clean_up'"):
-        run("run", "clean_up")
-    add("clean_up")
-    assert run("disable", "clean_up").startswith("clean_up: disabled")
+def test_unambiguous_suffix_selects_schedule() -> None:
+    """Schedules declared in code are named after the task's dotted path by default."""
+    create_schedule("shop.tasks.clean_up")
+    assert run_command("list", "clean_up").startswith("shop.tasks.clean_up: enabled")
+    assert run_command("run", "tasks.clean_up").startswith("Enqueued job ")
+    create_schedule("blog.tasks.clean_up")
+    with pytest.raises(CommandError, match="There is no schedule 'clean_up'"):
+        run_command("run", "clean_up")
+    create_schedule("clean_up")
+    assert run_command("disable", "clean_up").startswith("clean_up: disabled")
 
 
-def test_the_schedules_of_the_code_are_written(weekly: None) -> None:
-    assert "There are no schedules" in run("list")
-    assert "weekly" in run("sync")
+def test_sync_saves_declared_schedules(declared_schedule: None) -> None:
+    assert "There are no schedules" in run_command("list")
+    assert "weekly" in run_command("sync")
     assert Schedule.objects.get(name="weekly").rule == "0 4 * * SUN"
-    assert run("sync") == "nothing has changed\n"
+    assert run_command("sync") == "nothing has changed\n"
 
 
 @pytest.mark.parametrize(
-    ("words", "code", "said"),
+    ("args", "code", "message"),
     [
-        (["list", "unheard"], 2, "there is no schedule 'unheard': .* lists them"),
-        (["run", "nul\x00"], 2, "there is no schedule"),
-        (["run", ""], 2, "there is no schedule"),
+        (["list", "unknown"], 2, "There is no schedule 'unknown'. See `manage.py pgqueue schedules list`"),
+        (["run", "nul\x00"], 2, "There is no schedule"),
+        (["run", ""], 2, "There is no schedule"),
         (["run", "gone"], 1, "'gone' can make no job"),
     ],
 )
-def test_what_cannot_be_done_is_one_line(words: list[str], code: int, said: str) -> None:
-    add()
-    add("gone", task=f"{__name__}.gone")
-    with pytest.raises(CommandError, match=said) as caught:
-        run(*words)
-    assert caught.value.returncode == code
+def test_unknown_schedule_or_task_fails_without_enqueueing(args: list[str], code: int, message: str) -> None:
+    create_schedule()
+    create_schedule("gone", task=f"{__name__}.gone")
+    with pytest.raises(CommandError, match=message) as excinfo:
+        run_command(*args)
+    assert excinfo.value.returncode == code
     assert not Job.objects.exists()
 
 
-def test_a_schedule_of_the_code_with_the_name_of_another_is_refused(weekly: None) -> None:
-    add("weekly")
-    with pytest.raises(CommandError, match="have the names of others") as caught:
-        run("sync")
-    assert caught.value.returncode == 1
+def test_sync_fails_on_name_conflict(declared_schedule: None) -> None:
+    create_schedule("weekly")
+    with pytest.raises(CommandError, match="have the names of others") as excinfo:
+        run_command("sync")
+    assert excinfo.value.returncode == 1

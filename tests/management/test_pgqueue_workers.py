@@ -1,4 +1,4 @@
-"""`pgqueue workers`: which are there, and how they are asked to drain."""
+"""Tests for `pgqueue workers`."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ from django_pgqueue.models import Worker
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def run(*words: str) -> str:
+def run_command(*args: str) -> str:
     out = StringIO()
-    call_command("pgqueue", "workers", *words, stdout=out)
+    call_command("pgqueue", "workers", *args, stdout=out)
     return out.getvalue()
 
 
-def test_workers_are_listed_and_asked_to_drain_and_an_unknown_one_is_exit_code_1() -> None:
+def test_drain_marks_known_workers_and_reports_unknown_ids() -> None:
     for name in ("box:1", "box:2"):
         Worker.objects.create(id=name, host="box", pid=1, concurrency=4, queues=["*"], excluded=["slow"])
-    assert "box:1: asked to drain: no new jobs from the next heartbeat on" in run(
+    assert "box:1: asked to drain: no new jobs from the next heartbeat on" in run_command(
         "drain", "box:1", "--by", "anna"
     )
     assert Worker.objects.get(pk="box:1").drain_requested_by == "anna"
-    first, second = sorted(run("list").splitlines()[1:], reverse=True)
-    assert first.startswith("alive, asked to drain") and second.split()[:4] == ["alive", "0", "of", "4"]
-    assert "* but slow" in first
-    assert {each["id"] for each in json.loads(run("list", "--json"))} == {"box:1", "box:2"}
-    with pytest.raises(CommandError, match="there is no worker 'gone'") as caught:
-        run("drain", "gone", "box:2")
-    assert caught.value.returncode == 1
+    first, second = sorted(run_command("list").splitlines()[1:], reverse=True)
+    assert first.startswith("alive, drain requested") and second.split()[:4] == ["alive", "0", "of", "4"]
+    assert "* except slow" in first
+    assert {item["id"] for item in json.loads(run_command("list", "--json"))} == {"box:1", "box:2"}
+    with pytest.raises(CommandError, match="there is no worker 'gone'") as excinfo:
+        run_command("drain", "gone", "box:2")
+    assert excinfo.value.returncode == 1
     assert Worker.objects.filter(drain_requested_at=None).count() == 0

@@ -1,4 +1,4 @@
-"""Nonsense for every option: one clear line that names the option, and exit code 2."""
+"""Tests for parsing and validating the options of `runworker`."""
 
 import re
 from datetime import timedelta
@@ -10,9 +10,9 @@ from django.core.management import CommandError
 from django.test import override_settings
 
 from django_pgqueue.management.commands.runworker import Command
-from django_pgqueue.management.worker_options import worker_settings
+from django_pgqueue.management.worker_options import build_worker_settings
 
-NONSENSE = {
+INVALID_VALUES = {
     "--concurrency": ["0", "-1", "1.5", "abc", "", "nan", str(10**12), "1e3"],
     "--max-tasks": ["0", "-1", "1.5", "abc", "", "nan", str(10**12)],
     "--prefetch": ["-1", "1.5", "abc", "", "nan", str(10**12)],
@@ -43,71 +43,73 @@ NONSENSE = {
     "--pool": ["", "fibres", "thread"],
 }
 
-CASES = [(option, value) for option, values in NONSENSE.items() for value in values]
+CASES = [(option, value) for option, values in INVALID_VALUES.items() for value in values]
 
 
-def settings_of(*flags: str) -> Any:
-    """Return what the command would start a worker with."""
+def parse_worker_flags(*flags: str) -> Any:
+    """Return the WorkerSettings for the given command-line arguments."""
     parser = Command().create_parser("manage.py", "runworker")
-    return worker_settings(vars(parser.parse_args(flags)))
+    return build_worker_settings(vars(parser.parse_args(flags)))
 
 
 @pytest.mark.parametrize(
     ("option", "value"), CASES, ids=[f"{option} {value[:12]!r}" for option, value in CASES]
 )
-def test_nonsense_is_refused_in_one_line_that_names_the_option(
+def test_invalid_value_causes_one_line_error_naming_option(
     option: str, value: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Reports 124 and 159."""
     try:
-        settings_of(f"{option}={value}")
-    except CommandError as refusal:
-        assert refusal.returncode == 2
-        message = str(refusal)
-    except SystemExit as refusal:  # argparse's own answer to a choice that is none
-        assert refusal.code == 2
+        parse_worker_flags(f"{option}={value}")
+    except CommandError as error:
+        assert error.returncode == 2
+        message = str(error)
+    except SystemExit as error:  # argparse rejected the value.
+        assert error.code == 2
         message = capsys.readouterr().err.strip().splitlines()[-1]
     else:
-        pytest.fail("it was accepted")
+        pytest.fail("The invalid value was accepted.")
     assert option in message
     assert "\n" not in message and "\x00" not in message
     assert len(message) < 300
 
 
-def test_every_option_that_takes_a_value_is_among_the_refused() -> None:
-    """Report 124."""
+def test_invalid_values_cover_every_option() -> None:
     parser = Command().create_parser("manage.py", "runworker")
-    own = {
+    options = {
         action.option_strings[-1]
         for action in parser._actions
         if action.nargs != 0
         and action.option_strings
         and action.dest not in {"verbosity", "settings", "pythonpath"}
     }
-    assert own <= set(NONSENSE)
+    assert options <= set(INVALID_VALUES)
 
 
-def test_what_recycles_workers_is_taken() -> None:
-    taken = settings_of("--pool=processes", "--max-tasks-per-child=100", "--max-memory=100000")
-    assert (taken.max_tasks_per_child, taken.max_memory) == (100, 100_000)
+def test_short_options_set_queues_and_concurrency() -> None:
+    settings = parse_worker_flags("-Q", "emails,reports", "-c", "7")
+    assert (settings.queues, settings.concurrency) == (["emails", "reports"], 7)
 
 
-def test_the_page_about_production_names_flags_that_exist() -> None:
+def test_recycling_options_are_parsed() -> None:
+    settings = parse_worker_flags("--pool=processes", "--max-tasks-per-child=100", "--max-memory=100000")
+    assert (settings.max_tasks_per_child, settings.max_memory) == (100, 100_000)
+
+
+def test_documented_flags_exist() -> None:
     page = (Path(__file__).parents[2] / "docs/production.md").read_text()
     known = {flag for action in Command().create_parser("", "")._actions for flag in action.option_strings}
-    named = set(re.findall(r"`(--[a-z-]+)", page)) - {"--init"}  # of Docker
-    assert len(named) > 5
-    assert named <= known
+    documented = set(re.findall(r"`(--[a-z-]+)", page)) - {"--init"}  # A Docker option.
+    assert len(documented) > 5
+    assert documented <= known
 
 
-def test_excluding_all_queues_that_are_named_is_refused() -> None:
-    """Report 124."""
+def test_excluding_all_selected_queues_is_usage_error() -> None:
     with pytest.raises(CommandError, match="--exclude-queues leaves no queue"):
-        settings_of("--queue-name=a,b", "--exclude-queues=b,a")
+        parse_worker_flags("--queue-name=a,b", "--exclude-queues=b,a")
 
 
 @pytest.mark.parametrize(
-    ("options", "named"),
+    ("options", "expected"),
     [
         ({"HEARTBEAT_INTERVAL": timedelta(seconds=60)}, "HEARTBEAT_INTERVAL"),
         ({"LEASE": timedelta(seconds=0)}, "LEASE"),
@@ -120,18 +122,17 @@ def test_excluding_all_queues_that_are_named_is_refused() -> None:
         ({"LEES": timedelta(seconds=30)}, "LEES"),
     ],
 )
-def test_settings_that_do_not_fit_are_refused_in_one_line(options: dict[str, Any], named: str) -> None:
-    """Reports 26 and 159."""
+def test_invalid_backend_option_causes_one_line_error(options: dict[str, Any], expected: str) -> None:
     tasks = {"default": {"BACKEND": "django_pgqueue.backend.PgQueueBackend", "OPTIONS": options}}
-    with override_settings(TASKS=tasks), pytest.raises(CommandError) as refusal:
-        settings_of()
-    assert refusal.value.returncode == 2
-    assert named in str(refusal.value)
-    assert "\n" not in str(refusal.value)
+    with override_settings(TASKS=tasks), pytest.raises(CommandError) as excinfo:
+        parse_worker_flags()
+    assert excinfo.value.returncode == 2
+    assert expected in str(excinfo.value)
+    assert "\n" not in str(excinfo.value)
 
 
 @pytest.mark.parametrize(
-    ("given", "meant"),
+    ("value", "expected"),
     [
         ("8001", ("127.0.0.1", 8001)),
         ("0.0.0.0:8001", ("0.0.0.0", 8001)),
@@ -139,13 +140,13 @@ def test_settings_that_do_not_fit_are_refused_in_one_line(options: dict[str, Any
         ("worker-1.example.com:0", ("worker-1.example.com", 0)),
     ],
 )
-def test_a_port_is_open_to_this_host_alone_unless_told(given: str, meant: tuple[str, int]) -> None:
-    settings = settings_of("--health-port", given, "--metrics-port", given)
-    assert settings.health_port == settings.metrics_port == meant
+def test_address_host_defaults_to_loopback(value: str, expected: tuple[str, int]) -> None:
+    settings = parse_worker_flags("--health-port", value, "--metrics-port", value)
+    assert settings.health_port == settings.metrics_port == expected
 
 
-def test_a_metrics_port_names_the_package_that_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_metrics_port_requires_prometheus_client(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_pgqueue.management.worker_options.find_spec", lambda name: None)
-    with pytest.raises(CommandError, match=r"pip install 'django-pgqueue-leases\[metrics\]'") as refusal:
-        settings_of("--metrics-port", "9100")
-    assert refusal.value.returncode == 2
+    with pytest.raises(CommandError, match=r"pip install 'django-pgqueue-leases\[metrics\]'") as excinfo:
+        parse_worker_flags("--metrics-port", "9100")
+    assert excinfo.value.returncode == 2

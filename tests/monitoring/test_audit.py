@@ -387,16 +387,16 @@ def test_a_clean_database_ends_with_exit_code_0_and_a_line_for_each_invariant():
     busy_queue()
     out = StringIO()
     assert call_command("pgqueue", "audit", stdout=out, no_color=True) is None
-    assert out.getvalue().splitlines() == [f"holds   {invariant.text}" for invariant in INVARIANTS]
+    assert out.getvalue().splitlines() == [f"OK      {invariant.text}" for invariant in INVARIANTS]
 
 
 @pytest.mark.usefixtures("unchecked")
 def test_the_report_for_people_names_the_jobs():
     job_id = change(running(), "lease_until = NULL")
     out = StringIO()
-    with pytest.raises(CommandError, match=f"1 of {len(INVARIANTS)} invariants are broken"):
+    with pytest.raises(CommandError, match=f"1 of {len(INVARIANTS)} invariants are violated"):
         call_command("pgqueue", "audit", stdout=out, no_color=True)
-    assert f"BROKEN  A job has a lease exactly while it is running (jobs {job_id})" in out.getvalue()
+    assert f"FAILED  A job has a lease exactly while it is running (jobs {job_id})" in out.getvalue()
 
 
 def test_the_json_report_is_one_object_of_a_stable_shape():

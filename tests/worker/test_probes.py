@@ -22,7 +22,7 @@ from django_pgqueue.worker import probes
 from django_pgqueue.worker.main import Worker
 from django_pgqueue.worker.options import Address, WorkerSettings
 from testproject.lab.waiting import until
-from tests.management.test_worker_options import settings_of
+from tests.management.test_worker_options import parse_worker_flags
 from tests.support.tools import PATIENCE, InThread
 
 DOCS = (Path(__file__).parents[2] / "docs/production.md").read_text()
@@ -109,8 +109,8 @@ def test_the_probes_of_the_docs_find_a_worker_whose_loop_is_stuck(start: Start, 
 def test_the_flags_beside_the_probes_are_the_workers() -> None:
     (by_port,) = re.findall(r'"(--health-port)", "(\S+)"', DOCS)
     (by_file,) = re.findall(r'"(--health-file)", "(\S+)"', DOCS)
-    assert settings_of(*by_port).health_port == ("0.0.0.0", 8001)
-    assert settings_of(*by_file).health_file == Path("/tmp/worker")
+    assert parse_worker_flags(*by_port).health_port == ("0.0.0.0", 8001)
+    assert parse_worker_flags(*by_file).health_file == Path("/tmp/worker")
 
 
 def test_a_worker_without_its_database_is_alive_and_not_ready(

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from django.core.management.base import CommandParser
+from django.core.management.base import CommandParser, DjangoHelpFormatter
 
-from ..base import USAGE, PipeSafeCommand, add_django_options
+from ..base import USAGE_EXIT_CODE, PipeSafeCommand, add_django_options, set_help
 from ..subcommands import SUBCOMMANDS, load_subcommand
 
 
@@ -14,9 +14,11 @@ class Command(PipeSafeCommand):
     """Delegate to a subcommand, which runs its own system checks and sets the exit status."""
 
     help = "Runs workers, and monitors and manages the job queue. Use SUBCOMMAND --help for details."
+    suppressed_base_arguments = DjangoHelpFormatter.show_last
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Declare every subcommand's arguments, so that `call_command()` accepts them as keywords."""
+        set_help(parser, self.help, ["status", "jobs retry 42", "queues pause emails --until 2h"])
         subparsers = parser.add_subparsers(title="subcommands", dest="subcommand", metavar="SUBCOMMAND")
         for name in SUBCOMMANDS:
             command = load_subcommand(name)
@@ -32,7 +34,7 @@ class Command(PipeSafeCommand):
             super().run_from_argv(argv)  # Prints the help or a usage error.
         elif name != args[0]:
             self.stderr.write(f"The subcommand must come first: {command_name} {name} [options]")
-            raise SystemExit(USAGE)
+            raise SystemExit(USAGE_EXIT_CODE)
         else:
             load_subcommand(name).run_from_argv([program, f"{command_name} {name}", *args[1:]])
 

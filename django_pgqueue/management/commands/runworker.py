@@ -1,4 +1,4 @@
-"""`manage.py runworker`: run a worker until it is told to stop."""
+"""`manage.py runworker`: start a worker. Also available as `manage.py pgqueue runworker`."""
 
 from __future__ import annotations
 
@@ -21,103 +21,114 @@ from ...worker.main import Worker
 from ...worker.options import PoolKind
 from ...worker.os_signals import leave_within
 from ..autoreload import Reloader
-from ..base import QueueCommand, misused
-from ..worker_options import add_worker_arguments, unknown_queues, worker_settings
+from ..base import (
+    QueueCommand,
+    format_queues,
+    usage_error,
+)
+from ..worker_options import add_worker_arguments, build_worker_settings, get_unknown_queues
 
-LAST_THREADS_SECONDS = 3.0
-LEVELS = {0: logging.ERROR, 1: logging.INFO, 2: logging.INFO, 3: logging.DEBUG}
+THREAD_EXIT_TIMEOUT_SECONDS = 3.0
+LOG_LEVELS = {0: logging.ERROR, 1: logging.INFO, 2: logging.INFO, 3: logging.DEBUG}
 
 
 class Command(QueueCommand):
-    """Exit codes: 0 stopped gracefully, 1 broke, 2 wrong usage or settings, 128 + signal number left at once.
+    """Run a worker in the current process. Under `call_command()`, the caller's process outlives the worker."""
 
-    134 (SIGABRT) is the watcher's: a job held the interpreter.
-    """
-
-    help = "Runs a worker: it claims jobs, runs them and ends them, until SIGTERM or SIGINT."
+    help = "Starts a worker, which runs jobs until it receives SIGTERM or SIGINT."
+    examples = ("-Q emails,reports -c 8", "--pool processes --max-memory 500", "--batch", "--reload")
+    exit_codes = {
+        **QueueCommand.exit_codes,
+        0: "The worker shut down gracefully.",
+        1: "The worker crashed or could not start.",
+        130: "A repeated SIGINT forced the exit (128 + N for another signal N).",
+        134: "The watchdog aborted the worker because a job held the GIL too long.",
+    }
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the options of a worker."""
+        """Add the worker's options."""
         add_worker_arguments(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Run a worker; with --reload again and again."""
+        """Run the worker, or supervise it in a subprocess if `--reload` is given."""
         if options["reload"]:
-            worker_settings(options)  # a wrong flag ends it here: no change of code can mend that
+            build_worker_settings(options)  # Fail now, because reloading cannot fix an invalid option.
             sys.exit(Reloader().run())
         worker = self.make_worker(options)
-        if worker.settings.pool == PoolKind.THREADS:  # a parent runs none of its children's code
+        if worker.settings.pool == PoolKind.THREADS:  # Child processes import tasks themselves.
             discover()
-        is_own_process = getattr(self, "_called_from_command_line", False)
-        if is_own_process:
-            gc.freeze()  # what is loaded by now stays: no collection need walk through it between jobs
-        code = worker.run(watched=is_own_process, begun=lambda: self._say(worker, options))
-        if is_own_process:
-            leave_within(LAST_THREADS_SECONDS, code)  # the interpreter waits for threads that jobs have left
+        owns_process = getattr(self, "_called_from_command_line", False)
+        if owns_process:
+            gc.freeze()  # Exclude objects created at startup from future garbage collections.
+        exit_code = worker.run(watched=owns_process, begun=lambda: self._print_banner(worker, options))
+        if owns_process:
+            # Non-daemon threads started by jobs would otherwise keep the process alive.
+            leave_within(THREAD_EXIT_TIMEOUT_SECONDS, exit_code)
         if worker.fatal:
-            raise CommandError(worker.fatal, returncode=code)
-        if worker.has_stragglers and is_own_process:
-            # A job that was given back still runs in a thread, which the interpreter's exit might wait for.
+            raise CommandError(worker.fatal, returncode=exit_code)
+        if worker.has_stragglers and owns_process:
+            # A released job is still running in a thread. Exit without waiting for it.
             if tracing.installed is not None:
                 tracing.installed.flush()
             logging.shutdown()
             sys.stdout.flush()
-            os._exit(code)
-        if code:
-            raise CommandError("the worker broke; see its log", returncode=code)
+            os._exit(exit_code)
+        if exit_code:
+            raise CommandError("The worker crashed. See the log for details.", returncode=exit_code)
 
     def make_worker(self, options: dict[str, Any]) -> Worker:
-        """Return a worker made of the options, and warn of what it will not do."""
-        settings = worker_settings(options)
+        """Validate the options, configure logging, warn about likely misconfiguration and return the worker."""
+        settings = build_worker_settings(options)
         if settings.batch and connections[settings.using].in_atomic_block:
-            text = (
-                "a worker cannot see the jobs of the open transaction on %(alias)r: in a test run them with "
-                "django_pgqueue.testing.run_jobs(), elsewhere call runworker after the commit"
+            raise usage_error(
+                f"A worker cannot see the jobs in the open transaction on {settings.using!r}. In tests, use "
+                "django_pgqueue.testing.run_jobs(). Otherwise, call runworker after the commit."
             )
-            raise misused(text, alias=settings.using)
-        show(levels_shown(options["verbosity"]))
-        for name in unknown_queues(settings):
+        show(get_log_levels(options["verbosity"]))
+        for name in get_unknown_queues(settings):
             logger.warning(
-                "The queue %r is not among QUEUES of TASKS[%r]: nothing can be enqueued to it there",
+                "Queue %r is not in TASKS[%r]['QUEUES'], so that backend cannot enqueue jobs to it.",
                 *(name, settings.backend),
                 extra=about("unknown_queue"),
             )
         if are_threads_greenlets():
             if settings.pool == PoolKind.PROCESSES:
-                raise misused(
-                    "--pool processes does not work under gevent, whose patched threads cannot hear the children: "
-                    "start the worker without monkey.patch_all(), or with --pool threads"
+                raise usage_error(
+                    "--pool processes does not work under gevent. "
+                    "Use --pool threads, or start the worker without monkey.patch_all()."
                 )
             logger.warning(
-                "gevent has replaced threads: async tasks fail in this worker; start one without monkey.patch_all()",
+                "gevent has patched threading, so async tasks fail in this worker. "
+                "To run them, start the worker without monkey.patch_all().",
                 extra=about("greenlets"),
             )
         for alias, size in small_pools(settings.concurrency if settings.pool == PoolKind.THREADS else 1):
             logger.warning(
-                "The pool of DATABASES[%r] has at most %s sessions for %s jobs at a time: the others wait for one",
+                "The pool of DATABASES[%r] allows %s connections, but the concurrency is %s. "
+                "Jobs may have to wait for a connection.",
                 *(alias, size, settings.concurrency),
                 extra=about("small_pool"),
             )
         return Worker(settings)
 
-    def _say(self, worker: Worker, options: dict[str, Any]) -> None:
-        """Say what the worker does."""
+    def _print_banner(self, worker: Worker, options: dict[str, Any]) -> None:
+        """Print the worker's ID and main settings at startup."""
         if not options["verbosity"]:
             return
         settings = worker.settings
-        queues = ", ".join(settings.queues) if settings.queues is not None else "every queue"
-        if settings.excluded:
-            excluded = ", ".join(sorted(settings.excluded))
-            queues = f"{queues} but {excluded}"
+        queues = format_queues(settings.queues, settings.excluded)
         text = (
-            f"Worker {settings.id}: {queues}; {settings.concurrency} at a time;"
+            f"Worker {settings.id}: queues {queues}; concurrency {settings.concurrency};"
             f" lease {settings.lease.total_seconds():g} s; database {settings.using!r}"
         )
         self.stdout.write("; ".join([text, *worker.urls]))
         self.stdout.flush()
 
 
-def levels_shown(verbosity: int) -> Levels:
-    """Return what the console shows: a line for each job that is done only with DEBUG, or where asked for more."""
-    worker = LEVELS.get(verbosity, logging.DEBUG)
-    return Levels(worker, worker if verbosity > 1 or is_debug() else max(worker, logging.WARNING))
+def get_log_levels(verbosity: int) -> Levels:
+    """Return the console log levels for the worker and for jobs.
+
+    Successful jobs are logged only if DEBUG is on or the verbosity is at least 2.
+    """
+    level = LOG_LEVELS.get(verbosity, logging.DEBUG)
+    return Levels(level, level if verbosity > 1 or is_debug() else max(level, logging.WARNING))

@@ -1,57 +1,59 @@
-"""`manage.py pgqueue audit`: check the queue's invariants, read-only."""
+"""`manage.py pgqueue audit`: check the queue's tables for inconsistent rows."""
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 
 from ...monitoring.audit import audit
-from ..base import QueueCommand, add_database, queue_alias, told_in_one_line
+from ..base import (
+    QueueCommand,
+    add_database_option,
+    format_json,
+    get_database_alias,
+    report_database_errors,
+)
 
 
 class Command(QueueCommand):
-    """Exit codes: 0 every invariant holds, 1 one is broken, 2 wrong usage or settings."""
+    """Report whether each invariant in `monitoring.audit` is satisfied."""
 
-    help = (
-        "Checks the queue's invariants with read-only statements; exit code 1 and the ids if one is broken."
-    )
+    help = "Checks the queue's invariants with read-only queries, and lists jobs that violate them."
+    examples = ("", "--json")
+    exit_codes = {**QueueCommand.exit_codes, 1: "An invariant is violated, or a database error occurred."}
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options."""
         parser.add_argument("--json", action="store_true", help="Print one JSON object.")
-        add_database(parser)
+        add_database_option(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Run the audit and print its findings."""
-        using = queue_alias(options["database"])
-        with told_in_one_line():
+        using = get_database_alias(options["database"])
+        with report_database_errors():
             findings = audit(using=using)
-        broken = [finding for finding in findings if not finding.holds]
+        violations = [finding for finding in findings if not finding.holds]
         if options["json"]:
             report = {
-                "holds": not broken,
+                "holds": not violations,
                 "invariants": [
                     {
-                        "name": item.invariant.name,
-                        "text": item.invariant.text,
-                        "holds": item.holds,
-                        "ids": item.ids,
+                        "name": finding.invariant.name,
+                        "text": finding.invariant.text,
+                        "holds": finding.holds,
+                        "ids": finding.ids,
                     }
-                    for item in findings
+                    for finding in findings
                 ],
             }
-            self.stdout.write(json.dumps(report, indent=2))
+            self.stdout.write(format_json(report))
         else:
-            good, bad = "holds", "BROKEN"
-            width = max(len(good), len(bad))
-            for item in findings:
-                verdict = self.style.SUCCESS(good) if item.holds else self.style.ERROR(bad)
-                gap = " " * (width - len(good if item.holds else bad))
-                text = item.invariant.text
-                if item.ids:
-                    text += f" (jobs {', '.join(map(str, item.ids))})"
-                self.stdout.write(f"{verdict}{gap}  {text}")
-        if broken:
-            raise CommandError(f"{len(broken)} of {len(findings)} invariants are broken", returncode=1)
+            for finding in findings:
+                label = self.style.SUCCESS("OK    ") if finding.holds else self.style.ERROR("FAILED")
+                text = finding.invariant.text
+                if finding.ids:
+                    text += f" (jobs {', '.join(map(str, finding.ids))})"
+                self.stdout.write(f"{label}  {text}")
+        if violations:
+            raise CommandError(f"{len(violations)} of {len(findings)} invariants are violated.", returncode=1)

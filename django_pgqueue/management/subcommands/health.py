@@ -1,4 +1,4 @@
-"""`manage.py pgqueue health`: whether the queue needs somebody, as one line and an exit code for monitoring."""
+"""`manage.py pgqueue health`: report the queue's health as one line and an exit status, for monitoring."""
 
 from __future__ import annotations
 
@@ -16,14 +16,21 @@ from ...log import one_line
 from ...monitoring.health import NO_WORKER, REJECTIONS, Problem, QueueHealth, Severity
 from ...monitoring.overview import Overview
 from ...monitoring.status import Health, counted
-from ..base import PipeSafeCommand, queue_alias, queue_names, seconds, told
-from ..thresholds import add_judging, look, thresholds_given
+from ..base import (
+    QueueCommand,
+    format_count,
+    format_database_error,
+    get_database_alias,
+    parse_queue_names,
+    parse_seconds,
+)
+from ..thresholds import add_threshold_options, fetch_overview, parse_thresholds
 
-OF_A_QUEUE = {*QueueHealth.values, NO_WORKER, REJECTIONS}
+QUEUE_PROBLEM_KINDS = {*QueueHealth.values, NO_WORKER, REJECTIONS}
 
 
-class Code(IntEnum):
-    """The exit codes, as monitoring plugins have them."""
+class ExitCode(IntEnum):
+    """Exit statuses that follow the Nagios plugin convention."""
 
     OK = 0
     WARNING = 1
@@ -31,14 +38,18 @@ class Code(IntEnum):
     UNKNOWN = 3
 
 
-class Command(PipeSafeCommand):
-    """Exit codes: 0 all is well, 1 warning, 2 critical, 3 unknown: no database, no tables, wrong usage."""
+class Command(QueueCommand):
+    """A health check that reports its own errors as UNKNOWN, to distinguish them from queue problems."""
 
-    help = (
-        "Says in one line whether the queue needs somebody, the worst first."
-        " Exit code 0: no; 1: a warning; 2: jobs stand still; 3: nobody can tell."
-    )
-    # A probe runs every few seconds, and Django's checks import the whole project.
+    help = "Prints the queue's most severe problem in one line, and sets the exit status for monitoring."
+    examples = ("--critical-only", "--queue-name emails --behind-after 300")
+    exit_codes = {
+        0: "OK: no problems were found.",
+        1: "WARNING: for example, a queue is behind.",
+        2: "CRITICAL: jobs are not being processed.",
+        3: "UNKNOWN: a database error, a timeout, or invalid arguments or settings.",
+    }
+    # Probes run frequently, and system checks import the whole project.
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -48,68 +59,70 @@ class Command(PipeSafeCommand):
             default="*",
             metavar="NAMES",
             help=(
-                "Only problems of these queues, comma-separated (default: *, every queue, with workers,"
-                " failures, schedules and snapshots)."
+                "Comma-separated queues to check. The default, *, checks all queues as well as workers,"
+                " failures, schedules and snapshots."
             ),
         )
         parser.add_argument(
             "--critical-only",
             action="store_true",
-            help="Exit with 0 for warnings; the line still has them.",
+            help="Print warnings, but exit with status 0 for them.",
         )
-        add_judging(parser)
-        # Argparse would exit with 2, which is "critical" here.
-        parser.error = self._refuse  # type: ignore[method-assign]
+        add_threshold_options(parser)
+        # argparse exits with status 2, which monitoring would read as CRITICAL.
+        parser.error = self._exit_with_usage_error  # type: ignore[method-assign]
 
     @translation.override(None)
     def handle(self, *args: Any, **options: Any) -> None:
-        """Print the line, and exit with its code unless that is 0."""
+        """Print the result, and raise SystemExit if the exit status is not 0."""
         try:
-            code, text = _judged(options)
+            code, text = _check_health(options)
         except (CommandError, ImproperlyConfigured, TimeoutError) as error:
-            code, text = Code.UNKNOWN, str(error)
+            code, text = ExitCode.UNKNOWN, str(error)
         except (DatabaseError, InterfaceError) as error:
-            code, text = Code.UNKNOWN, told(error)
+            code, text = ExitCode.UNKNOWN, format_database_error(error)
         self.stdout.write(f"{code.name}: {one_line(' '.join(text.split()))}")
-        if code and not (code == Code.WARNING and options["critical_only"]):
+        if code and not (code == ExitCode.WARNING and options["critical_only"]):
             raise SystemExit(int(code))
 
-    def _refuse(self, message: str) -> NoReturn:
-        self.stdout.write(f"{Code.UNKNOWN.name}: {message}")
-        raise SystemExit(int(Code.UNKNOWN))
+    def _exit_with_usage_error(self, message: str) -> NoReturn:
+        self.stdout.write(f"{ExitCode.UNKNOWN.name}: {message}")
+        raise SystemExit(int(ExitCode.UNKNOWN))
 
 
-def _judged(options: dict[str, Any]) -> tuple[Code, str]:
-    names = queue_names("--queue-name", options["queue_name"])
-    found = look(
+def _check_health(options: dict[str, Any]) -> tuple[ExitCode, str]:
+    names = parse_queue_names("--queue-name", options["queue_name"])
+    overview = fetch_overview(
         names,
-        thresholds=thresholds_given(options),
-        using=queue_alias(options["database"]),
-        within=seconds("--timeout", options["timeout"], STATUS_TIMEOUT),
+        thresholds=parse_thresholds(options),
+        using=get_database_alias(options["database"]),
+        timeout=parse_seconds("--timeout", options["timeout"], STATUS_TIMEOUT),
     )
-    if names and (lost := _mistaken(found)):
-        return Code.UNKNOWN, f"no backend in TASKS lists the queue {lost!r}, and it has no jobs"
-    problems = [each for each in found.problems if names is None or each.about in OF_A_QUEUE]
-    return _worst(problems) if problems else (Code.OK, _well(found))
+    if names and (unknown_queue := _find_unknown_queue(overview)):
+        return ExitCode.UNKNOWN, f"Queue {unknown_queue!r} is not configured in TASKS and has no jobs."
+    problems = [
+        problem for problem in overview.problems if names is None or problem.about in QUEUE_PROBLEM_KINDS
+    ]
+    return _summarize_problems(problems) if problems else (ExitCode.OK, _summarize_activity(overview))
 
 
-def _mistaken(found: Overview) -> str | None:
-    """Return a queue whose name must be a mistake: one that has no jobs, while all that may have some are listed."""
+def _find_unknown_queue(overview: Overview) -> str | None:
+    """Return a probably misspelled queue name: one that has no jobs and that no backend accepts."""
     if not all(conf.queues_of(alias) for alias in conf.backend_aliases()):
         return None
-    return next((queue.name for queue in found.queues if not queue.status.is_known), None)
+    return next((queue.name for queue in overview.queues if not queue.status.is_known), None)
 
 
-def _worst(problems: list[Problem]) -> tuple[Code, str]:
-    first, *others = problems
-    said = first.text
+def _summarize_problems(problems: list[Problem]) -> tuple[ExitCode, str]:
+    worst, *others = problems
+    summary = worst.text
     if others:
-        said = f"{said} (and {len(others)} more: manage.py pgqueue status)"
-    return Code.CRITICAL if first.level == Severity.CRITICAL else Code.WARNING, said
+        summary = f"{summary} (and {len(others)} more: manage.py pgqueue status)"
+    return ExitCode.CRITICAL if worst.level == Severity.CRITICAL else ExitCode.WARNING, summary
 
 
-def _well(found: Overview) -> str:
-    due = sum(queue.status.ready + queue.status.overdue for queue in found.queues)
-    running = sum(queue.status.running for queue in found.queues)
-    alive = sum(worker.health == Health.ALIVE for worker in found.workers)
-    return f"{counted(due)} jobs due, {counted(running)} running, {alive} workers"
+def _summarize_activity(overview: Overview) -> str:
+    due = sum(queue.status.ready + queue.status.overdue for queue in overview.queues)
+    running = sum(queue.status.running for queue in overview.queues)
+    alive = sum(worker.health == Health.ALIVE for worker in overview.workers)
+    return f"{counted(due)} jobs due, {counted(running)} running, {format_count(alive, 'worker')}"

@@ -22,204 +22,203 @@ from ...log import one_line
 from ...serialization import decode_headers, encode_headers, plain_arguments
 from ...tasks.arguments import check_call
 from ...tasks.registry import find_task
-from ..base import QueueCommand, misused, queue_names, table, told_in_one_line
+from ..base import (
+    QueueCommand,
+    format_count,
+    format_table,
+    parse_queue_names,
+    report_database_errors,
+    usage_error,
+)
 
-MODEL = ("django_tasks_database", "DBTaskResult")  # the same while it was a part of django-tasks
-WAITING = ("READY", "NEW")  # NEW until django-tasks 0.7
-RUNNING = "RUNNING"
-# The header in which a job keeps the id of its row, by which results may be known elsewhere.
-OLD_ID = "django_tasks_db_id"
+SOURCE_MODEL = ("django_tasks_database", "DBTaskResult")  # Older versions of django-tasks use this label too.
+WAITING_STATUSES = ("READY", "NEW")  # django-tasks used NEW until version 0.7.
+RUNNING_STATUS = "RUNNING"
+# This job header stores the original result ID, which the application may still refer to.
+SOURCE_ID_HEADER = "django_tasks_db_id"
 
-BATCH = 500
-# A row without a time has 1 January 9999 in UTC, which is a day earlier in half of the world.
-_NO_TIME = 9998
+BATCH_SIZE = 500
+# Unscheduled rows have run_after set to 9999-01-01 UTC, which is still 9998 in time zones west of UTC.
+_UNSCHEDULED_YEAR = 9998
 _COLUMNS = ("pk", "task_path", "args_kwargs", "queue_name", "priority", "run_after", "backend_name")
 
 
 class Command(QueueCommand):
-    """Exit codes: 0 all that waited was moved, 1 some of it cannot be or the database fails, 2 wrong usage."""
+    """Enqueue each waiting row as a job and delete the row. Running and finished rows are not changed."""
 
-    help = "Moves the waiting jobs of django-tasks-db into this queue."
+    help = "Moves waiting jobs from django-tasks-db into this queue."
+    examples = ("--dry-run", "--queue-name emails,reports")
+    exit_codes = {
+        **QueueCommand.exit_codes,
+        1: "A waiting job cannot be moved, or a database error occurred.",
+    }
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options."""
-        parser.add_argument("--queue-name", metavar="A,B", help="Only jobs of these queues, comma-separated.")
         parser.add_argument(
-            "--dry-run", action="store_true", help="Only say what would be moved, and what would not."
+            "--queue-name", metavar="NAMES", help="Comma-separated queues to import (default: all)."
+        )
+        parser.add_argument(
+            "--dry-run", action="store_true", help="Report which jobs can be moved, without moving them."
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Move what waits; say what stays where it is, and why."""
-        names = None if options["queue_name"] is None else queue_names("--queue-name", options["queue_name"])
+        """Move the waiting jobs, and report the skipped rows with a reason."""
+        names = (
+            None
+            if options["queue_name"] is None
+            else parse_queue_names("--queue-name", options["queue_name"])
+        )
         if not backend_aliases():
-            raise misused("no backend in TASKS is of this queue, which is to have the jobs")
+            raise usage_error("No backend in TASKS uses django_pgqueue.backend.PgQueueBackend.")
         try:
-            rows = old_rows(names)
+            rows = get_source_rows(names)
         except LookupError:
-            text = "django_tasks_db is not in INSTALLED_APPS, where it must be until its jobs are moved"
-            raise misused(text) from None
-        with told_in_one_line():
-            outcome = move(rows, dry_run=options["dry_run"])
-            running = running_rows(rows)
+            text = "django_tasks_db is not in INSTALLED_APPS. Keep it installed until its jobs are moved."
+            raise usage_error(text) from None
+        with report_database_errors():
+            result = move_rows(rows, dry_run=options["dry_run"])
+            running = count_running(rows)
             finished = count_finished(rows)
-        self._print(outcome.moved)
-        self.stdout.write(_moved(outcome, options["dry_run"]))
-        self._print(outcome.refused + running)
+        self._print_table(result.moved)
+        self.stdout.write(_format_summary(result, options["dry_run"]))
+        self._print_table(result.skipped + running)
         if finished:
-            self.stdout.write(
-                f"{finished} finished job is left."
-                if finished == 1
-                else f"{finished} finished jobs are left."
-            )
-        if refused := outcome.refused.total():
-            raise CommandError(
-                (
-                    f"{refused} waiting job cannot be moved, and is left"
-                    if refused == 1
-                    else f"{refused} waiting jobs cannot be moved, and are left"
-                ),
-                returncode=1,
-            )
+            self.stdout.write(f"Skipped {format_count(finished, 'finished job')}.")
+        if skipped := result.skipped.total():
+            raise CommandError(f"{format_count(skipped, 'waiting job')} cannot be moved.", returncode=1)
 
-    def _print(self, kinds: Counter[Kind]) -> None:
-        if not kinds:
+    def _print_table(self, counts: Counter[RowGroup]) -> None:
+        if not counts:
             return
-        last = "LEFT BECAUSE" if any(kind.why for kind in kinds) else ""
-        lines: list[tuple[str, ...]] = [("JOBS", "QUEUE", "TASK", last)]
-        lines += [(str(count), *map(one_line, kind)) for kind, count in sorted(kinds.items())]
-        for line in table(lines):
+        reason_header = "SKIPPED BECAUSE" if any(group.reason for group in counts) else ""
+        rows: list[tuple[str, ...]] = [("JOBS", "QUEUE", "TASK", reason_header)]
+        rows += [(str(count), *map(one_line, group)) for group, count in sorted(counts.items())]
+        for line in format_table(rows):
             self.stdout.write(line)
 
 
-def _moved(outcome: Outcome, is_dry_run: bool) -> str:
-    count = outcome.moved.total()
+def _format_summary(result: ImportResult, is_dry_run: bool) -> str:
+    jobs = format_count(result.moved.total(), "job")
     if is_dry_run:
-        text = (
-            "%(count)s job would be moved. Nothing was changed."
-            if count == 1
-            else "%(count)s jobs would be moved. Nothing was changed."
-        )
-    elif outcome.existing:
-        text = (
-            "%(count)s job was moved; for %(existing)s of them stands a live job with the same unique key."
-            if count == 1
-            else "%(count)s jobs were moved; for %(existing)s of them stands a live job with the same unique key."
-        )
-    else:
-        text = "%(count)s job was moved." if count == 1 else "%(count)s jobs were moved."
-    return text % {"count": count, "existing": outcome.existing}
+        return f"Would move {jobs}."
+    if result.existing:
+        return f"Moved {jobs}, of which {result.existing} matched an unfinished job with the same unique key."
+    return f"Moved {jobs}."
 
 
-class Kind(NamedTuple):
-    """Rows that fare alike; `why` says what keeps them there."""
+class RowGroup(NamedTuple):
+    """The key by which rows are counted in the report. `reason` is set only for skipped rows."""
 
     queue: str
     task: str
-    why: str = ""
+    reason: str = ""
 
 
 @dataclass(slots=True, kw_only=True)
-class Outcome:
-    """Which rows became jobs, for how many of them a live job with their unique key stands, and which were refused."""
+class ImportResult:
+    """Counts of moved and skipped rows. `existing` counts the moved rows that a unique key deduplicated."""
 
-    moved: Counter[Kind] = field(default_factory=Counter)
+    moved: Counter[RowGroup] = field(default_factory=Counter)
     existing: int = 0
-    refused: Counter[Kind] = field(default_factory=Counter)
+    skipped: Counter[RowGroup] = field(default_factory=Counter)
 
 
-class Wanted(NamedTuple):
-    """What a row shall be here."""
+class PreparedJob(NamedTuple):
+    """A validated enqueue request and the backend that receives it."""
 
     backend: PgQueueBackend
     request: Request
 
 
-def old_rows(queues: Sequence[str] | None) -> models.QuerySet[Any]:
-    """Return the rows of these queues, None for every queue. Raises LookupError if the app is not installed."""
-    model = apps.get_model(*MODEL)
+def get_source_rows(queues: Sequence[str] | None) -> models.QuerySet[Any]:
+    """Return the django-tasks-db rows in `queues` (None for all). Raise LookupError if the app is not installed."""
+    model = apps.get_model(*SOURCE_MODEL)
     rows: models.QuerySet[Any] = model._default_manager.using(router.db_for_write(model))
     return rows if queues is None else rows.filter(queue_name__in=queues)
 
 
-def move(rows: models.QuerySet[Any], *, dry_run: bool = False) -> Outcome:
-    """Make jobs of the rows that wait, in the order in which they were enqueued, a transaction for each batch.
+def move_rows(rows: models.QuerySet[Any], *, dry_run: bool = False) -> ImportResult:
+    """Move the waiting rows in enqueue order, with one transaction per batch.
 
-    Those that somebody has locked are left to the next call, as are those that come meanwhile. With `dry_run` nothing
-    is changed.
+    Locked rows and rows added during the import remain for the next run. `dry_run` only validates and counts.
     """
-    outcome = Outcome()
-    waiting = rows.filter(status__in=WAITING).order_by("enqueued_at", "pk")
+    result = ImportResult()
+    waiting = rows.filter(status__in=WAITING_STATUSES).order_by("enqueued_at", "pk")
     ids = list(waiting.values_list("pk", flat=True))
-    for start in range(0, len(ids), BATCH):
-        batch = waiting.filter(pk__in=ids[start : start + BATCH])
+    for start in range(0, len(ids), BATCH_SIZE):
+        batch = waiting.filter(pk__in=ids[start : start + BATCH_SIZE])
         if dry_run:
-            _wanted(batch.values(*_COLUMNS), outcome)
+            _prepare_jobs(batch.values(*_COLUMNS), result)
         else:
-            _move(batch, outcome)
-    return outcome
+            _move_batch(batch, result)
+    return result
 
 
-def running_rows(rows: models.QuerySet[Any]) -> Counter[Kind]:
-    """Count those that a worker of the old queue has, or had when it died."""
-    why = "a worker of the old queue runs it, or has died with it"
-    found = rows.filter(status=RUNNING).order_by().values_list("queue_name", "task_path")
-    return Counter({Kind(queue, task, why): count for queue, task, count in found.annotate(Count("pk"))})
+def count_running(rows: models.QuerySet[Any]) -> Counter[RowGroup]:
+    """Count the rows that django-tasks-db marks as running, by queue and task."""
+    reason = "The job is running in django-tasks-db, or its worker crashed."
+    running = rows.filter(status=RUNNING_STATUS).order_by().values_list("queue_name", "task_path")
+    return Counter(
+        {RowGroup(queue, task, reason): count for queue, task, count in running.annotate(Count("pk"))}
+    )
 
 
 def count_finished(rows: models.QuerySet[Any]) -> int:
-    """Count those that have ended."""
-    return rows.exclude(status__in=[*WAITING, RUNNING]).count()
+    """Count the rows that are neither waiting nor running."""
+    return rows.exclude(status__in=[*WAITING_STATUSES, RUNNING_STATUS]).count()
 
 
-def _move(batch: models.QuerySet[Any], outcome: Outcome) -> None:
+def _move_batch(batch: models.QuerySet[Any], result: ImportResult) -> None:
     commit_by_itself(batch.db)
     with transaction.atomic(using=batch.db):
-        wanted = _wanted(batch.select_for_update(skip_locked=True).values(*_COLUMNS), outcome)
-        for backend in {each.backend.alias: each.backend for each in wanted.values()}.values():
-            requests = [each.request for each in wanted.values() if each.backend is backend]
+        prepared = _prepare_jobs(batch.select_for_update(skip_locked=True).values(*_COLUMNS), result)
+        for backend in {job.backend.alias: job.backend for job in prepared.values()}.values():
+            requests = [job.request for job in prepared.values() if job.backend is backend]
             commit_by_itself(backend.database)
-            # On another database this commits first: a crash before the rows are deleted doubles jobs, and loses none.
+            # With two databases, the jobs commit before the source rows are deleted. A crash in between
+            # can duplicate jobs but cannot lose them.
             with transaction.atomic(using=backend.database):
                 jobs = enqueue_various(requests, hint=backend.conf.listen, using=backend.database)
-            outcome.existing += sum(job.existing for job in jobs)
-        batch.filter(pk__in=list(wanted)).delete()
+            result.existing += sum(job.existing for job in jobs)
+        batch.filter(pk__in=list(prepared)).delete()
 
 
-def _wanted(rows: Iterable[dict[str, Any]], outcome: Outcome) -> dict[Any, Wanted]:
-    """Return what each row shall be, by its id, and count them; those that can be no job stay."""
-    wanted = {}
+def _prepare_jobs(rows: Iterable[dict[str, Any]], result: ImportResult) -> dict[Any, PreparedJob]:
+    """Return a job for each valid row, keyed by row ID, and count each row in `result` as moved or skipped."""
+    prepared = {}
     for row in rows:
-        kind = Kind(row["queue_name"], row["task_path"])
+        group = RowGroup(row["queue_name"], row["task_path"])
         try:
-            wanted[row["pk"]] = _job_of(row)
-        except (Exception, SystemExit) as error:  # the user's module may raise anything while it is imported
-            outcome.refused[kind._replace(why=first_line(error) or type(error).__name__)] += 1
+            prepared[row["pk"]] = _prepare_job(row)
+        except (Exception, SystemExit) as error:  # Importing a task's module can raise anything.
+            result.skipped[group._replace(reason=first_line(error) or type(error).__name__)] += 1
         else:
-            outcome.moved[kind] += 1
-    return wanted
+            result.moved[group] += 1
+    return prepared
 
 
-def _job_of(row: dict[str, Any]) -> Wanted:
-    """Return the job that `enqueue()` would make now. Raises what it would, and whatever importing the task raises."""
+def _prepare_job(row: dict[str, Any]) -> PreparedJob:
+    """Convert a row to a job, validating it as `enqueue()` does. Errors from importing the task propagate."""
     task = find_task(row["task_path"])
-    own = backend_aliases()
-    alias = row["backend_name"] if row["backend_name"] in own else task.backend
-    if alias not in own:
-        raise ValueError(f"its backend in TASKS, “{alias}”, is none of this queue")
-    has_time = row["run_after"] is not None and row["run_after"].year < _NO_TIME
+    aliases = backend_aliases()
+    alias = row["backend_name"] if row["backend_name"] in aliases else task.backend
+    if alias not in aliases:
+        raise ValueError(f"Backend {alias!r} is not a PgQueueBackend.")
+    is_scheduled = row["run_after"] is not None and row["run_after"].year < _UNSCHEDULED_YEAR
     task = task.using(
         queue_name=row["queue_name"],
         priority=row["priority"],
-        run_after=row["run_after"] if has_time else None,
+        run_after=row["run_after"] if is_scheduled else None,
         backend=alias,
     )
     match row["args_kwargs"]:
         case {"args": list(args), "kwargs": dict(kwargs)}:
             pass
         case _:
-            raise ValueError("its arguments are none that django-tasks-db writes")
+            raise ValueError("args_kwargs must contain an 'args' list and a 'kwargs' dictionary.")
     check_call(task, args, kwargs)
     backend = cast(PgQueueBackend, task.get_backend())
     request = backend.request_of(task, *plain_arguments(args, kwargs))
-    headers = {**decode_headers(request.headers), OLD_ID: str(row["pk"])}
-    return Wanted(backend, request._replace(headers=encode_headers(headers)))
+    headers = {**decode_headers(request.headers), SOURCE_ID_HEADER: str(row["pk"])}
+    return PreparedJob(backend, request._replace(headers=encode_headers(headers)))

@@ -19,20 +19,23 @@ from ...monitoring.explain import History, history_of
 from ...monitoring.history import Attempt, Entry, job_row, moment
 from .. import filters
 from ..base import (
+    ActionParsers,
     QueueCommand,
-    add_usual,
-    local,
-    misused,
-    queue_alias,
-    system_user,
-    table,
-    told_in_one_line,
+    add_actor_option,
+    format_count,
+    format_datetime,
+    format_json,
+    format_table,
+    get_database_alias,
+    get_system_user,
+    report_database_errors,
+    usage_error,
 )
 
 if TYPE_CHECKING:
     from ...models.querysets import JobQuerySet
 
-LISTED = 50
+DEFAULT_LIST_LIMIT = 50
 JSON_COLUMNS = (
     *("id", "state", "attempts", "max_attempts", "generation", "priority", "queue", "task", "unique_key"),
     *("enqueued_at", "run_after", "started_at", "lease_until", "cancel_requested_at", "finished_at"),
@@ -45,227 +48,234 @@ TABLE_COLUMNS = (
 UNKNOWN_TIME = "?"
 
 
-class Action(NamedTuple):
-    """What the command can do to jobs: the operation, and the states that are meant where none is named."""
+class BulkAction(NamedTuple):
+    """An action that changes jobs. `default_states` applies if neither IDs nor `--state` are given."""
 
-    operate: Callable[..., operations.BulkResult]
-    states: tuple[State, ...]
+    operation: Callable[..., operations.BulkResult]
+    default_states: tuple[State, ...]
     help: str
+    examples: tuple[str, ...]
 
 
-ACTIONS = {
-    "cancel": Action(
+BULK_ACTIONS = {
+    "cancel": BulkAction(
         operations.cancel_many,
         UNFINISHED_STATES,
-        "Cancel waiting jobs, and ask running ones to stop.",
+        "Cancel waiting jobs, and request cancellation of running jobs.",
+        ("42 --force", "--queue-name emails --dry-run"),
     ),
-    "retry": Action(
+    "retry": BulkAction(
         operations.retry_many,
         (State.FAILED,),
-        "Make ended jobs ready again, with all attempts.",
+        "Run finished jobs again, with a full set of attempts.",
+        ("42 43", "--task send_receipt"),
     ),
-    "run-now": Action(operations.run_now_many, (State.SCHEDULED,), "Make scheduled jobs ready at once."),
-    "reschedule": Action(operations.reschedule_many, WAITING_STATES, "Let waiting jobs run at another time."),
-    "move": Action(
+    "run-now": BulkAction(
+        operations.run_now_many, (State.SCHEDULED,), "Make scheduled jobs ready immediately.", ("42",)
+    ),
+    "reschedule": BulkAction(
+        operations.reschedule_many, WAITING_STATES, "Change when waiting jobs run.", ("42 --run-after 2h",)
+    ),
+    "move": BulkAction(
         operations.move_many,
         WAITING_STATES,
-        "Move waiting jobs to another queue, another priority or both.",
+        "Change the queue or priority of waiting jobs.",
+        ("42 --to-priority 10", "--queue-name default --to-queue reports"),
     ),
-    "revoke-lease": Action(
+    "revoke-lease": BulkAction(
         operations.revoke_lease_many,
         (State.RUNNING,),
-        "Take running jobs from their workers and make them ready at once; the attempts stay used.",
+        "Revoke the leases of running jobs and make the jobs ready. The current attempt still counts.",
+        ("42",),
     ),
-    "delete": Action(
+    "delete": BulkAction(
         operations.delete_many,
         (),
-        "Delete jobs with their failures, effects, events and rejections. Running ones are left: cancel them first.",
+        "Delete jobs with their failures, effects, events and rejections. Running jobs are skipped.",
+        ("--state failed --older-than 3d", "--header tenant=42 --dry-run"),
     ),
 }
 
 
 class Command(QueueCommand):
-    """Exit codes: 0 all was done, 1 some jobs were left as they were or the database fails, 2 wrong usage."""
+    """Inspect jobs, and change them with the same operations as the admin."""
 
-    help = "Lists jobs, and does to them what the admin can do, by id or by filters."
+    help = "Lists, explains, retries, cancels and otherwise changes jobs, selected by ID or by filters."
+    examples = ("list --state failed", "explain 42", "retry 42", "cancel --queue-name emails --dry-run")
+    exit_codes = {
+        **QueueCommand.exit_codes,
+        1: "A job was not found or not changed, or a database error occurred.",
+    }
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add a word for each action, with its options."""
-        words = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
-        newest = "List jobs, newest first (%(count)s unless --limit says else)."
-        listing = words.add_parser("list", help=newest % {"count": LISTED})
-        filters.add_arguments(listing, ())
-        listing.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
-        listing.add_argument(
+        """Add the actions and their options."""
+        actions = ActionParsers(parser)
+        action = actions.add(
+            "list",
+            f"List jobs, newest first. --limit defaults to {DEFAULT_LIST_LIMIT}.",
+            examples=["--state failed", "--queue-name emails --json"],
+        )
+        filters.add_filter_options(action, ())
+        action.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
+        action.add_argument(
             "--payload",
             action="store_true",
-            help="Show the arguments and headers too; they may be secret.",
+            help="Include arguments and headers, which may contain sensitive data.",
         )
-        explaining = words.add_parser(
-            "explain", help="Say what happened to a job: why it ran more than once, or does not run."
+
+        action = actions.add(
+            "explain",
+            "Show a job's history, and why it is waiting or ran more than once. Use -v 2 for tracebacks.",
+            examples=["42", "42 -v 2"],
         )
-        explaining.add_argument("id", metavar="ID", help="Id of the job.")
-        explaining.add_argument("--json", action="store_true", help="Print a JSON object.")
-        add_usual(explaining)
-        for name, action in ACTIONS.items():
-            word = words.add_parser(name, help=action.help, description=action.help)
-            filters.add_arguments(word, action.states)
-            word.add_argument(
-                "--all", action="store_true", help="Needed where neither ids nor filters are given."
+        action.add_argument("id", metavar="ID", help="The job ID.")
+        action.add_argument("--json", action="store_true", help="Print a JSON object.")
+
+        parsers = {}
+        for name, bulk_action in BULK_ACTIONS.items():
+            parsers[name] = action = actions.add(name, bulk_action.help, examples=bulk_action.examples)
+            filters.add_filter_options(action, bulk_action.default_states)
+            action.add_argument(
+                "--all",
+                action="store_true",
+                help="Select all jobs in the default states. Required if no IDs or filters are given.",
             )
-            word.add_argument(
-                "--dry-run", action="store_true", help="Only list the jobs that it would be for."
+            action.add_argument(
+                "--dry-run", action="store_true", help="List the selected jobs without changing them."
             )
-            word.add_argument("--by", help="Who does it, for the jobs' events (default: the system's user).")
-            if name == "cancel":
-                word.add_argument(
-                    "--force",
-                    action="store_true",
-                    help=(
-                        "Interrupt running jobs as a timeout does, in the middle of whatever they are at, instead of"
-                        " letting them stop at their next context.check()."
-                    ),
-                )
-            if name == "move":
-                filters.add_place(word)
-            if name == "reschedule":
-                word.add_argument(
-                    "--run-after",
-                    metavar="TIME",
-                    required=True,
-                    help="When to run them: 15m, 2h or 3d from now, or a time like 2030-01-31T08:00.",
-                )
+            add_actor_option(action)
+        parsers["cancel"].add_argument(
+            "--force",
+            action="store_true",
+            help="Interrupt running jobs as a timeout does, instead of waiting for their next context.check().",
+        )
+        parsers["reschedule"].add_argument(
+            "--run-after",
+            metavar="TIME",
+            required=True,
+            help="A duration from now, such as 15m, 2h or 3d, or a time, such as 2030-01-31T08:00.",
+        )
+        filters.add_destination_options(parsers["move"])
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """List the jobs, or change them and say how many were refused and why."""
-        using = queue_alias(options["database"])
-        with told_in_one_line():
+        """Run the selected action."""
+        using = get_database_alias(options["database"])
+        with report_database_errors():
             if options["action"] == "list":
-                jobs = filters.chosen(options, (), using=using).order_by("-pk")
-                jobs = jobs[: filters.limit(options, LISTED)]
-                self._print_json(jobs, options) if options["json"] else self._print(jobs, options["payload"])
+                jobs = filters.select_jobs(options, (), using=using).order_by("-pk")
+                jobs = jobs[: filters.parse_limit(options, DEFAULT_LIST_LIMIT)]
+                self._print_json(jobs, options) if options["json"] else self._print_table(
+                    jobs, options["payload"]
+                )
             elif options["action"] == "explain":
                 self._explain(using, options)
             else:
-                self._change(ACTIONS[options["action"]], using, options)
+                self._apply_action(BULK_ACTIONS[options["action"]], using, options)
 
     @translation.override(None)
     def _explain(self, using: str, options: dict[str, Any]) -> None:
-        job_id = filters.job_id(options["id"])
+        job_id = filters.parse_job_id(options["id"])
         job = job_row(job_id, using=using)
         if job is None:
             raise CommandError(
-                f"there is no job {job_id}: it was pruned or deleted, or never was, or is in another --database",
+                f"Job {job_id} does not exist in database {using!r}. It may have been pruned or deleted.",
                 returncode=1,
             )
-        found = history_of(job, failures=True, rejections=True, events=True, using=using)
+        history = history_of(job, failures=True, rejections=True, events=True, using=using)
         if options["json"]:
-            self.stdout.write(as_json(found))
+            self.stdout.write(format_history_json(history))
         else:
-            self.stdout.write("\n".join(lines(found, tracebacks=options["verbosity"] > 1)))
+            self.stdout.write("\n".join(format_history(history, tracebacks=options["verbosity"] > 1)))
 
-    def _change(self, action: Action, using: str, options: dict[str, Any]) -> None:
+    def _apply_action(self, action: BulkAction, using: str, options: dict[str, Any]) -> None:
         if not (
-            options["all"] or options["ids"] or any(options[name] is not None for name in filters.FILTERS)
+            options["all"]
+            or options["ids"]
+            or any(options[name] is not None for name in filters.FILTER_OPTIONS)
         ):
-            raise _which(action)
-        jobs = filters.chosen(options, action.states, using=using).order_by("pk")
-        most = filters.limit(options)
-        given = {"force": options["force"]} if "force" in options else {}
+            raise _no_selection_error(action)
+        jobs = filters.select_jobs(options, action.default_states, using=using).order_by("pk")
+        limit = filters.parse_limit(options)
+        kwargs = {"force": options["force"]} if "force" in options else {}
         if "run_after" in options:
-            given["run_after"] = filters.moment("--run-after", options["run_after"])
+            kwargs["run_after"] = filters.parse_time("--run-after", options["run_after"])
         if "to_queue" in options:
-            given |= filters.place(options)
+            kwargs |= filters.parse_destination(options)
         if options["dry_run"]:
-            count = jobs[:most].count()
-            self.stdout.write(
-                f"{options['action']} would be for {count} job:"
-                if count == 1
-                else f"{options['action']} would be for {count} jobs:"
-            )
-            self._print(jobs[: min(most or LISTED, LISTED)], payload=False)
+            count = jobs[:limit].count()
+            self.stdout.write(f"Would apply {options['action']} to {format_count(count, 'job')}:")
+            self._print_table(jobs[: min(limit or DEFAULT_LIST_LIMIT, DEFAULT_LIST_LIMIT)], payload=False)
             return
         missing = len(set(options["ids"])) - jobs.count() if options["ids"] else 0
         commit_by_itself(using)
-        changes = action.operate(
-            jobs if most is None else jobs[:most], by=options["by"] or system_user(), **given
+        result = action.operation(
+            jobs if limit is None else jobs[:limit], by=options["by"] or get_system_user(), **kwargs
         )
-        self.stdout.write(str(changes))
+        self.stdout.write(str(result))
         if (
-            changes.changed
-            and given.get("queue")
-            and not operations.queue_has_worker(given["queue"], using=using)
+            result.changed
+            and kwargs.get("queue")
+            and not operations.queue_has_worker(kwargs["queue"], using=using)
         ):
-            self.stdout.write(f"No worker serves queue {one_line(given['queue'])} now: they wait for one")
+            self.stdout.write(
+                f"No worker is serving queue {one_line(kwargs['queue'])}. The jobs will wait until one starts."
+            )
         if missing > 0:
-            self.stdout.write(f"{missing} of the ids given: no such job, or another filter leaves it out")
-        if changes.refused or missing > 0:
-            raise CommandError("some jobs were left as they were", returncode=1)
+            self.stdout.write(f"Skipped {format_count(missing, 'ID')}: not found, or excluded by a filter.")
+        if result.refused or missing > 0:
+            raise CommandError("Some jobs were not changed.", returncode=1)
 
-    def _print(self, jobs: JobQuerySet, payload: bool) -> None:
-        names = [*TABLE_COLUMNS, *(["payload", "headers"] if payload else [])]
-        head = ("ID", "STATE", "TRIES", "ENQUEUED", "DUE", "QUEUE", "TASK")
-        leaving = "%(state)s, to be cancelled"
-        lines = [head]
+    def _print_table(self, jobs: JobQuerySet, payload: bool) -> None:
+        columns = [*TABLE_COLUMNS, *(["payload", "headers"] if payload else [])]
+        header = ("ID", "STATE", "ATTEMPTS", "ENQUEUED", "DUE", "QUEUE", "TASK")
+        rows = [header]
         payloads = [""]
-        for job in jobs.values(*names):
-            is_leaving = job["state"] == State.RUNNING and job["cancel_requested_at"]
-            lines.append(
+        for job in jobs.values(*columns):
+            is_cancelling = job["state"] == State.RUNNING and job["cancel_requested_at"]
+            rows.append(
                 (
                     str(job["pk"]),
-                    leaving % {"state": job["state"]} if is_leaving else job["state"],
+                    "running, cancellation requested" if is_cancelling else job["state"],
                     f"{job['attempts']}/{job['max_attempts']}",
-                    local(job["enqueued_at"]),
-                    local(job["run_after"]) if job["state"] == State.SCHEDULED else "",
+                    format_datetime(job["enqueued_at"]),
+                    format_datetime(job["run_after"]) if job["state"] == State.SCHEDULED else "",
                     one_line(job["queue"]),
                     one_line(job["task"]),
                 )
             )
-            shown = [job["payload"], *([job["headers"]] if job["headers"] else [])] if payload else []
-            payloads.append("".join(f"  {json.dumps(item)}" for item in shown))
-        for line, more in zip(table(lines), payloads, strict=True):
-            self.stdout.write(f"{line}{more}")
+            values = [job["payload"], *([job["headers"]] if job["headers"] else [])] if payload else []
+            payloads.append("".join(f"  {json.dumps(item)}" for item in values))
+        for line, suffix in zip(format_table(rows), payloads, strict=True):
+            self.stdout.write(f"{line}{suffix}")
 
     def _print_json(self, jobs: JobQuerySet, options: dict[str, Any]) -> None:
         columns = [*JSON_COLUMNS, *(["payload", "headers"] if options["payload"] else [])]
-        self.stdout.write(
-            json.dumps(list(jobs.values(*columns)), indent=2, default=lambda at: at.isoformat())
-        )
+        self.stdout.write(format_json(list(jobs.values(*columns))))
 
 
-def _which(action: Action) -> CommandError:
-    """Return the answer to whoever names no jobs at all."""
-    if not action.states:
-        return misused(
-            "which jobs? Give ids or filters (--state, --queue-name, --task, --older-than, --unique-key, --header), or"
-            " --all for every job"
-        )
-    return misused(
-        (
-            "which jobs? Give ids or filters (--state, --queue-name, --task, --older-than, --unique-key, --header), or"
-            " --all for every job that is %(states)s"
-        ),
-        states=" or ".join(action.states),
-    )
+def _no_selection_error(action: BulkAction) -> CommandError:
+    flags = ", ".join(f"--{name.replace('_', '-')}" for name in filters.FILTER_OPTIONS)
+    condition = f" that is {' or '.join(action.default_states)}" if action.default_states else ""
+    return usage_error(f"Specify job IDs, filters ({flags}), or --all for every job{condition}.")
 
 
-def lines(history: History, *, tracebacks: bool) -> Iterator[str]:
-    """Give the summary, then the timeline."""
+def format_history(history: History, *, tracebacks: bool) -> Iterator[str]:
+    """Yield the lines of a job's summary, followed by its timeline."""
     yield f"Job {history.job_id}: {one_line(history.task)}, {history.state}"
     for sentence in history.summary:
         yield one_line(str(capfirst(str(sentence))))
     yield ""
     for entry in history.entries:
-        at = moment(entry.at) if entry.at else UNKNOWN_TIME
-        yield "  ".join(filter(None, (at, entry.title, one_line(entry.worker))))
-        yield from (f"    {line}" for line in _more(entry, tracebacks))
+        timestamp = moment(entry.at) if entry.at else UNKNOWN_TIME
+        yield "  ".join(filter(None, (timestamp, entry.title, one_line(entry.worker))))
+        yield from (f"    {line}" for line in _format_details(entry, tracebacks))
     if history.has_more:
         records = " and ".join(sorted(history.has_more))
         yield f"Only the newest {records} are shown."
 
 
-def as_json(history: History) -> str:
-    """Return all of it as a JSON object; a time that no row tells is null."""
+def format_history_json(history: History) -> str:
+    """Return a job's history as a JSON object. Times that were not recorded are null."""
     return json.dumps(
         {
             "id": history.job_id,
@@ -275,7 +285,7 @@ def as_json(history: History) -> str:
             "enqueued_at": history.enqueued_at,
             "at": history.at,
             "summary": [str(sentence) for sentence in history.summary],
-            "attempts": [_attempt(attempt) for attempt in history.attempts],
+            "attempts": [_serialize_attempt(attempt) for attempt in history.attempts],
             "timeline": [
                 {name: getattr(entry, name) for name in Entry.__slots__} for entry in history.entries
             ],
@@ -286,15 +296,15 @@ def as_json(history: History) -> str:
     )
 
 
-def _more(entry: Entry, tracebacks: bool) -> Iterator[str]:
+def _format_details(entry: Entry, tracebacks: bool) -> Iterator[str]:
     for text in (entry.detail, entry.traceback if tracebacks else ""):
         yield from map(one_line, text.splitlines())
 
 
-def _attempt(attempt: Attempt) -> dict[str, Any]:
+def _serialize_attempt(attempt: Attempt) -> dict[str, Any]:
     return {name: getattr(attempt, name) for name in Attempt.__slots__ if name != "refusals"} | {
-        "refusals": [
-            {"created_at": refusal.created_at, "action": refusal.action, "verdict": refusal.verdict}
-            for refusal in attempt.refusals
+        "rejections": [
+            {"created_at": rejection.created_at, "action": rejection.action, "verdict": rejection.verdict}
+            for rejection in attempt.refusals
         ]
     }

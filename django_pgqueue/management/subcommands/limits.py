@@ -1,10 +1,8 @@
-"""`manage.py pgqueue limits`: how limits stand, and other numbers for them."""
+"""`manage.py pgqueue limits`: list concurrency and rate limits, and set or clear overrides."""
 
 from __future__ import annotations
 
-import json
 from dataclasses import asdict
-from datetime import timedelta
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
@@ -19,133 +17,157 @@ from ...monitoring.status import MAX_COUNTED_PER_LIMIT, LimitStatus
 from ...policies.limits import blocked_keys
 from ...tasks.limits import Rate
 from ..base import (
+    ActionParsers,
     QueueCommand,
-    add_usual,
-    misused,
-    queue_alias,
-    system_user,
-    table,
-    told_in_one_line,
-    whole_number,
+    add_actor_option,
+    format_json,
+    format_table,
+    get_database_alias,
+    get_system_user,
+    parse_integer,
+    report_database_errors,
+    usage_error,
 )
-from ..filters import duration
+from ..filters import parse_duration
 
-LISTED = 50
+DEFAULT_LIST_LIMIT = 50
 
 
 class Command(QueueCommand):
-    """Exit codes: 0 all was done, 1 there is nothing to clear or the database fails, 2 wrong usage."""
+    """Inspect limits, and override the values that tasks declare without a deployment."""
 
-    help = "Lists limits with their jobs, and sets numbers that win over those that the jobs bring."
+    help = "Lists concurrency and rate limits, and sets or clears overrides."
+    examples = ("list", "set shop.tasks.send_mail:tenant-42 --rate 100/m")
+    exit_codes = {
+        **QueueCommand.exit_codes,
+        1: "There is no override to clear, or a database error occurred.",
+    }
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add a word for each action, with its options."""
-        words = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
-        listing = words.add_parser("list", help="List limits, those with blocked jobs first.")
-        listing.add_argument("keys", nargs="*", metavar="KEY", help="Only these keys.")
-        listing.add_argument(
+        """Add the actions and their options."""
+        actions = ActionParsers(parser)
+        action = actions.add(
+            "list", "List limits, starting with those that have blocked jobs.", examples=["--limit 10"]
+        )
+        action.add_argument("keys", nargs="*", metavar="KEY", help="The limit keys to list (default: all).")
+        action.add_argument(
             "--limit",
-            default=LISTED,
+            default=DEFAULT_LIST_LIMIT,
             metavar="N",
-            help=f"At most so many (default: {LISTED}).",
+            help="List at most N limits if no keys are given (default: %(default)s).",
         )
-        listing.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
-        setting = words.add_parser(
-            "set", help="Let other numbers hold for a key; what is not given stays as it is."
+        action.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
+
+        action = actions.add(
+            "set",
+            "Override a limit's concurrency, its rate, or both.",
+            examples=["KEY --concurrency 5", "KEY --rate 100/m --burst 10"],
         )
-        setting.add_argument(
-            "--concurrency", metavar="N", help="Jobs in hand at once; 0 admits nothing more."
+        action.add_argument("key", metavar="KEY", help="The limit key, as shown by `list`.")
+        add_actor_option(action)
+        add = action.add_argument_group("overrides").add_argument
+        add(
+            "--concurrency",
+            metavar="N",
+            help="The maximum number of active (ready or running) jobs. 0 keeps all further jobs blocked.",
         )
-        setting.add_argument("--rate", metavar="N/TIME", help="Starts per time: 100/m, 5/s or 20/15m.")
-        setting.add_argument(
-            "--burst", default=1, metavar="N", help="How many of these may come at once (default: 1)."
+        add("--rate", metavar="N/PERIOD", help="The maximum start rate, such as 100/m, 5/s or 20/15m.")
+        add(
+            "--burst",
+            default=1,
+            metavar="N",
+            help="With --rate, the number of jobs that may start together (default: 1).",
         )
-        clearing = words.add_parser("clear", help="Let the rule that the jobs bring hold again.")
-        for word in (setting, clearing):
-            word.add_argument("key", metavar="KEY", help="The key, as `list` shows it.")
-            word.add_argument("--by", help="Who does it (default: the system's user).")
-        for word in (listing, setting, clearing):
-            add_usual(word)
+
+        action = actions.add(
+            "clear", "Remove a limit's overrides, so that the declared values apply again.", examples=["KEY"]
+        )
+        action.add_argument("key", metavar="KEY", help="The limit key, as shown by `list`.")
+        add_actor_option(action)
 
     @translation.override(None)
     def handle(self, *args: Any, **options: Any) -> None:
-        """List the limits, or change one and show how it stands then."""
-        using = queue_alias(options["database"])
-        with told_in_one_line():
+        """Run the selected action and print the status of the affected limits."""
+        using = get_database_alias(options["database"])
+        with report_database_errors():
             if options["action"] == "list":
-                self._list(using, options)
+                self._list_limits(using, options)
                 return
             commit_by_itself(using)
-            by = options["by"] or system_user()
+            by = options["by"] or get_system_user()
             is_known = LimitState.objects.using(using).filter(pk=options["key"]).exists()
             if options["action"] == "set":
-                _set(options, by=by, using=using)
+                _set_override(options, by=by, using=using)
             elif not operations.clear_limit(options["key"], by=by, using=using):
-                raise CommandError(f"nothing was set for the limit {options['key']!r}", returncode=1)
-            (found,) = operations.limit_status([options["key"]], using=using)
-            self._print([found])
-            if not (is_known or found.in_hand or found.blocked):
-                text = (
-                    "No job has had this limit yet."
-                    " A task's own limit stands there with the task's path: %(example)s"
+                raise CommandError(f"Limit {options['key']!r} has no overrides.", returncode=1)
+            (status,) = operations.limit_status([options["key"]], using=using)
+            self._print_table([status])
+            if not (is_known or status.in_hand or status.blocked):
+                self.stderr.write(
+                    "No job has used this limit key yet. The key of a per-task limit starts"
+                    " with the task's path, for example shop.tasks.send_mail:tenant-42."
                 )
-                self.stderr.write(text % {"example": "shop.tasks.send_mail:tenant-42"})
 
-    def _list(self, using: str, options: dict[str, Any]) -> None:
-        most = whole_number("--limit", options["limit"], MAX_TASKS)
-        keys = options["keys"] or _keys(most, using)
-        found = operations.limit_status(keys, using=using)
+    def _list_limits(self, using: str, options: dict[str, Any]) -> None:
+        max_keys = parse_integer("--limit", options["limit"], MAX_TASKS)
+        keys = options["keys"] or _get_keys(max_keys, using)
+        statuses = operations.limit_status(keys, using=using)
         if options["json"]:
-            self.stdout.write(
-                json.dumps([asdict(limit) for limit in found], indent=2, default=timedelta.total_seconds)
-            )
+            self.stdout.write(format_json([asdict(limit) for limit in statuses]))
         else:
-            self._print(found)
+            self._print_table(statuses)
 
-    def _print(self, found: list[LimitStatus]) -> None:
-        lines = [("IN HAND", "BLOCKED", "RULE", "KEY")]
-        for limit in found:
-            rule = limit.rule or "no worker has met it yet"
-            lines.append((_counted(limit.in_hand), _counted(limit.blocked), rule, one_line(limit.key)))
-        for line in table(lines):
+    def _print_table(self, statuses: list[LimitStatus]) -> None:
+        rows = [("ACTIVE", "BLOCKED", "RULE", "KEY")]
+        for limit in statuses:
+            rule = limit.rule or "not yet seen by a worker"
+            rows.append(
+                (
+                    _format_capped_count(limit.in_hand),
+                    _format_capped_count(limit.blocked),
+                    rule,
+                    one_line(limit.key),
+                )
+            )
+        for line in format_table(rows):
             self.stdout.write(line)
 
 
-def _keys(most: int, using: str) -> list[str]:
-    """Return keys with blocked jobs, also those that no worker has met, then others that have a rule."""
-    blocked = blocked_keys(limit=most, using=using)
-    others = LimitState.objects.using(using).exclude(pk__in=blocked).order_by("pk")
-    return [*blocked, *others.values_list("pk", flat=True)[: most - len(blocked)]]
+def _get_keys(max_keys: int, using: str) -> list[str]:
+    """Return the keys to list. Keys with blocked jobs come first, even if they have no LimitState row yet."""
+    blocked = blocked_keys(limit=max_keys, using=using)
+    other_limits = LimitState.objects.using(using).exclude(pk__in=blocked).order_by("pk")
+    return [*blocked, *other_limits.values_list("pk", flat=True)[: max_keys - len(blocked)]]
 
 
-def _set(options: dict[str, Any], *, by: str, using: str) -> None:
+def _set_override(options: dict[str, Any], *, by: str, using: str) -> None:
     concurrency, rate = options["concurrency"], options["rate"]
     if concurrency is None and rate is None:
-        raise misused("set needs --concurrency N, --rate N/TIME or both")
+        raise usage_error("Specify --concurrency, --rate, or both.")
     try:
         operations.set_limit(
             options["key"],
             concurrency=None
             if concurrency is None
-            else whole_number("--concurrency", concurrency, Bound(None, 0, LIMIT_CONCURRENCY.maximum)),
-            rate=None if rate is None else _rate(rate, options["burst"]),
+            else parse_integer("--concurrency", concurrency, Bound(None, 0, LIMIT_CONCURRENCY.maximum)),
+            rate=None if rate is None else _parse_rate(rate, options["burst"]),
             by=by,
             using=using,
         )
     except (TypeError, ValueError) as error:
-        raise misused("%(error)s", error=error) from None
+        raise usage_error(str(error)) from None
 
 
-def _rate(text: str, burst: str) -> Rate:
-    count, slash, per = text.partition("/")
+def _parse_rate(text: str, burst: str) -> Rate:
+    count, slash, period = text.partition("/")
     if not slash or not count.isdecimal():
-        raise misused("--rate must be like 100/m, 5/s or 20/15m, not %(value)r", value=text)
+        raise usage_error(f"--rate must be N/PERIOD, such as 100/m, 5/s or 20/15m, got {text!r}.")
     return Rate(
         int(count),
-        per=duration("--rate", per if per[:1].isdecimal() else f"1{per}"),
-        burst=whole_number("--burst", burst, BURST),
+        per=parse_duration("--rate", period if period[:1].isdecimal() else f"1{period}"),
+        burst=parse_integer("--burst", burst, BURST),
     )
 
 
-def _counted(count: int) -> str:
+def _format_capped_count(count: int) -> str:
     return str(count) if count <= MAX_COUNTED_PER_LIMIT else f"over {MAX_COUNTED_PER_LIMIT}"

@@ -1,4 +1,4 @@
-"""`manage.py pgqueue prune`: delete what has been kept long enough, now."""
+"""`manage.py pgqueue prune`: delete rows whose retention period has passed."""
 
 from __future__ import annotations
 
@@ -11,17 +11,22 @@ from django.db.models.functions import Now
 from ...db.connections import commit_by_itself
 from ...maintenance.prune import Prune, PruneRecords, Rule, all_rules, preview, records_kept
 from ...models import Event, Rejection
-from ..base import QueueCommand, told_in_one_line
-from ..worker_options import backend_options
+from ..base import (
+    QueueCommand,
+    format_count,
+    report_database_errors,
+)
+from ..worker_options import resolve_backend
 
-Records = type[Event] | type[Rejection]
-RECORDS: tuple[Records, ...] = (Event, Rejection)
+RecordModel = type[Event] | type[Rejection]
+RECORD_MODELS: tuple[RecordModel, ...] = (Event, Rejection)
 
 
 class Command(QueueCommand):
-    """Workers prune by themselves; this is for a project that runs them rarely."""
+    """Prune on demand. Workers prune automatically, so this is only needed if they rarely run."""
 
-    help = "Deletes ended jobs, events and refused writes that are older than the KEEP_ options say."
+    help = "Deletes finished jobs, events and rejections that are older than the KEEP_* options allow."
+    examples = ("", "--dry-run")
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options."""
@@ -29,50 +34,52 @@ class Command(QueueCommand):
             "--backend",
             metavar="ALIAS",
             help=(
-                "The backend in TASKS that finds the database, and whose options hold"
-                " for jobs of backends that are gone."
+                "The backend in TASKS whose database is pruned. Its retention options also apply"
+                " to jobs whose backend is no longer configured."
             ),
         )
-        parser.add_argument(
-            "--dry-run", action="store_true", help="Only say what would be deleted, by state and queue."
-        )
+        parser.add_argument("--dry-run", action="store_true", help="Count the rows without deleting them.")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Prune page by page until a whole walk of each has deleted nothing more."""
-        alias, own, using = backend_options(options["backend"])
-        rules = all_rules(own, alias, lease=own.lease)
-        with told_in_one_line():
+        """Delete the rows in batches, or only count them if `--dry-run` is given."""
+        alias, backend_options, using = resolve_backend(options["backend"])
+        rules = all_rules(backend_options, alias, lease=backend_options.lease)
+        with report_database_errors():
             commit_by_itself(using)
             if options["dry_run"]:
-                self._preview(rules, using)
+                self._print_preview(rules, using)
                 return
-            jobs = _walk(Prune(using=using, rules=rules, wait=True))
+            jobs = _prune_all(Prune(using=using, rules=rules, wait=True))
             events, rejections = (
-                _walk(PruneRecords(records=records, using=using, keep=records_kept(rules), wait=True))
-                for records in RECORDS
+                _prune_all(PruneRecords(records=model, using=using, keep=records_kept(rules), wait=True))
+                for model in RECORD_MODELS
             )
         if options["verbosity"]:
-            self.stdout.write(f"{jobs} jobs, {events} events and {rejections} refused writes were deleted.")
+            self.stdout.write(f"Deleted {_format_totals(jobs, events, rejections)}.")
 
-    def _preview(self, rules: list[Rule], using: str) -> None:
-        found = preview(rules, using=using)
-        for (state, queue), count in sorted(found.items()):
-            text = f"{state} of the queue {queue}"
-            self.stdout.write(f"{count:>10} {text}")
-        events, rejections = (_count_old(records, records_kept(rules), using) for records in RECORDS)
-        text = (
-            "%(jobs)s jobs, %(events)s events and %(rejections)s refused writes would be deleted."
-            " Nothing was changed."
-        )
-        self.stdout.write(text % {"jobs": found.total(), "events": events, "rejections": rejections})
+    def _print_preview(self, rules: list[Rule], using: str) -> None:
+        counts = preview(rules, using=using)
+        for (state, queue), count in sorted(counts.items()):
+            self.stdout.write(f"{count:>10} {state} in queue {queue}")
+        events, rejections = (_count_prunable(model, records_kept(rules), using) for model in RECORD_MODELS)
+        self.stdout.write(f"Would delete {_format_totals(counts.total(), events, rejections)}.")
 
 
-def _count_old(records: Records, keep: timedelta | None, using: str) -> int:
-    return 0 if keep is None else records.objects.using(using).filter(created_at__lt=Now() - keep).count()
+def _format_totals(jobs: int, events: int, rejections: int) -> str:
+    return f"{format_count(jobs, 'job')}, {format_count(events, 'event')} and {format_count(rejections, 'rejection')}"
 
 
-def _walk(chore: Prune | PruneRecords) -> int:
+def _count_prunable(model: RecordModel, retention: timedelta | None, using: str) -> int:
+    return (
+        0
+        if retention is None
+        else model.objects.using(using).filter(created_at__lt=Now() - retention).count()
+    )
+
+
+def _prune_all(pruner: Prune | PruneRecords) -> int:
+    """Run batches until a scan ends with an empty batch. Return the number of deleted rows."""
     deleted = 0
-    while (count := chore.run_once()) or chore.is_walking:
+    while (count := pruner.run_once()) or pruner.is_walking:
         deleted += count
     return deleted

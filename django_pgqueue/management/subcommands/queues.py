@@ -1,4 +1,4 @@
-"""`manage.py pgqueue queues`: how queues stand; pause them, resume them, let no more than so many of their jobs run."""
+"""`manage.py pgqueue queues`: list, pause and resume queues, and limit their concurrency."""
 
 from __future__ import annotations
 
@@ -13,105 +13,125 @@ from ...db.connections import commit_by_itself
 from ...log import one_line
 from ...monitoring.status import BLOCKED_COUNTED, QueueStatus, counted
 from ..base import (
+    ActionParsers,
     QueueCommand,
-    add_usual,
-    json_text,
-    local,
-    misused,
-    queue_alias,
-    system_user,
-    table,
-    told_in_one_line,
-    whole_number,
+    add_actor_option,
+    format_datetime,
+    format_json,
+    format_table,
+    get_database_alias,
+    get_system_user,
+    parse_integer,
+    report_database_errors,
+    usage_error,
 )
-from ..filters import moment
+from ..filters import parse_time
 
 NO_LIMIT = "none"
 
 
 class Command(QueueCommand):
-    """Exit codes: 0 all was done, 1 the database fails, 2 wrong usage."""
+    """Inspect queues, and change the queue settings that all workers share."""
 
-    help = "Lists queues, pauses and resumes them, and sets how many jobs of one may run at once over all workers."
+    help = "Lists, pauses and resumes queues, and limits their concurrency across all workers."
+    examples = ("list", "pause emails --until 2h", "resume emails", "limit reports 3")
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add a word for each action, with its options."""
-        words = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
-        listing = words.add_parser("list", help="List queues with their jobs.")
-        listing.add_argument("queues", nargs="*", metavar="QUEUE", help="Only these.")
-        listing.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
-        pausing = words.add_parser("pause", help="Let no more of their jobs begin; running ones finish.")
-        pausing.add_argument(
+        """Add the actions and their options."""
+        actions = ActionParsers(parser)
+        action = actions.add("list", "List queues with their job counts.", examples=["emails --json"])
+        action.add_argument("queues", nargs="*", metavar="QUEUE", help="The queues to list (default: all).")
+        action.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
+
+        action = actions.add(
+            "pause",
+            "Stop workers from starting jobs in queues. Running jobs continue.",
+            examples=["emails --until 2h", "'*'"],
+        )
+        action.add_argument("queues", nargs="+", metavar="QUEUE", help="Queue names, or '*' for all queues.")
+        action.add_argument(
             "--until",
             metavar="TIME",
-            help="Resume by themselves: after 15m, 2h or 3d, or at 2030-01-31T08:00.",
+            help="Resume after a duration, such as 15m, 2h or 3d, or at a time, such as 2030-01-31T08:00.",
         )
-        pausing.add_argument("--by", help="Who does it (default: the system's user).")
-        resuming = words.add_parser("resume", help="Let their jobs begin again.")
-        for word in (pausing, resuming):
-            word.add_argument("queues", nargs="+", metavar="QUEUE", help="Names, or '*' for every queue.")
-        limiting = words.add_parser("limit", help="Let no more than N of a queue's jobs run at once.")
-        limiting.add_argument("queues", nargs=1, metavar="QUEUE", help="Its name.")
-        limiting.add_argument("max_running", metavar="N", help=f"How many, or {NO_LIMIT} for no limit.")
-        for word in (listing, pausing, resuming, limiting):
-            add_usual(word)
+        add_actor_option(action)
+
+        action = actions.add("resume", "Resume paused queues.", examples=["emails", "'*'"])
+        action.add_argument(
+            "queues",
+            nargs="+",
+            metavar="QUEUE",
+            help="Queue names, or '*' to undo `pause '*'`. Queues paused by name must be resumed by name.",
+        )
+
+        action = actions.add(
+            "limit",
+            "Limit the number of running jobs in a queue, across all workers.",
+            examples=["reports 3", f"reports {NO_LIMIT}"],
+        )
+        action.add_argument("queues", nargs=1, metavar="QUEUE", help="The queue name.")
+        # If this were named "concurrency", call_command() would confuse it with other subcommands' --concurrency.
+        action.add_argument("max_running", metavar="N", help=f"The limit, or '{NO_LIMIT}' to remove it.")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """List the queues, or tell them something and show how they stand then."""
-        using, action, names = queue_alias(options["database"]), options["action"], options["queues"]
-        with told_in_one_line():
+        """Run the selected action and print the status of the affected queues."""
+        using, action, names = get_database_alias(options["database"]), options["action"], options["queues"]
+        with report_database_errors():
             if action == "list":
-                found = operations.queue_status(names or None, using=using)
-                self._print_json(found) if options["json"] else self._print(found)
+                statuses = operations.queue_status(names or None, using=using)
+                self._print_json(statuses) if options["json"] else self._print_table(statuses)
                 return
             commit_by_itself(using)
             try:
-                found = [self._tell(action, name, using, options) for name in dict.fromkeys(names)]
+                statuses = [self._apply_action(action, name, using, options) for name in dict.fromkeys(names)]
             except (TypeError, ValueError) as error:
-                raise misused("%(error)s", error=str(error)) from None
-        self._print(found)
-        for queue in found:
+                raise usage_error(str(error)) from None
+        self._print_table(statuses)
+        for queue in statuses:
             if not queue.is_known:
-                self.stdout.write(
-                    f"{one_line(queue.name)}: no backend in TASKS lists this queue, and it has no jobs"
-                )
+                self.stdout.write(f"Queue {queue.name!r} is not configured in TASKS and has no jobs.")
             if action == "resume" and queue.are_all_paused:
-                self.stdout.write(f"{one_line(queue.name)}: still paused with every queue; see: resume '*'")
+                self.stdout.write(
+                    f"Queue {queue.name!r} is still paused because all queues are paused."
+                    " Run: manage.py pgqueue queues resume '*'"
+                )
 
-    def _tell(self, action: str, name: str, using: str, options: dict[str, Any]) -> QueueStatus:
+    def _apply_action(self, action: str, name: str, using: str, options: dict[str, Any]) -> QueueStatus:
         if action == "pause":
-            until = None if options["until"] is None else moment("--until", options["until"])
-            return operations.pause_queue(name, until=until, by=options["by"] or system_user(), using=using)
+            until = None if options["until"] is None else parse_time("--until", options["until"])
+            return operations.pause_queue(
+                name, until=until, by=options["by"] or get_system_user(), using=using
+            )
         if action == "resume":
             return operations.resume_queue(name, using=using)
-        given = options["max_running"]
-        most = None if given == NO_LIMIT else whole_number("N", given, LIMIT_CONCURRENCY)
-        return operations.set_queue_concurrency(name, most, using=using)
+        value = options["max_running"]
+        concurrency = None if value == NO_LIMIT else parse_integer("N", value, LIMIT_CONCURRENCY)
+        return operations.set_queue_concurrency(name, concurrency, using=using)
 
-    def _print(self, found: list[QueueStatus]) -> None:
-        head = ("READY", "RUNNING", "SCHEDULED", "BLOCKED", "AT ONCE", "QUEUE", "")
-        lines: list[tuple[str, ...]] = [head]
-        for queue in found:
+    def _print_table(self, statuses: list[QueueStatus]) -> None:
+        header = ("READY", "RUNNING", "SCHEDULED", "BLOCKED", "CONCURRENCY", "QUEUE", "")
+        rows: list[tuple[str, ...]] = [header]
+        for queue in statuses:
             counts = [counted(count) for count in (queue.ready, queue.running, queue.scheduled)]
             counts.append(counted(queue.blocked, BLOCKED_COUNTED))
-            shown = ["" if queue.name == ALL_QUEUES else count for count in counts]
-            lines.append((*shown, str(queue.concurrency or ""), one_line(queue.name), _pause(queue)))
-        for line in table(lines):
+            cells = ["" if queue.name == ALL_QUEUES else count for count in counts]
+            rows.append((*cells, str(queue.concurrency or ""), one_line(queue.name), _describe_pause(queue)))
+        for line in format_table(rows):
             self.stdout.write(line)
 
-    def _print_json(self, found: list[QueueStatus]) -> None:
-        rows = [{**asdict(queue), "is_paused": queue.is_paused} for queue in found]
-        self.stdout.write(json_text(rows))
+    def _print_json(self, statuses: list[QueueStatus]) -> None:
+        rows = [{**asdict(queue), "is_paused": queue.is_paused} for queue in statuses]
+        self.stdout.write(format_json(rows))
 
 
-def _pause(queue: QueueStatus) -> str:
+def _describe_pause(queue: QueueStatus) -> str:
     if not queue.has_pause:
-        return "paused with every queue" if queue.are_all_paused else ""
-    words = ["paused"]
+        return "paused (all queues)" if queue.are_all_paused else ""
+    parts = ["paused"]
     if queue.paused_by:
-        words.append(f"by {one_line(queue.paused_by)}")
+        parts.append(f"by {one_line(queue.paused_by)}")
     if queue.paused_at:
-        words.append(f"since {local(queue.paused_at)}")
+        parts.append(f"since {format_datetime(queue.paused_at)}")
     if queue.resume_at:
-        words.append(f"until {local(queue.resume_at)}")
-    return " ".join(words)
+        parts.append(f"until {format_datetime(queue.resume_at)}")
+    return " ".join(parts)

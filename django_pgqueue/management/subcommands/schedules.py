@@ -1,8 +1,7 @@
-"""`manage.py pgqueue schedules`: how schedules stand; run one now, enable or disable it, write those of the code."""
+"""`manage.py pgqueue schedules`: list, run, enable, disable and synchronize schedules."""
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -14,16 +13,18 @@ from ...log import one_line
 from ...models import Schedule
 from ...operations import ScheduleStatus
 from ..base import (
+    ActionParsers,
     QueueCommand,
-    add_usual,
+    add_actor_option,
+    format_json,
+    get_database_alias,
+    get_system_user,
     is_storable,
-    misused,
-    queue_alias,
-    system_user,
-    told_in_one_line,
+    report_database_errors,
+    usage_error,
 )
 
-COLUMNS = (
+JSON_FIELDS = (
     "name",
     "task",
     "queue",
@@ -38,76 +39,92 @@ COLUMNS = (
 
 
 class Command(QueueCommand):
-    """Exit codes: 0 all was done, 1 it could not be done or the database fails, 2 wrong usage."""
+    """Inspect and manage the schedules of periodic tasks."""
 
-    help = "Lists, runs, enables, disables or synchronizes schedules."
+    help = "Lists, runs, enables, disables and synchronizes the schedules of periodic tasks."
+    examples = ("list", "run nightly", "disable shop.tasks.clean_up", "sync")
+    exit_codes = {
+        **QueueCommand.exit_codes,
+        1: "The action failed, or a database error occurred.",
+        2: "Invalid arguments or settings, or an unknown schedule.",
+    }
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add a subparser for each action."""
-        actions = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
-        listing = actions.add_parser("list", help="List schedules and their next run times.")
-        listing.add_argument("names", nargs="*", metavar="NAME", help="List only these schedules.")
-        listing.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
-        run = actions.add_parser("run", help="Enqueue an extra job now.")
-        run.add_argument("--by", help="The name to record.")
-        enable = actions.add_parser("enable", help="Enable a schedule.")
-        disable = actions.add_parser("disable", help="Disable a schedule.")
-        sync = actions.add_parser("sync", help="Save the schedules declared in code.")
-        for action in (run, enable, disable):
-            action.add_argument("name", metavar="NAME", help="The schedule name.")
-        for action in (listing, run, enable, disable, sync):
-            add_usual(action)
+        """Add the actions and their options."""
+        actions = ActionParsers(parser)
+        action = actions.add("list", "List schedules and their next run times.", examples=["nightly --json"])
+        action.add_argument("names", nargs="*", metavar="NAME", help="The schedules to list (default: all).")
+        action.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
+
+        for name, description in (
+            ("run", "Enqueue an extra job for a schedule now, even if the schedule is disabled."),
+            ("enable", "Enable a schedule, starting with its next occurrence."),
+            ("disable", "Disable a schedule. Jobs that are already enqueued are not affected."),
+        ):
+            action = actions.add(name, description, examples=["nightly"])
+            action.add_argument(
+                "name",
+                metavar="NAME",
+                help="The schedule's name, or its last dotted components if they are unambiguous.",
+            )
+            if name == "run":
+                add_actor_option(action)
+
+        actions.add(
+            "sync",
+            "Save the schedules declared in code and disable those no longer declared, as migrate does.",
+            examples=[""],
+        )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Run the action."""
-        using, action = queue_alias(options["database"]), options["action"]
-        with told_in_one_line():
-            if action == "list":
-                names = list(dict.fromkeys(_full_name(name, using) for name in options["names"]))
-                found = _found(names, using)
-                self._print_json(found) if options["json"] else self._print(found)
+        """Run the selected action."""
+        using = get_database_alias(options["database"])
+        with report_database_errors():
+            if options["action"] == "list":
+                statuses = _get_statuses(options["names"], using)
+                self._print_json(statuses) if options["json"] else self._print_text(statuses)
                 return
             commit_by_itself(using)
-            if action != "sync":
-                options[action] = _full_name(options["name"], using)
-                _found([options[action]], using)
             try:
-                self._do(action, using, options)
+                self._apply_action(options["action"], using, options)
             except ValueError as error:
                 raise CommandError(one_line(str(error)), returncode=1) from None
 
-    def _do(self, action: str, using: str, options: dict[str, Any]) -> None:
+    def _apply_action(self, action: str, using: str, options: dict[str, Any]) -> None:
         if action == "sync":
             self.stdout.write(one_line(str(operations.sync_schedules(using=using))))
-        elif action == "enable":
-            self._print([operations.enable_schedule(options["enable"], using=using)])
+            return
+        name = _get_statuses([options["name"]], using)[0].schedule.name
+        if action == "enable":
+            self._print_text([operations.enable_schedule(name, using=using)])
         elif action == "disable":
-            self._print([operations.disable_schedule(options["disable"], using=using)])
+            self._print_text([operations.disable_schedule(name, using=using)])
         else:
-            by = options["by"] or system_user()
-            result: Any = operations.run_schedule(options["run"], by, using=using)
+            result: Any = operations.run_schedule(name, options["by"] or get_system_user(), using=using)
             self.stdout.write(
-                f"job {result.id} holds its unique key already"
+                f"Job {result.id} already has the same unique key. No new job was enqueued."
                 if result.existing
-                else f"job {result.id} is enqueued"
+                else f"Enqueued job {result.id}."
             )
 
-    def _print(self, found: Sequence[ScheduleStatus]) -> None:
-        for status in found:
+    def _print_text(self, statuses: Sequence[ScheduleStatus]) -> None:
+        for status in statuses:
             self.stdout.write(
                 f"{one_line(status.schedule.name)}: enabled"
                 if status.schedule.enabled
                 else f"{one_line(status.schedule.name)}: disabled"
             )
-            for line in _lines(status):
+            for line in _format_details(status):
                 self.stdout.write(f"    {line}")
-        if not found:
-            self.stdout.write("There are no schedules. Those that tasks declare are written by `sync`.")
+        if not statuses:
+            self.stdout.write(
+                "There are no schedules. To save those declared in code, run `manage.py pgqueue schedules sync`."
+            )
 
-    def _print_json(self, found: Sequence[ScheduleStatus]) -> None:
+    def _print_json(self, statuses: Sequence[ScheduleStatus]) -> None:
         rows = [
             {
-                **{name: getattr(status.schedule, name) for name in COLUMNS},
+                **{name: getattr(status.schedule, name) for name in JSON_FIELDS},
                 "words": status.words,
                 "problem": status.problem,
                 "is_from_code": status.is_from_code,
@@ -116,34 +133,34 @@ class Command(QueueCommand):
                 "last_run_at": status.last_run_at,
                 "occurrences": status.occurrences,
             }
-            for status in found
+            for status in statuses
         ]
-        self.stdout.write(json.dumps(rows, indent=2, default=lambda at: at.isoformat()))
+        self.stdout.write(format_json(rows))
 
 
-def _full_name(given: str, using: str) -> str:
-    """Return the name of the one schedule whose name, mostly its task's path, ends so; else what was given."""
-    if not (given and is_storable(given)):
-        return given
+def _resolve_name(name: str, using: str) -> str:
+    """Expand a suffix such as `clean_up` to `shop.tasks.clean_up`, if exactly one schedule matches."""
+    if not (name and is_storable(name)):
+        return name
     rows = Schedule.objects.using(using)
-    ends = [] if rows.filter(name=given).exists() else list(rows.filter(name__endswith=f".{given}")[:2])
-    return ends[0].name if len(ends) == 1 else given
+    matches = [] if rows.filter(name=name).exists() else list(rows.filter(name__endswith=f".{name}")[:2])
+    return matches[0].name if len(matches) == 1 else name
 
 
-def _found(names: list[str], using: str) -> list[ScheduleStatus]:
-    """Return how these schedules stand, or all. Raises CommandError (exit code 2) for a name that none has."""
-    found = operations.schedule_status([*filter(is_storable, names)] if names else None, using=using)
-    known = {status.schedule.name for status in found}
+def _get_statuses(names: list[str], using: str) -> list[ScheduleStatus]:
+    """Return the status of the named schedules (all if `names` is empty). Raise a usage error for unknown names."""
+    names = list(dict.fromkeys(_resolve_name(name, using) for name in names))
+    statuses = operations.schedule_status([*filter(is_storable, names)] if names else None, using=using)
+    existing_names = {status.schedule.name for status in statuses}
     for name in names:
-        if name not in known:
-            text = "there is no schedule %(name)s: `manage.py pgqueue schedules list` lists them"
-            raise misused(text, name=f"{name!r:.210}")
-    return found
+        if name not in existing_names:
+            raise usage_error(f"There is no schedule {name!r:.210}. See `manage.py pgqueue schedules list`.")
+    return statuses
 
 
-def _lines(status: ScheduleStatus) -> Iterator[str]:
-    """Give what there is to say of a schedule; its occurrences as the clocks of its own time zone show them."""
-    yield status.words or f"its rule cannot be read: {one_line(status.problem)}"
+def _format_details(status: ScheduleStatus) -> Iterator[str]:
+    """Yield the lines that describe a schedule, with times in the schedule's time zone."""
+    yield status.words or f"invalid rule: {one_line(status.problem)}"
     if status.last_run_at is not None:
         yield f"last run: {status.on_clocks(status.last_run_at)}"
     if status.last_job_state is not None:
@@ -151,8 +168,8 @@ def _lines(status: ScheduleStatus) -> Iterator[str]:
     if status.occurrences:
         yield f"next runs: {', '.join(map(status.on_clocks, status.occurrences))}"
     if status.is_overdue:
-        yield "overdue: no worker runs, or none can make its job"
+        yield "overdue: no worker is running, or no worker can enqueue this task"
     if status.has_left_code:
-        yield "no task declares it any more"
+        yield "no longer declared in code"
     if status.schedule.error:
         yield f"error: {one_line(status.schedule.error)}"

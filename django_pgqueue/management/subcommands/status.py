@@ -23,70 +23,83 @@ from ...log import one_line
 from ...monitoring.health import QueueHealth, QueueOverview, Severity, Snapshot
 from ...monitoring.overview import Overview
 from ...monitoring.status import BLOCKED_COUNTED, GROUPS, FailureGroup, Health, WorkerStatus, counted
-from ..base import QueueCommand, json_text, local, misused, queue_alias, seconds, table, told
-from ..thresholds import add_judging, look, thresholds_given
+from ..base import (
+    QueueCommand,
+    format_count,
+    format_database_error,
+    format_datetime,
+    format_json,
+    format_queues,
+    format_table,
+    get_database_alias,
+    parse_seconds,
+    usage_error,
+)
+from ..thresholds import add_threshold_options, fetch_overview, parse_thresholds
 
-# Home, and what is below and behind the new text goes: without a flicker.
-_HOME, _REST_OF_LINE, _REST = "\x1b[H", "\x1b[K", "\x1b[J"
-PLAIN_WIDTH = 160
+# ANSI escape sequences. Overwriting the previous output avoids the flicker of clearing the screen.
+_CURSOR_HOME, _ERASE_LINE_END, _ERASE_BELOW = "\x1b[H", "\x1b[K", "\x1b[J"
+PIPED_OUTPUT_WIDTH = 160
 
 MAX_ROWS = 20
-MOST_WORKERS = 8
-_WORST_FIRST = (
+MAX_DETAIL_ROWS = 8  # For the worker and failure tables.
+_SEVERITY_ORDER = (
     *(QueueHealth.UNSERVED, QueueHealth.STUCK, QueueHealth.BEHIND),
     *(QueueHealth.PAUSED, QueueHealth.BUSY, QueueHealth.IDLE),
 )
 
 
 class Command(QueueCommand):
-    """Exit codes: 0 it was shown, 1 the database fails, 2 wrong usage."""
+    """Print the monitoring overview as text or JSON."""
 
-    help = "Shows what is wrong with the queue, how its queues and workers fare, and what failed within the last hour."
+    help = "Shows current problems, queues, workers and the failures of the last hour."
+    examples = ("", "--watch --interval 5", "--json")
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options."""
-        parser.add_argument("--json", action="store_true", help="Print one JSON object: all that is known.")
-        parser.add_argument("--watch", action="store_true", help="Show it again and again, until Ctrl-C.")
-        parser.add_argument(
+        add = parser.add_argument_group("output").add_argument
+        add("--json", action="store_true", help="Print the full status as a JSON object.")
+        add("--watch", action="store_true", help="Refresh the status until you press Ctrl-C.")
+        add(
             "--interval",
             default=WATCH_INTERVAL.default.total_seconds(),
             metavar="SECONDS",
-            help=f"How long --watch waits in between (default: {WATCH_INTERVAL.default.total_seconds():g}).",
+            help="The time between refreshes with --watch (default: %(default)g).",
         )
-        add_judging(parser)
+        add_threshold_options(parser)
 
     @translation.override(None)
     def handle(self, *args: Any, **options: Any) -> None:
-        """Show it once, or until Ctrl-C."""
-        asked = {
-            "thresholds": thresholds_given(options),
-            "using": queue_alias(options["database"]),
-            "within": seconds("--timeout", options["timeout"], STATUS_TIMEOUT),
+        """Print the status once, or repeatedly if `--watch` is given."""
+        query_options = {
+            "thresholds": parse_thresholds(options),
+            "using": get_database_alias(options["database"]),
+            "timeout": parse_seconds("--timeout", options["timeout"], STATUS_TIMEOUT),
         }
-        pause = seconds("--interval", options["interval"], WATCH_INTERVAL)
+        interval = parse_seconds("--interval", options["interval"], WATCH_INTERVAL)
         if options["watch"]:
             if options["json"]:
-                raise misused("--json shows it once: leave out --watch")
-            self._watch(asked, pause)
+                raise usage_error("--json and --watch cannot be used together.")
+            self._watch(query_options, interval)
             return
-        found, trouble = _found(asked)
-        if found is None:
-            raise CommandError(trouble, returncode=1)
-        self.stdout.write(json_text(_whole(found)) if options["json"] else self._text(found))
+        overview, error_message = _try_fetch_overview(query_options)
+        if overview is None:
+            raise CommandError(error_message, returncode=1)
+        self.stdout.write(format_json(_serialize(overview)) if options["json"] else self._render(overview))
 
-    def _watch(self, asked: dict[str, Any], pause: timedelta) -> None:
-        """Draw over what was there; while the database does not answer, its last answer stays below that news."""
-        last, text = None, ""
+    def _watch(self, query_options: dict[str, Any], interval: timedelta) -> None:
+        """Refresh until interrupted. If a query fails, show the error above the last known status."""
+        last_overview, text = None, ""
         try:
             while True:
-                found, trouble = _found(asked)
-                last = found or last
-                text = "" if last is None else self._text(last)
-                if trouble:
-                    news, older = "NO ANSWER", "What follows is older." if text else ""
-                    text = f"{news}  {trouble}\n{older}\n{text}"
+                overview, error_message = _try_fetch_overview(query_options)
+                last_overview = overview or last_overview
+                text = "" if last_overview is None else self._render(last_overview)
+                if error_message:
+                    notice = "Showing the last known status." if text else ""
+                    text = f"UNAVAILABLE  {error_message}\n{notice}\n{text}"
                 self._draw(text)
-                Event().wait(pause.total_seconds())
+                Event().wait(interval.total_seconds())
         except KeyboardInterrupt:
             self.stdout.write("")
 
@@ -95,101 +108,108 @@ class Command(QueueCommand):
             self.stdout.write(f"{text}\n")
             return
         lines = text.splitlines()[: get_terminal_size().lines - 1]
-        self.stdout.write(_HOME + "".join(f"{line}{_REST_OF_LINE}\n" for line in lines) + _REST, ending="")
+        self.stdout.write(
+            _CURSOR_HOME + "".join(f"{line}{_ERASE_LINE_END}\n" for line in lines) + _ERASE_BELOW, ending=""
+        )
         self.stdout.flush()
 
-    def _text(self, found: Overview) -> str:
+    def _render(self, overview: Overview) -> str:
         if not self.stdout.isatty():
-            return plain(parts(found), get_terminal_size((PLAIN_WIDTH, 0)).columns)
-        return plain(parts(found), get_terminal_size().columns, self.style)
+            return render_sections(
+                build_sections(overview), get_terminal_size((PIPED_OUTPUT_WIDTH, 0)).columns
+            )
+        return render_sections(build_sections(overview), get_terminal_size().columns, self.style)
 
 
-def _found(asked: dict[str, Any]) -> tuple[Overview | None, str]:
-    """Return how the queue fares, or why nobody can tell."""
+def _try_fetch_overview(query_options: dict[str, Any]) -> tuple[Overview | None, str]:
+    """Return `(overview, "")`, or `(None, message)` after a database error or a timeout."""
     try:
-        return look(**asked), ""
+        return fetch_overview(**query_options), ""
     except (DatabaseError, InterfaceError) as error:
-        return None, told(error)
+        return None, format_database_error(error)
     except TimeoutError as error:
         return None, str(error)
 
 
-def _whole(value: Any) -> Any:
-    """Return a value with all its fields and properties, by name."""
+def _serialize(value: Any) -> Any:
+    """Recursively convert dataclasses to dictionaries of their fields and properties."""
     if isinstance(value, tuple):
-        return [_whole(item) for item in value]
+        return [_serialize(item) for item in value]
     if not is_dataclass(value):
         return value
     names = [field.name for field in fields(value)]
     names += [name for name, item in vars(type(value)).items() if isinstance(item, property)]
-    return {name: _whole(getattr(value, name)) for name in names}
+    return {name: _serialize(getattr(value, name)) for name in names}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Part:
-    """A heading and a table below it, whose columns may have heads."""
+class Section:
+    """A heading, optionally followed by a table whose column names are in `header`."""
 
     heading: str
-    head: Sequence[str] = ()
+    header: Sequence[str] = ()
     rows: Sequence[Sequence[str]] = ()
 
 
-def parts(overview: Overview) -> Iterator[Part]:
-    """Give what the screen shows, from top to bottom."""
-    yield _wrong(overview)
-    yield from _queues(overview)
-    yield _workers(overview.workers, overview.at)
-    yield _failures(overview)
+def build_sections(overview: Overview) -> Iterator[Section]:
+    """Yield the sections of the status report in display order."""
+    yield _build_problem_section(overview)
+    yield from _build_queue_sections(overview)
+    yield _build_worker_section(overview.workers, overview.at)
+    yield _build_failure_section(overview)
     if overview.reruns:
-        yield _reruns(overview)
-    yield Part(heading=_headed("OLDEST SNAPSHOT", _held(overview.snapshot, overview.at)))
+        yield _build_rerun_section(overview)
+    yield Section(
+        heading=_format_heading("OLDEST SNAPSHOT", _describe_snapshot(overview.snapshot, overview.at))
+    )
 
 
-def _headed(title: str, said: str) -> str:
-    return f"{title}  {said}"
+def _format_heading(title: str, summary: str) -> str:
+    return f"{title}  {summary}"
 
 
-def _wrong(overview: Overview) -> Part:
-    lines = [
+def _build_problem_section(overview: Overview) -> Section:
+    rows = [
         (str(problem.level.label), one_line(f"{problem.text} -> {problem.cure}"))
         for problem in overview.problems
     ]
-    count = f"{len(lines)} problem" if len(lines) == 1 else f"{len(lines)} problems"
-    heading = _headed(local(overview.at), count if lines else "nothing is wrong")
+    count = format_count(len(rows), "problem")
+    heading = _format_heading(format_datetime(overview.at), count if rows else "no problems")
     for queue in overview.queues:
         if queue.standing == QueueHealth.PAUSED:
             text = f"Queue {queue.name}: {queue.reason}"
-            lines.append((str(queue.standing.label), one_line(text)))
-    return Part(heading=heading, rows=_shortened(lines, MAX_ROWS))
+            rows.append((str(queue.standing.label), one_line(text)))
+    return Section(heading=heading, rows=_truncate_rows(rows, MAX_ROWS))
 
 
-def _queues(overview: Overview) -> Iterator[Part]:
-    """Give the queues, the worst first. Those without jobs, which did nothing for an hour, are names only."""
-    quiet = [queue for queue in overview.queues if _is_quiet(queue)]
-    others = sorted(
-        (queue for queue in overview.queues if not _is_quiet(queue)),
-        key=lambda queue: (_WORST_FIRST.index(queue.standing), -(queue.status.waits or timedelta(0))),
+def _build_queue_sections(overview: Overview) -> Iterator[Section]:
+    """Yield a table of active queues, least healthy first, and then the names of inactive queues."""
+    inactive = [queue for queue in overview.queues if _is_inactive(queue)]
+    active = sorted(
+        (queue for queue in overview.queues if not _is_inactive(queue)),
+        key=lambda queue: (_SEVERITY_ORDER.index(queue.standing), -(queue.status.waits or timedelta(0))),
     )
-    if others:
-        spans = "done in the last 5 minutes; failed, wait and run in the last hour"
-        head = (
+    if active:
+        periods = "DONE/MIN covers the last 5 minutes; FAILED, WAIT and RUN the last hour"
+        header = (
             *("QUEUE", "STATE", "DUE", "RUNNING", "BLOCKED", "SCHEDULED", "EXPIRED"),
             *("OLDEST", "DONE/MIN", "FAILED", "WAIT P50, P95", "RUN P50, P95", "SERVED BY"),
         )
-        rows = _shortened([_queue(queue) for queue in others], MAX_ROWS)
-        yield Part(heading=_headed("QUEUES", spans), head=head, rows=rows)
-    if quiet:
-        names = [one_line(queue.name) for queue in quiet]
-        yield Part(heading=_headed("QUIET QUEUES", _some(names, MAX_ROWS)))
+        rows = _truncate_rows([_build_queue_row(queue) for queue in active], MAX_ROWS)
+        yield Section(heading=_format_heading("QUEUES", periods), header=header, rows=rows)
+    if inactive:
+        names = [one_line(queue.name) for queue in inactive]
+        yield Section(heading=_format_heading("INACTIVE QUEUES", _truncate_names(names, MAX_ROWS)))
 
 
-def _is_quiet(queue: QueueOverview) -> bool:
+def _is_inactive(queue: QueueOverview) -> bool:
+    """Return whether a queue has no unfinished jobs and had no activity in the last hour."""
     status, hour = queue.status, queue.hour
     has_jobs = status.running or status.scheduled or status.blocked
     return queue.standing == QueueHealth.IDLE and not (has_jobs or hour.claimed or hour.failed_attempts)
 
 
-def _queue(queue: QueueOverview) -> tuple[str, ...]:
+def _build_queue_row(queue: QueueOverview) -> tuple[str, ...]:
     status, hour = queue.status, queue.hour
     return (
         one_line(queue.name),
@@ -201,112 +221,113 @@ def _queue(queue: QueueOverview) -> tuple[str, ...]:
         counted(status.expired),
         "" if status.waits is None else spoken(status.waits),
         number_format(queue.five_minutes.per_minute, 1, use_l10n=True),
-        "" if hour.failure_rate is None else _percent(hour.failure_rate),
-        _times(hour.wait_p50, hour.wait_p95),
-        _times(hour.run_p50, hour.run_p95),
-        _some([one_line(name) for name in queue.served_by], 1) or "nobody",
+        "" if hour.failure_rate is None else _format_percent(hour.failure_rate),
+        _format_durations(hour.wait_p50, hour.wait_p95),
+        _format_durations(hour.run_p50, hour.run_p95),
+        _truncate_names([one_line(name) for name in queue.served_by], 1) or "none",
     )
 
 
-def _percent(share: float) -> str:
-    number = round(share * 100, 1)
+def _format_percent(fraction: float) -> str:
+    number = round(fraction * 100, 1)
     places = 0 if number.is_integer() else 1
     return f"{number_format(number, places, use_l10n=True)}%"
 
 
-def _times(*times: timedelta | None) -> str:
-    return ", ".join(spoken(time) for time in times if time is not None)
+def _format_durations(*durations: timedelta | None) -> str:
+    return ", ".join(spoken(duration) for duration in durations if duration is not None)
 
 
-def _workers(workers: Sequence[WorkerStatus], at: datetime) -> Part:
+def _build_worker_section(workers: Sequence[WorkerStatus], now: datetime) -> Section:
     counts = Counter(worker.health for worker in workers)
-    said = [f"{counts[each]} {each.label}" for each in Health if counts[each]]
-    head = ("WORKER", "STATE", "SLOTS", "SEEN", "STARTED", "QUEUES")
+    totals = [f"{counts[health]} {health.label}" for health in Health if counts[health]]
+    header = ("WORKER", "STATE", "SLOTS", "LAST SEEN", "AGE", "QUEUES")
     rows = [
         (
             one_line(worker.id),
             str(worker.health.label),
             f"{worker.running}/{worker.concurrency}",
-            _ago(at - worker.seen_at),
-            spoken(at - worker.started_at),
-            one_line(_but(", ".join(worker.queues) or "*", worker.excluded)),
+            _format_age(now - worker.seen_at),
+            spoken(now - worker.started_at),
+            one_line(format_queues(worker.queues, worker.excluded)),
         )
         for worker in workers
     ]
-    heading = _headed("WORKERS", ", ".join(said) or "none")
-    return Part(heading=heading, head=head, rows=_shortened(rows, MOST_WORKERS))
+    heading = _format_heading("WORKERS", ", ".join(totals) or "none")
+    return Section(heading=heading, header=header, rows=_truncate_rows(rows, MAX_DETAIL_ROWS))
 
 
-def _but(queues: str, excluded: Sequence[str]) -> str:
-    return f"{queues} but {', '.join(excluded)}" if excluded else queues
+def _format_age(duration: timedelta) -> str:
+    return f"{spoken(duration)} ago"
 
 
-def _ago(time: timedelta) -> str:
-    return f"{spoken(time)} ago"
-
-
-def _failures(overview: Overview) -> Part:
-    head = ("TASK", "TIMES", "LAST", "WHAT")
+def _build_failure_section(overview: Overview) -> Section:
+    header = ("TASK", "COUNT", "LATEST", "ERROR")
     rows = [
-        (one_line(group.task), str(group.count), _ago(overview.at - group.at), _what(group))
+        (
+            one_line(group.task),
+            str(group.count),
+            _format_age(overview.at - group.at),
+            _describe_failure(group),
+        )
         for group in overview.failures
     ]
-    said = str(sum(group.count for group in overview.failures))
+    summary = str(sum(group.count for group in overview.failures))
     if overview.more_failures or len(rows) == GROUPS:
-        said = f"{said} or more"
-    heading = _headed("FAILURES OF THE LAST HOUR", said if rows else "none")
-    return Part(heading=heading, head=head, rows=_shortened(rows, MOST_WORKERS))
+        summary = f"{summary} or more"
+    heading = _format_heading("FAILURES IN THE LAST HOUR", summary if rows else "none")
+    return Section(heading=heading, header=header, rows=_truncate_rows(rows, MAX_DETAIL_ROWS))
 
 
-def _what(group: FailureGroup) -> str:
+def _describe_failure(group: FailureGroup) -> str:
     name = group.what.removeprefix("builtins.")
     return one_line(f"{name}: {group.message}" if group.message else name)
 
 
-def _reruns(overview: Overview) -> Part:
-    head = ("JOB", "WHEN", "TASK", "WHY")
+def _build_rerun_section(overview: Overview) -> Section:
+    header = ("JOB", "WHEN", "TASK", "REASON")
     rows = [
         (
             str(rerun.job_id),
-            _ago(overview.at - rerun.at),
-            one_line(rerun.task or "deleted since"),
+            _format_age(overview.at - rerun.at),
+            one_line(rerun.task or "(deleted)"),
             one_line(f"{rerun.worker}: {rerun.reason}"),
         )
         for rerun in overview.reruns
     ]
-    return Part(heading="RAN TWICE", head=head, rows=rows)
+    return Section(heading="RECLAIMED JOBS", header=header, rows=rows)
 
 
-def _held(snapshot: Snapshot, at: datetime) -> str:
-    unseen = "unknown: needs pg_read_all_stats"
+def _describe_snapshot(snapshot: Snapshot, now: datetime) -> str:
+    unknown = "unknown (requires pg_read_all_stats)"
     if not snapshot.holder:
-        return "none" if snapshot.is_all_seen else unseen
+        return "none" if snapshot.is_all_seen else unknown
     count = snapshot.transactions
-    said = [f"{snapshot.kind} {snapshot.name}"]
+    details = [f"{snapshot.kind} {snapshot.name}"]
     if snapshot.since is not None:
-        said.append(f"for {spoken(at - snapshot.since)}")
-    said.append(f"{count} transaction" if count == 1 else f"{count} transactions")
-    oldest = one_line(", ".join(said))
-    return oldest if snapshot.is_all_seen else f"{oldest}; of others {unseen}"
+        details.append(f"for {spoken(now - snapshot.since)}")
+    details.append(format_count(count, "transaction"))
+    summary = one_line(", ".join(details))
+    return summary if snapshot.is_all_seen else f"{summary}; other roles: {unknown}"
 
 
-def _some(names: Sequence[str], most: int) -> str:
-    shown, rest = ", ".join(names[:most]), len(names) - most
-    return f"{shown} and {rest} more" if rest > 0 else shown
+def _truncate_names(names: Sequence[str], limit: int) -> str:
+    text, omitted = ", ".join(names[:limit]), len(names) - limit
+    return f"{text} and {omitted} more" if omitted > 0 else text
 
 
-def _shortened(rows: Sequence[tuple[str, ...]], most: int) -> list[tuple[str, ...]]:
-    """Return at most so many rows, and one that says how many more there are."""
-    if len(rows) <= most:
+def _truncate_rows(rows: Sequence[tuple[str, ...]], limit: int) -> list[tuple[str, ...]]:
+    """Return the first `limit` rows, followed by an "and N more" row if any were omitted."""
+    if len(rows) <= limit:
         return list(rows)
-    rest = len(rows) - most
-    more = f"and {rest} more"
-    return [*rows[:most], (more, *[""] * (len(rows[0]) - 1))]
+    omitted = len(rows) - limit
+    label = f"and {omitted} more"
+    return [*rows[:limit], (label, *[""] * (len(rows[0]) - 1))]
 
 
 COLUMN_GAP = 2
-# The last column of a table may be wrapped, to no less than this.
-NARROWEST = 20
+# Only the last column of a table is wrapped.
+MIN_LAST_COLUMN_WIDTH = 20
 # The role in Django's colour palette for rows in each state.
 STYLE_ROLES = {
     Severity.CRITICAL: "ERROR",
@@ -320,48 +341,54 @@ STYLE_ROLES = {
 }
 
 
-def plain(parts: Iterable[Part], width: int, style: Style | None = None) -> str:
-    """Render the parts as text wrapped to `width` columns.
+def render_sections(sections: Iterable[Section], width: int, style: Style | None = None) -> str:
+    """Render the sections as text wrapped to `width` columns.
 
     If `style` is given, headings and rows that need attention are coloured.
     """
     style = style or no_style()
     lines: list[str] = []
-    for part in parts:
-        lines += ["", *map(style.MIGRATE_LABEL, textwrap.wrap(part.heading, width, subsequent_indent="  "))]
-        for rows in fitted(part, width):
+    for section in sections:
+        lines += [
+            "",
+            *map(style.MIGRATE_LABEL, textwrap.wrap(section.heading, width, subsequent_indent="  ")),
+        ]
+        for rows in _split_table(section, width):
             indent = " " * sum(
                 max(map(len, column)) + COLUMN_GAP for column in [*zip(*rows, strict=True)][:-1]
             )
-            for line, role in zip(table(rows), _get_style_roles(part), strict=True):
+            for line, role in zip(format_table(rows), _get_style_roles(section), strict=True):
                 # Wrap first, because escape sequences would count towards the width.
                 wrapped = textwrap.wrap(line, width, subsequent_indent=indent, break_on_hyphens=False)
                 lines += map(getattr(style, role), wrapped) if role else wrapped
     return "\n".join(lines[1:])
 
 
-def _get_style_roles(part: Part) -> list[str | None]:
+def _get_style_roles(section: Section) -> list[str | None]:
     """Return the palette role, if any, for each row of a table, including its header."""
     roles = {str(state.label): role for state, role in STYLE_ROLES.items()}
-    if not part.head:  # The list of problems has the severity in its first column.
-        return [roles.get(row[0]) for row in part.rows]
-    states = (dict(zip(part.head, row, strict=True)).get("STATE", "") for row in part.rows)
+    if not section.header:  # The list of problems has the severity in its first column.
+        return [roles.get(row[0]) for row in section.rows]
+    states = (dict(zip(section.header, row, strict=True)).get("STATE", "") for row in section.rows)
     return [None, *map(roles.get, states)]
 
 
-def fitted(part: Part, width: int) -> Iterator[list[list[str]]]:
-    """Give a part's table in pieces that are no wider than `width`; each begins with the table's first column."""
-    if not part.rows:
+def _split_table(section: Section, width: int) -> Iterator[list[list[str]]]:
+    """Split a wide table into tables that fit `width`, repeating the first column in each."""
+    if not section.rows:
         return
-    rows = [part.head, *part.rows] if part.head else part.rows
-    first, *others = [list(column) for column in zip(*rows, strict=True)]
-    piece = [first]
-    for number, column in enumerate(others, 1):
-        own = max(map(len, column))
-        if number == len(others):
-            own = min(own, NARROWEST)
-        if len(piece) > 1 and sum(max(map(len, each)) + COLUMN_GAP for each in piece) + own > width:
-            yield [list(row) for row in zip(*piece, strict=True)]
-            piece = [first]
-        piece.append(column)
-    yield [list(row) for row in zip(*piece, strict=True)]
+    rows = [section.header, *section.rows] if section.header else section.rows
+    first_column, *other_columns = [list(column) for column in zip(*rows, strict=True)]
+    columns = [first_column]
+    for number, column in enumerate(other_columns, 1):
+        column_width = max(map(len, column))
+        if number == len(other_columns):
+            column_width = min(column_width, MIN_LAST_COLUMN_WIDTH)
+        if (
+            len(columns) > 1
+            and sum(max(map(len, cells)) + COLUMN_GAP for cells in columns) + column_width > width
+        ):
+            yield [list(row) for row in zip(*columns, strict=True)]
+            columns = [first_column]
+        columns.append(column)
+    yield [list(row) for row in zip(*columns, strict=True)]

@@ -1,4 +1,4 @@
-"""`manage.py pgqueue workers`: which workers are there; ask some to drain."""
+"""`manage.py pgqueue workers`: list workers, or request a graceful shutdown."""
 
 from __future__ import annotations
 
@@ -14,70 +14,79 @@ from ...log import one_line
 from ...monitoring.status import WorkerStatus
 from ...operations.workers import answer_of
 from ..base import (
+    ActionParsers,
     QueueCommand,
-    add_usual,
-    json_text,
-    local,
-    queue_alias,
-    system_user,
-    table,
-    told_in_one_line,
+    add_actor_option,
+    format_datetime,
+    format_json,
+    format_queues,
+    format_table,
+    get_database_alias,
+    get_system_user,
+    report_database_errors,
 )
 
 
 class Command(QueueCommand):
-    """Exit codes: 0 all was done, 1 there is no such worker or the database fails, 2 wrong usage."""
+    """List and drain workers through the workers table."""
 
-    help = "Lists worker processes, and asks them to drain: to take no new jobs, and to end after the running ones."
+    help = "Lists workers, or shuts them down gracefully."
+    examples = ("list", "drain WORKER_ID")
+    exit_codes = {**QueueCommand.exit_codes, 1: "A worker was not found, or a database error occurred."}
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add a word for each action, with its options."""
-        words = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
-        listing = words.add_parser("list", help="List the workers of the last day.")
-        listing.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
-        draining = words.add_parser("drain", help="Let them stop as the first SIGTERM does.")
-        draining.add_argument("workers", nargs="+", metavar="ID", help="Their ids, as `list` shows them.")
-        draining.add_argument("--by", help="Who does it (default: the system's user).")
-        for word in (listing, draining):
-            add_usual(word)
+        """Add the actions and their options."""
+        actions = ActionParsers(parser)
+        action = actions.add("list", "List the workers seen in the last day.", examples=["--json"])
+        action.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
+
+        action = actions.add(
+            "drain",
+            "Shut down workers gracefully at their next heartbeat, as SIGTERM does.",
+            examples=["WORKER_ID"],
+        )
+        action.add_argument("workers", nargs="+", metavar="ID", help="Worker IDs, as shown by `list`.")
+        add_actor_option(action)
 
     @translation.override(None)
     def handle(self, *args: Any, **options: Any) -> None:
-        """List the workers, or ask some to drain and say what comes of it."""
-        using = queue_alias(options["database"])
-        with told_in_one_line():
+        """Run the selected action."""
+        using = get_database_alias(options["database"])
+        with report_database_errors():
             if options["action"] == "drain":
                 self._drain(using, options)
                 return
-            found = operations.worker_status(using=using)
+            workers = operations.worker_status(using=using)
         if options["json"]:
-            self.stdout.write(json_text([asdict(worker) for worker in found]))
+            self.stdout.write(format_json([asdict(worker) for worker in workers]))
         else:
-            self._print(found)
+            self._print_table(workers)
 
     def _drain(self, using: str, options: dict[str, Any]) -> None:
         commit_by_itself(using)
-        unknown = []
+        errors = []
         for worker_id in dict.fromkeys(options["workers"]):
             try:
-                worker = operations.drain_worker(worker_id, by=options["by"] or system_user(), using=using)
+                worker = operations.drain_worker(
+                    worker_id, by=options["by"] or get_system_user(), using=using
+                )
             except ValueError as error:
-                unknown.append(str(error))
+                errors.append(str(error))
             else:
                 self.stdout.write(f"{one_line(worker.id)}: {answer_of(worker)}")
-        if unknown:
-            raise CommandError("; ".join(unknown), returncode=1)
+        if errors:
+            raise CommandError("; ".join(errors), returncode=1)
 
-    def _print(self, found: list[WorkerStatus]) -> None:
-        lines = [("STATE", "RUNNING", "SEEN", "QUEUES", "ID")]
-        for worker in found:
+    def _print_table(self, workers: list[WorkerStatus]) -> None:
+        rows = [("STATE", "RUNNING", "LAST SEEN", "QUEUES", "ID")]
+        for worker in workers:
             state = str(worker.health.label)
             if worker.is_to_drain:
-                state = f"{state}, asked to drain"
-            queues = ",".join(worker.queues)
-            for name in worker.excluded:
-                queues = f"{queues} but {name}"
+                state = f"{state}, drain requested"
+            queues = format_queues(worker.queues, worker.excluded)
             running = f"{worker.running} of {worker.concurrency}"
-            lines.append((state, running, local(worker.seen_at), one_line(queues), one_line(worker.id)))
-        for line in table(lines):
+            rows.append(
+                (state, running, format_datetime(worker.seen_at), one_line(queues), one_line(worker.id))
+            )
+        for line in format_table(rows):
             self.stdout.write(line)

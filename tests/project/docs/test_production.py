@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.management.test_worker_options import settings_of
+from tests.management.test_worker_options import parse_worker_flags
 from tests.support.stage import Stage
 
 PAGE = (Path(__file__).parents[3] / "docs/production.md").read_text()
@@ -55,7 +55,7 @@ PATIENCE = {
 def test_a_command_of_the_page_is_a_workers_and_has_time_to_stop(where: str) -> None:
     program, manage, command, *flags = COMMANDS[where]
     assert (Path(program).name, manage, command) == ("python", "manage.py", "runworker")
-    longest = settings_of(*flags).shutdown_timeout.total_seconds()
+    longest = parse_worker_flags(*flags).shutdown_timeout.total_seconds()
     assert PATIENCE[where] >= longest + 10
 
 

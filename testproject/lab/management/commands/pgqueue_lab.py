@@ -11,7 +11,7 @@ from django.db import OperationalError, connections
 
 from django_pgqueue.constants import Bound
 from django_pgqueue.db.routing import queue_database
-from django_pgqueue.management.base import PipeSafeCommand, misused, whole_number
+from django_pgqueue.management.base import PipeSafeCommand, parse_integer, usage_error
 
 from ...keys import wait_for_key
 from ...runner import FAILED, INTERRUPTED, NOTHING_RAN, UnknownScenario, Wish, chosen, run
@@ -65,7 +65,7 @@ class Command(PipeSafeCommand):
         try:
             code = run(_wish(options), cast(IO[str], self.stdout._out))
         except (NoServer, OperationalError) as error:
-            raise misused("no server to work on: %(error)s", error=error) from None
+            raise usage_error(f"no server to work on: {error}") from None
         if code:
             raise CommandError(MEANING[code], returncode=code)
 
@@ -75,15 +75,15 @@ def _wish(options: dict[str, Any]) -> Wish:
     try:
         scenarios = chosen(names)
     except UnknownScenario as error:
-        raise misused("--only: %(error)s", error=error) from None
+        raise usage_error(f"--only: {error}") from None
     using = options["database"] or queue_database()
     if using not in connections:
-        raise misused("--database: there is no alias %(alias)r in DATABASES", alias=using)
+        raise usage_error(f"--database: there is no alias {using!r} in DATABASES")
     if options["embedded"] is None and connections[using].vendor != "postgresql":
-        raise misused("DATABASES[%(alias)r] is not PostgreSQL", alias=using)
+        raise usage_error(f"DATABASES[{using!r}] is not PostgreSQL")
     seed = random.randrange(2**31)
     if options["seed"] is not None:
-        seed = whole_number("--seed", options["seed"], Bound(None, 0, 2**63))
+        seed = parse_integer("--seed", options["seed"], Bound(None, 0, 2**63))
     return Wish(
         using=using,
         scenarios=scenarios,
