@@ -138,14 +138,14 @@ class PgQueueBackend(BaseTaskBackend):
         tell_enqueued(type(self), results.new())
         return results
 
-    @async_unsafe("In async code write `await flow.aenqueue()`, not `flow.enqueue()`.")
+    @async_unsafe("In async code write `await workflow.aenqueue()`, not `workflow.enqueue()`.")
     @traced
-    def enqueue_workflow(self, flow: Workflow) -> WorkflowResults:
-        """Insert the jobs of a flow: see `Workflow.enqueue`."""
+    def enqueue_workflow(self, workflow: Workflow) -> WorkflowResults:
+        """Insert a workflow's jobs on behalf of `Workflow.enqueue()`."""
         from .jobs.reporting import tell_enqueued
         from .jobs.results import WorkflowResults
 
-        results = WorkflowResults(*self._insert_flow(self._links(flow)), self.get_result)
+        results = WorkflowResults(*self._insert_flow(self._links(workflow)), self.get_result)
         tell_enqueued(type(self), results.new())
         return results
 
@@ -172,7 +172,7 @@ class PgQueueBackend(BaseTaskBackend):
             by: The actor to record in the job's events.
 
         Returns:
-            A `OperationResult` that says what was done, or why the job could not be cancelled.
+            An `OperationResult` that says what was done, or why the job could not be cancelled.
         """
         from .operations import cancel
 
@@ -206,12 +206,12 @@ class PgQueueBackend(BaseTaskBackend):
             headers=encode_headers(own.headers) if own and own.headers else None,
         )
 
-    def _links(self, flow: Workflow) -> list[Link]:
+    def _links(self, workflow: Workflow) -> list[Link]:
         from .policies.workflows import Link
 
         valid: dict[Task, PgQueueBackend] = {}
         links = []
-        for stage in flow.stages:
+        for stage in workflow.stages:
             requests = []
             for step in stage.steps:
                 if step.task not in valid:
@@ -225,7 +225,8 @@ class PgQueueBackend(BaseTaskBackend):
         backend = task.get_backend()
         if type(backend) is not type(self) or backend.database != self.database:
             raise InvalidTask(
-                f"{task.name} cannot be in a flow with tasks of {self.alias!r}: its backend {task.backend!r} keeps its"
+                f"{task.name} cannot be in a workflow with tasks of {self.alias!r}:"
+                f" its backend {task.backend!r} keeps its"
                 " jobs elsewhere"
             )
         backend.validate_task(task)

@@ -308,8 +308,8 @@ def picture_of(history: History) -> Picture | None:
     waits = [*waits, (history.waits_since, history.at)]
     waited = [(begin, end) for begin, end in waits if begin and end and begin <= end]
     spans = [span for attempt in attempts if (span := _span(attempt, history))]
-    refusals = [refusal.created_at for attempt in attempts for refusal in attempt.refusals]
-    axis = Axis([*refusals, *(at for span in (*spans, *waited) for at in span)], spans)
+    rejections = [rejection.created_at for attempt in attempts for rejection in attempt.rejections]
+    axis = Axis([*rejections, *(at for span in (*spans, *waited) for at in span)], spans)
     if not attempts or axis.is_empty:
         return None
     lanes = [_lane(attempt, history, axis, place) for place, attempt in enumerate(attempts, start=1)]
@@ -342,7 +342,7 @@ def _lane(attempt: Attempt, history: History, axis: Axis, place: int) -> Lane:
         label=_label(attempt, span),
         top=LANE_PIXELS * place,
         bars=bars,
-        marks=[axis.percent(refusal.created_at) for refusal in attempt.refusals],
+        marks=[axis.percent(rejection.created_at) for rejection in attempt.rejections],
     )
 
 

@@ -39,9 +39,9 @@ def key(limit: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("in hand"))
-def in_hand(limit: Any) -> str:
+def active(limit: Any) -> str:
     """Ready and running jobs."""
-    return counted(limit.status.in_hand)
+    return counted(limit.status.active)
 
 
 @admin.display(description=gettext_lazy("blocked"))
@@ -133,12 +133,12 @@ class LimitAdmin(ReadOnlyAdmin):
 
     ordering = ("pk",)
     form = LimitForm
-    list_display = [key, in_hand, blocked, holds, jobs_rule, set_by]
+    list_display = [key, active, blocked, holds, jobs_rule, set_by]
     list_filter = [SetFilter]
     search_fields = ["key"]
     search_help_text = gettext_lazy("A part of a key: of a task's path, or of what comes after it.")
     fieldsets = [
-        (None, {"fields": [(in_hand, blocked, next_token), holds, jobs_rule]}),
+        (None, {"fields": [(active, blocked, next_token), holds, jobs_rule]}),
         (
             gettext_lazy("Overrides"),
             {"fields": [*LimitState.OVERRIDE_FIELDS, set_by]},

@@ -63,7 +63,7 @@ def context(request: HttpRequest) -> dict[str, Any]:
         "problems": [
             {"problem": problem, "url": _way_to(problem, found)}
             for problem in found.problems
-            if may[SEEN_WITH.get(problem.about, "job")]
+            if may[SEEN_WITH.get(problem.kind, "job")]
         ],
         "queues": [
             {
@@ -72,8 +72,8 @@ def context(request: HttpRequest) -> dict[str, Any]:
                 "running": counted(queue.status.running),
                 "blocked": counted(queue.status.blocked, BLOCKED_COUNTED),
                 "scheduled": counted(queue.status.scheduled),
-                "tone": _tone(queue.standing),
-                "is_wrong": queue.standing in health.BAD,  # why is said on top
+                "tone": _tone(queue.health),
+                "is_wrong": queue.health in health.BAD,  # why is said on top
                 "url": admin_url("job_changelist", queue=queue.name),
             }
             for queue in found.queues
@@ -93,19 +93,19 @@ def context(request: HttpRequest) -> dict[str, Any]:
     }
 
 
-def _tone(standing: QueueHealth) -> str:
+def _tone(queue_health: QueueHealth) -> str:
     """Return the class of a badge that says how a queue fares."""
     return {
         QueueHealth.IDLE: "plain",
         QueueHealth.BUSY: "done",
         QueueHealth.PAUSED: "scheduled",
         QueueHealth.BEHIND: "cancelled",
-    }.get(standing, "failed")
+    }.get(queue_health, "failed")
 
 
 def _way_to(problem: Problem, found: Overview) -> str:
     """Return the address of the page from which a problem can be mended; empty if there is none for the user."""
-    match problem.about:
+    match problem.kind:
         case QueueHealth.STUCK:
             expired = any(queue.name == problem.subject and queue.status.expired for queue in found.queues)
             return admin_url("job_changelist", queue=problem.subject, state="expired" if expired else "ready")

@@ -21,7 +21,7 @@ from ..db.routing import queue_database
 from ..exceptions import InvalidPayload
 from ..models import Schedule
 from ..operations import disable_schedule, enable_schedule, run_schedule, schedule_status
-from ..operations.schedules import LISTED_OCCURRENCES, change_schedule, check_schedule, on_clocks
+from ..operations.schedules import LISTED_OCCURRENCES, change_schedule, check_schedule, format_time
 from ..serialization import plain_arguments
 from ..tasks.schedules import parse
 from . import confirmation, display
@@ -150,9 +150,9 @@ def state(schedule: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("due"))
-def words(schedule: Any) -> str:
+def description(schedule: Any) -> str:
     """The rule in words, or why it cannot be read."""
-    return str(schedule.status.words or schedule.status.problem)
+    return str(schedule.status.description or schedule.status.problem)
 
 
 @admin.display(description=gettext_lazy("next run"))
@@ -194,7 +194,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
     list_display = [
         "name",
         state,
-        words,
+        description,
         next_run_at,
         last_run_at,
         last_job,
@@ -342,12 +342,12 @@ def preview(rule: str, time_zone: str) -> dict[str, Any]:
     try:
         made = parse(rule, time_zone.strip())
         occurrences = [
-            on_clocks(occurrence, made.zone)
+            format_time(occurrence, made.zone)
             for occurrence in islice(made.occurrences(datetime.now(UTC)), LISTED_OCCURRENCES)
         ]
     except ValueError as error:
         return {"problem": str(error)}
-    return {"words": made.words, "occurrences": occurrences}
+    return {"description": made.description, "occurrences": occurrences}
 
 
 def _read(rule: str, time_zone: str) -> str:
@@ -369,7 +369,7 @@ def with_status(schedules: list[Any]) -> list[Any]:
 
 
 def _occurrence(schedule: Any, moment: Any) -> str:
-    return display.timed(moment, schedule.status.on_clocks(moment))
+    return display.timed(moment, schedule.status.format_time(moment))
 
 
 @admin.display(description=gettext_lazy("next runs"))
@@ -388,11 +388,11 @@ def error(schedule: Any) -> str:
 @admin.display(description=gettext_lazy("from"))
 def origin(schedule: Any) -> str:
     """Who made it: then it is known what can be changed here."""
-    if schedule.status.has_left_code:
+    if schedule.status.is_removed_from_code:
         return _("the code, which declares it no more")
     if schedule.status.is_from_code:
         return _("the code: change its rule and its arguments there")
     return _("people")
 
 
-STANDING = [state, words, next_occurrences, last_run_at, last_job, error, origin]
+STANDING = [state, description, next_occurrences, last_run_at, last_job, error, origin]

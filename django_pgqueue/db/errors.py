@@ -186,7 +186,7 @@ class Refusals(Generic[Mark]):
                 f"{self._what}: the database refuses it (%s). The others go on, and it is tried again now and then",
                 job_id,
                 first_line(error),
-                extra={**about("refused"), "job_id": job_id},
+                extra={**about("row_update_failed"), "job_id": job_id},
             )
         pause = (
             max(min(known[1] * 2, LONGEST_PAUSE_SECONDS), self._first_pause) if known else self._first_pause

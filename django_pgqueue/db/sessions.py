@@ -292,7 +292,9 @@ def end_predecessor(connection: BaseDatabaseWrapper, pid: int, *, patience: floa
                 _END, [int(patience * 1000), pid, raw.info.backend_pid], prepare=False
             ).fetchone()
     except psycopg.errors.InsufficientPrivilege as error:
-        logger.info("The session before this one could not be ended: %s", error, extra=about("session_left"))
+        logger.info(
+            "The session before this one could not be ended: %s", error, extra=about("stale_connection")
+        )
         return
     if row is not None and row[0] == "waits":
         raise psycopg.OperationalError("the last commit still waits for a synchronous standby")
@@ -300,7 +302,7 @@ def end_predecessor(connection: BaseDatabaseWrapper, pid: int, *, patience: floa
         logger.warning(
             "The server process %s, of a session that was lost, does not end; it may still hold rows",
             pid,
-            extra=about("session_left"),
+            extra=about("stale_connection"),
         )
 
 

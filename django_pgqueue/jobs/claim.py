@@ -398,17 +398,21 @@ class Grace:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Renewal:
-    """What a heartbeat learned, as lease keys: renewed (and of these, which shall stop), busy, or lost.
+    """The result of `renew()`. Leases are identified by `Lease.key`.
 
-    A busy job is still under its lease, but its row is locked, by its own fence or by somebody else. Of those `refused`
-    the database would not change the row: nothing is known of them, and they were not renewed.
+    Attributes:
+        renewed: The leases that were extended.
+        cancel_requested: The renewed leases whose jobs have a cancellation request.
+        busy: Leases that are still owned, but were not extended because the job's row is locked.
+        lost: The renewals that failed the fencing check.
+        errors: The database error for each lease whose row could not be updated. Its ownership is unknown.
     """
 
     renewed: frozenset[Key] = frozenset()
     cancel_requested: frozenset[Key] = frozenset()
     busy: frozenset[Key] = frozenset()
     lost: tuple[RejectedWrite, ...] = ()
-    refused: Mapping[Key, DatabaseError] = field(default_factory=dict)
+    errors: Mapping[Key, DatabaseError] = field(default_factory=dict)
 
 
 def renew(leases: Sequence[Lease], *, using: str | None = None) -> Renewal:
@@ -424,12 +428,12 @@ def renew(leases: Sequence[Lease], *, using: str | None = None) -> Renewal:
 
 
 def push(leases: Sequence[Lease], *, using: str) -> Renewal:
-    """Do as `renew`, and leave it to the caller which of the lost ones were really refused."""
+    """Do as `renew`, and leave it to the caller which of the lost ones were really errors."""
     asked = sorted(leases, key=lambda lease: lease.job_id)
     if not asked:
         return Renewal()
     rows: list[Any] = []
-    refused: dict[Key, DatabaseError] = {}
+    errors: dict[Key, DatabaseError] = {}
 
     def push_part(part: Sequence[Lease]) -> None:
         rows.extend(_pushed(part, using))
@@ -437,16 +441,16 @@ def push(leases: Sequence[Lease], *, using: str) -> Renewal:
     if connections[using].in_atomic_block:  # what the database refuses there spoils the caller's transaction
         push_part(asked)
     else:
-        in_parts(push_part, asked, lambda lease, error: refused.update({lease.key: error}))
+        in_parts(push_part, asked, lambda lease, error: errors.update({lease.key: error}))
     renewed = frozenset((row[0], row[1], row[2]) for row in rows)
-    missing = [lease for lease in asked if lease.key not in renewed and lease.key not in refused]
+    missing = [lease for lease in asked if lease.key not in renewed and lease.key not in errors]
     judged = _let_locked_be(sort_out(missing, Action.RENEW, using=using), using)
     return Renewal(
         renewed=renewed,
         cancel_requested=frozenset((row[0], row[1], row[2]) for row in rows if row[3]),
         busy=frozenset(lease.key for lease, reply in zip(missing, judged, strict=True) if reply is None),
         lost=tuple(reply for reply in judged if reply),
-        refused=refused,
+        errors=errors,
     )
 
 

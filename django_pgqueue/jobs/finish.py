@@ -232,7 +232,7 @@ def end_singly(
                 "Job %s (%s): something of its end could not be stored: %s",
                 *(item.lease.job_id, item.lease.task, first_line(first)),
                 exc_info=first,
-                extra=about("unstorable", item.lease),
+                extra=about("result_not_saved", item.lease),
             )
     return accepted
 

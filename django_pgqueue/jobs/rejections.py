@@ -33,14 +33,14 @@ def sort_out(leases: Sequence[Lease], action: Action, *, using: str) -> list[Rej
     return [_judged(lease, action, seen.get(lease.key)) for lease in leases]
 
 
-def _judged(lease: Lease, action: Action, row: Observed | None) -> RejectedWrite | None:
+def _judged(lease: Lease, action: Action, row: JobSnapshot | None) -> RejectedWrite | None:
     verdict = judge(row, lease, action)
     return (
         None if verdict is None else RejectedWrite(lease=lease, action=action, verdict=verdict, observed=row)
     )
 
 
-class Observed(NamedTuple):
+class JobSnapshot(NamedTuple):
     """A job's row as it was when a write was refused: the columns of OBSERVE.
 
     `claimed` is the time of the row's last claim as a lease carries it. `since_…` are by the database's clock.
@@ -69,12 +69,12 @@ class Observed(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RejectedWrite:
-    """One refused write and its verdict."""
+    """A write that failed the fencing check, with the reason and the state of the job at that time."""
 
     lease: Lease
     action: Action
     verdict: Verdict
-    observed: Observed | None
+    observed: JobSnapshot | None
 
     @property
     def job_id(self) -> int:
@@ -137,15 +137,15 @@ OBSERVE = f"""
 """
 
 
-def observe(leases: Sequence[Lease], *, using: str) -> dict[Key, Observed]:
+def observe(leases: Sequence[Lease], *, using: str) -> dict[Key, JobSnapshot]:
     """Return what the rows of these leases say now, by their keys; one without a row is left out."""
     with connections[using].cursor() as cursor:
         cursor.execute(OBSERVE, columns(leases))
         rows = cursor.fetchall()
-    return {(row[0], row[1], row[2]): Observed(row[0], *row[3:]) for row in rows}
+    return {(row[0], row[1], row[2]): JobSnapshot(row[0], *row[3:]) for row in rows}
 
 
-def judge(observed: Observed | None, lease: Lease, action: Action) -> Verdict | None:
+def judge(observed: JobSnapshot | None, lease: Lease, action: Action) -> Verdict | None:
     """Return the verdict on a write that changed no row; None if the writer still owns the job (it was locked).
 
     `already_accepted` needs that this same claim has ended the job that same way: then the reply to an earlier
@@ -210,7 +210,7 @@ def record(refused: Sequence[RejectedWrite], *, using: str, wait: bool = True) -
             "Rejected writes could not be recorded (%s); the jobs are not affected",
             first_line(error),
             exc_info=True,
-            extra=about("unrecorded"),
+            extra=about("rejection_not_saved"),
         )
     RECORDED.add(Counter((str(item.action), str(item.verdict)) for item in refused))
     for item in refused:

@@ -129,7 +129,7 @@ def _log_untold(job: Lease | Spent) -> None:
     logger.exception(
         "Job %s (%s): receivers of signals could not be told of its end",
         *(job.job_id, job.task),
-        extra=about("announcement_failed", job),
+        extra=about("signal_send_failed", job),
     )
 
 

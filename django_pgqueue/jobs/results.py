@@ -100,7 +100,7 @@ class JobResult(TaskResult, Generic[R_co]):
             by: The actor to record in the job's events.
 
         Returns:
-            A `OperationResult` that says what was done, or why the job could not be cancelled.
+            An `OperationResult` that says what was done, or why the job could not be cancelled.
         """
         return _get_queue_backend(self.backend).cancel(self, force=force, by=by)
 

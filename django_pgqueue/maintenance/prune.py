@@ -202,7 +202,7 @@ class Prune:
                 " db_constraint=False, or the database's own ON DELETE SET NULL",
                 name,
                 first_line(error),
-                extra=about("referred_to"),
+                extra=about("prune_blocked"),
             )
         self.spared = found
 

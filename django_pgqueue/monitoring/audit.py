@@ -155,12 +155,12 @@ INVARIANTS = (
         statement=f"{_JOBS} j.state IN ('ready', 'blocked', 'scheduled') AND j.attempts >= j.max_attempts",
     ),
     Invariant(
-        name="ended-was-claimed",
+        name="finished-was-claimed",
         text="No job is done or failed that was never claimed",
         statement=f"{_JOBS} j.state IN ('done', 'failed') AND (j.generation = 0 OR j.started_at IS NULL)",
     ),
     Invariant(
-        name="ended-has-end",
+        name="finished-has-timestamp",
         text="A job has an end exactly when it is done, failed or cancelled",
         statement=f"{_JOBS} (j.state IN ('done', 'failed', 'cancelled')) <> (j.finished_at IS NOT NULL)",
     ),
@@ -171,7 +171,7 @@ INVARIANTS = (
             AND {_NOT_PAUSED}""",
     ),
     Invariant(
-        name="late-does-not-wait",
+        name="past-expiry-is-cancelled",
         text="No job waits that should have begun more than an hour ago or not at all",
         statement=f"""{_JOBS} j.state IN ('ready', 'blocked', 'scheduled') AND j.attempts = 0
             AND j.expires_at < statement_timestamp() - interval '1 hour'""",
@@ -187,17 +187,17 @@ INVARIANTS = (
         statement=OVER_LIMIT,
     ),
     Invariant(
-        name="no-limit-stands-still",
+        name="no-stalled-limit",
         text="No limit has had blocked jobs and room for them for minutes, with a worker there",
         statement=LIMIT_STANDS_STILL,
     ),
     Invariant(
-        name="flows-go-on",
+        name="no-stalled-workflow",
         text="No job has waited for minutes that has all it needs, with a worker there",
         statement=HAS_ALL_IT_NEEDS,
     ),
     Invariant(
-        name="none-waits-in-vain",
+        name="no-orphaned-dependent",
         text="No job has waited for minutes for jobs that have failed or are gone, with a worker there",
         statement=WAITS_IN_VAIN,
     ),
@@ -213,7 +213,7 @@ INVARIANTS = (
             GROUP BY task, unique_key HAVING count(*) > 1""",
     ),
     Invariant(
-        name="one-ending-per-generation",
+        name="one-outcome-per-generation",
         # One that was not claimed is cancelled with what it needs.
         text="No generation ended more than once",
         statement="""
@@ -225,7 +225,7 @@ INVARIANTS = (
             GROUP BY job_id, generation HAVING count(*) > 1""",
     ),
     Invariant(
-        name="failures-of-claims",
+        name="failure-has-claim",
         text="No failure belongs to a claim that was not made",
         statement="""
             SELECT f.job_id AS id FROM django_pgqueue_failure AS f
@@ -234,7 +234,7 @@ INVARIANTS = (
                OR f.generation < (f.kind <> 'prerequisite')::int""",
     ),
     Invariant(
-        name="effects-of-claims",
+        name="effect-has-claim",
         text="No saved effect belongs to a claim that was not made",
         statement="""
             SELECT e.job_id AS id FROM django_pgqueue_effect AS e
@@ -242,7 +242,7 @@ INVARIANTS = (
             WHERE j.id IS NULL OR e.generation > j.generation OR e.generation < 1""",
     ),
     Invariant(
-        name="events-of-claims",
+        name="event-has-claim",
         text="No event of a job is of a claim that was not made",
         statement="""
             SELECT e.job_id AS id FROM django_pgqueue_event AS e JOIN django_pgqueue_job AS j ON j.id = e.job_id

@@ -21,12 +21,12 @@ from ..models import Job, Prerequisite, Queue
 from ..models.querysets import IS_PAUSED
 from .history import (
     Attempt,
+    AttemptRejection,
     Entry,
     Named,
     Outcome,
     Part,
     Records,
-    Refusal,
     Sentence,
     attempts_of,
     ending_event_of,
@@ -227,14 +227,14 @@ def _behind_limit(key: str, using: str) -> Sentence:
     if not limit.is_known:
         return _said(_("blocked: no worker has met limit {limit} yet"), limit=limit.key)
     named = Named(what="limitstate", key=limit.key)
-    if limit.concurrency is not None and limit.in_hand >= limit.concurrency:
-        in_hand = (
-            str(limit.in_hand)
-            if limit.in_hand <= MAX_COUNTED_PER_LIMIT
+    if limit.concurrency is not None and limit.active >= limit.concurrency:
+        active = (
+            str(limit.active)
+            if limit.active <= MAX_COUNTED_PER_LIMIT
             else _("over %(count)s") % {"count": MAX_COUNTED_PER_LIMIT}
         )
-        form = _("blocked: {in_hand} of {concurrency} jobs of limit {limit} are in hand")
-        return _said(form, in_hand=in_hand, concurrency=str(limit.concurrency), limit=named)
+        form = _("blocked: {active} of {concurrency} jobs of limit {limit} are in hand")
+        return _said(form, active=active, concurrency=str(limit.concurrency), limit=named)
     if limit.next_token_in is not None:
         form = _("blocked: the next token of limit {limit} in {time}")
         return _said(form, limit=named, time=spoken(limit.next_token_in))
@@ -275,10 +275,10 @@ def why_again(records: Records, attempts: Sequence[Attempt]) -> tuple[Sentence, 
             parts |= {"reasons": _counted(records, before), "shown": str(len(before))}
         sentences.append(Sentence(form=_headline(has_run, claims, len(before)), parts=parts))
     late = [
-        (refusal, attempt)
+        (rejection, attempt)
         for attempt in attempts
-        for refusal in attempt.refusals
-        if attempt not in told or refusal is not _told_of(attempt)
+        for rejection in attempt.rejections
+        if attempt not in told or rejection is not _told_of(attempt)
     ]
     if late:
         sentences.append(_of_late_writes(late))
@@ -320,7 +320,7 @@ def _has_run(records: Records, attempt: Attempt) -> bool:
     return (
         attempt.outcome in (Outcome.RUNNING, Outcome.DONE)
         or (event is not None and event.kind in _BEGUN)
-        or any(refusal.action not in _UNBEGUN for refusal in attempt.refusals)
+        or any(rejection.action not in _UNBEGUN for rejection in attempt.rejections)
     )
 
 
@@ -340,8 +340,8 @@ def _label(records: Records, attempt: Attempt) -> str:
 def _why_after(records: Records, attempt: Attempt) -> Iterator[Sentence]:
     """Give how an attempt ended, what it tried later, and who brought on the next one."""
     yield _end(records, attempt)
-    if refusal := _told_of(attempt):
-        yield _refused(refusal, attempt)
+    if rejection := _told_of(attempt):
+        yield _refused(rejection, attempt)
     yield from _brought_on(records, attempt.generation)
 
 
@@ -419,29 +419,29 @@ def _parts(event: Any) -> dict[str, str | datetime]:
     return {"who": event.actor or _("somebody"), "at": event.created_at, "note": event.note_start or "-"}
 
 
-def _told_of(attempt: Attempt) -> Refusal | None:
+def _told_of(attempt: Attempt) -> AttemptRejection | None:
     """Return the refused write that says most: an ending, else the first."""
-    endings = [refusal for refusal in attempt.refusals if refusal.action in _ENDINGS]
-    return next(iter(endings or attempt.refusals), None)
+    endings = [rejection for rejection in attempt.rejections if rejection.action in _ENDINGS]
+    return next(iter(endings or attempt.rejections), None)
 
 
-def _refused(refusal: Refusal, attempt: Attempt) -> Sentence:
+def _refused(rejection: AttemptRejection, attempt: Attempt) -> Sentence:
     forms: dict[str, str] = {
         Action.COMPLETE: _("its late completion, by {worker}, was refused {later}"),
         Action.FAIL: _("its late failure, by {worker}, was refused {later}"),
     }
-    form = forms.get(refusal.action, _("a late write of it, by {worker}, was refused {later}"))
+    form = forms.get(rejection.action, _("a late write of it, by {worker}, was refused {later}"))
     later: Sentence | str
     if attempt.ended_at is None:
-        later = Sentence(form=_("at {at}"), parts={"at": refusal.created_at})
+        later = Sentence(form=_("at {at}"), parts={"at": rejection.created_at})
     else:
-        later = _("%(time)s later") % {"time": spoken(refusal.created_at - attempt.ended_at)}
+        later = _("%(time)s later") % {"time": spoken(rejection.created_at - attempt.ended_at)}
     return Sentence(form=form, parts={"worker": attempt.worker or _("its worker"), "later": later})
 
 
-def _of_late_writes(late: Sequence[tuple[Refusal, Attempt]]) -> Sentence:
-    refusal, attempt = max(late, key=lambda each: each[0].created_at)
-    action = Action(refusal.action).label if refusal.action in Action.values else refusal.action
+def _of_late_writes(late: Sequence[tuple[AttemptRejection, Attempt]]) -> Sentence:
+    rejection, attempt = max(late, key=lambda each: each[0].created_at)
+    action = Action(rejection.action).label if rejection.action in Action.values else rejection.action
     form = (
         _("A late write was refused: {action} by generation {generation} at {at}.")
         if len(late) == 1
@@ -449,7 +449,7 @@ def _of_late_writes(late: Sequence[tuple[Refusal, Attempt]]) -> Sentence:
     )
     parts: dict[str, Part] = {
         "count": str(len(late)),
-        "at": refusal.created_at,
+        "at": rejection.created_at,
         "action": str(action),
         "generation": str(attempt.generation),
     }

@@ -18,7 +18,7 @@ from .status import FailureGroup, Health, QueueStatus, WorkerStatus, counted
 
 
 class QueueHealth(TextChoices):
-    """How a queue fares."""
+    """A one-word summary of a queue's status."""
 
     IDLE = "idle", gettext_lazy("idle")
     BUSY = "busy", gettext_lazy("busy")
@@ -59,7 +59,7 @@ def judge(
     if queue.is_paused:
         return QueueHealth.PAUSED, _why_paused(queue, every)
     # A job that is scheduled needs no worker yet, and one that runs has its own, which may be draining.
-    due, waits = queue.ready + queue.overdue, queue.waits or timedelta(0)
+    due, waits = queue.ready + queue.overdue, queue.oldest_due_age or timedelta(0)
     needs_worker = due or queue.expired or queue.blocked
     if needs_worker and not any(worker.serves(queue.name) for worker in workers):
         return QueueHealth.UNSERVED, _why_unserved(due, waits, workers)
@@ -136,13 +136,13 @@ def _why_not_taken_over(queue: QueueStatus) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QueueOverview:
-    """How a queue stands, what it did lately, which workers serve it, and what that makes in a word."""
+    """A queue's job counts, recent statistics, workers and health. `reason` explains `health`."""
 
     status: QueueStatus
     five_minutes: Rates
     hour: Rates
     served_by: tuple[str, ...]
-    standing: QueueHealth
+    health: QueueHealth
     reason: str
 
     @property
@@ -153,10 +153,10 @@ class QueueOverview:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rerun:
-    """A job that was begun again because `worker` had lost it under `generation`, to a later claim.
+    """A job that was reclaimed after `worker` lost its lease on `generation`.
 
-    If that attempt came to an end it `is_refused`, `at` that time, `late_by` after the loss; else the next claim found
-    its lease expired then. `task` is empty for a job that is gone.
+    If `is_rejected`, that worker's outcome was rejected at time `at`, `late_by` after it lost the job. Otherwise,
+    `at` is when the job was reclaimed. `task` can be empty if the job has been deleted.
     """
 
     job_id: int
@@ -164,14 +164,14 @@ class Rerun:
     generation: int
     current_generation: int | None
     worker: str
-    is_refused: bool
+    is_rejected: bool
     late_by: timedelta | None
     at: datetime
 
     @property
     def reason(self) -> str:
         """Why it ran again, in the present language."""
-        if not self.is_refused:
+        if not self.is_rejected:
             text = _("generation %(generation)s never came to an end, and its lease expired")
             return text % {"generation": self.generation}
         text = _("generation %(generation)s lost it to generation %(current)s, and its late end was refused")
@@ -185,17 +185,21 @@ class Rerun:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Snapshot:
-    """The oldest snapshot of this database and who holds it: a session, prepared transaction, slot or standby.
+    """The database's oldest snapshot, which prevents VACUUM from removing dead rows.
 
-    VACUUM frees no row that was changed since, `transactions` ago. `is_all_seen`: the role may see everybody's; without
-    pg_read_all_stats there may be an older one. `holder` is empty if there is none.
+    Attributes:
+        holder: `session`, `prepared transaction`, `slot` or `standby`. Empty if there is no snapshot.
+        name: Identifies the holder.
+        since: When the holder's transaction started or was prepared, if known.
+        transactions: The snapshot's age in transactions.
+        all_sessions_visible: Whether the role has `pg_read_all_stats`. If not, an older snapshot may exist.
     """
 
     holder: str
     name: str
     since: datetime | None
     transactions: int
-    is_all_seen: bool
+    all_sessions_visible: bool
 
     @property
     def kind(self) -> str:
@@ -213,7 +217,7 @@ HOLDERS = (
 
 
 class Severity(TextChoices):
-    """How bad it is: jobs stand still, or somebody should look."""
+    """The severity of a problem. CRITICAL means that jobs are not being processed."""
 
     CRITICAL = "critical", gettext_lazy("critical")
     WARNING = "warning", gettext_lazy("warning")
@@ -221,20 +225,28 @@ class Severity(TextChoices):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Problem:
-    """One thing that is wrong, and its cure. `about` names its kind, `subject` the queue, task, worker or holder."""
+    """A problem found by the health check.
 
-    level: Severity
-    about: str
+    Attributes:
+        severity: `critical` or `warning`.
+        kind: A stable identifier for scripts, such as `no_worker` or `behind`.
+        subject: The affected queue, task, worker, schedule or snapshot holder, if any.
+        text: A description of the problem.
+        hint: A suggested fix.
+    """
+
+    severity: Severity
+    kind: str
     subject: str
     text: str
-    cure: str
+    hint: str
 
 
 # The kinds, beside the words of `QueueHealth`.
-NO_WORKER, QUEUES = "no_worker", "queues"
+NO_WORKER, QUEUES = "no_worker", "too_many_queues"
 FAILURES, DEAD_WORKER, REJECTIONS, SNAPSHOT, SCHEDULE = (
     "failures",
-    "dead",
+    "dead_worker",
     "rejections",
     "snapshot",
     "schedule",
@@ -258,7 +270,7 @@ def of_queues(
     While the only worker is being replaced nobody serves its queues: that is critical only once a job waits for long.
     """
     queues = sorted(queues, key=_lateness, reverse=True)
-    unserved = [queue.name for queue in queues if queue.standing == QueueHealth.UNSERVED]
+    unserved = [queue.name for queue in queues if queue.health == QueueHealth.UNSERVED]
     is_alone = not any(worker.health == Health.ALIVE for worker in workers)
     if unserved and is_alone:
         text = _("No worker is alive, and there are jobs in: %(queues)s")
@@ -266,25 +278,25 @@ def of_queues(
             _lateness(queue) > thresholds.behind_after for queue in queues if queue.name in unserved
         )
         yield Problem(
-            level=Severity.CRITICAL if is_late else Severity.WARNING,
-            about=NO_WORKER,
+            severity=Severity.CRITICAL if is_late else Severity.WARNING,
+            kind=NO_WORKER,
             subject="",
             text=text % {"queues": _enumerated(unserved)},
-            cure=_("start a worker: %(command)s") % {"command": "manage.py runworker"},
+            hint=_("start a worker: %(command)s") % {"command": "manage.py runworker"},
         )
     for queue in queues:
-        if queue.standing == QueueHealth.UNSERVED and is_alone:
+        if queue.health == QueueHealth.UNSERVED and is_alone:
             continue
-        if queue.standing in BAD:
-            is_late = queue.standing == QueueHealth.UNSERVED and _lateness(queue) > thresholds.behind_after
-            is_critical = is_late or queue.standing == QueueHealth.STUCK
-            text = _("Queue %(queue)s: %(standing)s, %(reason)s")
+        if queue.health in BAD:
+            is_late = queue.health == QueueHealth.UNSERVED and _lateness(queue) > thresholds.behind_after
+            is_critical = is_late or queue.health == QueueHealth.STUCK
+            text = _("Queue %(queue)s: %(health)s, %(reason)s")
             yield Problem(
-                level=Severity.CRITICAL if is_critical else Severity.WARNING,
-                about=str(queue.standing),
+                severity=Severity.CRITICAL if is_critical else Severity.WARNING,
+                kind=str(queue.health),
                 subject=queue.name,
-                text=text % {"queue": queue.name, "standing": queue.standing.label, "reason": queue.reason},
-                cure=_cure_of_queue(queue),
+                text=text % {"queue": queue.name, "health": queue.health.label, "reason": queue.reason},
+                hint=_get_queue_hint(queue),
             )
     for queue in queues:
         if refused := queue.hour.rejected:
@@ -294,11 +306,11 @@ def of_queues(
                 refused,
             )
             yield Problem(
-                level=Severity.WARNING,
-                about=REJECTIONS,
+                severity=Severity.WARNING,
+                kind=REJECTIONS,
                 subject=queue.name,
                 text=text % {"queue": queue.name, "count": refused},
-                cure=_(
+                hint=_(
                     "see on the job's page why: a lease too short, a worker that stood still, or an operator"
                 ),
             )
@@ -309,18 +321,18 @@ def of_left_out(judged: int) -> Iterator[Problem]:
     if judged:
         text = _("There are more queues than the %(count)s that were looked at, the first by name")
         yield Problem(
-            level=Severity.WARNING,
-            about=QUEUES,
+            severity=Severity.WARNING,
+            kind=QUEUES,
             subject="",
             text=text % {"count": judged},
-            cure=_("ask for the others by name: %(command)s")
+            hint=_("ask for the others by name: %(command)s")
             % {"command": "manage.py pgqueue health --queue-name …"},
         )
 
 
 def _lateness(queue: QueueOverview) -> timedelta:
     """Return for how long a job of the queue has been due, or its lease run out."""
-    return max(queue.status.waits or NOTHING, queue.status.expired_for or NOTHING)
+    return max(queue.status.oldest_due_age or NOTHING, queue.status.expired_for or NOTHING)
 
 
 def of_failures(groups: Sequence[FailureGroup], thresholds: Thresholds) -> Iterator[Problem]:
@@ -332,12 +344,12 @@ def of_failures(groups: Sequence[FailureGroup], thresholds: Thresholds) -> Itera
         if group.count >= thresholds.failures and group.is_open and group.kind not in MEANT:
             text = _("%(task)s: %(count)s attempts of the last hour failed, all with %(what)s")
             yield Problem(
-                level=Severity.WARNING,
-                about=FAILURES,
+                severity=Severity.WARNING,
+                kind=FAILURES,
                 subject=group.task,
                 text=text
-                % {"task": group.task or _("Unknown task"), "count": group.count, "what": group.what},
-                cure=_("mend the cause, then retry the group"),
+                % {"task": group.task or _("Unknown task"), "count": group.count, "what": group.cause},
+                hint=_("mend the cause, then retry the group"),
             )
 
 
@@ -355,17 +367,17 @@ def of_workers(workers: Sequence[WorkerStatus], at: datetime, *, are_missed: boo
             len(dead),
         )
         names = _enumerated([worker.id for worker in dead])
-        cure = (
+        hint = (
             _("others take over what it had once the leases expire; see its log and its host")
             if are_missed
             else _("no job waits for it any more; see its log and its host")
         )
         yield Problem(
-            level=Severity.WARNING,
-            about=DEAD_WORKER,
+            severity=Severity.WARNING,
+            kind=DEAD_WORKER,
             subject=dead[0].id,
             text=text % {"count": len(dead), "time": spoken(at - dead[0].seen_at), "names": names},
-            cure=cure,
+            hint=hint,
         )
 
 
@@ -382,11 +394,11 @@ def of_snapshot(snapshot: Snapshot, at: datetime, thresholds: Thresholds) -> Ite
             "The %(holder)s %(name)s has kept old rows from being removed for %(time)s: claims take longer"
         )
         yield Problem(
-            level=Severity.WARNING,
-            about=SNAPSHOT,
+            severity=Severity.WARNING,
+            kind=SNAPSHOT,
             subject=snapshot.name,
             text=text % {"holder": snapshot.kind, "name": snapshot.name, "time": span},
-            cure=_("end it: %(how)s") % {"how": _ending_of(snapshot)},
+            hint=_("end it: %(how)s") % {"how": _ending_of(snapshot)},
         )
 
 
@@ -395,21 +407,21 @@ def of_schedules(broken: Sequence[tuple[str, str]]) -> Iterator[Problem]:
     for name, error in broken:
         text = _("Schedule %(name)s makes no jobs: %(error)s")
         yield Problem(
-            level=Severity.WARNING,
-            about=SCHEDULE,
+            severity=Severity.WARNING,
+            kind=SCHEDULE,
             subject=name,
             text=text % {"name": name, "error": error},
-            cure=_("mend that, then enable the schedule"),
+            hint=_("mend that, then enable the schedule"),
         )
 
 
 def worst_first(problems: Iterator[Problem]) -> tuple[Problem, ...]:
     """Return the problems, those for which jobs stand still first."""
-    return tuple(sorted(problems, key=lambda problem: problem.level != Severity.CRITICAL))
+    return tuple(sorted(problems, key=lambda problem: problem.severity != Severity.CRITICAL))
 
 
-def _cure_of_queue(queue: QueueOverview) -> str:
-    if queue.standing == QueueHealth.BEHIND:
+def _get_queue_hint(queue: QueueOverview) -> str:
+    if queue.health == QueueHealth.BEHIND:
         return _("start more workers, or give them a higher --concurrency")
     return _("start a worker: %(command)s") % {
         "command": f"manage.py runworker --queue-name {quote(queue.name)}"

@@ -90,13 +90,13 @@ class Outcome(TextChoices):
     FAILED = "failed", gettext_lazy("failed")
     CANCELLED = "cancelled", gettext_lazy("cancelled")
     LOST = "lost", gettext_lazy("lease expired")
-    RETURNED = "returned", gettext_lazy("given back")
+    RELEASED = "released", gettext_lazy("released")
     REVOKED = "revoked", gettext_lazy("lease revoked")
     UNKNOWN = "unknown", gettext_lazy("not on record")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Refusal:
+class AttemptRejection:
     """A write that an attempt tried when the job was no longer its own."""
 
     created_at: datetime
@@ -109,7 +109,7 @@ class Attempt:
     """One claim of the job. A time is None where no row tells it.
 
     `waited_since` is when the job began to wait for this claim, `ended_at` when the attempt lost or gave up the job.
-    `refusals` came later, from a worker that did not know yet.
+    `rejections` came later, from a worker that did not know yet.
     """
 
     generation: int
@@ -118,12 +118,12 @@ class Attempt:
     waited_since: datetime | None
     claimed_at: datetime | None
     ended_at: datetime | None
-    refusals: tuple[Refusal, ...] = ()
+    rejections: tuple[AttemptRejection, ...] = ()
 
     @property
     def heard_until(self) -> datetime | None:
         """When the last refused write came: at least so long it went on beside the next attempt."""
-        return max((refusal.created_at for refusal in self.refusals), default=None)
+        return max((rejection.created_at for rejection in self.rejections), default=None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,7 +131,7 @@ class Entry:
     """One thing that happened; `at` is None where the database does not tell."""
 
     at: datetime | None
-    tone: str
+    category: str
     title: str
     detail: str = ""
     worker: str = ""
@@ -323,8 +323,8 @@ def _attempt(records: Records, generation: int, worker: str | None) -> Attempt:
         waited_since=waits_since(records, generation),
         claimed_at=next(filter(None, _claim_times(records, generation)), None),
         ended_at=ended_at,
-        refusals=tuple(
-            Refusal(created_at=item.created_at, action=item.action, verdict=item.verdict)
+        rejections=tuple(
+            AttemptRejection(created_at=item.created_at, action=item.action, verdict=item.verdict)
             for item in records.rejections
             if item.generation == generation
             # After a failover the server gives a number again: that writer was of another claim.
@@ -370,7 +370,7 @@ def _end(records: Records, generation: int) -> tuple[Outcome, datetime | None]:
         ), failure.created_at
     if event := ending_event_of(records, generation):
         return (
-            Outcome.REVOKED if event.kind == EventKind.LEASE_REVOKED else Outcome.RETURNED
+            Outcome.REVOKED if event.kind == EventKind.LEASE_REVOKED else Outcome.RELEASED
         ), event.created_at
     events = events_of(records, generation)
     for event in events:
@@ -416,7 +416,7 @@ def _enqueued(job: Any) -> Entry:
     waits = delay > timedelta(seconds=1) and not job.generation
     return Entry(
         at=job.enqueued_at,
-        tone="plain",
+        category="plain",
         title=_("Enqueued"),
         detail=_("to run %(delay)s later") % {"delay": spoken(delay)} if waits else "",
     )
@@ -424,14 +424,14 @@ def _enqueued(job: Any) -> Entry:
 
 def _claimed(attempt: Attempt) -> Entry:
     title = _("Claimed as generation %(generation)s") % {"generation": attempt.generation}
-    return Entry(at=attempt.claimed_at, tone="running", title=title, worker=attempt.worker)
+    return Entry(at=attempt.claimed_at, category="running", title=title, worker=attempt.worker)
 
 
 def _failed(failure: Any) -> Entry:
     if failure.kind == FailureKind.PREREQUISITE:  # there was no attempt
         return Entry(
             at=failure.created_at,
-            tone="failed",
+            category="failed",
             title=_("A prerequisite is not done"),
             detail=failure.message_start,
         )
@@ -439,7 +439,7 @@ def _failed(failure: Any) -> Entry:
     text = ": ".join(filter(None, (failure.exception_class, failure.message_start)))
     return Entry(
         at=failure.created_at,
-        tone="failed",
+        category="failed",
         title=_("Attempt of generation %(generation)s failed: %(kind)s")
         % {"generation": failure.generation, "kind": label},
         detail=text,
@@ -460,7 +460,7 @@ def _rejected(rejection: Rejection) -> Entry:
         detail.append(_("%(time)s too late") % {"time": spoken(rejection.late_by)})
     return Entry(
         at=rejection.created_at,
-        tone="rejected",
+        category="rejected",
         title=_("Rejected: %(action)s by generation %(generation)s, %(verdict)s")
         % {"action": action, "generation": rejection.generation, "verdict": verdict},
         detail=", ".join(detail),
@@ -472,7 +472,7 @@ def _happened(event: Any) -> Entry:
     label = EventKind(event.kind).label if event.kind in EventKind.values else event.kind
     return Entry(
         at=event.created_at,
-        tone="cancelled" if event.kind == EventKind.CANCEL_REQUESTED else "plain",
+        category="cancelled" if event.kind == EventKind.CANCEL_REQUESTED else "plain",
         title=_("%(what)s, generation %(generation)s")
         % {"what": capfirst(label), "generation": event.generation},
         detail=event.note_start,
@@ -491,15 +491,15 @@ def _left_out(count: int) -> Entry:
     title = ngettext(
         "%(count)s earlier attempt is not shown", "%(count)s earlier attempts are not shown", count
     )
-    return Entry(at=None, tone="plain", title=title % {"count": count})
+    return Entry(at=None, category="plain", title=title % {"count": count})
 
 
 def _cancel_requested(job: Any) -> Entry:
-    return Entry(at=job.cancel_requested_at, tone="cancelled", title=_("Cancellation requested"))
+    return Entry(at=job.cancel_requested_at, category="cancelled", title=_("Cancellation requested"))
 
 
 def _ended(job: Any) -> Entry:
     known = job.state in State.values
     label = State(job.state).label if known else job.state
-    tone = job.state if known else "plain"
-    return Entry(at=job.finished_at, tone=tone, title=_("Ended as %(state)s") % {"state": label})
+    category = job.state if known else "plain"
+    return Entry(at=job.finished_at, category=category, title=_("Ended as %(state)s") % {"state": label})

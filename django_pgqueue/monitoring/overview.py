@@ -71,15 +71,17 @@ def overview(
     more_queues = names is None and len(statuses) >= LISTED
     queues = []
     for _name, status in sorted(statuses.items()):
-        lately = hour.get(status.name, Rates(over=HOUR))
-        standing, reason = judge(status, lately=lately, workers=processes, thresholds=thresholds, every=every)
+        lately = hour.get(status.name, Rates(period=HOUR))
+        queue_health, reason = judge(
+            status, lately=lately, workers=processes, thresholds=thresholds, every=every
+        )
         queues.append(
             QueueOverview(
                 status=status,
-                five_minutes=five_minutes.get(status.name, Rates(over=FIVE_MINUTES)),
+                five_minutes=five_minutes.get(status.name, Rates(period=FIVE_MINUTES)),
                 hour=lately,
                 served_by=tuple(worker.id for worker in processes if worker.serves(status.name)),
-                standing=standing,
+                health=queue_health,
                 reason=reason,
             )
         )
@@ -116,10 +118,10 @@ def overview(
 # failures, by their primary keys backwards; of a few jobs the rows, as far as there are any.
 RERUNS = """
     SELECT lost.job_id, COALESCE(j.task, lost.task), lost.generation, lost.current_generation, lost.worker,
-           lost.is_refused, lost.late_by, lost.created_at
+           lost.is_rejected, lost.late_by, lost.created_at
     FROM (SELECT * FROM (
               SELECT DISTINCT ON (job_id) * FROM (
-                  (SELECT job_id, '' AS task, generation, current_generation, worker, true AS is_refused,
+                  (SELECT job_id, '' AS task, generation, current_generation, worker, true AS is_rejected,
                           late_by, created_at
                    FROM (SELECT * FROM django_pgqueue_rejection ORDER BY id DESC LIMIT %(most)s) AS refused
                    WHERE action IN ('complete', 'fail') AND verdict = 'superseded')
@@ -129,11 +131,11 @@ RERUNS = """
                    WHERE kind = 'lease_expired')
               ) AS every
               WHERE created_at > statement_timestamp() - %(over)s::interval
-              ORDER BY job_id, is_refused DESC, created_at DESC
-          ) AS jobs ORDER BY is_refused DESC, created_at DESC LIMIT 4 * %(jobs)s) AS lost
+              ORDER BY job_id, is_rejected DESC, created_at DESC
+          ) AS jobs ORDER BY is_rejected DESC, created_at DESC LIMIT 4 * %(jobs)s) AS lost
     LEFT JOIN django_pgqueue_job AS j ON j.id = lost.job_id
-    WHERE lost.is_refused OR j.generation > lost.generation
-    ORDER BY lost.is_refused DESC, lost.created_at DESC LIMIT %(jobs)s
+    WHERE lost.is_rejected OR j.generation > lost.generation
+    ORDER BY lost.is_rejected DESC, lost.created_at DESC LIMIT %(jobs)s
 """
 
 
@@ -176,11 +178,11 @@ SNAPSHOT = """
 def _snapshot(using: str) -> Snapshot:
     with connections[using].cursor() as cursor:
         cursor.execute(SNAPSHOT)
-        holder, name, since, transactions, is_all_seen = cursor.fetchone()
+        holder, name, since, transactions, all_sessions_visible = cursor.fetchone()
     return Snapshot(
         holder=holder or "",
         name=name or "",
         since=since,
         transactions=transactions or 0,
-        is_all_seen=is_all_seen,
+        all_sessions_visible=all_sessions_visible,
     )

@@ -58,24 +58,24 @@ class WorkerMetrics(Collector):
         yield from _of_queues(_grouped(counts, ("queue",)))
         yield _histogram_of(
             "pgqueue_claim_latency_seconds",
-            "How long the statements took that claimed jobs.",
+            "Duration of the queries that claim jobs.",
             self._counting.claims,
         )
         yield _histogram_of(
             "pgqueue_renewal_margin_ratio",
-            "Which share of a lease was left when it was renewed.",
+            "Fraction of the lease remaining at renewal.",
             self._counting.renewals,
         )
         refused = CounterMetricFamily(
             "pgqueue_rejections",
-            "Writes that were refused because the writer no longer owned the job.",
+            "Writes that failed the fencing check.",
             labels=("action", "verdict"),
         )
         for labels, count in {**NONE_REFUSED, **RECORDED.counts()}.items():
             refused.add_metric(labels, count)
         yield refused
         free = min(max(self._free(), 0), self._slots)
-        slots = GaugeMetricFamily("pgqueue_slots", "Jobs that can run at a time.", labels=("state",))
+        slots = GaugeMetricFamily("pgqueue_slots", "Busy and free job slots.", labels=("state",))
         slots.add_metric(("busy",), self._slots - free)
         slots.add_metric(("free",), free)
         yield slots
@@ -97,15 +97,15 @@ class QueueMetrics(Collector):
             workers.add_metric((health,), sum(worker.health == health for worker in seen.workers))
         yield workers
         problems = GaugeMetricFamily(
-            "pgqueue_problems", "What is wrong, as the overview says.", labels=("level",)
+            "pgqueue_problems", "Problems reported by the health check.", labels=("severity",)
         )
-        for level in ("critical", "warning"):
-            problems.add_metric((level,), sum(problem.level == level for problem in seen.problems))
+        for severity in ("critical", "warning"):
+            problems.add_metric((severity,), sum(problem.severity == severity for problem in seen.problems))
         yield problems
         since = seen.snapshot.since
         yield GaugeMetricFamily(
             "pgqueue_oldest_snapshot_seconds",
-            "For how long the oldest snapshot has kept old rows from being removed.",
+            "Age of the oldest snapshot that holds back VACUUM.",
             value=(seen.at - since).total_seconds() if since is not None else 0.0,
         )
         yield GaugeMetricFamily(
@@ -116,39 +116,39 @@ class QueueMetrics(Collector):
 
 
 def _of_overview(queues: Sequence[QueueOverview]) -> Iterator[Metric]:
-    jobs = GaugeMetricFamily("pgqueue_jobs", "Jobs that have not ended.", labels=("queue", "state"))
+    jobs = GaugeMetricFamily("pgqueue_jobs", "Unfinished jobs.", labels=("queue", "state"))
     age = GaugeMetricFamily(
-        "pgqueue_ready_job_age_seconds", "For how long the oldest job has been due.", labels=("queue",)
+        "pgqueue_ready_job_age_seconds", "How long the oldest due job has been waiting.", labels=("queue",)
     )
     expired = GaugeMetricFamily(
         "pgqueue_expired_running", "Running jobs whose lease has expired.", labels=("queue",)
     )
-    standing = GaugeMetricFamily(
-        "pgqueue_standing", "1 for the word that says how the queue fares.", labels=("queue", "standing")
+    health = GaugeMetricFamily(
+        "pgqueue_queue_health", "Always 1; the health label has the status.", labels=("queue", "health")
     )
     ended = GaugeMetricFamily(
-        "pgqueue_five_minutes_endings",
-        "Attempts that ended within the last five minutes.",
+        "pgqueue_recent_attempts",
+        "Attempts that finished in the last five minutes.",
         labels=("queue", "outcome"),
     )
     waits = GaugeMetricFamily(
-        "pgqueue_five_minutes_wait_seconds",
-        "For how long jobs that were claimed within the last five minutes had been due.",
+        "pgqueue_recent_wait_seconds",
+        "Wait time of the jobs claimed in the last five minutes.",
         labels=("queue", "quantile"),
     )
     for queue in queues:
         status, lately = queue.status, queue.five_minutes
         for state in ("ready", "running", "scheduled", "blocked"):
             jobs.add_metric((queue.name, state), getattr(status, state))
-        age.add_metric((queue.name,), (status.waits or timedelta(0)).total_seconds())
+        age.add_metric((queue.name,), (status.oldest_due_age or timedelta(0)).total_seconds())
         expired.add_metric((queue.name,), status.expired)
-        standing.add_metric((queue.name, str(queue.standing)), 1)
+        health.add_metric((queue.name, str(queue.health)), 1)
         for outcome in OUTCOMES:
             ended.add_metric((queue.name, outcome), getattr(lately, outcome))
         for quantile, wait in (("0.5", lately.wait_p50), ("0.95", lately.wait_p95)):
             if wait is not None:
                 waits.add_metric((queue.name, quantile), wait.total_seconds())
-    yield from (jobs, age, expired, standing, ended, waits)
+    yield from (jobs, age, expired, health, ended, waits)
 
 
 Groups = dict[tuple[str, ...], list[Count]]
@@ -173,12 +173,12 @@ def _of_tasks(groups: Groups) -> Iterator[Metric]:
     claimed = CounterMetricFamily("pgqueue_claimed", "Jobs that were claimed.", labels=("queue", "task"))
     reclaimed = CounterMetricFamily(
         "pgqueue_reclaimed",
-        "Those of them that another worker had let expire.",
+        "Jobs that were reclaimed after their lease expired.",
         labels=("queue", "task"),
     )
     endings = CounterMetricFamily(
-        "pgqueue_endings",
-        "Attempts that have ended, by what became of the job.",
+        "pgqueue_attempts",
+        "Finished attempts, by outcome.",
         labels=("queue", "task", "outcome"),
     )
     runs = HistogramMetricFamily("pgqueue_run_seconds", "How long attempts ran.", labels=("queue", "task"))
@@ -197,7 +197,7 @@ def _of_queues(groups: Groups) -> Iterator[Metric]:
         "pgqueue_wait_seconds", "How long jobs had been due when they were claimed.", labels=("queue",)
     )
     attempts = HistogramMetricFamily(
-        "pgqueue_attempts_per_job", "Attempts that jobs had needed by their end.", labels=("queue",)
+        "pgqueue_attempts_per_job", "Number of attempts per finished job.", labels=("queue",)
     )
     for labels, counts in groups.items():
         total = sum(count.wait_seconds for count in counts)

@@ -332,7 +332,7 @@ class FlushMinutes:
             logger.warning(
                 "The worker's numbers cannot be written: %s",
                 first_line(error),
-                extra=about("numbers_refused"),
+                extra=about("stats_write_failed"),
             )
 
 
@@ -392,12 +392,12 @@ _SUMS = sums(BUCKETS)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rates:
-    """What was done of a queue's jobs within the last `over`; see `JobStats` for what is counted.
+    """A queue's statistics for the most recent `period`. `JobStats` describes the counters.
 
     Half of its jobs waited, and half of its attempts ran, for at most `…_p50`, and 95 of 100 for `…_p95`.
     """
 
-    over: timedelta
+    period: timedelta
     claimed: int = 0
     reclaimed: int = 0
     done: int = 0
@@ -415,7 +415,7 @@ class Rates:
     @property
     def per_minute(self) -> float:
         """How many jobs were done a minute."""
-        return self.done / (self.over.total_seconds() / 60)
+        return self.done / (self.period.total_seconds() / 60)
 
     @property
     def failed_attempts(self) -> int:
@@ -438,7 +438,7 @@ def rates(over: timedelta, *, using: str) -> dict[str, Rates]:
         for queue, *numbers, _waited, _ran, wait_histogram, run_histogram, claimed_at in cursor.fetchall():
             claimed, reclaimed, done, failed, cancelled, retried, released, rejected = numbers
             found[queue] = Rates(
-                over=over,
+                period=over,
                 claimed=claimed,
                 reclaimed=reclaimed,
                 done=done,

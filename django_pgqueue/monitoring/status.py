@@ -39,12 +39,14 @@ MAX_COUNTED_PER_LIMIT = 1000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QueueStatus:
-    """How a queue stands. Its own pause has a beginning, maybe an end, and whoever asked for it.
+    """A queue's settings and job counts at the database time `at`.
 
-    `ready` jobs are counted up to COUNTED + 1. Of the `running` and the next `scheduled` ones so many are met, over
-    all queues, of the `blocked` up to BLOCKED_COUNTED + 1 that wait for a limit, and as many that wait for other jobs.
-    Of the running, the leases of `expired` have run out, the first `expired_for` so long ago. Of the scheduled,
-    `overdue` should be ready. `waits` is for how long the oldest job has been due. `at` is the database's time of this.
+    Counts are capped: `ready` at 10,001 per queue, `running` and `scheduled` at 10,001 across all queues, and
+    `blocked` at 1,001 each for limits and prerequisites across all queues.
+
+    `has_pause` is true if the queue was paused by name. `expired` counts running jobs with an expired lease, the
+    oldest of which expired `expired_for` ago. `overdue` counts scheduled jobs that are already due.
+    `oldest_due_age` is how long the oldest due job has been waiting.
     """
 
     name: str
@@ -60,7 +62,7 @@ class QueueStatus:
     expired: int
     expired_for: timedelta | None
     overdue: int
-    waits: timedelta | None
+    oldest_due_age: timedelta | None
     are_all_paused: bool
     at: datetime
 
@@ -196,8 +198,8 @@ class WorkerStatus:
     drain_requested_at: datetime | None = None
 
     @property
-    def is_to_drain(self) -> bool:
-        """Whether it was asked to drain, and has not read that yet."""
+    def is_drain_pending(self) -> bool:
+        """Whether a drain was requested but the worker is not draining yet."""
         return self.drain_requested_at is not None and self.health != Health.DRAINING
 
     def serves(self, queue: str) -> bool:
@@ -298,8 +300,8 @@ class FailureGroup:
     is_open: bool
 
     @property
-    def what(self) -> str:
-        """What they failed with."""
+    def cause(self) -> str:
+        """The exception class, or the kind of failure if there was no exception."""
         return what_failed(self.exception_class, self.kind)
 
 
@@ -373,18 +375,17 @@ def failed_jobs(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LimitStatus:
-    """How a limit stands: the numbers that hold now, None for none, and its jobs.
+    """A limit's effective settings and job counts. A setting of `None` means unlimited.
 
-    `rate` is in starts per second. `in_hand` (ready or running) and `blocked` are counted up to
-    MAX_COUNTED_PER_LIMIT + 1.
-    `next_token_in` is None while one is there. `is_known` is False until a worker has met the key.
+    `rate` is in starts per second. `active` (ready or running) and `blocked` are capped at 1,001.
+    `next_token_in` is the time until the rate limit allows another start, or `None` if it does now.
     """
 
     key: str
     concurrency: int | None
     rate: float | None
     burst: float | None
-    in_hand: int
+    active: int
     blocked: int
     next_token_in: timedelta | None
 

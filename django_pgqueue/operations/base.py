@@ -23,10 +23,13 @@ JobName: TypeAlias = "int | str | TaskResult | Job"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OperationResult:
-    """Whether the job was changed, and what to tell whoever asked: the new state, or why not. True if it was.
+    """The result of an operation on one job. It is truthy if the operation was accepted.
 
-    `state` is the job's state now, as far as it is known; empty for a job that no longer exists. `holder` is the job
-    that holds the unique key, where that is why; the text of the reply names it.
+    Attributes:
+        accepted: Whether the job was changed.
+        message: What was done, or why the job was not changed.
+        state: The job's current state. Empty if it is unknown or the job no longer exists.
+        holder: The ID of the job that has the same unique key, if that prevented the operation.
     """
 
     accepted: bool
@@ -76,17 +79,23 @@ def wrong_state(state: str) -> OperationResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BulkResult:
-    """How many jobs were `changed`, into what (`became`), and how many were `refused`, by reason."""
+    """The result of an operation on a queryset of jobs.
+
+    Attributes:
+        changed: The number of changed jobs.
+        skipped: The number of unchanged jobs, by reason.
+        outcomes: The number of changed jobs, by outcome, such as `"ready"` or `"cancellation requested"`.
+    """
 
     changed: int = 0
-    refused: Mapping[str, int] = field(default_factory=dict)
-    became: Mapping[str, int] = field(default_factory=dict)
+    skipped: Mapping[str, int] = field(default_factory=dict)
+    outcomes: Mapping[str, int] = field(default_factory=dict)
 
     def __str__(self) -> str:
         text = "1 job changed" if self.changed == 1 else f"{self.changed} jobs changed"
-        if self.became:
-            text += f" ({', '.join(f'{count} {what}' for what, count in self.became.items())})"
-        return "; ".join([text, *(f"{count} refused: {why}" for why, count in self.refused.items())])
+        if self.outcomes:
+            text += f" ({', '.join(f'{count} {what}' for what, count in self.outcomes.items())})"
+        return "; ".join([text, *(f"{count} skipped: {why}" for why, count in self.skipped.items())])
 
 
 # What the reasons of most refusals begin with, and these numbers leave out.
@@ -95,15 +104,15 @@ THE_JOB = "the job "
 
 def counted(replies: Iterable[OperationResult]) -> BulkResult:
     """Count the replies; the most frequent come first."""
-    became: Counter[str] = Counter()
-    refused: Counter[str] = Counter()
+    outcomes: Counter[str] = Counter()
+    skipped: Counter[str] = Counter()
     for reply in replies:
         if reply.accepted:
-            became[reply.message] += 1
+            outcomes[reply.message] += 1
         else:
-            refused[reply.message.removeprefix(THE_JOB)] += 1
+            skipped[reply.message.removeprefix(THE_JOB)] += 1
     return BulkResult(
-        changed=became.total(), refused=dict(refused.most_common()), became=dict(became.most_common())
+        changed=outcomes.total(), skipped=dict(skipped.most_common()), outcomes=dict(outcomes.most_common())
     )
 
 

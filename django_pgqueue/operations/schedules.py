@@ -38,16 +38,15 @@ LEFT_CODE = "it has left the code: no task declares it any more"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScheduleStatus:
-    """How a schedule stands. Its times are aware, in UTC; `at` is the database's time of all this.
+    """A schedule's status at the database time `at`. All times are in UTC.
 
-    `words` are its rule for people, or empty: then `problem` says why the rule cannot be read.
-    `occurrences` are the next
-    ones, of an overdue schedule from the one on that it waits for; a disabled one has none. `last_job_state` is None if
-    there is no last job, or no more.
+    `description` is the rule in plain English. If the rule is invalid, it is empty and `problem` has the error.
+    `occurrences` are the next due times, starting with the missed one if the schedule is overdue; a disabled
+    schedule has none. `last_job_state` is `None` if the schedule has not run or its last job was deleted.
     """
 
     schedule: Schedule
-    words: str
+    description: str
     problem: str
     zone: tzinfo
     occurrences: tuple[datetime, ...]
@@ -55,9 +54,9 @@ class ScheduleStatus:
     last_job_state: str | None
     at: datetime
 
-    def on_clocks(self, moment: datetime) -> str:
-        """Return a moment as the clocks of the schedule's time zone show it, with what they are ahead of UTC."""
-        return on_clocks(moment, self.zone)
+    def format_time(self, moment: datetime) -> str:
+        """Format an aware datetime in the schedule's time zone, with the UTC offset."""
+        return format_time(moment, self.zone)
 
     @property
     def is_from_code(self) -> bool:
@@ -65,8 +64,8 @@ class ScheduleStatus:
         return self.schedule.declared is not None
 
     @property
-    def has_left_code(self) -> bool:
-        """Whether no task declares it any more."""
+    def is_removed_from_code(self) -> bool:
+        """Whether the schedule's declaration has been removed from its task."""
         return isinstance(self.schedule.declared, dict) and not self.schedule.declared
 
     @property
@@ -75,8 +74,8 @@ class ScheduleStatus:
         return bool(self.occurrences) and self.at - self.occurrences[0] > MISSED_AFTER
 
 
-def on_clocks(moment: datetime, zone: tzinfo) -> str:
-    """Return an aware moment as the clocks of a time zone show it: "2026-10-25 02:30:00+01:00"."""
+def format_time(moment: datetime, zone: tzinfo) -> str:
+    """Format an aware datetime in `zone`, as in "2026-10-25 02:30:00+01:00"."""
     return moment.astimezone(zone).isoformat(" ", "seconds")
 
 
@@ -199,19 +198,19 @@ def _job_of(row: Schedule) -> tuple[Task, Request]:
 
 def _status(row: Any, count: int) -> ScheduleStatus:
     now = EPOCH + row.now * MICROSECOND
-    words = problem = ""
+    description = problem = ""
     occurrences: tuple[datetime, ...] = ()
     zone = get_default_timezone()
     try:
         rule = parse(row.rule, row.time_zone)
-        words, zone = rule.words, rule.zone
+        description, zone = rule.description, rule.zone
         if row.enabled:
             occurrences = tuple(islice(_next_occurrences(rule, row.next_at, now), count))
     except ValueError as error:
         problem = str(error)
     return ScheduleStatus(
         schedule=row,
-        words=words,
+        description=description,
         problem=problem,
         zone=zone,
         occurrences=occurrences,
@@ -233,9 +232,9 @@ def _next_occurrences(rule: Rule, next_at: int | None, now: datetime) -> Iterato
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncResult:
-    """The names of the schedules that were written.
+    """The names of the schedules that `sync_schedules()` added, changed, disabled or enabled.
 
-    `kept` are those that no task declares, and that were left alone: a module could not be imported, and may do so.
+    `kept` lists schedules that were left unchanged because a module that might declare them failed to import.
     """
 
     added: tuple[str, ...] = ()

@@ -452,7 +452,7 @@ class Admitting:
         logger.error(
             "Jobs with the limit %s cannot become ready: the database refuses it (%s). Trying again in %.0f s",
             *(key, first_line(error), REFUSED_SECONDS),
-            extra=about("not_admitted"),
+            extra=about("unblock_failed"),
         )
         self._refused.add(key)
         self._ask_in(REFUSED_SECONDS, key)

@@ -225,7 +225,7 @@ class Fire:
         logger.error(
             "Schedule %s %s: %s",
             *(seen.name, "is disabled" if is_broken else "makes no job here, and is tried again", why),
-            extra=about("schedule_broken") if is_broken else about("schedule_failed"),
+            extra=about("schedule_invalid") if is_broken else about("schedule_failed"),
         )
 
     def _tell(self, plan: Plan, jobs: Sequence[Enqueued]) -> None:

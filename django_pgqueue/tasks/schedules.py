@@ -230,7 +230,7 @@ class Rule:
     interval: timedelta | None = None
 
     @property
-    def words(self) -> str:
+    def description(self) -> str:
         """The rule for people, as "at 03:00 every day, Europe/Berlin time"."""
         if self.interval is not None:
             return self.text

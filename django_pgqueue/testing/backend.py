@@ -63,12 +63,12 @@ class ImmediateBackend(PgQueueBackend):
         with line():
             return super().enqueue_many(task, calls)
 
-    def enqueue_workflow(self, flow: Workflow) -> WorkflowResults:
+    def enqueue_workflow(self, workflow: Workflow) -> WorkflowResults:
         """Run the jobs of a flow in order, once all of them are known to be valid: see `Workflow.enqueue`."""
         from .memory import line  # imports models
 
         with line():
-            return super().enqueue_workflow(flow)
+            return super().enqueue_workflow(workflow)
 
     def _insert(self, request: Request) -> Enqueued:
         from .memory import line  # imports models

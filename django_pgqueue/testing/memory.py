@@ -107,7 +107,7 @@ class Line:
         logger.warning(
             "Job %s (%s): left waiting, as %s; a worker runs it when it is due",
             *(job.job_id, job.task, why),
-            extra=about("left_waiting", job),
+            extra=about("job_left_waiting", job),
         )
 
     def _forget_uncommitted(self) -> None:

@@ -238,39 +238,39 @@ class Attempts(Sequence[Attempt]):
         head = ", ".join(f"{counts[outcome]} {outcome}" for outcome in Outcome if counts[outcome])
         return "\n  ".join([head, *map(str, self._attempts)])
 
-    def of(self, outcome: str) -> list[Attempt]:
-        """Return those that ended so."""
+    def with_outcome(self, outcome: str) -> list[Attempt]:
+        """Return the attempts that had the given outcome."""
         return [attempt for attempt in self._attempts if attempt.outcome == outcome]
 
     @property
     def done(self) -> list[Attempt]:
         """Those whose jobs are done."""
-        return self.of(Outcome.DONE)
+        return self.with_outcome(Outcome.DONE)
 
     @property
     def failed(self) -> list[Attempt]:
         """Those whose jobs have failed for good."""
-        return self.of(Outcome.FAILED)
+        return self.with_outcome(Outcome.FAILED)
 
     @property
     def retried(self) -> list[Attempt]:
         """Those that failed, and whose jobs run again."""
-        return self.of(Outcome.RETRIED)
+        return self.with_outcome(Outcome.RETRIED)
 
     @property
     def snoozed(self) -> list[Attempt]:
         """Those whose jobs asked to run again later."""
-        return self.of(Outcome.SNOOZED)
+        return self.with_outcome(Outcome.SNOOZED)
 
     @property
     def cancelled(self) -> list[Attempt]:
         """Those whose jobs were cancelled meanwhile."""
-        return self.of(Outcome.CANCELLED)
+        return self.with_outcome(Outcome.CANCELLED)
 
     @property
     def rejected(self) -> list[Attempt]:
-        """Those whose jobs had moved on."""
-        return self.of(Outcome.REJECTED)
+        """The attempts that failed the fencing check."""
+        return self.with_outcome(Outcome.REJECTED)
 
 
 def call(task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> str:

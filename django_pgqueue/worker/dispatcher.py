@@ -237,5 +237,5 @@ class UnsavedOutcomes:
         logger.warning(
             "Job %s: its end could not be written, and it is left to its lease",
             outcome.lease.job_id,
-            extra=about("left_to_lease", outcome.lease),
+            extra=about("outcome_not_saved", outcome.lease),
         )

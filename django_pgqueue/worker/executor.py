@@ -565,7 +565,7 @@ def put_off_unopened(error: BaseException, lease: Lease) -> Ending:
     logger.warning(
         "Job %s (%s): %s; given back, again in %.1f s",
         *(lease.job_id, lease.task, why, delay.total_seconds()),
-        extra=about("no_session", lease),
+        extra=about("connection_unavailable", lease),
     )
     return Ending.put_off(lease, delay, why)
 

@@ -141,7 +141,9 @@ class Heartbeat:
         if not (self._is_unseen or is_locked(error)):
             self._is_unseen = True
             logger.warning(
-                "The worker's row cannot be written: %s", first_line(error), extra=about("row_refused")
+                "The worker's row cannot be written: %s",
+                first_line(error),
+                extra=about("worker_register_failed"),
             )
 
     def _wait(self) -> None:
@@ -165,7 +167,7 @@ class Heartbeat:
         }
         sent_at = uptime()
         reply = push([holding.lease for holding in held.values()], using=self._using)
-        for refused, error in reply.refused.items():
+        for refused, error in reply.errors.items():
             self._refused.note(refused, error)
         for key in reply.renewed:
             if self._margins is not None:
@@ -229,7 +231,9 @@ class Heartbeat:
                 Worker.objects.using(self._using).filter(pk=self._row()["id"]).delete()
         except (DatabaseError, InterfaceError) as error:  # the row is for people only
             logger.info(
-                "The worker's row could not be deleted: %s", first_line(error), extra=about("row_left")
+                "The worker's row could not be deleted: %s",
+                first_line(error),
+                extra=about("worker_deregister_failed"),
             )
 
     @property

@@ -476,7 +476,7 @@ class Drain:
                     lease.job_id,
                     lease.task,
                     STILL_RUNNING,
-                    extra=about("given_back", lease),
+                    extra=about("job_released", lease),
                 )
         if self._exit_at is None:
             self._exit_at = time.monotonic() + SHUTDOWN_RELEASE_SECONDS

@@ -85,7 +85,7 @@ class Worker:
         )
         self._housekeeper = Housekeeper(
             using=settings.using,
-            name=settings.name("upkeep"),
+            name=settings.name("maintenance"),
             lease=settings.lease,
             turns=chores(
                 settings,
@@ -127,7 +127,7 @@ class Worker:
             self._window.start(self._guard)
             over = threading.Event()
             if watched:
-                self._pulse.start(lambda run: lambda: self._guard("pulse", run))
+                self._pulse.start(lambda run: lambda: self._guard("watchdog", run))
             beside: list[Heartbeat | Housekeeper | Announcer]
             beside = [self._heartbeat, self._housekeeper, self._announcer]
             for each in beside:
@@ -170,7 +170,7 @@ class Worker:
     def _create_pool_and_announcer(self) -> tuple[Pool, Announcer]:
         """Create the pool that `--pool` selects. In a process pool, children send the signals for finished jobs."""
         settings = self.settings
-        name = settings.name("announcer")
+        name = settings.name("reporter")
         if settings.pool != PoolKind.PROCESSES:
             return ThreadPool(
                 settings.concurrency,
@@ -211,7 +211,7 @@ class Worker:
         """Return the body of a thread that begins once the loop has tried the database, and said what is wrong."""
 
         def body() -> None:
-            SENT_BY.set(None if role == "announcer" else self._announcer.send)
+            SENT_BY.set(None if role == "reporter" else self._announcer.send)
             self._loop.first_iteration_done.wait()
             if not self.fatal:
                 self._guard(role, run)
@@ -226,7 +226,7 @@ class Worker:
                 "The %s thread of the worker broke; the worker stops, with exit code 1",
                 role,
                 exc_info=True,
-                extra=about("broken"),
+                extra=about("worker_crashed"),
             )
             self._is_broken = True
             self.stop()
@@ -284,7 +284,7 @@ class Worker:
             logger.warning(
                 "A second signal: leaving at once; jobs that run again once their leases expire: %s",
                 len(self._registry),
-                extra=about("left"),
+                extra=about("worker_force_quit"),
             )
             logging.shutdown()
             os._exit(128 + os_signals.last)

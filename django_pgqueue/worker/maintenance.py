@@ -56,7 +56,7 @@ class Housekeeper:
     def __init__(
         self, *, using: str, name: str, turns: Sequence[Turn], lease: timedelta = constants.LEASE.default
     ) -> None:
-        self.service = Service("upkeep", name=name, using=using, lease=lease)
+        self.service = Service("maintenance", name=name, using=using, lease=lease)
         self._turns = turns
 
     def run(self) -> None:
@@ -97,7 +97,7 @@ class Housekeeper:
         pause = turn.every_seconds * random.uniform(0.85, 1.15)
         turn.next_at = time.monotonic() + pause
         if (error := self.service.attempt(lambda: self._do(turn))) is not None:
-            self.service.warn("upkeep_failed", "Upkeep failed (%s); trying again", error)
+            self.service.warn("maintenance_failed", "Maintenance failed (%s); trying again", error)
             turn.next_at = time.monotonic() + max(
                 pause, self.service.retry_in(LONGEST_RETRY_SECONDS, RETRY_SECONDS)
             )
@@ -114,7 +114,7 @@ class Housekeeper:
             if not is_locked(error):
                 raise
             turn.is_locked = True
-            logger.info("Upkeep waits for a lock of somebody else's", extra=about("upkeep_waits"))
+            logger.info("Maintenance is waiting for a lock", extra=about("maintenance_waits"))
             return
         if did and turn.again:
             now = time.monotonic()

@@ -181,7 +181,7 @@ class HealthFile:
                 logger.warning(
                     "The health file %s cannot be written (%s): who looks at its age takes this worker for dead",
                     *(path, error.strerror),
-                    extra=about("health_file_refused"),
+                    extra=about("health_file_write_failed"),
                 )
 
 
@@ -264,7 +264,7 @@ class Handler(BaseHTTPRequestHandler):
         try:
             return page(self.headers.get("Accept", ""))
         except Exception:
-            logger.exception("The page %s could not be made", self.path, extra=about("page_failed"))
+            logger.exception("The page %s could not be made", self.path, extra=about("endpoint_failed"))
             return Reply(500, b"This page could not be made; the worker's log says why\n")
 
     def log_message(self, format: str, *args: Any) -> None:

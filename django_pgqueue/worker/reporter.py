@@ -24,7 +24,7 @@ class Announcer:
     """
 
     def __init__(self, *, name: str, hand_over: Callable[[Settled], object] | None = None) -> None:
-        self.service = Service("announcer")
+        self.service = Service("reporter")
         self._name = name
         self._hand_over = hand_over
         self._queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()  # None is the last

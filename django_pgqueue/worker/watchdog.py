@@ -36,7 +36,7 @@ class Pulse:
     """
 
     def __init__(self, *, worker: str, lease: timedelta, holdings: Callable[[], list[Holding]]) -> None:
-        self.service = Service("pulse")
+        self.service = Service("watchdog")
         self._worker = worker
         self._lease = lease
         self._holdings = holdings
@@ -48,7 +48,7 @@ class Pulse:
             logger.warning(
                 "No process watches over this worker (%s): one job that holds the interpreter can freeze it",
                 problem,
-                extra=about("unwatched"),
+                extra=about("watchdog_unavailable"),
             )
             return
         let_abort_show_stacks(is_first=os.getpid() == 1)
@@ -83,7 +83,9 @@ class Pulse:
         except BlockingIOError:
             return True  # the pipe is full: the watcher is stopped, and counts nothing then
         except OSError:
-            logger.warning("The watcher of this worker is gone; going on without", extra=about("unwatched"))
+            logger.warning(
+                "The watcher of this worker is gone; going on without", extra=about("watchdog_unavailable")
+            )
             return False
         return True
 

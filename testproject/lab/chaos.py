@@ -162,7 +162,7 @@ class Chaos:
             seat.end_trap, seat.end_trap_at = end, None
 
     def _dark(self, seat: Seat) -> None:
-        role = self._random.choice(("loop", "heartbeat", "upkeep", "job 0", "job 1", "job", None))
+        role = self._random.choice(("loop", "heartbeat", "maintenance", "job 0", "job 1", "job", None))
         requests, replies = self._random.choice(((True, True), (True, False), (False, True)))
         seat.proxy.darken(role, requests=requests, replies=replies)
 

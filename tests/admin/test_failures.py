@@ -53,7 +53,7 @@ def test_failures_are_counted_by_task_and_exception_the_most_frequent_first(
 ) -> None:
     page = boss.get(GROUPS)
     groups = [
-        (row.group.task, row.group.what, row.group.count, row.group.jobs, row.failed)
+        (row.group.task, row.group.cause, row.group.count, row.group.jobs, row.failed)
         for row in page.context["rows"]
     ]
     assert groups == [
@@ -98,7 +98,7 @@ def test_older_failures_are_no_part_of_a_shorter_span(boss: Client, make_job: Ma
 def test_the_page_of_one_kind_leads_to_the_others(boss: Client, outage: list[Job]) -> None:
     """The overview names a kind in its link."""
     page = boss.get(f"{GROUPS}?task={PRINTING}&exception_class=builtins.KeyError")
-    assert [row.group.what for row in page.context["rows"]] == ["builtins.KeyError"]
+    assert [row.group.cause for row in page.context["rows"]] == ["builtins.KeyError"]
     assert len(boss.get(page.context["all_url"]).context["rows"]) == 3
 
 

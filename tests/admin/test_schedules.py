@@ -225,7 +225,7 @@ def test_the_button_makes_a_job_and_a_get_does_not(staff: Staff) -> None:
 def test_a_rule_is_previewed_for_whoever_may_write_one(staff: Staff, boss: Client) -> None:
     address = f"{SCHEDULES}preview/"
     found = boss.get(address, {"rule": "0 3 * * *", "time_zone": "Europe/Berlin"}).json()
-    assert found["words"] == "at 03:00 every day, Europe/Berlin time"
+    assert found["description"] == "at 03:00 every day, Europe/Berlin time"
     assert [occurrence[10:19] for occurrence in found["occurrences"]] == [" 03:00:00"] * 5
     assert "is no rule" in boss.get(address).json()["problem"]
     assert staff("view_schedule").get(address).status_code == 403

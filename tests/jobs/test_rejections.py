@@ -342,7 +342,7 @@ def test_a_refusal_that_cannot_be_recorded_is_still_a_refusal_and_is_logged(capl
     assert claim.renew([first]).lost[0].verdict == "superseded"
     assert consumer.complete(second) == "accepted"
     assert not Rejection.objects.exists()
-    assert [record.event for record in caplog.records].count("unrecorded") == 2
+    assert [record.event for record in caplog.records].count("rejection_not_saved") == 2
 
 
 @task

@@ -91,7 +91,7 @@ def sample_rows(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None
     ):
         fields = {"task": task, "rule": "0 3 * * *", "time_zone": "UTC", "last_run_at": Now(), **overrides}
         Schedule.objects.create(name=name, **fields)
-    snapshot = Snapshot(holder="session", name="42", since=None, transactions=7, is_all_seen=False)
+    snapshot = Snapshot(holder="session", name="42", since=None, transactions=7, all_sessions_visible=False)
     monkeypatch.setattr(overview, "_snapshot", lambda using: snapshot)
 
 
@@ -166,13 +166,13 @@ def test_json_is_english(sample_rows: None) -> None:
             call_command(*args, "--json", stdout=out)
         return json.loads(out.getvalue())
 
-    assert run_json("pgqueue", "status", "--timeout", "60")["problems"][0]["cure"].startswith(
+    assert run_json("pgqueue", "status", "--timeout", "60")["problems"][0]["hint"].startswith(
         "start a worker: "
     )
     assert [item["text"] for item in run_json("pgqueue", "audit")["invariants"]] == [
         item.text for item in INVARIANTS
     ]
-    assert [item["words"] for item in run_json("pgqueue", "schedules", "list")] == [
+    assert [item["description"] for item in run_json("pgqueue", "schedules", "list")] == [
         "",
         "at 03:00 every day, UTC time",
     ]

@@ -84,7 +84,7 @@ def test_unchanged_jobs_are_reported_with_exit_status_1() -> None:
         call_command("pgqueue", "jobs", "retry", str(ready), str(other), "987654321", stdout=out)
     assert excinfo.value.returncode == 1
     assert out.getvalue().splitlines() == [
-        "1 job changed (1 ready); 1 refused: is ready",
+        "1 job changed (1 ready); 1 skipped: is ready",
         "Skipped 1 ID: not found, or excluded by a filter.",
     ]
 

@@ -31,7 +31,7 @@ def test_list_shows_blocked_keys_first_even_without_state_row() -> None:
     assert [cell.strip() for cell in second if cell.strip()] == ["1", "0", "2 at once, 100/m", "a"]
     assert len(run_command("list", "--limit", "1").splitlines()) == 2
     (data,) = json.loads(run_command("list", "a", "--json"))
-    assert (data["key"], data["concurrency"], data["in_hand"], data["next_token_in"]) == ("a", 2, 1, None)
+    assert (data["key"], data["concurrency"], data["active"], data["next_token_in"]) == ("a", 2, 1, None)
 
 
 def test_set_and_clear_update_overrides_and_record_actor() -> None:

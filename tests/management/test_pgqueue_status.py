@@ -119,12 +119,12 @@ def test_json_includes_every_overview_field(incident: None) -> None:
     assert list(data) == [field.name for field in fields(Overview)]
     assert datetime.fromisoformat(data["at"]).tzinfo is not None
     queues = {queue["name"]: queue for queue in data["queues"]}
-    assert queues["reports"]["standing"] == "unserved"
-    assert 41 * 60 <= queues["reports"]["status"]["waits"] < 42 * 60
+    assert queues["reports"]["health"] == "unserved"
+    assert 41 * 60 <= queues["reports"]["status"]["oldest_due_age"] < 42 * 60
     assert queues["receipts"]["hour"]["failure_rate"] == 0.7
     assert queues["letters"]["status"]["is_paused"] is True
     assert data["thresholds"]["behind_after"] == 60
-    assert data["problems"][0]["level"] == "critical"
+    assert data["problems"][0]["severity"] == "critical"
 
 
 def test_numbers_are_not_localized(incident: None) -> None:
@@ -146,7 +146,7 @@ def test_report_works_without_time_zone_support(incident: None) -> None:
 
 def test_snapshot_is_unknown_without_privilege() -> None:
     data = operations.overview()
-    hidden = Snapshot(holder="", name="", since=None, transactions=0, is_all_seen=False)
+    hidden = Snapshot(holder="", name="", since=None, transactions=0, all_sessions_visible=False)
     assert "SNAPSHOT  unknown (requires pg_read_all_stats)" in render_sections(
         build_sections(replace(data, snapshot=hidden)), 80
     )

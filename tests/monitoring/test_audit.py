@@ -170,37 +170,37 @@ BREAKS: list[tuple[str, Callable[[], int | tuple[int, ...]]]] = [
     ("attempts-within-generation", lambda: change(running(), "attempts = 2")),
     ("waiting-has-attempts-left", lambda: change(new_job(max_attempts=1), "attempts = 1")),
     ("waiting-has-attempts-left", lambda: change(new_job(state="scheduled", max_attempts=1), "attempts = 1")),
-    ("ended-was-claimed", lambda: change(new_job(), "state = 'done', finished_at = now()")),
-    ("ended-was-claimed", lambda: change(done(), "started_at = NULL")),
-    ("ended-has-end", lambda: change(done(), "finished_at = NULL")),
-    ("ended-has-end", lambda: change(new_job(), "finished_at = now()")),
+    ("finished-was-claimed", lambda: change(new_job(), "state = 'done', finished_at = now()")),
+    ("finished-was-claimed", lambda: change(done(), "started_at = NULL")),
+    ("finished-has-timestamp", lambda: change(done(), "finished_at = NULL")),
+    ("finished-has-timestamp", lambda: change(new_job(), "finished_at = now()")),
     ("expired-is-recovered", lambda: change(running(), "lease_until = now() - interval '61 minutes'")),
-    ("late-does-not-wait", lambda: change(new_job(), "expires_at = now() - interval '61 minutes'")),
+    ("past-expiry-is-cancelled", lambda: change(new_job(), "expires_at = now() - interval '61 minutes'")),
     ("blocked-has-reason", lambda: change(new_job(), "state = 'blocked'")),
     ("within-limit", in_hand_of_one_key),
     ("within-limit", lambda: in_hand_of_one_key(5, concurrency_override=1, set_at=LONG_AGO)),
-    ("no-limit-stands-still", blocked_for_long),
-    ("no-limit-stands-still", lambda: blocked_for_long(concurrency=1)),
-    ("no-limit-stands-still", lambda: blocked_for_long(rate=0.005, burst=1.0)),
-    ("flows-go-on", lambda: waits_for(ended_long_ago("done"), ended_long_ago("done"))),
-    ("flows-go-on", lambda: waits_for(ended_long_ago("done"), limit_key="k")),
-    ("flows-go-on", lambda: waits_for(ended_long_ago("failed"), 987654321, allow_failure=True)),
-    ("none-waits-in-vain", lambda: waits_for(ended_long_ago("failed"), ended_long_ago("done"))),
-    ("none-waits-in-vain", lambda: waits_for(ended_long_ago("cancelled"))),
-    ("none-waits-in-vain", lambda: waits_for(987654321)),
+    ("no-stalled-limit", blocked_for_long),
+    ("no-stalled-limit", lambda: blocked_for_long(concurrency=1)),
+    ("no-stalled-limit", lambda: blocked_for_long(rate=0.005, burst=1.0)),
+    ("no-stalled-workflow", lambda: waits_for(ended_long_ago("done"), ended_long_ago("done"))),
+    ("no-stalled-workflow", lambda: waits_for(ended_long_ago("done"), limit_key="k")),
+    ("no-stalled-workflow", lambda: waits_for(ended_long_ago("failed"), 987654321, allow_failure=True)),
+    ("no-orphaned-dependent", lambda: waits_for(ended_long_ago("failed"), ended_long_ago("done"))),
+    ("no-orphaned-dependent", lambda: waits_for(ended_long_ago("cancelled"))),
+    ("no-orphaned-dependent", lambda: waits_for(987654321)),
     ("one-job-per-occurrence", two_of_one_occurrence),
     ("unique-keys", two_of_one_key),
-    ("one-ending-per-generation", lambda: failure(done())),
-    ("one-ending-per-generation", lambda: failure(failure(running()))),
-    ("failures-of-claims", lambda: failure(running(), 2)),
-    ("failures-of-claims", lambda: failure(running(), 0)),
-    ("failures-of-claims", lambda: failure(987654321)),
-    ("effects-of-claims", lambda: effect(running(), 2)),
-    ("effects-of-claims", lambda: effect(running(), 0)),
-    ("effects-of-claims", lambda: effect(987654321)),
-    ("events-of-claims", lambda: event(running(), 2)),
-    ("events-of-claims", lambda: event(running(), 0)),
-    ("events-of-claims", lambda: event(new_job(), -1, "run_now")),
+    ("one-outcome-per-generation", lambda: failure(done())),
+    ("one-outcome-per-generation", lambda: failure(failure(running()))),
+    ("failure-has-claim", lambda: failure(running(), 2)),
+    ("failure-has-claim", lambda: failure(running(), 0)),
+    ("failure-has-claim", lambda: failure(987654321)),
+    ("effect-has-claim", lambda: effect(running(), 2)),
+    ("effect-has-claim", lambda: effect(running(), 0)),
+    ("effect-has-claim", lambda: effect(987654321)),
+    ("event-has-claim", lambda: event(running(), 2)),
+    ("event-has-claim", lambda: event(running(), 0)),
+    ("event-has-claim", lambda: event(new_job(), -1, "run_now")),
     ("superseded-by-newer", lambda: rejection(running(), generation=1, current_generation=1)),
     ("superseded-by-newer", lambda: rejection(running(), generation=2, current_generation=1)),
     ("superseded-by-newer", lambda: rejection(running(), generation=1, current_generation=2)),
@@ -255,7 +255,7 @@ def test_events_of_a_job_that_is_gone_are_no_finding():
     event(987654321, 5)
     job_id = event(running(), 5)
     Event.objects.filter(job_id=job_id).update(created_at=Now() - timedelta(hours=1))
-    assert [finding.ids for finding in audit() if finding.invariant.name == "events-of-claims"] == [[]]
+    assert [finding.ids for finding in audit() if finding.invariant.name == "event-has-claim"] == [[]]
 
 
 @pytest.mark.parametrize(
@@ -380,7 +380,7 @@ def test_a_broken_invariant_is_found_with_its_jobs_and_no_other(number):
 def test_only_the_first_of_very_many_ids_are_listed():
     ids = [change(job_id, "finished_at = now()") for job_id in new_jobs(MOST_IDS + 5)]
     found = {finding.invariant.name: finding.ids for finding in audit()}
-    assert found["ended-has-end"] == sorted(ids)[:MOST_IDS]
+    assert found["finished-has-timestamp"] == sorted(ids)[:MOST_IDS]
 
 
 def test_a_clean_database_ends_with_exit_code_0_and_a_line_for_each_invariant():

@@ -54,7 +54,7 @@ def status(**given: Any) -> QueueStatus:
         "expired": 0,
         "expired_for": None,
         "overdue": 0,
-        "waits": None,
+        "oldest_due_age": None,
         "are_all_paused": False,
         "at": NOW,
     }
@@ -64,32 +64,32 @@ def status(**given: Any) -> QueueStatus:
 def judged(
     queue: QueueStatus, *, workers: Any = None, claimed: timedelta | None = None, **limits: Any
 ) -> QueueHealth:
-    lately = Rates(over=HOUR, claimed_at=None if claimed is None else NOW - claimed)
+    lately = Rates(period=HOUR, claimed_at=None if claimed is None else NOW - claimed)
     processes = [worker()] if workers is None else workers
     return judge(queue, lately=lately, workers=processes, thresholds=Thresholds(**limits))[0]
 
 
 @pytest.mark.parametrize(
-    "numbers, standing",
+    "numbers, health",
     [
         ({}, QueueHealth.IDLE),
         ({"scheduled": 3}, QueueHealth.IDLE),
         ({"running": 1}, QueueHealth.BUSY),
-        ({"ready": 5, "waits": SECOND}, QueueHealth.BUSY),
-        ({"ready": 5, "waits": 61 * SECOND}, QueueHealth.BEHIND),
-        ({"scheduled": 5, "overdue": 5, "waits": 61 * SECOND}, QueueHealth.BEHIND),
+        ({"ready": 5, "oldest_due_age": SECOND}, QueueHealth.BUSY),
+        ({"ready": 5, "oldest_due_age": 61 * SECOND}, QueueHealth.BEHIND),
+        ({"scheduled": 5, "overdue": 5, "oldest_due_age": 61 * SECOND}, QueueHealth.BEHIND),
         ({"running": 1, "expired": 1, "expired_for": 59 * SECOND}, QueueHealth.BUSY),
         ({"running": 1, "expired": 1, "expired_for": 61 * SECOND}, QueueHealth.STUCK),
-        ({"ready": 5, "waits": HOUR, "has_pause": True}, QueueHealth.PAUSED),
-        ({"ready": 5, "waits": HOUR, "are_all_paused": True}, QueueHealth.PAUSED),
+        ({"ready": 5, "oldest_due_age": HOUR, "has_pause": True}, QueueHealth.PAUSED),
+        ({"ready": 5, "oldest_due_age": HOUR, "are_all_paused": True}, QueueHealth.PAUSED),
     ],
 )
-def test_a_queue_with_a_worker(numbers: dict[str, Any], standing: QueueHealth) -> None:
-    assert judged(status(**numbers), claimed=SECOND) == standing
+def test_a_queue_with_a_worker(numbers: dict[str, Any], health: QueueHealth) -> None:
+    assert judged(status(**numbers), claimed=SECOND) == health
 
 
 def test_a_queue_is_stuck_once_nothing_is_claimed_from_it_while_jobs_are_due() -> None:
-    waits = status(ready=5, waits=6 * MINUTE)
+    waits = status(ready=5, oldest_due_age=6 * MINUTE)
     assert judged(waits, claimed=2 * MINUTE) == QueueHealth.BEHIND
     assert judged(waits, claimed=7 * MINUTE) == QueueHealth.STUCK
     assert judged(waits, claimed=None) == QueueHealth.STUCK
@@ -114,7 +114,7 @@ def test_nobody_serves_a_queue_whose_jobs_no_living_worker_takes(other: dict[str
 
 def test_what_was_not_counted_to_its_end_is_not_told_as_a_number() -> None:
     many = status(running=COUNTED + 1)
-    _, reason = judge(many, lately=Rates(over=HOUR), workers=[worker()], thresholds=Thresholds())
+    _, reason = judge(many, lately=Rates(period=HOUR), workers=[worker()], thresholds=Thresholds())
     assert reason == f"0 due, {COUNTED}+ running"
 
 
@@ -124,26 +124,26 @@ def test_jobs_for_later_and_those_that_a_draining_worker_runs_need_no_other_work
 
 
 def overview_of(found: QueueStatus, *workers: WorkerStatus) -> QueueOverview:
-    lately = Rates(over=HOUR, claimed_at=NOW)
-    standing, reason = judge(found, lately=lately, workers=workers, thresholds=Thresholds())
+    lately = Rates(period=HOUR, claimed_at=NOW)
+    health, reason = judge(found, lately=lately, workers=workers, thresholds=Thresholds())
     return QueueOverview(
-        status=found, five_minutes=lately, hour=lately, served_by=(), standing=standing, reason=reason
+        status=found, five_minutes=lately, hour=lately, served_by=(), health=health, reason=reason
     )
 
 
 @pytest.mark.parametrize("workers", [[], [worker(queues=("reports",))]], ids=["none", "others"])
 def test_a_queue_that_nobody_serves_is_critical_only_once_a_job_has_waited(workers: Any) -> None:
     """Else each restart of the only worker would wake somebody."""
-    for waits, level in ((SECOND, Severity.WARNING), (2 * MINUTE, Severity.CRITICAL)):
-        found = overview_of(status(ready=2, waits=waits), *workers)
+    for waits, severity in ((SECOND, Severity.WARNING), (2 * MINUTE, Severity.CRITICAL)):
+        found = overview_of(status(ready=2, oldest_due_age=waits), *workers)
         (problem,) = of_queues([found], workers, Thresholds())
-        assert problem.level == level
+        assert problem.severity == severity
     assert found.reason.endswith("; 2 jobs are due, the oldest for 2 min 0 s")
 
 
 def test_the_queue_that_is_latest_is_the_first_problem() -> None:
     late = [
-        overview_of(status(name=str(minutes), ready=1, waits=minutes * MINUTE), worker())
+        overview_of(status(name=str(minutes), ready=1, oldest_due_age=minutes * MINUTE), worker())
         for minutes in (7, 9, 8)
     ]
     assert [problem.subject for problem in of_queues(late, [worker()], Thresholds())] == ["9", "8", "7"]
@@ -154,15 +154,15 @@ def test_a_dead_worker_is_a_problem_for_as_long_as_others_have_not_made_up_for_i
     dead = [worker(id=str(ago), seen_at=NOW - ago, health=Health.DEAD) for ago in ages]
     (problem,) = of_workers(dead, NOW, are_missed=False)
     assert problem.text == "1 worker has gone without a word, 1 min 0 s ago: 0:01:00"
-    assert problem.cure == "no job waits for it any more; see its log and its host"
+    assert problem.hint == "no job waits for it any more; see its log and its host"
     assert not [*of_workers(dead[1:], NOW, are_missed=False)]
     (problem,) = of_workers(dead[1:], NOW, are_missed=True)
     assert problem.subject == "0:20:00"
-    assert problem.cure.startswith("others take over what it had once the leases expire")
+    assert problem.hint.startswith("others take over what it had once the leases expire")
 
 
 def test_a_job_that_waits_for_a_slot_is_behind_and_not_stuck() -> None:
-    waits = {"ready": 1, "running": 4, "waits": 6 * MINUTE}
+    waits = {"ready": 1, "running": 4, "oldest_due_age": 6 * MINUTE}
     full = worker(running=4)
     assert judged(status(**waits), workers=[full]) == QueueHealth.BEHIND
     assert judged(status(**waits, concurrency=4)) == QueueHealth.BEHIND
@@ -181,7 +181,7 @@ def test_a_pause_says_whose_it_is_and_for_how_long() -> None:
     every = status(name="*", **pause)
     _, reason = judge(
         status(are_all_paused=True),
-        lately=Rates(over=HOUR),
+        lately=Rates(period=HOUR),
         workers=(),
         thresholds=Thresholds(),
         every=every,

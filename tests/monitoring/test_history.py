@@ -29,7 +29,7 @@ def test_each_attempt_has_the_times_that_the_rows_tell() -> None:
     )  # the lease's end, not the moment at which it was found
     assert lost.heard_until == Rejection.objects.get().created_at
     assert (done.outcome, done.waited_since) == (Outcome.DONE, lost.ended_at)
-    assert (done.claimed_at, done.ended_at, done.refusals) == (job.last_attempted_at, job.finished_at, ())
+    assert (done.claimed_at, done.ended_at, done.rejections) == (job.last_attempted_at, job.finished_at, ())
 
 
 def test_a_retried_job_waits_since_its_retry_and_an_unknown_time_stays_unknown() -> None:
@@ -54,7 +54,7 @@ def test_a_write_of_another_claim_with_the_same_number_is_not_of_this_attempt() 
         job_id=job_id, generation=1, current_generation=1, action="complete", verdict="superseded"
     )
     (attempt,) = read(job_id).attempts
-    assert attempt.refusals == ()
+    assert attempt.rejections == ()
 
 
 def test_no_attempt_comes_before_the_first() -> None:

@@ -30,7 +30,7 @@ def add_job(*, ago: timedelta = timedelta(0), **columns: Any) -> Job:
 
 
 def abouts() -> list[str]:
-    return [problem.about for problem in operations.overview().problems]
+    return [problem.kind for problem in operations.overview().problems]
 
 
 def of(name: str) -> Any:
@@ -41,14 +41,14 @@ def of(name: str) -> Any:
 def test_an_empty_queue_has_no_problems() -> None:
     found = operations.overview()
     assert (found.problems, found.workers, found.failures, found.reruns) == ((), (), (), ())
-    assert {queue.standing for queue in found.queues} == {"idle"}
+    assert {queue.health for queue in found.queues} == {"idle"}
 
 
 def test_the_oldest_wait_is_not_that_of_the_best_job() -> None:
     add_job(ago=MINUTE / 2, priority=-5)
     add_job(ago=SECOND, priority=9)
     add_job(ago=10 * MINUTE, priority=-5)  # was scheduled: its id is higher, its time earlier
-    assert MINUTE * 10 <= of("q").status.waits < MINUTE * 11
+    assert MINUTE * 10 <= of("q").status.oldest_due_age < MINUTE * 11
 
 
 def test_a_due_job_that_nobody_has_made_ready_waits_as_well() -> None:
@@ -56,14 +56,14 @@ def test_a_due_job_that_nobody_has_made_ready_waits_as_well() -> None:
     add_job(ago=-2 * MINUTE, state="scheduled")
     status = of("q").status
     assert (status.scheduled, status.overdue) == (2, 1)
-    assert status.waits > MINUTE
+    assert status.oldest_due_age > MINUTE
 
 
 def test_without_any_worker_there_is_one_problem_and_not_one_for_each_queue() -> None:
     for name in ("a", "b"):
         add_job(queue=name, ago=2 * MINUTE)
     (problem,) = operations.overview().problems
-    assert (problem.about, problem.level) == ("no_worker", Severity.CRITICAL)
+    assert (problem.kind, problem.severity) == ("no_worker", Severity.CRITICAL)
     assert "a, b" in problem.text
 
 
@@ -73,10 +73,10 @@ def test_a_dead_worker_is_missed_while_a_job_waits_for_its_lease() -> None:
     held = {"state": "running", "generation": 2, "attempts": 2, "lease_until": Now() + MINUTE}
     job = add_job(worker_ids=["w", "gone"], **held)
     (problem,) = operations.overview().problems
-    assert problem.cure.startswith("others take over what it had once the leases expire")
+    assert problem.hint.startswith("others take over what it had once the leases expire")
     Job.objects.filter(pk=job.pk).update(worker_ids=["gone", "w"])
     (problem,) = operations.overview().problems
-    assert problem.cure.startswith("no job waits for it any more")
+    assert problem.hint.startswith("no job waits for it any more")
 
 
 def test_each_kind_of_problem_is_told_with_its_cure() -> None:
@@ -94,10 +94,10 @@ def test_each_kind_of_problem_is_told_with_its_cure() -> None:
     )
     Schedule.objects.create(name="nightly", task="t", rule="0 3 * * *", enabled=False, error="no such task")
     found = operations.overview()
-    assert [problem.about for problem in found.problems] == [
-        *("unserved", "behind", "rejections", "failures", "dead", "schedule")
+    assert [problem.kind for problem in found.problems] == [
+        *("unserved", "behind", "rejections", "failures", "dead_worker", "schedule")
     ]
-    assert all(problem.cure and problem.subject for problem in found.problems)
+    assert all(problem.hint and problem.subject for problem in found.problems)
 
 
 def test_the_rates_are_those_of_the_last_hour_and_five_minutes() -> None:
@@ -159,7 +159,7 @@ def test_a_job_whose_worker_never_came_back_ran_twice_too() -> None:
     for job in (again, spent):
         Failure.objects.create(job=job, generation=1, kind="lease_expired", task="t", worker="w")
     (rerun,) = operations.overview().reruns
-    assert (rerun.job_id, rerun.is_refused) == (again.pk, False)
+    assert (rerun.job_id, rerun.is_rejected) == (again.pk, False)
     assert rerun.reason == "generation 1 never came to an end, and its lease expired"
 
 
@@ -185,8 +185,8 @@ def test_queues_that_were_left_out_are_told(monkeypatch: pytest.MonkeyPatch) -> 
 def test_a_role_that_may_not_see_everybody_s_sessions_is_told_so() -> None:
     with connection.cursor() as cursor:
         cursor.execute("CREATE ROLE pgqueue_guest; GRANT ALL ON ALL TABLES IN SCHEMA public TO pgqueue_guest")
-        assert operations.overview().snapshot.is_all_seen
+        assert operations.overview().snapshot.all_sessions_visible
         cursor.execute("SET LOCAL ROLE pgqueue_guest")
         found = operations.overview().snapshot
         cursor.execute("RESET ROLE")
-    assert not found.is_all_seen
+    assert not found.all_sessions_visible

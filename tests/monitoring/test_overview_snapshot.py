@@ -74,12 +74,14 @@ def test_whoever_holds_the_oldest_snapshot_is_named() -> None:
 def test_a_snapshot_is_a_problem_once_it_is_old(
     since: datetime | None, transactions: int, span: str | None
 ) -> None:
-    snapshot = Snapshot(holder="slot", name="left", since=since, transactions=transactions, is_all_seen=True)
-    found = [(problem.text, problem.cure) for problem in of_snapshot(snapshot, NOW, Thresholds())]
+    snapshot = Snapshot(
+        holder="slot", name="left", since=since, transactions=transactions, all_sessions_visible=True
+    )
+    found = [(problem.text, problem.hint) for problem in of_snapshot(snapshot, NOW, Thresholds())]
     text = f"The slot left has kept old rows from being removed for {span}: claims take longer"
     assert found == ([(text, "end it: SELECT pg_drop_replication_slot('left')")] if span else [])
 
 
 def test_nobody_s_snapshot_is_no_problem() -> None:
-    nobody = Snapshot(holder="", name="", since=None, transactions=0, is_all_seen=True)
+    nobody = Snapshot(holder="", name="", since=None, transactions=0, all_sessions_visible=True)
     assert list(of_snapshot(nobody, NOW, Thresholds())) == []

@@ -131,8 +131,8 @@ def test_the_numbers_are_those_of_the_overview(queue_metrics: dict[str, Metric])
     ]
     assert value(queue_metrics["pgqueue_expired_running"], queue="emails") == 1
     assert value(queue_metrics["pgqueue_ready_job_age_seconds"], queue="emails") > 0
-    assert value(queue_metrics["pgqueue_standing"], queue="emails", standing="unserved") == 1
-    assert value(queue_metrics["pgqueue_problems"], level="critical") == 1
+    assert value(queue_metrics["pgqueue_queue_health"], queue="emails", health="unserved") == 1
+    assert value(queue_metrics["pgqueue_problems"], severity="critical") == 1
 
 
 # What names them
@@ -149,7 +149,7 @@ def exported(queue_metrics: dict[str, Metric]) -> dict[str, tuple[str, set[str]]
         for sample in family.samples:
             _, labels = found.get(sample.name, ("", set[str]()))
             found[sample.name] = family.type, labels | set(sample.labels)
-    found["pgqueue_five_minutes_wait_seconds"] = "gauge", {"queue", "quantile"}
+    found["pgqueue_recent_wait_seconds"] = "gauge", {"queue", "quantile"}
     return found
 
 

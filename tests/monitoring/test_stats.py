@@ -143,7 +143,7 @@ def test_a_table_that_refuses_the_numbers_stops_nothing(caplog: pytest.LogCaptur
     for _ in range(2):
         counting.claimed([claimed_from("q")])
         flush.run_once()
-    assert [record.__dict__["event"] for record in caplog.records] == ["numbers_refused"]
+    assert [record.__dict__["event"] for record in caplog.records] == ["stats_write_failed"]
 
 
 @pytest.mark.django_db

@@ -154,7 +154,7 @@ def test_a_moved_job_keeps_its_state_its_limit_and_its_unique_key() -> None:
     blocked = new_job(state="blocked", limit_key="tenant-42", limit_concurrency=1)
     later = new_job(state="scheduled", run_after=timezone.now() + HOUR, unique_key="k")
     changes = operations.move_many(Job.objects.all(), queue="receipts", priority=7)
-    assert changes.became == {"blocked": 1, "scheduled": 1}
+    assert changes.outcomes == {"blocked": 1, "scheduled": 1}
     assert (row(blocked).limit_key, row(later).unique_key) == ("tenant-42", "k")
     assert set(Job.objects.values_list("queue", "priority")) == {("receipts", 7)}
 
@@ -242,10 +242,10 @@ def test_many_are_changed_in_batches_and_the_refused_are_counted(monkeypatch: py
     new_jobs(20)
     new_jobs(2, task="other")
     changes = operations.cancel_many(Job.objects.exclude(task="other"), by="anna")
-    assert (changes.changed, changes.refused) == (22, {"has already ended as done": 1})
-    assert changes.became == {"cancelled": 20, "cancellation requested": 2}
+    assert (changes.changed, changes.skipped) == (22, {"has already ended as done": 1})
+    assert changes.outcomes == {"cancelled": 20, "cancellation requested": 2}
     assert str(changes) == (
-        "22 jobs changed (20 cancelled, 2 cancellation requested); 1 refused: has already ended as done"
+        "22 jobs changed (20 cancelled, 2 cancellation requested); 1 skipped: has already ended as done"
     )
     assert Event.objects.filter(actor="anna").count() == 22
     assert Job.objects.ready().count() == 2
@@ -255,15 +255,15 @@ def test_many_are_changed_in_batches_and_the_refused_are_counted(monkeypatch: py
 def test_each_operation_has_a_form_for_many() -> None:
     new_jobs(2, max_attempts=2)
     jobs = Job.objects.all()
-    assert operations.reschedule_many(jobs, run_after=HOUR).became == {"scheduled": 2}
-    assert operations.run_now_many(jobs).became == {"ready": 2}
-    assert operations.move_many(jobs, priority=5).became == {"ready": 2}
+    assert operations.reschedule_many(jobs, run_after=HOUR).outcomes == {"scheduled": 2}
+    assert operations.run_now_many(jobs).outcomes == {"ready": 2}
+    assert operations.move_many(jobs, priority=5).outcomes == {"ready": 2}
     claim.claim(worker="A", limit=2)
-    assert operations.revoke_lease_many(jobs).became == {"ready": 2}
-    assert operations.cancel_many(jobs).became == {"cancelled": 2}
-    assert operations.retry_many(jobs).became == {"ready": 2}
-    assert operations.retry_many(jobs).refused == {"is ready": 2}
-    assert operations.delete_many(jobs).became == {"deleted": 2}
+    assert operations.revoke_lease_many(jobs).outcomes == {"ready": 2}
+    assert operations.cancel_many(jobs).outcomes == {"cancelled": 2}
+    assert operations.retry_many(jobs).outcomes == {"ready": 2}
+    assert operations.retry_many(jobs).skipped == {"is ready": 2}
+    assert operations.delete_many(jobs).outcomes == {"deleted": 2}
 
 
 def test_a_slice_is_the_jobs_that_it_was_when_the_operation_began(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -318,7 +318,7 @@ def test_a_job_is_deleted_unless_it_runs_is_held_or_is_referred_to(monkeypatch: 
     try:
         free = new_job()
         changes = operations.delete_many(Job.objects.filter(pk__in=[held, free]))
-        assert (changes.changed, dict(changes.refused)) == (
+        assert (changes.changed, dict(changes.skipped)) == (
             1,
             {"other rows refer to the job and forbid it": 1},
         )

@@ -27,7 +27,7 @@ def test_what_is_set_holds_at_the_next_admission_and_clearing_brings_the_jobs_ru
     run_worker()
     assert Job.objects.get().state == "blocked"
     (status,) = operations.limit_status([f"{HERE}:a"])
-    assert (status.rule, status.in_hand, status.blocked) == ("0 at once", 0, 1)
+    assert (status.rule, status.active, status.blocked) == ("0 at once", 0, 1)
     assert operations.clear_limit(f"{HERE}:a", by="ben")
     assert LimitState.objects.get().set_by == "ben"
     assert not operations.clear_limit(f"{HERE}:a")

@@ -42,11 +42,11 @@ def status(name: str = "nightly") -> operations.ScheduleStatus:
 def test_a_schedule_says_its_rule_in_words_and_its_next_occurrences() -> None:
     add(time_zone="Europe/Berlin")
     found = status()
-    assert found.words == "at 03:00 every day, Europe/Berlin time"
+    assert found.description == "at 03:00 every day, Europe/Berlin time"
     assert len(found.occurrences) == 5
     assert {occurrence.astimezone(found.zone).hour for occurrence in found.occurrences} == {3}
     assert found.at < found.occurrences[0] <= found.at + timedelta(hours=25)
-    assert not (found.is_from_code or found.has_left_code or found.is_overdue or found.problem)
+    assert not (found.is_from_code or found.is_removed_from_code or found.is_overdue or found.problem)
     assert len(operations.schedule_status(occurrences=2)[0].occurrences) == 2
     assert operations.schedule_status(["unheard"]) == []
 
@@ -68,7 +68,7 @@ def test_a_disabled_schedule_has_no_next_occurrences_and_a_broken_rule_says_why(
     add("broken", rule="61 * * * *", time_zone="Europe/Berlin")
     found = status("broken")
     assert "the minute must be 0 to 59" in found.problem
-    assert (found.words, found.occurrences) == ("", ())
+    assert (found.description, found.occurrences) == ("", ())
 
 
 def test_a_job_now_leaves_the_occurrences_alone_and_says_who_asked_for_it() -> None:

@@ -23,4 +23,4 @@ def test_rule_is_described_in_english(rule: str, description: str, db: None) -> 
     Schedule.objects.create(name="report", task="t", rule=rule, time_zone="UTC")
     with translation.override("de"):
         (status,) = operations.schedule_status(["report"])
-    assert status.words == description
+    assert status.description == description

@@ -68,7 +68,7 @@ def test_a_worker_that_is_asked_to_drain_takes_no_new_job_lets_the_running_one_e
         try:
             until(lambda: Job.objects.running().exists(), "the job runs", within=PATIENCE)
             until(lambda: Worker.objects.exists(), "the worker says so", within=PATIENCE)
-            assert operations.drain_worker(settings.id, by="anna").is_to_drain
+            assert operations.drain_worker(settings.id, by="anna").is_drain_pending
             until(lambda: Worker.objects.get().draining, "it has read that", within=PATIENCE)
             later = hold.enqueue()
         finally:
@@ -84,7 +84,7 @@ def test_a_worker_that_is_asked_to_drain_takes_no_new_job_lets_the_running_one_e
 def test_a_dead_worker_and_an_unknown_one_are_told_apart() -> None:
     new_worker("dead", seen_at=timezone.now() - timedelta(hours=1))
     status = operations.drain_worker("dead", by="anna")
-    assert (status.health, status.is_to_drain) == (Health.DEAD, True)
+    assert (status.health, status.is_drain_pending) == (Health.DEAD, True)
     first = Worker.objects.get().drain_requested_at
     operations.drain_worker("dead", by="ben")
     assert (Worker.objects.get().drain_requested_at, Worker.objects.get().drain_requested_by) == (

@@ -121,7 +121,7 @@ def english_messages() -> list[str]:
     messages = ["* is every queue: name the one that the jobs shall wait in"]
     for rule, time_zone in Schedule.objects.values_list("rule", "time_zone"):
         try:
-            messages.append(parse(rule, time_zone).words)
+            messages.append(parse(rule, time_zone).description)
         except ValueError as error:
             messages.append(str(error))
     return sorted(messages, key=len, reverse=True)

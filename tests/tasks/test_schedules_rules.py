@@ -189,7 +189,7 @@ def test_without_a_time_zone_the_projects_own_holds(
     """Report 89."""
     settings.USE_TZ, settings.TIME_ZONE = use_tz, zone
     rule = parse("0 3 * * *")
-    assert rule.words == f"at 03:00 every day, {zone} time"
+    assert rule.description == f"at 03:00 every day, {zone} time"
     start = at(f"2026-01-10T{hours}") - HOUR
     due = [occurrence for occurrence in islice(rule.occurrences(start), 3) if occurrence <= start + 2 * DAY]
     assert due == [at(f"2026-01-10T{hours}"), at(f"2026-01-11T{hours}")]
@@ -279,4 +279,4 @@ def test_a_naive_moment_is_refused() -> None:
     ],
 )
 def test_a_rule_tells_people_when_it_is_due(rule: str, words: str) -> None:
-    assert parse(rule, "Europe/Berlin").words == words
+    assert parse(rule, "Europe/Berlin").description == words

@@ -95,5 +95,5 @@ def test_the_tasks_of_a_flow_are_of_one_kind_of_backend(settings: Any) -> None:
         "BACKEND": "django_pgqueue.testing.ImmediateBackend",
     }
     settings.TASKS = {**copy.deepcopy(settings.TASKS), "other": immediate}
-    with pytest.raises(InvalidTask, match="add cannot be in a flow with tasks of 'default'"):
+    with pytest.raises(InvalidTask, match="add cannot be in a workflow with tasks of 'default'"):
         chain(add.s(1), add.using(backend="other").s(2)).enqueue()

@@ -99,7 +99,7 @@ def test_a_row_that_cannot_be_taken_is_passed_over_and_named_once(refusing: Stag
     for _ in range(3):
         refusing.wait_state(refusing.enqueue("noop"), "done")
     assert worker.output.count(f"{said.format(bad)}: the database refuses it (not this row)") == 1
-    assert "does not answer" not in worker.output and "Upkeep failed" not in worker.output
+    assert "does not answer" not in worker.output and "Maintenance failed" not in worker.output
 
 
 def test_a_lease_that_cannot_be_renewed_takes_no_other_along(refusing: Stage) -> None:

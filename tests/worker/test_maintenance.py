@@ -54,7 +54,7 @@ def test_a_due_job_that_somebody_has_locked_does_not_keep_upkeep_busy(
     job = stage.enqueue("noop", state="scheduled")
     chore = Promote(using="default")
     turn = Turn(chore=chore, every_seconds=60, next_in=chore.next_in)
-    upkeep = Housekeeper(using="default", name="pgqueue test upkeep", turns=[turn])
+    upkeep = Housekeeper(using="default", name="pgqueue test maintenance", turns=[turn])
     with stage.connect() as somebody, somebody.transaction():
         somebody.execute("SELECT FROM django_pgqueue_job FOR UPDATE")
         running = InThread(upkeep.run)
@@ -89,7 +89,7 @@ def test_what_is_due_at_the_end_waits_for_a_lock_and_not_for_a_server(
 
     chore = Chore()
     turn = Turn(chore=chore, every_seconds=60, at_the_end=True)
-    upkeep = Housekeeper(using="default", name="pgqueue test upkeep", turns=[turn])
+    upkeep = Housekeeper(using="default", name="pgqueue test maintenance", turns=[turn])
     upkeep.stop()
     InThread(upkeep.run).result()
     assert chore.had == turns
@@ -103,7 +103,7 @@ def test_a_lock_that_stays_holds_up_the_end_for_a_moment_only(monkeypatch: pytes
             raise OperationalError from psycopg.errors.LockNotAvailable()
 
     turn = Turn(chore=Locked(), every_seconds=60, at_the_end=True)
-    upkeep = Housekeeper(using="default", name="pgqueue test upkeep", turns=[turn])
+    upkeep = Housekeeper(using="default", name="pgqueue test maintenance", turns=[turn])
     upkeep.stop()
     InThread(upkeep.run).result()
     assert turn.is_locked

@@ -136,7 +136,7 @@ def test_a_worker_answers_with_what_it_has_counted(start: Start) -> None:
     (url,) = worker.urls
     assert url.endswith("/metrics")
     add.enqueue(1, 2)
-    done = 'pgqueue_endings_total{outcome="done",queue="default",task="tests.worker.test_probes.add"} 1.0'
+    done = 'pgqueue_attempts_total{outcome="done",queue="default",task="tests.worker.test_probes.add"} 1.0'
     until(lambda: done in ask(url)[1], "the job is counted", within=PATIENCE)
     until(lambda: 'pgqueue_slots{state="free"} 3.0' in ask(url)[1], "the slot is free again", within=PATIENCE)
 

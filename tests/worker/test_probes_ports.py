@@ -114,7 +114,7 @@ def test_a_page_that_is_not_there_names_those_that_are(port: Address) -> None:
 def test_a_page_that_breaks_is_in_the_log(port: Address, caplog: pytest.LogCaptureFixture) -> None:
     reply, text = ask(port, "/ill")
     assert (reply.status, text) == (500, b"This page could not be made; the worker's log says why\n")
-    assert [getattr(record, "event", "") for record in caplog.records] == ["page_failed"]
+    assert [getattr(record, "event", "") for record in caplog.records] == ["endpoint_failed"]
 
 
 def test_some_ask_for_the_head_alone(port: Address) -> None:

@@ -100,7 +100,7 @@ class Command(QueueCommand):
             logger.warning(
                 "gevent has patched threading, so async tasks fail in this worker. "
                 "To run them, start the worker without monkey.patch_all().",
-                extra=about("greenlets"),
+                extra=about("gevent_detected"),
             )
         for alias, size in small_pools(settings.concurrency if settings.pool == PoolKind.THREADS else 1):
             logger.warning(

@@ -101,7 +101,7 @@ def _check_health(options: dict[str, Any]) -> tuple[ExitCode, str]:
     if names and (unknown_queue := _find_unknown_queue(overview)):
         return ExitCode.UNKNOWN, f"Queue {unknown_queue!r} is not configured in TASKS and has no jobs."
     problems = [
-        problem for problem in overview.problems if names is None or problem.about in QUEUE_PROBLEM_KINDS
+        problem for problem in overview.problems if names is None or problem.kind in QUEUE_PROBLEM_KINDS
     ]
     return _summarize_problems(problems) if problems else (ExitCode.OK, _summarize_activity(overview))
 

@@ -302,9 +302,9 @@ def _format_details(entry: Entry, tracebacks: bool) -> Iterator[str]:
 
 
 def _serialize_attempt(attempt: Attempt) -> dict[str, Any]:
-    return {name: getattr(attempt, name) for name in Attempt.__slots__ if name != "refusals"} | {
+    return {name: getattr(attempt, name) for name in Attempt.__slots__ if name != "rejections"} | {
         "rejections": [
             {"created_at": rejection.created_at, "action": rejection.action, "verdict": rejection.verdict}
-            for rejection in attempt.refusals
+            for rejection in attempt.rejections
         ]
     }

@@ -102,7 +102,7 @@ class Command(QueueCommand):
                 raise CommandError(f"Limit {options['key']!r} has no overrides.", returncode=1)
             (status,) = operations.limit_status([options["key"]], using=using)
             self._print_table([status])
-            if not (is_known or status.in_hand or status.blocked):
+            if not (is_known or status.active or status.blocked):
                 self.stderr.write(
                     "No job has used this limit key yet. The key of a per-task limit starts"
                     " with the task's path, for example shop.tasks.send_mail:tenant-42."
@@ -123,7 +123,7 @@ class Command(QueueCommand):
             rule = limit.rule or "not yet seen by a worker"
             rows.append(
                 (
-                    _format_capped_count(limit.in_hand),
+                    _format_capped_count(limit.active),
                     _format_capped_count(limit.blocked),
                     rule,
                     one_line(limit.key),

@@ -125,7 +125,7 @@ class Command(QueueCommand):
         rows = [
             {
                 **{name: getattr(status.schedule, name) for name in JSON_FIELDS},
-                "words": status.words,
+                "description": status.description,
                 "problem": status.problem,
                 "is_from_code": status.is_from_code,
                 "is_overdue": status.is_overdue,
@@ -160,16 +160,16 @@ def _get_statuses(names: list[str], using: str) -> list[ScheduleStatus]:
 
 def _format_details(status: ScheduleStatus) -> Iterator[str]:
     """Yield the lines that describe a schedule, with times in the schedule's time zone."""
-    yield status.words or f"invalid rule: {one_line(status.problem)}"
+    yield status.description or f"invalid rule: {one_line(status.problem)}"
     if status.last_run_at is not None:
-        yield f"last run: {status.on_clocks(status.last_run_at)}"
+        yield f"last run: {status.format_time(status.last_run_at)}"
     if status.last_job_state is not None:
         yield f"last job: {status.schedule.last_job_id}, {status.last_job_state}"
     if status.occurrences:
-        yield f"next runs: {', '.join(map(status.on_clocks, status.occurrences))}"
+        yield f"next runs: {', '.join(map(status.format_time, status.occurrences))}"
     if status.is_overdue:
         yield "overdue: no worker is running, or no worker can enqueue this task"
-    if status.has_left_code:
+    if status.is_removed_from_code:
         yield "no longer declared in code"
     if status.schedule.error:
         yield f"error: {one_line(status.schedule.error)}"

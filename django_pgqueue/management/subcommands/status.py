@@ -170,15 +170,15 @@ def _format_heading(title: str, summary: str) -> str:
 
 def _build_problem_section(overview: Overview) -> Section:
     rows = [
-        (str(problem.level.label), one_line(f"{problem.text} -> {problem.cure}"))
+        (str(problem.severity.label), one_line(f"{problem.text} -> {problem.hint}"))
         for problem in overview.problems
     ]
     count = format_count(len(rows), "problem")
     heading = _format_heading(format_datetime(overview.at), count if rows else "no problems")
     for queue in overview.queues:
-        if queue.standing == QueueHealth.PAUSED:
+        if queue.health == QueueHealth.PAUSED:
             text = f"Queue {queue.name}: {queue.reason}"
-            rows.append((str(queue.standing.label), one_line(text)))
+            rows.append((str(queue.health.label), one_line(text)))
     return Section(heading=heading, rows=_truncate_rows(rows, MAX_ROWS))
 
 
@@ -187,7 +187,10 @@ def _build_queue_sections(overview: Overview) -> Iterator[Section]:
     inactive = [queue for queue in overview.queues if _is_inactive(queue)]
     active = sorted(
         (queue for queue in overview.queues if not _is_inactive(queue)),
-        key=lambda queue: (_SEVERITY_ORDER.index(queue.standing), -(queue.status.waits or timedelta(0))),
+        key=lambda queue: (
+            _SEVERITY_ORDER.index(queue.health),
+            -(queue.status.oldest_due_age or timedelta(0)),
+        ),
     )
     if active:
         periods = "DONE/MIN covers the last 5 minutes; FAILED, WAIT and RUN the last hour"
@@ -206,20 +209,20 @@ def _is_inactive(queue: QueueOverview) -> bool:
     """Return whether a queue has no unfinished jobs and had no activity in the last hour."""
     status, hour = queue.status, queue.hour
     has_jobs = status.running or status.scheduled or status.blocked
-    return queue.standing == QueueHealth.IDLE and not (has_jobs or hour.claimed or hour.failed_attempts)
+    return queue.health == QueueHealth.IDLE and not (has_jobs or hour.claimed or hour.failed_attempts)
 
 
 def _build_queue_row(queue: QueueOverview) -> tuple[str, ...]:
     status, hour = queue.status, queue.hour
     return (
         one_line(queue.name),
-        str(queue.standing.label),
+        str(queue.health.label),
         counted(status.ready + status.overdue),
         counted(status.running),
         counted(status.blocked, BLOCKED_COUNTED),
         counted(status.scheduled - status.overdue),
         counted(status.expired),
-        "" if status.waits is None else spoken(status.waits),
+        "" if status.oldest_due_age is None else spoken(status.oldest_due_age),
         number_format(queue.five_minutes.per_minute, 1, use_l10n=True),
         "" if hour.failure_rate is None else _format_percent(hour.failure_rate),
         _format_durations(hour.wait_p50, hour.wait_p95),
@@ -280,7 +283,7 @@ def _build_failure_section(overview: Overview) -> Section:
 
 
 def _describe_failure(group: FailureGroup) -> str:
-    name = group.what.removeprefix("builtins.")
+    name = group.cause.removeprefix("builtins.")
     return one_line(f"{name}: {group.message}" if group.message else name)
 
 
@@ -301,14 +304,14 @@ def _build_rerun_section(overview: Overview) -> Section:
 def _describe_snapshot(snapshot: Snapshot, now: datetime) -> str:
     unknown = "unknown (requires pg_read_all_stats)"
     if not snapshot.holder:
-        return "none" if snapshot.is_all_seen else unknown
+        return "none" if snapshot.all_sessions_visible else unknown
     count = snapshot.transactions
     details = [f"{snapshot.kind} {snapshot.name}"]
     if snapshot.since is not None:
         details.append(f"for {spoken(now - snapshot.since)}")
     details.append(format_count(count, "transaction"))
     summary = one_line(", ".join(details))
-    return summary if snapshot.is_all_seen else f"{summary}; other roles: {unknown}"
+    return summary if snapshot.all_sessions_visible else f"{summary}; other roles: {unknown}"
 
 
 def _truncate_names(names: Sequence[str], limit: int) -> str:

@@ -81,7 +81,7 @@ class Command(QueueCommand):
         rows = [("STATE", "RUNNING", "LAST SEEN", "QUEUES", "ID")]
         for worker in workers:
             state = str(worker.health.label)
-            if worker.is_to_drain:
+            if worker.is_drain_pending:
                 state = f"{state}, drain requested"
             queues = format_queues(worker.queues, worker.excluded)
             running = f"{worker.running} of {worker.concurrency}"

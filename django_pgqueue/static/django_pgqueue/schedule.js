@@ -14,7 +14,7 @@ document.addEventListener("DOMContentLoaded", () => {
     let timer = 0;
     let asked = 0;
 
-    const lines = (said) => (said.problem ? [said.problem] : [said.words, ...said.occurrences]);
+    const lines = (said) => (said.problem ? [said.problem] : [said.description, ...said.occurrences]);
 
     const show = async () => {
         const number = ++asked;

@@ -193,7 +193,7 @@ class Coroutines:
         logger.warning(
             "Job %s (%s): there can be no event loop now (%s); again in %g s",
             *(lease.job_id, lease.task, error, NO_LOOP_DELAY.total_seconds()),
-            extra=about("put_off", lease),
+            extra=about("job_postponed", lease),
         )
         self._unbegun(holding, Ending.snoozed(lease, NO_LOOP_DELAY))
 
@@ -340,7 +340,7 @@ class EventLoop:
                 logger.warning(
                     "A coroutine raised %s on the event loop, which goes on",
                     type(error).__name__,
-                    extra=about("loop_raised"),
+                    extra=about("event_loop_error"),
                 )
         self._loop.close()
         self._ended_at = time.monotonic()

@@ -219,7 +219,9 @@ class ChildProcess:
         limit = ANSWERS_WITHIN_SECONDS if self.has_been_ready else STARTS_WITHIN_SECONDS
         if not self.ready and time.monotonic() - self._silent_since > limit and self.process.exitcode is None:
             logger.error(
-                "A child process has not answered for %.0f s; killing it", limit, extra=about("child_silent")
+                "A child process has not answered for %.0f s; killing it",
+                limit,
+                extra=about("child_unresponsive"),
             )
             self.process.kill()
 
@@ -249,7 +251,7 @@ class ChildProcess:
             logger.warning(
                 "A child process ended with exit code %s; another one starts",
                 code,
-                extra=about("child_ended"),
+                extra=about("child_exited"),
             )
         if self.flaw is None:
             return f"the process that ran the job ended with exit code {code}"
@@ -257,7 +259,7 @@ class ChildProcess:
         logger.error(
             "A child process was killed: what was said on its line is no message; another one starts",
             exc_info=self.flaw,
-            extra=about("child_garbled"),
+            extra=about("child_protocol_error"),
         )
         return f"what was said between the process that ran the job and its worker could not be understood ({what})"
 

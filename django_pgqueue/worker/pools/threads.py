@@ -169,7 +169,7 @@ class ThreadPool:
         self._posts = [each for each in self._posts if each is not post]
         if refusal := self._replace_missing():
             logger.warning(
-                "No thread for the next jobs (%s); trying again", refusal, extra=about("no_thread")
+                "No thread for the next jobs (%s); trying again", refusal, extra=about("thread_start_failed")
             )
         return True
 

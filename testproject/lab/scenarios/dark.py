@@ -74,7 +74,7 @@ def _go_dark(stage: Stage, *, at: str) -> None:
         stage.until_row(
             "the heartbeat and maintenance threads have connected",
             "SELECT count(*) = 2 FROM pg_stat_activity WHERE application_name = ANY (%s)",
-            [f"pgqueue {worker.id} {role}" for role in ("heartbeat", "upkeep")],
+            [f"pgqueue {worker.id} {role}" for role in ("heartbeat", "maintenance")],
         )
         trap = proxy.set_trap(points.END, at=at)
         (job,) = stage.enqueue("fenced")

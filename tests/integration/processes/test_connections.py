@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.stage import Stage, Worker
 
-ROLES = ("loop", "heartbeat", "upkeep", "job")
+ROLES = ("loop", "heartbeat", "maintenance", "job")
 OURS = "datname IN (current_database(), current_database() || '_other')"  # not those of another run
 
 
@@ -63,7 +63,7 @@ def test_connections_are_bounded_and_say_whose_they_are(stage: Stage, age: int |
     assert most <= 8 * 2 + len(ROLES) - 1
     names = {row["application_name"].split()[2] for row in stage.sessions(worker)}
     assert names <= set(ROLES)
-    assert {"loop", "heartbeat", "upkeep"} <= names
+    assert {"loop", "heartbeat", "maintenance"} <= names
     # Nothing of the worker's is anonymous: what is left are the test's own sessions.
     strangers = stage.sql(
         f"SELECT application_name FROM pg_stat_activity WHERE {OURS}"

@@ -13,7 +13,7 @@ from testproject.lab.points import CLAIM, END
 from testproject.lab.proxy import Proxy
 from tests.support.stage import Stage, Worker
 
-ROLES = ("loop", "heartbeat", "upkeep")
+ROLES = ("loop", "heartbeat", "maintenance")
 LEASE_SECONDS = 2.0
 RECOVERY_SECONDS = LEASE_SECONDS + 15
 PATIENT = ("--lease", "60")

@@ -24,7 +24,7 @@ def test_the_numbers_of_many_jobs_add_up_although_sessions_and_a_worker_die(stag
 
     while (left := count_left()) > 0:
         for worker in workers:
-            stage.terminate(worker, "upkeep")
+            stage.terminate(worker, "maintenance")
         if left < total / 2 and killed in workers:
             killed.kill()
             workers.remove(killed)

@@ -16,7 +16,7 @@ from tests.support.server import throwaway_server
 from tests.support.stage import Stage, Worker
 
 OUTAGE_SECONDS = 5.0
-ROLES = ("loop", "heartbeat", "upkeep")
+ROLES = ("loop", "heartbeat", "maintenance")
 
 
 @pytest.fixture(scope="module")
@@ -217,7 +217,7 @@ def test_a_frozen_session_is_cut_and_replaced(lonely: Stage, server: Server, rol
     freeze(lonely, server, worker, role)
     before = lonely.job(held)["lease_until"]
 
-    later = lonely.enqueue("noop", state="scheduled" if role == "upkeep" else "ready")
+    later = lonely.enqueue("noop", state="scheduled" if role == "maintenance" else "ready")
     lonely.wait_state(later, "done", seconds=15)
     lonely.wait(lambda: lonely.job(held)["lease_until"] > before, "the lease is renewed", seconds=10)
     lonely.open("end")

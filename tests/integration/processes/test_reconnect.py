@@ -83,7 +83,7 @@ def terminate_job_connections(stage: Stage) -> None:
     """Terminate the connections of jobs, including spare connections in Django's pool, which have no name yet."""
     stage.sql(
         "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity"
-        " WHERE backend_type = 'client backend' AND application_name !~ '(loop|heartbeat|upkeep|the test)$'"
+        " WHERE backend_type = 'client backend' AND application_name !~ '(loop|heartbeat|maintenance|the test)$'"
     )
 
 

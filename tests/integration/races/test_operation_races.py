@@ -50,8 +50,8 @@ def test_retries_of_many_and_new_jobs_with_the_same_keys_leave_one_live_job_each
             enqueue(Request(**given, max_attempts=1, backend="default", unique_key=f"k{number}"))
 
     changes, _ = at_once(lambda: operations.retry_many(Job.objects.filter(state="failed")), enqueue_all)
-    assert changes.changed + sum(changes.refused.values()) == ROUNDS
-    assert set(changes.refused) <= {"another live job holds its unique key"}
+    assert changes.changed + sum(changes.skipped.values()) == ROUNDS
+    assert set(changes.skipped) <= {"another live job holds its unique key"}
     keys = list(Job.objects.filter(state__in=UNFINISHED_STATES).values_list("unique_key", flat=True))
     assert sorted(keys) == sorted({f"k{number}" for number in range(ROUNDS)})
 
@@ -62,7 +62,7 @@ def test_two_who_cancel_the_same_jobs_at_once_share_them(monkeypatch: pytest.Mon
     jobs = Job.objects.all()
     both = at_once(lambda: operations.cancel_many(jobs), lambda: operations.cancel_many(jobs.order_by("-pk")))
     assert sum(changes.changed for changes in both) == 100
-    assert {reason for changes in both for reason in changes.refused} <= {"has already ended as cancelled"}
+    assert {reason for changes in both for reason in changes.skipped} <= {"has already ended as cancelled"}
     assert Event.objects.count() == 100
 
 

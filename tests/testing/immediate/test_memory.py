@@ -69,7 +69,7 @@ def test_a_task_that_repeats_itself_runs_once(caplog: pytest.LogCaptureFixture) 
     result = repeat.enqueue()
     assert RUNS == ["repeat"]
     assert task_backends["default"].get_result(result.return_value).status == TaskResultStatus.READY
-    assert [record.event for record in caplog.records if hasattr(record, "event")] == ["left_waiting"]
+    assert [record.event for record in caplog.records if hasattr(record, "event")] == ["job_left_waiting"]
 
 
 def test_what_a_job_enqueues_for_later_runs_after_it() -> None:

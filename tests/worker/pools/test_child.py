@@ -71,4 +71,4 @@ def test_the_parent_runs_no_user_code_and_each_child_has_connections_of_its_own(
     stage.enqueue("ask", "more")
     stage.wait_note("asked")
     roles = {row["application_name"].split()[2] for row in stage.sessions(worker)}
-    assert {"loop", "heartbeat", "upkeep", "job"} <= roles
+    assert {"loop", "heartbeat", "maintenance", "job"} <= roles
