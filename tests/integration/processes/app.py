@@ -24,6 +24,8 @@ from typing import Any
 
 from django.apps import AppConfig
 
+from tests.support.patching import replace_attribute
+
 FAULTS = frozenset(os.environ.get("PROCESS_FAULTS", "").split(","))
 
 
@@ -55,12 +57,13 @@ class ProcessesConfig(AppConfig):
             from django_pgqueue.worker import claimer
 
             # On a busy machine a job may wait for its slot, and would be given back: a claim more, without a start.
-            claimer.MAX_PREFETCH_WAIT_SECONDS = 5.0
+            replace_attribute(claimer, "MAX_PREFETCH_WAIT_SECONDS", 5.0)
         if FAULTS & {"impatient", "patient"}:
             from django_pgqueue.jobs import lease
             from django_pgqueue.worker import service
 
-            service.STUCK_SECONDS = lease.STUCK_SECONDS = 2.0 if "impatient" in FAULTS else 600.0
+            for module in (service, lease):
+                replace_attribute(module, "STUCK_SECONDS", 2.0 if "impatient" in FAULTS else 600.0)
         if FAULTS & {"finished", "finished-late"}:
             task_finished.connect(note_finished_slowly)
         if "no-children" in FAULTS:
@@ -78,7 +81,7 @@ class ProcessesConfig(AppConfig):
                 from django_pgqueue.worker.pools import processes as pools_processes
 
                 name = fault.removeprefix("hasty-")
-                setattr(pools_processes if hasattr(pools_processes, name) else ipc, name, 1.0)
+                replace_attribute(pools_processes if hasattr(pools_processes, name) else ipc, name, 1.0)
         if "slow-announcer" in FAULTS:
             announce_slowly()
         if "no-watcher" in FAULTS:
@@ -86,15 +89,15 @@ class ProcessesConfig(AppConfig):
         if "no-sweep" in FAULTS:
             from django_pgqueue.policies.limits import Sweep
 
-            Sweep.run_once = lambda self: 0  # type: ignore[method-assign]
+            replace_attribute(Sweep, "run_once", lambda self: 0)
         if "quick-flushes" in FAULTS:
             from django_pgqueue.worker import maintenance
 
-            maintenance.FLUSH_SECONDS = 0.2
+            replace_attribute(maintenance, "FLUSH_SECONDS", 0.2)
         if "short-idle-timeout" in FAULTS:
             from django_pgqueue.worker import cleanup
 
-            cleanup.IDLE_TIMEOUT_SECONDS = 0.5
+            replace_attribute(cleanup, "IDLE_TIMEOUT_SECONDS", 0.5)
         if "ready-query" in FAULTS:
             query()
 
@@ -196,7 +199,7 @@ def refuse_children() -> None:
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN)) from None
         return spawn(settings)
 
-    processes.spawn = refuse
+    replace_attribute(processes, "spawn", refuse)
 
 
 def query() -> int:

@@ -21,6 +21,7 @@ from django.utils import timezone, translation
 from django_pgqueue import Backoff, JobContext, Snooze, task
 from django_pgqueue.exceptions import JobTimeout
 from django_pgqueue.worker.pools.child import Child
+from tests.support.patching import replace_attribute
 
 from .notes import note, wait_for_gate
 
@@ -573,7 +574,7 @@ def break_the_ear_of_the_child(context: JobContext) -> None:
     """Let the thread that hears the parent meet something that it does not know."""
     if context.generation == 1:
         (child,) = [each for each in gc.get_objects() if type(each) is Child]
-        child._heed = lambda message: 1 / 0
+        replace_attribute(child, "_heed", lambda message: 1 / 0)
         threading.Event().wait(30)
 
 
