@@ -31,12 +31,12 @@ def settings_of(*flags: str) -> WorkerSettings:
 
 
 @pytest.mark.parametrize("name", BOTH)
-@pytest.mark.parametrize("end", ["least", "most"])
+@pytest.mark.parametrize("end", ["minimum", "maximum"])
 def test_an_option_and_a_task_take_the_ends_of_a_bound_and_nothing_beyond(name: str, end: str) -> None:
     value: Any = getattr(BOTH[name], end)
     assert getattr(read_options("default", {name.upper(): value}), name) == value
     assert getattr(task(**{name: value})(nothing), name) == value
-    beyond = value + STEP[name] if end == "most" else value - STEP[name]
+    beyond = value + STEP[name] if end == "maximum" else value - STEP[name]
     with pytest.raises(ImproperlyConfigured, match=name.upper()):
         read_options("default", {name.upper(): beyond})
     with pytest.raises(InvalidTask, match=name):

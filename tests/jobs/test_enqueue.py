@@ -89,7 +89,7 @@ def test_a_job_is_invisible_until_the_caller_commits() -> None:
         assert seen_elsewhere() == 0
         with another_session():
             assert claim(worker=WORKER) == []
-        with pytest.raises(CommandError, match="cannot see the jobs of the open transaction"):
+        with pytest.raises(CommandError, match="cannot see the jobs in the open transaction"):
             call_command("runworker", batch=True, verbosity=0)
         assert Job.objects.get().state == State.READY
     assert seen_elsewhere() == 1

@@ -103,7 +103,7 @@ def test_unrecognized_option_reports_unknown() -> None:
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.parametrize(
-    ("changed", "message"),
+    ("overrides", "message"),
     [
         ({"NAME": "postgres"}, "run manage.py migrate"),
         ({"NAME": "nowhere"}, "Database error: "),

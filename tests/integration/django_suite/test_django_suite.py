@@ -46,7 +46,7 @@ CANNOT_APPLY = {
         "the caller runs the job there, and Ctrl-C is the caller's; here it ends the job, not its worker",
     ),
     "ImmediateBackendTransactionTestCase.test_doesnt_wait_until_transaction_commit_by_default": (
-        "a worker cannot see the jobs of the open transaction",
+        "A worker cannot see the jobs in the open transaction",
         "runs a job inside the transaction that enqueues it; here no worker sees it before the commit",
     ),
 }

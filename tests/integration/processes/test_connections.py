@@ -111,7 +111,7 @@ def test_a_job_that_finds_no_place_in_the_pool_is_given_back_with_its_attempt(st
     pool = {"min_size": 1, "max_size": 1, "timeout": 0.2}
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": pool}}
     worker = stage.worker("--concurrency", "2", "--lease", "30", settings=settings)
-    assert "has at most 1 sessions for 2 jobs at a time" in worker.output
+    assert "allows 1 connections, but the concurrency is 2" in worker.output
     holds = stage.enqueue("ask", "end")
     stage.wait_note("asked", holds)
     waits = stage.enqueue("ask", max_attempts=1)

@@ -182,7 +182,7 @@ def test_checks_want_right_options(settings) -> None:
 
 def test_there_is_nothing_for_a_worker() -> None:
     assert backend_aliases() == []
-    with pytest.raises(CommandError, match="no backend in TASKS"):
+    with pytest.raises(CommandError, match="No backend in TASKS"):
         call_command("runworker", "--batch")
 
 
