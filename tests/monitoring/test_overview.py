@@ -29,7 +29,7 @@ def add_job(*, ago: timedelta = timedelta(0), **columns: Any) -> Job:
     )
 
 
-def abouts() -> list[str]:
+def problem_kinds() -> list[str]:
     return [problem.kind for problem in operations.overview().problems]
 
 
@@ -168,9 +168,9 @@ def test_failures_are_no_problem_once_their_jobs_are_done_nor_if_they_were_meant
     job = add_job(state="failed")
     for kind in ("error", "cancelled", "prerequisite"):
         Failure.objects.bulk_create(Failure(job=job, generation=1, kind=kind, task="t") for _ in range(10))
-    assert abouts() == ["failures"]
+    assert problem_kinds() == ["failures"]
     Job.objects.update(state="done")
-    assert abouts() == []
+    assert problem_kinds() == []
 
 
 def test_queues_that_were_left_out_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -179,7 +179,7 @@ def test_queues_that_were_left_out_are_told(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr("django_pgqueue.monitoring.overview.LISTED", 2)
     for name in ("a", "b", "c"):
         add_job(queue=name)
-    assert abouts() == ["queues"]
+    assert problem_kinds() == ["too_many_queues"]
 
 
 def test_a_role_that_may_not_see_everybody_s_sessions_is_told_so() -> None:

@@ -118,7 +118,7 @@ def _summarize_problems(problems: list[Problem]) -> tuple[ExitCode, str]:
     summary = worst.text
     if others:
         summary = f"{summary} (and {len(others)} more: manage.py pgqueue status)"
-    return ExitCode.CRITICAL if worst.level == Severity.CRITICAL else ExitCode.WARNING, summary
+    return ExitCode.CRITICAL if worst.severity == Severity.CRITICAL else ExitCode.WARNING, summary
 
 
 def _summarize_activity(overview: Overview) -> str:

@@ -222,7 +222,7 @@ class Command(QueueCommand):
             )
         if missing > 0:
             self.stdout.write(f"Skipped {format_count(missing, 'ID')}: not found, or excluded by a filter.")
-        if result.refused or missing > 0:
+        if result.skipped or missing > 0:
             raise CommandError("Some jobs were not changed.", returncode=1)
 
     def _print_table(self, jobs: JobQuerySet, payload: bool) -> None:
