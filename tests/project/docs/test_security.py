@@ -183,8 +183,8 @@ def change_jobs() -> None:
 
 def change_queues_and_limits() -> None:
     name = uuid4().hex
-    operations.pause(name)
-    operations.resume(name)
+    operations.pause_queue(name)
+    operations.resume_queue(name)
     operations.set_limit(name, concurrency=2)
     operations.clear_limit(name)
 
@@ -202,7 +202,7 @@ def change_schedules() -> None:
 
 
 def drain() -> None:
-    operations.drain("box-1:1:a")
+    operations.drain_worker("box-1:1:a")
 
 
 OPERATIONS: dict[str, list[Callable[[], None]]] = {
