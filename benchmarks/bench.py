@@ -64,7 +64,7 @@ class Bench:
     """One run of the benchmark."""
 
     def __init__(self, server: str, sizes: Sizes, *, brief: bool = False) -> None:
-        self.brief = brief  # Skip the variants that the README and the comparison page do not quote.
+        self.brief = brief  # Skip the variants that the README and the benchmarks page do not quote.
         self.server = server
         self.sizes = sizes
         self.results = Results()

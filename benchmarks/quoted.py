@@ -1,4 +1,4 @@
-"""python -m benchmarks.quoted: update the documentation's figures from benchmarks/benchmarks.json."""
+"""Copy the results in benchmarks.json to the README and the documentation: `python -m benchmarks.quoted`."""
 
 from __future__ import annotations
 
@@ -9,61 +9,76 @@ from statistics import median
 
 from .bars import B1, DEFAULTS, TUNED, TUNED2
 from .project import ROOT
-from .report import markdown, table
+from .report import table
 from .results import Results, number
 
 RESULTS = ROOT / "benchmarks" / "benchmarks.json"
-MARKED = re.compile(r"(?<=<!-- table: python -m benchmarks\.quoted -->\n\n)(?:\|.*\n)+")
-PICKUP = "pickup/from the return of `enqueue()`"
-README = {
-    "jobs that do nothing, one worker at defaults": DEFAULTS,
-    "… with `--concurrency 1`": TUNED,
-    "… two workers with `--concurrency 1`": TUNED2,
-    "… the same statements in a bare loop": B1,
-    "jobs that insert a row": "insert/one INSERT, 4 at a time",
-    "… with `context.complete()`": "insert/the same with `context.complete()`, 4 at a time",
-    "jobs that take 10 ms, 4 at a time": "short/10 ms, 4 at a time",
-    "`enqueue`, one commit each": "enqueue/one by one",
-    "`enqueue_many`": "enqueue/enqueue_many",
+SECTION = re.compile(
+    r"(<!-- generated: python -m benchmarks\.quoted -->).*?(<!-- end generated -->)", re.DOTALL
+)
+
+# Each row maps a title to the name of its samples.
+SUMMARY_ROWS = {
+    "No-op jobs": DEFAULTS,
+    "Jobs that insert a row": "insert/one INSERT, 4 at a time",
+    "Jobs that insert a row in `complete()`": "insert/the same with `context.complete()`, 4 at a time",
+    "`enqueue_many()`": "enqueue/enqueue_many",
+    "Latency from enqueue to start, p50": "pickup/from the return of `enqueue()`, p50",
+}
+ALL_ROWS = {
+    **SUMMARY_ROWS,
+    "Latency from enqueue to start, p99": "pickup/from the return of `enqueue()`, p99",
+    "`enqueue()`, one commit per job": "enqueue/one by one",
+    "Transactional jobs that insert a row": "insert/the same with `transactional=True`, 4 at a time",
+    "Async jobs that use the ORM": "reuse/async, default settings",
+    "Jobs that take 10 ms": "short/10 ms, 4 at a time",
+    "No-op jobs, `--concurrency 1`": TUNED,
+    "No-op jobs, two workers with `--concurrency 1`": TUNED2,
+    "No-op jobs, raw SQL in batches of 50": B1,
+    "No-op jobs, django-tasks-db (defaults)": "against/django-tasks-db, defaults",
+    "No-op jobs, django-ox (best)": "against/django-ox, best",
+    "No-op jobs, Procrastinate (best)": "against/procrastinate, best",
+    "No-op jobs, PgQueuer (best)": "against/pgqueuer, best",
 }
 
 
-def readme(results: Results) -> str:
-    """Return the README's table; what was not measured is left out."""
+def render_summary(results: Results, titles: dict[str, str] = SUMMARY_ROWS) -> str:
+    """Return a table of results and a description of the machine. Omit rows that were not measured."""
     rows = [
-        (title, f"{_middle(results, name)} jobs/s", _cpu(results, name))
-        for title, name in README.items()
-        if name in results.samples
+        (title, f"{number(median(samples))} {results.units[name]}", str(len(samples)))
+        for title, name in titles.items()
+        if (samples := results.samples.get(name))
     ]
-    if f"{PICKUP}, p50" in results.samples:
-        p50, p99 = (_middle(results, f"{PICKUP}, {percentile}") for percentile in ("p50", "p99"))
-        rows.append(("from `enqueue()` to the job's first line, idle worker", f"{p50} ms, p99 {p99} ms", ""))
-    return table(("", "", "CPU of the worker for each"), rows)
+    environment = (
+        "Measured on {date} with Python {Python}, Django {Django} and PostgreSQL {PostgreSQL}, "
+        "all on one machine ({CPU})."
+    ).format_map(results.facts)
+    return f"{table(('Benchmark', 'Result', 'Rounds'), rows)}\n\n{environment}"
 
 
-def _middle(results: Results, name: str) -> str:
-    return number(median(results.samples[name]))
+def render_details(results: Results) -> str:
+    """Return the full table and the settings of the server and of each queue."""
+    lines = [render_summary(results, ALL_ROWS), "", "## Configuration", ""]
+    lines.append(f"- **PostgreSQL:** {results.facts['server']}.")
+    for name, settings, commands in results.notes.get("settings", []):
+        label = f"{name} {results.facts.get(name, '')}".strip()
+        lines.append(f"- **{label}:** {settings.rstrip('.')}.")
+        lines += [f"  - {command}" for command in commands.split("; ")]
+    return "\n".join(lines)
 
 
-def _cpu(results: Results, name: str) -> str:
-    return f"{_middle(results, f'{name}, CPU')} µs" if f"{name}, CPU" in results.samples else ""
+PAGES = {ROOT / "README.md": render_summary, ROOT / "docs/reference/benchmarks.md": render_details}
 
 
-WHOLE = ROOT / "docs" / "benchmarks.md"
-PAGES = {ROOT / "README.md": readme, WHOLE: markdown}
-
-
-def written(page: Path) -> str:
-    """Return the page with its table as the results have it. Raises ValueError where its place is not marked."""
-    results = Results(**json.loads(RESULTS.read_text()))
-    if page == WHOLE:
-        return markdown(results)
-    text, count = MARKED.subn(lambda _: PAGES[page](results) + "\n", page.read_text())
+def render_page(page: Path) -> str:
+    """Return a page with updated results. Raise ValueError unless it has exactly one generated section."""
+    section = PAGES[page](Results(**json.loads(RESULTS.read_text())))
+    text, count = SECTION.subn(lambda match: f"{match[1]}\n\n{section}\n\n{match[2]}", page.read_text())
     if count != 1:
-        raise ValueError(f"{page} has {count} marked tables, not 1")
+        raise ValueError(f"Expected one generated section in {page}, found {count}.")
     return text
 
 
 if __name__ == "__main__":
     for page in PAGES:
-        page.write_text(written(page))
+        page.write_text(render_page(page))

@@ -9,8 +9,8 @@ from .bars import BARS, BUFFERS
 from .results import Results, number
 
 INTRODUCTION = """\
-What the queue costs, beside the raw statements and other queues, from one run of `python -m benchmarks`. Where the
-microseconds go: `benchmarks/profile.md`.
+What the queue costs, beside the raw statements and other queues, from one run of `python -m benchmarks`. For a
+CPU profile, run `python -m benchmarks.profile`.
 
 Numbers are medians of the rounds, with the least and the most; what takes long was measured in fewer rounds, and where
 there is no least there was one. A ratio is taken within each round, so that what slows a round down slows both of its

@@ -43,7 +43,7 @@ SHORTEST_LIMIT = timedelta(seconds=1)
 _TIMEOUTS = ("statement_timeout", "transaction_timeout", "idle_in_transaction_session_timeout")
 _DURABILITY = ("fsync", "full_page_writes", "synchronous_commit")
 _AUTOVACUUM = ("autovacuum", "track_counts")
-# What a worker sets on sessions of its own, and docs/pooler.md asks of the role behind a pooler.
+# What a worker sets on sessions of its own, and docs/howto/pgbouncer.md asks of the role behind a pooler.
 _GUARDS = {
     "idle_in_transaction_session_timeout": "'30s'",
     "client_connection_check_interval": "'2s'",
@@ -179,7 +179,7 @@ def check_settings(alias: str) -> list[CheckMessage]:
     try:
         read_options(alias, raw_options(alias))
     except ImproperlyConfigured as error:
-        hint = "See the table of options in the README."
+        hint = "See docs/reference/settings.md for the available options."
         return [*messages, Error(str(error), hint=hint, id="django_pgqueue.E001")]
     if problem := queues_problem(alias):
         hint = "Write a list, such as ['default', 'emails']; an empty one allows any name."
@@ -390,7 +390,7 @@ def _check_server(using: str) -> Iterator[CheckMessage]:
             "%(where)s is behind a pooler, where workers set nothing on their sessions, and the role %(role)s has"
             " no guard of its own against a host that is gone: %(settings)s."
         )
-        hint = "Run %(statements)s Then let the pooler reconnect. See docs/pooler.md."
+        hint = "Run %(statements)s Then let the pooler reconnect. See docs/howto/pgbouncer.md."
         yield Warning(
             text % {"where": where, "role": deployed.role, "settings": ", ".join(lacking)},
             hint=hint % {"statements": alter},

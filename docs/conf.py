@@ -1,4 +1,4 @@
-"""Builds the pages: `.venv/bin/sphinx-build -W docs build/docs`."""
+"""Sphinx configuration. Build the site with `sphinx-build -W docs build/docs`."""
 
 import os
 import sys
@@ -23,13 +23,19 @@ extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphin
 exclude_patterns = ["evidence"]
 
 myst_heading_anchors = 4
+smartquotes = False  # Keeps the two hyphens of command options in help texts and docstrings.
 
-# Docstrings have `code` in single quotes, as Markdown does.
+# Docstrings mark code with single backticks, as Markdown does.
 default_role = "code"
 autodoc_member_order = "bysource"
 autodoc_typehints = "signature"
 autodoc_typehints_format = "fully-qualified"
+python_use_unqualified_type_names = True
+maximum_signature_line_length = 100
+napoleon_numpy_docstring = False
+napoleon_use_ivar = True  # Avoids duplicate entries for attributes that autodoc also finds.
 
 html_theme = "furo"
 html_title = f"django_pgqueue {release}"
 html_show_sourcelink = False
+html_search_scorer = str(ROOT / "docs/search_scorer.js")

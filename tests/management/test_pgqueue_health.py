@@ -18,11 +18,11 @@ from django.test import override_settings
 
 from django_pgqueue.management.subcommands.health import Command
 from django_pgqueue.models import Job, Worker
-from tests.project.docs.test_references import ROOT
+from tests.project.docs.blocks import ROOT
 from tests.support.tools import new_job, session
 
 pytestmark = pytest.mark.django_db(transaction=True)
-MONITORING_PAGE = (ROOT / "docs/monitoring.md").read_text()
+MONITORING_PAGE = (ROOT / "docs/howto/monitoring.md").read_text()
 
 
 def run_health(*args: str, timeout: str = "60") -> tuple[int, str]:

@@ -96,7 +96,7 @@ def test_recycling_options_are_parsed() -> None:
 
 
 def test_documented_flags_exist() -> None:
-    page = (Path(__file__).parents[2] / "docs/production.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/howto/deployment.md").read_text()
     known = {flag for action in Command().create_parser("", "")._actions for flag in action.option_strings}
     documented = set(re.findall(r"`(--[a-z-]+)", page)) - {"--init"}  # A Docker option.
     assert len(documented) > 5

@@ -24,7 +24,8 @@ from django_pgqueue.monitoring.stats import MOST_ATTEMPTS, Counting
 from tests.worker.held import claimed_from
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGE = (DOCS / "metrics.md").read_text()
+PAGE = (DOCS / "reference/logs-and-metrics.md").read_text()
+GUIDE = (DOCS / "howto/monitoring.md").read_text()
 
 
 def read(collector: Any) -> dict[str, Metric]:
@@ -168,7 +169,7 @@ def test_the_dashboard_and_the_alerts_ask_for_what_is_exported(
     exported: dict[str, tuple[str, set[str]]],
 ) -> None:
     dashboard = json.loads((DOCS / "grafana.json").read_text())
-    asked = [*queries(dashboard), *re.findall(r"expr: (.*)", PAGE)]
+    asked = [*queries(dashboard), *re.findall(r"expr: (.*)", GUIDE)]
     assert len(asked) > 20
     for query in asked:
         names = re.findall(r"pgqueue_\w+", query)
@@ -190,7 +191,7 @@ def test_the_dashboard_has_no_data_source_of_somebody_s() -> None:
 def test_the_docs_list_every_metric_with_its_type_and_its_labels(
     exported: dict[str, tuple[str, set[str]]],
 ) -> None:
-    of_view, of_worker = PAGE.split("## From each worker")
+    of_view, of_worker = PAGE.split("## Worker metrics")
     listed = {
         name: ("gauge", {*re.findall(r"`(\w+)`", labels)})
         for name, labels in re.findall(r"^\| `(pgqueue_\w+)` \|([^|]*)\|", of_view, re.MULTILINE)

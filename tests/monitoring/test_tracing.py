@@ -287,7 +287,7 @@ def test_where_opentelemetry_is_missing_the_error_names_the_extra(monkeypatch: p
         PgQueueInstrumentor().instrument()
 
 
-PAGE = ROOT / "docs/tracing.md"
+PAGE = ROOT / "docs/howto/monitoring.md"
 
 
 @pytest.mark.slow
@@ -295,7 +295,7 @@ PAGE = ROOT / "docs/tracing.md"
 def test_the_example_of_the_docs_traces_the_jobs_of_child_processes_to_the_last(
     stage: Stage, tmp_path: Path
 ) -> None:
-    (example,) = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.S)
+    (example,) = re.findall(r"```python\n(from opentelemetry.*?)```", PAGE.read_text(), re.S)
     (tmp_path / "traced_settings.py").write_text(
         f"from tests.integration.processes.settings import *\n{example}"
     )

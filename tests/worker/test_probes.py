@@ -25,7 +25,7 @@ from testproject.lab.waiting import until
 from tests.management.test_worker_options import parse_worker_flags
 from tests.support.tools import PATIENCE, InThread
 
-DOCS = (Path(__file__).parents[2] / "docs/production.md").read_text()
+DOCS = (Path(__file__).parents[2] / "docs/howto/deployment.md").read_text()
 HTTP_PROBES = dict(re.findall(r"(\w+)Probe:\n +httpGet: \{path: (\S+), port: 8001\}", DOCS))
 (FILE_PROBE,) = re.findall(r"^HEALTHCHECK .*?CMD (.*)$", DOCS, re.MULTILINE)
 ANY_PORT = Address("127.0.0.1", 0)

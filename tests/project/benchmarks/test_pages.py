@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.profile import by_function
 from benchmarks.project import Project
-from benchmarks.quoted import PAGES, written
+from benchmarks.quoted import PAGES, render_page
 from benchmarks.report import markdown
 from benchmarks.results import Results
 from benchmarks.statements import name_of
@@ -17,8 +17,8 @@ from django_pgqueue.jobs.finish import END
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_a_page_says_what_was_measured(page: Path) -> None:
-    assert written(page) == page.read_text(), "run python -m benchmarks.quoted"
+def test_page_quotes_recorded_results(page: Path) -> None:
+    assert render_page(page) == page.read_text(), "run python -m benchmarks.quoted"
 
 
 def test_what_belongs_together_stands_in_one_row() -> None:

@@ -1,34 +1,69 @@
-"""The pages as a whole: built without a warning, and what is generated is as the code has it."""
+"""The documentation builds, its links resolve, and its reference matches the code."""
 
 from __future__ import annotations
 
-import importlib.util
+import re
+import runpy
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[3]
+from .blocks import PAGES, ROOT
+
+REFERENCE = ROOT / "docs/reference"
 
 
-@pytest.mark.slow
-def test_the_reference_is_what_the_code_says() -> None:
-    spec = importlib.util.spec_from_file_location("generate", ROOT / "docs/generate.py")
-    assert spec and spec.loader
-    generate = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(generate)
-    assert (ROOT / "docs/reference.md").read_text() == generate.reference(), "run python docs/generate.py"
-
-
-@pytest.mark.slow
-def test_the_pages_are_built_without_a_warning(tmp_path: Path) -> None:
-    """Sphinx warns of a link to a page or heading that is not there, and of a page that no other leads to."""
-    done = subprocess.run(
-        [sys.executable, "-m", "sphinx", "-W", "--keep-going", "-q", "docs", str(tmp_path)],
+def build_site(folder: Path) -> None:
+    """Build the HTML documentation, and fail on any warning."""
+    process = subprocess.run(
+        [sys.executable, "-m", "sphinx", "-W", "--keep-going", "-q", "docs", str(folder)],
         cwd=ROOT,
         capture_output=True,
         text=True,
         timeout=110,
     )
-    assert done.returncode == 0, done.stderr
+    assert process.returncode == 0, process.stderr
+
+
+@pytest.fixture(scope="module")
+def package_source() -> str:
+    return "".join(path.read_text() for path in (ROOT / "django_pgqueue").rglob("*.py"))
+
+
+@pytest.mark.slow
+def test_site_builds_without_warnings(tmp_path: Path) -> None:
+    build_site(tmp_path)
+
+
+@pytest.mark.slow
+def test_generated_sections_are_current() -> None:
+    render_page = runpy.run_path(str(ROOT / "docs/generate.py"))["render_page"]
+    for path in REFERENCE.glob("*.md"):
+        assert path.read_text() == render_page(path), "Run python docs/generate.py."
+
+
+@pytest.mark.parametrize("name", [*PAGES, "CONTRIBUTING.md", "CHANGELOG.md"])
+def test_linked_files_exist(name: str) -> None:
+    path = ROOT / name
+    for target in re.findall(r"\]\(([^)#:]+)[)#]", path.read_text()):
+        assert (path.parent / target).exists(), target
+
+
+def test_pages_named_in_package_exist(package_source: str) -> None:
+    assert set(re.findall(r"docs/[\w/-]+\.md", package_source)) <= set(PAGES)
+
+
+def test_reference_lists_every_log_event(package_source: str) -> None:
+    logged = set(re.findall(r'\b(?:about|_facts|warn)\(\s*"(\w+)"', package_source))
+    section = (REFERENCE / "logs-and-metrics.md").read_text().partition("## Queue metrics")[0]
+    first_cells = re.findall(r"^\| (`.*?) \|", section, re.MULTILINE)
+    assert len(logged) > 30
+    assert sorted(re.findall(r"`(\w+)`", " ".join(first_cells))) == sorted(logged)
+
+
+def test_reference_lists_every_system_check(package_source: str) -> None:
+    check_id = re.compile(r"django_pgqueue\.[EW]\d{3}")
+    documented = check_id.findall((REFERENCE / "signals.md").read_text())
+    assert documented == sorted(set(check_id.findall(package_source)))

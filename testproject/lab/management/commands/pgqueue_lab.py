@@ -30,7 +30,7 @@ class Command(PipeSafeCommand):
 
     help = (
         "Shows the queue's guarantees on a database that it makes on the configured server and drops again. "
-        "No existing table is read or written. docs/lab.md explains the scenarios."
+        "No existing table is read or written. docs/contributing/lab.md explains the scenarios."
     )
     requires_system_checks: list[str] = []
 

@@ -1,0 +1,189 @@
+"""The examples in the README, the how-to guides and the other pages have the documented results."""
+
+from __future__ import annotations
+
+import json
+import sys
+from types import SimpleNamespace
+from unittest.mock import Mock, patch
+
+import django
+import pytest
+from django.contrib import admin
+from django.db import connection, transaction
+from django.test.utils import isolate_apps
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+from django_pgqueue import JobResult, PgQueueInstrumentor, consumer, operations, task
+from django_pgqueue.admin.redaction import HIDDEN
+from django_pgqueue.checks import _GUARDS, _GUARDS_OF_TCP, _ISOLATION
+from django_pgqueue.models import Job
+from django_pgqueue.signals import completion_rejected, job_failed
+from django_pgqueue.testing import assert_enqueued, run_jobs
+from django_pgqueue.views import MetricsView
+from testproject.shop.models import Receipt
+
+pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+
+
+@task
+def noop() -> None:
+    pass
+
+
+def create_job(**fields) -> Job:
+    return Job.objects.create(task="shop.tasks.send_receipt", payload={"args": [1], "kwargs": {}}, **fields)
+
+
+def test_readme_creates_one_receipt(open_page) -> None:
+    with open_page("README.md") as page:
+        examples = page.run()
+        assert Receipt.objects.get().order == examples.order
+
+
+def test_alias_runs_job_with_old_path(open_page) -> None:
+    with open_page("docs/howto/deployment.md") as page:
+        examples = page.run(through="aliases=")
+        job = create_job()
+        assert run_jobs().done
+        assert examples.send_invoice.get_result(str(job.pk)).is_finished
+        leftover = create_job()
+    assert Job.objects.get(pk=leftover.pk).state == "cancelled"
+
+
+def test_pgbouncer_role_has_settings_that_check_requires(open_page) -> None:
+    with open_page("docs/howto/pgbouncer.md") as page, transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("CREATE ROLE shop_worker")
+        page.run(through="ALTER ROLE")
+        cursor.execute("SELECT unnest(rolconfig) FROM pg_roles WHERE rolname = 'shop_worker'")
+        names = {setting.partition("=")[0] for (setting,) in cursor.fetchall()}
+        assert names == {*_GUARDS, *_GUARDS_OF_TCP, _ISOLATION}
+        transaction.set_rollback(True)
+
+
+def test_scaling_examples(open_page, rf) -> None:
+    with open_page("docs/howto/scaling.md") as page:
+        examples = page.run(through="def request_report")
+        assert (examples.slots, examples.workers, examples.connections) == (29, 4, 44)
+        examples.build_report.enqueue_many([()] * 999)
+        assert [examples.request_report(rf.post("/")).status_code for _ in range(2)] == [202, 503]
+        page.run()
+        job = Job.objects.using("other").get()
+        assert (job.state, job.payload["args"]) == ("done", [examples.order.pk])
+
+
+def test_monitoring_examples_export_metrics_and_spans(open_page, rf, monkeypatch, request) -> None:
+    monkeypatch.setenv("METRICS_TOKEN", "secret")
+    monkeypatch.setattr(MetricsView, "_kept", {})
+    with open_page("docs/howto/monitoring.md") as page:
+        examples = page.run()
+        request.addfinalizer(examples.provider.shutdown)
+        request.addfinalizer(PgQueueInstrumentor().uninstrument)
+        response = examples.urlpatterns[0].callback(rf.get("/", headers={"authorization": "Bearer secret"}))
+        assert b"pgqueue_workers" in response.content
+
+        exporter = InMemorySpanExporter()
+        examples.provider.add_span_processor(SimpleSpanProcessor(exporter))
+        with examples.provider.get_tracer("test").start_as_current_span("request"):
+            noop.enqueue()
+        run_jobs()
+        enqueue_span, _, run_span = exporter.get_finished_spans()
+        assert (enqueue_span.name, run_span.name) == ("enqueue default", "run default")
+        assert run_span.links[0].context.span_id == enqueue_span.context.span_id
+
+
+def test_managing_jobs_examples(open_page, monkeypatch) -> None:
+    monkeypatch.setitem(admin.site._registry, Job, admin.site.get_model_admin(Job))  # Restored afterwards.
+    create_job(pk=42, queue="emails", state="failed", finished_at="2026-01-01T00:00Z")
+    with open_page("docs/howto/managing-jobs.md", create_thumbnail=Mock(), delete_thumbnails=Mock()) as page:
+        examples = page.run(through="jobs retry 42")
+        assert Job.objects.get().state == "ready"
+        page.run(through="jobs move")
+        assert Job.objects.values_list("state", "queue").get() == ("scheduled", "reports")
+        page.run(through="operations.cancel")
+        assert Job.objects.get().state == "cancelled"
+        create_job(queue="emails", state="failed", finished_at="2026-01-01T00:00Z")
+        page.run()
+        assert examples.summary.changed == 1
+
+        result = examples.resize_images.enqueue(["a", "b"])
+        examples.create_thumbnail.side_effect = lambda path: operations.cancel(result)
+        assert run_jobs(queue="default").cancelled
+        examples.create_thumbnail.assert_called_once_with("a")
+        examples.delete_thumbnails.assert_called_once_with(["a", "b"])
+
+        payload = {"args": [], "kwargs": {"diagnosis": "flu", "password": "secret", "name": "Ann"}}
+        redacted = admin.site.get_model_admin(Job).redact(payload)
+        assert redacted["kwargs"] == {"diagnosis": "***", "password": HIDDEN, "name": "Ann"}
+
+
+def test_celery_migration_examples(open_page, monkeypatch) -> None:
+    celery = SimpleNamespace(shared_task=lambda **options: lambda function: function)
+    monkeypatch.setitem(sys.modules, "celery", celery)
+    with open_page("docs/howto/migrating-from-celery.md") as page:
+        examples = page.run()
+        run_jobs(until_idle=True)
+        assert examples.results.last.return_value == 30
+        assert examples.invoice.wait(5).return_value == "de"
+        examples.send_receipt(42)
+        assert_enqueued(examples.email_receipt, 42)
+
+
+def test_recipes(open_page, rf, settings) -> None:
+    settings.ADMINS = ["anna@example.com"] if django.VERSION >= (6, 0) else [("Anna", "anna@example.com")]
+    with open_page("docs/howto/recipes.md", write_csv="{}.csv".format) as page:
+        examples = page.run(through="def export_view")
+        with patch.object(JobResult, "wait", side_effect=TimeoutError):
+            assert examples.export_view(rf.post("/")).status_code == 202
+        run_jobs()
+        assert_enqueued(examples.publish, "2027-01.csv")
+        with patch.object(JobResult, "wait", lambda result, timeout: (run_jobs(), result.refresh())):
+            assert json.loads(examples.export_view(rf.post("/")).content) == {"status": "SUCCESSFUL"}
+
+        page.run(through='"tenant": 42')
+        job_failed.disconnect(examples.report_failure)  # test_recipes.py tests it in a real worker.
+        assert Job.objects.filter(headers__tenant=42).exists()
+        page.run(through="INSERT INTO")
+        assert not Job.objects.filter(headers__tenant=42).exists()
+        assert run_jobs(queue="reports").done
+
+        with isolate_apps("testproject.shop"), patch.object(examples, "__name__", "testproject.shop.models"):
+            page.run(through="class Export")
+        assert not examples.Export._meta.get_field("job").db_constraint
+
+        page.run()
+        ids = [create_job(queue="reports", max_attempts=attempts).pk for attempts in (2, 2, 1)]
+        handler = Mock(side_effect=[3, ValueError, ValueError])
+        assert [examples.process_next_job(handler) for _ in ids] == ["accepted"] * 3
+        assert [Job.objects.get(pk=pk).state for pk in ids] == ["done", "scheduled", "failed"]
+
+
+def test_troubleshooting_commands_find_and_cancel_running_job(open_page, capsys) -> None:
+    create_job(pk=42)
+    consumer.claim(worker="web-1")
+    with open_page("docs/howto/troubleshooting.md") as page:
+        page.run(through="jobs explain")
+        assert "web-1" in capsys.readouterr().out
+    assert Job.objects.get().cancel_forced
+
+
+def test_signal_receiver_reports_rejection(open_page, capsys, request) -> None:
+    create_job(pk=42)
+    [lease] = consumer.claim(worker="web-1")
+    operations.revoke_lease(42, generation=lease.generation)
+    with open_page("docs/reference/signals.md") as page:
+        receiver = page.run().report_rejection
+        request.addfinalizer(lambda: completion_rejected.disconnect(receiver))
+        consumer.complete(lease)
+    assert "Rejected a write by web-1 for job 42: not_running" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_lab_example_records_effects_of_both_generations(open_page, tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    with open_page("docs/contributing/lab.md") as page:
+        page.run()
+    [scenario] = json.loads((tmp_path / "lab.json").read_text())["scenarios"]
+    assert scenario["verdict"] == "passed"
+    assert [["plain", 1], ["plain", 2]] in [step.get("reply") for step in scenario["steps"]]
