@@ -43,38 +43,41 @@ class Options:
     Raises ImproperlyConfigured, naming the option, its value and the cure, for anything out of its domain.
     """
 
-    #: Alias of the database that holds the jobs; else the router decides.
+    #: The alias of the database that stores the jobs. By default, the database routers choose it.
     database: str | None = None
-    #: How long a claim holds without a renewal.
+    #: How long a claim lasts without a heartbeat.
     lease: timedelta = constants.LEASE.default
     #: The interval between lease renewals. Defaults to one third of `LEASE`, and must not exceed half of it.
     heartbeat_interval: timedelta | None = constants.HEARTBEAT_INTERVAL.default
-    #: All runs of a job, the first included.
+    #: The maximum number of attempts per job, including the first.
     max_attempts: int = constants.MAX_ATTEMPTS.default
     #: The delay before a retry: a `Backoff`, or a function of (attempt, exception) that returns a `timedelta`, or
     #: `None` to stop retrying. Functions are not called after a timeout or a crash. The default waits about
     #: 5 seconds, 40 seconds, 5 minutes and 43 minutes.
     backoff: RetryPolicy = DEFAULT_BACKOFF
-    #: `"token"`: a late result that nobody has replaced is accepted; `"strict"`: refused once the lease has expired.
+    #: With `"token"`, a late completion is accepted if its claim is still current. `"strict"` also requires
+    #: an unexpired lease.
     fencing: Fencing = Fencing.TOKEN
-    #: How often an idle worker looks.
+    #: The maximum time between an idle worker's checks for new jobs.
     poll_interval: timedelta = constants.POLL_INTERVAL.default
-    #: Wake workers by NOTIFY, after the commit; polling is what guarantees.
+    #: Whether to wake workers with `NOTIFY` when a job is committed. Workers poll in either case.
     listen: bool = True
     #: Whether workers reset and reuse the PostgreSQL connections of jobs, even if `CONN_MAX_AGE` is 0. `False` closes
     #: them after every job.
     reuse_connections: bool = True
-    #: How long done jobs are kept; `None`: for ever; a dict: by queue, with `"*"` for all others.
+    #: How long to keep done jobs, or `None` to keep them indefinitely. Also accepts a dictionary by queue
+    #: name, with `"*"` for all other queues.
     keep_done: Keep = constants.KEEP_DONE.default
-    #: The same for failed jobs; and how long events and rejections are kept, whatever became of their job.
+    #: Like `KEEP_DONE`, for failed jobs and for the events and rejections of all jobs.
     keep_failed: Keep = constants.KEEP_FAILED.default
-    #: The same for cancelled jobs, those that have expired included.
+    #: Like `KEEP_DONE`, for cancelled jobs, including jobs that expired before starting.
     keep_cancelled: Keep = constants.KEEP_CANCELLED.default
-    #: How long one run may take; after it the attempt fails as `timeout`.
+    #: The maximum duration of an attempt, or `None` for no limit.
     timeout: timedelta | None = constants.TIMEOUT.default
-    #: Modules, with all in them, that a job may name beside those of installed apps and of the project's own package.
+    #: Modules and packages from which workers may import tasks, in addition to installed apps and the
+    #: project's package.
     task_modules: Sequence[str] = ()
-    #: For how long jobs wait for a worker that knows their task, before they fail.
+    #: How long a job waits for a worker that can import its task before it fails.
     unknown_task_grace: timedelta = constants.UNKNOWN_TASK_GRACE.default
 
     def __post_init__(self) -> None:

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 
 class LeaseLost(Exception):
-    """The job has moved on: this worker no longer owns it, and its write was refused."""
+    """Raised when the worker no longer owns the job."""
 
     def __init__(self, job_id: int, generation: int, verdict: str = "") -> None:
         self.job_id = job_id
@@ -17,7 +17,7 @@ class LeaseLost(Exception):
 
 
 class JobCancelled(Exception):
-    """Somebody asked for this running job to be cancelled.
+    """Raised inside a running job after its cancellation was requested.
 
     Where a job is interrupted by force, the interpreter raises it, and knows no `job_id`.
     """
@@ -29,19 +29,19 @@ class JobCancelled(Exception):
 
 
 class InvalidPayload(ValueError):
-    """A value that JSON or PostgreSQL cannot hold; the message names where it stands."""
+    """Raised when a value cannot be stored as JSON in PostgreSQL."""
 
 
 class UnsupportedType(InvalidPayload, TypeError):
-    """A value of a type that JSON does not have: the TypeError of `django.tasks`, in its words."""
+    """Raised when a value's type is not supported by JSON. It is also a `TypeError`."""
 
 
 class DoNotRetry(Exception):
-    """Raised by a task to fail its job at once, whatever attempts are left."""
+    """Raise this in a task to fail the job permanently, even if it has attempts left."""
 
 
 class Snooze(Exception):
-    """Raised by a task to run again after `delay` without using up an attempt."""
+    """Raise this in a task to run the job again after `delay`, without using an attempt."""
 
     def __init__(self, delay: timedelta) -> None:
         if not isinstance(delay, timedelta):
@@ -51,7 +51,7 @@ class Snooze(Exception):
 
 
 class Retry(Exception):
-    """Raised by a task that has failed and shall be tried again, `after` so long, or after its policy's wait.
+    """Raise this in a task to fail the attempt and retry. The `after` argument overrides the backoff.
 
     The attempt is used up: on the last one the job has failed. Raised `from` another exception, that one is recorded.
     """
@@ -68,15 +68,15 @@ class JobTimeout(Exception):
 
 
 class JobCrashed(Exception):
-    """Recorded for a job whose process died under it."""
+    """Recorded when the child process that was running a job dies."""
 
 
 class PrerequisiteFailed(Exception):
-    """Recorded for a job that was cancelled because one that it needs has failed, or was cancelled or deleted."""
+    """Recorded when a job is cancelled because a prerequisite failed, was cancelled or was deleted."""
 
 
 class CrossDatabaseWrite(RuntimeError):
-    """A write to another database inside a fenced block, which the fence could not guard."""
+    """Raised when a fenced block writes to a database other than the queue's."""
 
 
 # Raised in the thread of a job that is given up, wherever that is: they say nothing of the code that they come from.

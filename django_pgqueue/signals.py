@@ -17,14 +17,15 @@ from .log import is_written
 _LOGGER = logging.getLogger(TASKS_PACKAGE)
 _OWN_RECEIVERS = f"{TASKS_PACKAGE}.signals"
 
-#: A write of a worker that no longer owns its job was refused and recorded. Arguments: `job_id`, `generation`,
-#: `current_generation` (int or None), `action`, `verdict`, `worker`, `late_by` (how long after the loss, or None).
+#: Sent when a write that failed the fencing check is recorded. Arguments: `job_id`, `generation`,
+#: `current_generation` (or `None`), `action`, `verdict`, `worker`, `late_by` (the time since the lease was
+#: lost, or `None`).
 completion_rejected = Signal()
 
-#: A worker learns that it no longer owns a job. Arguments: `job_id`, `generation`, `worker`.
+#: Sent when a worker detects that it no longer owns a job. Arguments: `job_id`, `generation`, `worker`.
 lease_lost = Signal()
 
-#: A job has ended as failed. Arguments: `job_id`, `generation`, `task`, `queue`, `kind`.
+#: Sent when a job fails permanently. Arguments: `job_id`, `generation`, `task`, `queue`, `kind`.
 job_failed = Signal()
 
 

@@ -133,7 +133,7 @@ def render_action_arguments(actions: dict[str, argparse.ArgumentParser]) -> str:
         else:
             scope = f"All except {format_names(others)}" if others else "All"
         rows.append((usage, scope, description))
-    return format_table(("Argument", "Actions", "Description"), rows)
+    return format_table(("Argument", "Actions", "Description"), sorted(rows))
 
 
 def get_arguments(parser: argparse.ArgumentParser) -> list[argparse.Action]:

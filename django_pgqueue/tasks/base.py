@@ -324,43 +324,46 @@ def _check_declared(made: PgTask[..., Any]) -> None:
 class TaskOptions(TypedDict, total=False):
     """What `@task` takes, but for `takes_context`."""
 
-    #: From -100 to 100; higher runs first.
+    #: From -100 to 100. Higher priorities run first. Defaults to 0.
     priority: int
-    #: The queue of its jobs.
+    #: The queue for the task's jobs. Defaults to `"default"`.
     queue_name: str
-    #: Alias in `TASKS`.
+    #: The backend's alias in `TASKS`. Defaults to `"default"`.
     backend: str
-    #: All runs of a job, the first included; else `MAX_ATTEMPTS`.
+    #: The maximum number of attempts, including the first. Defaults to `MAX_ATTEMPTS`.
     max_attempts: int | None
-    #: Wait before the next attempt, like `BACKOFF`; a dict: by exception.
+    #: The delay before a retry: a `Backoff`, a function, or a dictionary by exception class. Defaults to
+    #: `BACKOFF`.
     backoff: RetryPolicy | None
-    #: Exceptions that fail the job at once.
+    #: Exceptions that fail the job without a retry.
     no_retry_on: tuple[type[BaseException], ...]
-    #: How long one run may take; else `TIMEOUT`.
+    #: The maximum duration of an attempt. Defaults to `TIMEOUT`.
     timeout: timedelta | None
-    #: How long a claim of its jobs holds without a renewal; else the worker's.
+    #: How long a claim lasts without a heartbeat. Defaults to the worker's lease duration.
     lease: timedelta | None
-    #: `"token"` or `"strict"`; else `FENCING`.
+    #: `"token"` or `"strict"`. Defaults to `FENCING`.
     fencing: str | None
-    #: The whole body and the completion are one transaction.
+    #: Whether to run the function and complete the job in one transaction. Defaults to `False`.
     transactional: bool
-    #: Former paths of a task that was renamed or moved: their jobs run it too.
+    #: The previous import paths of a task that was renamed or moved.
     aliases: Sequence[str]
-    #: What its jobs are limited by: a template or function of the arguments, or a `Limit` shared with other tasks.
+    #: The key to which `concurrency` and `rate` apply, as a template or a function of the arguments. Also
+    #: accepts a `Limit`, which tasks can share.
     limit: KeyRule | Limit | None
-    #: How many jobs of one limit key are in hand at once, over all workers.
+    #: The maximum number of ready or running jobs per limit key, across all workers.
     concurrency: int | None
-    #: How many jobs of one limit key start per time, over all workers.
+    #: The rate limit per limit key, across all workers.
     rate: Rate | None
-    #: One live job for each key: a template or function of the arguments.
+    #: The key that identifies duplicate jobs, as a template or a function of the arguments.
     unique_key: KeyRule | None
-    #: Until when a job holds its unique key.
+    #: Whether a job holds its unique key until it finishes (`"end"`, the default) or until it starts.
     unique_until: Literal["end", "start"]
-    #: What an enqueue gets while its key is taken: the job that is there, or that one with the new arguments.
+    #: Whether a duplicate returns the existing job unchanged (`"existing"`, the default) or updates a waiting
+    #: job. Use `"replace"` together with `unique_until="start"`.
     on_duplicate: Literal["existing", "replace"]
-    #: A job that has not begun by then is cancelled.
+    #: Cancel the job if it has not started within this time after it was enqueued.
     expires: timedelta | None
-    #: When it starts by itself.
+    #: Run the task periodically. Accepts a `Cron`, an `Every`, or a list of them.
     schedule: Cron | Every | Sequence[Cron | Every] | None
 
 
