@@ -62,13 +62,13 @@ class MetricsView(View):
             text = "For who brings the view's token (Authorization: Bearer …), and for staff who may view jobs.\n"
             return HttpResponse(text, status=401, content_type=PLAIN, headers={"WWW-Authenticate": "Bearer"})
         # Late: most processes of a web server are never asked, and it takes up to 100 ms.
-        from .monitoring.prometheus import QueueMetrics, exposition
+        from .monitoring.prometheus import QueueMetrics, render_metrics
 
         try:
             seen = self._overview()
         except (DatabaseError, InterfaceError, TimeoutError):
             return HttpResponse("The database does not answer.\n", status=503, content_type=PLAIN)
-        said, content_type = exposition(QueueMetrics(seen), accept=request.headers.get("Accept", ""))
+        said, content_type = render_metrics(QueueMetrics(seen), accept=request.headers.get("Accept", ""))
         return HttpResponse(said, content_type=content_type, headers={"Cache-Control": "no-store"})
 
     def _may_read(self, request: HttpRequest) -> bool:

@@ -30,7 +30,7 @@ from ..constants import WAITING_STATES, State
 from ..formatting import showable, spoken
 from ..jobs.progress import progress_of
 from ..monitoring import history
-from ..monitoring.history import Named, Part, Sentence
+from ..monitoring.history import ObjectReference, SentencePart, Sentence
 
 NOTHING = "-"
 SHOWN_WORKER = 40
@@ -253,25 +253,25 @@ def refused_endings(job: Any) -> str:
     return linked(url, str(job.refused_endings), style="pgqueue-count")
 
 
-def told(part: Part) -> str:
+def told(part: SentencePart) -> str:
     """Return a sentence, or a part of one, as HTML."""
     if isinstance(part, Sentence):
         places: dict[str, Any] = {name: told(each) for name, each in part.parts.items()}
-        return format_html(part.form, **places) if places else conditional_escape(part.form)
+        return format_html(part.template, **places) if places else conditional_escape(part.template)
     if isinstance(part, tuple):
         return format_html_join("; ", "{}", ((told(each),) for each in part))
     if isinstance(part, datetime):
-        return timed(part, history.moment(part))
-    if isinstance(part, Named):
+        return timed(part, history.format_timestamp(part))
+    if isinstance(part, ObjectReference):
         link = linked(_address(part), part.key)
         return format_html("{} {}", link, badge(part.state, State)) if part.state else link
     return conditional_escape(str(part))
 
 
-def _address(named: Named) -> str:
-    if named.what == "queue":
+def _address(named: ObjectReference) -> str:
+    if named.model_name == "queue":
         return admin_url("job_changelist", queue=named.key)
-    return admin_url(f"{named.what}_change", named.key)
+    return admin_url(f"{named.model_name}_change", named.key)
 
 
 def parsed(text: str) -> Any:

@@ -22,7 +22,7 @@ from ..constants import MAX_ID, FailureKind, parse_id
 from ..db.routing import queue_database
 from ..formatting import spoken
 from ..models import Failure
-from ..monitoring.status import FailureGroup, failed_jobs, failure_groups, what_failed
+from ..monitoring.status import FailureGroup, fetch_failed_job_ids, fetch_failure_groups, format_failure_cause
 from . import actions, confirmation, display
 from .base import RecordAdmin
 from .filters import BEFORE, SPANS, BeforeFilter, JobFilter, NewestFilter, OverFilter, TaskFilter, WordFilter
@@ -190,7 +190,7 @@ class Window:
     @property
     def bounds(self) -> dict[str, Any]:
         """What both queries are given, so that they look at the same failures."""
-        return {"using": queue_database(), "most": LOOKED_AT, "before": self.before}
+        return {"using": queue_database(), "max_failures": LOOKED_AT, "before": self.before}
 
 
 def page(failure_admin: Any, request: HttpRequest) -> HttpResponse:
@@ -198,8 +198,8 @@ def page(failure_admin: Any, request: HttpRequest) -> HttpResponse:
     if not failure_admin.has_view_permission(request):
         raise PermissionDenied
     window = Window.of(request)
-    groups, count = failure_groups(window.over, groups=SHOWN_GROUPS, **window.bounds)
-    failed = failed_jobs(window.over, **window.bounds) if groups else {}
+    groups, count = fetch_failure_groups(window.over, max_groups=SHOWN_GROUPS, **window.bounds)
+    failed = fetch_failed_job_ids(window.over, **window.bounds) if groups else {}
     clock = Failure.objects.using(queue_database()).order_by("-pk").values_list(Now(), flat=True).first()
     wanted = {name: request.GET[name] for name in KIND_OF if name in request.GET}
     rows = [
@@ -238,7 +238,7 @@ def retry(failure_admin: Any, request: HttpRequest) -> HttpResponse:
         raise PermissionDenied
     window = Window.of(request)
     task, exception_class, kind = (request.GET.get(name, "") for name in KIND_OF)
-    ids = failed_jobs(window.over, **window.bounds).get((task, exception_class, kind), [])
+    ids = fetch_failed_job_ids(window.over, **window.bounds).get((task, exception_class, kind), [])
     if asked := confirmation.asked_about(request):
         ids = [job_id for job_id in ids if job_id in asked]
     back = display.admin_url("failure_groups")
@@ -254,7 +254,7 @@ def retry(failure_admin: Any, request: HttpRequest) -> HttpResponse:
             "Retry %(count)s jobs of %(task)s that failed with %(what)s?",
             len(ids),
         )
-        what = {"count": len(ids), "task": task, "what": what_failed(exception_class, kind)}
+        what = {"count": len(ids), "task": task, "what": format_failure_cause(exception_class, kind)}
         return confirmation.ask(
             failure_admin,
             request,

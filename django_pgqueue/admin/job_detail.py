@@ -25,8 +25,8 @@ from ..db.routing import queue_database
 from ..db.sql import HOLDS_KEY
 from ..formatting import spoken
 from ..models import Job
-from ..monitoring.explain import History, dependents_of, history_of
-from ..monitoring.history import SHOWN, Attempt, Outcome, job_row, moment
+from ..monitoring.explain import JobHistory, get_dependents, get_job_history
+from ..monitoring.history import MAX_HISTORY_ROWS, Attempt, AttemptStatus, fetch_annotated_job, format_timestamp
 from . import actions, display
 from .display import NOTHING, admin_url, cut, linked, told
 
@@ -57,10 +57,10 @@ def context(job: Any, *, redact: Callable[[Any], Any]) -> dict[str, Any]:
     job that was deleted meanwhile.
     """
     using = queue_database()
-    row = job_row(job.pk, using=using, **_document_columns())
+    row = fetch_annotated_job(job.pk, using=using, **_document_columns())
     if row is None:
         return {}
-    found = history_of(
+    found = get_job_history(
         row,
         failures=display.may_view("failure"),
         rejections=display.may_view("rejection"),
@@ -84,8 +84,8 @@ def context(job: Any, *, redact: Callable[[Any], Any]) -> dict[str, Any]:
             for name, label in _lists().items()
             if name in found.has_more
         ],
-        "shown": SHOWN,
-        "sides": [side for side in (found.needs, dependents_of(job, using)) if side is not None],
+        "shown": MAX_HISTORY_ROWS,
+        "sides": [side for side in (found.prerequisites, get_dependents(job, using)) if side is not None],
     }
 
 
@@ -301,11 +301,11 @@ class Axis:
         return Bar(tone=tone, x=self.percent(begin), width=f"{width:.2f}%")
 
 
-def picture_of(history: History) -> Picture | None:
+def picture_of(history: JobHistory) -> Picture | None:
     """Return the picture; None for a job of whose claims no time is known."""
     attempts = history.attempts[-MAX_DRAWN_ATTEMPTS:]
     waits = [(each.waited_since, each.claimed_at) for each in attempts]
-    waits = [*waits, (history.waits_since, history.at)]
+    waits = [*waits, (history.waiting_since, history.at)]
     waited = [(begin, end) for begin, end in waits if begin and end and begin <= end]
     spans = [span for attempt in attempts if (span := _span(attempt, history))]
     rejections = [rejection.created_at for attempt in attempts for rejection in attempt.rejections]
@@ -319,22 +319,22 @@ def picture_of(history: History) -> Picture | None:
             Lane(label=_("Waiting"), top=0, bars=[axis.bar("waiting", *wait) for wait in waited]),
             *lanes,
         ],
-        begin=moment(axis.begin),
-        end=moment(axis.end),
+        begin=format_timestamp(axis.begin),
+        end=format_timestamp(axis.end),
         is_to_scale=axis.is_to_scale,
         left_out=max(history.claims - len(attempts), 0),
     )
 
 
-def _span(attempt: Attempt, history: History) -> Span | None:
+def _span(attempt: Attempt, history: JobHistory) -> Span | None:
     """Return how long the attempt had the job; a point if only one end of it is known."""
-    end = history.at if attempt.outcome == Outcome.RUNNING else attempt.ended_at
+    end = history.at if attempt.outcome == AttemptStatus.RUNNING else attempt.ended_at
     known = [at for at in (attempt.claimed_at, end) if at]
     return (known[0], max(known)) if known else None
 
 
-def _lane(attempt: Attempt, history: History, axis: Axis, place: int) -> Lane:
-    span, until = _span(attempt, history), attempt.heard_until
+def _lane(attempt: Attempt, history: JobHistory, axis: Axis, place: int) -> Lane:
+    span, until = _span(attempt, history), attempt.last_rejected_at
     bars = [axis.bar(attempt.outcome.value, *span)] if span else []
     if span and until and until > span[1]:
         bars.append(axis.bar("overrun", span[1], until))
@@ -351,7 +351,7 @@ def _label(attempt: Attempt, span: Span | None) -> str:
     if span is None or attempt.claimed_at is None or span[0] == span[1]:
         return _("Generation %(generation)s: %(outcome)s") % words
     words["time"] = spoken(span[1] - span[0])
-    if attempt.heard_until and attempt.heard_until > span[1]:
-        words["more"] = spoken(attempt.heard_until - span[1])
+    if attempt.last_rejected_at and attempt.last_rejected_at > span[1]:
+        words["more"] = spoken(attempt.last_rejected_at - span[1])
         return _("Generation %(generation)s: %(outcome)s, %(time)s + %(more)s") % words
     return _("Generation %(generation)s: %(outcome)s, %(time)s") % words

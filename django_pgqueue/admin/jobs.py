@@ -23,7 +23,7 @@ from ..db.routing import queue_database
 from ..formatting import showable
 from ..models import Job, Rejection, Worker
 from ..models.querysets import count_subquery
-from ..monitoring.history import LastItem
+from ..monitoring.history import LastArrayItem
 from . import actions as admin_actions
 from . import display, job_detail
 from .base import ReadOnlyAdmin
@@ -139,7 +139,7 @@ class JobAdmin(ReadOnlyAdmin):
         with_worker: QuerySet[Any] = (
             super()
             .get_queryset(request)
-            .annotate(last_worker=LastItem(F("worker_ids")), is_queue_paused=IS_OF_PAUSED)
+            .annotate(last_worker=LastArrayItem(F("worker_ids")), is_queue_paused=IS_OF_PAUSED)
             .annotate(has_worker=Exists(Worker.objects.filter(pk=OuterRef("last_worker"))))
         )
         return with_worker

@@ -16,7 +16,7 @@ from ..constants import BURST, LIMIT_CONCURRENCY, RATE_COUNT, RATE_PER, State
 from ..db.routing import queue_database
 from ..formatting import spoken
 from ..models import LimitState
-from ..monitoring.status import MAX_COUNTED_PER_LIMIT, limit_status, rule_of
+from ..monitoring.status import MAX_COUNTED_PER_LIMIT, limit_status, format_limit_rule
 from ..operations.limits import change_limit
 from . import display
 from .base import ReadOnlyAdmin, ShownForm
@@ -62,7 +62,7 @@ def holds(limit: Any) -> str:
 @admin.display(description=gettext_lazy("rule of its jobs"))
 def jobs_rule(limit: Any) -> str:
     """What its newest job brought."""
-    return rule_of(limit.concurrency, limit.rate, limit.burst) or display.NOTHING
+    return format_limit_rule(limit.concurrency, limit.rate, limit.burst) or display.NOTHING
 
 
 @admin.display(description=gettext_lazy("set by"))

@@ -20,8 +20,8 @@ from ..db.routing import queue_database
 from ..monitoring import health
 from ..monitoring.health import Problem, QueueHealth
 from ..monitoring.overview import Overview, overview
-from ..monitoring.stats import Step, history
-from ..monitoring.status import BLOCKED_COUNTED, FailureGroup, Health, counted
+from ..monitoring.stats import TimeSeriesPoint, fetch_time_series
+from ..monitoring.status import MAX_COUNTED_BLOCKED_JOBS, FailureGroup, WorkerHealth, format_capped_count
 from . import display
 from .display import admin_url
 
@@ -68,19 +68,19 @@ def context(request: HttpRequest) -> dict[str, Any]:
         "queues": [
             {
                 "queue": queue,
-                "due": counted(queue.status.ready + queue.status.overdue),
-                "running": counted(queue.status.running),
-                "blocked": counted(queue.status.blocked, BLOCKED_COUNTED),
-                "scheduled": counted(queue.status.scheduled),
+                "due": format_capped_count(queue.status.ready + queue.status.overdue),
+                "running": format_capped_count(queue.status.running),
+                "blocked": format_capped_count(queue.status.blocked, MAX_COUNTED_BLOCKED_JOBS),
+                "scheduled": format_capped_count(queue.status.scheduled),
                 "tone": _tone(queue.health),
-                "is_wrong": queue.health in health.BAD,  # why is said on top
+                "is_wrong": queue.health in health.UNHEALTHY_STATUSES,  # why is said on top
                 "url": admin_url("job_changelist", queue=queue.name),
             }
             for queue in found.queues
         ],
         "health": [
             (state.label, count)
-            for state in Health
+            for state in WorkerHealth
             if (count := sum(worker.health == state for worker in found.workers))
         ],
         "workers": [
@@ -132,13 +132,13 @@ def _way_to_group(group: FailureGroup) -> str:
 
 def _charts(over: timedelta, step: timedelta, found: Overview, using: str) -> list[Chart]:
     """Return what became of attempts, and for how long jobs waited, in each step of a time."""
-    steps = history(over, step=step, using=using)
+    steps = fetch_time_series(over, step=step, using=using)
     if over == HOUR:
         attempts, waits = _("Attempts a minute, last hour"), _("Mean wait in seconds, last hour")
     else:
         attempts, waits = _("Attempts in 15 minutes, last day"), _("Mean wait in seconds, last day")
 
-    def failed(item: Step) -> int:
+    def failed(item: TimeSeriesPoint) -> int:
         return item.failed + item.retried
 
     return [

@@ -22,7 +22,7 @@ from ..db.routing import queue_database
 from ..formatting import showable, spoken
 from ..models import Queue
 from ..models.querysets import IS_PAUSED
-from ..monitoring.status import BLOCKED_COUNTED, COUNTED, QueueStatus, counted, queue_status
+from ..monitoring.status import MAX_COUNTED_BLOCKED_JOBS, MAX_COUNTED_JOBS, QueueStatus, format_capped_count, queue_status
 from ..operations.queues import pause_queue, resume_queue, set_queue_concurrency
 from . import display
 from .base import ReadOnlyAdmin, ShownForm
@@ -68,8 +68,8 @@ def _counter(of: State) -> Any:
             return ""
         count = getattr(queue.status, of.value)
         url = display.admin_url("job_changelist", queue=queue.name, state=of.value)
-        most = BLOCKED_COUNTED if of == State.BLOCKED else COUNTED
-        return display.linked(url, counted(count, most), style="pgqueue-count") if count else "0"
+        most = MAX_COUNTED_BLOCKED_JOBS if of == State.BLOCKED else MAX_COUNTED_JOBS
+        return display.linked(url, format_capped_count(count, most), style="pgqueue-count") if count else "0"
 
     shown.__name__ = of.value
     return shown

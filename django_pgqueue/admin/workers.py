@@ -20,8 +20,8 @@ from django.utils.translation import gettext_lazy, ngettext
 from ..db.routing import queue_database
 from ..formatting import spoken
 from ..models import Job, Worker
-from ..monitoring.history import LastItem
-from ..monitoring.status import Health, health_of
+from ..monitoring.history import LastArrayItem
+from ..monitoring.status import WorkerHealth, classify_worker_health
 from ..operations.workers import answer_of, drain_worker
 from . import confirmation, display
 from .base import ReadOnlyAdmin
@@ -33,15 +33,15 @@ SHOWN_JOBS = 50
 def status(worker: Any) -> str:
     """Whether it is there, by when it was last seen; it says nothing about who owns a job."""
     health = _health(worker)
-    tone = {Health.ALIVE: "done", Health.DRAINING: "scheduled", Health.DEAD: "failed"}[health]
+    tone = {WorkerHealth.ALIVE: "done", WorkerHealth.DRAINING: "scheduled", WorkerHealth.DEAD: "failed"}[health]
     word = str(health.label)
-    if health == Health.ALIVE and worker.drain_requested_at:
+    if health == WorkerHealth.ALIVE and worker.drain_requested_at:
         tone, word = "scheduled", _("asked to drain")
     return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', tone, word)
 
 
-def _health(worker: Any) -> Health:
-    return health_of(unseen_for=worker.unseen_for, draining=worker.draining)
+def _health(worker: Any) -> WorkerHealth:
+    return classify_worker_health(unseen_for=worker.unseen_for, draining=worker.draining)
 
 
 @admin.display(description=gettext_lazy("seen"))
@@ -86,7 +86,7 @@ def runs_now(worker: Any) -> str:
     """The jobs whose newest claim is the worker's, the oldest first: by the index on running ones."""
     if not display.may_view("job"):
         return display.NOTHING
-    jobs = Job.objects.using(queue_database()).running().alias(last_worker=LastItem(F("worker_ids")))
+    jobs = Job.objects.using(queue_database()).running().alias(last_worker=LastArrayItem(F("worker_ids")))
     found = list(
         jobs.filter(last_worker=worker.pk).order_by("pk").values_list("pk", "task")[: SHOWN_JOBS + 1]
     )
@@ -135,7 +135,7 @@ class WorkerAdmin(ReadOnlyAdmin):
     @admin.display(description=gettext_lazy("running jobs"))
     def running_of(self, worker: Worker) -> str:
         """Busy slots of all slots, with the way to their jobs; a dead worker's last word on it is no news."""
-        if _health(worker) == Health.DEAD:
+        if _health(worker) == WorkerHealth.DEAD:
             return display.NOTHING
         text = _("%(running)s of %(concurrency)s") % {
             "running": worker.running,

@@ -19,7 +19,7 @@ from ..policies.limits import WITH_ROOM
 from ..policies.queues import IS_PAUSED
 from ..policies.workflows import UNMET
 
-MOST_IDS = 100
+MAX_REPORTED_IDS = 100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,7 +32,7 @@ class Invariant:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Finding:
+class InvariantResult:
     """The reply for one invariant: the offending ids, at most MOST_IDS, smallest first."""
 
     invariant: Invariant
@@ -44,23 +44,23 @@ class Finding:
         return not self.ids
 
 
-def audit(*, using: str | None = None) -> list[Finding]:
+def audit(*, using: str | None = None) -> list[InvariantResult]:
     """Check every invariant in one read-only snapshot of the queue's database."""
     using = queue_database(using)
     with transaction.atomic(using=using), connections[using].cursor() as cursor:
         if not in_nested_block(connections[using]):
             cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
-        return [_check(cursor, invariant) for invariant in INVARIANTS]
+        return [_check_invariant(cursor, invariant) for invariant in INVARIANTS]
 
 
-def _check(cursor: CursorWrapper, invariant: Invariant) -> Finding:
+def _check_invariant(cursor: CursorWrapper, invariant: Invariant) -> InvariantResult:
     cursor.execute(
-        f"SELECT DISTINCT id FROM ({invariant.statement}) AS offending ORDER BY id LIMIT {MOST_IDS}"
+        f"SELECT DISTINCT id FROM ({invariant.statement}) AS offending ORDER BY id LIMIT {MAX_REPORTED_IDS}"
     )
-    return Finding(invariant=invariant, ids=[row[0] for row in cursor.fetchall()])
+    return InvariantResult(invariant=invariant, ids=[row[0] for row in cursor.fetchall()])
 
 
-_JOBS = "SELECT j.id FROM django_pgqueue_job AS j WHERE"
+_SELECT_JOBS_WHERE = "SELECT j.id FROM django_pgqueue_job AS j WHERE"
 _NOT_PAUSED = f"""NOT EXISTS (
                 SELECT FROM django_pgqueue_queue AS q WHERE q.name IN (j.queue, '*') AND {IS_PAUSED})"""
 
@@ -77,57 +77,57 @@ OVER_LIMIT = """
                     > GREATEST(l.rule_changed_at, l.set_at)"""
 
 
-def _worker_since(moment: str) -> str:
+def _worker_active_since_sql(timestamp_sql: str) -> str:
     """Return whether a worker has been at work since then."""
     return f"""EXISTS (SELECT FROM django_pgqueue_worker
-                          WHERE started_at < {moment} AND seen_at > statement_timestamp() - interval '1 minute'
+                          WHERE started_at < {timestamp_sql} AND seen_at > statement_timestamp() - interval '1 minute'
                                 AND NOT draining)"""
 
 
 # A sweep takes seconds, with very many keys a minute. Room counts if it has been there for longer than two: so long no
 # job of the key was claimed or ended and its rule did not change, the tokens were there, and a worker was at work. What
 # a job of a flow has needed must have been done for as long.
-_SINCE = "(statement_timestamp() - interval '5 minutes')"
-_HAD_ROOM = WITH_ROOM.replace(
+_LIMIT_STALL_CUTOFF = "(statement_timestamp() - interval '5 minutes')"
+_KEYS_WITH_CAPACITY_AT_CUTOFF = WITH_ROOM.replace(
     "%(keys)s::text[]", "ARRAY(SELECT limit_key::text FROM django_pgqueue_job WHERE state = 'blocked')"
-).replace("statement_timestamp()", _SINCE)
-LIMIT_STANDS_STILL = f"""
+).replace("statement_timestamp()", _LIMIT_STALL_CUTOFF)
+STALLED_LIMITS = f"""
             SELECT min(j.id) AS id
             FROM django_pgqueue_job AS j LEFT JOIN django_pgqueue_limitstate AS l ON l.key = j.limit_key
             WHERE j.state = 'blocked' AND j.awaits_prerequisites IS NULL
-              AND GREATEST(j.enqueued_at, j.run_after, l.rule_changed_at, l.set_at) < {_SINCE}
+              AND GREATEST(j.enqueued_at, j.run_after, l.rule_changed_at, l.set_at) < {_LIMIT_STALL_CUTOFF}
               AND NOT EXISTS (SELECT FROM django_pgqueue_prerequisite AS p
                               JOIN django_pgqueue_job AS n ON n.id = p.depends_on_id
-                              WHERE p.job_id = j.id AND n.finished_at >= {_SINCE})
-              AND (l.key IS NULL OR l.key IN ({_HAD_ROOM}))
+                              WHERE p.job_id = j.id AND n.finished_at >= {_LIMIT_STALL_CUTOFF})
+              AND (l.key IS NULL OR l.key IN ({_KEYS_WITH_CAPACITY_AT_CUTOFF}))
               AND j.limit_key NOT IN (
                   SELECT o.limit_key FROM django_pgqueue_job AS o
                   WHERE o.limit_key IS NOT NULL AND (
-                      GREATEST(o.last_attempted_at, o.finished_at) >= {_SINCE}
-                      OR o.id IN (SELECT job_id FROM django_pgqueue_failure WHERE created_at >= {_SINCE}
-                                  UNION SELECT job_id FROM django_pgqueue_event WHERE created_at >= {_SINCE})))
-              AND {_worker_since(_SINCE)}
+                      GREATEST(o.last_attempted_at, o.finished_at) >= {_LIMIT_STALL_CUTOFF}
+                      OR o.id IN (SELECT job_id FROM django_pgqueue_failure WHERE created_at >= {_LIMIT_STALL_CUTOFF}
+                                  UNION SELECT job_id FROM django_pgqueue_event WHERE created_at >= {_LIMIT_STALL_CUTOFF})))
+              AND {_worker_active_since_sql(_LIMIT_STALL_CUTOFF)}
             GROUP BY j.limit_key"""
 
 # Jobs that wait for others of which none is live: whoever ended the last one lets them go on or cancels them, and after
 # a crash the sweep does. That reads 2,500 of them a second at most, so two walks take 0.8 ms for each that waits. While
 # anything that it needs is live, the sweep lets a job wait, also if something else has failed. A deleted one has left
 # no time: for seconds after that, what needs it may be told too early.
-_TWO_WALKS = """(SELECT statement_timestamp() - interval '5 minutes' - count(*) * interval '1 millisecond'
+_WORKFLOW_STALL_CUTOFF = """(SELECT statement_timestamp() - interval '5 minutes' - count(*) * interval '1 millisecond'
                  FROM django_pgqueue_job WHERE state = 'blocked' AND awaits_prerequisites IS NOT NULL)"""
-_NOBODY_LIVES = f"""
+_NO_UNFINISHED_PREREQUISITES = f"""
             SELECT j.id FROM django_pgqueue_job AS j
             WHERE j.state = 'blocked' AND j.awaits_prerequisites IS NOT NULL
-              AND GREATEST(j.enqueued_at, j.run_after) < {_TWO_WALKS}
+              AND GREATEST(j.enqueued_at, j.run_after) < {_WORKFLOW_STALL_CUTOFF}
               AND NOT EXISTS (SELECT FROM django_pgqueue_prerequisite AS p
                               JOIN django_pgqueue_job AS n ON n.id = p.depends_on_id
-                              WHERE p.job_id = j.id AND (n.finished_at IS NULL OR n.finished_at >= {_TWO_WALKS}))
-              AND {_worker_since(_TWO_WALKS)}"""
-HAS_ALL_IT_NEEDS = f"{_NOBODY_LIVES} AND NOT EXISTS ({UNMET})"
-WAITS_IN_VAIN = f"{_NOBODY_LIVES} AND EXISTS ({UNMET})"
+                              WHERE p.job_id = j.id AND (n.finished_at IS NULL OR n.finished_at >= {_WORKFLOW_STALL_CUTOFF}))
+              AND {_worker_active_since_sql(_WORKFLOW_STALL_CUTOFF)}"""
+STALLED_DEPENDENTS = f"{_NO_UNFINISHED_PREREQUISITES} AND NOT EXISTS ({UNMET})"
+ORPHANED_DEPENDENTS = f"{_NO_UNFINISHED_PREREQUISITES} AND EXISTS ({UNMET})"
 
 # Only jobs of the schedule's own task: these may hand their headers on to the jobs that they enqueue.
-TWO_OF_ONE_OCCURRENCE = """
+DUPLICATE_OCCURRENCES = """
             SELECT unnest(array_agg(j.id)) AS id
             FROM django_pgqueue_job AS j JOIN django_pgqueue_schedule AS s
                 ON s.name = j.headers ->> 'schedule' AND s.task = j.task
@@ -137,49 +137,49 @@ INVARIANTS = (
     Invariant(
         name="running-has-lease",
         text="A job has a lease exactly while it is running",
-        statement=f"{_JOBS} (j.state = 'running') <> (j.lease_until IS NOT NULL)",
+        statement=f"{_SELECT_JOBS_WHERE} (j.state = 'running') <> (j.lease_until IS NOT NULL)",
     ),
     Invariant(
         name="generation-counts-claims",
         text="The generation is the number of claims, of which the last 100 have their workers",
-        statement=f"{_JOBS} LEAST(j.generation, {MAX_WORKER_IDS}) <> cardinality(j.worker_ids)",
+        statement=f"{_SELECT_JOBS_WHERE} LEAST(j.generation, {MAX_WORKER_IDS}) <> cardinality(j.worker_ids)",
     ),
     Invariant(
         name="attempts-within-generation",
         text="No job has been attempted more often than it was claimed",
-        statement=f"{_JOBS} j.attempts > j.generation",
+        statement=f"{_SELECT_JOBS_WHERE} j.attempts > j.generation",
     ),
     Invariant(
         name="waiting-has-attempts-left",
         text="No waiting job has spent its attempts",
-        statement=f"{_JOBS} j.state IN ('ready', 'blocked', 'scheduled') AND j.attempts >= j.max_attempts",
+        statement=f"{_SELECT_JOBS_WHERE} j.state IN ('ready', 'blocked', 'scheduled') AND j.attempts >= j.max_attempts",
     ),
     Invariant(
         name="finished-was-claimed",
         text="No job is done or failed that was never claimed",
-        statement=f"{_JOBS} j.state IN ('done', 'failed') AND (j.generation = 0 OR j.started_at IS NULL)",
+        statement=f"{_SELECT_JOBS_WHERE} j.state IN ('done', 'failed') AND (j.generation = 0 OR j.started_at IS NULL)",
     ),
     Invariant(
         name="finished-has-timestamp",
         text="A job has an end exactly when it is done, failed or cancelled",
-        statement=f"{_JOBS} (j.state IN ('done', 'failed', 'cancelled')) <> (j.finished_at IS NOT NULL)",
+        statement=f"{_SELECT_JOBS_WHERE} (j.state IN ('done', 'failed', 'cancelled')) <> (j.finished_at IS NOT NULL)",
     ),
     Invariant(
         name="expired-is-recovered",
         text="No lease has been expired for more than an hour, but in paused queues",
-        statement=f"""{_JOBS} j.state = 'running' AND j.lease_until < statement_timestamp() - interval '1 hour'
+        statement=f"""{_SELECT_JOBS_WHERE} j.state = 'running' AND j.lease_until < statement_timestamp() - interval '1 hour'
             AND {_NOT_PAUSED}""",
     ),
     Invariant(
         name="past-expiry-is-cancelled",
         text="No job waits that should have begun more than an hour ago or not at all",
-        statement=f"""{_JOBS} j.state IN ('ready', 'blocked', 'scheduled') AND j.attempts = 0
+        statement=f"""{_SELECT_JOBS_WHERE} j.state IN ('ready', 'blocked', 'scheduled') AND j.attempts = 0
             AND j.expires_at < statement_timestamp() - interval '1 hour'""",
     ),
     Invariant(
         name="blocked-has-reason",
         text="Every blocked job has a limit or other jobs that it waits for",
-        statement=f"{_JOBS} j.state = 'blocked' AND j.limit_key IS NULL AND j.awaits_prerequisites IS NULL",
+        statement=f"{_SELECT_JOBS_WHERE} j.state = 'blocked' AND j.limit_key IS NULL AND j.awaits_prerequisites IS NULL",
     ),
     Invariant(
         name="within-limit",
@@ -189,22 +189,22 @@ INVARIANTS = (
     Invariant(
         name="no-stalled-limit",
         text="No limit has had blocked jobs and room for them for minutes, with a worker there",
-        statement=LIMIT_STANDS_STILL,
+        statement=STALLED_LIMITS,
     ),
     Invariant(
         name="no-stalled-workflow",
         text="No job has waited for minutes that has all it needs, with a worker there",
-        statement=HAS_ALL_IT_NEEDS,
+        statement=STALLED_DEPENDENTS,
     ),
     Invariant(
         name="no-orphaned-dependent",
         text="No job has waited for minutes for jobs that have failed or are gone, with a worker there",
-        statement=WAITS_IN_VAIN,
+        statement=ORPHANED_DEPENDENTS,
     ),
     Invariant(
         name="one-job-per-occurrence",
         text="No occurrence of a schedule has two jobs",
-        statement=TWO_OF_ONE_OCCURRENCE,
+        statement=DUPLICATE_OCCURRENCES,
     ),
     Invariant(
         name="unique-keys",

@@ -13,8 +13,8 @@ from django.utils.translation import gettext_lazy, gettext_noop, ngettext
 
 from ..constants import FailureKind
 from ..formatting import spoken
-from .stats import Rates
-from .status import FailureGroup, Health, QueueStatus, WorkerStatus, counted
+from .stats import RecentStats
+from .status import FailureGroup, WorkerHealth, QueueStatus, WorkerStatus, format_capped_count
 
 
 class QueueHealth(TextChoices):
@@ -44,74 +44,74 @@ class Thresholds:
     failures: int = 10
 
 
-def judge(
+def classify_queue_health(
     queue: QueueStatus,
     *,
-    lately: Rates,
+    recent_stats: RecentStats,
     workers: Sequence[WorkerStatus],
     thresholds: Thresholds,
-    every: QueueStatus | None = None,
+    wildcard_status: QueueStatus | None = None,
 ) -> tuple[QueueHealth, str]:
     """Return how a queue fares, and why, in the present language.
 
     `lately` is its last hour at least; `every` is what all queues are told, if anything.
     """
     if queue.is_paused:
-        return QueueHealth.PAUSED, _why_paused(queue, every)
+        return QueueHealth.PAUSED, _describe_pause(queue, wildcard_status)
     # A job that is scheduled needs no worker yet, and one that runs has its own, which may be draining.
-    due, waits = queue.ready + queue.overdue, queue.oldest_due_age or timedelta(0)
+    due, due_age = queue.ready + queue.overdue, queue.oldest_due_age or timedelta(0)
     needs_worker = due or queue.expired or queue.blocked
     if needs_worker and not any(worker.serves(queue.name) for worker in workers):
-        return QueueHealth.UNSERVED, _why_unserved(due, waits, workers)
+        return QueueHealth.UNSERVED, _describe_unserved_queue(due, due_age, workers)
     if queue.expired_for is not None and queue.expired_for > thresholds.behind_after:
-        return QueueHealth.STUCK, _why_not_taken_over(queue)
+        return QueueHealth.STUCK, _describe_expired_leases(queue)
     if (
         due
-        and waits > thresholds.stuck_after
-        and _silence(queue, lately) > thresholds.stuck_after
-        and _has_room(queue, workers)
+        and due_age > thresholds.stuck_after
+        and _time_since_last_claim(queue, recent_stats) > thresholds.stuck_after
+        and _has_free_capacity(queue, workers)
     ):
         return QueueHealth.STUCK, _(
             "the oldest job has been due for %(time)s, and none was claimed lately"
-        ) % {"time": spoken(waits)}
-    if due and waits > thresholds.behind_after:
-        return QueueHealth.BEHIND, _("the oldest job has been due for %(time)s") % {"time": spoken(waits)}
+        ) % {"time": spoken(due_age)}
+    if due and due_age > thresholds.behind_after:
+        return QueueHealth.BEHIND, _("the oldest job has been due for %(time)s") % {"time": spoken(due_age)}
     if due or queue.running:
         return QueueHealth.BUSY, _("%(due)s due, %(running)s running") % {
-            "due": counted(due),
-            "running": counted(queue.running),
+            "due": format_capped_count(due),
+            "running": format_capped_count(queue.running),
         }
     return QueueHealth.IDLE, _("no job is due")
 
 
-def _has_room(queue: QueueStatus, workers: Sequence[WorkerStatus]) -> bool:
+def _has_free_capacity(queue: QueueStatus, workers: Sequence[WorkerStatus]) -> bool:
     """Return whether a job of it could begin now: one that waits for a slot is not stuck, however long that takes."""
     if queue.concurrency is not None and queue.running >= queue.concurrency:
         return False
     return any(worker.running < worker.concurrency for worker in workers if worker.serves(queue.name))
 
 
-def _silence(queue: QueueStatus, lately: Rates) -> timedelta:
+def _time_since_last_claim(queue: QueueStatus, recent_stats: RecentStats) -> timedelta:
     """Return for how long nothing was claimed of a queue, counted from the end of that minute."""
-    if lately.claimed_at is None:
+    if recent_stats.claimed_at is None:
         return timedelta.max
-    return queue.at - lately.claimed_at - timedelta(minutes=1)
+    return queue.at - recent_stats.claimed_at - timedelta(minutes=1)
 
 
-def _why_paused(queue: QueueStatus, every: QueueStatus | None) -> str:
-    told, parts = queue, []
+def _describe_pause(queue: QueueStatus, wildcard_status: QueueStatus | None) -> str:
+    paused_queue, parts = queue, []
     if not queue.has_pause:
-        told, parts = every or queue, [_("every queue is paused")]
-    parts.append(_("by %(who)s") % {"who": told.paused_by} if told.paused_by else _("by an operator"))
-    if told.paused_at is not None:
-        parts.append(_("%(time)s ago") % {"time": spoken(queue.at - told.paused_at)})
-    if told.resume_at is not None:
-        parts.append(_("for another %(time)s") % {"time": spoken(told.resume_at - queue.at)})
+        paused_queue, parts = wildcard_status or queue, [_("every queue is paused")]
+    parts.append(_("by %(who)s") % {"who": paused_queue.paused_by} if paused_queue.paused_by else _("by an operator"))
+    if paused_queue.paused_at is not None:
+        parts.append(_("%(time)s ago") % {"time": spoken(queue.at - paused_queue.paused_at)})
+    if paused_queue.resume_at is not None:
+        parts.append(_("for another %(time)s") % {"time": spoken(paused_queue.resume_at - queue.at)})
     return ", ".join(parts)
 
 
-def _why_unserved(due: int, waits: timedelta, workers: Sequence[WorkerStatus]) -> str:
-    if any(worker.health == Health.ALIVE for worker in workers):
+def _describe_unserved_queue(due: int, due_age: timedelta, workers: Sequence[WorkerStatus]) -> str:
+    if any(worker.health == WorkerHealth.ALIVE for worker in workers):
         reason = _("no worker that is alive has it among its queues")
     else:
         reason = _("no worker is alive")
@@ -122,16 +122,16 @@ def _why_unserved(due: int, waits: timedelta, workers: Sequence[WorkerStatus]) -
         "%(reason)s; %(count)s jobs are due, the oldest for %(time)s",
         due,
     )
-    return text % {"reason": reason, "count": counted(due), "time": spoken(waits)}
+    return text % {"reason": reason, "count": format_capped_count(due), "time": spoken(due_age)}
 
 
-def _why_not_taken_over(queue: QueueStatus) -> str:
+def _describe_expired_leases(queue: QueueStatus) -> str:
     text = ngettext(
         "the lease of %(count)s job has expired, %(time)s ago, and nobody has taken it over",
         "the leases of %(count)s jobs have expired, the first %(time)s ago, and nobody has taken them over",
         queue.expired,
     )
-    return text % {"count": counted(queue.expired), "time": spoken(queue.expired_for or timedelta(0))}
+    return text % {"count": format_capped_count(queue.expired), "time": spoken(queue.expired_for or timedelta(0))}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,8 +139,8 @@ class QueueOverview:
     """A queue's job counts, recent statistics, workers and health. `reason` explains `health`."""
 
     status: QueueStatus
-    five_minutes: Rates
-    hour: Rates
+    five_minutes: RecentStats
+    hour: RecentStats
     served_by: tuple[str, ...]
     health: QueueHealth
     reason: str
@@ -175,16 +175,16 @@ class Rerun:
             text = _("generation %(generation)s never came to an end, and its lease expired")
             return text % {"generation": self.generation}
         text = _("generation %(generation)s lost it to generation %(current)s, and its late end was refused")
-        said = text % {"generation": self.generation, "current": self.current_generation}
+        reason = text % {"generation": self.generation, "current": self.current_generation}
         return (
-            said
+            reason
             if self.late_by is None
-            else _("%(what)s %(time)s later") % {"what": said, "time": spoken(self.late_by)}
+            else _("%(what)s %(time)s later") % {"what": reason, "time": spoken(self.late_by)}
         )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Snapshot:
+class OldestSnapshot:
     """The database's oldest snapshot, which prevents VACUUM from removing dead rows.
 
     Attributes:
@@ -208,7 +208,7 @@ class Snapshot:
 
 
 # What the database says of them.
-HOLDERS = (
+SNAPSHOT_HOLDERS = (
     gettext_noop("session"),
     gettext_noop("prepared transaction"),
     gettext_noop("slot"),
@@ -243,7 +243,7 @@ class Problem:
 
 
 # The kinds, beside the words of `QueueHealth`.
-NO_WORKER, QUEUES = "no_worker", "too_many_queues"
+NO_WORKER, TOO_MANY_QUEUES = "no_worker", "too_many_queues"
 FAILURES, DEAD_WORKER, REJECTIONS, SNAPSHOT, SCHEDULE = (
     "failures",
     "dead_worker",
@@ -251,44 +251,44 @@ FAILURES, DEAD_WORKER, REJECTIONS, SNAPSHOT, SCHEDULE = (
     "snapshot",
     "schedule",
 )
-NAMED = 5
+MAX_LISTED_NAMES = 5
 HOUR = timedelta(hours=1)
-MEANT = (FailureKind.CANCELLED, FailureKind.PREREQUISITE)
-BAD = (QueueHealth.UNSERVED, QueueHealth.STUCK, QueueHealth.BEHIND)
-NOTHING = timedelta(0)
+CANCELLATION_KINDS = (FailureKind.CANCELLED, FailureKind.PREREQUISITE)
+UNHEALTHY_STATUSES = (QueueHealth.UNSERVED, QueueHealth.STUCK, QueueHealth.BEHIND)
+ZERO_DURATION = timedelta(0)
 # For so long a worker that died is news, if others have taken over its jobs.
-NEWS = timedelta(minutes=10)
+DEAD_WORKER_REPORT_PERIOD = timedelta(minutes=10)
 # When the snapshot of a standby or slot was made is on no record: it is old after so many transactions.
-MANY_TRANSACTIONS = 1_000_000
+OLD_SNAPSHOT_TRANSACTIONS = 1_000_000
 
 
-def of_queues(
+def find_queue_problems(
     queues: Sequence[QueueOverview], workers: Sequence[WorkerStatus], thresholds: Thresholds
 ) -> Iterator[Problem]:
     """Give the queues that do not fare well, the latest first, and attempts that had lost jobs.
 
     While the only worker is being replaced nobody serves its queues: that is critical only once a job waits for long.
     """
-    queues = sorted(queues, key=_lateness, reverse=True)
+    queues = sorted(queues, key=_get_longest_delay, reverse=True)
     unserved = [queue.name for queue in queues if queue.health == QueueHealth.UNSERVED]
-    is_alone = not any(worker.health == Health.ALIVE for worker in workers)
-    if unserved and is_alone:
+    no_worker_alive = not any(worker.health == WorkerHealth.ALIVE for worker in workers)
+    if unserved and no_worker_alive:
         text = _("No worker is alive, and there are jobs in: %(queues)s")
         is_late = any(
-            _lateness(queue) > thresholds.behind_after for queue in queues if queue.name in unserved
+            _get_longest_delay(queue) > thresholds.behind_after for queue in queues if queue.name in unserved
         )
         yield Problem(
             severity=Severity.CRITICAL if is_late else Severity.WARNING,
             kind=NO_WORKER,
             subject="",
-            text=text % {"queues": _enumerated(unserved)},
+            text=text % {"queues": _format_name_list(unserved)},
             hint=_("start a worker: %(command)s") % {"command": "manage.py runworker"},
         )
     for queue in queues:
-        if queue.health == QueueHealth.UNSERVED and is_alone:
+        if queue.health == QueueHealth.UNSERVED and no_worker_alive:
             continue
-        if queue.health in BAD:
-            is_late = queue.health == QueueHealth.UNSERVED and _lateness(queue) > thresholds.behind_after
+        if queue.health in UNHEALTHY_STATUSES:
+            is_late = queue.health == QueueHealth.UNSERVED and _get_longest_delay(queue) > thresholds.behind_after
             is_critical = is_late or queue.health == QueueHealth.STUCK
             text = _("Queue %(queue)s: %(health)s, %(reason)s")
             yield Problem(
@@ -299,49 +299,49 @@ def of_queues(
                 hint=_get_queue_hint(queue),
             )
     for queue in queues:
-        if refused := queue.hour.rejected:
+        if rejected := queue.hour.rejected:
             text = ngettext(
                 "Queue %(queue)s: %(count)s attempt of the last hour had lost its job to another by its end",
                 "Queue %(queue)s: %(count)s attempts of the last hour had lost their jobs to others by their end",
-                refused,
+                rejected,
             )
             yield Problem(
                 severity=Severity.WARNING,
                 kind=REJECTIONS,
                 subject=queue.name,
-                text=text % {"queue": queue.name, "count": refused},
+                text=text % {"queue": queue.name, "count": rejected},
                 hint=_(
                     "see on the job's page why: a lease too short, a worker that stood still, or an operator"
                 ),
             )
 
 
-def of_left_out(judged: int) -> Iterator[Problem]:
+def report_unchecked_queues(checked_count: int) -> Iterator[Problem]:
     """Say that there are more queues than those that were `judged`; 0 if there are not."""
-    if judged:
+    if checked_count:
         text = _("There are more queues than the %(count)s that were looked at, the first by name")
         yield Problem(
             severity=Severity.WARNING,
-            kind=QUEUES,
+            kind=TOO_MANY_QUEUES,
             subject="",
-            text=text % {"count": judged},
+            text=text % {"count": checked_count},
             hint=_("ask for the others by name: %(command)s")
             % {"command": "manage.py pgqueue health --queue-name …"},
         )
 
 
-def _lateness(queue: QueueOverview) -> timedelta:
+def _get_longest_delay(queue: QueueOverview) -> timedelta:
     """Return for how long a job of the queue has been due, or its lease run out."""
-    return max(queue.status.oldest_due_age or NOTHING, queue.status.expired_for or NOTHING)
+    return max(queue.status.oldest_due_age or ZERO_DURATION, queue.status.expired_for or ZERO_DURATION)
 
 
-def of_failures(groups: Sequence[FailureGroup], thresholds: Thresholds) -> Iterator[Problem]:
+def find_failure_problems(groups: Sequence[FailureGroup], thresholds: Thresholds) -> Iterator[Problem]:
     """Give the kinds of failure that are frequent, unless their jobs are done meanwhile.
 
     What people or flows have cancelled did not fail.
     """
     for group in groups:
-        if group.count >= thresholds.failures and group.is_open and group.kind not in MEANT:
+        if group.count >= thresholds.failures and group.is_open and group.kind not in CANCELLATION_KINDS:
             text = _("%(task)s: %(count)s attempts of the last hour failed, all with %(what)s")
             yield Problem(
                 severity=Severity.WARNING,
@@ -353,23 +353,23 @@ def of_failures(groups: Sequence[FailureGroup], thresholds: Thresholds) -> Itera
             )
 
 
-def of_workers(workers: Sequence[WorkerStatus], at: datetime, *, are_missed: bool) -> Iterator[Problem]:
+def find_worker_problems(workers: Sequence[WorkerStatus], at: datetime, *, has_orphaned_jobs: bool) -> Iterator[Problem]:
     """Give the workers that have gone without a word lately, as one problem.
 
     `are_missed`: jobs wait to be taken over, now or once their leases expire, so that those of the last hour count.
     """
-    news = HOUR if are_missed else NEWS
-    dead = [worker for worker in workers if worker.health == Health.DEAD and at - worker.seen_at <= news]
+    report_period = HOUR if has_orphaned_jobs else DEAD_WORKER_REPORT_PERIOD
+    dead = [worker for worker in workers if worker.health == WorkerHealth.DEAD and at - worker.seen_at <= report_period]
     if dead:
         text = ngettext(
             "%(count)s worker has gone without a word, %(time)s ago: %(names)s",
             "%(count)s workers have gone without a word, the last %(time)s ago: %(names)s",
             len(dead),
         )
-        names = _enumerated([worker.id for worker in dead])
+        names = _format_name_list([worker.id for worker in dead])
         hint = (
             _("others take over what it had once the leases expire; see its log and its host")
-            if are_missed
+            if has_orphaned_jobs
             else _("no job waits for it any more; see its log and its host")
         )
         yield Problem(
@@ -381,14 +381,14 @@ def of_workers(workers: Sequence[WorkerStatus], at: datetime, *, are_missed: boo
         )
 
 
-def of_snapshot(snapshot: Snapshot, at: datetime, thresholds: Thresholds) -> Iterator[Problem]:
+def find_snapshot_problems(snapshot: OldestSnapshot, at: datetime, thresholds: Thresholds) -> Iterator[Problem]:
     """Give the oldest snapshot, if it is held for too long: each claim takes longer meanwhile."""
     if snapshot.since is None:
-        is_old = snapshot.transactions >= MANY_TRANSACTIONS
-        span = _("%(count)s transactions") % {"count": snapshot.transactions}
+        is_old = snapshot.transactions >= OLD_SNAPSHOT_TRANSACTIONS
+        age = _("%(count)s transactions") % {"count": snapshot.transactions}
     else:
         is_old = at - snapshot.since > thresholds.snapshot_after
-        span = spoken(at - snapshot.since)
+        age = spoken(at - snapshot.since)
     if is_old:
         text = _(
             "The %(holder)s %(name)s has kept old rows from being removed for %(time)s: claims take longer"
@@ -397,14 +397,14 @@ def of_snapshot(snapshot: Snapshot, at: datetime, thresholds: Thresholds) -> Ite
             severity=Severity.WARNING,
             kind=SNAPSHOT,
             subject=snapshot.name,
-            text=text % {"holder": snapshot.kind, "name": snapshot.name, "time": span},
-            hint=_("end it: %(how)s") % {"how": _ending_of(snapshot)},
+            text=text % {"holder": snapshot.kind, "name": snapshot.name, "time": age},
+            hint=_("end it: %(how)s") % {"how": _get_snapshot_release_sql(snapshot)},
         )
 
 
-def of_schedules(broken: Sequence[tuple[str, str]]) -> Iterator[Problem]:
+def find_schedule_problems(invalid_schedules: Sequence[tuple[str, str]]) -> Iterator[Problem]:
     """Give the schedules, by name and error, that were disabled because they could not be followed."""
-    for name, error in broken:
+    for name, error in invalid_schedules:
         text = _("Schedule %(name)s makes no jobs: %(error)s")
         yield Problem(
             severity=Severity.WARNING,
@@ -415,7 +415,7 @@ def of_schedules(broken: Sequence[tuple[str, str]]) -> Iterator[Problem]:
         )
 
 
-def worst_first(problems: Iterator[Problem]) -> tuple[Problem, ...]:
+def sort_by_severity(problems: Iterator[Problem]) -> tuple[Problem, ...]:
     """Return the problems, those for which jobs stand still first."""
     return tuple(sorted(problems, key=lambda problem: problem.severity != Severity.CRITICAL))
 
@@ -428,7 +428,7 @@ def _get_queue_hint(queue: QueueOverview) -> str:
     }
 
 
-def _ending_of(snapshot: Snapshot) -> str:
+def _get_snapshot_release_sql(snapshot: OldestSnapshot) -> str:
     """Return the statement that ends what holds a snapshot."""
     name = snapshot.name.replace("'", "''")
     if snapshot.holder == "prepared transaction":
@@ -438,6 +438,6 @@ def _ending_of(snapshot: Snapshot) -> str:
     return f"SELECT pg_terminate_backend({snapshot.name.partition(' ')[0]})"
 
 
-def _enumerated(names: Sequence[str]) -> str:
+def _format_name_list(names: Sequence[str]) -> str:
     """Return the first of the names, and that there are more."""
-    return ", ".join([*names[:NAMED], *(["…"] if len(names) > NAMED else [])])
+    return ", ".join([*names[:MAX_LISTED_NAMES], *(["…"] if len(names) > MAX_LISTED_NAMES else [])])

@@ -31,9 +31,9 @@ from ..models.fields import TextArrayField
 from ..models.querysets import IS_PAUSED
 
 # The newest of each that are read; the admin's lists have the rest.
-SHOWN = 50
-MESSAGE_CHARS = 2_000
-TRACEBACK_CHARS = 8_000
+MAX_HISTORY_ROWS = 50
+MAX_MESSAGE_CHARS = 2_000
+MAX_TRACEBACK_CHARS = 8_000
 # Payload, headers and result may be large, and say nothing of what happened.
 _COLUMNS = (
     *(
@@ -51,16 +51,16 @@ _COLUMNS = (
     *("cancel_requested_at", "expires_at"),
 )
 
-GIVES_BACK = (EventKind.RELEASED, EventKind.SNOOZED, EventKind.CONFLICT, EventKind.UNKNOWN_TASK)
+RELEASE_EVENTS = (EventKind.RELEASED, EventKind.SNOOZED, EventKind.CONFLICT, EventKind.UNKNOWN_TASK)
 # As RECLAIM and EXHAUST write it, in the server's own form of a time.
-_LEASE_END = re.compile(r"The lease expired at ([^;]+);")
+_LEASE_EXPIRY_PATTERN = re.compile(r"The lease expired at ([^;]+);")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Named:
+class ObjectReference:
     """Something else that a sentence speaks of: the `key` of a job, limit or queue, and a word about it."""
 
-    what: str
+    model_name: str
     key: str
     state: str = ""
 
@@ -68,21 +68,21 @@ class Named:
         return f"{self.key} ({_(self.state)})" if self.state else self.key
 
 
-Part: TypeAlias = "str | int | datetime | Named | Sentence | tuple[Sentence, ...]"
+SentencePart: TypeAlias = "str | int | datetime | Named | Sentence | tuple[Sentence, ...]"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sentence:
     """Words for people with {places}, and what stands there; `str()` is the whole as plain text."""
 
-    form: str
-    parts: Mapping[str, Part] = field(default_factory=dict)
+    template: str
+    parts: Mapping[str, SentencePart] = field(default_factory=dict)
 
     def __str__(self) -> str:
-        return self.form.format(**{name: plain(part) for name, part in self.parts.items()})
+        return self.template.format(**{name: format_sentence_part(part) for name, part in self.parts.items()})
 
 
-class Outcome(TextChoices):
+class AttemptStatus(TextChoices):
     """What became of an attempt."""
 
     RUNNING = "running", gettext_lazy("running")
@@ -114,20 +114,20 @@ class Attempt:
 
     generation: int
     worker: str
-    outcome: Outcome
+    outcome: AttemptStatus
     waited_since: datetime | None
     claimed_at: datetime | None
     ended_at: datetime | None
     rejections: tuple[AttemptRejection, ...] = ()
 
     @property
-    def heard_until(self) -> datetime | None:
+    def last_rejected_at(self) -> datetime | None:
         """When the last refused write came: at least so long it went on beside the next attempt."""
         return max((rejection.created_at for rejection in self.rejections), default=None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Entry:
+class HistoryEntry:
     """One thing that happened; `at` is None where the database does not tell."""
 
     at: datetime | None
@@ -138,20 +138,20 @@ class Entry:
     traceback: str = ""
 
 
-def plain(part: Part) -> str:
+def format_sentence_part(part: SentencePart) -> str:
     """Return a part of a sentence as text."""
     if isinstance(part, tuple):
         return "; ".join(map(str, part))
-    return moment(part) if isinstance(part, datetime) else str(part)
+    return format_timestamp(part) if isinstance(part, datetime) else str(part)
 
 
-def moment(at: datetime) -> str:
+def format_timestamp(at: datetime) -> str:
     """Return a moment in the current time zone, which it names."""
     at = showable(at)
     return f"{timezone.localtime(at) if timezone.is_aware(at) else at:%Y-%m-%d %H:%M:%S %Z}".rstrip()
 
 
-class LastItem(Func):
+class LastArrayItem(Func):
     """The last item of a text[]."""
 
     template = "(%(expressions)s)[cardinality(%(expressions)s)]"
@@ -159,16 +159,16 @@ class LastItem(Func):
     output_field = TextField()
 
 
-class LastItems(Func):
+class LastArrayItems(Func):
     """The last SHOWN items of a text[]."""
 
-    template = f"(%(expressions)s)[GREATEST(cardinality(%(expressions)s) - {SHOWN - 1}, 1):]"
+    template = f"(%(expressions)s)[GREATEST(cardinality(%(expressions)s) - {MAX_HISTORY_ROWS - 1}, 1):]"
     arity = 1
     output_field = TextArrayField()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Records:
+class JobRecords:
     """The rows about one job, the newest SHOWN of each kind, oldest first.
 
     `workers` had the last claims. What the reader may not see is empty, and `sees_…` says so. `has_more` names
@@ -180,90 +180,90 @@ class Records:
     failures: Sequence[Any]
     rejections: Sequence[Any]
     events: Sequence[Any]
-    sees_failures: bool
-    sees_events: bool
+    can_view_failures: bool
+    can_view_events: bool
     has_more: frozenset[str]
 
 
-def records_of(job: Any, *, failures: bool, rejections: bool, events: bool, using: str) -> Records:
+def fetch_job_records(job: Any, *, failures: bool, rejections: bool, events: bool, using: str) -> JobRecords:
     """Return the rows about a job of `job_row()`; nothing is read of what shall not be seen."""
-    found = {
-        "failures": _failures(job.pk, using) if failures else [],
-        "rejections": _rejections(job.pk, using) if rejections else [],
-        "events": _events(job.pk, using) if events else [],
+    rows_by_kind = {
+        "failures": _fetch_failures(job.pk, using) if failures else [],
+        "rejections": _fetch_rejections(job.pk, using) if rejections else [],
+        "events": _fetch_events(job.pk, using) if events else [],
     }
-    return Records(
+    return JobRecords(
         job=job,
         workers=job.last_workers or [],
-        sees_failures=failures,
-        sees_events=events,
-        has_more=frozenset(name for name, rows in found.items() if len(rows) > SHOWN),
-        **{name: rows[:SHOWN][::-1] for name, rows in found.items()},
+        can_view_failures=failures,
+        can_view_events=events,
+        has_more=frozenset(name for name, rows in rows_by_kind.items() if len(rows) > MAX_HISTORY_ROWS),
+        **{name: rows[:MAX_HISTORY_ROWS][::-1] for name, rows in rows_by_kind.items()},
     )
 
 
-def job_row(job_id: int, *, using: str, **more: Any) -> Any:
+def fetch_annotated_job(job_id: int, *, using: str, **extra_annotations: Any) -> Any:
     """Return the job with what its history needs, and `more` expressions of the caller's; None if there is none."""
-    told = Queue.objects.using(using).filter(IS_PAUSED, Q(name=OuterRef("queue")) | Q(name=ALL_QUEUES))
+    pauses = Queue.objects.using(using).filter(IS_PAUSED, Q(name=OuterRef("queue")) | Q(name=ALL_QUEUES))
     rows = Job.objects.using(using).filter(pk=job_id).only(*_COLUMNS)
     return rows.annotate(
-        **more,
+        **extra_annotations,
         clock=Now(),
-        last_workers=LastItems(F("worker_ids")),
-        is_queue_paused=Exists(told),
+        last_workers=LastArrayItems(F("worker_ids")),
+        is_queue_paused=Exists(pauses),
         has_needs=Exists(Prerequisite.objects.using(using).filter(job_id=OuterRef("pk"))),
     ).first()
 
 
-def _failures(job_id: int, using: str) -> list[Any]:
-    rows = _newest(Failure.objects.using(using).filter(job_id=job_id), Failure.objects.using(using))
+def _fetch_failures(job_id: int, using: str) -> list[Any]:
+    rows = _select_newest_rows(Failure.objects.using(using).filter(job_id=job_id), Failure.objects.using(using))
     return list(
         rows.defer("message", "traceback").annotate(
-            message_start=Left("message", MESSAGE_CHARS), traceback_end=Right("traceback", TRACEBACK_CHARS)
+            message_start=Left("message", MAX_MESSAGE_CHARS), traceback_end=Right("traceback", MAX_TRACEBACK_CHARS)
         )
     )
 
 
-def _rejections(job_id: int, using: str) -> list[Any]:
+def _fetch_rejections(job_id: int, using: str) -> list[Any]:
     """Return the refused writes to the job; none to an earlier job of its id."""
-    rows = Rejection.objects.using(using).filter(job_id=job_id, created_at__gte=_enqueueing(job_id))
-    return list(_newest(rows, Rejection.objects.using(using)))
+    rows = Rejection.objects.using(using).filter(job_id=job_id, created_at__gte=_enqueued_at_subquery(job_id))
+    return list(_select_newest_rows(rows, Rejection.objects.using(using)))
 
 
-def _newest(of_job: QuerySet[Any], every: QuerySet[Any]) -> QuerySet[Any]:
+def _select_newest_rows(job_rows: QuerySet[Any], all_rows: QuerySet[Any]) -> QuerySet[Any]:
     """Return the newest of a job's records, found by the index on the job alone.
 
     By `id + 0`: else the planner may walk the primary key through the newer records of all other jobs. Their texts are
     read afterwards, of these few.
     """
-    ids = of_job.order_by((F("id") + 0).desc()).values("id")[: SHOWN + 1]
-    return every.filter(pk__in=ids).order_by("-pk")
+    ids = job_rows.order_by((F("id") + 0).desc()).values("id")[: MAX_HISTORY_ROWS + 1]
+    return all_rows.filter(pk__in=ids).order_by("-pk")
 
 
-def _events(job_id: int, using: str) -> list[Any]:
+def _fetch_events(job_id: int, using: str) -> list[Any]:
     rows = (
-        Event.objects.using(using).filter(job_id=job_id, created_at__gte=_enqueueing(job_id)).order_by("-pk")
+        Event.objects.using(using).filter(job_id=job_id, created_at__gte=_enqueued_at_subquery(job_id)).order_by("-pk")
     )
-    return list(rows.defer("note").annotate(note_start=Left("note", MESSAGE_CHARS))[: SHOWN + 1])
+    return list(rows.defer("note").annotate(note_start=Left("note", MAX_MESSAGE_CHARS))[: MAX_HISTORY_ROWS + 1])
 
 
-def _enqueueing(job_id: int) -> QuerySet[Any, Any]:
+def _enqueued_at_subquery(job_id: int) -> QuerySet[Any, Any]:
     """Return when the job was enqueued, for the database to compare: naive times repeat themselves once a year."""
     return Job.objects.filter(pk=job_id).values("enqueued_at")
 
 
-def attempts_of(records: Records) -> tuple[Attempt, ...]:
+def build_attempts(records: JobRecords) -> tuple[Attempt, ...]:
     """Return the newest attempts, oldest first."""
     claims = records.job.generation
     # A row may name more workers than it has had claims; the last is the newest claim's in any case.
     workers = records.workers[max(len(records.workers) - claims, 0) :]
     return tuple(
-        _attempt(records, generation, worker)
+        _build_attempt(records, generation, worker)
         for generation, worker in enumerate(workers, start=claims - len(workers) + 1)
     )
 
 
-def failure_of(records: Records, generation: int) -> Any:
+def get_attempt_failure(records: JobRecords, generation: int) -> Any:
     """Return the failure that ended an attempt, None if there is none on record."""
     return next(
         (
@@ -275,27 +275,27 @@ def failure_of(records: Records, generation: int) -> Any:
     )
 
 
-def events_of(records: Records, generation: int) -> list[Any]:
+def get_generation_events(records: JobRecords, generation: int) -> list[Any]:
     """Return what happened in an attempt and up to the next claim, oldest first."""
     return [event for event in records.events if event.generation == generation]
 
 
-def ending_event_of(records: Records, generation: int) -> Any:
+def get_attempt_end_event(records: JobRecords, generation: int) -> Any:
     """Return the event that ended an attempt, None if there is none on record."""
-    for event in events_of(records, generation):
+    for event in get_generation_events(records, generation):
         # One that expired has a worker if it had been claimed.
-        if event.kind in (*GIVES_BACK, EventKind.LEASE_REVOKED) or (
+        if event.kind in (*RELEASE_EVENTS, EventKind.LEASE_REVOKED) or (
             event.kind == EventKind.EXPIRED and event.actor
         ):
             return event
     return None
 
 
-def lease_end(failure: Any) -> datetime | None:
+def parse_lease_expiry(failure: Any) -> datetime | None:
     """Return when the lease of a lost attempt ended; None if the record does not tell."""
-    found = _LEASE_END.match(failure.message_start)
+    match = _LEASE_EXPIRY_PATTERN.match(failure.message_start)
     try:
-        at = datetime.fromisoformat(found[1]) if found else None
+        at = datetime.fromisoformat(match[1]) if match else None
     except ValueError:  # another DateStyle
         return None
     if at is None or timezone.is_aware(at) == timezone.is_aware(failure.created_at):
@@ -303,25 +303,25 @@ def lease_end(failure: Any) -> datetime | None:
     return timezone.make_naive(at) if timezone.is_aware(at) else None
 
 
-def waits_since(records: Records, generation: int) -> datetime | None:
+def get_wait_start(records: JobRecords, generation: int) -> datetime | None:
     """Return since when the job had waited to be claimed as this generation."""
     since: datetime | None = records.job.enqueued_at
     if generation > 1:
-        since = _end(records, generation - 1)[1]
-        for event in events_of(records, generation - 1):
+        since = _get_attempt_outcome(records, generation - 1)[1]
+        for event in get_generation_events(records, generation - 1):
             if event.kind in (EventKind.RETRIED, EventKind.REPLACED):
                 since = event.created_at
     return since
 
 
-def _attempt(records: Records, generation: int, worker: str | None) -> Attempt:
-    outcome, ended_at = _end(records, generation)
+def _build_attempt(records: JobRecords, generation: int, worker: str | None) -> Attempt:
+    outcome, ended_at = _get_attempt_outcome(records, generation)
     return Attempt(
         generation=generation,
         worker=worker or "",
         outcome=outcome,
-        waited_since=waits_since(records, generation),
-        claimed_at=next(filter(None, _claim_times(records, generation)), None),
+        waited_since=get_wait_start(records, generation),
+        claimed_at=next(filter(None, _iter_candidate_claim_times(records, generation)), None),
         ended_at=ended_at,
         rejections=tuple(
             AttemptRejection(created_at=item.created_at, action=item.action, verdict=item.verdict)
@@ -333,103 +333,103 @@ def _attempt(records: Records, generation: int, worker: str | None) -> Attempt:
     )
 
 
-def _claim_times(records: Records, generation: int) -> Iterator[datetime | None]:
+def _iter_candidate_claim_times(records: JobRecords, generation: int) -> Iterator[datetime | None]:
     """Give what the rows say of when the attempt was claimed, the surest first."""
     job = records.job
     if generation == job.generation:
         yield job.last_attempted_at
-    if failure := failure_of(records, generation):
+    if failure := get_attempt_failure(records, generation):
         yield failure.claimed_at
     for item in records.rejections:
         if item.generation == generation < (item.current_generation or 0):
             yield item.claimed_at
         if item.current_generation == generation:
             yield item.seen_claimed_at
-    lost = failure_of(records, generation - 1)
-    is_retried = any(event.kind == EventKind.RETRIED for event in events_of(records, generation - 1))
-    if lost is not None and lost.kind == FailureKind.LEASE_EXPIRED and not is_retried:
-        yield lost.created_at  # written by the reclaim itself
+    previous_failure = get_attempt_failure(records, generation - 1)
+    is_retried = any(event.kind == EventKind.RETRIED for event in get_generation_events(records, generation - 1))
+    if previous_failure is not None and previous_failure.kind == FailureKind.LEASE_EXPIRED and not is_retried:
+        yield previous_failure.created_at  # written by the reclaim itself
     # One that expired unbegun, and was retried, has the time of a later claim.
     if generation == 1 and (job.generation == 1 or job.started_at != job.last_attempted_at):
         yield job.started_at
 
 
-def _end(records: Records, generation: int) -> tuple[Outcome, datetime | None]:
+def _get_attempt_outcome(records: JobRecords, generation: int) -> tuple[AttemptStatus, datetime | None]:
     job = records.job
     is_last = generation == job.generation
     if is_last and job.state == State.RUNNING:
-        is_lost = job.lease_until < job.clock
-        return (Outcome.LOST, job.lease_until) if is_lost else (Outcome.RUNNING, None)
+        is_expired = job.lease_until < job.clock
+        return (AttemptStatus.LOST, job.lease_until) if is_expired else (AttemptStatus.RUNNING, None)
     if is_last and job.state == State.DONE:
-        return Outcome.DONE, job.finished_at
-    if failure := failure_of(records, generation):
+        return AttemptStatus.DONE, job.finished_at
+    if failure := get_attempt_failure(records, generation):
         if failure.kind == FailureKind.LEASE_EXPIRED:
-            return Outcome.LOST, lease_end(failure) or failure.created_at
+            return AttemptStatus.LOST, parse_lease_expiry(failure) or failure.created_at
         return (
-            Outcome.CANCELLED if failure.kind == FailureKind.CANCELLED else Outcome.FAILED
+            AttemptStatus.CANCELLED if failure.kind == FailureKind.CANCELLED else AttemptStatus.FAILED
         ), failure.created_at
-    if event := ending_event_of(records, generation):
+    if event := get_attempt_end_event(records, generation):
         return (
-            Outcome.REVOKED if event.kind == EventKind.LEASE_REVOKED else Outcome.RELEASED
+            AttemptStatus.REVOKED if event.kind == EventKind.LEASE_REVOKED else AttemptStatus.RELEASED
         ), event.created_at
-    events = events_of(records, generation)
+    events = get_generation_events(records, generation)
     for event in events:
         if event.kind == EventKind.RETRIED:
             state = event.note_start.removeprefix("it was ")
-            return (Outcome(state) if state in FINISHED_STATES else Outcome.UNKNOWN), None
-    has_waited = any(event.note_start == "cancelled at once" for event in events)
-    if is_last and job.state in FINISHED_STATES and not has_waited:
-        return Outcome(job.state), job.finished_at
-    return Outcome.UNKNOWN, None
+            return (AttemptStatus(state) if state in FINISHED_STATES else AttemptStatus.UNKNOWN), None
+    cancelled_while_waiting = any(event.note_start == "cancelled at once" for event in events)
+    if is_last and job.state in FINISHED_STATES and not cancelled_while_waiting:
+        return AttemptStatus(job.state), job.finished_at
+    return AttemptStatus.UNKNOWN, None
 
 
-def entries_of(records: Records, attempts: Sequence[Attempt]) -> tuple[Entry, ...]:
+def build_history_entries(records: JobRecords, attempts: Sequence[Attempt]) -> tuple[HistoryEntry, ...]:
     """Return what happened, oldest first.
 
     A claim whose time nobody has kept stands after the last failure or event of the generation before.
     """
     job, claims = records.job, records.job.generation
-    over_at: dict[int, datetime] = {}
+    last_record_at: dict[int, datetime] = {}
     for record in (*records.failures, *records.events):
-        over_at[record.generation] = max(record.created_at, over_at.get(record.generation, record.created_at))
-    placed: list[tuple[datetime, int, int, Entry]] = [(job.enqueued_at, 0, 0, _enqueued(job))]
-    position = job.enqueued_at
+        last_record_at[record.generation] = max(record.created_at, last_record_at.get(record.generation, record.created_at))
+    keyed_entries: list[tuple[datetime, int, int, HistoryEntry]] = [(job.enqueued_at, 0, 0, _build_enqueue_entry(job))]
+    sort_time = job.enqueued_at
     if claims > len(attempts):
-        placed.append((position, 1, 0, _left_out(claims - len(attempts))))
+        keyed_entries.append((sort_time, 1, 0, _build_omitted_attempts_entry(claims - len(attempts))))
     for attempt in attempts:
         generation = attempt.generation
-        position = max(position, attempt.claimed_at or over_at.get(generation - 1, position))
-        placed.append((position, 3, generation, _claimed(attempt)))
-    placed += [(item.created_at, 2, item.generation, _failed(item)) for item in records.failures]
-    placed += [(item.created_at, 5, item.pk, _rejected(item)) for item in records.rejections]
-    placed += [(item.created_at, 2, item.generation, _happened(item)) for item in records.events]
-    if job.cancel_requested_at and not _is_told_by(records.events, job.cancel_requested_at):
-        placed.append((job.cancel_requested_at, 4, 0, _cancel_requested(job)))
+        sort_time = max(sort_time, attempt.claimed_at or last_record_at.get(generation - 1, sort_time))
+        keyed_entries.append((sort_time, 3, generation, _build_claim_entry(attempt)))
+    keyed_entries += [(item.created_at, 2, item.generation, _build_failure_entry(item)) for item in records.failures]
+    keyed_entries += [(item.created_at, 5, item.pk, _build_rejection_entry(item)) for item in records.rejections]
+    keyed_entries += [(item.created_at, 2, item.generation, _build_event_entry(item)) for item in records.events]
+    if job.cancel_requested_at and not _has_cancel_request_event(records.events, job.cancel_requested_at):
+        keyed_entries.append((job.cancel_requested_at, 4, 0, _build_cancel_request_entry(job)))
     if job.state not in UNFINISHED_STATES:
-        position = max(position, job.finished_at or position, over_at.get(claims, position))
-        placed.append((position, 4, 1, _ended(job)))
-    return tuple(item for *_key, item in sorted(placed, key=lambda entry: entry[:3]))
+        sort_time = max(sort_time, job.finished_at or sort_time, last_record_at.get(claims, sort_time))
+        keyed_entries.append((sort_time, 4, 1, _build_finish_entry(job)))
+    return tuple(item for *_key, item in sorted(keyed_entries, key=lambda entry: entry[:3]))
 
 
-def _enqueued(job: Any) -> Entry:
+def _build_enqueue_entry(job: Any) -> HistoryEntry:
     delay = job.run_after - job.enqueued_at
-    waits = delay > timedelta(seconds=1) and not job.generation
-    return Entry(
+    is_delayed = delay > timedelta(seconds=1) and not job.generation
+    return HistoryEntry(
         at=job.enqueued_at,
         category="plain",
         title=_("Enqueued"),
-        detail=_("to run %(delay)s later") % {"delay": spoken(delay)} if waits else "",
+        detail=_("to run %(delay)s later") % {"delay": spoken(delay)} if is_delayed else "",
     )
 
 
-def _claimed(attempt: Attempt) -> Entry:
+def _build_claim_entry(attempt: Attempt) -> HistoryEntry:
     title = _("Claimed as generation %(generation)s") % {"generation": attempt.generation}
-    return Entry(at=attempt.claimed_at, category="running", title=title, worker=attempt.worker)
+    return HistoryEntry(at=attempt.claimed_at, category="running", title=title, worker=attempt.worker)
 
 
-def _failed(failure: Any) -> Entry:
+def _build_failure_entry(failure: Any) -> HistoryEntry:
     if failure.kind == FailureKind.PREREQUISITE:  # there was no attempt
-        return Entry(
+        return HistoryEntry(
             at=failure.created_at,
             category="failed",
             title=_("A prerequisite is not done"),
@@ -437,7 +437,7 @@ def _failed(failure: Any) -> Entry:
         )
     label = FailureKind(failure.kind).label if failure.kind in FailureKind.values else failure.kind
     text = ": ".join(filter(None, (failure.exception_class, failure.message_start)))
-    return Entry(
+    return HistoryEntry(
         at=failure.created_at,
         category="failed",
         title=_("Attempt of generation %(generation)s failed: %(kind)s")
@@ -448,7 +448,7 @@ def _failed(failure: Any) -> Entry:
     )
 
 
-def _rejected(rejection: Rejection) -> Entry:
+def _build_rejection_entry(rejection: Rejection) -> HistoryEntry:
     action = Action(rejection.action).label if rejection.action in Action.values else rejection.action
     verdict = Verdict(rejection.verdict).label if rejection.verdict in Verdict.values else rejection.verdict
     detail = []
@@ -458,7 +458,7 @@ def _rejected(rejection: Rejection) -> Entry:
         detail.append(_("the job was at generation %(current)s") % {"current": rejection.current_generation})
     if rejection.late_by is not None:
         detail.append(_("%(time)s too late") % {"time": spoken(rejection.late_by)})
-    return Entry(
+    return HistoryEntry(
         at=rejection.created_at,
         category="rejected",
         title=_("Rejected: %(action)s by generation %(generation)s, %(verdict)s")
@@ -468,9 +468,9 @@ def _rejected(rejection: Rejection) -> Entry:
     )
 
 
-def _happened(event: Any) -> Entry:
+def _build_event_entry(event: Any) -> HistoryEntry:
     label = EventKind(event.kind).label if event.kind in EventKind.values else event.kind
-    return Entry(
+    return HistoryEntry(
         at=event.created_at,
         category="cancelled" if event.kind == EventKind.CANCEL_REQUESTED else "plain",
         title=_("%(what)s, generation %(generation)s")
@@ -480,26 +480,26 @@ def _happened(event: Any) -> Entry:
     )
 
 
-def _is_told_by(events: Iterable[Any], requested_at: datetime) -> bool:
+def _has_cancel_request_event(events: Iterable[Any], requested_at: datetime) -> bool:
     """Whether an event tells of this request; one that plain SQL made has its column only."""
     return any(
         event.kind == EventKind.CANCEL_REQUESTED and event.created_at >= requested_at for event in events
     )
 
 
-def _left_out(count: int) -> Entry:
+def _build_omitted_attempts_entry(count: int) -> HistoryEntry:
     title = ngettext(
         "%(count)s earlier attempt is not shown", "%(count)s earlier attempts are not shown", count
     )
-    return Entry(at=None, category="plain", title=title % {"count": count})
+    return HistoryEntry(at=None, category="plain", title=title % {"count": count})
 
 
-def _cancel_requested(job: Any) -> Entry:
-    return Entry(at=job.cancel_requested_at, category="cancelled", title=_("Cancellation requested"))
+def _build_cancel_request_entry(job: Any) -> HistoryEntry:
+    return HistoryEntry(at=job.cancel_requested_at, category="cancelled", title=_("Cancellation requested"))
 
 
-def _ended(job: Any) -> Entry:
-    known = job.state in State.values
-    label = State(job.state).label if known else job.state
-    category = job.state if known else "plain"
-    return Entry(at=job.finished_at, category=category, title=_("Ended as %(state)s") % {"state": label})
+def _build_finish_entry(job: Any) -> HistoryEntry:
+    is_known_state = job.state in State.values
+    label = State(job.state).label if is_known_state else job.state
+    category = job.state if is_known_state else "plain"
+    return HistoryEntry(at=job.finished_at, category=category, title=_("Ended as %(state)s") % {"state": label})

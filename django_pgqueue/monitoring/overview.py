@@ -14,17 +14,17 @@ from ..constants import ALL_QUEUES
 from ..db.routing import queue_database
 from ..models import Schedule
 from . import health
-from .health import Problem, QueueOverview, Rerun, Snapshot, Thresholds, judge
-from .stats import Rates, rates
+from .health import Problem, QueueOverview, Rerun, OldestSnapshot, Thresholds, classify_queue_health
+from .stats import RecentStats, fetch_recent_stats
 from .status import (
-    LISTED,
-    LOOKED_AT,
+    MAX_LISTED_QUEUES,
+    MAX_SCANNED_ROWS,
     FailureGroup,
     WorkerStatus,
-    dead_ones_hold_jobs,
-    failure_groups,
+    dead_workers_own_jobs,
+    fetch_failure_groups,
     queue_status,
-    workers,
+    fetch_workers,
 )
 
 HOUR = timedelta(hours=1)
@@ -47,7 +47,7 @@ class Overview:
     failures: tuple[FailureGroup, ...]
     more_failures: bool
     reruns: tuple[Rerun, ...]
-    snapshot: Snapshot
+    snapshot: OldestSnapshot
     thresholds: Thresholds
     problems: tuple[Problem, ...]
 
@@ -60,63 +60,63 @@ def overview(
     With the names of queues only of these; workers, failures, schedules and the snapshot are the same then.
     """
     using, thresholds = queue_database(using), thresholds or Thresholds()
-    hour, five_minutes = rates(HOUR, using=using), rates(FIVE_MINUTES, using=using)
-    asked = None if names is None else [*names, ALL_QUEUES]
-    statuses = {status.name: status for status in queue_status(asked, using=using)}
-    every = statuses.pop(ALL_QUEUES, None)
-    if names is None and (emptied := sorted(hour.keys() - statuses.keys() - {""})):
-        statuses |= {status.name: status for status in queue_status(emptied, using=using)}
-    at = _now(using)
-    processes = workers(using=using)
-    more_queues = names is None and len(statuses) >= LISTED
+    hour, five_minutes = fetch_recent_stats(HOUR, using=using), fetch_recent_stats(FIVE_MINUTES, using=using)
+    requested_names = None if names is None else [*names, ALL_QUEUES]
+    statuses = {status.name: status for status in queue_status(requested_names, using=using)}
+    wildcard_status = statuses.pop(ALL_QUEUES, None)
+    if names is None and (emptied_queues := sorted(hour.keys() - statuses.keys() - {""})):
+        statuses |= {status.name: status for status in queue_status(emptied_queues, using=using)}
+    at = _fetch_database_time(using)
+    worker_statuses = fetch_workers(using=using)
+    more_queues = names is None and len(statuses) >= MAX_LISTED_QUEUES
     queues = []
     for _name, status in sorted(statuses.items()):
-        lately = hour.get(status.name, Rates(period=HOUR))
-        queue_health, reason = judge(
-            status, lately=lately, workers=processes, thresholds=thresholds, every=every
+        hour_stats = hour.get(status.name, RecentStats(period=HOUR))
+        queue_health, reason = classify_queue_health(
+            status, recent_stats=hour_stats, workers=worker_statuses, thresholds=thresholds, wildcard_status=wildcard_status
         )
         queues.append(
             QueueOverview(
                 status=status,
-                five_minutes=five_minutes.get(status.name, Rates(period=FIVE_MINUTES)),
-                hour=lately,
-                served_by=tuple(worker.id for worker in processes if worker.serves(status.name)),
+                five_minutes=five_minutes.get(status.name, RecentStats(period=FIVE_MINUTES)),
+                hour=hour_stats,
+                served_by=tuple(worker.id for worker in worker_statuses if worker.serves(status.name)),
                 health=queue_health,
                 reason=reason,
             )
         )
-    failures, looked_at = failure_groups(HOUR, using=using)
-    snapshot = _snapshot(using)
-    broken = Schedule.objects.using(using).exclude(error="").order_by("name").values_list("name", "error")
-    are_missed = any(status.expired for status in statuses.values()) or dead_ones_hold_jobs(
-        processes, using=using
+    failures, scanned_failures = fetch_failure_groups(HOUR, using=using)
+    snapshot = _fetch_oldest_snapshot(using)
+    invalid_schedules = Schedule.objects.using(using).exclude(error="").order_by("name").values_list("name", "error")
+    has_orphaned_jobs = any(status.expired for status in statuses.values()) or dead_workers_own_jobs(
+        worker_statuses, using=using
     )
-    found = chain(
-        health.of_queues(queues, processes, thresholds),
-        health.of_left_out(len(queues) if more_queues else 0),
-        health.of_failures(failures, thresholds),
-        health.of_workers(processes, at, are_missed=are_missed),
-        health.of_schedules(list(broken[:LOOKED_AT])),
-        health.of_snapshot(snapshot, at, thresholds),
+    problems = chain(
+        health.find_queue_problems(queues, worker_statuses, thresholds),
+        health.report_unchecked_queues(len(queues) if more_queues else 0),
+        health.find_failure_problems(failures, thresholds),
+        health.find_worker_problems(worker_statuses, at, has_orphaned_jobs=has_orphaned_jobs),
+        health.find_schedule_problems(list(invalid_schedules[:MAX_SCANNED_ROWS])),
+        health.find_snapshot_problems(snapshot, at, thresholds),
     )
     return Overview(
         at=at,
         queues=tuple(queues),
         more_queues=more_queues,
-        workers=tuple(processes),
+        workers=tuple(worker_statuses),
         failures=tuple(failures),
-        more_failures=looked_at >= LOOKED_AT,
-        reruns=tuple(_reruns(using)),
+        more_failures=scanned_failures >= MAX_SCANNED_ROWS,
+        reruns=tuple(_fetch_reruns(using)),
         snapshot=snapshot,
         thresholds=thresholds,
-        problems=health.worst_first(found),
+        problems=health.sort_by_severity(problems),
     )
 
 
 # The newest jobs that were claimed again after their worker had lost its lease: known from the end that it was refused,
 # or, where it never came to one, from the failure that the next claim wrote. Of the newest %(most)s refused writes and
 # failures, by their primary keys backwards; of a few jobs the rows, as far as there are any.
-RERUNS = """
+RECENT_RERUNS = """
     SELECT lost.job_id, COALESCE(j.task, lost.task), lost.generation, lost.current_generation, lost.worker,
            lost.is_rejected, lost.late_by, lost.created_at
     FROM (SELECT * FROM (
@@ -139,15 +139,15 @@ RERUNS = """
 """
 
 
-def _reruns(using: str) -> Iterator[Rerun]:
-    given: dict[str, Any] = {"over": HOUR, "most": LOOKED_AT, "jobs": MAX_RERUNS}
+def _fetch_reruns(using: str) -> Iterator[Rerun]:
+    params: dict[str, Any] = {"over": HOUR, "most": MAX_SCANNED_ROWS, "jobs": MAX_RERUNS}
     with connections[using].cursor() as cursor:
-        cursor.execute(RERUNS, given)
+        cursor.execute(RECENT_RERUNS, params)
         for row in cursor.fetchall():
             yield Rerun(**dict(zip(Rerun.__dataclass_fields__, row, strict=True)))
 
 
-def _now(using: str) -> Any:
+def _fetch_database_time(using: str) -> Any:
     with connections[using].cursor() as cursor:
         cursor.execute("SELECT statement_timestamp()")
         return cursor.fetchone()[0]
@@ -156,7 +156,7 @@ def _now(using: str) -> Any:
 # Who has kept the oldest snapshot, and for how long: until it ends VACUUM frees no row that was changed since, and
 # every claim has to pass by them. Of sessions in other databases only those that hold all of them back. Whether all of
 # this can be seen is the last column: other people's sessions say nothing without pg_read_all_stats.
-SNAPSHOT = """
+OLDEST_SNAPSHOT = """
     SELECT held.*, pg_has_role(current_user, 'pg_read_all_stats', 'USAGE') FROM (SELECT 1) AS always LEFT JOIN (
         SELECT * FROM (
             SELECT CASE WHEN backend_type = 'walsender' THEN 'standby' ELSE 'session' END AS holder,
@@ -175,11 +175,11 @@ SNAPSHOT = """
 """
 
 
-def _snapshot(using: str) -> Snapshot:
+def _fetch_oldest_snapshot(using: str) -> OldestSnapshot:
     with connections[using].cursor() as cursor:
-        cursor.execute(SNAPSHOT)
+        cursor.execute(OLDEST_SNAPSHOT)
         holder, name, since, transactions, all_sessions_visible = cursor.fetchone()
-    return Snapshot(
+    return OldestSnapshot(
         holder=holder or "",
         name=name or "",
         since=since,

@@ -19,20 +19,20 @@ from ..constants import Action, Verdict
 from ..jobs.rejections import RECORDED
 from .health import QueueOverview
 from .overview import Overview
-from .stats import BOUNDS, MOST_ATTEMPTS, REST, Count, Counting, Counts, Histogram
+from .stats import DURATION_BOUNDS, MAX_TRACKED_ATTEMPTS, OVERFLOW_KEY, TaskCounters, StatsCollector, CountersByTask, Histogram
 
 # Pairs of queue and task that have series of their own, some 30 each; those that come later share one.
-MOST_SERIES = 200
-OTHERS = "(others)"
+MAX_LABEL_SETS = 200
+OVERFLOW_LABEL = "(others)"
 OUTCOMES = ("done", "failed", "cancelled", "retried", "released", "rejected")
 # From the start: `increase()` does not see the first of a series that begins with it.
-NONE_REFUSED = {
+INITIAL_REJECTION_COUNTS = {
     (str(action), str(verdict)): 0 for action in Action for verdict in Verdict if verdict.is_rejection
 }
-ATTEMPTS = tuple(map(float, range(1, MOST_ATTEMPTS)))
+ATTEMPT_BUCKET_BOUNDS = tuple(map(float, range(1, MAX_TRACKED_ATTEMPTS)))
 
 
-def exposition(collector: Collector, *, accept: str) -> tuple[bytes, str]:
+def render_metrics(collector: Collector, *, accept: str) -> tuple[bytes, str]:
     """Return the text of what is collected, in the form that `accept` asks for, and its content type."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(collector)
@@ -46,34 +46,34 @@ class WorkerMetrics(Collector):
     `free` gives how many of the `slots` have no job.
     """
 
-    def __init__(self, counting: Counting, *, slots: int, free: Callable[[], int]) -> None:
-        self._counting = counting
+    def __init__(self, stats: StatsCollector, *, slots: int, free: Callable[[], int]) -> None:
+        self._stats = stats
         self._slots = slots
         self._free = free
 
     def collect(self) -> Iterator[Metric]:
         """Give each metric."""
-        counts = self._counting.counts()
-        yield from _of_tasks(_grouped(counts, ("queue", "task")))
-        yield from _of_queues(_grouped(counts, ("queue",)))
-        yield _histogram_of(
+        counts = self._stats.copy_counters()
+        yield from _build_task_metrics(_group_by_labels(counts, ("queue", "task")))
+        yield from _build_queue_metrics(_group_by_labels(counts, ("queue",)))
+        yield _build_histogram_metric(
             "pgqueue_claim_latency_seconds",
             "Duration of the queries that claim jobs.",
-            self._counting.claims,
+            self._stats.claims,
         )
-        yield _histogram_of(
+        yield _build_histogram_metric(
             "pgqueue_renewal_margin_ratio",
             "Fraction of the lease remaining at renewal.",
-            self._counting.renewals,
+            self._stats.renewals,
         )
-        refused = CounterMetricFamily(
+        rejections = CounterMetricFamily(
             "pgqueue_rejections",
             "Writes that failed the fencing check.",
             labels=("action", "verdict"),
         )
-        for labels, count in {**NONE_REFUSED, **RECORDED.counts()}.items():
-            refused.add_metric(labels, count)
-        yield refused
+        for labels, count in {**INITIAL_REJECTION_COUNTS, **RECORDED.counts()}.items():
+            rejections.add_metric(labels, count)
+        yield rejections
         free = min(max(self._free(), 0), self._slots)
         slots = GaugeMetricFamily("pgqueue_slots", "Busy and free job slots.", labels=("state",))
         slots.add_metric(("busy",), self._slots - free)
@@ -90,32 +90,32 @@ class QueueMetrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Give each metric."""
-        seen = self._overview
-        yield from _of_overview(seen.queues)
+        overview = self._overview
+        yield from _build_overview_metrics(overview.queues)
         workers = GaugeMetricFamily("pgqueue_workers", "Worker processes.", labels=("health",))
         for health in ("alive", "draining", "dead"):
-            workers.add_metric((health,), sum(worker.health == health for worker in seen.workers))
+            workers.add_metric((health,), sum(worker.health == health for worker in overview.workers))
         yield workers
         problems = GaugeMetricFamily(
             "pgqueue_problems", "Problems reported by the health check.", labels=("severity",)
         )
         for severity in ("critical", "warning"):
-            problems.add_metric((severity,), sum(problem.severity == severity for problem in seen.problems))
+            problems.add_metric((severity,), sum(problem.severity == severity for problem in overview.problems))
         yield problems
-        since = seen.snapshot.since
+        since = overview.snapshot.since
         yield GaugeMetricFamily(
             "pgqueue_oldest_snapshot_seconds",
             "Age of the oldest snapshot that holds back VACUUM.",
-            value=(seen.at - since).total_seconds() if since is not None else 0.0,
+            value=(overview.at - since).total_seconds() if since is not None else 0.0,
         )
         yield GaugeMetricFamily(
             "pgqueue_oldest_snapshot_transactions",
             "How many transactions have begun since the oldest snapshot.",
-            value=seen.snapshot.transactions,
+            value=overview.snapshot.transactions,
         )
 
 
-def _of_overview(queues: Sequence[QueueOverview]) -> Iterator[Metric]:
+def _build_overview_metrics(queues: Sequence[QueueOverview]) -> Iterator[Metric]:
     jobs = GaugeMetricFamily("pgqueue_jobs", "Unfinished jobs.", labels=("queue", "state"))
     age = GaugeMetricFamily(
         "pgqueue_ready_job_age_seconds", "How long the oldest due job has been waiting.", labels=("queue",)
@@ -126,7 +126,7 @@ def _of_overview(queues: Sequence[QueueOverview]) -> Iterator[Metric]:
     health = GaugeMetricFamily(
         "pgqueue_queue_health", "Always 1; the health label has the status.", labels=("queue", "health")
     )
-    ended = GaugeMetricFamily(
+    attempts = GaugeMetricFamily(
         "pgqueue_recent_attempts",
         "Attempts that finished in the last five minutes.",
         labels=("queue", "outcome"),
@@ -137,46 +137,46 @@ def _of_overview(queues: Sequence[QueueOverview]) -> Iterator[Metric]:
         labels=("queue", "quantile"),
     )
     for queue in queues:
-        status, lately = queue.status, queue.five_minutes
+        status, recent_stats = queue.status, queue.five_minutes
         for state in ("ready", "running", "scheduled", "blocked"):
             jobs.add_metric((queue.name, state), getattr(status, state))
         age.add_metric((queue.name,), (status.oldest_due_age or timedelta(0)).total_seconds())
         expired.add_metric((queue.name,), status.expired)
         health.add_metric((queue.name, str(queue.health)), 1)
         for outcome in OUTCOMES:
-            ended.add_metric((queue.name, outcome), getattr(lately, outcome))
-        for quantile, wait in (("0.5", lately.wait_p50), ("0.95", lately.wait_p95)):
+            attempts.add_metric((queue.name, outcome), getattr(recent_stats, outcome))
+        for quantile, wait in (("0.5", recent_stats.wait_p50), ("0.95", recent_stats.wait_p95)):
             if wait is not None:
                 waits.add_metric((queue.name, quantile), wait.total_seconds())
-    yield from (jobs, age, expired, health, ended, waits)
+    yield from (jobs, age, expired, health, attempts, waits)
 
 
-Groups = dict[tuple[str, ...], list[Count]]
+CountersByLabels = dict[tuple[str, ...], list[TaskCounters]]
 
 
-def _grouped(counts: Counts, labels: Sequence[str]) -> Groups:
+def _group_by_labels(counts: CountersByTask, labels: Sequence[str]) -> CountersByLabels:
     """Return the counts by queue, or by queue and task.
 
     The first to be counted keep their own labels, so that no series ever goes down.
     """
-    groups: Groups = {}
-    others = (OTHERS,) * len(labels)
+    groups: CountersByLabels = {}
+    overflow_labels = (OVERFLOW_LABEL,) * len(labels)
     for key, count in counts.items():
-        own = key[: len(labels)]
-        if key == REST or (own not in groups and len(groups) >= MOST_SERIES):
-            own = others
-        groups.setdefault(own, []).append(count)
+        label_values = key[: len(labels)]
+        if key == OVERFLOW_KEY or (label_values not in groups and len(groups) >= MAX_LABEL_SETS):
+            label_values = overflow_labels
+        groups.setdefault(label_values, []).append(count)
     return groups
 
 
-def _of_tasks(groups: Groups) -> Iterator[Metric]:
+def _build_task_metrics(groups: CountersByLabels) -> Iterator[Metric]:
     claimed = CounterMetricFamily("pgqueue_claimed", "Jobs that were claimed.", labels=("queue", "task"))
     reclaimed = CounterMetricFamily(
         "pgqueue_reclaimed",
         "Jobs that were reclaimed after their lease expired.",
         labels=("queue", "task"),
     )
-    endings = CounterMetricFamily(
+    attempts = CounterMetricFamily(
         "pgqueue_attempts",
         "Finished attempts, by outcome.",
         labels=("queue", "task", "outcome"),
@@ -186,13 +186,13 @@ def _of_tasks(groups: Groups) -> Iterator[Metric]:
         claimed.add_metric(labels, sum(count.claimed for count in counts))
         reclaimed.add_metric(labels, sum(count.reclaimed for count in counts))
         for outcome in OUTCOMES:
-            endings.add_metric((*labels, outcome), sum(getattr(count, outcome) for count in counts))
+            attempts.add_metric((*labels, outcome), sum(getattr(count, outcome) for count in counts))
         total = sum(count.run_seconds for count in counts)
-        runs.add_metric(labels, _buckets(BOUNDS, [count.run_histogram for count in counts]), total)
-    yield from (claimed, reclaimed, endings, runs)
+        runs.add_metric(labels, _build_cumulative_buckets(DURATION_BOUNDS, [count.run_histogram for count in counts]), total)
+    yield from (claimed, reclaimed, attempts, runs)
 
 
-def _of_queues(groups: Groups) -> Iterator[Metric]:
+def _build_queue_metrics(groups: CountersByLabels) -> Iterator[Metric]:
     waits = HistogramMetricFamily(
         "pgqueue_wait_seconds", "How long jobs had been due when they were claimed.", labels=("queue",)
     )
@@ -201,18 +201,18 @@ def _of_queues(groups: Groups) -> Iterator[Metric]:
     )
     for labels, counts in groups.items():
         total = sum(count.wait_seconds for count in counts)
-        waits.add_metric(labels, _buckets(BOUNDS, [count.wait_histogram for count in counts]), total)
+        waits.add_metric(labels, _build_cumulative_buckets(DURATION_BOUNDS, [count.wait_histogram for count in counts]), total)
         total = sum(count.attempts_sum for count in counts)
-        attempts.add_metric(labels, _buckets(ATTEMPTS, [count.attempts for count in counts]), total)
+        attempts.add_metric(labels, _build_cumulative_buckets(ATTEMPT_BUCKET_BOUNDS, [count.attempts for count in counts]), total)
     yield from (waits, attempts)
 
 
-def _histogram_of(name: str, text: str, histogram: Histogram) -> Metric:
-    buckets = _buckets(histogram.bounds, [histogram.counts])
+def _build_histogram_metric(name: str, text: str, histogram: Histogram) -> Metric:
+    buckets = _build_cumulative_buckets(histogram.bounds, [histogram.counts])
     return HistogramMetricFamily(name, text, buckets=buckets, sum_value=histogram.total)
 
 
-def _buckets(bounds: Iterable[float], counts: Sequence[Sequence[int]]) -> list[tuple[str, float]]:
+def _build_cumulative_buckets(bounds: Iterable[float], counts: Sequence[Sequence[int]]) -> list[tuple[str, float]]:
     """Return the sums of these histograms in buckets as Prometheus has them: each with all that is below it."""
     names = [*map(str, bounds), "+Inf"]
     sums = accumulate(sum(column) for column in zip(*counts, strict=True))

@@ -22,16 +22,16 @@ from ..policies.limits import BLOCKED, IN_HAND, RULE
 from ..policies.queues import IS_PAUSED
 
 # Jobs that are counted of each kind, and queues that are listed.
-COUNTED = 10_000
-BLOCKED_COUNTED = 1_000
-LISTED = 500
+MAX_COUNTED_JOBS = 10_000
+MAX_COUNTED_BLOCKED_JOBS = 1_000
+MAX_LISTED_QUEUES = 500
 
 MAX_LISTED_WORKERS = 500
 MAX_SCANNED_RUNNING_JOBS = 2_000
 
 # Failures that are looked at, and groups of them that are listed.
-LOOKED_AT = 2_000
-GROUPS = 20
+MAX_SCANNED_ROWS = 2_000
+MAX_FAILURE_GROUPS = 20
 
 # Jobs of one key that are counted, of each kind.
 MAX_COUNTED_PER_LIMIT = 1000
@@ -149,16 +149,16 @@ def queue_status(names: Sequence[str] | None = None, /, *, using: str | None = N
 
     At most LISTED.
     """
-    given = {
+    params = {
         "names": None if names is None else list(names),
         "configured": sorted(configured_queues()),
-        "most": COUNTED + 1,
-        "few": BLOCKED_COUNTED + 1,
-        "queues": LISTED,
+        "most": MAX_COUNTED_JOBS + 1,
+        "few": MAX_COUNTED_BLOCKED_JOBS + 1,
+        "queues": MAX_LISTED_QUEUES,
     }
     using = queue_database(using)
     with without_jit(using), connections[using].cursor() as cursor:
-        cursor.execute(QUEUE_STATUS, given)
+        cursor.execute(QUEUE_STATUS, params)
         fields = QueueStatus.__dataclass_fields__
         return [QueueStatus(**dict(zip(fields, row, strict=True))) for row in cursor.fetchall()]
 
@@ -168,12 +168,12 @@ def configured_queues() -> set[str]:
     return {name for alias in conf.backend_aliases() for name in conf.queues_of(alias)}
 
 
-def counted(count: int, most: int = COUNTED) -> str:
+def format_capped_count(count: int, cap: int = MAX_COUNTED_JOBS) -> str:
     """Return a count as it is known: beyond `most` nobody has counted on."""
-    return str(count) if count <= most else f"{most}+"
+    return str(count) if count <= cap else f"{cap}+"
 
 
-class Health(TextChoices):
+class WorkerHealth(TextChoices):
     """Whether a worker is there, by when it was last seen; it says nothing about who owns a job."""
 
     ALIVE = "alive", gettext_lazy("alive")
@@ -194,32 +194,32 @@ class WorkerStatus:
     running: int
     started_at: datetime
     seen_at: datetime
-    health: Health
+    health: WorkerHealth
     drain_requested_at: datetime | None = None
 
     @property
     def is_drain_pending(self) -> bool:
         """Whether a drain was requested but the worker is not draining yet."""
-        return self.drain_requested_at is not None and self.health != Health.DRAINING
+        return self.drain_requested_at is not None and self.health != WorkerHealth.DRAINING
 
     def serves(self, queue: str) -> bool:
         """Whether it claims jobs of this queue."""
-        named = queue in self.queues or ALL_QUEUES in self.queues or not self.queues
-        return named and queue not in self.excluded and self.health == Health.ALIVE
+        is_selected = queue in self.queues or ALL_QUEUES in self.queues or not self.queues
+        return is_selected and queue not in self.excluded and self.health == WorkerHealth.ALIVE
 
 
-def health_of(*, unseen_for: timedelta, draining: bool) -> Health:
+def classify_worker_health(*, unseen_for: timedelta, draining: bool) -> WorkerHealth:
     """Return whether a worker is there that was last seen so long ago.
 
     Let the database say how long that is: without USE_TZ the times that Python has repeat themselves when clocks are
     set back.
     """
-    if unseen_for > quiet_time():
-        return Health.DEAD
-    return Health.DRAINING if draining else Health.ALIVE
+    if unseen_for > get_dead_worker_timeout():
+        return WorkerHealth.DEAD
+    return WorkerHealth.DRAINING if draining else WorkerHealth.ALIVE
 
 
-def quiet_time() -> timedelta:
+def get_dead_worker_timeout() -> timedelta:
     """Return how long a worker may go unseen before it counts as dead: the longest lease in TASKS."""
     leases = [conf.Options().lease]
     for alias in conf.backend_aliases():
@@ -238,7 +238,7 @@ WORKERS = """
 """
 
 
-def workers(worker_id: str | None = None, *, using: str) -> list[WorkerStatus]:
+def fetch_workers(worker_id: str | None = None, *, using: str) -> list[WorkerStatus]:
     """Return the workers of the last day, those that are there first, at most MAX_LISTED_WORKERS; or the one
     of this id."""
     with connections[using].cursor() as cursor:
@@ -253,17 +253,17 @@ def workers(worker_id: str | None = None, *, using: str) -> list[WorkerStatus]:
             excluded=tuple(excluded or ()),
             concurrency=slots,
             running=running,
-            started_at=began,
-            seen_at=seen,
-            health=health_of(unseen_for=age, draining=draining),
-            drain_requested_at=asked,
+            started_at=started_at,
+            seen_at=seen_at,
+            health=classify_worker_health(unseen_for=age, draining=draining),
+            drain_requested_at=drain_requested_at,
         )
-        for name, host, pid, queues, excluded, slots, running, draining, began, seen, asked, age in rows
+        for name, host, pid, queues, excluded, slots, running, draining, started_at, seen_at, drain_requested_at, age in rows
     ]
 
 
 # Whether one of these workers still has a job. Of the running ones those that were enqueued first are looked at.
-HELD = """
+WORKERS_OWN_JOBS = """
     SELECT EXISTS (
         SELECT FROM (SELECT worker_ids FROM django_pgqueue_job WHERE state = 'running' ORDER BY id LIMIT %(most)s) AS j
         WHERE j.worker_ids[cardinality(j.worker_ids)] = ANY (%(workers)s)
@@ -271,14 +271,14 @@ HELD = """
 """
 
 
-def dead_ones_hold_jobs(of: Iterable[WorkerStatus], *, using: str) -> bool:
+def dead_workers_own_jobs(workers: Iterable[WorkerStatus], *, using: str) -> bool:
     """Return whether running jobs wait for the lease of a worker that is dead; MAX_SCANNED_RUNNING_JOBS of
     them are looked at."""
-    dead = [worker.id for worker in of if worker.health == Health.DEAD]
+    dead = [worker.id for worker in workers if worker.health == WorkerHealth.DEAD]
     if not dead:
         return False
     with connections[using].cursor() as cursor:
-        cursor.execute(HELD, {"workers": dead, "most": MAX_SCANNED_RUNNING_JOBS})
+        cursor.execute(WORKERS_OWN_JOBS, {"workers": dead, "most": MAX_SCANNED_RUNNING_JOBS})
         return bool(cursor.fetchone()[0])
 
 
@@ -302,17 +302,17 @@ class FailureGroup:
     @property
     def cause(self) -> str:
         """The exception class, or the kind of failure if there was no exception."""
-        return what_failed(self.exception_class, self.kind)
+        return format_failure_cause(self.exception_class, self.kind)
 
 
-def what_failed(exception_class: str, kind: str) -> str:
+def format_failure_cause(exception_class: str, kind: str) -> str:
     """Return the exception or, without one, the kind of failure in the present language."""
     return exception_class or str(FailureKind(kind).label if kind in FailureKind.values else kind)
 
 
 # The newest failures since a time, by task and exception; of at most %(most)s that are looked at, by the primary key
 # backwards from %(before)s. Of the jobs only some of each kind are looked up: whether one of them is not done yet.
-FAILURES = """
+FAILURE_GROUPS = """
     SELECT recent.task, recent.exception_class, recent.kind, recent.count, recent.jobs, f.created_at, f.job_id,
            left(f.message, 200),
            EXISTS (SELECT FROM django_pgqueue_job AS j WHERE j.id = ANY (recent.newest_jobs) AND j.state <> 'done'),
@@ -330,21 +330,21 @@ FAILURES = """
 """
 
 
-def failure_groups(
-    over: timedelta, *, using: str, most: int = LOOKED_AT, groups: int = GROUPS, before: int = MAX_ID
+def fetch_failure_groups(
+    period: timedelta, *, using: str, max_failures: int = MAX_SCANNED_ROWS, max_groups: int = MAX_FAILURE_GROUPS, before: int = MAX_ID
 ) -> tuple[list[FailureGroup], int]:
     """Return the failures of the last `over` by task and exception, the most frequent first, and how many they are.
 
     Of the newest `most` failures with an id below `before` only, and at most so many groups.
     """
-    given: dict[str, Any] = {"over": over, "most": most, "groups": groups, "before": before}
+    params: dict[str, Any] = {"over": period, "most": max_failures, "groups": max_groups, "before": before}
     with connections[using].cursor() as cursor:
-        cursor.execute(FAILURES, given)
+        cursor.execute(FAILURE_GROUPS, params)
         rows = cursor.fetchall()
     names = FailureGroup.__dataclass_fields__
     columns = [dict(zip(names, row[:-1], strict=True)) for row in rows]
-    found = [FailureGroup(**each) for each in columns]
-    return found, int(rows[0][-1]) if rows else 0
+    groups = [FailureGroup(**each) for each in columns]
+    return groups, int(rows[0][-1]) if rows else 0
 
 
 # Of the same failures those that were their jobs' last, where the job has failed for good: its ids, by the same kinds.
@@ -360,16 +360,16 @@ FAILED_JOBS = """
 """
 
 
-def failed_jobs(
-    over: timedelta, *, using: str, most: int, before: int = MAX_ID
+def fetch_failed_job_ids(
+    period: timedelta, *, using: str, max_failures: int, before: int = MAX_ID
 ) -> dict[tuple[str, str, str], list[int]]:
     """Return the ids of the jobs that failed for good, by task, exception and kind of their last failure.
 
     Of the same failures as `failure_groups`. A job that was retried since is none of them.
     """
-    given: dict[str, Any] = {"over": over, "most": most, "before": before}
+    params: dict[str, Any] = {"over": period, "most": max_failures, "before": before}
     with connections[using].cursor() as cursor:
-        cursor.execute(FAILED_JOBS, given)
+        cursor.execute(FAILED_JOBS, params)
         return {(task, exception, kind): ids for task, exception, kind, ids in cursor.fetchall()}
 
 
@@ -397,14 +397,14 @@ class LimitStatus:
     @property
     def rule(self) -> str:
         """The numbers for people, in the present language: "2 at once, 100/m, burst 5"."""
-        return rule_of(self.concurrency, self.rate, self.burst)
+        return format_limit_rule(self.concurrency, self.rate, self.burst)
 
 
-def rule_of(concurrency: int | None, rate: float | None, burst: float | None) -> str:
+def format_limit_rule(concurrency: int | None, rate: float | None, burst: float | None) -> str:
     """Return a limit's numbers for people; nothing if there are none."""
     parts = [] if concurrency is None else [_("%(count)s at once") % {"count": concurrency}]
     if rate is not None:
-        parts.append(per_time(rate))
+        parts.append(format_rate(rate))
         if burst is not None and burst != 1:
             parts.append(_("burst %(count)s") % {"count": f"{burst:g}"})
     return ", ".join(parts)
@@ -413,7 +413,7 @@ def rule_of(concurrency: int | None, rate: float | None, burst: float | None) ->
 _RATE_UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
-def per_time(rate: float) -> str:
+def format_rate(rate: float) -> str:
     """Return starts per second as people write them: "100/m"; in the shortest unit that makes a whole number."""
     for unit, seconds in _RATE_UNITS.items():
         count = rate * seconds

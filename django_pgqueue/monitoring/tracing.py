@@ -39,13 +39,13 @@ class PgQueueInstrumentor:
             raise ModuleNotFoundError(
                 "tracing needs OpenTelemetry: pip install 'django-pgqueue-leases[otel]'", name="opentelemetry"
             )
-        from .spans import Spans  # imports OpenTelemetry
+        from .spans import OpenTelemetryTracer  # imports OpenTelemetry
 
-        install(Spans(tracer_provider, same_trace=same_trace))
+        set_tracer(OpenTelemetryTracer(tracer_provider, same_trace=same_trace))
 
     def uninstrument(self, **others: Any) -> None:
         """Make no more spans."""
-        install(None)
+        set_tracer(None)
 
 
 class Tracer(Protocol):
@@ -54,11 +54,11 @@ class Tracer(Protocol):
     def enqueue(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Enqueue what `args` begin with, a task or a flow, in a form that carries a trace."""
 
-    def run(self, attempt: Callable[[Holding], Ending | None], holding: Holding) -> Ending | None:
+    def run(self, attempt: Callable[[Holding], Ending | None], claimed_job: Holding) -> Ending | None:
         """Run a job."""
 
     async def arun(
-        self, attempt: Callable[[Holding], Awaitable[Ending | None]], holding: Holding
+        self, attempt: Callable[[Holding], Awaitable[Ending | None]], claimed_job: Holding
     ) -> Ending | None:
         """Run a job whose task is a coroutine function."""
 
@@ -66,13 +66,13 @@ class Tracer(Protocol):
         """Send what is still to be sent: the process ends."""
 
 
-installed: Tracer | None = None
+active_tracer: Tracer | None = None
 
 
-def install(tracer: Tracer | None) -> None:
+def set_tracer(tracer: Tracer | None) -> None:
     """Let it stand there from now on, in this process; None: nobody."""
-    global installed
-    installed = tracer
+    global active_tracer
+    active_tracer = tracer
 
 
 def traced(method: Method) -> Method:
@@ -80,14 +80,14 @@ def traced(method: Method) -> Method:
 
     Django's `aenqueue` names every argument: the first, a task or a flow, is given by its place nevertheless.
     """
-    _backend, wanted, *_others = signature(method).parameters
+    _backend, target_parameter, *_others = signature(method).parameters
 
     @wraps(method)
-    def call(backend: Any, *args: Any, **kwargs: Any) -> Any:
-        if installed is None:
+    def wrapper(backend: Any, *args: Any, **kwargs: Any) -> Any:
+        if active_tracer is None:
             return method(backend, *args, **kwargs)
-        if wanted in kwargs:
-            args = (kwargs.pop(wanted), *args)
-        return installed.enqueue(partial(method, backend), *args, **kwargs)
+        if target_parameter in kwargs:
+            args = (kwargs.pop(target_parameter), *args)
+        return active_tracer.enqueue(partial(method, backend), *args, **kwargs)
 
-    return cast(Method, call)
+    return cast(Method, wrapper)

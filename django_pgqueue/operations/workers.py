@@ -11,13 +11,13 @@ from django.utils.translation import gettext as _
 from ..constants import MAX_ACTOR
 from ..db.routing import queue_database
 from ..models import Worker
-from ..monitoring.status import Health, WorkerStatus, workers
+from ..monitoring.status import WorkerHealth, WorkerStatus, fetch_workers
 from ..serialization import storable
 
 
 def worker_status(*, using: str | None = None) -> list[WorkerStatus]:
     """Return the workers of the last day, those that are there first."""
-    return workers(using=queue_database(using))
+    return fetch_workers(using=queue_database(using))
 
 
 def queue_has_worker(queue: str, /, *, using: str | None = None) -> bool:
@@ -49,14 +49,14 @@ def drain_worker(worker_id: str, /, *, by: str = "", using: str | None = None) -
         raise _unknown(worker_id)
     asked = Worker.objects.using(using).filter(pk=worker_id, drain_requested_at=None)
     asked.update(drain_requested_at=Now(), drain_requested_by=storable(str(by)[:MAX_ACTOR], MAX_ACTOR))
-    for status in workers(worker_id, using=using):
+    for status in fetch_workers(worker_id, using=using):
         return status
     raise _unknown(worker_id)
 
 
 def answer_of(worker: WorkerStatus) -> str:
     """Return what comes of a request to drain, for whoever made it."""
-    if worker.health == Health.DEAD:
+    if worker.health == WorkerHealth.DEAD:
         return _(
             "not seen for longer than a lease lasts: drains only on coming back. The jobs of a dead worker run again by"
             " themselves."

@@ -140,7 +140,7 @@ class Claimer:
     def received(self, leases: Sequence[Lease]) -> None:
         """Record claims that are known to have committed."""
         if leases:
-            self._registry.counting.claimed(leases)
+            self._registry.counting.record_claims(leases)
             self._latest_claim = max(self._latest_claim, *(lease.claimed for lease in leases))
 
     def note_failure(self) -> None:
@@ -171,7 +171,7 @@ class Claimer:
         )
         if now - since > self._settings.lease.total_seconds():
             self._error_at = None
-        self._registry.counting.claimed(found)
+        self._registry.counting.record_claims(found)
         return [self._build_orphan_outcome(lease) for lease in found]
 
     def _build_orphan_outcome(self, lease: Lease) -> Ending:
@@ -376,7 +376,7 @@ class Reclaimer:
         return leases
 
     def _report(self, leases: Sequence[Lease]) -> None:
-        self._registry.counting.reclaimed(leases)
+        self._registry.counting.record_reclaims(leases)
         for lease in leases:
             logger.warning(
                 "Job %s (%s): reclaimed as generation %s; the lease of worker %s had expired",

@@ -147,7 +147,7 @@ class Dispatcher:
         if saved := [result for result in results if result.verdict in saved_verdicts]:
             self._announcer.announce(saved)
             self._workflows.hear(saved)
-        self._registry.counting.ended(results)
+        self._registry.counting.record_outcomes(results)
         return sum(result.ending.is_released_unstarted for result in results)
 
     def cancel_dependents(self) -> None:

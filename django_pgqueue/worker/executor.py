@@ -135,8 +135,8 @@ class Execution:
             return Ending.released(holding.lease)
         if holding.has_expired:
             return Ending.expired(holding.lease)
-        if tracing.installed is not None:
-            return tracing.installed.run(self._attempt, holding)
+        if tracing.active_tracer is not None:
+            return tracing.active_tracer.run(self._attempt, holding)
         return self._attempt(holding)
 
     def _attempt(self, holding: Holding) -> Ending | None:
@@ -181,8 +181,8 @@ class Execution:
             return Ending.released(holding.lease)
         if holding.has_expired:
             return Ending.expired(holding.lease)
-        if tracing.installed is not None:
-            return await tracing.installed.arun(self._aattempt, holding)
+        if tracing.active_tracer is not None:
+            return await tracing.active_tracer.arun(self._aattempt, holding)
         return await self._aattempt(holding)
 
     async def _aattempt(self, holding: Holding) -> Ending | None:

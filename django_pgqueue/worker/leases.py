@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from ..jobs.lease import Holding, Key, Lease
 from ..jobs.outcomes import Ending
-from ..monitoring.stats import Counting
+from ..monitoring.stats import StatsCollector
 
 
 class Registry:
@@ -25,7 +25,7 @@ class Registry:
         self._open: dict[Holding, None] = {}  # without an ending; whoever takes one out has the say
         self._endings: deque[Ending] = deque()  # written by whoever ends a lease, taken by the loop
         self._wake = wake
-        self.counting = Counting()
+        self.counting = StatsCollector()
 
     def __len__(self) -> int:
         return len(self._holdings)
@@ -65,7 +65,7 @@ class Registry:
         holding.fate.ended = True
         if ending is None:
             self.forget([holding.lease])
-            self.counting.refused(holding.lease)
+            self.counting.record_rejection(holding.lease)
         else:
             if holding.run.progress is not None:
                 ending = ending._replace(progress=holding.untold_progress)

@@ -512,7 +512,7 @@ class BatchExitCheck:
             held=registry.keys,
             grace=AFTER_LOCK_SECONDS,
             freed=limits.hear,
-            counted=registry.counting.spent,
+            counted=registry.counting.record_terminated_jobs,
         )
         self._promote = Promote(using=using, blocked=partial(limits.hear, is_new=True))
         self._flows = SweepFlows(using=using)

@@ -26,7 +26,7 @@ from ..maintenance.expire import Exhaust, Expire
 from ..maintenance.promote import Promote
 from ..maintenance.prune import Prune, PruneRecords, all_rules, records_kept
 from ..models import Event, Rejection
-from ..monitoring.stats import FLUSH_SECONDS, Counting, FlushMinutes, PruneMinutes
+from ..monitoring.stats import FLUSH_SECONDS, StatsCollector, StatsFlusher, StatsPruner
 from ..policies.limits import PruneLimits, Sweep
 from ..policies.schedules import Fire
 from ..policies.workflows import SweepFlows
@@ -135,7 +135,7 @@ def chores(
     settings: WorkerSettings,
     *,
     held: Callable[[], Collection[Key]],
-    counting: Counting,
+    counting: StatsCollector,
     hint: Callable[[], object],
     has_room: Callable[..., object],
 ) -> list[Turn]:
@@ -146,7 +146,7 @@ def chores(
     """
     options, using = settings.options, settings.using
     exhaust = Exhaust(
-        using=using, held=held, grace=AFTER_LOCK_SECONDS, freed=has_room, counted=counting.spent
+        using=using, held=held, grace=AFTER_LOCK_SECONDS, freed=has_room, counted=counting.record_terminated_jobs
     )
     rules = all_rules(options, settings.backend, lease=settings.lease)
     prune = Prune(using=using, rules=rules)
@@ -165,11 +165,11 @@ def chores(
         ),
         Turn(chore=flows, every_seconds=FLOWS_SECONDS, again=False, next_in=flows.next_in),
         Turn(
-            chore=FlushMinutes(counting=counting, worker=settings.id, using=using),
+            chore=StatsFlusher(stats=counting, worker=settings.id, using=using),
             every_seconds=FLUSH_SECONDS,
             at_the_end=True,
         ),
-        Turn(chore=PruneMinutes(using=using), every_seconds=PRUNE_MINUTES_SECONDS),
+        Turn(chore=StatsPruner(using=using), every_seconds=PRUNE_MINUTES_SECONDS),
     ]
     for records in (Event, Rejection):
         chore = PruneRecords(records=records, using=using, keep=records_kept(rules))

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from weakref import WeakSet
 
 from ..log import about, logger
-from ..monitoring.stats import Counting
+from ..monitoring.stats import StatsCollector
 from .options import Address, WorkerSettings
 from .service import Service
 
@@ -51,7 +51,7 @@ class Window:
         *,
         loop: Service,
         is_stopping: Callable[[], bool],
-        counting: Counting,
+        counting: StatsCollector,
         free: Callable[[], int],
     ) -> None:
         health = Health(loop, interval=settings.interval, is_stopping=is_stopping)
@@ -64,11 +64,11 @@ class Window:
             }
         if settings.metrics_port is not None:
             # Late: nobody else needs `prometheus_client`, and it takes up to 100 ms of a start.
-            from ..monitoring.prometheus import WorkerMetrics, exposition
+            from ..monitoring.prometheus import WorkerMetrics, render_metrics
 
             metrics = WorkerMetrics(counting, slots=settings.concurrency, free=free)
             pages[settings.metrics_port][METRICS_PATH] = lambda accept: Reply(
-                200, *exposition(metrics, accept=accept)
+                200, *render_metrics(metrics, accept=accept)
             )
         self._pages = pages
         self._servers: list[Server] = []

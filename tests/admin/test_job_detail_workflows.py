@@ -39,7 +39,7 @@ def address(result: Any) -> str:
 def sides(client: Client, result: Any) -> dict[str, list[tuple[int, str]]]:
     """Return the ids and states that the page shows under each title."""
     found = client.get(address(result)).context["sides"]
-    return {side.title: [(job.job_id, job.state) for job in side.shown] for side in found}
+    return {side.title: [(job.job_id, job.state) for job in side.visible_jobs] for side in found}
 
 
 def test_the_page_lists_what_a_job_waits_for_and_what_waits_for_it(boss: Client) -> None:
@@ -70,7 +70,7 @@ def test_a_job_of_a_wide_group_shows_some_and_counts_the_others(
     shown = sides(boss, results.last)["Prerequisites"]
     assert shown[0] == (int(results[24].id), "cancelled")  # what went wrong comes first
     assert int(results[0].id) not in dict(shown)  # and what is done last
-    monkeypatch.setattr(explain, "COUNTED", 22)
+    monkeypatch.setattr(explain, "MAX_FETCHED_RELATED_JOBS", 22)
     assert "and over 2 more" in text_of(boss.get(address(results.last)))
 
 

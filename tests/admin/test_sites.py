@@ -50,7 +50,7 @@ def incident(make_job: MakeJob) -> Job:
     LimitState.objects.create(key="shop.tasks.x:1", concurrency=0)
     Worker.objects.create(id="w", host="h", pid=1, concurrency=1)
     Schedule.objects.create(name="s", task="shop.tasks.x", rule="0 3 * * *", last_job_id=job.pk)
-    many = range(history.SHOWN + 1)  # then the job's page has links to the rest
+    many = range(history.MAX_HISTORY_ROWS + 1)  # then the job's page has links to the rest
     Failure.objects.bulk_create(Failure(job=job, generation=each, kind="error") for each in many)
     Event.objects.bulk_create(Event(job_id=job.pk, generation=each, kind="released") for each in many)
     Rejection.objects.bulk_create(

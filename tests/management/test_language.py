@@ -24,7 +24,7 @@ from django_pgqueue.management.subcommands import SUBCOMMANDS
 from django_pgqueue.models import Failure, Job, Rejection, Schedule, Worker
 from django_pgqueue.monitoring import overview
 from django_pgqueue.monitoring.audit import INVARIANTS
-from django_pgqueue.monitoring.health import Snapshot
+from django_pgqueue.monitoring.health import OldestSnapshot
 from tests.management.test_pgqueue import get_parsers
 from tests.support.languages import Wide
 from tests.support.tools import new_job, new_jobs
@@ -91,8 +91,8 @@ def sample_rows(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None
     ):
         fields = {"task": task, "rule": "0 3 * * *", "time_zone": "UTC", "last_run_at": Now(), **overrides}
         Schedule.objects.create(name=name, **fields)
-    snapshot = Snapshot(holder="session", name="42", since=None, transactions=7, all_sessions_visible=False)
-    monkeypatch.setattr(overview, "_snapshot", lambda using: snapshot)
+    snapshot = OldestSnapshot(holder="session", name="42", since=None, transactions=7, all_sessions_visible=False)
+    monkeypatch.setattr(overview, "_fetch_oldest_snapshot", lambda using: snapshot)
 
 
 @pytest.mark.parametrize(

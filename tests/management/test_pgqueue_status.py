@@ -20,9 +20,9 @@ from django_pgqueue import operations
 from django_pgqueue.management.subcommands import status as status_module
 from django_pgqueue.management.subcommands.status import build_sections, render_sections
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Worker
-from django_pgqueue.monitoring.health import Snapshot
+from django_pgqueue.monitoring.health import OldestSnapshot
 from django_pgqueue.monitoring.overview import Overview
-from django_pgqueue.monitoring.stats import BUCKETS, bucket
+from django_pgqueue.monitoring.stats import BUCKET_COUNT, get_bucket_index
 from tests.support.tools import new_job, new_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -56,8 +56,8 @@ def incident() -> None:
         )
         for _ in range(70)
     )
-    histogram = [0] * BUCKETS
-    histogram[bucket(0.05)] = 100
+    histogram = [0] * BUCKET_COUNT
+    histogram[get_bucket_index(0.05)] = 100
     JobStats.objects.create(
         minute=Now(),
         queue="receipts",
@@ -128,8 +128,8 @@ def test_json_includes_every_overview_field(incident: None) -> None:
 
 
 def test_numbers_are_not_localized(incident: None) -> None:
-    histogram = [0] * BUCKETS
-    histogram[bucket(2.0)] = 100
+    histogram = [0] * BUCKET_COUNT
+    histogram[get_bucket_index(2.0)] = 100
     JobStats.objects.create(
         minute=Now(), queue="news", task="t", claimed=100, wait_histogram=histogram, run_histogram=[]
     )
@@ -146,7 +146,7 @@ def test_report_works_without_time_zone_support(incident: None) -> None:
 
 def test_snapshot_is_unknown_without_privilege() -> None:
     data = operations.overview()
-    hidden = Snapshot(holder="", name="", since=None, transactions=0, all_sessions_visible=False)
+    hidden = OldestSnapshot(holder="", name="", since=None, transactions=0, all_sessions_visible=False)
     assert "SNAPSHOT  unknown (requires pg_read_all_stats)" in render_sections(
         build_sections(replace(data, snapshot=hidden)), 80
     )

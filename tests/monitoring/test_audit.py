@@ -29,7 +29,7 @@ from django_pgqueue.models import (
     Schedule,
     Worker,
 )
-from django_pgqueue.monitoring.audit import INVARIANTS, MOST_IDS, audit
+from django_pgqueue.monitoring.audit import INVARIANTS, MAX_REPORTED_IDS, audit
 from django_pgqueue.operations import transitions
 from tests.support.tools import claim_one, expire, new_job, new_jobs, reclaimed
 
@@ -378,9 +378,9 @@ def test_a_broken_invariant_is_found_with_its_jobs_and_no_other(number):
 
 @pytest.mark.usefixtures("unchecked")
 def test_only_the_first_of_very_many_ids_are_listed():
-    ids = [change(job_id, "finished_at = now()") for job_id in new_jobs(MOST_IDS + 5)]
+    ids = [change(job_id, "finished_at = now()") for job_id in new_jobs(MAX_REPORTED_IDS + 5)]
     found = {finding.invariant.name: finding.ids for finding in audit()}
-    assert found["finished-has-timestamp"] == sorted(ids)[:MOST_IDS]
+    assert found["finished-has-timestamp"] == sorted(ids)[:MAX_REPORTED_IDS]
 
 
 def test_a_clean_database_ends_with_exit_code_0_and_a_line_for_each_invariant():
@@ -424,7 +424,7 @@ def test_it_is_one_read_only_snapshot(monkeypatch):
     from tests.support.tools import InThread
 
     seen = []
-    check = monitoring_audit._check
+    check = monitoring_audit._check_invariant
 
     def spy(cursor, invariant):
         cursor.execute("SHOW transaction_read_only")
@@ -434,7 +434,7 @@ def test_it_is_one_read_only_snapshot(monkeypatch):
         InThread(new_job).result()
         return check(cursor, invariant)
 
-    monkeypatch.setattr(monitoring_audit, "_check", spy)
+    monkeypatch.setattr(monitoring_audit, "_check_invariant", spy)
     audit()
     assert seen == [("on", 0)] * len(INVARIANTS)
     assert Job.objects.count() == len(INVARIANTS)
@@ -442,7 +442,7 @@ def test_it_is_one_read_only_snapshot(monkeypatch):
     def writes(cursor, invariant):
         cursor.execute("DELETE FROM django_pgqueue_job")
 
-    monkeypatch.setattr(monitoring_audit, "_check", writes)
+    monkeypatch.setattr(monitoring_audit, "_check_invariant", writes)
     with pytest.raises(InternalError, match="read-only transaction"):
         audit()
     with transaction.atomic():

@@ -12,12 +12,12 @@ from django_pgqueue.monitoring.health import (
     QueueOverview,
     Severity,
     Thresholds,
-    judge,
-    of_queues,
-    of_workers,
+    classify_queue_health,
+    find_queue_problems,
+    find_worker_problems,
 )
-from django_pgqueue.monitoring.stats import Rates
-from django_pgqueue.monitoring.status import COUNTED, Health, QueueStatus, WorkerStatus
+from django_pgqueue.monitoring.stats import RecentStats
+from django_pgqueue.monitoring.status import MAX_COUNTED_JOBS, WorkerHealth, QueueStatus, WorkerStatus
 
 NOW = datetime(2026, 3, 4, 5, 6, tzinfo=UTC)
 HOUR, MINUTE, SECOND = timedelta(hours=1), timedelta(minutes=1), timedelta(seconds=1)
@@ -34,7 +34,7 @@ def worker(**given: Any) -> WorkerStatus:
         "running": 0,
         "started_at": NOW,
         "seen_at": NOW,
-        "health": Health.ALIVE,
+        "health": WorkerHealth.ALIVE,
     }
     return WorkerStatus(**{**told, **given})
 
@@ -64,9 +64,9 @@ def status(**given: Any) -> QueueStatus:
 def judged(
     queue: QueueStatus, *, workers: Any = None, claimed: timedelta | None = None, **limits: Any
 ) -> QueueHealth:
-    lately = Rates(period=HOUR, claimed_at=None if claimed is None else NOW - claimed)
+    lately = RecentStats(period=HOUR, claimed_at=None if claimed is None else NOW - claimed)
     processes = [worker()] if workers is None else workers
-    return judge(queue, lately=lately, workers=processes, thresholds=Thresholds(**limits))[0]
+    return classify_queue_health(queue, recent_stats=lately, workers=processes, thresholds=Thresholds(**limits))[0]
 
 
 @pytest.mark.parametrize(
@@ -101,8 +101,8 @@ def test_a_queue_is_stuck_once_nothing_is_claimed_from_it_while_jobs_are_due() -
     [
         {"queues": ("reports",)},
         {"excluded": ("emails",)},
-        {"health": Health.DEAD},
-        {"health": Health.DRAINING},
+        {"health": WorkerHealth.DEAD},
+        {"health": WorkerHealth.DRAINING},
     ],
 )
 def test_nobody_serves_a_queue_whose_jobs_no_living_worker_takes(other: dict[str, Any]) -> None:
@@ -113,19 +113,19 @@ def test_nobody_serves_a_queue_whose_jobs_no_living_worker_takes(other: dict[str
 
 
 def test_what_was_not_counted_to_its_end_is_not_told_as_a_number() -> None:
-    many = status(running=COUNTED + 1)
-    _, reason = judge(many, lately=Rates(period=HOUR), workers=[worker()], thresholds=Thresholds())
-    assert reason == f"0 due, {COUNTED}+ running"
+    many = status(running=MAX_COUNTED_JOBS + 1)
+    _, reason = classify_queue_health(many, recent_stats=RecentStats(period=HOUR), workers=[worker()], thresholds=Thresholds())
+    assert reason == f"0 due, {MAX_COUNTED_JOBS}+ running"
 
 
 def test_jobs_for_later_and_those_that_a_draining_worker_runs_need_no_other_worker() -> None:
     assert judged(status(scheduled=1), workers=[]) == QueueHealth.IDLE
-    assert judged(status(running=1), workers=[worker(health=Health.DRAINING)]) == QueueHealth.BUSY
+    assert judged(status(running=1), workers=[worker(health=WorkerHealth.DRAINING)]) == QueueHealth.BUSY
 
 
 def overview_of(found: QueueStatus, *workers: WorkerStatus) -> QueueOverview:
-    lately = Rates(period=HOUR, claimed_at=NOW)
-    health, reason = judge(found, lately=lately, workers=workers, thresholds=Thresholds())
+    lately = RecentStats(period=HOUR, claimed_at=NOW)
+    health, reason = classify_queue_health(found, recent_stats=lately, workers=workers, thresholds=Thresholds())
     return QueueOverview(
         status=found, five_minutes=lately, hour=lately, served_by=(), health=health, reason=reason
     )
@@ -136,7 +136,7 @@ def test_a_queue_that_nobody_serves_is_critical_only_once_a_job_has_waited(worke
     """Else each restart of the only worker would wake somebody."""
     for waits, severity in ((SECOND, Severity.WARNING), (2 * MINUTE, Severity.CRITICAL)):
         found = overview_of(status(ready=2, oldest_due_age=waits), *workers)
-        (problem,) = of_queues([found], workers, Thresholds())
+        (problem,) = find_queue_problems([found], workers, Thresholds())
         assert problem.severity == severity
     assert found.reason.endswith("; 2 jobs are due, the oldest for 2 min 0 s")
 
@@ -146,17 +146,17 @@ def test_the_queue_that_is_latest_is_the_first_problem() -> None:
         overview_of(status(name=str(minutes), ready=1, oldest_due_age=minutes * MINUTE), worker())
         for minutes in (7, 9, 8)
     ]
-    assert [problem.subject for problem in of_queues(late, [worker()], Thresholds())] == ["9", "8", "7"]
+    assert [problem.subject for problem in find_queue_problems(late, [worker()], Thresholds())] == ["9", "8", "7"]
 
 
 def test_a_dead_worker_is_a_problem_for_as_long_as_others_have_not_made_up_for_it() -> None:
     ages = (MINUTE, 20 * MINUTE, 2 * HOUR)
-    dead = [worker(id=str(ago), seen_at=NOW - ago, health=Health.DEAD) for ago in ages]
-    (problem,) = of_workers(dead, NOW, are_missed=False)
+    dead = [worker(id=str(ago), seen_at=NOW - ago, health=WorkerHealth.DEAD) for ago in ages]
+    (problem,) = find_worker_problems(dead, NOW, has_orphaned_jobs=False)
     assert problem.text == "1 worker has gone without a word, 1 min 0 s ago: 0:01:00"
     assert problem.hint == "no job waits for it any more; see its log and its host"
-    assert not [*of_workers(dead[1:], NOW, are_missed=False)]
-    (problem,) = of_workers(dead[1:], NOW, are_missed=True)
+    assert not [*find_worker_problems(dead[1:], NOW, has_orphaned_jobs=False)]
+    (problem,) = find_worker_problems(dead[1:], NOW, has_orphaned_jobs=True)
     assert problem.subject == "0:20:00"
     assert problem.hint.startswith("others take over what it had once the leases expire")
 
@@ -179,11 +179,11 @@ def test_a_pause_says_whose_it_is_and_for_how_long() -> None:
     own = overview_of(status(**pause)).reason
     assert own == "by anna, 1 h 0 min ago, for another 1 min 0 s"
     every = status(name="*", **pause)
-    _, reason = judge(
+    _, reason = classify_queue_health(
         status(are_all_paused=True),
-        lately=Rates(period=HOUR),
+        recent_stats=RecentStats(period=HOUR),
         workers=(),
         thresholds=Thresholds(),
-        every=every,
+        wildcard_status=every,
     )
     assert reason == f"every queue is paused, {own}"

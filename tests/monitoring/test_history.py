@@ -6,7 +6,7 @@ import pytest
 
 from django_pgqueue import consumer, operations
 from django_pgqueue.models import Failure, Job, Rejection
-from django_pgqueue.monitoring.history import Outcome
+from django_pgqueue.monitoring.history import AttemptStatus
 from tests.support.history import read
 from tests.support.tools import claim_one, new_job, reclaimed, row
 
@@ -21,14 +21,14 @@ def test_each_attempt_has_the_times_that_the_rows_tell() -> None:
     consumer.complete(late)
     consumer.complete(newer)
     job, (lost, done) = row(job_id), read(job_id).attempts
-    assert (lost.outcome, lost.worker, lost.waited_since) == (Outcome.LOST, "A", job.enqueued_at)
+    assert (lost.outcome, lost.worker, lost.waited_since) == (AttemptStatus.LOST, "A", job.enqueued_at)
     assert lost.claimed_at == first_claim
     assert lost.ended_at is not None
     assert (
         lost.ended_at < Failure.objects.get().created_at
     )  # the lease's end, not the moment at which it was found
-    assert lost.heard_until == Rejection.objects.get().created_at
-    assert (done.outcome, done.waited_since) == (Outcome.DONE, lost.ended_at)
+    assert lost.last_rejected_at == Rejection.objects.get().created_at
+    assert (done.outcome, done.waited_since) == (AttemptStatus.DONE, lost.ended_at)
     assert (done.claimed_at, done.ended_at, done.rejections) == (job.last_attempted_at, job.finished_at, ())
 
 
@@ -40,10 +40,10 @@ def test_a_retried_job_waits_since_its_retry_and_an_unknown_time_stays_unknown()
     operations.retry(job_id)
     claim_one()
     first, second, third = read(job_id).attempts
-    assert (first.outcome, first.ended_at) == (Outcome.DONE, None)
-    assert (second.outcome, second.claimed_at) == (Outcome.DONE, None)
+    assert (first.outcome, first.ended_at) == (AttemptStatus.DONE, None)
+    assert (second.outcome, second.claimed_at) == (AttemptStatus.DONE, None)
     assert second.waited_since is not None
-    assert third.outcome == Outcome.RUNNING
+    assert third.outcome == AttemptStatus.RUNNING
 
 
 def test_a_write_of_another_claim_with_the_same_number_is_not_of_this_attempt() -> None:

@@ -12,7 +12,7 @@ from django.db.models.functions import Now
 from django_pgqueue import operations
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Schedule, Worker
 from django_pgqueue.monitoring.health import Severity
-from django_pgqueue.monitoring.stats import BUCKETS, bucket
+from django_pgqueue.monitoring.stats import BUCKET_COUNT, get_bucket_index
 
 pytestmark = pytest.mark.django_db
 SECOND, MINUTE = timedelta(seconds=1), timedelta(minutes=1)
@@ -101,8 +101,8 @@ def test_each_kind_of_problem_is_told_with_its_cure() -> None:
 
 
 def test_the_rates_are_those_of_the_last_hour_and_five_minutes() -> None:
-    waits = [0] * BUCKETS
-    waits[bucket(2.0)] = 60
+    waits = [0] * BUCKET_COUNT
+    waits[get_bucket_index(2.0)] = 60
     for ago in (0, 30, 70):
         JobStats.objects.create(
             minute=Now() - ago * MINUTE,
@@ -175,8 +175,8 @@ def test_failures_are_no_problem_once_their_jobs_are_done_nor_if_they_were_meant
 
 def test_queues_that_were_left_out_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
     add_worker()
-    monkeypatch.setattr("django_pgqueue.monitoring.status.LISTED", 2)
-    monkeypatch.setattr("django_pgqueue.monitoring.overview.LISTED", 2)
+    monkeypatch.setattr("django_pgqueue.monitoring.status.MAX_LISTED_QUEUES", 2)
+    monkeypatch.setattr("django_pgqueue.monitoring.overview.MAX_LISTED_QUEUES", 2)
     for name in ("a", "b", "c"):
         add_job(queue=name)
     assert problem_kinds() == ["too_many_queues"]

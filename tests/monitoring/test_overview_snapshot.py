@@ -6,8 +6,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from django_pgqueue.monitoring.health import MANY_TRANSACTIONS, Snapshot, Thresholds, of_snapshot
-from django_pgqueue.monitoring.overview import SNAPSHOT
+from django_pgqueue.monitoring.health import OLD_SNAPSHOT_TRANSACTIONS, OldestSnapshot, Thresholds, find_snapshot_problems
+from django_pgqueue.monitoring.overview import OLDEST_SNAPSHOT
 from testproject.lab.servers import Server
 from testproject.lab.waiting import until
 from tests.support.server import throwaway_server
@@ -18,7 +18,7 @@ NOW = datetime(2026, 3, 4, 5, 6, tzinfo=UTC)
 def holder_on(server: Server) -> tuple[str | None, str | None]:
     """Return who holds the oldest snapshot: of which kind, and its name."""
     with server.target().connect() as session:
-        kind, name, *_ = session.execute(SNAPSHOT).fetchone() or ()
+        kind, name, *_ = session.execute(OLDEST_SNAPSHOT).fetchone() or ()
         return kind, name
 
 
@@ -66,22 +66,22 @@ def test_whoever_holds_the_oldest_snapshot_is_named() -> None:
     ("since", "transactions", "span"),
     [
         pytest.param(NOW - timedelta(minutes=11), 5, "11 min 0 s", id="for long"),
-        pytest.param(NOW - timedelta(minutes=9), MANY_TRANSACTIONS, None, id="not yet for long"),
-        pytest.param(None, MANY_TRANSACTIONS, "1000000 transactions", id="over many transactions"),
-        pytest.param(None, MANY_TRANSACTIONS - 1, None, id="not yet over many"),
+        pytest.param(NOW - timedelta(minutes=9), OLD_SNAPSHOT_TRANSACTIONS, None, id="not yet for long"),
+        pytest.param(None, OLD_SNAPSHOT_TRANSACTIONS, "1000000 transactions", id="over many transactions"),
+        pytest.param(None, OLD_SNAPSHOT_TRANSACTIONS - 1, None, id="not yet over many"),
     ],
 )
 def test_a_snapshot_is_a_problem_once_it_is_old(
     since: datetime | None, transactions: int, span: str | None
 ) -> None:
-    snapshot = Snapshot(
+    snapshot = OldestSnapshot(
         holder="slot", name="left", since=since, transactions=transactions, all_sessions_visible=True
     )
-    found = [(problem.text, problem.hint) for problem in of_snapshot(snapshot, NOW, Thresholds())]
+    found = [(problem.text, problem.hint) for problem in find_snapshot_problems(snapshot, NOW, Thresholds())]
     text = f"The slot left has kept old rows from being removed for {span}: claims take longer"
     assert found == ([(text, "end it: SELECT pg_drop_replication_slot('left')")] if span else [])
 
 
 def test_nobody_s_snapshot_is_no_problem() -> None:
-    nobody = Snapshot(holder="", name="", since=None, transactions=0, all_sessions_visible=True)
-    assert list(of_snapshot(nobody, NOW, Thresholds())) == []
+    nobody = OldestSnapshot(holder="", name="", since=None, transactions=0, all_sessions_visible=True)
+    assert list(find_snapshot_problems(nobody, NOW, Thresholds())) == []

@@ -19,8 +19,8 @@ from django_pgqueue.jobs.outcomes import Ending, Settled
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring import prometheus
 from django_pgqueue.monitoring.overview import overview
-from django_pgqueue.monitoring.prometheus import QueueMetrics, WorkerMetrics, exposition
-from django_pgqueue.monitoring.stats import MOST_ATTEMPTS, Counting
+from django_pgqueue.monitoring.prometheus import QueueMetrics, WorkerMetrics, render_metrics
+from django_pgqueue.monitoring.stats import MAX_TRACKED_ATTEMPTS, StatsCollector
 from tests.worker.held import claimed_from
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -30,13 +30,13 @@ GUIDE = (DOCS / "howto/monitoring.md").read_text()
 
 def read(collector: Any) -> dict[str, Metric]:
     """Return the queue's own metrics, as a scrape has them."""
-    text, _ = exposition(collector, accept="")
+    text, _ = render_metrics(collector, accept="")
     found = text_string_to_metric_families(text.decode())
     return {family.name: family for family in found if family.name.startswith("pgqueue_")}
 
 
-def worker_metrics(counting: Counting | None = None, *, free: int = 3) -> dict[str, Metric]:
-    return read(WorkerMetrics(counting or Counting(), slots=4, free=lambda: free))
+def worker_metrics(counting: StatsCollector | None = None, *, free: int = 3) -> dict[str, Metric]:
+    return read(WorkerMetrics(counting or StatsCollector(), slots=4, free=lambda: free))
 
 
 def value(family: Metric, suffix: str = "", **labels: str) -> float:
@@ -75,9 +75,9 @@ def test_only_rejected_completions_are_counted() -> None:
 
 
 def test_a_histogram_adds_up_over_the_tasks_of_a_queue() -> None:
-    counting = Counting()
-    counting.claimed([claimed_from("q")._replace(task=task, waited=0.3) for task in "ab"])
-    counting.ended([done(1), done(1), done(3), done(MOST_ATTEMPTS + 5)])
+    counting = StatsCollector()
+    counting.record_claims([claimed_from("q")._replace(task=task, waited=0.3) for task in "ab"])
+    counting.record_outcomes([done(1), done(1), done(3), done(MAX_TRACKED_ATTEMPTS + 5)])
     found = worker_metrics(counting)
     assert value(found["pgqueue_wait_seconds"], "_bucket", queue="q", le="0.25") == 0
     assert value(found["pgqueue_wait_seconds"], "_bucket", queue="q", le="0.5") == 2
@@ -86,16 +86,16 @@ def test_a_histogram_adds_up_over_the_tasks_of_a_queue() -> None:
     assert [value(attempts, "_bucket", queue="q", le=le) for le in ("1.0", "2.0", "3.0", "9.0", "+Inf")] == [
         *(2, 2, 3, 3, 4)
     ]
-    assert value(attempts, "_sum", queue="q") == 5 + MOST_ATTEMPTS + 5
+    assert value(attempts, "_sum", queue="q") == 5 + MAX_TRACKED_ATTEMPTS + 5
 
 
 def test_queues_and_tasks_without_end_share_one_series_and_none_goes_down(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(prometheus, "MOST_SERIES", 2)
-    counting = Counting()
-    counting.claimed([claimed_from(queue) for queue in "abcd"])
-    counting.claimed([claimed_from("d")] * 5)  # the most frequent by now
+    monkeypatch.setattr(prometheus, "MAX_LABEL_SETS", 2)
+    counting = StatsCollector()
+    counting.record_claims([claimed_from(queue) for queue in "abcd"])
+    counting.record_claims([claimed_from("d")] * 5)  # the most frequent by now
     claimed = worker_metrics(counting)["pgqueue_claimed"]
     assert {tuple(sample.labels.values()): sample.value for sample in claimed.samples} == {
         ("a", "t"): 1,
@@ -142,8 +142,8 @@ def test_the_numbers_are_those_of_the_overview(queue_metrics: dict[str, Metric])
 @pytest.fixture
 def exported(queue_metrics: dict[str, Metric]) -> dict[str, tuple[str, set[str]]]:
     """Give the type and the labels of each name that a query can have."""
-    counting = Counting()
-    counting.claimed([claimed_from("q")])
+    counting = StatsCollector()
+    counting.record_claims([claimed_from("q")])
     families = [*queue_metrics.values(), *worker_metrics(counting).values()]
     found = {}
     for family in families:

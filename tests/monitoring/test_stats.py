@@ -19,13 +19,13 @@ from django_pgqueue.jobs.outcomes import Ending, Settled
 from django_pgqueue.models import JobStats, StatsFlush
 from django_pgqueue.monitoring import stats
 from django_pgqueue.monitoring.stats import (
-    BUCKETS,
-    MOST_KEYS,
-    REST,
-    Counting,
-    FlushMinutes,
-    PruneMinutes,
-    bucket,
+    BUCKET_COUNT,
+    MAX_COUNTER_KEYS,
+    OVERFLOW_KEY,
+    StatsCollector,
+    StatsFlusher,
+    StatsPruner,
+    get_bucket_index,
 )
 from django_pgqueue.serialization import ErrorText
 from tests.worker.held import claimed_from
@@ -33,8 +33,8 @@ from tests.worker.held import claimed_from
 ERROR = ErrorText(exception_class="builtins.ValueError", message="", traceback="")
 
 
-def flush_of(counting: Counting, worker: str = "w-1") -> FlushMinutes:
-    return FlushMinutes(counting=counting, worker=worker, using="default")
+def flush_of(counting: StatsCollector, worker: str = "w-1") -> StatsFlusher:
+    return StatsFlusher(stats=counting, worker=worker, using="default")
 
 
 def totals(**filters: Any) -> dict[str, int]:
@@ -47,9 +47,9 @@ def accepted(ending: Ending, state: State) -> Settled:
 
 
 def test_each_end_of_an_attempt_is_counted_as_what_became_of_the_job() -> None:
-    counting, held = Counting(), claimed_from("emails")
+    counting, held = StatsCollector(), claimed_from("emails")
     soon = timedelta(seconds=1)
-    counting.ended(
+    counting.record_outcomes(
         [
             accepted(Ending.done(held, seconds=0.2), State.DONE),
             accepted(Ending.failed(held, ERROR, None), State.FAILED),
@@ -61,58 +61,58 @@ def test_each_end_of_an_attempt_is_counted_as_what_became_of_the_job() -> None:
             Settled(ending=Ending.done(held), verdict=Verdict.SUPERSEDED),
         ]
     )
-    counting.refused(held)
-    (count,) = counting.counts().values()
+    counting.record_rejection(held)
+    (count,) = counting.copy_counters().values()
     assert (count.done, count.failed, count.retried, count.released, count.cancelled) == (1, 2, 1, 2, 1)
     assert count.rejected == 2
-    assert count.run_histogram[bucket(0.2)] == 1
+    assert count.run_histogram[get_bucket_index(0.2)] == 1
 
 
 def test_only_a_claim_that_ends_a_wait_tells_how_long_it_was() -> None:
-    counting = Counting()
-    counting.claimed(
+    counting = StatsCollector()
+    counting.record_claims(
         [
             claimed_from("q")._replace(waited=2.0),
             claimed_from("q")._replace(waited=None),
             claimed_from("q")._replace(waited=-0.1),
         ]
     )
-    (count,) = counting.counts().values()
+    (count,) = counting.copy_counters().values()
     assert (count.claimed, sum(count.wait_histogram), count.wait_seconds) == (3, 2, 2.0)
 
 
 def test_queues_and_tasks_without_end_are_counted_together() -> None:
-    counting = Counting()
-    counting.claimed(
-        [claimed_from("q")._replace(queue=f"tenant-{number}") for number in range(MOST_KEYS + 5)]
+    counting = StatsCollector()
+    counting.record_claims(
+        [claimed_from("q")._replace(queue=f"tenant-{number}") for number in range(MAX_COUNTER_KEYS + 5)]
     )
-    counts = counting.counts()
-    assert len(counts) == MOST_KEYS + 1
-    assert counts[REST].claimed == 5
+    counts = counting.copy_counters()
+    assert len(counts) == MAX_COUNTER_KEYS + 1
+    assert counts[OVERFLOW_KEY].claimed == 5
 
 
 @pytest.mark.django_db
 def test_the_numbers_of_several_workers_add_up() -> None:
-    one, other = Counting(), Counting()
+    one, other = StatsCollector(), StatsCollector()
     jobs: list[Lease] = [claimed_from("q")._replace(waited=0.2), claimed_from("q")._replace(waited=700.0)]
-    one.claimed(jobs)
-    other.claimed(jobs)
+    one.record_claims(jobs)
+    other.record_claims(jobs)
     flushes = flush_of(one), flush_of(other, "w-2")
     for flush in flushes:
         flush.run_once()
         flush.run_once()  # nothing new
-    one.claimed(jobs)
+    one.record_claims(jobs)
     flushes[0].run_once()
     rows = list(JobStats.objects.all())
     assert sum(row.claimed for row in rows) == 6
-    assert sum(row.wait_histogram[bucket(0.2)] for row in rows) == 3
-    assert {len(row.wait_histogram) for row in rows} == {BUCKETS}
+    assert sum(row.wait_histogram[get_bucket_index(0.2)] for row in rows) == 3
+    assert {len(row.wait_histogram) for row in rows} == {BUCKET_COUNT}
 
 
 @pytest.mark.django_db
 def test_numbers_whose_reply_was_lost_are_not_added_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    counting = Counting()
-    counting.claimed([claimed_from("q")])
+    counting = StatsCollector()
+    counting.record_claims([claimed_from("q")])
     flush = flush_of(counting)
 
     @contextmanager
@@ -125,7 +125,7 @@ def test_numbers_whose_reply_was_lost_are_not_added_twice(monkeypatch: pytest.Mo
         patch.setattr(stats, "patience", answerless)
         flush.run_once()
     assert totals()["claimed"] == 1
-    counting.claimed([claimed_from("q")])  # meanwhile
+    counting.record_claims([claimed_from("q")])  # meanwhile
     assert flush.run_once(), "there is more to write"
     assert totals()["claimed"] == 1
     assert not flush.run_once()
@@ -138,10 +138,10 @@ def test_a_table_that_refuses_the_numbers_stops_nothing(caplog: pytest.LogCaptur
         cursor.execute(
             "ALTER TABLE django_pgqueue_jobstats ADD CONSTRAINT none CHECK (claimed < 0) NOT VALID"
         )
-    counting = Counting()
+    counting = StatsCollector()
     flush = flush_of(counting)
     for _ in range(2):
-        counting.claimed([claimed_from("q")])
+        counting.record_claims([claimed_from("q")])
         flush.run_once()
     assert [record.__dict__["event"] for record in caplog.records] == ["stats_write_failed"]
 
@@ -151,6 +151,6 @@ def test_numbers_are_deleted_after_two_days() -> None:
     for age in (47, 49):
         JobStats.objects.create(minute=Now() - timedelta(hours=age), queue="q", task="t", claimed=age)
         StatsFlush.objects.create(worker=str(age), sequence=1, flushed_at=Now() - timedelta(hours=age))
-    assert PruneMinutes(using="default").run_once() == 1
+    assert StatsPruner(using="default").run_once() == 1
     assert totals()["claimed"] == 47
     assert StatsFlush.objects.get().worker == "47"

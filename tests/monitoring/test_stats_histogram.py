@@ -6,23 +6,23 @@ from datetime import timedelta
 
 import pytest
 
-from django_pgqueue.monitoring.stats import BOUNDS, BUCKETS, bucket, quantile
+from django_pgqueue.monitoring.stats import DURATION_BOUNDS, BUCKET_COUNT, get_bucket_index, quantile
 
 
 def test_a_time_is_in_the_first_bucket_whose_bound_it_does_not_exceed() -> None:
-    assert [bucket(seconds) for seconds in (0.0, 0.001, 0.0011, 86400.0, 86401.0)] == [
+    assert [get_bucket_index(seconds) for seconds in (0.0, 0.001, 0.0011, 86400.0, 86401.0)] == [
         0,
         0,
         1,
-        BUCKETS - 2,
-        BUCKETS - 1,
+        BUCKET_COUNT - 2,
+        BUCKET_COUNT - 1,
     ]
 
 
 def test_a_quantile_lies_within_the_bucket_that_has_it() -> None:
-    counts = [0] * BUCKETS
-    counts[bucket(0.2)] = 90
-    counts[bucket(50.0)] = 10
+    counts = [0] * BUCKET_COUNT
+    counts[get_bucket_index(0.2)] = 90
+    counts[get_bucket_index(50.0)] = 10
     half, most = quantile(counts, 0.5), quantile(counts, 0.95)
     assert half is not None and timedelta(seconds=0.1) < half <= timedelta(seconds=0.25)
     assert most is not None and timedelta(seconds=30) < most <= timedelta(seconds=60)
@@ -30,10 +30,10 @@ def test_a_quantile_lies_within_the_bucket_that_has_it() -> None:
 
 @pytest.mark.parametrize("share", [0.5, 0.95, 1.0])
 def test_beyond_the_last_bound_a_quantile_is_that_bound(share: float) -> None:
-    counts = [0] * BUCKETS
+    counts = [0] * BUCKET_COUNT
     counts[-1] = 3
-    assert quantile(counts, share) == timedelta(seconds=BOUNDS[-1])
+    assert quantile(counts, share) == timedelta(seconds=DURATION_BOUNDS[-1])
 
 
 def test_of_nothing_there_is_no_quantile() -> None:
-    assert quantile([0] * BUCKETS, 0.5) is None
+    assert quantile([0] * BUCKET_COUNT, 0.5) is None

@@ -9,7 +9,7 @@ import pytest
 
 from django_pgqueue import Rate, operations, task
 from django_pgqueue.models import Job, LimitState
-from django_pgqueue.monitoring.status import per_time
+from django_pgqueue.monitoring.status import format_rate
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -73,4 +73,4 @@ def test_what_can_be_no_limit_is_refused_by_name(key: str, given: dict[str, Any]
      (1 / 864000, "0.1/d")],
 )  # fmt: skip
 def test_a_rate_is_told_in_the_unit_that_people_would_choose(rate: float, text: str) -> None:
-    assert per_time(rate) == text
+    assert format_rate(rate) == text

@@ -12,7 +12,7 @@ from django.utils import timezone
 from django_pgqueue import operations, task
 from django_pgqueue.conf import Options
 from django_pgqueue.models import Job, Worker
-from django_pgqueue.monitoring.status import WORKERS, Health
+from django_pgqueue.monitoring.status import WORKERS, WorkerHealth
 from django_pgqueue.worker.main import Worker as RunningWorker
 from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
@@ -51,7 +51,7 @@ def test_a_worker_is_there_by_the_databases_word_not_by_the_times_that_python_ha
     shifted = WORKERS.replace(" seen_at,", " seen_at - interval '1 hour',")
     monkeypatch.setattr("django_pgqueue.monitoring.status.WORKERS", shifted)
     (status,) = operations.worker_status()
-    assert timezone.now() - status.seen_at > timedelta(minutes=59) and status.health == Health.ALIVE
+    assert timezone.now() - status.seen_at > timedelta(minutes=59) and status.health == WorkerHealth.ALIVE
 
 
 def test_a_worker_that_is_asked_to_drain_takes_no_new_job_lets_the_running_one_end_and_exits_with_0(
@@ -84,7 +84,7 @@ def test_a_worker_that_is_asked_to_drain_takes_no_new_job_lets_the_running_one_e
 def test_a_dead_worker_and_an_unknown_one_are_told_apart() -> None:
     new_worker("dead", seen_at=timezone.now() - timedelta(hours=1))
     status = operations.drain_worker("dead", by="anna")
-    assert (status.health, status.is_drain_pending) == (Health.DEAD, True)
+    assert (status.health, status.is_drain_pending) == (WorkerHealth.DEAD, True)
     first = Worker.objects.get().drain_requested_at
     operations.drain_worker("dead", by="ben")
     assert (Worker.objects.get().drain_requested_at, Worker.objects.get().drain_requested_by) == (

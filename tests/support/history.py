@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 
-from django_pgqueue.monitoring.explain import History, history_of
-from django_pgqueue.monitoring.history import job_row
+from django_pgqueue.monitoring.explain import JobHistory, get_job_history
+from django_pgqueue.monitoring.history import fetch_annotated_job
 
 
-def read(job_id: int, *, failures: bool = True, rejections: bool = True, events: bool = True) -> History:
-    job = job_row(job_id, using="default")
-    return history_of(job, failures=failures, rejections=rejections, events=events, using="default")
+def read(job_id: int, *, failures: bool = True, rejections: bool = True, events: bool = True) -> JobHistory:
+    job = fetch_annotated_job(job_id, using="default")
+    return get_job_history(job, failures=failures, rejections=rejections, events=events, using="default")
 
 
 def said(job_id: int, *, failures: bool = True, rejections: bool = True, events: bool = True) -> list[str]:

@@ -25,7 +25,7 @@ from django_pgqueue.models import (
     Schedule,
     Worker,
 )
-from django_pgqueue.monitoring.stats import BUCKETS, bucket
+from django_pgqueue.monitoring.stats import BUCKET_COUNT, get_bucket_index
 
 ALIVE, DRAINING, DEAD = "web-1:4021:9f3c", "web-2:3977:51d0", "night-3:1180:c2ee"
 FULL = "night-2:1174:07ab"
@@ -251,10 +251,10 @@ def _minute(this: datetime, age: int) -> Iterator[JobStats]:
     ):
         yield JobStats(
             minute=this - minutes(age), queue=queue, task=task, claimed=claimed, done=claimed - failed, failed=failed,
-            wait_seconds=waits * claimed, run_seconds=took * claimed, wait_histogram=_all_in(bucket(waits), claimed),
-            run_histogram=_all_in(bucket(took), claimed), rejected=int(queue == BEHIND and age == 40),
+            wait_seconds=waits * claimed, run_seconds=took * claimed, wait_histogram=_all_in(get_bucket_index(waits), claimed),
+            run_histogram=_all_in(get_bucket_index(took), claimed), rejected=int(queue == BEHIND and age == 40),
         )  # fmt: skip
 
 
 def _all_in(number: int, count: int) -> list[int]:
-    return [count * (each == number) for each in range(BUCKETS)]
+    return [count * (each == number) for each in range(BUCKET_COUNT)]

@@ -68,8 +68,8 @@ class Command(QueueCommand):
             raise CommandError(worker.fatal, returncode=exit_code)
         if worker.has_stragglers and owns_process:
             # A released job is still running in a thread. Exit without waiting for it.
-            if tracing.installed is not None:
-                tracing.installed.flush()
+            if tracing.active_tracer is not None:
+                tracing.active_tracer.flush()
             logging.shutdown()
             sys.stdout.flush()
             os._exit(exit_code)

@@ -15,7 +15,7 @@ from ...constants import STATUS_TIMEOUT
 from ...log import one_line
 from ...monitoring.health import NO_WORKER, REJECTIONS, Problem, QueueHealth, Severity
 from ...monitoring.overview import Overview
-from ...monitoring.status import Health, counted
+from ...monitoring.status import WorkerHealth, format_capped_count
 from ..base import (
     QueueCommand,
     format_count,
@@ -124,5 +124,5 @@ def _summarize_problems(problems: list[Problem]) -> tuple[ExitCode, str]:
 def _summarize_activity(overview: Overview) -> str:
     due = sum(queue.status.ready + queue.status.overdue for queue in overview.queues)
     running = sum(queue.status.running for queue in overview.queues)
-    alive = sum(worker.health == Health.ALIVE for worker in overview.workers)
-    return f"{counted(due)} jobs due, {counted(running)} running, {format_count(alive, 'worker')}"
+    alive = sum(worker.health == WorkerHealth.ALIVE for worker in overview.workers)
+    return f"{format_capped_count(due)} jobs due, {format_capped_count(running)} running, {format_count(alive, 'worker')}"

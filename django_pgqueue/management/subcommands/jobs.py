@@ -15,8 +15,8 @@ from ... import operations
 from ...constants import UNFINISHED_STATES, WAITING_STATES, State
 from ...db.connections import commit_by_itself
 from ...log import one_line
-from ...monitoring.explain import History, history_of
-from ...monitoring.history import Attempt, Entry, job_row, moment
+from ...monitoring.explain import JobHistory, get_job_history
+from ...monitoring.history import Attempt, HistoryEntry, fetch_annotated_job, format_timestamp
 from .. import filters
 from ..base import (
     ActionParsers,
@@ -175,13 +175,13 @@ class Command(QueueCommand):
     @translation.override(None)
     def _explain(self, using: str, options: dict[str, Any]) -> None:
         job_id = filters.parse_job_id(options["id"])
-        job = job_row(job_id, using=using)
+        job = fetch_annotated_job(job_id, using=using)
         if job is None:
             raise CommandError(
                 f"Job {job_id} does not exist in database {using!r}. It may have been pruned or deleted.",
                 returncode=1,
             )
-        history = history_of(job, failures=True, rejections=True, events=True, using=using)
+        history = get_job_history(job, failures=True, rejections=True, events=True, using=using)
         if options["json"]:
             self.stdout.write(format_history_json(history))
         else:
@@ -259,14 +259,14 @@ def _no_selection_error(action: BulkAction) -> CommandError:
     return usage_error(f"Specify job IDs, filters ({flags}), or --all for every job{condition}.")
 
 
-def format_history(history: History, *, tracebacks: bool) -> Iterator[str]:
+def format_history(history: JobHistory, *, tracebacks: bool) -> Iterator[str]:
     """Yield the lines of a job's summary, followed by its timeline."""
     yield f"Job {history.job_id}: {one_line(history.task)}, {history.state}"
     for sentence in history.summary:
         yield one_line(str(capfirst(str(sentence))))
     yield ""
     for entry in history.entries:
-        timestamp = moment(entry.at) if entry.at else UNKNOWN_TIME
+        timestamp = format_timestamp(entry.at) if entry.at else UNKNOWN_TIME
         yield "  ".join(filter(None, (timestamp, entry.title, one_line(entry.worker))))
         yield from (f"    {line}" for line in _format_details(entry, tracebacks))
     if history.has_more:
@@ -274,7 +274,7 @@ def format_history(history: History, *, tracebacks: bool) -> Iterator[str]:
         yield f"Only the newest {records} are shown."
 
 
-def format_history_json(history: History) -> str:
+def format_history_json(history: JobHistory) -> str:
     """Return a job's history as a JSON object. Times that were not recorded are null."""
     return json.dumps(
         {
@@ -287,7 +287,7 @@ def format_history_json(history: History) -> str:
             "summary": [str(sentence) for sentence in history.summary],
             "attempts": [_serialize_attempt(attempt) for attempt in history.attempts],
             "timeline": [
-                {name: getattr(entry, name) for name in Entry.__slots__} for entry in history.entries
+                {name: getattr(entry, name) for name in HistoryEntry.__slots__} for entry in history.entries
             ],
             "has_more": sorted(history.has_more),
         },
@@ -296,7 +296,7 @@ def format_history_json(history: History) -> str:
     )
 
 
-def _format_details(entry: Entry, tracebacks: bool) -> Iterator[str]:
+def _format_details(entry: HistoryEntry, tracebacks: bool) -> Iterator[str]:
     for text in (entry.detail, entry.traceback if tracebacks else ""):
         yield from map(one_line, text.splitlines())
 

@@ -11,7 +11,7 @@ from ... import operations
 from ...constants import ALL_QUEUES, LIMIT_CONCURRENCY
 from ...db.connections import commit_by_itself
 from ...log import one_line
-from ...monitoring.status import BLOCKED_COUNTED, QueueStatus, counted
+from ...monitoring.status import MAX_COUNTED_BLOCKED_JOBS, QueueStatus, format_capped_count
 from ..base import (
     ActionParsers,
     QueueCommand,
@@ -112,8 +112,8 @@ class Command(QueueCommand):
         header = ("READY", "RUNNING", "SCHEDULED", "BLOCKED", "CONCURRENCY", "QUEUE", "")
         rows: list[tuple[str, ...]] = [header]
         for queue in statuses:
-            counts = [counted(count) for count in (queue.ready, queue.running, queue.scheduled)]
-            counts.append(counted(queue.blocked, BLOCKED_COUNTED))
+            counts = [format_capped_count(count) for count in (queue.ready, queue.running, queue.scheduled)]
+            counts.append(format_capped_count(queue.blocked, MAX_COUNTED_BLOCKED_JOBS))
             cells = ["" if queue.name == ALL_QUEUES else count for count in counts]
             rows.append((*cells, str(queue.concurrency or ""), one_line(queue.name), _describe_pause(queue)))
         for line in format_table(rows):

@@ -20,9 +20,9 @@ from django.utils.formats import number_format
 from ...constants import STATUS_TIMEOUT, WATCH_INTERVAL
 from ...formatting import spoken
 from ...log import one_line
-from ...monitoring.health import QueueHealth, QueueOverview, Severity, Snapshot
+from ...monitoring.health import QueueHealth, QueueOverview, Severity, OldestSnapshot
 from ...monitoring.overview import Overview
-from ...monitoring.status import BLOCKED_COUNTED, GROUPS, FailureGroup, Health, WorkerStatus, counted
+from ...monitoring.status import MAX_COUNTED_BLOCKED_JOBS, MAX_FAILURE_GROUPS, FailureGroup, WorkerHealth, WorkerStatus, format_capped_count
 from ..base import (
     QueueCommand,
     format_count,
@@ -217,11 +217,11 @@ def _build_queue_row(queue: QueueOverview) -> tuple[str, ...]:
     return (
         one_line(queue.name),
         str(queue.health.label),
-        counted(status.ready + status.overdue),
-        counted(status.running),
-        counted(status.blocked, BLOCKED_COUNTED),
-        counted(status.scheduled - status.overdue),
-        counted(status.expired),
+        format_capped_count(status.ready + status.overdue),
+        format_capped_count(status.running),
+        format_capped_count(status.blocked, MAX_COUNTED_BLOCKED_JOBS),
+        format_capped_count(status.scheduled - status.overdue),
+        format_capped_count(status.expired),
         "" if status.oldest_due_age is None else spoken(status.oldest_due_age),
         number_format(queue.five_minutes.per_minute, 1, use_l10n=True),
         "" if hour.failure_rate is None else _format_percent(hour.failure_rate),
@@ -243,7 +243,7 @@ def _format_durations(*durations: timedelta | None) -> str:
 
 def _build_worker_section(workers: Sequence[WorkerStatus], now: datetime) -> Section:
     counts = Counter(worker.health for worker in workers)
-    totals = [f"{counts[health]} {health.label}" for health in Health if counts[health]]
+    totals = [f"{counts[health]} {health.label}" for health in WorkerHealth if counts[health]]
     header = ("WORKER", "STATE", "SLOTS", "LAST SEEN", "AGE", "QUEUES")
     rows = [
         (
@@ -276,7 +276,7 @@ def _build_failure_section(overview: Overview) -> Section:
         for group in overview.failures
     ]
     summary = str(sum(group.count for group in overview.failures))
-    if overview.more_failures or len(rows) == GROUPS:
+    if overview.more_failures or len(rows) == MAX_FAILURE_GROUPS:
         summary = f"{summary} or more"
     heading = _format_heading("FAILURES IN THE LAST HOUR", summary if rows else "none")
     return Section(heading=heading, header=header, rows=_truncate_rows(rows, MAX_DETAIL_ROWS))
@@ -301,7 +301,7 @@ def _build_rerun_section(overview: Overview) -> Section:
     return Section(heading="RECLAIMED JOBS", header=header, rows=rows)
 
 
-def _describe_snapshot(snapshot: Snapshot, now: datetime) -> str:
+def _describe_snapshot(snapshot: OldestSnapshot, now: datetime) -> str:
     unknown = "unknown (requires pg_read_all_stats)"
     if not snapshot.holder:
         return "none" if snapshot.all_sessions_visible else unknown
@@ -339,8 +339,8 @@ STYLE_ROLES = {
     QueueHealth.STUCK: "ERROR",
     QueueHealth.BEHIND: "WARNING",
     QueueHealth.PAUSED: "WARNING",
-    Health.DRAINING: "WARNING",
-    Health.DEAD: "ERROR",
+    WorkerHealth.DRAINING: "WARNING",
+    WorkerHealth.DEAD: "ERROR",
 }
 
 
