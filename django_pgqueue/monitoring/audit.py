@@ -24,7 +24,7 @@ MAX_REPORTED_IDS = 100
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Invariant:
-    """What must hold, in English, and a statement that selects the ids of rows for which it does not."""
+    """A consistency rule, with its description and a query that selects the IDs of jobs that violate it."""
 
     name: str
     text: str
@@ -33,7 +33,7 @@ class Invariant:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InvariantResult:
-    """The reply for one invariant: the offending ids, at most MOST_IDS, smallest first."""
+    """The result of checking one invariant: up to MAX_REPORTED_IDS violating job IDs, in ascending order."""
 
     invariant: Invariant
     ids: list[int] = field(default_factory=list)
@@ -64,10 +64,11 @@ _SELECT_JOBS_WHERE = "SELECT j.id FROM django_pgqueue_job AS j WHERE"
 _NOT_PAUSED = f"""NOT EXISTS (
                 SELECT FROM django_pgqueue_queue AS q WHERE q.name IN (j.queue, '*') AND {IS_PAUSED})"""
 
-# Of one key the job admitted last was admitted with all others of its key in hand, since a job leaves the hand only
-# through its end or through `blocked`. So there are never more than the limit, unless that was lowered since then: and
-# a job was admitted after the change for sure if it was enqueued, or first became due, after it. One that is given back
-# becomes due anew, but keeps its place.
+# A job stops being active (ready or running) only by finishing or being blocked again. So when a key's most
+# recent job was unblocked, all of the key's other active jobs were counted. Active jobs can therefore exceed
+# the limit only if the limit was lowered afterwards. A job was certainly unblocked after the change if it was
+# enqueued, or first became due, after the change. The run_after of a released job is ignored, because
+# releasing resets it while the job stays active.
 OVER_LIMIT = """
             SELECT max(j.id) AS id FROM django_pgqueue_job AS j
             JOIN django_pgqueue_limitstate AS l ON l.key = j.limit_key
@@ -78,15 +79,16 @@ OVER_LIMIT = """
 
 
 def _worker_active_since_sql(timestamp_sql: str) -> str:
-    """Return whether a worker has been at work since then."""
+    """Return a SQL condition that is true if a live, non-draining worker started before `timestamp_sql`."""
     return f"""EXISTS (SELECT FROM django_pgqueue_worker
                           WHERE started_at < {timestamp_sql} AND seen_at > statement_timestamp() - interval '1 minute'
                                 AND NOT draining)"""
 
 
-# A sweep takes seconds, with very many keys a minute. Room counts if it has been there for longer than two: so long no
-# job of the key was claimed or ended and its rule did not change, the tokens were there, and a worker was at work. What
-# a job of a flow has needed must have been done for as long.
+# A scan of the blocked jobs takes seconds, or about a minute with very many keys. A limit is stalled if it
+# has had free capacity for longer than two scans. Throughout that time, a worker was running, rate limit
+# tokens were available, the rule did not change, and no job with the key was claimed or finished. A workflow
+# job counts only if its prerequisites finished before that time.
 _LIMIT_STALL_CUTOFF = "(statement_timestamp() - interval '5 minutes')"
 _KEYS_WITH_CAPACITY_AT_CUTOFF = WITH_ROOM.replace(
     "%(keys)s::text[]", "ARRAY(SELECT limit_key::text FROM django_pgqueue_job WHERE state = 'blocked')"
@@ -109,10 +111,11 @@ STALLED_LIMITS = f"""
               AND {_worker_active_since_sql(_LIMIT_STALL_CUTOFF)}
             GROUP BY j.limit_key"""
 
-# Jobs that wait for others of which none is live: whoever ended the last one lets them go on or cancels them, and after
-# a crash the sweep does. That reads 2,500 of them a second at most, so two walks take 0.8 ms for each that waits. While
-# anything that it needs is live, the sweep lets a job wait, also if something else has failed. A deleted one has left
-# no time: for seconds after that, what needs it may be told too early.
+# Select jobs that are still blocked although none of their prerequisites is unfinished. Normally, the process
+# that finishes the last prerequisite unblocks or cancels them. After a crash, the periodic scan does. It
+# reads at most 2,500 jobs per second, so two full scans take 0.8 ms per blocked job. The scan skips a job
+# while any prerequisite is unfinished, even if another has failed. Deleting a prerequisite leaves no
+# timestamp, so its dependents can be reported falsely for a few seconds.
 _WORKFLOW_STALL_CUTOFF = """(SELECT statement_timestamp() - interval '5 minutes' - count(*) * interval '1 millisecond'
                  FROM django_pgqueue_job WHERE state = 'blocked' AND awaits_prerequisites IS NOT NULL)"""
 _NO_UNFINISHED_PREREQUISITES = f"""
@@ -126,7 +129,7 @@ _NO_UNFINISHED_PREREQUISITES = f"""
 STALLED_DEPENDENTS = f"{_NO_UNFINISHED_PREREQUISITES} AND NOT EXISTS ({UNMET})"
 ORPHANED_DEPENDENTS = f"{_NO_UNFINISHED_PREREQUISITES} AND EXISTS ({UNMET})"
 
-# Only jobs of the schedule's own task: these may hand their headers on to the jobs that they enqueue.
+# Match on the schedule's task, because a periodic job can pass its headers on to the jobs it enqueues.
 DUPLICATE_OCCURRENCES = """
             SELECT unnest(array_agg(j.id)) AS id
             FROM django_pgqueue_job AS j JOIN django_pgqueue_schedule AS s
@@ -214,7 +217,7 @@ INVARIANTS = (
     ),
     Invariant(
         name="one-outcome-per-generation",
-        # One that was not claimed is cancelled with what it needs.
+        # A `prerequisite` failure cancels a job without a claim, so it is not an attempt's outcome.
         text="No generation ended more than once",
         statement="""
             SELECT f.job_id AS id FROM django_pgqueue_failure AS f
@@ -246,7 +249,7 @@ INVARIANTS = (
         text="No event of a job is of a claim that was not made",
         statement="""
             SELECT e.job_id AS id FROM django_pgqueue_event AS e JOIN django_pgqueue_job AS j ON j.id = e.job_id
-            WHERE e.created_at >= j.enqueued_at  -- else of an earlier job of this id
+            WHERE e.created_at >= j.enqueued_at  -- ignore an earlier job with the same ID
               AND (e.generation > j.generation
                    OR e.generation < (e.kind IN ('released', 'snoozed', 'conflict'))::int)""",
     ),

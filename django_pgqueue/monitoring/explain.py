@@ -1,6 +1,6 @@
 """Explain a job's current state, what it is waiting for, and why it ran more than once.
 
-The admin's job page and `pgqueue jobs explain` both display the result of `history_of()`.
+The admin's job page and `pgqueue jobs explain` both display the result of `get_job_history()`.
 """
 
 from __future__ import annotations
@@ -39,24 +39,30 @@ from .history import (
 )
 from .status import MAX_COUNTED_PER_LIMIT, limit_status, fetch_workers
 
-# A job that is ready for longer has something in its way.
+# If a job has been ready for longer than this, explain why no worker has claimed it.
 EXPECTED_CLAIM_DELAY = timedelta(seconds=10)
 
-# More reasons than these are counted, and only the last is told.
+# With more earlier attempts than this, count them by reason and describe only the last.
 MAX_LISTED_REASONS = 3
 _OUTCOME_ACTIONS = (Action.COMPLETE, Action.FAIL)
-# What a worker may write of a job whose code has not begun.
+# A worker can make these writes before the task's code has started.
 _ACTIONS_POSSIBLE_BEFORE_START = (Action.RENEW, Action.RELEASE, Action.FAIL)
 _EVENTS_AFTER_START = (EventKind.SNOOZED, EventKind.CONFLICT)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobHistory:
-    """What is known of one job, at the database's time `at`.
+    """A job's attempts and timeline, with a human-readable explanation.
 
-    `summary` says first why the job was claimed more than once, then how it stands. `waits_since` is None unless it
-    waits now. `attempts` and `entries` are in order of time; the newest of each kind, for `claims` counts them all and
-    `has_more` names the kinds cut short. `needs` are its prerequisites.
+    Attributes:
+        claims: The total number of claims, including any omitted from `attempts`.
+        at: The database time when the job was read.
+        waiting_since: When the job started waiting, or None if it is not waiting or the time is unknown.
+        summary: Why the job was claimed more than once, followed by its current state.
+        attempts: The most recent attempts, oldest first.
+        entries: The most recent timeline entries, oldest first.
+        prerequisites: The jobs that this job depends on, if any.
+        has_more: The kinds of record that were truncated: "failures", "rejections" or "events".
     """
 
     job_id: int
@@ -74,10 +80,13 @@ class JobHistory:
 
 
 def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool, using: str) -> JobHistory:
-    """Return what happened to a job, the row that `job_row()` has read.
+    """Build the history of a job returned by `fetch_annotated_job()`.
 
-    Without `failures`, `rejections` or `events`, for who may not see them, nothing of these is read or told. Three
-    statements, two more for a job that needs others, and one each for a limit or a pause that holds it back.
+    Pass False for `failures`, `rejections` or `events` if the user lacks permission to view those records.
+    They are then neither queried nor described.
+
+    Runs three queries, two more if the job has prerequisites, and one each to describe a limit, a pause or
+    the workers that the job is waiting for.
     """
     records = fetch_job_records(job, failures=failures, rejections=rejections, events=events, using=using)
     attempts = build_attempts(records)
@@ -103,7 +112,7 @@ def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool,
 
 
 def explain_current_state(records: JobRecords, prerequisites: RelatedJobList | None, using: str) -> tuple[Sentence, ...]:
-    """Say how the job stands; a waiting one first for whom or what it waits."""
+    """Describe the job's current state, including any prerequisite, limit or pause that delays it."""
     job = records.job
     blocker = describe_blocking_prerequisite(job, prerequisites, records.failures)
     if blocker is None and job.state == State.BLOCKED and job.limit_key is not None:
@@ -215,7 +224,7 @@ def _describe_cancelled_job(records: JobRecords) -> Sentence:
 
 
 def _get_last_actor_and_note(records: JobRecords, kind: EventKind) -> tuple[str, str]:
-    """Return who did it last, and the note."""
+    """Return the actor and note of the job's most recent event of the given kind."""
     for event in reversed(records.events):
         if event.kind == kind:
             return event.actor or _("somebody"), event.note_start
@@ -259,9 +268,10 @@ def _make_sentence(template: str, **parts: SentencePart) -> Sentence:
 
 
 def explain_repeated_claims(records: JobRecords, attempts: Sequence[Attempt]) -> tuple[Sentence, ...]:
-    """Say how often the job was claimed, and why after each but the last; nothing of a job that was claimed once.
+    """Explain how many times the job was claimed and how each earlier attempt ended.
 
-    Then how many late writes were refused beside those.
+    This is omitted for a job that was claimed only once. A further sentence summarizes any rejected writes
+    that were not already mentioned.
     """
     claims = records.job.generation
     earlier_attempts = [attempt for attempt in attempts if attempt.generation < claims]
@@ -286,7 +296,7 @@ def explain_repeated_claims(records: JobRecords, attempts: Sequence[Attempt]) ->
 
 
 def explain_requeue(records: JobRecords, attempts: Sequence[Attempt]) -> tuple[Sentence, ...]:
-    """Say of a job that waits what its last attempt came to, and who has changed anything since."""
+    """For a waiting job, describe how its last attempt ended and who has changed the job since."""
     job = records.job
     if job.state not in WAITING_STATES:
         return ()
@@ -312,9 +322,9 @@ def _get_headline_template(all_started: bool, claims: int, earlier_count: int) -
 
 
 def _task_code_started(records: JobRecords, attempt: Attempt) -> bool:
-    """Whether the rows show that the job's own code began in this attempt.
+    """Return whether the records show that the task's code started in this attempt.
 
-    A failure does not: the task may be one that cannot be imported, or that does not take these arguments.
+    A failure is not proof: importing the task or binding its arguments may have failed.
     """
     event = get_attempt_end_event(records, attempt.generation)
     return (
@@ -338,7 +348,7 @@ def _get_reason_label(records: JobRecords, attempt: Attempt) -> str:
 
 
 def _explain_attempt(records: JobRecords, attempt: Attempt) -> Iterator[Sentence]:
-    """Give how an attempt ended, what it tried later, and who brought on the next one."""
+    """Yield clauses for an attempt's outcome, its main rejected write, and changes before the next claim."""
     yield _describe_attempt_outcome(records, attempt)
     if rejection := _get_main_rejection(attempt):
         yield _describe_rejection(rejection, attempt)
@@ -358,7 +368,7 @@ def _describe_attempt_outcome(records: JobRecords, attempt: Attempt) -> Sentence
         return Sentence(template=template, parts={"generation": generation, "at": expired_at or failure.created_at})
     if failure is not None:
         parts = {"generation": generation, "at": failure.created_at, "why": get_failure_name(failure)}
-        # A retry by a person starts the count anew.
+        # A manual retry resets the attempt count.
         is_automatic_retry = records.job.attempts > records.job.generation - attempt.generation
         template = (
             _("generation {generation} failed at {at} ({why}) and was retried by its policy")
@@ -385,7 +395,7 @@ def _describe_attempt_outcome(records: JobRecords, attempt: Attempt) -> Sentence
 
 
 def get_failure_name(failure: Any) -> str:
-    """Return the name of the exception or, without one, the kind of failure."""
+    """Return the exception's unqualified class name, or the kind of failure if there was no exception."""
     kind = str(FailureKind(failure.kind).label) if failure.kind in FailureKind.values else failure.kind
     return failure.exception_class.rpartition(".")[2] or kind
 
@@ -402,7 +412,7 @@ def _get_release_template(event: Any) -> str:
 
 
 def _describe_job_changes(records: JobRecords, generation: int) -> Iterator[Sentence]:
-    """Give what people and duplicates did to the job between this claim and the next."""
+    """Yield a clause for each change by an operator or a duplicate enqueue before the job's next claim."""
     templates = {
         EventKind.RETRIED: _("{who} retried it at {at}"),
         EventKind.RUN_NOW: _("{who} ran it now at {at}"),
@@ -420,7 +430,7 @@ def _get_event_placeholders(event: Any) -> dict[str, str | datetime]:
 
 
 def _get_main_rejection(attempt: Attempt) -> AttemptRejection | None:
-    """Return the refused write that says most: an ending, else the first."""
+    """Return the attempt's rejected completion or failure, falling back to its first rejected write."""
     rejected_outcomes = [rejection for rejection in attempt.rejections if rejection.action in _OUTCOME_ACTIONS]
     return next(iter(rejected_outcomes or attempt.rejections), None)
 
@@ -457,13 +467,13 @@ def _summarize_rejections(rejections: Sequence[tuple[AttemptRejection, Attempt]]
 
 
 MAX_SHOWN_RELATED_JOBS = 20
-# A group may have any number of steps: so many of them are looked at.
+# A workflow group can be arbitrarily large, so limit the number of rows read.
 MAX_FETCHED_RELATED_JOBS = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RelatedJob:
-    """A job before or after this one in its flow; a deleted one has no task and no state."""
+    """A prerequisite or dependent of a job. `task` and `state` are empty if it has been deleted."""
 
     job_id: int
     allow_failure: bool
@@ -472,17 +482,19 @@ class RelatedJob:
 
     @property
     def is_failed_prerequisite(self) -> bool:
-        """Whether it has ended, and what needs it cannot run."""
+        """Whether this job prevents its dependent from running because it failed, was cancelled or was
+        deleted.
+        """
         return self.state not in (*UNFINISHED_STATES, State.DONE) and not self.allow_failure
 
     @property
     def is_unfinished(self) -> bool:
-        """Whether it has not ended."""
+        """Whether the job is still waiting or running."""
         return self.state in UNFINISHED_STATES
 
     @property
     def reference(self) -> SentencePart:
-        """The job's id and state, for a sentence."""
+        """The job's ID and state, as a placeholder value for a `Sentence`."""
         if not self.state:
             return Sentence(template=_("{job} (deleted)"), parts={"job": str(self.job_id)})
         return ObjectReference(model_name="job", key=str(self.job_id), state=self.state)
@@ -490,7 +502,10 @@ class RelatedJob:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RelatedJobList:
-    """The jobs before or after this one, up to COUNTED: first the lost ones, then those that have not ended."""
+    """A job's prerequisites or dependents, up to MAX_FETCHED_RELATED_JOBS.
+
+    Unsuccessful jobs are listed first, followed by unfinished jobs.
+    """
 
     title: str
     jobs: Sequence[RelatedJob]
@@ -498,12 +513,12 @@ class RelatedJobList:
 
     @property
     def visible_jobs(self) -> Sequence[RelatedJob]:
-        """The first SHOWN_NEIGHBOURS."""
+        """The jobs to display, up to MAX_SHOWN_RELATED_JOBS."""
         return self.jobs[:MAX_SHOWN_RELATED_JOBS]
 
     @property
     def overflow_label(self) -> str:
-        """How many others there are; nothing if all are shown."""
+        """A label such as "and 3 more", or an empty string if all jobs are displayed."""
         count = len(self.jobs) - MAX_SHOWN_RELATED_JOBS
         if self.has_more:
             return _("and over %(count)s more") % {"count": count}
@@ -512,13 +527,13 @@ class RelatedJobList:
 
 
 def get_prerequisites(job: Any, using: str) -> RelatedJobList:
-    """Return what a job needs, or needed before it began."""
+    """Return the jobs that this job depends on, including those that have finished."""
     rows = Prerequisite.objects.using(using).filter(job_id=job.pk).order_by("-position")
     return _fetch_related_jobs(_("Prerequisites"), rows.values_list("depends_on_id", "allow_failure"), using)
 
 
 def get_dependents(job: Any, using: str) -> RelatedJobList | None:
-    """Return what needs the job; None, without a query, for a job that nothing needs."""
+    """Return the jobs that depend on this job. If there are none, return None without a query."""
     if not job.has_dependents:
         return None
     rows = Prerequisite.objects.using(using).filter(depends_on_id=job.pk).order_by("job_id")
@@ -539,7 +554,9 @@ def _fetch_related_jobs(title: str, rows: QuerySet[Any, tuple[int, bool | None]]
 
 
 def describe_blocking_prerequisite(job: Any, prerequisites: RelatedJobList | None, failures: Iterable[Any]) -> Sentence | None:
-    """Say which job a blocked one waits for, or was the end of a cancelled one; nothing of any other job."""
+    """Describe the prerequisite that blocks the job or caused its cancellation. Return None if neither
+    applies.
+    """
     if prerequisites is None or not job.awaits_prerequisites:
         return None
     if job.state == State.BLOCKED:

@@ -30,12 +30,15 @@ class QueueHealth(TextChoices):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Thresholds:
-    """From when on something is wrong.
+    """The thresholds at which `overview()` reports a problem.
 
-    A queue is behind once a job has been due for `behind_after`. It is stuck if a job has been due for `stuck_after`
-    and none was claimed for as long although a worker has free slots, or if nobody has taken over a job whose lease
-    expired `behind_after` ago. That nobody serves a queue is critical once a job of it has been due for `behind_after`.
-    So many `failures` of one kind within an hour are worth a word, and so is a snapshot held for `snapshot_after`.
+    Args:
+        behind_after: How long a job can be due before its queue is `behind`, or before an `unserved` queue
+            becomes critical. A queue is `stuck` if a lease has been expired for this long.
+        stuck_after: A queue is `stuck` if a job has been due for this long and no job was claimed in that
+            time, although a worker has free slots.
+        snapshot_after: How long a database snapshot can be held before it causes a warning.
+        failures: The number of failures in one hour, with the same task and cause, that causes a warning.
     """
 
     behind_after: timedelta = timedelta(minutes=1)
@@ -52,13 +55,14 @@ def classify_queue_health(
     thresholds: Thresholds,
     wildcard_status: QueueStatus | None = None,
 ) -> tuple[QueueHealth, str]:
-    """Return how a queue fares, and why, in the present language.
+    """Return a queue's health and a translated explanation.
 
-    `lately` is its last hour at least; `every` is what all queues are told, if anything.
+    `recent_stats` must cover at least the last hour. `wildcard_status` is the status of "*", whose settings
+    apply to all queues.
     """
     if queue.is_paused:
         return QueueHealth.PAUSED, _describe_pause(queue, wildcard_status)
-    # A job that is scheduled needs no worker yet, and one that runs has its own, which may be draining.
+    # A job scheduled for later needs no worker yet. A running job already has one, even if it is draining.
     due, due_age = queue.ready + queue.overdue, queue.oldest_due_age or timedelta(0)
     needs_worker = due or queue.expired or queue.blocked
     if needs_worker and not any(worker.serves(queue.name) for worker in workers):
@@ -85,14 +89,16 @@ def classify_queue_health(
 
 
 def _has_free_capacity(queue: QueueStatus, workers: Sequence[WorkerStatus]) -> bool:
-    """Return whether a job of it could begin now: one that waits for a slot is not stuck, however long that takes."""
+    """Return whether a job in the queue could start now. A queue that is waiting for a free slot is not
+    stuck.
+    """
     if queue.concurrency is not None and queue.running >= queue.concurrency:
         return False
     return any(worker.running < worker.concurrency for worker in workers if worker.serves(queue.name))
 
 
 def _time_since_last_claim(queue: QueueStatus, recent_stats: RecentStats) -> timedelta:
-    """Return for how long nothing was claimed of a queue, counted from the end of that minute."""
+    """Return the time since the end of the last minute in which a job was claimed from the queue."""
     if recent_stats.claimed_at is None:
         return timedelta.max
     return queue.at - recent_stats.claimed_at - timedelta(minutes=1)
@@ -170,7 +176,7 @@ class Rerun:
 
     @property
     def reason(self) -> str:
-        """Why it ran again, in the present language."""
+        """A translated explanation of why the job ran again."""
         if not self.is_rejected:
             text = _("generation %(generation)s never came to an end, and its lease expired")
             return text % {"generation": self.generation}
@@ -203,11 +209,11 @@ class OldestSnapshot:
 
     @property
     def kind(self) -> str:
-        """What holds it, in the present language."""
+        """The translated type of the snapshot's holder."""
         return _(self.holder)
 
 
-# What the database says of them.
+# Mark the values that the snapshot query returns for translation.
 SNAPSHOT_HOLDERS = (
     gettext_noop("session"),
     gettext_noop("prepared transaction"),
@@ -242,7 +248,7 @@ class Problem:
     hint: str
 
 
-# The kinds, beside the words of `QueueHealth`.
+# Values of `Problem.kind`, in addition to the `QueueHealth` values.
 NO_WORKER, TOO_MANY_QUEUES = "no_worker", "too_many_queues"
 FAILURES, DEAD_WORKER, REJECTIONS, SNAPSHOT, SCHEDULE = (
     "failures",
@@ -256,18 +262,19 @@ HOUR = timedelta(hours=1)
 CANCELLATION_KINDS = (FailureKind.CANCELLED, FailureKind.PREREQUISITE)
 UNHEALTHY_STATUSES = (QueueHealth.UNSERVED, QueueHealth.STUCK, QueueHealth.BEHIND)
 ZERO_DURATION = timedelta(0)
-# For so long a worker that died is news, if others have taken over its jobs.
+# How long a dead worker is reported if none of its jobs remain to be reclaimed.
 DEAD_WORKER_REPORT_PERIOD = timedelta(minutes=10)
-# When the snapshot of a standby or slot was made is on no record: it is old after so many transactions.
+# The snapshot of a standby or replication slot has no start time, so its age is measured in transactions.
 OLD_SNAPSHOT_TRANSACTIONS = 1_000_000
 
 
 def find_queue_problems(
     queues: Sequence[QueueOverview], workers: Sequence[WorkerStatus], thresholds: Thresholds
 ) -> Iterator[Problem]:
-    """Give the queues that do not fare well, the latest first, and attempts that had lost jobs.
+    """Yield problems for unhealthy queues, most delayed first, then for queues with rejected completions.
 
-    While the only worker is being replaced nobody serves its queues: that is critical only once a job waits for long.
+    A queue is briefly unserved while its only worker restarts, so that is critical only after a job has
+    waited longer than `thresholds.behind_after`.
     """
     queues = sorted(queues, key=_get_longest_delay, reverse=True)
     unserved = [queue.name for queue in queues if queue.health == QueueHealth.UNSERVED]
@@ -317,7 +324,7 @@ def find_queue_problems(
 
 
 def report_unchecked_queues(checked_count: int) -> Iterator[Problem]:
-    """Say that there are more queues than those that were `judged`; 0 if there are not."""
+    """Yield a warning that only `checked_count` queues were checked. Pass 0 if all queues were checked."""
     if checked_count:
         text = _("There are more queues than the %(count)s that were looked at, the first by name")
         yield Problem(
@@ -331,14 +338,14 @@ def report_unchecked_queues(checked_count: int) -> Iterator[Problem]:
 
 
 def _get_longest_delay(queue: QueueOverview) -> timedelta:
-    """Return for how long a job of the queue has been due, or its lease run out."""
+    """Return the longest time that any job in the queue has been due or has had an expired lease."""
     return max(queue.status.oldest_due_age or ZERO_DURATION, queue.status.expired_for or ZERO_DURATION)
 
 
 def find_failure_problems(groups: Sequence[FailureGroup], thresholds: Thresholds) -> Iterator[Problem]:
-    """Give the kinds of failure that are frequent, unless their jobs are done meanwhile.
+    """Yield a warning for each frequent group of failures, unless its jobs have since succeeded.
 
-    What people or flows have cancelled did not fail.
+    Cancellations by an operator or a workflow are ignored.
     """
     for group in groups:
         if group.count >= thresholds.failures and group.is_open and group.kind not in CANCELLATION_KINDS:
@@ -354,9 +361,10 @@ def find_failure_problems(groups: Sequence[FailureGroup], thresholds: Thresholds
 
 
 def find_worker_problems(workers: Sequence[WorkerStatus], at: datetime, *, has_orphaned_jobs: bool) -> Iterator[Problem]:
-    """Give the workers that have gone without a word lately, as one problem.
+    """Yield a single warning for all workers that recently stopped sending heartbeats.
 
-    `are_missed`: jobs wait to be taken over, now or once their leases expire, so that those of the last hour count.
+    `has_orphaned_jobs` means that jobs need to be reclaimed, now or when their leases expire. Dead workers
+    are then reported for an hour instead of DEAD_WORKER_REPORT_PERIOD.
     """
     report_period = HOUR if has_orphaned_jobs else DEAD_WORKER_REPORT_PERIOD
     dead = [worker for worker in workers if worker.health == WorkerHealth.DEAD and at - worker.seen_at <= report_period]
@@ -382,7 +390,7 @@ def find_worker_problems(workers: Sequence[WorkerStatus], at: datetime, *, has_o
 
 
 def find_snapshot_problems(snapshot: OldestSnapshot, at: datetime, thresholds: Thresholds) -> Iterator[Problem]:
-    """Give the oldest snapshot, if it is held for too long: each claim takes longer meanwhile."""
+    """Yield a warning if the oldest database snapshot has been held too long, which slows down claims."""
     if snapshot.since is None:
         is_old = snapshot.transactions >= OLD_SNAPSHOT_TRANSACTIONS
         age = _("%(count)s transactions") % {"count": snapshot.transactions}
@@ -403,7 +411,7 @@ def find_snapshot_problems(snapshot: OldestSnapshot, at: datetime, thresholds: T
 
 
 def find_schedule_problems(invalid_schedules: Sequence[tuple[str, str]]) -> Iterator[Problem]:
-    """Give the schedules, by name and error, that were disabled because they could not be followed."""
+    """Yield a warning for each `(name, error)` pair of a schedule that was disabled because it is invalid."""
     for name, error in invalid_schedules:
         text = _("Schedule %(name)s makes no jobs: %(error)s")
         yield Problem(
@@ -416,7 +424,7 @@ def find_schedule_problems(invalid_schedules: Sequence[tuple[str, str]]) -> Iter
 
 
 def sort_by_severity(problems: Iterator[Problem]) -> tuple[Problem, ...]:
-    """Return the problems, those for which jobs stand still first."""
+    """Sort critical problems before warnings, otherwise preserving their order."""
     return tuple(sorted(problems, key=lambda problem: problem.severity != Severity.CRITICAL))
 
 
@@ -429,7 +437,7 @@ def _get_queue_hint(queue: QueueOverview) -> str:
 
 
 def _get_snapshot_release_sql(snapshot: OldestSnapshot) -> str:
-    """Return the statement that ends what holds a snapshot."""
+    """Return the SQL that an operator can run to release the snapshot."""
     name = snapshot.name.replace("'", "''")
     if snapshot.holder == "prepared transaction":
         return f"ROLLBACK PREPARED '{name}'"
@@ -439,5 +447,5 @@ def _get_snapshot_release_sql(snapshot: OldestSnapshot) -> str:
 
 
 def _format_name_list(names: Sequence[str]) -> str:
-    """Return the first of the names, and that there are more."""
+    """Join up to MAX_LISTED_NAMES names with commas, adding an ellipsis if there are more."""
     return ", ".join([*names[:MAX_LISTED_NAMES], *(["…"] if len(names) > MAX_LISTED_NAMES else [])])

@@ -30,11 +30,11 @@ from ..models import Event, Failure, Job, Prerequisite, Queue, Rejection
 from ..models.fields import TextArrayField
 from ..models.querysets import IS_PAUSED
 
-# The newest of each that are read; the admin's lists have the rest.
+# The number of rows read for each kind of record. Older rows are available in the admin's change lists.
 MAX_HISTORY_ROWS = 50
 MAX_MESSAGE_CHARS = 2_000
 MAX_TRACEBACK_CHARS = 8_000
-# Payload, headers and result may be large, and say nothing of what happened.
+# Omit the payload, headers and result, which can be large and are not needed for the history.
 _COLUMNS = (
     *(
         "id",
@@ -52,13 +52,13 @@ _COLUMNS = (
 )
 
 RELEASE_EVENTS = (EventKind.RELEASED, EventKind.SNOOZED, EventKind.CONFLICT, EventKind.UNKNOWN_TASK)
-# As RECLAIM and EXHAUST write it, in the server's own form of a time.
+# Matches the failure message that is stored when a lease expires. The time is in the server's DateStyle.
 _LEASE_EXPIRY_PATTERN = re.compile(r"The lease expired at ([^;]+);")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObjectReference:
-    """Something else that a sentence speaks of: the `key` of a job, limit or queue, and a word about it."""
+    """A reference to a job, limit or queue in a `Sentence`. The admin renders it as a link."""
 
     model_name: str
     key: str
@@ -68,12 +68,14 @@ class ObjectReference:
         return f"{self.key} ({_(self.state)})" if self.state else self.key
 
 
-SentencePart: TypeAlias = "str | int | datetime | Named | Sentence | tuple[Sentence, ...]"
+SentencePart: TypeAlias = "str | int | datetime | ObjectReference | Sentence | tuple[Sentence, ...]"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sentence:
-    """Words for people with {places}, and what stands there; `str()` is the whole as plain text."""
+    """A `str.format()` template and its values, which can be rendered as HTML or, with `str()`, as plain
+    text.
+    """
 
     template: str
     parts: Mapping[str, SentencePart] = field(default_factory=dict)
@@ -83,7 +85,7 @@ class Sentence:
 
 
 class AttemptStatus(TextChoices):
-    """What became of an attempt."""
+    """The status of an attempt in a job's history: still running, or how it ended."""
 
     RUNNING = "running", gettext_lazy("running")
     DONE = "done", gettext_lazy("done")
@@ -97,7 +99,7 @@ class AttemptStatus(TextChoices):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AttemptRejection:
-    """A write that an attempt tried when the job was no longer its own."""
+    """A write that was rejected because the attempt no longer owned the job."""
 
     created_at: datetime
     action: str
@@ -106,10 +108,10 @@ class AttemptRejection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Attempt:
-    """One claim of the job. A time is None where no row tells it.
+    """One claim of a job. Times that were not recorded are None.
 
-    `waited_since` is when the job began to wait for this claim, `ended_at` when the attempt lost or gave up the job.
-    `rejections` came later, from a worker that did not know yet.
+    `waited_since` is when the job started waiting for this claim. `ended_at` is when the attempt stopped
+    owning the job. `rejections` are the writes that its worker tried after that.
     """
 
     generation: int
@@ -122,13 +124,13 @@ class Attempt:
 
     @property
     def last_rejected_at(self) -> datetime | None:
-        """When the last refused write came: at least so long it went on beside the next attempt."""
+        """The time of the last rejected write, which shows that the attempt was still running then."""
         return max((rejection.created_at for rejection in self.rejections), default=None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HistoryEntry:
-    """One thing that happened; `at` is None where the database does not tell."""
+    """One entry in a job's timeline. `at` is None if the time was not recorded."""
 
     at: datetime | None
     category: str
@@ -139,20 +141,20 @@ class HistoryEntry:
 
 
 def format_sentence_part(part: SentencePart) -> str:
-    """Return a part of a sentence as text."""
+    """Format a placeholder value of a `Sentence` as plain text."""
     if isinstance(part, tuple):
         return "; ".join(map(str, part))
     return format_timestamp(part) if isinstance(part, datetime) else str(part)
 
 
 def format_timestamp(at: datetime) -> str:
-    """Return a moment in the current time zone, which it names."""
+    """Format a datetime in the current time zone, including the zone's abbreviation."""
     at = showable(at)
     return f"{timezone.localtime(at) if timezone.is_aware(at) else at:%Y-%m-%d %H:%M:%S %Z}".rstrip()
 
 
 class LastArrayItem(Func):
-    """The last item of a text[]."""
+    """A database function that returns the last item of a text array."""
 
     template = "(%(expressions)s)[cardinality(%(expressions)s)]"
     arity = 1
@@ -160,7 +162,7 @@ class LastArrayItem(Func):
 
 
 class LastArrayItems(Func):
-    """The last SHOWN items of a text[]."""
+    """A database function that returns the last MAX_HISTORY_ROWS items of a text array."""
 
     template = f"(%(expressions)s)[GREATEST(cardinality(%(expressions)s) - {MAX_HISTORY_ROWS - 1}, 1):]"
     arity = 1
@@ -169,10 +171,10 @@ class LastArrayItems(Func):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobRecords:
-    """The rows about one job, the newest SHOWN of each kind, oldest first.
+    """A job and its most recent workers, failures, rejections and events.
 
-    `workers` had the last claims. What the reader may not see is empty, and `sees_…` says so. `has_more` names
-    the kinds of which there are more.
+    Each sequence has up to MAX_HISTORY_ROWS items, oldest first, and is empty if the user lacks permission to
+    view it. `has_more` names the kinds of record that were truncated.
     """
 
     job: Any
@@ -186,7 +188,7 @@ class JobRecords:
 
 
 def fetch_job_records(job: Any, *, failures: bool, rejections: bool, events: bool, using: str) -> JobRecords:
-    """Return the rows about a job of `job_row()`; nothing is read of what shall not be seen."""
+    """Fetch the requested kinds of record for a job returned by `fetch_annotated_job()`."""
     rows_by_kind = {
         "failures": _fetch_failures(job.pk, using) if failures else [],
         "rejections": _fetch_rejections(job.pk, using) if rejections else [],
@@ -203,7 +205,7 @@ def fetch_job_records(job: Any, *, failures: bool, rejections: bool, events: boo
 
 
 def fetch_annotated_job(job_id: int, *, using: str, **extra_annotations: Any) -> Any:
-    """Return the job with what its history needs, and `more` expressions of the caller's; None if there is none."""
+    """Fetch a job with the annotations that its history needs. Return None if the job does not exist."""
     pauses = Queue.objects.using(using).filter(IS_PAUSED, Q(name=OuterRef("queue")) | Q(name=ALL_QUEUES))
     rows = Job.objects.using(using).filter(pk=job_id).only(*_COLUMNS)
     return rows.annotate(
@@ -225,16 +227,16 @@ def _fetch_failures(job_id: int, using: str) -> list[Any]:
 
 
 def _fetch_rejections(job_id: int, using: str) -> list[Any]:
-    """Return the refused writes to the job; none to an earlier job of its id."""
+    """Fetch the job's rejected writes, excluding those of an earlier job with the same ID."""
     rows = Rejection.objects.using(using).filter(job_id=job_id, created_at__gte=_enqueued_at_subquery(job_id))
     return list(_select_newest_rows(rows, Rejection.objects.using(using)))
 
 
 def _select_newest_rows(job_rows: QuerySet[Any], all_rows: QuerySet[Any]) -> QuerySet[Any]:
-    """Return the newest of a job's records, found by the index on the job alone.
+    """Return the newest of `job_rows`, using the index on the job ID.
 
-    By `id + 0`: else the planner may walk the primary key through the newer records of all other jobs. Their texts are
-    read afterwards, of these few.
+    Ordering by `id + 0` prevents the planner from scanning the primary key through the newer rows of all
+    other jobs. The outer query reads the large text columns only for the selected rows.
     """
     ids = job_rows.order_by((F("id") + 0).desc()).values("id")[: MAX_HISTORY_ROWS + 1]
     return all_rows.filter(pk__in=ids).order_by("-pk")
@@ -248,14 +250,19 @@ def _fetch_events(job_id: int, using: str) -> list[Any]:
 
 
 def _enqueued_at_subquery(job_id: int) -> QuerySet[Any, Any]:
-    """Return when the job was enqueued, for the database to compare: naive times repeat themselves once a year."""
+    """Return a subquery for the job's enqueue time.
+
+    The comparison happens in the database because naive datetimes are ambiguous when daylight saving time
+    ends.
+    """
     return Job.objects.filter(pk=job_id).values("enqueued_at")
 
 
 def build_attempts(records: JobRecords) -> tuple[Attempt, ...]:
-    """Return the newest attempts, oldest first."""
+    """Reconstruct the job's most recent attempts from its records, oldest first."""
     claims = records.job.generation
-    # A row may name more workers than it has had claims; the last is the newest claim's in any case.
+    # worker_ids can have more items than the job has claims. The last item always belongs to the latest
+    # claim.
     workers = records.workers[max(len(records.workers) - claims, 0) :]
     return tuple(
         _build_attempt(records, generation, worker)
@@ -264,7 +271,7 @@ def build_attempts(records: JobRecords) -> tuple[Attempt, ...]:
 
 
 def get_attempt_failure(records: JobRecords, generation: int) -> Any:
-    """Return the failure that ended an attempt, None if there is none on record."""
+    """Return the failure that ended an attempt, or None if none was recorded."""
     return next(
         (
             failure
@@ -276,14 +283,14 @@ def get_attempt_failure(records: JobRecords, generation: int) -> Any:
 
 
 def get_generation_events(records: JobRecords, generation: int) -> list[Any]:
-    """Return what happened in an attempt and up to the next claim, oldest first."""
+    """Return the events between this generation's claim and the next claim, oldest first."""
     return [event for event in records.events if event.generation == generation]
 
 
 def get_attempt_end_event(records: JobRecords, generation: int) -> Any:
-    """Return the event that ended an attempt, None if there is none on record."""
+    """Return the event that ended an attempt, or None if none was recorded."""
     for event in get_generation_events(records, generation):
-        # One that expired has a worker if it had been claimed.
+        # An EXPIRED event has an actor only if a worker had claimed the job.
         if event.kind in (*RELEASE_EVENTS, EventKind.LEASE_REVOKED) or (
             event.kind == EventKind.EXPIRED and event.actor
         ):
@@ -292,11 +299,11 @@ def get_attempt_end_event(records: JobRecords, generation: int) -> Any:
 
 
 def parse_lease_expiry(failure: Any) -> datetime | None:
-    """Return when the lease of a lost attempt ended; None if the record does not tell."""
+    """Parse the lease's expiry time from a `lease_expired` failure message. Return None if that fails."""
     match = _LEASE_EXPIRY_PATTERN.match(failure.message_start)
     try:
         at = datetime.fromisoformat(match[1]) if match else None
-    except ValueError:  # another DateStyle
+    except ValueError:  # The server's DateStyle is not ISO.
         return None
     if at is None or timezone.is_aware(at) == timezone.is_aware(failure.created_at):
         return at
@@ -304,7 +311,7 @@ def parse_lease_expiry(failure: Any) -> datetime | None:
 
 
 def get_wait_start(records: JobRecords, generation: int) -> datetime | None:
-    """Return since when the job had waited to be claimed as this generation."""
+    """Return when the job started waiting for the claim with this generation, or None if unknown."""
     since: datetime | None = records.job.enqueued_at
     if generation > 1:
         since = _get_attempt_outcome(records, generation - 1)[1]
@@ -327,14 +334,14 @@ def _build_attempt(records: JobRecords, generation: int, worker: str | None) -> 
             AttemptRejection(created_at=item.created_at, action=item.action, verdict=item.verdict)
             for item in records.rejections
             if item.generation == generation
-            # After a failover the server gives a number again: that writer was of another claim.
+            # A failover can reuse a generation. Such a rejection belongs to the claim that the failover lost.
             and not (item.verdict == Verdict.SUPERSEDED and item.current_generation == generation)
         ),
     )
 
 
 def _iter_candidate_claim_times(records: JobRecords, generation: int) -> Iterator[datetime | None]:
-    """Give what the rows say of when the attempt was claimed, the surest first."""
+    """Yield the recorded timestamps that indicate when the attempt was claimed, most reliable first."""
     job = records.job
     if generation == job.generation:
         yield job.last_attempted_at
@@ -348,8 +355,8 @@ def _iter_candidate_claim_times(records: JobRecords, generation: int) -> Iterato
     previous_failure = get_attempt_failure(records, generation - 1)
     is_retried = any(event.kind == EventKind.RETRIED for event in get_generation_events(records, generation - 1))
     if previous_failure is not None and previous_failure.kind == FailureKind.LEASE_EXPIRED and not is_retried:
-        yield previous_failure.created_at  # written by the reclaim itself
-    # One that expired unbegun, and was retried, has the time of a later claim.
+        yield previous_failure.created_at  # The reclaim itself recorded this failure.
+    # If the job expired before it started and was then retried, started_at belongs to a later claim.
     if generation == 1 and (job.generation == 1 or job.started_at != job.last_attempted_at):
         yield job.started_at
 
@@ -384,9 +391,9 @@ def _get_attempt_outcome(records: JobRecords, generation: int) -> tuple[AttemptS
 
 
 def build_history_entries(records: JobRecords, attempts: Sequence[Attempt]) -> tuple[HistoryEntry, ...]:
-    """Return what happened, oldest first.
+    """Build the job's timeline entries, oldest first.
 
-    A claim whose time nobody has kept stands after the last failure or event of the generation before.
+    A claim with no recorded time is placed after the last failure or event of the previous generation.
     """
     job, claims = records.job, records.job.generation
     last_record_at: dict[int, datetime] = {}
@@ -481,7 +488,7 @@ def _build_event_entry(event: Any) -> HistoryEntry:
 
 
 def _has_cancel_request_event(events: Iterable[Any], requested_at: datetime) -> bool:
-    """Whether an event tells of this request; one that plain SQL made has its column only."""
+    """Return whether an event records this cancellation request. A request made with raw SQL has no event."""
     return any(
         event.kind == EventKind.CANCEL_REQUESTED and event.created_at >= requested_at for event in events
     )

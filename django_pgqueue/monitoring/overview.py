@@ -34,10 +34,19 @@ MAX_RERUNS = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Overview:
-    """How the queue fares at the time `at`, by the database's clock.
+    """The status of queues and workers, with any problems found. Returned by `overview()`.
 
-    With `more_queues` only the first by name were judged. `failures` are of the last hour, of the newest `LOOKED_AT`
-    if there are `more_failures`; so are `reruns`.
+    Attributes:
+        at: The database time when the overview was built.
+        queues: The job counts, statistics and health of each queue, ordered by name.
+        more_queues: Whether the limit of 500 queues was reached, so that others may be missing.
+        workers: The registered workers, most recently seen first.
+        failures: The last hour's failures, grouped by task and cause.
+        more_failures: Whether `failures` covers only the newest 2,000 failures.
+        reruns: Up to five jobs that were reclaimed in the last hour after a worker lost its lease.
+        snapshot: The database's oldest snapshot, which holds back VACUUM.
+        thresholds: The thresholds used to detect problems.
+        problems: The problems found, critical problems first.
     """
 
     at: datetime
@@ -55,9 +64,24 @@ class Overview:
 def overview(
     names: Sequence[str] | None = None, /, *, thresholds: Thresholds | None = None, using: str | None = None
 ) -> Overview:
-    """Return how the queue fares now: from the workers' own numbers, and from probes whose cost has a bound.
+    """Return the current status of queues and workers, with any problems found.
 
-    With the names of queues only of these; workers, failures, schedules and the snapshot are the same then.
+    The data comes from the workers' statistics and from queries that read a bounded number of jobs.
+
+    Args:
+        names: The queues to include. Defaults to all queues. Workers, failures, schedules and the oldest
+            snapshot are not filtered by queue.
+        thresholds: When to report a problem. Defaults to `Thresholds()`.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        An `Overview`.
+
+    Example:
+        Print each problem with its suggested fix::
+
+            for problem in operations.overview().problems:
+                print(problem.severity, problem.text, problem.hint)
     """
     using, thresholds = queue_database(using), thresholds or Thresholds()
     hour, five_minutes = fetch_recent_stats(HOUR, using=using), fetch_recent_stats(FIVE_MINUTES, using=using)
@@ -113,9 +137,10 @@ def overview(
     )
 
 
-# The newest jobs that were claimed again after their worker had lost its lease: known from the end that it was refused,
-# or, where it never came to one, from the failure that the next claim wrote. Of the newest %(most)s refused writes and
-# failures, by their primary keys backwards; of a few jobs the rows, as far as there are any.
+# Select the most recent jobs that were reclaimed after their worker lost its lease. The evidence is either
+# that worker's rejected outcome or, if it never wrote one, the `lease_expired` failure that the reclaim
+# recorded. Reads the newest %(most)s rejections and failures by scanning their primary keys backwards, then
+# looks up a few jobs, which may have been deleted.
 RECENT_RERUNS = """
     SELECT lost.job_id, COALESCE(j.task, lost.task), lost.generation, lost.current_generation, lost.worker,
            lost.is_rejected, lost.late_by, lost.created_at
@@ -123,7 +148,7 @@ RECENT_RERUNS = """
               SELECT DISTINCT ON (job_id) * FROM (
                   (SELECT job_id, '' AS task, generation, current_generation, worker, true AS is_rejected,
                           late_by, created_at
-                   FROM (SELECT * FROM django_pgqueue_rejection ORDER BY id DESC LIMIT %(most)s) AS refused
+                   FROM (SELECT * FROM django_pgqueue_rejection ORDER BY id DESC LIMIT %(most)s) AS rejected
                    WHERE action IN ('complete', 'fail') AND verdict = 'superseded')
                   UNION ALL
                   (SELECT job_id, task, generation, generation + 1, worker, false, NULL, created_at
@@ -153,9 +178,10 @@ def _fetch_database_time(using: str) -> Any:
         return cursor.fetchone()[0]
 
 
-# Who has kept the oldest snapshot, and for how long: until it ends VACUUM frees no row that was changed since, and
-# every claim has to pass by them. Of sessions in other databases only those that hold all of them back. Whether all of
-# this can be seen is the last column: other people's sessions say nothing without pg_read_all_stats.
+# Find the holder and age of the oldest snapshot. While it exists, VACUUM cannot remove rows changed after it,
+# and every claim has to skip those dead rows. Connections outside this database are included only if they
+# hold back all databases. The last column is whether the role has pg_read_all_stats, without which the
+# details of other roles' connections are hidden.
 OLDEST_SNAPSHOT = """
     SELECT held.*, pg_has_role(current_user, 'pg_read_all_stats', 'USAGE') FROM (SELECT 1) AS always LEFT JOIN (
         SELECT * FROM (

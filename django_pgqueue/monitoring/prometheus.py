@@ -21,11 +21,11 @@ from .health import QueueOverview
 from .overview import Overview
 from .stats import DURATION_BOUNDS, MAX_TRACKED_ATTEMPTS, OVERFLOW_KEY, TaskCounters, StatsCollector, CountersByTask, Histogram
 
-# Pairs of queue and task that have series of their own, some 30 each; those that come later share one.
+# Limits label cardinality. Each (queue, task) pair has about 30 series; further pairs share OVERFLOW_LABEL.
 MAX_LABEL_SETS = 200
 OVERFLOW_LABEL = "(others)"
 OUTCOMES = ("done", "failed", "cancelled", "retried", "released", "rejected")
-# From the start: `increase()` does not see the first of a series that begins with it.
+# Export each series as 0 from the start. Otherwise, Prometheus's `increase()` misses the first rejection.
 INITIAL_REJECTION_COUNTS = {
     (str(action), str(verdict)): 0 for action in Action for verdict in Verdict if verdict.is_rejection
 }
@@ -33,7 +33,7 @@ ATTEMPT_BUCKET_BOUNDS = tuple(map(float, range(1, MAX_TRACKED_ATTEMPTS)))
 
 
 def render_metrics(collector: Collector, *, accept: str) -> tuple[bytes, str]:
-    """Return the text of what is collected, in the form that `accept` asks for, and its content type."""
+    """Return the encoded metrics and their content type, in the format that the Accept header requests."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(collector)
     encode, content_type = choose_encoder(accept)
@@ -41,9 +41,9 @@ def render_metrics(collector: Collector, *, accept: str) -> tuple[bytes, str]:
 
 
 class WorkerMetrics(Collector):
-    """What one worker has counted since its start, and whatever else its process has in the default registry.
+    """A Prometheus collector for one worker's statistics since startup, plus the process's default registry.
 
-    `free` gives how many of the `slots` have no job.
+    `slots` is the worker's concurrency, and `free` returns the number of idle slots.
     """
 
     def __init__(self, stats: StatsCollector, *, slots: int, free: Callable[[], int]) -> None:
@@ -52,7 +52,7 @@ class WorkerMetrics(Collector):
         self._free = free
 
     def collect(self) -> Iterator[Metric]:
-        """Give each metric."""
+        """Yield the worker's metrics, followed by the metrics in the default registry."""
         counts = self._stats.copy_counters()
         yield from _build_task_metrics(_group_by_labels(counts, ("queue", "task")))
         yield from _build_queue_metrics(_group_by_labels(counts, ("queue",)))
@@ -83,13 +83,13 @@ class WorkerMetrics(Collector):
 
 
 class QueueMetrics(Collector):
-    """How the whole queue fares: the same from every process."""
+    """A Prometheus collector for the database-wide `Overview`. Every process reports the same values."""
 
     def __init__(self, overview: Overview) -> None:
         self._overview = overview
 
     def collect(self) -> Iterator[Metric]:
-        """Give each metric."""
+        """Yield gauges for queues, workers, health problems and the oldest snapshot."""
         overview = self._overview
         yield from _build_overview_metrics(overview.queues)
         workers = GaugeMetricFamily("pgqueue_workers", "Worker processes.", labels=("health",))
@@ -155,9 +155,10 @@ CountersByLabels = dict[tuple[str, ...], list[TaskCounters]]
 
 
 def _group_by_labels(counts: CountersByTask, labels: Sequence[str]) -> CountersByLabels:
-    """Return the counts by queue, or by queue and task.
+    """Group the counters by queue, or by queue and task.
 
-    The first to be counted keep their own labels, so that no series ever goes down.
+    The first MAX_LABEL_SETS groups keep their labels and the rest are merged. Choosing them in order of first
+    appearance ensures that no Prometheus counter decreases.
     """
     groups: CountersByLabels = {}
     overflow_labels = (OVERFLOW_LABEL,) * len(labels)
@@ -213,7 +214,7 @@ def _build_histogram_metric(name: str, text: str, histogram: Histogram) -> Metri
 
 
 def _build_cumulative_buckets(bounds: Iterable[float], counts: Sequence[Sequence[int]]) -> list[tuple[str, float]]:
-    """Return the sums of these histograms in buckets as Prometheus has them: each with all that is below it."""
+    """Sum the histograms and return the cumulative `(upper bound, count)` buckets that Prometheus expects."""
     names = [*map(str, bounds), "+Inf"]
     sums = accumulate(sum(column) for column in zip(*counts, strict=True))
     return list(zip(names, sums, strict=True))

@@ -24,9 +24,9 @@ try:
     from opentelemetry.trace import INVALID_SPAN, Link, Span, SpanKind, StatusCode
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 except ImportError:
-    pass  # PgQueueInstrumentor says what to install
+    pass  # PgQueueInstrumentor.instrument() reports the missing dependency.
 else:
-    # A job carries the ids of its trace, and no baggage: that may hold anything.
+    # Propagate only the trace context. Baggage can contain arbitrary data, so it is not stored in jobs.
     _W3C = TraceContextTextMapPropagator()
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ FLUSH_TIMEOUT_MS = 2000
 
 
 class OpenTelemetryTracer:
-    """Makes a span of each call that enqueues within a trace, and of each attempt. Keeps no state of a job."""
+    """Create a span for each attempt, and for each enqueue call made within a trace. Keeps no per-job state."""
 
     def __init__(self, provider: trace.TracerProvider | None, *, same_trace: bool) -> None:
         self._provider = provider
@@ -46,7 +46,10 @@ class OpenTelemetryTracer:
         self._error_logged = False
 
     def enqueue(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Enqueue what `args` begin with, and let it carry the span; without a trace to belong to there is none."""
+        """Run an enqueue call in a producer span, adding its context to the task or workflow in `args[0]`.
+
+        No span is created unless the current span is recording.
+        """
         if not args or not self._is_recording():
             return call(*args, **kwargs)
         target, *rest = args
@@ -59,7 +62,7 @@ class OpenTelemetryTracer:
         return results
 
     def run(self, attempt: Callable[[Holding], Ending | None], claimed_job: Holding) -> Ending | None:
-        """Run a job within a span, which is the current one for its code."""
+        """Run an attempt in a consumer span, which is the current span for the task's code."""
         with self._start_span("run", SpanKind.CONSUMER, lambda: self._get_attempt_span_options(claimed_job.lease)) as span:
             outcome = attempt(claimed_job)
             with self._suppress_tracing_errors():
@@ -69,7 +72,7 @@ class OpenTelemetryTracer:
     async def arun(
         self, attempt: Callable[[Holding], Awaitable[Ending | None]], claimed_job: Holding
     ) -> Ending | None:
-        """Do as `run` for a coroutine function."""
+        """Run an attempt of an async task in a consumer span."""
         with self._start_span("run", SpanKind.CONSUMER, lambda: self._get_attempt_span_options(claimed_job.lease)) as span:
             outcome = await attempt(claimed_job)
             with self._suppress_tracing_errors():
@@ -77,7 +80,7 @@ class OpenTelemetryTracer:
         return outcome
 
     def flush(self) -> None:
-        """Send the spans that wait for it, for FLUSH_MILLISECONDS at most."""
+        """Export buffered spans, waiting up to FLUSH_TIMEOUT_MS milliseconds."""
         with self._suppress_tracing_errors():
             provider = self._provider or trace.get_tracer_provider()
             if (force_flush := getattr(provider, "force_flush", None)) is not None:
@@ -85,9 +88,9 @@ class OpenTelemetryTracer:
 
     @contextmanager
     def _start_span(self, operation: str, kind: SpanKind, get_options: Callable[[], dict[str, Any]]) -> Iterator[Span]:
-        """Let a span be the current one for a block; one without effect if none can be made.
+        """Start a span and make it current for the block. Yield a no-op span if it cannot be created.
 
-        Of an exception it keeps the type alone: message and traceback may hold an argument.
+        Only an exception's type is recorded, because its message and traceback can contain task arguments.
         """
         span: Span = INVALID_SPAN
         token = None
@@ -119,7 +122,10 @@ class OpenTelemetryTracer:
         return False
 
     def _get_attempt_span_options(self, lease: Lease) -> dict[str, Any]:
-        """Return what the span of an attempt is made of: a root, or a child of the span that enqueued the job."""
+        """Return the `start_span()` arguments for an attempt.
+
+        The span is a child of the enqueue span if `same_trace` is set, and a root span otherwise.
+        """
         headers = decode_headers(lease.headers)
         carrier = {name: text for name in _W3C.fields if isinstance(text := headers.get(name), str)}
         enqueue_context = _W3C.extract(carrier, context.Context()) if carrier else context.Context()
@@ -141,7 +147,9 @@ class OpenTelemetryTracer:
 
     @contextmanager
     def _suppress_tracing_errors(self) -> Iterator[None]:
-        """Go on after an error of OpenTelemetry, whose first is in the log; what interrupts a job goes through."""
+        """Suppress OpenTelemetry errors and log only the first. Exceptions that interrupt a job still
+        propagate.
+        """
         try:
             yield
         except INTERRUPTIONS:
@@ -163,7 +171,7 @@ def _get_tasks(target: Task | Workflow) -> list[Task]:
 
 
 def _get_enqueue_attributes(target: Task | Workflow) -> dict[str, Any]:
-    """Return the attributes of a call that enqueues; a flow has a queue and a task if its steps have one."""
+    """Return the attributes of an enqueue span. A workflow's queue or task is included if all steps share it."""
     tasks = _get_tasks(target)
     queues, paths = {task.queue_name for task in tasks}, {task.module_path for task in tasks}
     attributes = {"messaging.operation.type": "send"}
@@ -175,7 +183,7 @@ def _get_enqueue_attributes(target: Task | Workflow) -> dict[str, Any]:
 
 
 def _inject_trace_context(target: Any, span: Span) -> Any:
-    """Return the task or flow with the span's context in its headers; as it is where that has no room there."""
+    """Return the task or workflow with the trace context in its headers, unless they would become too large."""
     if not span.is_recording():
         return target
     carrier: dict[str, str] = {}
@@ -196,7 +204,8 @@ def _inject_trace_context(target: Any, span: Span) -> Any:
 
 def _with_headers(task: Task, carrier: Mapping[str, str]) -> Task:
     if isinstance(task, PgTask):
-        with suppress(InvalidTask):  # too large with them; or invalid in any case, which the call will say
+        # Either the headers would be too large, or the task is already invalid, which enqueueing reports.
+        with suppress(InvalidTask):
             return task.using(headers=carrier)
     return task
 
@@ -208,7 +217,7 @@ def _get_result_attributes(results: Any) -> dict[str, Any]:
 
 
 def _record_outcome(span: Span, outcome: Ending | None, claimed_job: Holding) -> None:
-    """Note how the attempt has ended, as far as its own thread knows: the job's next state, an error's type."""
+    """Record the job's next state and any error type on the span, as known to the thread that ran the job."""
     if claimed_job.fate.abandoned:
         if not claimed_job.trust.cancel_requested:
             _record_error(span, _get_exception_name(JobTimeout))

@@ -23,17 +23,17 @@ from ..jobs.lease import Lease
 from ..jobs.outcomes import Ending, Settled, Spent
 from ..log import about, logger
 
-# Queues and tasks that one worker counts apart; whatever comes later is counted together, under REST.
+# The number of (queue, task) pairs that a worker counts separately. Further pairs share OVERFLOW_KEY.
 MAX_COUNTER_KEYS = 1_000
 OVERFLOW_KEY = ("", "")
-# Attempts up to which jobs are counted apart by how many they had.
+# The last bucket of the attempts histogram counts jobs with at least this many attempts.
 MAX_TRACKED_ATTEMPTS = 10
-# The bounds for the share of a lease that was left when it was renewed.
+# Bucket bounds for the fraction of a lease that remained at renewal.
 RENEWAL_MARGIN_BOUNDS = (0.0, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9)
 DONE = str(State.DONE)
 COUNTER_BY_FINAL_STATE: dict[str | None, str] = {State.DONE: "done", State.FAILED: "failed", State.CANCELLED: "cancelled"}
 
-# The upper bounds of the buckets in seconds; one more has whatever took longer.
+# The upper bounds of the duration buckets, in seconds. One extra bucket counts longer durations.
 DURATION_BOUNDS = (
     *(0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0),
     *(60.0, 120.0, 300.0, 600.0, 1800.0, 3600.0, 10800.0, 86400.0),
@@ -44,10 +44,10 @@ FLUSH_SECONDS = 10.0
 
 
 class TaskCounters:
-    """The numbers of one task in one queue: the columns of `JobStats`, which says what they mean.
+    """In-memory counters for one task in one queue. `JobStats` documents the corresponding columns.
 
-    And what only metrics need: how many jobs had `several` attempts when they ended for good (two, three …,
-    MOST_ATTEMPTS or more), and `several_sum`, how many attempts these had in all.
+    Two attributes are used only for Prometheus. `multi_attempt_histogram` counts finished jobs by number of
+    attempts, from two to MAX_TRACKED_ATTEMPTS or more. `multi_attempt_sum` is the total of those attempts.
     """
 
     SCALARS = (
@@ -67,7 +67,7 @@ class TaskCounters:
         self.multi_attempt_sum = 0
 
     def subtract(self, other: TaskCounters | None) -> TaskCounters:
-        """Return what has come since `other`; None is the beginning."""
+        """Return the difference between these counters and `other`, or a copy if `other` is None."""
         difference = TaskCounters()
         other = other or TaskCounters()
         for name in (*self.SCALARS, "multi_attempt_sum"):
@@ -78,12 +78,12 @@ class TaskCounters:
         return difference
 
     def record_multiple_attempts(self, attempts: int) -> None:
-        """Note that a job has ended for good after more than one attempt."""
+        """Count a job that finished after more than one attempt."""
         self.multi_attempt_histogram[min(attempts, MAX_TRACKED_ATTEMPTS) - 2] += 1
         self.multi_attempt_sum += attempts
 
     def record_outcome(self, outcome: Ending, state: str | None) -> None:
-        """Note what became of a job."""
+        """Increment the counter that corresponds to an attempt's outcome and the job's new state."""
         name = COUNTER_BY_FINAL_STATE.get(state)
         if name is None:
             name = "released" if outcome.gives_back else "retried"
@@ -93,29 +93,32 @@ class TaskCounters:
 
     @property
     def attempts(self) -> list[int]:
-        """How many jobs had one attempt when they ended for good, two …, MOST_ATTEMPTS or more."""
+        """A histogram of finished jobs by number of attempts, from one to MAX_TRACKED_ATTEMPTS or more."""
         return [self.done + self.failed + self.cancelled - sum(self.multi_attempt_histogram), *self.multi_attempt_histogram]
 
     @property
     def attempts_sum(self) -> int:
-        """How many attempts these had in all."""
+        """The total number of attempts used by finished jobs."""
         return self.attempts[0] + self.multi_attempt_sum
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing was counted."""
+        """Whether all counters are zero."""
         return not any(getattr(self, name) for name in self.SCALARS)
 
 
-# By queue and task.
+# Keyed by (queue, task).
 CountersByTask = dict[tuple[str, str], TaskCounters]
 
 
 class StatsCollector:
-    """Counts claims and the ends of attempts. Thread-safe; the loop, which counts nearly all, comes in batches.
+    """Count a worker's claims and attempt outcomes in memory.
 
-    `claims` has how long the statements took that claimed jobs, in seconds, `renewals` which share of a lease was left
-    when it was renewed: the one is written by the loop, the other by the heartbeat.
+    The methods are thread-safe. The worker loop makes most calls, and takes the lock once per batch.
+
+    Two histograms have a single writer and need no lock. The worker loop records the duration of claim
+    queries, in seconds, in `claims`. The heartbeat records the fraction of each lease that remained in
+    `renewals`.
     """
 
     def __init__(self) -> None:
@@ -125,7 +128,7 @@ class StatsCollector:
         self.renewals = Histogram(RENEWAL_MARGIN_BOUNDS)
 
     def record_claims(self, leases: Sequence[Lease]) -> None:
-        """Count jobs that were claimed."""
+        """Count claimed jobs and record how long they waited."""
         with self._lock:
             for lease in leases:
                 count = self._counts.get((lease.queue, lease.task)) or self._get_counters(lease)
@@ -136,18 +139,18 @@ class StatsCollector:
                     count.wait_histogram[bisect_left(DURATION_BOUNDS, seconds)] += 1
 
     def record_reclaims(self, leases: Sequence[Lease]) -> None:
-        """Count those of the claims that took over what somebody else had let expire."""
+        """Count jobs that were reclaimed after their previous lease expired."""
         with self._lock:
             for lease in leases:
                 self._get_counters(lease).reclaimed += 1
 
     def record_outcomes(self, results: Iterable[Settled]) -> None:
-        """Count attempts whose endings have their verdicts."""
+        """Count attempt outcomes, and record run times, after the database has accepted or rejected them."""
         with self._lock:
             for outcome, verdict, state, _finished_at in results:
                 lease = outcome.lease
                 count = self._counts.get((lease.queue, lease.task)) or self._get_counters(lease)
-                if state == DONE and lease.attempt == 1:  # nearly all: so without the questions below
+                if state == DONE and lease.attempt == 1:  # The common case skips the checks below.
                     count.done += 1
                 elif verdict is None or verdict.is_rejection:
                     count.rejected += 1
@@ -161,7 +164,7 @@ class StatsCollector:
                 count.run_histogram[bisect_left(DURATION_BOUNDS, seconds)] += 1
 
     def record_terminated_jobs(self, jobs: Iterable[Spent]) -> None:
-        """Count jobs that ended because their last lease had expired."""
+        """Count jobs that were failed or cancelled because their final lease expired."""
         with self._lock:
             for job in jobs:
                 count = self._get_counters(job)
@@ -173,12 +176,12 @@ class StatsCollector:
                     count.failed += 1
 
     def record_rejection(self, lease: Lease) -> None:
-        """Count an attempt that has ended with a refused write of its own."""
+        """Count an attempt that ended because one of its own writes was rejected."""
         with self._lock:
             self._get_counters(lease).rejected += 1
 
     def copy_counters(self) -> CountersByTask:
-        """Return all that was counted since the start."""
+        """Return a copy of all counters accumulated since the worker started."""
         with self._lock:
             return {key: count.subtract(None) for key, count in self._counts.items()}
 
@@ -193,12 +196,12 @@ class StatsCollector:
 
 
 def get_bucket_index(seconds: float) -> int:
-    """Return the number of the bucket that a time belongs to, from 0."""
+    """Return the zero-based index of the histogram bucket for a duration in seconds."""
     return bisect_left(DURATION_BOUNDS, seconds)
 
 
 class Histogram:
-    """Counts values in buckets of fixed upper bounds, and one for whatever is above the last. For one writer."""
+    """A histogram with fixed upper bounds and an overflow bucket. Only one thread may write to it."""
 
     __slots__ = ("bounds", "counts", "total")
 
@@ -208,15 +211,15 @@ class Histogram:
         self.total = 0.0
 
     def add(self, value: float) -> None:
-        """Count one."""
+        """Add a value to the histogram."""
         self.counts[bisect_left(self.bounds, value)] += 1
         self.total += value
 
 
 def quantile(counts: Sequence[int], fraction: float) -> timedelta | None:
-    """Return the time within which `share` of them (0.5: half) were over; None if there were none.
+    """Estimate a quantile (0.5 for the median) of a duration histogram. Return None if it is empty.
 
-    Within its bucket it is taken to lie evenly; beyond the last bound it is that bound.
+    The result is interpolated linearly within its bucket, and capped at the highest bound.
     """
     total = sum(counts)
     if not total:
@@ -237,11 +240,12 @@ _DURATION_COLUMNS = ("wait_seconds", "run_seconds")
 _HISTOGRAM_COLUMNS = ("wait_histogram", "run_histogram")
 _COLUMNS = (*_COUNT_COLUMNS, *_DURATION_COLUMNS, *_HISTOGRAM_COLUMNS)
 
-# Adds a worker's numbers to those of the present minute, by the database's clock, unless these have come before: the
-# reply to a commit may be lost. The worker's own row is locked first, so that a second try waits for the first; then
-# the minute's rows, in the order of their key. Primary keys. A histogram may have more buckets than an older worker's.
+# Add a worker's counts to the rows for the current minute, by the database clock. The sequence number makes
+# this idempotent, because the worker resends a batch if the reply to its commit is lost. The worker's
+# StatsFlush row is locked first, so that a resend waits for the original. The JobStats rows are then locked
+# in key order. Both use the primary key. A stored histogram can have more buckets than an older worker sends.
 FLUSH = f"""
-    WITH news AS (
+    WITH new_batch AS (
         INSERT INTO django_pgqueue_statsflush AS f (worker, sequence) VALUES (%(worker)s, %(sequence)s)
         ON CONFLICT (worker) DO UPDATE SET sequence = EXCLUDED.sequence, flushed_at = statement_timestamp()
         WHERE f.sequence < EXCLUDED.sequence
@@ -261,7 +265,7 @@ FLUSH = f"""
                 {", ".join(f"%({name})s::text[]" for name in _HISTOGRAM_COLUMNS)}) AS n (queue, task, {
     ", ".join(_COLUMNS)
 })
-    WHERE EXISTS (SELECT FROM news) ORDER BY n.queue, n.task
+    WHERE EXISTS (SELECT FROM new_batch) ORDER BY n.queue, n.task
     ON CONFLICT (minute, queue, task) DO UPDATE
     SET {", ".join(f"{name} = m.{name} + EXCLUDED.{name}" for name in (*_COUNT_COLUMNS, *_DURATION_COLUMNS))},
         {
@@ -276,24 +280,26 @@ FLUSH = f"""
 
 @dataclass(slots=True, kw_only=True)
 class StatsFlusher:
-    """Adds what a worker has counted since the last time: a few rows, whatever the number of jobs.
+    """Write a worker's counts since the previous flush to `JobStats`, in one row per queue and task.
 
-    What was sent without a reply is sent again, as it was and with the same number, so that it counts once. Whatever
-    a worker has not sent when it is killed is missing.
+    An unconfirmed batch is resent unchanged with the same sequence number, so it is counted once. Counts that
+    have not been flushed are lost if the worker is killed.
     """
 
     stats: StatsCollector
     worker: str
     using: str
     _written: CountersByTask = field(default_factory=dict, init=False)
-    _sent: CountersByTask | None = field(default=None, init=False)  # the reply is outstanding
+    _sent: CountersByTask | None = field(default=None, init=False)  # Sent, but not yet confirmed.
     _sequence: int = field(default=0, init=False)
     _error_logged: bool = field(default=False, init=False)
 
     def run_once(self) -> int:
-        """Write what is new; return whether there may be more, for this was something sent before.
+        """Write one batch of counts. Return 1 if it was a resend, so newer counts may remain, and 0
+        otherwise.
 
-        Raises in an outage, and for a lock of somebody else's (`db.errors.is_locked`).
+        Raises:
+            DatabaseError: If the database is unavailable or another connection has a conflicting lock.
         """
         is_resend = self._sent is not None
         if self._sent is None:
@@ -326,7 +332,7 @@ class StatsFlusher:
         }
 
     def _log_write_error(self, error: DatabaseError) -> None:
-        """Say once that the table refuses the rows: by a trigger, say. They are for people only."""
+        """Log only the first write error, such as one from a trigger. Jobs do not depend on the statistics."""
         if not self._error_logged:
             self._error_logged = True
             logger.warning(
@@ -338,7 +344,7 @@ class StatsFlusher:
 
 STATS_RETENTION = timedelta(hours=48)
 PRUNE_BATCH_SIZE = 5_000
-# Deletes what is older than `keep`, as far as nobody else is at it. Both tables are small.
+# Delete rows older than `keep`, skipping locked rows. Both tables are small.
 PRUNE_STATS = """
     WITH flushes AS (DELETE FROM django_pgqueue_statsflush WHERE worker = ANY (ARRAY(
         SELECT worker FROM django_pgqueue_statsflush WHERE flushed_at < statement_timestamp() - %(keep)s::interval
@@ -351,7 +357,7 @@ PRUNE_STATS = """
 
 @dataclass(slots=True, kw_only=True)
 class StatsPruner:
-    """Deletes the numbers that are older than two days."""
+    """Delete statistics that are older than STATS_RETENTION (48 hours)."""
 
     using: str
 
@@ -369,10 +375,10 @@ class StatsPruner:
 
 
 def build_queue_totals_sql(buckets: int) -> str:
-    """Return what tells what has been done since a time, by queue: the sums of its minutes, and its last claim.
+    """Return the SQL that sums each queue's recent statistics and finds the minute of its last claim.
 
-    Primary key, from the first of these minutes on. The buckets of the histograms are summed one by one, which takes a
-    tenth of the time of unnesting them.
+    The query scans a range of the primary key. It sums each histogram bucket in a separate expression, which
+    is ten times faster than unnesting the arrays.
     """
     histograms = (
         f"ARRAY[{', '.join(f'COALESCE(sum({name}[{i}]), 0)' for i in range(1, buckets + 1))}]::bigint[]"
@@ -394,7 +400,7 @@ _QUEUE_TOTALS = build_queue_totals_sql(BUCKET_COUNT)
 class RecentStats:
     """A queue's statistics for the most recent `period`. `JobStats` describes the counters.
 
-    Half of its jobs waited, and half of its attempts ran, for at most `…_p50`, and 95 of 100 for `…_p95`.
+    The `_p50` and `_p95` fields are the median and 95th percentile of the wait time and run time.
     """
 
     period: timedelta
@@ -414,23 +420,23 @@ class RecentStats:
 
     @property
     def per_minute(self) -> float:
-        """How many jobs were done a minute."""
+        """The average number of jobs completed successfully per minute."""
         return self.done / (self.period.total_seconds() / 60)
 
     @property
     def failed_attempts(self) -> int:
-        """How many attempts failed, for good or not."""
+        """The number of failed attempts, including attempts that were retried."""
         return self.failed + self.retried
 
     @property
     def failure_rate(self) -> float | None:
-        """Which share of the attempts that came to an end failed, from 0 to 1; None without any."""
+        """Failed attempts as a fraction of successful and failed attempts, or None if there were neither."""
         ended = self.done + self.failed_attempts
         return self.failed_attempts / ended if ended else None
 
 
 def fetch_recent_stats(period: timedelta, *, using: str) -> dict[str, RecentStats]:
-    """Return what was done within the last `over`, by queue."""
+    """Return the statistics for the most recent `period`, keyed by queue name."""
     with connections[using].cursor() as cursor:
         params: dict[str, Any] = {"over": period}
         cursor.execute(_QUEUE_TOTALS, params)
@@ -458,7 +464,7 @@ def fetch_recent_stats(period: timedelta, *, using: str) -> dict[str, RecentStat
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TimeSeriesPoint:
-    """What all queues did from `since` on, until the next step."""
+    """Statistics summed across all queues for the time interval that starts at `since`."""
 
     since: datetime
     claimed: int
@@ -470,7 +476,7 @@ class TimeSeriesPoint:
     run_seconds: float
 
 
-# What was done in each step of time, over all queues, from the oldest step on. As SUMS.
+# Sum the statistics of all queues per interval, oldest first. Scans a range of the primary key.
 TIME_SERIES = """
     SELECT date_bin(%(step)s::interval, minute, 'epoch'::timestamptz) AS since, sum(claimed)::bigint, sum(done)::bigint,
            sum(failed)::bigint, sum(retried)::bigint, sum(rejected)::bigint, sum(wait_seconds), sum(run_seconds)
@@ -481,7 +487,7 @@ TIME_SERIES = """
 
 
 def fetch_time_series(period: timedelta, *, step: timedelta, using: str) -> list[TimeSeriesPoint]:
-    """Return what was done in each `step` of the last `over`, oldest first; steps in which nothing was are left out."""
+    """Return totals for each `step` of the most recent `period`, oldest first. Empty intervals are omitted."""
     with connections[using].cursor() as cursor:
         params: dict[str, Any] = {"over": period, "step": step}
         cursor.execute(TIME_SERIES, params)

@@ -21,7 +21,7 @@ from ..jobs.claim import READY_QUEUES
 from ..policies.limits import BLOCKED, IN_HAND, RULE
 from ..policies.queues import IS_PAUSED
 
-# Jobs that are counted of each kind, and queues that are listed.
+# Caps that keep the status query cheap on a large table.
 MAX_COUNTED_JOBS = 10_000
 MAX_COUNTED_BLOCKED_JOBS = 1_000
 MAX_LISTED_QUEUES = 500
@@ -29,11 +29,11 @@ MAX_LISTED_QUEUES = 500
 MAX_LISTED_WORKERS = 500
 MAX_SCANNED_RUNNING_JOBS = 2_000
 
-# Failures that are looked at, and groups of them that are listed.
+# The number of recent rows (such as failures) to read, and the number of failure groups to return.
 MAX_SCANNED_ROWS = 2_000
 MAX_FAILURE_GROUPS = 20
 
-# Jobs of one key that are counted, of each kind.
+# Applies separately to the active and the blocked jobs of each limit key.
 MAX_COUNTED_PER_LIMIT = 1000
 
 
@@ -68,22 +68,24 @@ class QueueStatus:
 
     @property
     def is_paused(self) -> bool:
-        """Whether no job of it is begun now: it is paused, or every queue is."""
+        """Whether the queue is paused, either by name or because all queues are paused."""
         return self.has_pause or self.are_all_paused
 
     @property
     def is_known(self) -> bool:
-        """Whether a backend in TASKS lists it or it has jobs; if not, its name may be a mistake."""
+        """Whether the queue is listed in TASKS or has unfinished jobs. If not, its name may be a typo."""
         has_jobs = self.ready or self.running or self.scheduled or self.blocked
         return self.name == ALL_QUEUES or bool(has_jobs) or self.name in configured_queues()
 
 
-# How queues stand: those named or, with NULL, all that are `configured`, told something or have jobs. Raw for the
-# loose scans and the bounds: of each queue at most %(most)s ready jobs are counted, by pgqueue_job_ready, and of the
-# running and the next scheduled ones so many over all queues, each by its own partial index; of those that a limit
-# blocks and those that wait for other jobs %(few)s: the planner takes them for fewer than they are, and would rather
-# sort them all than walk down the index for many. The oldest ready job is looked for among the first of each priority,
-# because the first of the index is the best one. No lock.
+# Select the status of the named queues or, if `names` is NULL, of all queues that are configured, paused,
+# limited or have jobs. Raw SQL is needed for the loose index scans and the capped counts. Takes no row locks.
+#
+# Up to %(most)s ready jobs are counted per queue, using pgqueue_job_ready. Running and scheduled jobs have
+# the same cap across all queues, and each use their own partial index. Jobs blocked by a limit or by
+# prerequisites have the lower cap %(few)s: the planner underestimates their number, and with a higher cap
+# would sort them all instead of scanning the index. The ready index is ordered by priority, so the oldest
+# ready job is found among the first jobs of each priority.
 QUEUE_STATUS = f"""
     WITH ready AS MATERIALIZED ({READY_QUEUES}),
     others AS MATERIALIZED (
@@ -145,9 +147,21 @@ QUEUE_STATUS = f"""
 
 
 def queue_status(names: Sequence[str] | None = None, /, *, using: str | None = None) -> list[QueueStatus]:
-    """Return how these queues stand, by name; without names all that have jobs, are in TASKS or are told something.
+    """Return the settings and job counts of queues.
 
-    At most LISTED.
+    Args:
+        names: The queue names. Defaults to all queues that are listed in TASKS, have unfinished jobs, are
+            paused or have a concurrency limit.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        A list of up to 500 `QueueStatus` objects, ordered by name.
+
+    Example:
+        Count the ready jobs in one queue::
+
+            (status,) = operations.queue_status(["emails"])
+            print(status.ready)
     """
     params = {
         "names": None if names is None else list(names),
@@ -169,12 +183,12 @@ def configured_queues() -> set[str]:
 
 
 def format_capped_count(count: int, cap: int = MAX_COUNTED_JOBS) -> str:
-    """Return a count as it is known: beyond `most` nobody has counted on."""
+    """Format a count, using a form such as "1000+" if it exceeds the cap at which counting stopped."""
     return str(count) if count <= cap else f"{cap}+"
 
 
 class WorkerHealth(TextChoices):
-    """Whether a worker is there, by when it was last seen; it says nothing about who owns a job."""
+    """A worker's liveness, based on its last heartbeat. It has no effect on who owns a job."""
 
     ALIVE = "alive", gettext_lazy("alive")
     DRAINING = "draining", gettext_lazy("draining")
@@ -183,7 +197,21 @@ class WorkerHealth(TextChoices):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerStatus:
-    """A worker process. `queues` has `*` for every queue, but for those in `excluded`."""
+    """The status of a worker process, as of its last heartbeat.
+
+    Attributes:
+        id: The worker ID.
+        host: The host name.
+        pid: The process ID.
+        queues: The queues that the worker serves. `*` means all queues except those in `excluded`.
+        excluded: The queues that the worker skips.
+        concurrency: The number of jobs that the worker can run at the same time.
+        running: The number of running jobs.
+        started_at: When the worker started.
+        seen_at: When the worker last reported its status.
+        health: `alive`, `draining` or `dead`.
+        drain_requested_at: When a graceful shutdown was requested, or None.
+    """
 
     id: str
     host: str
@@ -203,16 +231,23 @@ class WorkerStatus:
         return self.drain_requested_at is not None and self.health != WorkerHealth.DRAINING
 
     def serves(self, queue: str) -> bool:
-        """Whether it claims jobs of this queue."""
+        """Check whether this worker claims jobs from a queue.
+
+        Args:
+            queue: The queue name.
+
+        Returns:
+            True if the worker is alive, is not draining, and is configured for the queue.
+        """
         is_selected = queue in self.queues or ALL_QUEUES in self.queues or not self.queues
         return is_selected and queue not in self.excluded and self.health == WorkerHealth.ALIVE
 
 
 def classify_worker_health(*, unseen_for: timedelta, draining: bool) -> WorkerHealth:
-    """Return whether a worker is there that was last seen so long ago.
+    """Classify a worker as alive, draining or dead from the time since its last heartbeat.
 
-    Let the database say how long that is: without USE_TZ the times that Python has repeat themselves when clocks are
-    set back.
+    Compute `unseen_for` in the database. Without USE_TZ, Python's datetimes are ambiguous when daylight
+    saving time ends.
     """
     if unseen_for > get_dead_worker_timeout():
         return WorkerHealth.DEAD
@@ -220,17 +255,20 @@ def classify_worker_health(*, unseen_for: timedelta, draining: bool) -> WorkerHe
 
 
 def get_dead_worker_timeout() -> timedelta:
-    """Return how long a worker may go unseen before it counts as dead: the longest lease in TASKS."""
+    """Return the time without a heartbeat after which a worker is considered dead.
+
+    This is the longest lease in TASKS, and at least the default lease.
+    """
     leases = [conf.Options().lease]
     for alias in conf.backend_aliases():
         try:
             leases.append(conf.read_options(alias, conf.raw_options(alias)).lease)
         except ImproperlyConfigured:
-            continue  # a system check reports it; the numbers must show nevertheless
+            continue  # A system check reports the error. The status must remain available.
     return max(leases)
 
 
-# The worker processes, or the one of this id, by their own word; the longest seen last. A handful of rows.
+# Select the self-reported status of all workers, or of one, most recently seen first. The table is small.
 WORKERS = """
     SELECT id, host, pid, queues, excluded, concurrency, running, draining, started_at, seen_at,
            drain_requested_at, statement_timestamp() - seen_at
@@ -239,8 +277,9 @@ WORKERS = """
 
 
 def fetch_workers(worker_id: str | None = None, *, using: str) -> list[WorkerStatus]:
-    """Return the workers of the last day, those that are there first, at most MAX_LISTED_WORKERS; or the one
-    of this id."""
+    """Return up to MAX_LISTED_WORKERS registered workers, most recently seen first, optionally filtered by
+    ID.
+    """
     with connections[using].cursor() as cursor:
         cursor.execute(WORKERS, {"most": MAX_LISTED_WORKERS, "id": worker_id})
         rows = cursor.fetchall()
@@ -262,7 +301,7 @@ def fetch_workers(worker_id: str | None = None, *, using: str) -> list[WorkerSta
     ]
 
 
-# Whether one of these workers still has a job. Of the running ones those that were enqueued first are looked at.
+# Check whether any of the workers still owns a job. Only the running jobs with the lowest IDs are read.
 WORKERS_OWN_JOBS = """
     SELECT EXISTS (
         SELECT FROM (SELECT worker_ids FROM django_pgqueue_job WHERE state = 'running' ORDER BY id LIMIT %(most)s) AS j
@@ -272,8 +311,7 @@ WORKERS_OWN_JOBS = """
 
 
 def dead_workers_own_jobs(workers: Iterable[WorkerStatus], *, using: str) -> bool:
-    """Return whether running jobs wait for the lease of a worker that is dead; MAX_SCANNED_RUNNING_JOBS of
-    them are looked at."""
+    """Return whether a dead worker still owns a running job. Checks up to MAX_SCANNED_RUNNING_JOBS jobs."""
     dead = [worker.id for worker in workers if worker.health == WorkerHealth.DEAD]
     if not dead:
         return False
@@ -284,9 +322,10 @@ def dead_workers_own_jobs(workers: Iterable[WorkerStatus], *, using: str) -> boo
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FailureGroup:
-    """Failures of one task with one exception, or of one other kind: the newest `at`, of `job_id`.
+    """Failures with the same task, exception class and kind.
 
-    `is_open`: of the jobs that failed last in this way not all are done meanwhile.
+    `at`, `job_id` and `message` describe the newest failure. `is_open` is true if any job among the group's
+    20 newest failures has not succeeded since.
     """
 
     task: str
@@ -306,12 +345,12 @@ class FailureGroup:
 
 
 def format_failure_cause(exception_class: str, kind: str) -> str:
-    """Return the exception or, without one, the kind of failure in the present language."""
+    """Return the exception class, or the translated kind of failure if there was no exception."""
     return exception_class or str(FailureKind(kind).label if kind in FailureKind.values else kind)
 
 
-# The newest failures since a time, by task and exception; of at most %(most)s that are looked at, by the primary key
-# backwards from %(before)s. Of the jobs only some of each kind are looked up: whether one of them is not done yet.
+# Group recent failures by task, exception and kind. Reads up to %(most)s rows, scanning the primary key
+# backwards from %(before)s. Only a few jobs per group are looked up, to check whether any is not done.
 FAILURE_GROUPS = """
     SELECT recent.task, recent.exception_class, recent.kind, recent.count, recent.jobs, f.created_at, f.job_id,
            left(f.message, 200),
@@ -333,9 +372,9 @@ FAILURE_GROUPS = """
 def fetch_failure_groups(
     period: timedelta, *, using: str, max_failures: int = MAX_SCANNED_ROWS, max_groups: int = MAX_FAILURE_GROUPS, before: int = MAX_ID
 ) -> tuple[list[FailureGroup], int]:
-    """Return the failures of the last `over` by task and exception, the most frequent first, and how many they are.
+    """Return the failure groups of the most recent `period`, largest first, and the total number of failures.
 
-    Of the newest `most` failures with an id below `before` only, and at most so many groups.
+    Only the newest `max_failures` failures with an ID below `before` are read.
     """
     params: dict[str, Any] = {"over": period, "most": max_failures, "groups": max_groups, "before": before}
     with connections[using].cursor() as cursor:
@@ -347,8 +386,8 @@ def fetch_failure_groups(
     return groups, int(rows[0][-1]) if rows else 0
 
 
-# Of the same failures those that were their jobs' last, where the job has failed for good: its ids, by the same kinds.
-# The jobs by their primary key, and whether they failed again by the index on failure.job_id.
+# Select the IDs of failed jobs, grouped by their last failure, from the same rows as FAILURE_GROUPS. Jobs are
+# found by primary key, and later failures through the index on failure.job_id.
 FAILED_JOBS = """
     SELECT newest.task, newest.exception_class, newest.kind, array_agg(j.id ORDER BY j.id)
     FROM (SELECT id, job_id, created_at, kind, task, exception_class FROM django_pgqueue_failure
@@ -363,9 +402,9 @@ FAILED_JOBS = """
 def fetch_failed_job_ids(
     period: timedelta, *, using: str, max_failures: int, before: int = MAX_ID
 ) -> dict[tuple[str, str, str], list[int]]:
-    """Return the ids of the jobs that failed for good, by task, exception and kind of their last failure.
+    """Return the IDs of failed jobs, keyed by the task, exception class and kind of their last failure.
 
-    Of the same failures as `failure_groups`. A job that was retried since is none of them.
+    Reads the same failures as `fetch_failure_groups()`. Jobs that have left the failed state are excluded.
     """
     params: dict[str, Any] = {"over": period, "most": max_failures, "before": before}
     with connections[using].cursor() as cursor:
@@ -391,17 +430,17 @@ class LimitStatus:
 
     @property
     def is_known(self) -> bool:
-        """Whether there is a rule yet."""
+        """Whether a concurrency or rate limit has been stored for this key."""
         return self.concurrency is not None or self.rate is not None
 
     @property
     def rule(self) -> str:
-        """The numbers for people, in the present language: "2 at once, 100/m, burst 5"."""
+        """A translated summary of the limit, such as "concurrency 2, 100/m, burst 5"."""
         return format_limit_rule(self.concurrency, self.rate, self.burst)
 
 
 def format_limit_rule(concurrency: int | None, rate: float | None, burst: float | None) -> str:
-    """Return a limit's numbers for people; nothing if there are none."""
+    """Format a limit's concurrency, rate and burst for display. Return an empty string if it is unlimited."""
     parts = [] if concurrency is None else [_("%(count)s at once") % {"count": concurrency}]
     if rate is not None:
         parts.append(format_rate(rate))
@@ -414,7 +453,7 @@ _RATE_UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 def format_rate(rate: float) -> str:
-    """Return starts per second as people write them: "100/m"; in the shortest unit that makes a whole number."""
+    """Format starts per second in a form such as "100/m", preferring the shortest unit that gives an integer."""
     for unit, seconds in _RATE_UNITS.items():
         count = rate * seconds
         if round(count) >= 1 and abs(count - round(count)) < 1e-6 * count:
@@ -423,9 +462,10 @@ def format_rate(rate: float) -> str:
     return f"{rate * _RATE_UNITS[unit]:.3g}/{unit}"
 
 
-# What holds for the given keys now, an operator's numbers first, with how many of their jobs are in hand and blocked:
-# up to `most` of each, by pgqueue_job_limited and pgqueue_job_blocked. A key that no worker has met yet has no numbers.
-# Raw to count no further, and for the same rule as admission. No lock.
+# Select each key's effective limit, in which an operator's override takes precedence. The settings are NULL
+# for a key that no worker has processed yet. Counts up to `most` active and blocked jobs, using
+# pgqueue_job_limited and pgqueue_job_blocked. Raw SQL caps the counts and shares the rule with the unblocking
+# query. Takes no row locks.
 LIMIT_STATUS = f"""
     WITH {RULE}
     SELECT k.key, rule.concurrency, rule.rate, rule.burst,
@@ -438,7 +478,18 @@ LIMIT_STATUS = f"""
 
 
 def limit_status(keys: Sequence[str], /, *, using: str | None = None) -> list[LimitStatus]:
-    """Return how the limits of these keys stand, in their order: one statement, whose cost has a bound for each key."""
+    """Return the effective settings and job counts of limits.
+
+    Runs one query, which reads a bounded number of jobs per key.
+
+    Args:
+        keys: The limit keys.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        A list with one `LimitStatus` per key, in the order of `keys`. `is_known` is false for a key that has
+        no stored limit.
+    """
     with connections[queue_database(using)].cursor() as cursor:
         cursor.execute(LIMIT_STATUS, {"keys": list(keys), "most": MAX_COUNTED_PER_LIMIT + 1})
         names = LimitStatus.__dataclass_fields__

@@ -22,18 +22,30 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 
 
 class PgQueueInstrumentor:
-    """Switches the spans of this process on and off, as the instrumentors of OpenTelemetry do.
+    """Enable or disable OpenTelemetry tracing of jobs in this process.
 
-    `opentelemetry-instrument` finds it by its entry point. Nothing of OpenTelemetry is imported before `instrument()`.
+    `opentelemetry-instrument` discovers this class through an entry point. OpenTelemetry is not imported
+    until `instrument()` is called.
+
+    Example:
+        Enable tracing at startup, in both web and worker processes::
+
+            PgQueueInstrumentor().instrument()
     """
 
     def instrument(
         self, *, tracer_provider: TracerProvider | None = None, same_trace: bool = False, **others: Any
     ) -> None:
-        """Make spans from now on, with the global provider unless another one is given.
+        """Start creating spans for enqueue calls and job attempts.
 
-        A job's run is a trace of its own, linked to the call that enqueued it; with `same_trace` it belongs to the
-        trace of that call. Raises ModuleNotFoundError, with what to install, where OpenTelemetry is missing.
+        Args:
+            tracer_provider: The provider that creates the spans. Defaults to the global provider.
+            same_trace: Whether an attempt joins the trace of the call that enqueued the job. By default, each
+                attempt starts a new trace with a link to that call.
+            **others: Ignored. Accepted for compatibility with `opentelemetry-instrument`.
+
+        Raises:
+            ModuleNotFoundError: If OpenTelemetry is not installed.
         """
         if find_spec("opentelemetry") is None:
             raise ModuleNotFoundError(
@@ -44,41 +56,49 @@ class PgQueueInstrumentor:
         set_tracer(OpenTelemetryTracer(tracer_provider, same_trace=same_trace))
 
     def uninstrument(self, **others: Any) -> None:
-        """Make no more spans."""
+        """Stop creating spans.
+
+        Args:
+            **others: Ignored. Accepted for compatibility with other OpenTelemetry instrumentors.
+        """
         set_tracer(None)
 
 
 class Tracer(Protocol):
-    """Makes each call that it is given, once, and returns or raises what that does."""
+    """The interface for tracing enqueue calls and attempts.
+
+    A tracer must call the wrapped function exactly once, and propagate its return value or exception.
+    """
 
     def enqueue(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Enqueue what `args` begin with, a task or a flow, in a form that carries a trace."""
+        """Trace an enqueue call, adding the trace context to the task or workflow in `args[0]`."""
 
     def run(self, attempt: Callable[[Holding], Ending | None], claimed_job: Holding) -> Ending | None:
-        """Run a job."""
+        """Run and trace one attempt of a synchronous task."""
 
     async def arun(
         self, attempt: Callable[[Holding], Awaitable[Ending | None]], claimed_job: Holding
     ) -> Ending | None:
-        """Run a job whose task is a coroutine function."""
+        """Run and trace one attempt of an async task."""
 
     def flush(self) -> None:
-        """Send what is still to be sent: the process ends."""
+        """Export buffered spans before the process exits."""
 
 
 active_tracer: Tracer | None = None
 
 
 def set_tracer(tracer: Tracer | None) -> None:
-    """Let it stand there from now on, in this process; None: nobody."""
+    """Set the tracer for this process. Pass None to disable tracing."""
     global active_tracer
     active_tracer = tracer
 
 
 def traced(method: Method) -> Method:
-    """Let the tracer, if there is one, stand around a backend's method that enqueues.
+    """Decorate a backend's enqueue method so that the active tracer, if any, wraps each call.
 
-    Django's `aenqueue` names every argument: the first, a task or a flow, is given by its place nevertheless.
+    Django's `aenqueue()` passes all arguments by keyword. The tracer always receives the task or workflow as
+    the first positional argument.
     """
     _backend, target_parameter, *_others = signature(method).parameters
 
