@@ -34,19 +34,19 @@ from ..operations.base import OperationResult
 from ..operations.jobs import BATCH, REFERRED_TO, delete_batch
 from ..operations.transitions import Operation, lock_wait, operate_on
 from . import confirmation, display
-from .changelist import LISTED
-from .confirmation import asked_about
+from .changelist import MAX_LISTED_ROWS
+from .confirmation import get_confirmed_jobs
 
 # A web server kills a request after 30 s as a rule; what was not reached by then is reported instead.
-LONGEST_REQUEST = timedelta(seconds=20)
+REQUEST_TIME_LIMIT = timedelta(seconds=20)
 # A running job may hold its own row (in `context.fence()`, or for its whole run if it is transactional).
-LOCK_WAIT = timedelta(seconds=1)
+LOCK_TIMEOUT = timedelta(seconds=1)
 
-COUNTED_FAILURES = 1_000
+MAX_COUNTED_FAILURES = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Verb:
+class JobAction:
     """One thing that people can do to jobs, and how it is asked about. Without an operation it needs a form first."""
 
     name: str
@@ -55,30 +55,30 @@ class Verb:
     operation: Operation | None = None
 
 
-RETRY = Verb(
+RETRY = JobAction(
     name="retry",
     label=gettext_lazy("Retry"),
     question=ngettext_lazy("Retry %(count)s job?", "Retry %(count)s jobs?", "count"),
     operation=transitions.RETRYING,
 )
-CANCEL = Verb(
+CANCEL = JobAction(
     name="cancel",
     label=gettext_lazy("Cancel"),
     question=ngettext_lazy("Cancel %(count)s job?", "Cancel %(count)s jobs?", "count"),
     operation=transitions.cancelling(),
 )
-RUN_NOW = Verb(
+RUN_NOW = JobAction(
     name="run_now",
     label=gettext_lazy("Run now"),
     question=ngettext_lazy("Run %(count)s job now?", "Run %(count)s jobs now?", "count"),
     operation=transitions.RUNNING_NOW,
 )
-RESCHEDULE = Verb(
+RESCHEDULE = JobAction(
     name="reschedule",
     label=gettext_lazy("Reschedule"),
     question=ngettext_lazy("When is %(count)s job to run?", "When are %(count)s jobs to run?", "count"),
 )
-MOVE = Verb(
+MOVE = JobAction(
     name="move",
     label=gettext_lazy("Move"),
     question=ngettext_lazy(
@@ -87,7 +87,7 @@ MOVE = Verb(
         "count",
     ),
 )
-REVOKE_LEASE = Verb(
+REVOKE_LEASE = JobAction(
     name="revoke_lease",
     label=gettext_lazy("Revoke lease"),
     question=ngettext_lazy(
@@ -95,31 +95,31 @@ REVOKE_LEASE = Verb(
     ),
     operation=transitions.REVOKING_LEASE,
 )
-VERBS = {verb.name: verb for verb in (RETRY, CANCEL, RUN_NOW, RESCHEDULE, MOVE, REVOKE_LEASE)}
+JOB_ACTIONS = {job_action.name: job_action for job_action in (RETRY, CANCEL, RUN_NOW, RESCHEDULE, MOVE, REVOKE_LEASE)}
 
 
 @admin.action(permissions=["retry"], description=gettext_lazy("Retry selected jobs that have ended"))
 def retry_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Make ended jobs ready again."""
-    return _act(job_admin, request, RETRY, queryset, "retry_jobs")
+    return _run_list_action(job_admin, request, RETRY, queryset, "retry_jobs")
 
 
 @admin.action(permissions=["run_now"], description=gettext_lazy("Run selected scheduled jobs now"))
 def run_jobs_now(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Make scheduled jobs ready at once."""
-    return _act(job_admin, request, RUN_NOW, queryset, "run_jobs_now")
+    return _run_list_action(job_admin, request, RUN_NOW, queryset, "run_jobs_now")
 
 
 @admin.action(permissions=["cancel"], description=gettext_lazy("Cancel selected jobs"))
 def cancel_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Cancel waiting jobs, and ask running ones to stop."""
-    return _act(job_admin, request, CANCEL, queryset, "cancel_jobs")
+    return _run_list_action(job_admin, request, CANCEL, queryset, "cancel_jobs")
 
 
 @admin.action(permissions=["reschedule"], description=gettext_lazy("Reschedule selected jobs"))
 def reschedule_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Ask for a time, then let waiting jobs run at it."""
-    return _act(job_admin, request, RESCHEDULE, queryset, "reschedule_jobs")
+    return _run_list_action(job_admin, request, RESCHEDULE, queryset, "reschedule_jobs")
 
 
 @admin.action(
@@ -127,144 +127,144 @@ def reschedule_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any
 )
 def move_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Ask where to, then let waiting jobs wait there."""
-    return _act(job_admin, request, MOVE, queryset, "move_jobs")
+    return _run_list_action(job_admin, request, MOVE, queryset, "move_jobs")
 
 
 @admin.action(permissions=["revoke_lease"], description=gettext_lazy("Revoke the leases of selected jobs"))
 def revoke_leases(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Make the selected running jobs ready again. Later writes under their old leases are rejected."""
-    return _act(job_admin, request, REVOKE_LEASE, queryset, "revoke_leases")
+    return _run_list_action(job_admin, request, REVOKE_LEASE, queryset, "revoke_leases")
 
 
 @admin.action(permissions=["delete"], description=gettext_lazy("Delete selected jobs"))
 def delete_selected(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Ask once, then delete in batches. Takes the place of Django's action, which lists every row."""
-    ids = chosen_ids(request, job_admin.get_queryset(request), queryset)
-    if not confirmation.is_sure(request):
-        return _ask_about_deletion(job_admin, request, ids)
-    result = delete(ids, before=partial(job_admin.log_deletions, request))
-    for line, good in outcome_lines(result):
-        messages.add_message(request, messages.SUCCESS if good else messages.WARNING, line)
+    ids = get_selected_ids(request, job_admin.get_queryset(request), queryset)
+    if not confirmation.is_confirmed(request):
+        return _render_delete_confirmation(job_admin, request, ids)
+    result = delete_jobs(ids, before=partial(job_admin.log_deletions, request))
+    for line, is_success in get_deletion_messages(result):
+        messages.add_message(request, messages.SUCCESS if is_success else messages.WARNING, line)
     return None
 
 
-def may(request: HttpRequest, verb: Verb) -> bool:
+def has_action_permission(request: HttpRequest, job_action: JobAction) -> bool:
     """Whether the user has the permission for `verb`."""
-    return bool(request.user.has_perm(f"django_pgqueue.{verb.name}_job"))
+    return bool(request.user.has_perm(f"django_pgqueue.{job_action.name}_job"))
 
 
-def perform(
-    request: HttpRequest, verb: Verb, job_ids: list[int], *, operation: Operation | None = None
+def perform_action(
+    request: HttpRequest, job_action: JobAction, job_ids: list[int], *, operation: Operation | None = None
 ) -> int:
     """Apply an action to the jobs, log and report the results, and return the number of jobs changed."""
-    operation = operation or verb.operation
+    operation = operation or job_action.operation
     assert operation is not None
     generation = parse_id(request.POST.get("seen_generation", ""))
-    seen = confirmation.asked_about(request) if generation is None else dict.fromkeys(job_ids, generation)
-    replies, not_reached = apply(operation, job_ids, by=request.user.get_username(), seen=seen)
-    changed_ids = [job_id for job_id, reply in replies.items() if reply.accepted]
-    log(request, verb, changed_ids)
-    report(request, verb, replies, not_reached)
+    expected_generations = confirmation.get_confirmed_jobs(request) if generation is None else dict.fromkeys(job_ids, generation)
+    results, unprocessed = apply_operation(operation, job_ids, by=request.user.get_username(), expected_generations=expected_generations)
+    changed_ids = [job_id for job_id, result in results.items() if result.accepted]
+    log_admin_action(request, job_action, changed_ids)
+    report_results(request, job_action, results, unprocessed)
     return len(changed_ids)
 
 
-def press(job_admin: Any, request: HttpRequest, job_id: int, *, verb: Verb) -> HttpResponse:
+def job_button_view(job_admin: Any, request: HttpRequest, job_id: int, *, job_action: JobAction) -> HttpResponse:
     """Do `verb` to one job, for the button on its page; by POST only."""
     if request.method != "POST":
         return HttpResponseNotAllowed(["POST"])
-    if not (job_admin.has_view_permission(request) and may(request, verb)):
+    if not (job_admin.has_view_permission(request) and has_action_permission(request, job_action)):
         raise PermissionDenied
     job_ids = list(job_admin.get_queryset(request).filter(pk=job_id).values_list("pk", flat=True))
-    page = job_admin.with_filters(request, display.admin_url("job_change", job_id))
-    return _once_clear(job_admin, request, verb, job_ids, back=page) or HttpResponseRedirect(page)
+    detail_url = job_admin.with_preserved_filters(request, display.admin_url("job_change", job_id))
+    return _confirm_and_perform(job_admin, request, job_action, job_ids, back_url=detail_url) or HttpResponseRedirect(detail_url)
 
 
-def _act(
-    job_admin: Any, request: HttpRequest, verb: Verb, queryset: QuerySet[Any], action: str
+def _run_list_action(
+    job_admin: Any, request: HttpRequest, job_action: JobAction, queryset: QuerySet[Any], action: str
 ) -> HttpResponse | None:
-    ids = chosen_ids(request, job_admin.get_queryset(request), queryset)
-    return _once_clear(job_admin, request, verb, ids, back=request.get_full_path(), action=action)
+    ids = get_selected_ids(request, job_admin.get_queryset(request), queryset)
+    return _confirm_and_perform(job_admin, request, job_action, ids, back_url=request.get_full_path(), action=action)
 
 
-def _once_clear(
+def _confirm_and_perform(
     job_admin: Any,
     request: HttpRequest,
-    verb: Verb,
+    job_action: JobAction,
     ids: list[int],
     *,
-    back: str,
+    back_url: str,
     action: str = "",
 ) -> HttpResponse | None:
     """Do `verb` to the jobs; or return the page that asks what it needs to know first, or whether it is meant."""
-    question = verb.question % {"count": len(ids)}
-    ask = partial(
-        confirmation.ask,
+    question = job_action.question % {"count": len(ids)}
+    render_page = partial(
+        confirmation.render_confirmation,
         *(job_admin, request, ids),
-        title=verb.label,
+        title=job_action.label,
         question=question,
         action=action,
-        back=back,
-        about_jobs=True,
+        back_url=back_url,
+        include_generations=True,
     )
-    if kind := confirmation.FORMS.get(verb.name):
-        form = kind(request.POST if kind.base_fields.keys() & request.POST.keys() else None)
+    if form_class := confirmation.ACTION_FORMS.get(job_action.name):
+        form = form_class(request.POST if form_class.base_fields.keys() & request.POST.keys() else None)
         if not form.is_valid():
-            return ask(form=form)
-        if perform(request, verb, ids, operation=form.operation()) and (warning := form.warning()):
+            return render_page(form=form)
+        if perform_action(request, job_action, ids, operation=form.get_operation()) and (warning := form.get_warning()):
             messages.warning(request, warning)
         return None
-    if not confirmation.is_sure(request):
-        note = confirmation.done_note(ids) if verb is RETRY else ""
-        if note or confirmation.is_whole_list(request):
-            return ask(notes=[note])
-    perform(request, verb, ids)
+    if not confirmation.is_confirmed(request):
+        note = confirmation.done_jobs_warning(ids) if job_action is RETRY else ""
+        if note or confirmation.is_select_across(request):
+            return render_page(notes=[note])
+    perform_action(request, job_action, ids)
     return None
 
 
-def _ask_about_deletion(job_admin: Any, request: HttpRequest, ids: list[int]) -> HttpResponse:
-    running = running_among(ids)
+def _render_delete_confirmation(job_admin: Any, request: HttpRequest, ids: list[int]) -> HttpResponse:
+    running = count_running_jobs(ids)
     question = ngettext(
         "Are you sure you want to delete %(count)s job with its failures?",
         "Are you sure you want to delete %(count)s jobs with their failures?",
         len(ids),
     )
-    return confirmation.ask(
+    return confirmation.render_confirmation(
         job_admin,
         request,
         ids,
         title=_("Delete jobs"),
         question=question % {"count": len(ids)},
         notes=[
-            running_note(running) if running else "",
+            running_jobs_warning(running) if running else "",
             _("Rejections and events are kept: they outlive their jobs."),
         ],
         action="delete_selected",
-        back=request.get_full_path(),
-        about_jobs=True,
+        back_url=request.get_full_path(),
+        include_generations=True,
     )
 
 
-def chosen_ids(request: HttpRequest, visible: QuerySet[Any], listed: QuerySet[Any]) -> list[int]:
+def get_selected_ids(request: HttpRequest, visible: QuerySet[Any], listed: QuerySet[Any]) -> list[int]:
     """Return the ids an action is for, in id order: those asked about, the whole list, or the rows that were ticked.
 
     Ticked rows are taken as ticked even if the list's filter does not match them any more: then the transition
     says why it refuses them, instead of passing over them in silence.
     """
-    if asked := asked_about(request):
-        return sorted(visible.filter(pk__in=asked).values_list("pk", flat=True))
+    if confirmed := get_confirmed_jobs(request):
+        return sorted(visible.filter(pk__in=confirmed).values_list("pk", flat=True))
     if request.POST.get("select_across") == "1":
-        return sorted(listed.values_list("pk", flat=True)[:LISTED])
-    ticked = {parse_id(value.strip()) for value in request.POST.getlist(ACTION_CHECKBOX_NAME)} - {None}
-    return sorted(visible.filter(pk__in=ticked).values_list("pk", flat=True))
+        return sorted(listed.values_list("pk", flat=True)[:MAX_LISTED_ROWS])
+    checked_ids = {parse_id(value.strip()) for value in request.POST.getlist(ACTION_CHECKBOX_NAME)} - {None}
+    return sorted(visible.filter(pk__in=checked_ids).values_list("pk", flat=True))
 
 
-def apply(
+def apply_operation(
     operation: Operation,
     job_ids: Sequence[int],
     *,
     by: str = "",
-    seen: Mapping[int, int] | None = None,
-    longest: timedelta = LONGEST_REQUEST,
+    expected_generations: Mapping[int, int] | None = None,
+    time_limit: timedelta = REQUEST_TIME_LIMIT,
 ) -> tuple[dict[int, OperationResult], int]:
     """Apply an operation to the jobs on behalf of `by`, stopping after `longest`.
 
@@ -272,18 +272,18 @@ def apply(
     Return the replies by job id, and the number of jobs that were not reached in time.
     """
     using = queue_database()
-    deadline = time.monotonic() + longest.total_seconds()
+    deadline = time.monotonic() + time_limit.total_seconds()
     jobs = Job.objects.using(using).filter(pk__in=job_ids).order_by("pk")
-    found = dict(jobs.values_list("pk", "generation"))
-    found |= {job_id: generation for job_id, generation in (seen or {}).items() if job_id in found}
-    in_time = takewhile(lambda _: time.monotonic() < deadline, found.items())
-    replies: dict[int, OperationResult] = {}
-    for batch in operate_on(operation, in_time, by=by, using=using, within=LOCK_WAIT):
-        replies.update(batch)
-    return replies, len(found) - len(replies)
+    generations = dict(jobs.values_list("pk", "generation"))
+    generations |= {job_id: generation for job_id, generation in (expected_generations or {}).items() if job_id in generations}
+    until_deadline = takewhile(lambda _: time.monotonic() < deadline, generations.items())
+    results: dict[int, OperationResult] = {}
+    for batch in operate_on(operation, until_deadline, by=by, using=using, within=LOCK_TIMEOUT):
+        results.update(batch)
+    return results, len(generations) - len(results)
 
 
-def log(request: HttpRequest, verb: Verb, job_ids: Sequence[int]) -> None:
+def log_admin_action(request: HttpRequest, job_action: JobAction, job_ids: Sequence[int]) -> None:
     """Write who did it to the admin's history of each job."""
     jobs = Job.objects.using(queue_database()).filter(pk__in=job_ids).only("pk", "task")
     if request.user.pk is not None and job_ids:
@@ -291,107 +291,107 @@ def log(request: HttpRequest, verb: Verb, job_ids: Sequence[int]) -> None:
             user_id=request.user.pk,
             queryset=jobs,
             action_flag=CHANGE,
-            change_message=str(verb.label),
+            change_message=str(job_action.label),
         )
 
 
-def report(
-    request: HttpRequest, verb: Verb, replies: Mapping[int, OperationResult], not_reached: int
+def report_results(
+    request: HttpRequest, job_action: JobAction, results: Mapping[int, OperationResult], unprocessed: int
 ) -> None:
     """Add a message with the number of jobs for each outcome."""
-    accepted = Counter(reply.message for reply in replies.values() if reply.accepted)
-    refused = Counter(reply.message for reply in replies.values() if not reply.accepted)
+    accepted = Counter(result.message for result in results.values() if result.accepted)
+    unchanged = Counter(result.message for result in results.values() if not result.accepted)
     for reason, count in sorted(accepted.items()):
         text = ngettext(
             "%(verb)s: %(count)s job changed: %(outcome)s.",
             "%(verb)s: %(count)s jobs changed: %(outcome)s.",
             count,
         )
-        messages.success(request, text % {"verb": verb.label, "count": count, "outcome": _(reason)})
-    for reason, count in sorted(refused.items()):
+        messages.success(request, text % {"verb": job_action.label, "count": count, "outcome": _(reason)})
+    for reason, count in sorted(unchanged.items()):
         text = ngettext(
             "%(verb)s: %(count)s job was refused: %(reason)s.",
             "%(verb)s: %(count)s jobs were refused: %(reason)s.",
             count,
         )
-        messages.warning(request, text % {"verb": verb.label, "count": count, "reason": _(reason)})
-    if not_reached:
+        messages.warning(request, text % {"verb": job_action.label, "count": count, "reason": _(reason)})
+    if unprocessed:
         text = ngettext(
             "%(verb)s: %(count)s job was not reached in time; run the action again.",
             "%(verb)s: %(count)s jobs were not reached in time; run the action again.",
-            not_reached,
+            unprocessed,
         )
-        messages.warning(request, text % {"verb": verb.label, "count": not_reached})
-    if not (replies or not_reached):
+        messages.warning(request, text % {"verb": job_action.label, "count": unprocessed})
+    if not (results or unprocessed):
         messages.warning(
-            request, _("%(verb)s: none of the chosen jobs exists any more.") % {"verb": verb.label}
+            request, _("%(verb)s: none of the chosen jobs exists any more.") % {"verb": job_action.label}
         )
 
 
 @dataclass(slots=True, kw_only=True)
-class Deleted:
+class DeletionCounts:
     """How many jobs were deleted, and how many were left and why."""
 
     jobs: int = 0
-    in_use: int = 0
+    locked: int = 0
     protected: int = 0
-    not_reached: int = 0
+    unprocessed: int = 0
 
 
-def delete(
+def delete_jobs(
     job_ids: Sequence[int],
     *,
     before: Callable[[Any], object] = lambda jobs: None,
-    longest: timedelta = LONGEST_REQUEST,
-) -> Deleted:
+    time_limit: timedelta = REQUEST_TIME_LIMIT,
+) -> DeletionCounts:
     """Delete the jobs with their failures, a batch per transaction; rows that someone has locked are left.
 
     `before` is called with the jobs of each batch, in its transaction. Locks are taken in id order.
     """
-    using, result = queue_database(), Deleted()
-    deadline = time.monotonic() + longest.total_seconds()
+    using, counts = queue_database(), DeletionCounts()
+    deadline = time.monotonic() + time_limit.total_seconds()
     for start in range(0, len(job_ids), BATCH):
         batch = list(job_ids[start : start + BATCH])
         if time.monotonic() > deadline:
-            result.not_reached += len(batch)
+            counts.unprocessed += len(batch)
         else:
-            replies = delete_batch(batch, using=using, running_too=True, records_too=False, before=before)
-            result.jobs += sum(reply.accepted for reply in replies.values())
-            result.protected += sum(reply is REFERRED_TO for reply in replies.values())
-            result.in_use += len(batch) - len(replies)
-    return result
+            results = delete_batch(batch, using=using, running_too=True, records_too=False, before=before)
+            counts.jobs += sum(result.accepted for result in results.values())
+            counts.protected += sum(result is REFERRED_TO for result in results.values())
+            counts.locked += len(batch) - len(results)
+    return counts
 
 
-def delete_one(job: Any) -> None:
+def delete_job(job: Any) -> None:
     """Delete one job, not waiting long for a row that a running job holds. Raises OperationalError then.
 
     Raises IntegrityError if a constraint that Django knows nothing of forbids it.
     """
     using = queue_database()
-    with lock_wait(using, LOCK_WAIT):
+    with lock_wait(using, LOCK_TIMEOUT):
         job.delete(using=using)
         connections[using].check_constraints()
 
 
-def running_among(job_ids: Sequence[int]) -> int:
+def count_running_jobs(job_ids: Sequence[int]) -> int:
     """Return how many of the jobs are running."""
     return Job.objects.using(queue_database()).filter(pk__in=job_ids, state=State.RUNNING).count()
 
 
-def summary(job: Any) -> list[str]:
+def describe_deleted_objects(job: Any) -> list[str]:
     """Return what goes when the job is deleted, as lines."""
     using = queue_database()
-    failures = Failure.objects.using(using).filter(job_id=job.pk)[: COUNTED_FAILURES + 1].count()
-    shown = f"{COUNTED_FAILURES}+" if failures > COUNTED_FAILURES else str(failures)
+    failures = Failure.objects.using(using).filter(job_id=job.pk)[: MAX_COUNTED_FAILURES + 1].count()
+    count_text = f"{MAX_COUNTED_FAILURES}+" if failures > MAX_COUNTED_FAILURES else str(failures)
     lines = [str(job)]
     if failures:
-        lines.append(ngettext("%(count)s failure", "%(count)s failures", failures) % {"count": shown})
+        lines.append(ngettext("%(count)s failure", "%(count)s failures", failures) % {"count": count_text})
     if job.state == State.RUNNING:
-        lines.append(running_note(1))
+        lines.append(running_jobs_warning(1))
     return lines
 
 
-def running_note(count: int) -> str:
+def running_jobs_warning(count: int) -> str:
     """Return what it means to delete running jobs."""
     return ngettext(
         "%(count)s job is running: its worker goes on until it notices, and its completion will be refused.",
@@ -400,7 +400,7 @@ def running_note(count: int) -> str:
     ) % {"count": count}
 
 
-def protectors(job: Any) -> list[str]:
+def get_protected_objects(job: Any) -> list[str]:
     """Return the rows of other apps that forbid deleting the job."""
     try:
         Collector(using=queue_database(), origin=job).collect([job])
@@ -411,7 +411,7 @@ def protectors(job: Any) -> list[str]:
     return []
 
 
-def outcome_lines(result: Deleted) -> list[tuple[str, bool]]:
+def get_deletion_messages(result: DeletionCounts) -> list[tuple[str, bool]]:
     """Return what to tell the operator, each with whether it is good news."""
     lines = [
         (
@@ -421,9 +421,9 @@ def outcome_lines(result: Deleted) -> list[tuple[str, bool]]:
         )
     ]
     reasons = [
-        (result.in_use, _("in use by its worker; try again")),
+        (result.locked, _("in use by its worker; try again")),
         (result.protected, _("other rows refer to it and forbid it")),
-        (result.not_reached, _("not reached in time; run the action again")),
+        (result.unprocessed, _("not reached in time; run the action again")),
     ]
     for count, reason in reasons:
         if count:

@@ -21,9 +21,9 @@ from ..constants import parse_id
 from ..db.routing import queue_database
 from ..models import Job
 from . import display
-from .changelist import BoundedChangeList, Walk
+from .changelist import BoundedChangeList, IndexScan
 from .display import admin_url
-from .redaction import without_secrets
+from .redaction import redact_secrets
 
 if TYPE_CHECKING:  # Django's class takes no parameter when the program runs
     ModelAdmin = admin.ModelAdmin[Model]
@@ -50,7 +50,7 @@ class ReadOnlyAdmin(ModelAdmin):
     large_columns: tuple[str, ...] = ()
     deletable = False
     # How many times as many pages its rows take as a job's: so many fewer are looked through.
-    weight = 1
+    row_size_factor = 1
 
     class Media:
         css = {"all": ["django_pgqueue/admin.css"]}
@@ -59,9 +59,9 @@ class ReadOnlyAdmin(ModelAdmin):
     def urls(self) -> list[URLPattern]:
         """Return the addresses of `get_urls()`; the links on their pages lead to this model's admin site."""
         site = self.admin_site.name
-        return [display.beginning(pattern, site, can_be_id=self.can_be_id) for pattern in super().urls]
+        return [display.wrap_url_pattern(pattern, site, is_valid_pk=self.is_valid_pk) for pattern in super().urls]
 
-    def can_be_id(self, text: str) -> bool:
+    def is_valid_pk(self, text: str) -> bool:
         """Whether a row may have this id: with others PostgreSQL refuses the query."""
         return parse_id(text) is not None if isinstance(self.opts.pk, IntegerField) else "\x00" not in text
 
@@ -70,7 +70,7 @@ class ReadOnlyAdmin(ModelAdmin):
 
         The value is parsed JSON; arguments are `{"args": […], "kwargs": {…}}`.
         """
-        return without_secrets(value)
+        return redact_secrets(value)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         """Return the rows in the queue's database, without their large columns."""
@@ -78,24 +78,24 @@ class ReadOnlyAdmin(ModelAdmin):
         with_clock: QuerySet[Any] = queryset.annotate(clock=Now())
         return with_clock
 
-    def rows(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
+    def get_page_objects(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
         """Return the rows of one page of the list, in one query."""
-        found = {row.pk: row for row in self.listed(self.get_queryset(request).filter(pk__in=ids))}
-        return [found[each] for each in ids if each in found]  # one may have been deleted meanwhile
+        rows_by_pk = {row.pk: row for row in self.annotate_for_list(self.get_queryset(request).filter(pk__in=ids))}
+        return [rows_by_pk[pk] for pk in ids if pk in rows_by_pk]  # one may have been deleted meanwhile
 
-    def listed(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
+    def annotate_for_list(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return `queryset` with what only the list shows."""
         return queryset
 
-    def is_bounded(self, chosen: Mapping[str, str], term: str) -> bool:
+    def is_indexed_lookup(self, active_filters: Mapping[str, str], term: str) -> bool:
         """Whether an index bounds the work for these filters and this search, so that all rows can be asked for."""
-        return parse_id(term.strip()) is not None or "job" in chosen
+        return parse_id(term.strip()) is not None or "job" in active_filters
 
-    def found_by_index(self, term: str) -> list[Any]:
+    def search_by_index(self, term: str) -> list[Any]:
         """Return the ids of what is searched for and older than the rows that were looked through."""
         return []
 
-    def walks_for(self, chosen: Mapping[str, str]) -> Sequence[Walk]:
+    def get_index_scans(self, active_filters: Mapping[str, str]) -> Sequence[IndexScan]:
         """Return the indexes in whose order the rows of these filters are listed; none for the newest first."""
         return ()
 
@@ -107,10 +107,10 @@ class ReadOnlyAdmin(ModelAdmin):
         self, request: HttpRequest, queryset: QuerySet[Any], *args: Any, **kwargs: Any
     ) -> Any:
         """Run an action on the ticked rows, without what can be no id."""
-        sent = request.POST.copy()
-        ticked = sent.getlist(ACTION_CHECKBOX_NAME)
-        sent.setlist(ACTION_CHECKBOX_NAME, [each for each in ticked if self.can_be_id(each.strip())])
-        request.POST = sent  # type: ignore[assignment]
+        data = request.POST.copy()
+        selected = data.getlist(ACTION_CHECKBOX_NAME)
+        data.setlist(ACTION_CHECKBOX_NAME, [pk for pk in selected if self.is_valid_pk(pk.strip())])
+        request.POST = data  # type: ignore[assignment]
         return super().response_action(request, queryset, *args, **kwargs)
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
@@ -145,7 +145,7 @@ class ReadOnlyAdmin(ModelAdmin):
         """Only what is `deletable`, with the permission; other records are pruned by the queue, not by hand."""
         return self.deletable and super().has_delete_permission(request, obj)
 
-    def with_filters(self, request: HttpRequest, url: str) -> str:
+    def with_preserved_filters(self, request: HttpRequest, url: str) -> str:
         """Return the address of one of this table's pages, from which the way leads back to the same filtered list."""
         context: Any = {"preserved_filters": self.get_preserved_filters(request), "opts": self.opts}
         return str(add_preserved_filters(context, url))
@@ -155,14 +155,14 @@ class ReadOnlyAdmin(ModelAdmin):
         response = super().response_delete(request, obj_display, obj_id)
         if not (isinstance(response, HttpResponseRedirect) and self.has_view_permission(request)):
             return response
-        listing = admin_url(f"{self.opts.model_name}_changelist")
-        return HttpResponseRedirect(self.with_filters(request, listing))
+        changelist_url = admin_url(f"{self.opts.model_name}_changelist")
+        return HttpResponseRedirect(self.with_preserved_filters(request, changelist_url))
 
 
-class RecordAdmin(ReadOnlyAdmin):
+class JobRecordAdmin(ReadOnlyAdmin):
     """Show records of jobs; the search finds those of one job by its id, or `searched` (a lookup) by any other text."""
 
-    searched: str
+    search_lookup: str
     search_fields: ClassVar[Any] = ("job_id",)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
@@ -179,10 +179,10 @@ class RecordAdmin(ReadOnlyAdmin):
         job_id = parse_id(term)
         if job_id is not None:
             return queryset.filter(job_id=job_id), False
-        return (queryset.filter(**{self.searched: term}) if term else queryset), False
+        return (queryset.filter(**{self.search_lookup: term}) if term else queryset), False
 
 
-class ShownForm(forms.ModelForm):  # type: ignore[type-arg]  # Django's class takes no parameter when the program runs
+class HiddenInitialForm(forms.ModelForm):  # type: ignore[type-arg]  # Django's class takes no parameter when the program runs
     """Compares with what the page showed, not with what holds by now: somebody may have changed the rest meanwhile.
 
     The page carries that in hidden fields. What is sent without them is compared with what holds.
@@ -190,6 +190,6 @@ class ShownForm(forms.ModelForm):  # type: ignore[type-arg]  # Django's class ta
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        is_told = not self.is_bound or any(name.startswith("initial-") for name in self.data)
+        use_hidden_initial = not self.is_bound or any(name.startswith("initial-") for name in self.data)
         for field in self.fields.values():
-            field.show_hidden_initial = is_told
+            field.show_hidden_initial = use_hidden_initial

@@ -22,29 +22,29 @@ from ..operations import queue_has_worker, transitions
 from ..operations.jobs import place_given
 from ..operations.transitions import Operation
 
-SURE = gettext_lazy("Yes, I’m sure")
+CONFIRM_LABEL = gettext_lazy("Yes, I’m sure")
 # What the page sends of the jobs that it asks about: how far each id is from the one before, and each generation.
 # Signed for Django's own form of such lists, which is short for thousands of jobs.
-ASKED = "asked"
+CONFIRMED_JOBS_FIELD = "asked"
 
 
-class TimeForm(forms.Form):
+class RescheduleForm(forms.Form):
     """The time at which jobs are to run, in the time zone of the request."""
 
     run_after = forms.DateTimeField(
         label=gettext_lazy("Run after"), widget=forms.DateTimeInput(attrs={"type": "datetime-local"})
     )
 
-    def operation(self) -> Operation:
+    def get_operation(self) -> Operation:
         """Return what was asked for."""
         return transitions.rescheduling(self.cleaned_data["run_after"])
 
-    def warning(self) -> str:
+    def get_warning(self) -> str:
         """Return nothing: any time will come."""
         return ""
 
 
-class PlaceForm(forms.Form):
+class MoveForm(forms.Form):
     """Where jobs are to wait."""
 
     queue = forms.CharField(
@@ -63,19 +63,19 @@ class PlaceForm(forms.Form):
 
     def clean(self) -> dict[str, Any]:
         """Refuse a queue that `enqueue` would refuse, and an empty form."""
-        given: dict[str, Any] = super().clean() or self.cleaned_data
+        cleaned_data: dict[str, Any] = super().clean() or self.cleaned_data
         if not self.errors:
             try:
-                self.operation()
+                self.get_operation()
             except (TypeError, ValueError) as error:
                 raise ValidationError(str(error)) from None
-        return given
+        return cleaned_data
 
-    def operation(self) -> Operation:
+    def get_operation(self) -> Operation:
         """Return what was asked for. Raises TypeError or ValueError for what is none."""
         return place_given(self.cleaned_data["queue"] or None, self.cleaned_data["priority"])
 
-    def warning(self) -> str:
+    def get_warning(self) -> str:
         """Say so if no worker serves the queue."""
         queue = self.cleaned_data["queue"]
         if not queue or queue_has_worker(queue, using=queue_database()):
@@ -84,36 +84,36 @@ class PlaceForm(forms.Form):
 
 
 # What is asked before these, by the verb's name.
-FORMS: dict[str, type[TimeForm | PlaceForm]] = {"reschedule": TimeForm, "move": PlaceForm}
+ACTION_FORMS: dict[str, type[RescheduleForm | MoveForm]] = {"reschedule": RescheduleForm, "move": MoveForm}
 
 
-def is_sure(request: HttpRequest) -> bool:
+def is_confirmed(request: HttpRequest) -> bool:
     """Whether the page was shown and answered."""
     return request.POST.get("post") == "yes"
 
 
-def is_whole_list(request: HttpRequest) -> bool:
+def is_select_across(request: HttpRequest) -> bool:
     """Whether all rows of the list were chosen, also those on its other pages."""
     return request.POST.get("select_across") == "1"
 
 
-def asked_about(request: HttpRequest) -> dict[int, int]:
+def get_confirmed_jobs(request: HttpRequest) -> dict[int, int]:
     """Return the jobs that the answered page was about, with the generations that they had; empty without a page."""
     try:
-        steps, generations = signing.loads(request.POST.get(ASKED, ""), salt=ASKED)
+        id_deltas, generations = signing.loads(request.POST.get(CONFIRMED_JOBS_FIELD, ""), salt=CONFIRMED_JOBS_FIELD)
     except signing.BadSignature:
         return {}
-    return dict(zip(accumulate(steps), generations, strict=True))
+    return dict(zip(accumulate(id_deltas), generations, strict=True))
 
 
-def _packed(asked: Mapping[int, int]) -> str:
+def _encode_job_generations(generations: Mapping[int, int]) -> str:
     """Return the jobs and their generations as the page sends them."""
-    ids = sorted(asked)
-    steps = [job_id - before for before, job_id in pairwise([0, *ids])]
-    return signing.dumps([steps, [asked[job_id] for job_id in ids]], salt=ASKED, compress=True)
+    ids = sorted(generations)
+    id_deltas = [job_id - previous_id for previous_id, job_id in pairwise([0, *ids])]
+    return signing.dumps([id_deltas, [generations[job_id] for job_id in ids]], salt=CONFIRMED_JOBS_FIELD, compress=True)
 
 
-def done_note(job_ids: list[int]) -> str:
+def done_jobs_warning(job_ids: list[int]) -> str:
     """Say how many of the jobs a retry would run a second time although they are done; nothing if none."""
     count = Job.objects.using(queue_database()).filter(pk__in=job_ids, state=State.DONE).count()
     text = ngettext(
@@ -124,7 +124,7 @@ def done_note(job_ids: list[int]) -> str:
     return text % {"count": count} if count else ""
 
 
-def ask(
+def render_confirmation(
     model_admin: Any,
     request: HttpRequest,
     ids: Sequence[Any],
@@ -132,32 +132,32 @@ def ask(
     title: Any,
     question: str,
     action: str,
-    back: str,
+    back_url: str,
     notes: Iterable[str] = (),
     form: forms.Form | None = None,
-    about_jobs: bool = False,
+    include_generations: bool = False,
 ) -> HttpResponse:
     """Return the page. What it sends goes to the address that was asked; `action` is empty for a button's.
 
     A page about jobs names each with its generation, so that an answer that is sent twice counts once.
     """
-    is_whole = is_whole_list(request)
+    select_across = is_select_across(request)
     hidden = {"action": action, "seen_generation": request.POST.get("seen_generation", "")}
-    if about_jobs:
+    if include_generations:
         jobs = Job.objects.using(queue_database()).filter(pk__in=ids).values_list("pk", "generation")
-        asked = asked_about(request) or dict(jobs)
-        hidden[ASKED] = _packed(asked)
+        generations = get_confirmed_jobs(request) or dict(jobs)
+        hidden[CONFIRMED_JOBS_FIELD] = _encode_job_generations(generations)
     context = {
         **model_admin.admin_site.each_context(request),
         "title": title,
         "question": question,
         "notes": [note for note in notes if note],
         "form": form,
-        "submit": title if form else SURE,
-        "back": back,
-        "select_across": "1" if is_whole else "0",
+        "submit": title if form else CONFIRM_LABEL,
+        "back": back_url,
+        "select_across": "1" if select_across else "0",
         # The whole list is named by the address's filters; only ticked rows are named one by one.
-        "ticked": [str(chosen) for chosen in (ids[:1] if is_whole else ids)],
+        "ticked": [str(pk) for pk in (ids[:1] if select_across else ids)],
         "hidden": {name: value for name, value in hidden.items() if value},
         "action_checkbox_name": ACTION_CHECKBOX_NAME,
         "opts": model_admin.opts,

@@ -32,22 +32,22 @@ from ..jobs.progress import progress_of
 from ..monitoring import history
 from ..monitoring.history import ObjectReference, SentencePart, Sentence
 
-NOTHING = "-"
-SHOWN_WORKER = 40
+EMPTY_VALUE = "-"
+MAX_WORKER_NAME_CHARS = 40
 
 # A number of more digits is no int for Python; it is shown as text.
-LONGEST_INT = 4000
+MAX_INT_DIGITS = 4000
 
 # Django renders a page after its view has returned, so that it lasts until the request has finished.
 _request: ContextVar[HttpRequest | None] = ContextVar("pgqueue_admin_request", default=None)
 
 
-def badge(word: str, choices: Any, *, tone: str = "") -> str:
+def render_badge(value: str, choices: Any, *, variant: str = "") -> str:
     """Return `word` as a badge; a word of a newer version is shown as it is."""
-    known = word in choices.values
-    label = choices(word).label if known else word
-    tone = tone or (word if known else "unknown")
-    return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', tone, label)
+    known = value in choices.values
+    label = choices(value).label if known else value
+    variant = variant or (value if known else "unknown")
+    return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', variant, label)
 
 
 def admin_url(page: str, *args: Any, **query: Any) -> str:
@@ -57,35 +57,35 @@ def admin_url(page: str, *args: Any, **query: Any) -> str:
     this user. Numbers are never localised.
     """
     model, _underscore, view = page.partition("_")
-    if view in ("changelist", "change") and not may_view(model):
+    if view in ("changelist", "change") and not can_view(model):
         return ""
-    if not has_pages_of(model):
+    if not is_model_registered(model):
         return ""
     row, others = [quote(str(arg)) for arg in args[:1]], [str(arg) for arg in args[1:]]
-    url = reverse(f"admin:django_pgqueue_{page}", args=[*row, *others], current_app=site_name())
+    url = reverse(f"admin:django_pgqueue_{page}", args=[*row, *others], current_app=current_site_name())
     return f"{url}?{urlencode(query)}" if query else url
 
 
-def linked(url: str, text: object, *, style: str = "") -> str:
+def render_link(url: str, text: object, *, css_class: str = "") -> str:
     """Return `text` as a link to `url`; as text only if there is none."""
     if not url:
         return format_html("{}", text)
-    if style:
-        return format_html('<a class="{}" href="{}">{}</a>', style, url, text)
+    if css_class:
+        return format_html('<a class="{}" href="{}">{}</a>', css_class, url, text)
     return format_html('<a href="{}">{}</a>', url, text)
 
 
-def cut(text: str, limit: int) -> str:
+def truncate(text: str, limit: int) -> str:
     """Return `text`, or its beginning and an ellipsis."""
     return text if len(text) <= limit else f"{text[:limit]}…"
 
 
-def timed(at: datetime, text: str) -> str:
+def render_time(at: datetime, text: str) -> str:
     """Return `text` about the moment `at`, which the title tells exactly."""
-    return format_html('<time datetime="{}" title="{}">{}</time>', at.isoformat(), exact(at), text)
+    return format_html('<time datetime="{}" title="{}">{}</time>', at.isoformat(), format_timestamp(at), text)
 
 
-def exact(at: datetime) -> str:
+def format_timestamp(at: datetime) -> str:
     """Return a moment to the millisecond in the present time zone, which it names: "2026-12-24 00:08:56.123 CET"."""
     if timezone.is_naive(at):  # without USE_TZ
         at = at.replace(tzinfo=timezone.get_default_timezone())
@@ -94,38 +94,38 @@ def exact(at: datetime) -> str:
     return f"{at.replace(tzinfo=None).isoformat(sep=' ', timespec='milliseconds')} {at.tzname()}"
 
 
-def moment(model: type[Model], name: str) -> Callable[[Any], str]:
+def timestamp_field(model: type[Model], name: str) -> Callable[[Any], str]:
     """Return the field of a page that tells the time in a column of `model`, under the column's own name."""
 
-    def shown(row: Any) -> str:
+    def render_field(row: Any) -> str:
         at = getattr(row, name)
         return (
-            NOTHING
+            EMPTY_VALUE
             if at is None
-            else format_html('<time dir="ltr" datetime="{}">{}</time>', at.isoformat(), exact(at))
+            else format_html('<time dir="ltr" datetime="{}">{}</time>', at.isoformat(), format_timestamp(at))
         )
 
-    shown.__name__ = name
+    render_field.__name__ = name
     field: Any = model._meta.get_field(name)
-    return admin.display(description=field.verbose_name)(shown)
+    return admin.display(description=field.verbose_name)(render_field)
 
 
-def moments(model: type[Model], *names: str) -> tuple[Callable[[Any], str], ...]:
+def timestamp_fields(model: type[Model], *names: str) -> tuple[Callable[[Any], str], ...]:
     """Return such fields for several columns, to stand on one line."""
-    return tuple(moment(model, name) for name in names)
+    return tuple(timestamp_field(model, name) for name in names)
 
 
-def worker_name(name: str | None, *, url: str = "") -> str:
+def render_worker_name(name: str | None, *, url: str = "") -> str:
     """Return a worker's name, shortened and linked to `url`; the title has all of it."""
     if not name:
-        return NOTHING
+        return EMPTY_VALUE
     return format_html(
-        '<span class="pgqueue-worker" title="{}">{}</span>', name[:500], linked(url, cut(name, SHOWN_WORKER))
+        '<span class="pgqueue-worker" title="{}">{}</span>', name[:500], render_link(url, truncate(name, MAX_WORKER_NAME_CHARS))
     )
 
 
 @admin.display(description=gettext_lazy("id"))
-def number(row: Any) -> str:
+def row_id(row: Any) -> str:
     """The id as digits only, whatever the locale."""
     return str(row.pk)
 
@@ -139,7 +139,7 @@ def generation(row: Any) -> str:
 @admin.display(description=gettext_lazy("worker"))
 def worker(row: Any) -> str:
     """The worker of a record."""
-    return worker_name(row.worker)
+    return render_worker_name(row.worker)
 
 
 @admin.display(description=gettext_lazy("job"))
@@ -147,47 +147,47 @@ def job_link(row: Any) -> str:
     """The job's id, linked to its page if there is still a job: records outlive theirs."""
     if not row.has_job:
         return format_html("{} ({})", str(row.job_id), _("deleted"))
-    return linked(admin_url("job_change", row.job_id), str(row.job_id))
+    return render_link(admin_url("job_change", row.job_id), str(row.job_id))
 
 
 @admin.display(description=gettext_lazy("when"))
-def when(row: Any) -> str:
+def created_ago(row: Any) -> str:
     """When it was recorded, by the database's clock."""
-    return timed(row.created_at, _("%(age)s ago") % {"age": spoken(row.clock - row.created_at)})
+    return render_time(row.created_at, _("%(age)s ago") % {"age": spoken(row.clock - row.created_at)})
 
 
 @admin.display(description=gettext_lazy("task"))
 def task(job: Any) -> str:
     """The function's name over its module's path, which may wrap after a dot."""
     *modules, name = job.task.split(".")
-    shown = format_html('<span title="{}">{}</span>', job.task, name)
+    html = format_html('<span title="{}">{}</span>', job.task, name)
     if not modules:
-        return shown
+        return html
     rest = format_html_join("", ".<wbr>{}", ((part,) for part in modules[1:]))
-    return format_html('{} <span class="pgqueue-path">{}{}</span>', shown, modules[0], rest)
+    return format_html('{} <span class="pgqueue-path">{}{}</span>', html, modules[0], rest)
 
 
 @admin.display(description=gettext_lazy("state"))
 def state(job: Any) -> str:
     """The state; of a running job how far it is, and whether its owner was asked to stop."""
-    shown = badge(job.state, State)
+    html = render_badge(job.state, State)
     if job.state != State.RUNNING:
-        return shown
-    if said := progress_of(job):
-        part = f"{said.fraction:.0%}"
-        shown = format_html(
-            '{} <span class="pgqueue-quiet" title="{}">{}</span>', shown, said.note or part, part
+        return html
+    if reported := progress_of(job):
+        percent = f"{reported.fraction:.0%}"
+        html = format_html(
+            '{} <span class="pgqueue-quiet" title="{}">{}</span>', html, reported.note or percent, percent
         )
     if job.cancel_requested_at:
-        shown = format_html('{} <span class="pgqueue-quiet">{}</span>', shown, _("cancellation requested"))
-    return shown
+        html = format_html('{} <span class="pgqueue-quiet">{}</span>', html, _("cancellation requested"))
+    return html
 
 
 @admin.display(description=gettext_lazy("progress"))
 def progress(job: Any) -> str:
     """How far the job's last attempt said that it was, and what of."""
-    said = progress_of(job)
-    return NOTHING if said is None else f"{said.fraction:.0%} {said.note}".strip()
+    reported = progress_of(job)
+    return EMPTY_VALUE if reported is None else f"{reported.fraction:.0%} {reported.note}".strip()
 
 
 @admin.display(description=gettext_lazy("queue"))
@@ -210,8 +210,8 @@ def age(job: Any) -> str:
     else:
         since, phrase = job.finished_at, _("ended %(age)s ago")
     if since is None:
-        return NOTHING
-    return timed(since, phrase % {"age": spoken(job.clock - since)})
+        return EMPTY_VALUE
+    return render_time(since, phrase % {"age": spoken(job.clock - since)})
 
 
 @admin.display(description=gettext_lazy("attempts"))
@@ -227,115 +227,115 @@ def attempts(job: Any) -> str:
 def lease(job: Any) -> str:
     """What is left of the lease, or how long ago it expired, by the database's clock."""
     if job.lease_until is None:
-        return NOTHING
-    left = job.lease_until - job.clock
-    if left.total_seconds() >= 0:
-        return _("%(time)s left") % {"time": spoken(left)}
+        return EMPTY_VALUE
+    remaining = job.lease_until - job.clock
+    if remaining.total_seconds() >= 0:
+        return _("%(time)s left") % {"time": spoken(remaining)}
     return format_html(
-        '<span class="pgqueue-late">{}</span>', _("expired %(time)s ago") % {"time": spoken(left)}
+        '<span class="pgqueue-late">{}</span>', _("expired %(time)s ago") % {"time": spoken(remaining)}
     )
 
 
 @admin.display(description=gettext_lazy("worker"))
 def last_worker(job: Any) -> str:
     """The worker of the newest generation, linked to its page if it still has one."""
-    return worker_name(
+    return render_worker_name(
         job.last_worker, url=admin_url("worker_change", job.last_worker) if job.has_worker else ""
     )
 
 
 @admin.display(description=gettext_lazy("rejected completions"))
-def refused_endings(job: Any) -> str:
+def rejected_completions(job: Any) -> str:
     """How many attempts to complete or fail the job were refused, with a link to them."""
     if not job.refused_endings:
         return "0"
     url = admin_url("rejection_changelist", job=job.pk, action="endings")
-    return linked(url, str(job.refused_endings), style="pgqueue-count")
+    return render_link(url, str(job.refused_endings), css_class="pgqueue-count")
 
 
-def told(part: SentencePart) -> str:
+def render_sentence(part: SentencePart) -> str:
     """Return a sentence, or a part of one, as HTML."""
     if isinstance(part, Sentence):
-        places: dict[str, Any] = {name: told(each) for name, each in part.parts.items()}
-        return format_html(part.template, **places) if places else conditional_escape(part.template)
+        placeholders: dict[str, Any] = {name: render_sentence(each) for name, each in part.parts.items()}
+        return format_html(part.template, **placeholders) if placeholders else conditional_escape(part.template)
     if isinstance(part, tuple):
-        return format_html_join("; ", "{}", ((told(each),) for each in part))
+        return format_html_join("; ", "{}", ((render_sentence(each),) for each in part))
     if isinstance(part, datetime):
-        return timed(part, history.format_timestamp(part))
+        return render_time(part, history.format_timestamp(part))
     if isinstance(part, ObjectReference):
-        link = linked(_address(part), part.key)
-        return format_html("{} {}", link, badge(part.state, State)) if part.state else link
+        link = render_link(_get_object_url(part), part.key)
+        return format_html("{} {}", link, render_badge(part.state, State)) if part.state else link
     return conditional_escape(str(part))
 
 
-def _address(named: ObjectReference) -> str:
-    if named.model_name == "queue":
-        return admin_url("job_changelist", queue=named.key)
-    return admin_url(f"{named.model_name}_change", named.key)
+def _get_object_url(reference: ObjectReference) -> str:
+    if reference.model_name == "queue":
+        return admin_url("job_changelist", queue=reference.key)
+    return admin_url(f"{reference.model_name}_change", reference.key)
 
 
-def parsed(text: str) -> Any:
+def parse_json(text: str) -> Any:
     """Return the value of a JSON text from the database. Raises RecursionError if it is nested too deep."""
-    return json.loads(text, parse_int=lambda digits: int(digits) if len(digits) <= LONGEST_INT else digits)
+    return json.loads(text, parse_int=lambda digits: int(digits) if len(digits) <= MAX_INT_DIGITS else digits)
 
 
-def indented(value: Any) -> str:
+def format_json(value: Any) -> str:
     """Return the JSON text of `value` as people read it."""
     return json.dumps(value, indent=2, ensure_ascii=False)
 
 
-def begin(request: HttpRequest) -> None:
+def set_current_request(request: HttpRequest) -> None:
     """Let the links made from now on lead to the admin site that serves `request`, as far as its user may see."""
     _request.set(request)
 
 
-def end(**signal: Any) -> None:
+def clear_current_request(**signal: Any) -> None:
     """Forget the request."""
     _request.set(None)
 
 
-request_finished.connect(end, dispatch_uid="django_pgqueue.admin.display")
+request_finished.connect(clear_current_request, dispatch_uid="django_pgqueue.admin.display")
 
 
-def beginning(pattern: Any, site: str, *, can_be_id: Callable[[str], bool]) -> Any:
+def wrap_url_pattern(pattern: Any, site: str, *, is_valid_pk: Callable[[str], bool]) -> Any:
     """Return an address of the admin site `site` whose view begins with `begin()`, and with an id that can be one."""
     if isinstance(pattern, URLPattern):
-        pattern.callback = _beginning(pattern.callback, site, can_be_id)
+        pattern.callback = _wrap_view(pattern.callback, site, is_valid_pk)
     return pattern
 
 
-def _beginning(
-    view: Callable[..., HttpResponse], site: str, can_be_id: Callable[[str], bool]
+def _wrap_view(
+    view: Callable[..., HttpResponse], site: str, is_valid_pk: Callable[[str], bool]
 ) -> Callable[..., HttpResponse]:
     @wraps(view)
-    def begun(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
+    def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
         for name, value in kwargs.items():
-            if name.endswith("_id") and not can_be_id(unquote(str(value))):
+            if name.endswith("_id") and not is_valid_pk(unquote(str(value))):
                 raise Http404(f"{str(value)[:50]!r} can be no id")
         request.current_app = site  # as Django's own views set it, though later
-        begin(request)
+        set_current_request(request)
         return view(request, *args, **kwargs)
 
-    return begun
+    return wrapper
 
 
-def site_name() -> str | None:
+def current_site_name() -> str | None:
     """Return the name of the admin site that serves the request; None outside of one."""
     return getattr(_request.get(), "current_app", None)
 
 
-def may_view(model: str) -> bool:
+def can_view(model: str) -> bool:
     """Whether the user may see the rows of `model` ("job"); outside of a request everybody may."""
     request = _request.get()
     if request is None:
         return True
-    return any(request.user.has_perm(f"django_pgqueue.{verb}_{model}") for verb in ("view", "change"))
+    return any(request.user.has_perm(f"django_pgqueue.{action}_{model}") for action in ("view", "change"))
 
 
-def has_pages_of(model: str) -> bool:
+def is_model_registered(model: str) -> bool:
     """Whether the admin site that serves the request shows `model`: a project chooses what it registers there."""
     try:
-        reverse(f"admin:django_pgqueue_{model}_changelist", current_app=site_name())
+        reverse(f"admin:django_pgqueue_{model}_changelist", current_app=current_site_name())
     except NoReverseMatch:
         return False
     return True

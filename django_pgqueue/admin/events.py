@@ -12,37 +12,37 @@ from django.utils.translation import gettext_lazy as _
 from ..constants import EventKind
 from ..models import Event
 from . import display
-from .base import RecordAdmin
-from .filters import BeforeFilter, JobFilter, OverFilter, WordFilter
+from .base import JobRecordAdmin
+from .filters import BeforeIdFilter, JobFilter, PeriodFilter, ChoiceFilter
 
-SHOWN_NOTE = 200
+MAX_NOTE_CHARS = 200
 
 
 @admin.display(description=_("kind"))
 def kind(event: Any) -> str:
     """What happened."""
-    return display.badge(event.kind, EventKind, tone="plain")
+    return display.render_badge(event.kind, EventKind, variant="plain")
 
 
 @admin.display(description=_("actor"))
 def actor(event: Any) -> str:
     """The worker or the person who did it."""
-    return display.worker_name(event.actor)
+    return display.render_worker_name(event.actor)
 
 
 @admin.display(description=_("note"))
 def note(event: Any) -> str:
     """The beginning of the note."""
-    return display.cut(event.note, SHOWN_NOTE) or display.NOTHING
+    return display.truncate(event.note, MAX_NOTE_CHARS) or display.EMPTY_VALUE
 
 
 @admin.display(description=_("note"))
-def whole_note(event: Any) -> str:
+def full_note(event: Any) -> str:
     """The note."""
-    return format_html('<pre class="pgqueue-pre">{}</pre>', event.note) if event.note else display.NOTHING
+    return format_html('<pre class="pgqueue-pre">{}</pre>', event.note) if event.note else display.EMPTY_VALUE
 
 
-class EventKindFilter(WordFilter):
+class EventKindFilter(ChoiceFilter):
     """By what happened."""
 
     title = _("kind")
@@ -54,20 +54,20 @@ class EventKindFilter(WordFilter):
 
 
 @admin.register(Event)
-class EventAdmin(RecordAdmin):
+class EventAdmin(JobRecordAdmin):
     """Events: why a job was claimed again that neither failed nor lost its lease."""
 
     list_display = [
-        display.number,
-        display.when,
+        display.row_id,
+        display.created_ago,
         display.job_link,
         display.generation,
         kind,
         actor,
         note,
     ]
-    list_filter = [OverFilter, EventKindFilter, JobFilter, BeforeFilter]
-    searched = "actor__startswith"
+    list_filter = [PeriodFilter, EventKindFilter, JobFilter, BeforeIdFilter]
+    search_lookup = "actor__startswith"
     search_help_text = _("A job's id, or the beginning of the name of who did it.")
     fieldsets = [
         (
@@ -78,8 +78,8 @@ class EventAdmin(RecordAdmin):
                     "generation",
                     kind,
                     "actor",
-                    whole_note,
-                    display.moment(Event, "created_at"),
+                    full_note,
+                    display.timestamp_field(Event, "created_at"),
                 ]
             },
         ),

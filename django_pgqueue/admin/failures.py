@@ -24,23 +24,23 @@ from ..formatting import spoken
 from ..models import Failure
 from ..monitoring.status import FailureGroup, fetch_failed_job_ids, fetch_failure_groups, format_failure_cause
 from . import actions, confirmation, display
-from .base import RecordAdmin
-from .filters import BEFORE, SPANS, BeforeFilter, JobFilter, NewestFilter, OverFilter, TaskFilter, WordFilter
+from .base import JobRecordAdmin
+from .filters import BEFORE_PARAM, PERIODS, BeforeIdFilter, JobFilter, RecentValuesFilter, PeriodFilter, TaskFilter, ChoiceFilter
 
-SHOWN_TRACEBACK = 100_000
+MAX_TRACEBACK_CHARS = 100_000
 
 # Failures that one page is about, each with a look at its job; older ones are a link away.
-LOOKED_AT = 5_000
-SHOWN_GROUPS = 100
-OVER, KIND_OF = "over", ("task", "exception_class", "kind")
+MAX_GROUPED_FAILURES = 5_000
+MAX_GROUPS = 100
+PERIOD_PARAM, GROUP_FIELDS = "over", ("task", "exception_class", "kind")
 # The filters that the list of failures has too.
-SHARED = (OVER, "task", "exception_class")
+SHARED_FILTERS = (PERIOD_PARAM, "task", "exception_class")
 # What leads back from a retry, as Django names it on its own pages.
-FILTERS = "_changelist_filters"
+PRESERVED_FILTERS_PARAM = "_changelist_filters"
 
 
 @admin.display(description=_("task"))
-def task_of(failure: Any) -> str:
+def job_task(failure: Any) -> str:
     """The task of a record's job."""
     return display.task(failure.job)
 
@@ -48,40 +48,40 @@ def task_of(failure: Any) -> str:
 @admin.display(description=_("kind"))
 def kind(failure: Any) -> str:
     """Why the attempt failed."""
-    return display.badge(failure.kind, FailureKind, tone="failed")
+    return display.render_badge(failure.kind, FailureKind, variant="failed")
 
 
 @admin.display(description=_("message"))
 def message(failure: Any) -> str:
     """The exception and the beginning of its message."""
     name = failure.exception_class.rpartition(".")[2]
-    text = " ".join(display.cut(failure.message_start, 160).split())
-    return display.cut(f"{name}: {text}" if name else text, 200)
+    text = " ".join(display.truncate(failure.message_start, 160).split())
+    return display.truncate(f"{name}: {text}" if name else text, 200)
 
 
 @admin.display(description=_("traceback"))
 def traceback(failure: Any) -> str:
     """The traceback, cut only if something else than a worker wrote it."""
-    return format_html('<pre class="pgqueue-pre">{}</pre>', display.cut(failure.traceback, SHOWN_TRACEBACK))
+    return format_html('<pre class="pgqueue-pre">{}</pre>', display.truncate(failure.traceback, MAX_TRACEBACK_CHARS))
 
 
 @admin.display(description=_("message"))
-def whole_message(failure: Any) -> str:
+def full_message(failure: Any) -> str:
     """The exception's message."""
     return format_html(
         '<pre class="pgqueue-pre">{}</pre>',
-        display.cut(failure.message, SHOWN_TRACEBACK),
+        display.truncate(failure.message, MAX_TRACEBACK_CHARS),
     )
 
 
-class ExceptionFilter(NewestFilter):
+class ExceptionFilter(RecentValuesFilter):
     """By the exception's class."""
 
     title = _("exception")
     parameter_name = "exception_class"
 
 
-class KindFilter(WordFilter):
+class FailureKindFilter(ChoiceFilter):
     """By kind of failure."""
 
     title = _("kind")
@@ -93,23 +93,23 @@ class KindFilter(WordFilter):
 
 
 @admin.register(Failure)
-class FailureAdmin(RecordAdmin):
+class FailureAdmin(JobRecordAdmin):
     """Failed attempts: which job, which generation, and why."""
 
-    weight = 4
+    row_size_factor = 4
     large_columns = ("job__payload", "job__result", "job__worker_ids")
     list_display = [
-        display.number,
-        display.when,
+        display.row_id,
+        display.created_ago,
         display.job_link,
-        task_of,
+        job_task,
         display.generation,
         kind,
         message,
         display.worker,
     ]
-    list_filter = [OverFilter, TaskFilter, ExceptionFilter, KindFilter, JobFilter, BeforeFilter]
-    searched = "exception_class__icontains"
+    list_filter = [PeriodFilter, TaskFilter, ExceptionFilter, FailureKindFilter, JobFilter, BeforeIdFilter]
+    search_lookup = "exception_class__icontains"
     search_help_text = _("A job's id, or a part of the exception's name.")
     fieldsets = [
         (
@@ -117,183 +117,183 @@ class FailureAdmin(RecordAdmin):
             {
                 "fields": [
                     display.job_link,
-                    task_of,
+                    job_task,
                     "generation",
                     kind,
                     "worker",
-                    display.moment(Failure, "created_at"),
+                    display.timestamp_field(Failure, "created_at"),
                 ]
             },
         ),
-        (_("Exception"), {"fields": ["exception_class", whole_message, traceback]}),
+        (_("Exception"), {"fields": ["exception_class", full_message, traceback]}),
     ]
 
     def get_urls(self) -> list[URLPattern]:
         """Add the addresses of the page that groups them, and of its buttons."""
-        views = {"groups": ("groups/", page), "retry": ("groups/retry/", retry)}
+        views = {"groups": ("groups/", failure_groups_view), "retry": ("groups/retry/", retry_group_view)}
         return [
             path(
-                address,
+                route,
                 self.admin_site.admin_view(partial(view, self)),
                 name=f"django_pgqueue_failure_{name}",
             )
-            for name, (address, view) in views.items()
+            for name, (route, view) in views.items()
         ] + super().get_urls()
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
         """Show the list, with the way to the same failures by kind."""
-        kept = {name: request.GET[name] for name in SHARED if request.GET.get(name)}
-        tools = [{"text": _("By kind"), "url": display.admin_url("failure_groups", **kept)}]
+        filters = {name: request.GET[name] for name in SHARED_FILTERS if request.GET.get(name)}
+        tools = [{"text": _("By kind"), "url": display.admin_url("failure_groups", **filters)}]
         return super().changelist_view(request, {"tools": tools, **(extra_context or {})})
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         """Return the failures with their jobs."""
         return super().get_queryset(request).select_related("job")
 
-    def listed(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
+    def annotate_for_list(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the failures with the beginning of their messages."""
-        light = queryset.defer("message", "traceback")
-        with_start: QuerySet[Any] = light.annotate(message_start=Left("message", 200))
+        deferred = queryset.defer("message", "traceback")
+        with_start: QuerySet[Any] = deferred.annotate(message_start=Left("message", 200))
         return with_start
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Row:
+class FailureGroupRow:
     """A group as the page shows it; `failed` jobs of it can be retried."""
 
     group: FailureGroup
-    seen: str
+    last_seen: str
     failed: int
     url: str
     retry_url: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Window:
+class FailureQueryRange:
     """The failures that a page is about: the newest LOOKED_AT of a span, or of those before an id."""
 
-    span: str
+    period: str
     before: int
 
     @classmethod
-    def of(cls, request: HttpRequest) -> Window:
+    def from_request(cls, request: HttpRequest) -> FailureQueryRange:
         """Return what the address says; the last hour if it says nothing that is known."""
-        span = request.GET.get(OVER, "")
-        before = parse_id(request.GET.get(BEFORE, "").strip())
-        return cls(span=span if span in SPANS else next(iter(SPANS)), before=before or MAX_ID)
+        period = request.GET.get(PERIOD_PARAM, "")
+        before = parse_id(request.GET.get(BEFORE_PARAM, "").strip())
+        return cls(period=period if period in PERIODS else next(iter(PERIODS)), before=before or MAX_ID)
 
     @property
-    def over(self) -> timedelta:
+    def duration(self) -> timedelta:
         """How long the span is."""
-        return SPANS[self.span][0]
+        return PERIODS[self.period][0]
 
     @property
-    def bounds(self) -> dict[str, Any]:
+    def query_kwargs(self) -> dict[str, Any]:
         """What both queries are given, so that they look at the same failures."""
-        return {"using": queue_database(), "max_failures": LOOKED_AT, "before": self.before}
+        return {"using": queue_database(), "max_failures": MAX_GROUPED_FAILURES, "before": self.before}
 
 
-def page(failure_admin: Any, request: HttpRequest) -> HttpResponse:
+def failure_groups_view(failure_admin: Any, request: HttpRequest) -> HttpResponse:
     """Show the groups, the most frequent first, each with what its failed jobs need."""
     if not failure_admin.has_view_permission(request):
         raise PermissionDenied
-    window = Window.of(request)
-    groups, count = fetch_failure_groups(window.over, max_groups=SHOWN_GROUPS, **window.bounds)
-    failed = fetch_failed_job_ids(window.over, **window.bounds) if groups else {}
+    query_range = FailureQueryRange.from_request(request)
+    groups, count = fetch_failure_groups(query_range.duration, max_groups=MAX_GROUPS, **query_range.query_kwargs)
+    failed = fetch_failed_job_ids(query_range.duration, **query_range.query_kwargs) if groups else {}
     clock = Failure.objects.using(queue_database()).order_by("-pk").values_list(Now(), flat=True).first()
-    wanted = {name: request.GET[name] for name in KIND_OF if name in request.GET}
+    group_filters = {name: request.GET[name] for name in GROUP_FIELDS if name in request.GET}
     rows = [
-        _row(
+        _build_group_row(
             request,
-            window,
+            query_range,
             group,
             len(failed.get((group.task, group.exception_class, group.kind), ())),
             clock,
         )
         for group in groups
-        if all(getattr(group, name) == value for name, value in wanted.items())
+        if all(getattr(group, name) == value for name, value in group_filters.items())
     ]
     context = {
         **failure_admin.admin_site.each_context(request),
         "title": gettext("Failures by kind"),
         "rows": rows,
         "spans": [
-            (text, _with(request, over=name), name == window.span) for name, (_s, text) in SPANS.items()
+            (text, _build_groups_url(request, over=name), name == query_range.period) for name, (_s, text) in PERIODS.items()
         ],
-        "all_url": _with(request, **dict.fromkeys(KIND_OF)) if wanted else "",
-        "older_url": _with(request, before=_last_looked_at(window)) if count >= LOOKED_AT else "",
-        "looked_at": LOOKED_AT,
-        "may_retry": may_retry(request),
+        "all_url": _build_groups_url(request, **dict.fromkeys(GROUP_FIELDS)) if group_filters else "",
+        "older_url": _build_groups_url(request, before=_get_oldest_scanned_id(query_range)) if count >= MAX_GROUPED_FAILURES else "",
+        "looked_at": MAX_GROUPED_FAILURES,
+        "may_retry": can_retry(request),
         "opts": failure_admin.opts,
         "media": failure_admin.media,
     }
     return TemplateResponse(request, "admin/django_pgqueue/failure/groups.html", context)
 
 
-def retry(failure_admin: Any, request: HttpRequest) -> HttpResponse:
+def retry_group_view(failure_admin: Any, request: HttpRequest) -> HttpResponse:
     """Ask once, then retry the jobs that have failed for good, their last attempt with a failure of this group."""
     if request.method != "POST":
         return HttpResponseNotAllowed(["POST"])
-    if not (failure_admin.has_view_permission(request) and may_retry(request)):
+    if not (failure_admin.has_view_permission(request) and can_retry(request)):
         raise PermissionDenied
-    window = Window.of(request)
-    task, exception_class, kind = (request.GET.get(name, "") for name in KIND_OF)
-    ids = fetch_failed_job_ids(window.over, **window.bounds).get((task, exception_class, kind), [])
-    if asked := confirmation.asked_about(request):
-        ids = [job_id for job_id in ids if job_id in asked]
-    back = display.admin_url("failure_groups")
-    if query := QueryDict(request.GET.get(FILTERS, "")).urlencode():
-        back = f"{back}?{query}"
+    query_range = FailureQueryRange.from_request(request)
+    task, exception_class, kind = (request.GET.get(name, "") for name in GROUP_FIELDS)
+    ids = fetch_failed_job_ids(query_range.duration, **query_range.query_kwargs).get((task, exception_class, kind), [])
+    if confirmed := confirmation.get_confirmed_jobs(request):
+        ids = [job_id for job_id in ids if job_id in confirmed]
+    back_url = display.admin_url("failure_groups")
+    if query := QueryDict(request.GET.get(PRESERVED_FILTERS_PARAM, "")).urlencode():
+        back_url = f"{back_url}?{query}"
     if not ids:
         messages.warning(request, gettext("No job that failed in this way is left to be retried."))
-    elif confirmation.is_sure(request):
-        actions.perform(request, actions.RETRY, ids)
+    elif confirmation.is_confirmed(request):
+        actions.perform_action(request, actions.RETRY, ids)
     else:
         question = ngettext(
             "Retry %(count)s job of %(task)s that failed with %(what)s?",
             "Retry %(count)s jobs of %(task)s that failed with %(what)s?",
             len(ids),
         )
-        what = {"count": len(ids), "task": task, "what": format_failure_cause(exception_class, kind)}
-        return confirmation.ask(
+        params = {"count": len(ids), "task": task, "what": format_failure_cause(exception_class, kind)}
+        return confirmation.render_confirmation(
             failure_admin,
             request,
             ids,
             title=gettext("Retry the group"),
-            question=question % what,
+            question=question % params,
             action="",
-            back=back,
-            about_jobs=True,
+            back_url=back_url,
+            include_generations=True,
         )
-    return HttpResponseRedirect(back)
+    return HttpResponseRedirect(back_url)
 
 
-def may_retry(request: HttpRequest) -> bool:
+def can_retry(request: HttpRequest) -> bool:
     """Whether the user may retry jobs; who may not see them may not act."""
-    return display.may_view("job") and actions.may(request, actions.RETRY)
+    return display.can_view("job") and actions.has_action_permission(request, actions.RETRY)
 
 
-def _row(request: HttpRequest, window: Window, group: FailureGroup, failed: int, clock: Any) -> Row:
-    kind = {name: getattr(group, name) for name in KIND_OF}
-    within = {OVER: window.span} | ({BEFORE: window.before} if window.before < MAX_ID else {})
-    filters = {name: value for name, value in {**within, **kind}.items() if value}
-    return Row(
+def _build_group_row(request: HttpRequest, query_range: FailureQueryRange, group: FailureGroup, failed: int, clock: Any) -> FailureGroupRow:
+    group_params = {name: getattr(group, name) for name in GROUP_FIELDS}
+    range_params = {PERIOD_PARAM: query_range.period} | ({BEFORE_PARAM: query_range.before} if query_range.before < MAX_ID else {})
+    filters = {name: value for name, value in {**range_params, **group_params}.items() if value}
+    return FailureGroupRow(
         group=group,
-        seen=display.timed(group.at, gettext("%(age)s ago") % {"age": spoken(clock - group.at)}),
+        last_seen=display.render_time(group.at, gettext("%(age)s ago") % {"age": spoken(clock - group.at)}),
         failed=failed,
         url=display.admin_url("failure_changelist", **filters),
-        retry_url=display.admin_url("failure_retry", **within, **kind, **{FILTERS: request.GET.urlencode()}),
+        retry_url=display.admin_url("failure_retry", **range_params, **group_params, **{PRESERVED_FILTERS_PARAM: request.GET.urlencode()}),
     )
 
 
-def _with(request: HttpRequest, **changes: Any) -> str:
+def _build_groups_url(request: HttpRequest, **changes: Any) -> str:
     """Return the page's address with other filters; the place in the past is kept only if it is given."""
-    query = {**request.GET.dict(), BEFORE: None, **changes}
+    query = {**request.GET.dict(), BEFORE_PARAM: None, **changes}
     return display.admin_url(
         "failure_groups", **{name: value for name, value in query.items() if value is not None}
     )
 
 
-def _last_looked_at(window: Window) -> int | None:
-    ids = Failure.objects.using(queue_database()).filter(pk__lt=window.before).order_by("-pk")
-    return ids.values_list("pk", flat=True)[LOOKED_AT - 1 : LOOKED_AT].first()
+def _get_oldest_scanned_id(query_range: FailureQueryRange) -> int | None:
+    ids = Failure.objects.using(queue_database()).filter(pk__lt=query_range.before).order_by("-pk")
+    return ids.values_list("pk", flat=True)[MAX_GROUPED_FAILURES - 1 : MAX_GROUPED_FAILURES].first()

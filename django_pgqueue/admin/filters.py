@@ -21,15 +21,15 @@ from ..db.routing import queue_database
 from ..jobs.claim import READY_QUEUES
 from ..monitoring.status import configured_queues
 
-BEFORE = "before"
+BEFORE_PARAM = "before"
 HOUR, DAY, WEEK = timedelta(hours=1), timedelta(days=1), timedelta(days=7)
 # Spans of time as addresses name them, with what the pages say.
-SPANS = {"1h": (HOUR, _("1 hour")), "24h": (DAY, _("24 hours")), "7d": (WEEK, _("7 days"))}
+PERIODS = {"1h": (HOUR, _("1 hour")), "24h": (DAY, _("24 hours")), "7d": (WEEK, _("7 days"))}
 # Of the newest rows the words are offered by the filters that know no others.
-NEWEST, MOST_WORDS = 1_000, 100
+SAMPLED_ROWS, MAX_CHOICES = 1_000, 100
 
 
-class WordFilter(admin.SimpleListFilter):
+class ChoiceFilter(admin.SimpleListFilter):
     """A choice among words known without asking the table. Choosing one starts again at the newest rows.
 
     `column` is what has the word, if it is not named as the address names it.
@@ -39,28 +39,28 @@ class WordFilter(admin.SimpleListFilter):
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the rows with the chosen word. Raises IncorrectLookupParameters for what no text can hold."""
-        word: Any = self.value()
-        if word and "\x00" in word:
+        value: Any = self.value()
+        if value and "\x00" in value:
             raise IncorrectLookupParameters(f"{self.parameter_name} contains a NUL character")
-        return queryset.filter(Q(**{self.column or str(self.parameter_name): word})) if word else queryset
+        return queryset.filter(Q(**{self.column or str(self.parameter_name): value})) if value else queryset
 
     def choices(self, changelist: ChangeList) -> Iterator[Any]:
         """Yield the choices, without the mark where an older list began."""
         yield {
             "selected": not self.value(),
-            "query_string": changelist.get_query_string(remove=[str(self.parameter_name), BEFORE]),
+            "query_string": changelist.get_query_string(remove=[str(self.parameter_name), BEFORE_PARAM]),
             "display": gettext("All"),
         }
         name = str(self.parameter_name)
-        for word, label in self.lookup_choices:
+        for value, label in self.lookup_choices:
             yield {
-                "selected": self.value() == str(word),
-                "query_string": changelist.get_query_string({name: word}, remove=[BEFORE]),
+                "selected": self.value() == str(value),
+                "query_string": changelist.get_query_string({name: value}, remove=[BEFORE_PARAM]),
                 "display": label,
             }
 
 
-class NewestFilter(WordFilter):
+class RecentValuesFilter(ChoiceFilter):
     """By a word that the newest rows have, or one that a link or the address names.
 
     DISTINCT over the table would read it whole. One query serves all such filters of a list.
@@ -68,31 +68,31 @@ class NewestFilter(WordFilter):
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
         """Return the words, at most MOST_WORDS and the chosen one."""
-        chosen: set[Any] = {self.value()} if self.value() else set()
-        words = sorted(self.words(request, model_admin) - {""})[:MOST_WORDS]
-        return [(word, word) for word in sorted({*words, *chosen})]
+        selected: set[Any] = {self.value()} if self.value() else set()
+        values = sorted(self.values(request, model_admin) - {""})[:MAX_CHOICES]
+        return [(value, value) for value in sorted({*values, *selected})]
 
-    def words(self, request: HttpRequest, model_admin: Any) -> set[str]:
+    def values(self, request: HttpRequest, model_admin: Any) -> set[str]:
         """Return what the newest rows have in the column."""
-        kinds = [kind for kind in model_admin.list_filter if isinstance(kind, type)]
-        columns = [str(kind.parameter_name) for kind in kinds if issubclass(kind, NewestFilter)]
+        filter_classes = [cls for cls in model_admin.list_filter if isinstance(cls, type)]
+        columns = [str(cls.parameter_name) for cls in filter_classes if issubclass(cls, RecentValuesFilter)]
         rows = getattr(request, "pgqueue_newest", None)
         if rows is None:
             newest = model_admin.model.objects.using(queue_database()).order_by("-pk")
-            rows = list(newest.values_list(*columns)[:NEWEST])
+            rows = list(newest.values_list(*columns)[:SAMPLED_ROWS])
             request.pgqueue_newest = rows  # type: ignore[attr-defined]
-        place = columns.index(str(self.parameter_name))
-        return {row[place] for row in rows}
+        index = columns.index(str(self.parameter_name))
+        return {row[index] for row in rows}
 
 
-class TaskFilter(NewestFilter):
+class TaskFilter(RecentValuesFilter):
     """By task."""
 
     title = _("task")
     parameter_name = "task"
 
 
-class OverFilter(WordFilter):
+class PeriodFilter(ChoiceFilter):
     """The records of the last hour, day or week."""
 
     title = _("when")
@@ -100,27 +100,27 @@ class OverFilter(WordFilter):
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
         """Return the spans."""
-        return [(name, text) for name, (_span, text) in SPANS.items()]
+        return [(name, text) for name, (_span, text) in PERIODS.items()]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the records that are no older, by the database's clock."""
-        if self.value() not in SPANS:
+        if self.value() not in PERIODS:
             return queryset
-        return queryset.filter(created_at__gt=Now() - SPANS[str(self.value())][0])
+        return queryset.filter(created_at__gt=Now() - PERIODS[str(self.value())][0])
 
 
-class NumberFilter(WordFilter):
+class IdFilter(ChoiceFilter):
     """A number that comes from a link; it offers nothing until there is one."""
 
-    def number(self) -> int | None:
+    def get_id(self) -> int | None:
         """Return the number. Raises IncorrectLookupParameters if it is not one."""
         value = self.value()
         if value is None:
             return None
-        number = parse_id(str(value).strip())
-        if number is None:
+        pk = parse_id(str(value).strip())
+        if pk is None:
             raise IncorrectLookupParameters(f"{self.parameter_name} must be an id, not {value[:50]!r}")
-        return number
+        return pk
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
         """Return the number in use."""
@@ -128,7 +128,7 @@ class NumberFilter(WordFilter):
         return [] if value is None else [(value, f"#{value}")]
 
 
-class JobFilter(NumberFilter):
+class JobFilter(IdFilter):
     """The rows of one job."""
 
     title = _("job")
@@ -136,23 +136,23 @@ class JobFilter(NumberFilter):
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the rows of the job."""
-        number = self.number()
-        return queryset if number is None else queryset.filter(job_id=number)
+        pk = self.get_id()
+        return queryset if pk is None else queryset.filter(job_id=pk)
 
 
-class BeforeFilter(NumberFilter):
+class BeforeIdFilter(IdFilter):
     """Where a list of older rows begins."""
 
     title = _("rows before")
-    parameter_name = BEFORE
+    parameter_name = BEFORE_PARAM
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the rows before the number."""
-        number = self.number()
-        return queryset if number is None else queryset.filter(pk__lt=number)
+        pk = self.get_id()
+        return queryset if pk is None else queryset.filter(pk__lt=pk)
 
 
-class StateFilter(WordFilter):
+class StateFilter(ChoiceFilter):
     """By state, with the running jobs whose lease has expired as a choice of their own."""
 
     title = _("state")
@@ -170,23 +170,23 @@ class StateFilter(WordFilter):
         return super().queryset(request, queryset)
 
 
-class QueueFilter(NewestFilter):
+class QueueFilter(RecentValuesFilter):
     """By queue: the names in TASKS, of ready jobs (one index probe per name) and of the newest jobs."""
 
     title = _("queue")
     parameter_name = "queue"
 
-    def words(self, request: HttpRequest, model_admin: Any) -> set[str]:
+    def values(self, request: HttpRequest, model_admin: Any) -> set[str]:
         """Return the names."""
-        return super().words(request, model_admin) | configured_queues() | self._ready()
+        return super().values(request, model_admin) | configured_queues() | self._get_ready_queue_names()
 
-    def _ready(self) -> set[str]:
+    def _get_ready_queue_names(self) -> set[str]:
         with connections[queue_database()].cursor() as cursor:
-            cursor.execute(f"{READY_QUEUES} LIMIT %s", [MOST_WORDS])
+            cursor.execute(f"{READY_QUEUES} LIMIT %s", [MAX_CHOICES])
             return {name for (name,) in cursor.fetchall()}
 
 
-class LimitFilter(WordFilter):
+class LimitFilter(ChoiceFilter):
     """The jobs of one limit; it offers nothing until there is one, which comes from a link."""
 
     title = _("limit")
@@ -198,7 +198,7 @@ class LimitFilter(WordFilter):
         return [(value, value)] if value else []
 
 
-class WorkerFilter(WordFilter):
+class WorkerFilter(ChoiceFilter):
     """The jobs that one worker runs now; it offers nothing until there is one, which comes from a link."""
 
     title = _("running on")
@@ -215,7 +215,7 @@ class WorkerFilter(WordFilter):
         return super().queryset(request, queryset.filter(state=State.RUNNING) if self.value() else queryset)
 
 
-class AgeFilter(WordFilter):
+class AgeFilter(ChoiceFilter):
     """By what the column of this name says: since when a job has waited or run, or how long ago it ended."""
 
     title = _("age")
@@ -229,27 +229,27 @@ class AgeFilter(WordFilter):
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
         """Return both sides of each span."""
         younger = [
-            (name, gettext("up to %(time)s") % {"time": text}) for name, (_span, text) in SPANS.items()
+            (name, gettext("up to %(time)s") % {"time": text}) for name, (_span, text) in PERIODS.items()
         ]
         older = [
             (f"over-{name}", gettext("over %(time)s") % {"time": text})
-            for name, (_span, text) in SPANS.items()
+            for name, (_span, text) in PERIODS.items()
         ]
         return younger + older
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the jobs of this age, by the database's clock; what is due later has none."""
-        word = str(self.value() or "")
-        if word.removeprefix("over-") not in SPANS:
+        value = str(self.value() or "")
+        if value.removeprefix("over-") not in PERIODS:
             return queryset
-        limit = Now() - SPANS[word.removeprefix("over-")][0]
-        is_older = word.startswith("over-")
-        wanted = Q(since__lt=limit) if is_older else Q(since__range=(limit, Now()))
-        aged: QuerySet[Any] = queryset.alias(since=self.since).filter(wanted)
-        return aged
+        limit = Now() - PERIODS[value.removeprefix("over-")][0]
+        is_older = value.startswith("over-")
+        condition = Q(since__lt=limit) if is_older else Q(since__range=(limit, Now()))
+        filtered: QuerySet[Any] = queryset.alias(since=self.since).filter(condition)
+        return filtered
 
 
-class RunsFilter(WordFilter):
+class MultipleClaimsFilter(ChoiceFilter):
     """The jobs that were claimed again, for whatever reason."""
 
     title = _("ran")

@@ -27,35 +27,35 @@ from ..monitoring.history import LastArrayItem
 from . import actions as admin_actions
 from . import display, job_detail
 from .base import ReadOnlyAdmin
-from .changelist import Walk, walks_for
+from .changelist import IndexScan, get_index_scans
 from .filters import (
     AgeFilter,
-    BeforeFilter,
+    BeforeIdFilter,
     LimitFilter,
     QueueFilter,
-    RunsFilter,
+    MultipleClaimsFilter,
     StateFilter,
     TaskFilter,
     WorkerFilter,
 )
-from .job_detail import holders_of, unique_key
-from .queues import IS_OF_PAUSED
+from .job_detail import find_jobs_by_unique_key, unique_key
+from .queues import JOB_QUEUE_IS_PAUSED
 
-COUNTED_REJECTIONS = 1_000
-RECENT = timedelta(hours=24)
+MAX_COUNTED_REJECTIONS = 1_000
+RECENT_PERIOD = timedelta(hours=24)
 
 
-def recent_refused_endings() -> dict[str, Any]:
+def count_recent_rejected_completions() -> dict[str, Any]:
     """Return how many refused endings the last day saw, and whether that is only a lower bound.
 
     Reads the newest COUNTED_REJECTIONS rows by primary key; there is no index on the time.
     """
     newest = Rejection.objects.using(queue_database()).order_by("-pk").annotate(clock=Now())
-    rows = newest.values_list("action", "created_at", "clock")[:COUNTED_REJECTIONS]
-    recent = [action for action, created_at, clock in rows if clock - created_at < RECENT]
+    rows = newest.values_list("action", "created_at", "clock")[:MAX_COUNTED_REJECTIONS]
+    recent = [action for action, created_at, clock in rows if clock - created_at < RECENT_PERIOD]
     return {
         "count": sum(action in (Action.COMPLETE, Action.FAIL) for action in recent),
-        "at_least": len(recent) == COUNTED_REJECTIONS,
+        "at_least": len(recent) == MAX_COUNTED_REJECTIONS,
     }
 
 
@@ -66,14 +66,14 @@ class JobAdmin(ReadOnlyAdmin):
     deletable = True
     large_columns = ("payload", "headers", "result", "worker_ids")
     list_display = [
-        display.number,
+        display.row_id,
         display.state,
         display.task,
         display.queue,
         display.age,
         display.generation,
         display.attempts,
-        display.refused_endings,
+        display.rejected_completions,
         display.lease,
         display.last_worker,
     ]
@@ -82,10 +82,10 @@ class JobAdmin(ReadOnlyAdmin):
         QueueFilter,
         TaskFilter,
         AgeFilter,
-        RunsFilter,
+        MultipleClaimsFilter,
         WorkerFilter,
         LimitFilter,
-        BeforeFilter,
+        BeforeIdFilter,
     ]
     search_fields = ["task"]
     search_help_text = gettext_lazy("A job's id, its unique key, or a part of a task's name.")
@@ -103,7 +103,7 @@ class JobAdmin(ReadOnlyAdmin):
             None,
             {
                 "fields": [
-                    (display.number, display.state, display.age),
+                    (display.row_id, display.state, display.age),
                     "task",
                     (display.queue, "priority"),
                     (unique_key, "backend"),
@@ -126,9 +126,9 @@ class JobAdmin(ReadOnlyAdmin):
             {
                 "classes": ["collapse"],
                 "fields": [
-                    display.moments(Job, "enqueued_at", "run_after", "expires_at"),
-                    display.moments(Job, "started_at", "last_attempted_at"),
-                    display.moments(Job, "lease_until", "cancel_requested_at", "finished_at"),
+                    display.timestamp_fields(Job, "enqueued_at", "run_after", "expires_at"),
+                    display.timestamp_fields(Job, "started_at", "last_attempted_at"),
+                    display.timestamp_fields(Job, "lease_until", "cancel_requested_at", "finished_at"),
                 ],
             },
         ),
@@ -139,24 +139,24 @@ class JobAdmin(ReadOnlyAdmin):
         with_worker: QuerySet[Any] = (
             super()
             .get_queryset(request)
-            .annotate(last_worker=LastArrayItem(F("worker_ids")), is_queue_paused=IS_OF_PAUSED)
+            .annotate(last_worker=LastArrayItem(F("worker_ids")), is_queue_paused=JOB_QUEUE_IS_PAUSED)
             .annotate(has_worker=Exists(Worker.objects.filter(pk=OuterRef("last_worker"))))
         )
         return with_worker
 
     def get_list_display(self, request: HttpRequest) -> Any:
         """Return the columns, without those of records that the user may not see."""
-        shown = super().get_list_display(request)
+        columns = super().get_list_display(request)
         return [
-            name for name in shown if name is not display.refused_endings or display.may_view("rejection")
+            name for name in columns if name is not display.rejected_completions or display.can_view("rejection")
         ]
 
-    def listed(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
+    def annotate_for_list(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the jobs with the number of their refused endings, for who may see it; by the index on its job_id."""
-        if not display.may_view("rejection"):
+        if not display.can_view("rejection"):
             return queryset
-        refused = count_subquery(Rejection.objects.completions().for_outer_job())
-        with_count: QuerySet[Any] = queryset.annotate(refused_endings=refused)
+        rejected = count_subquery(Rejection.objects.completions().for_outer_job())
+        with_count: QuerySet[Any] = queryset.annotate(refused_endings=rejected)
         return with_count
 
     def get_search_results(
@@ -169,25 +169,25 @@ class JobAdmin(ReadOnlyAdmin):
         term = search_term.strip()
         return (queryset.filter(Q(task__icontains=term) | Q(unique_key=term)) if term else queryset), False
 
-    def is_bounded(self, chosen: Mapping[str, str], term: str) -> bool:
+    def is_indexed_lookup(self, active_filters: Mapping[str, str], term: str) -> bool:
         """Whether an index bounds the work: for an id, and the running jobs."""
-        is_running = "worker" in chosen or chosen.get("state") in (State.RUNNING, StateFilter.expired)
+        is_running = "worker" in active_filters or active_filters.get("state") in (State.RUNNING, StateFilter.expired)
         return parse_id(term.strip()) is not None or is_running
 
-    def found_by_index(self, term: str) -> list[Any]:
+    def search_by_index(self, term: str) -> list[Any]:
         """Return the live jobs whose unique key this is."""
-        return holders_of(term)
+        return find_jobs_by_unique_key(term)
 
-    def walks_for(self, chosen: Mapping[str, str]) -> Sequence[Walk]:
+    def get_index_scans(self, active_filters: Mapping[str, str]) -> Sequence[IndexScan]:
         """Return the indexes of waiting jobs that the filters ask for."""
-        return walks_for(chosen)
+        return get_index_scans(active_filters)
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
         """Show the list under the number of recently refused endings."""
         extra = {}
-        if display.may_view("rejection"):
+        if display.can_view("rejection"):
             extra = {
-                "recent_refused_endings": recent_refused_endings,
+                "recent_refused_endings": count_recent_rejected_completions,
                 "refused_endings_url": display.admin_url("rejection_changelist", action="endings"),
             }
         return super().changelist_view(request, {**extra, **(extra_context or {})})
@@ -196,16 +196,16 @@ class JobAdmin(ReadOnlyAdmin):
         """Add arguments, result, timeline and the buttons to the page."""
         job = kwargs.get("obj")
         if job is not None:
-            context.update(job_detail.context(job, redact=self.redact))
+            context.update(job_detail.get_context(job, redact=self.redact))
             job.run_after = showable(job.run_after)
             context["verbs"] = [
                 {
-                    "label": verb.label,
-                    "name": verb.name,
-                    "url": self.with_filters(request, display.admin_url(f"job_{verb.name}", job.pk)),
+                    "label": job_action.label,
+                    "name": job_action.name,
+                    "url": self.with_preserved_filters(request, display.admin_url(f"job_{job_action.name}", job.pk)),
                 }
-                for verb in job_detail.verbs(job)
-                if admin_actions.may(request, verb)
+                for job_action in job_detail.get_available_actions(job)
+                if admin_actions.has_action_permission(request, job_action)
             ]
         return super().render_change_form(request, context, *args, **kwargs)
 
@@ -213,11 +213,11 @@ class JobAdmin(ReadOnlyAdmin):
         """Add the buttons' and the download's addresses."""
         views = [
             path(
-                f"<int:job_id>/{verb.name}/",
-                self.admin_site.admin_view(partial(admin_actions.press, self, verb=verb)),
-                name=f"django_pgqueue_job_{verb.name}",
+                f"<int:job_id>/{job_action.name}/",
+                self.admin_site.admin_view(partial(admin_actions.job_button_view, self, job_action=job_action)),
+                name=f"django_pgqueue_job_{job_action.name}",
             )
-            for verb in admin_actions.VERBS.values()
+            for job_action in admin_actions.JOB_ACTIONS.values()
         ]
         views.append(
             path(
@@ -232,9 +232,9 @@ class JobAdmin(ReadOnlyAdmin):
         """Send all of the arguments, the headers or the result as a JSON file."""
         if not self.has_view_permission(request):
             raise PermissionDenied
-        if column not in job_detail.DOCUMENTS or not self.get_queryset(request).filter(pk=job_id).exists():
+        if column not in job_detail.JSON_COLUMNS or not self.get_queryset(request).filter(pk=job_id).exists():
             raise Http404
-        text = job_detail.download(job_id, column, redact=self.redact)
+        text = job_detail.get_json_download(job_id, column, redact=self.redact)
         if text is None:
             raise Http404
         response = HttpResponse(text, content_type="application/json")
@@ -244,36 +244,36 @@ class JobAdmin(ReadOnlyAdmin):
 
     def has_retry_permission(self, request: HttpRequest) -> bool:
         """Whether the user may retry jobs."""
-        return admin_actions.may(request, admin_actions.RETRY)
+        return admin_actions.has_action_permission(request, admin_actions.RETRY)
 
     def has_cancel_permission(self, request: HttpRequest) -> bool:
         """Whether the user may cancel jobs."""
-        return admin_actions.may(request, admin_actions.CANCEL)
+        return admin_actions.has_action_permission(request, admin_actions.CANCEL)
 
     def has_run_now_permission(self, request: HttpRequest) -> bool:
         """Whether the user may run scheduled jobs now."""
-        return admin_actions.may(request, admin_actions.RUN_NOW)
+        return admin_actions.has_action_permission(request, admin_actions.RUN_NOW)
 
     def has_reschedule_permission(self, request: HttpRequest) -> bool:
         """Whether the user may let waiting jobs run at another time."""
-        return admin_actions.may(request, admin_actions.RESCHEDULE)
+        return admin_actions.has_action_permission(request, admin_actions.RESCHEDULE)
 
     def has_move_permission(self, request: HttpRequest) -> bool:
         """Whether the user may move waiting jobs to another queue or priority."""
-        return admin_actions.may(request, admin_actions.MOVE)
+        return admin_actions.has_action_permission(request, admin_actions.MOVE)
 
     def has_revoke_lease_permission(self, request: HttpRequest) -> bool:
         """Whether the user may take running jobs from their workers."""
-        return admin_actions.may(request, admin_actions.REVOKE_LEASE)
+        return admin_actions.has_action_permission(request, admin_actions.REVOKE_LEASE)
 
     def get_deleted_objects(self, objs: Any, request: HttpRequest) -> Any:
         """Return what goes with one job, counted and not listed, for Django's page that asks."""
         (job,) = objs
-        return admin_actions.summary(job), {self.opts.verbose_name: 1}, set(), admin_actions.protectors(job)
+        return admin_actions.describe_deleted_objects(job), {self.opts.verbose_name: 1}, set(), admin_actions.get_protected_objects(job)
 
     def delete_model(self, request: HttpRequest, obj: Any) -> None:
         """Delete one job."""
-        admin_actions.delete_one(obj)
+        admin_actions.delete_job(obj)
 
     def delete_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> Any:
         """Delete one job after asking; say so if its worker holds the row, or other rows refer to it."""
@@ -282,12 +282,12 @@ class JobAdmin(ReadOnlyAdmin):
         except IntegrityError:
             self.message_user(request, _("Other rows refer to the job and forbid it."), messages.WARNING)
             return HttpResponseRedirect(
-                self.with_filters(request, display.admin_url("job_change", object_id))
+                self.with_preserved_filters(request, display.admin_url("job_change", object_id))
             )
         except OperationalError as error:
             if not is_locked(error):
                 raise
             self.message_user(request, _("The job's row is in use; try again."), messages.WARNING)
             return HttpResponseRedirect(
-                self.with_filters(request, display.admin_url("job_change", object_id))
+                self.with_preserved_filters(request, display.admin_url("job_change", object_id))
             )

@@ -19,11 +19,11 @@ from ..models import LimitState
 from ..monitoring.status import MAX_COUNTED_PER_LIMIT, limit_status, format_limit_rule
 from ..operations.limits import change_limit
 from . import display
-from .base import ReadOnlyAdmin, ShownForm
-from .filters import WordFilter
+from .base import ReadOnlyAdmin, HiddenInitialForm
+from .filters import ChoiceFilter
 
 
-def counted(count: int) -> str:
+def format_capped_count(count: int) -> str:
     """Return a bounded count."""
     return (
         str(count)
@@ -41,7 +41,7 @@ def key(limit: Any) -> str:
 @admin.display(description=gettext_lazy("in hand"))
 def active(limit: Any) -> str:
     """Ready and running jobs."""
-    return counted(limit.status.active)
+    return format_capped_count(limit.status.active)
 
 
 @admin.display(description=gettext_lazy("blocked"))
@@ -50,39 +50,39 @@ def blocked(limit: Any) -> str:
     if not limit.status.blocked:
         return "0"
     url = display.admin_url("job_changelist", limit_key=limit.key, state=State.BLOCKED.value)
-    return display.linked(url, counted(limit.status.blocked), style="pgqueue-count")
+    return display.render_link(url, format_capped_count(limit.status.blocked), css_class="pgqueue-count")
 
 
 @admin.display(description=gettext_lazy("what holds"))
-def holds(limit: Any) -> str:
+def effective_limit(limit: Any) -> str:
     """The numbers that hold now."""
-    return limit.status.rule or display.NOTHING
+    return limit.status.rule or display.EMPTY_VALUE
 
 
 @admin.display(description=gettext_lazy("rule of its jobs"))
-def jobs_rule(limit: Any) -> str:
+def declared_limit(limit: Any) -> str:
     """What its newest job brought."""
-    return format_limit_rule(limit.concurrency, limit.rate, limit.burst) or display.NOTHING
+    return format_limit_rule(limit.concurrency, limit.rate, limit.burst) or display.EMPTY_VALUE
 
 
 @admin.display(description=gettext_lazy("set by"))
 def set_by(limit: Any) -> str:
     """Who set other numbers, and when."""
     if limit.set_at is None:
-        return display.NOTHING
+        return display.EMPTY_VALUE
     ago = _("%(age)s ago") % {"age": spoken(limit.clock - limit.set_at)}
-    done = limit.set_by if limit.has_overrides else _("cleared by %(name)s") % {"name": limit.set_by}
-    return format_html("{} {}", done, display.timed(limit.set_at, ago))
+    actor = limit.set_by if limit.has_overrides else _("cleared by %(name)s") % {"name": limit.set_by}
+    return format_html("{} {}", actor, display.render_time(limit.set_at, ago))
 
 
 @admin.display(description=gettext_lazy("next token"))
 def next_token(limit: Any) -> str:
     """When the next job may start, if its rate holds it back."""
     due = limit.status.next_token_in
-    return display.NOTHING if due is None else _("in %(time)s") % {"time": spoken(due)}
+    return display.EMPTY_VALUE if due is None else _("in %(time)s") % {"time": spoken(due)}
 
 
-class SetFilter(WordFilter):
+class OverriddenFilter(ChoiceFilter):
     """Those whose numbers an operator has set."""
 
     title = gettext_lazy("numbers")
@@ -101,7 +101,7 @@ class SetFilter(WordFilter):
         )
 
 
-class LimitForm(ShownForm):
+class LimitForm(HiddenInitialForm):
     """An operator's numbers. Empty ones leave it to the jobs."""
 
     concurrency_override = forms.IntegerField(
@@ -133,12 +133,12 @@ class LimitAdmin(ReadOnlyAdmin):
 
     ordering = ("pk",)
     form = LimitForm
-    list_display = [key, active, blocked, holds, jobs_rule, set_by]
-    list_filter = [SetFilter]
+    list_display = [key, active, blocked, effective_limit, declared_limit, set_by]
+    list_filter = [OverriddenFilter]
     search_fields = ["key"]
     search_help_text = gettext_lazy("A part of a key: of a task's path, or of what comes after it.")
     fieldsets = [
-        (None, {"fields": [(active, blocked, next_token), holds, jobs_rule]}),
+        (None, {"fields": [(active, blocked, next_token), effective_limit, declared_limit]}),
         (
             gettext_lazy("Overrides"),
             {"fields": [*LimitState.OVERRIDE_FIELDS, set_by]},
@@ -157,14 +157,14 @@ class LimitAdmin(ReadOnlyAdmin):
         """Whether the user may change limits."""
         return bool(request.user.has_perm("django_pgqueue.change_limitstate"))
 
-    def rows(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
+    def get_page_objects(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
         """Return the limits of one page of the list with how they stand: two queries."""
-        return _with_status(super().rows(request, ids))
+        return _attach_status(super().get_page_objects(request, ids))
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
         """Return the limit with how it stands."""
-        found = super().get_object(request, object_id, from_field)
-        return found and _with_status([found])[0]
+        limit = super().get_object(request, object_id, from_field)
+        return limit and _attach_status([limit])[0]
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
         """Write the operator's numbers only: workers write the others meanwhile."""
@@ -173,8 +173,8 @@ class LimitAdmin(ReadOnlyAdmin):
             change_limit(obj.key, changes, by=request.user.get_username())
 
 
-def _with_status(limits: list[Any]) -> list[Any]:
-    found = limit_status([limit.key for limit in limits], using=queue_database())
-    for limit, status in zip(limits, found, strict=True):
+def _attach_status(limits: list[Any]) -> list[Any]:
+    statuses = limit_status([limit.key for limit in limits], using=queue_database())
+    for limit, status in zip(limits, statuses, strict=True):
         limit.status = status
     return limits

@@ -26,12 +26,12 @@ from . import display
 from .display import admin_url
 
 # For each statement: every open tab asks again and again, and would take a thread if somebody has locked a table.
-PATIENCE = timedelta(seconds=3)
+STATEMENT_TIMEOUT = timedelta(seconds=3)
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 # In the address of a page that shows the numbers anew: a day's charts are not read again every few seconds.
-REFRESH = "refresh"
+REFRESH_PARAM = "refresh"
 # Which model's permission shows a problem, and a part of the page.
-SEEN_WITH = {
+MODEL_BY_PROBLEM_KIND = {
     health.FAILURES: "failure",
     health.REJECTIONS: "rejection",
     health.DEAD_WORKER: "worker",
@@ -41,29 +41,29 @@ SEEN_WITH = {
 CHART_WIDTH, CHART_HEIGHT = 600, 80
 
 
-def context(request: HttpRequest) -> dict[str, Any]:
+def get_context(request: HttpRequest) -> dict[str, Any]:
     """Return what the page shows: only of what the user may view. Empty if that is nothing."""
-    display.begin(request)
-    may = {model: display.may_view(model) for model in ("job", "failure", "rejection", "worker", "schedule")}
-    if not any(may.values()):
+    display.set_current_request(request)
+    can_view = {model: display.can_view(model) for model in ("job", "failure", "rejection", "worker", "schedule")}
+    if not any(can_view.values()):
         return {}
     using = queue_database()
     try:
         # In a transaction: so a failed statement spoils none of the request's.
-        with limited(using, PATIENCE):
-            found = overview(using=using)
-            hour = _charts(HOUR, timedelta(minutes=1), found, using)
-            day = [] if REFRESH in request.GET else _charts(DAY, timedelta(minutes=15), found, using)
+        with limited(using, STATEMENT_TIMEOUT):
+            data = overview(using=using)
+            hour = _build_charts(HOUR, timedelta(minutes=1), data, using)
+            day = [] if REFRESH_PARAM in request.GET else _build_charts(DAY, timedelta(minutes=15), data, using)
     except DatabaseError as error:
         return {"error": first_line(error)}
     return {
-        "overview": found,
-        "may": may,
-        "sees_all": all(may.values()),
+        "overview": data,
+        "may": can_view,
+        "sees_all": all(can_view.values()),
         "problems": [
-            {"problem": problem, "url": _way_to(problem, found)}
-            for problem in found.problems
-            if may[SEEN_WITH.get(problem.kind, "job")]
+            {"problem": problem, "url": _get_problem_url(problem, data)}
+            for problem in data.problems
+            if can_view[MODEL_BY_PROBLEM_KIND.get(problem.kind, "job")]
         ],
         "queues": [
             {
@@ -72,28 +72,28 @@ def context(request: HttpRequest) -> dict[str, Any]:
                 "running": format_capped_count(queue.status.running),
                 "blocked": format_capped_count(queue.status.blocked, MAX_COUNTED_BLOCKED_JOBS),
                 "scheduled": format_capped_count(queue.status.scheduled),
-                "tone": _tone(queue.health),
+                "tone": _get_badge_variant(queue.health),
                 "is_wrong": queue.health in health.UNHEALTHY_STATUSES,  # why is said on top
                 "url": admin_url("job_changelist", queue=queue.name),
             }
-            for queue in found.queues
+            for queue in data.queues
         ],
         "health": [
             (state.label, count)
             for state in WorkerHealth
-            if (count := sum(worker.health == state for worker in found.workers))
+            if (count := sum(worker.health == state for worker in data.workers))
         ],
         "workers": [
-            {"worker": worker, "url": admin_url("worker_change", worker.id)} for worker in found.workers
+            {"worker": worker, "url": admin_url("worker_change", worker.id)} for worker in data.workers
         ],
-        "failures": [{"group": group, "url": _way_to_group(group)} for group in found.failures],
-        "reruns": [{"rerun": rerun, "url": admin_url("job_change", rerun.job_id)} for rerun in found.reruns],
+        "failures": [{"group": group, "url": _get_failure_group_url(group)} for group in data.failures],
+        "reruns": [{"rerun": rerun, "url": admin_url("job_change", rerun.job_id)} for rerun in data.reruns],
         "hour": hour,
         "day": day,
     }
 
 
-def _tone(queue_health: QueueHealth) -> str:
+def _get_badge_variant(queue_health: QueueHealth) -> str:
     """Return the class of a badge that says how a queue fares."""
     return {
         QueueHealth.IDLE: "plain",
@@ -103,11 +103,11 @@ def _tone(queue_health: QueueHealth) -> str:
     }.get(queue_health, "failed")
 
 
-def _way_to(problem: Problem, found: Overview) -> str:
+def _get_problem_url(problem: Problem, data: Overview) -> str:
     """Return the address of the page from which a problem can be mended; empty if there is none for the user."""
     match problem.kind:
         case QueueHealth.STUCK:
-            expired = any(queue.name == problem.subject and queue.status.expired for queue in found.queues)
+            expired = any(queue.name == problem.subject and queue.status.expired for queue in data.queues)
             return admin_url("job_changelist", queue=problem.subject, state="expired" if expired else "ready")
         case QueueHealth.UNSERVED | QueueHealth.BEHIND:
             return admin_url("job_changelist", queue=problem.subject)
@@ -115,7 +115,7 @@ def _way_to(problem: Problem, found: Overview) -> str:
             return admin_url("worker_changelist")
         case health.FAILURES:
             return next(
-                (_way_to_group(group) for group in found.failures if group.task == problem.subject), ""
+                (_get_failure_group_url(group) for group in data.failures if group.task == problem.subject), ""
             )
         case health.REJECTIONS:
             return admin_url("rejection_changelist", action="endings")
@@ -126,54 +126,54 @@ def _way_to(problem: Problem, found: Overview) -> str:
     return ""
 
 
-def _way_to_group(group: FailureGroup) -> str:
+def _get_failure_group_url(group: FailureGroup) -> str:
     return admin_url("failure_groups", task=group.task, exception_class=group.exception_class)
 
 
-def _charts(over: timedelta, step: timedelta, found: Overview, using: str) -> list[Chart]:
+def _build_charts(period: timedelta, step: timedelta, data: Overview, using: str) -> list[Chart]:
     """Return what became of attempts, and for how long jobs waited, in each step of a time."""
-    steps = fetch_time_series(over, step=step, using=using)
-    if over == HOUR:
+    steps = fetch_time_series(period, step=step, using=using)
+    if period == HOUR:
         attempts, waits = _("Attempts a minute, last hour"), _("Mean wait in seconds, last hour")
     else:
         attempts, waits = _("Attempts in 15 minutes, last day"), _("Mean wait in seconds, last day")
 
-    def failed(item: TimeSeriesPoint) -> int:
+    def count_failed_attempts(item: TimeSeriesPoint) -> int:
         return item.failed + item.retried
 
     return [
-        stacked(
+        build_stacked_chart(
             attempts,
             [(_("done"), "done"), (_("failed"), "failed")],
-            [(item.since, (item.done, failed(item))) for item in steps],
-            until=found.at,
-            over=over,
+            [(item.since, (item.done, count_failed_attempts(item))) for item in steps],
+            until=data.at,
+            period=period,
             step=step,
         ),
-        stacked(
+        build_stacked_chart(
             waits,
             [(_("seconds"), "wait")],
             [(item.since, (round(item.wait_seconds / item.claimed, 3),)) for item in steps if item.claimed],
-            until=found.at,
-            over=over,
+            until=data.at,
+            period=period,
             step=step,
         ),
     ]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Bar:
+class ChartBar:
     """A part of a column, in the units of the picture, and its `tone`: a class of the stylesheet."""
 
     x: float
     y: float
     width: float
     height: float
-    tone: str
+    variant: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Row:
+class ChartTableRow:
     """What a column shows, for the table behind the picture."""
 
     since: datetime
@@ -186,48 +186,48 @@ class Chart:
 
     title: str
     names: tuple[str, ...]
-    tones: tuple[str, ...]
-    bars: tuple[Bar, ...]
-    rows: tuple[Row, ...]
-    most: float
+    variants: tuple[str, ...]
+    bars: tuple[ChartBar, ...]
+    rows: tuple[ChartTableRow, ...]
+    max_value: float
     width: int = CHART_WIDTH
     height: int = CHART_HEIGHT
 
 
-def stacked(
+def build_stacked_chart(
     title: str,
     series: Sequence[tuple[str, str]],
     points: Sequence[tuple[datetime, Sequence[float]]],
     *,
     until: datetime,
-    over: timedelta,
+    period: timedelta,
     step: timedelta,
 ) -> Chart:
     """Return columns for the time before `until`, each of one or more values on top of each other.
 
     `series` gives each value its name and its tone; `points` may leave out steps in which there was nothing.
     """
-    names, tones = tuple(name for name, _ in series), tuple(tone for _, tone in series)
-    columns = over / step + 1
-    wide = CHART_WIDTH / columns
-    begin = until - over
-    most = max((sum(values) for _, values in points), default=0.0)
+    names, variants = tuple(name for name, _ in series), tuple(variant for _, variant in series)
+    columns = period / step + 1
+    column_width = CHART_WIDTH / columns
+    start = until - period
+    max_value = max((sum(values) for _, values in points), default=0.0)
     bars = []
     for since, values in points:
-        x = max((since - begin) / step, 0.0) * wide
+        x = max((since - start) / step, 0.0) * column_width
         top = float(CHART_HEIGHT)
-        for value, tone in zip(values, tones, strict=True):
+        for value, variant in zip(values, variants, strict=True):
             if value > 0:
-                tall = max(value / most * CHART_HEIGHT, 1.0)
-                top -= tall
+                height = max(value / max_value * CHART_HEIGHT, 1.0)
+                top -= height
                 bars.append(
-                    Bar(
+                    ChartBar(
                         x=round(x, 2),
                         y=round(top, 2),
-                        width=round(wide * 0.85, 2),
-                        height=round(tall, 2),
-                        tone=tone,
+                        width=round(column_width * 0.85, 2),
+                        height=round(height, 2),
+                        variant=variant,
                     )
                 )
-    rows = tuple(Row(since=since, values=tuple(values)) for since, values in reversed(points))
-    return Chart(title=title, names=names, tones=tones, bars=tuple(bars), rows=rows, most=most)
+    rows = tuple(ChartTableRow(since=since, values=tuple(values)) for since, values in reversed(points))
+    return Chart(title=title, names=names, variants=variants, bars=tuple(bars), rows=rows, max_value=max_value)

@@ -25,11 +25,11 @@ from ..models.querysets import IS_PAUSED
 from ..monitoring.status import MAX_COUNTED_BLOCKED_JOBS, MAX_COUNTED_JOBS, QueueStatus, format_capped_count, queue_status
 from ..operations.queues import pause_queue, resume_queue, set_queue_concurrency
 from . import display
-from .base import ReadOnlyAdmin, ShownForm
+from .base import ReadOnlyAdmin, HiddenInitialForm
 from .changelist import BoundedChangeList
 
 # Of a job.
-IS_OF_PAUSED = Exists(Queue.objects.filter(IS_PAUSED, Q(name=OuterRef("queue")) | Q(name=ALL_QUEUES)))
+JOB_QUEUE_IS_PAUSED = Exists(Queue.objects.filter(IS_PAUSED, Q(name=OuterRef("queue")) | Q(name=ALL_QUEUES)))
 
 
 @admin.display(description=gettext_lazy("queue"))
@@ -47,7 +47,7 @@ def state(queue: Any) -> str:
     badge = format_html('<span class="pgqueue-badge pgqueue-failed">{}</span>', _("paused"))
     if not status.has_pause:
         return format_html('{} <span class="pgqueue-quiet">{}</span>', badge, _("with every queue"))
-    parts = [_("by %(name)s") % {"name": display.cut(status.paused_by, 60)}] if status.paused_by else []
+    parts = [_("by %(name)s") % {"name": display.truncate(status.paused_by, 60)}] if status.paused_by else []
     if status.paused_at:
         parts.append(_("since %(age)s") % {"age": spoken(status.at - status.paused_at)})
     if status.resume_at:
@@ -56,41 +56,41 @@ def state(queue: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("at once"))
-def at_once(queue: Any) -> str:
+def concurrency_limit(queue: Any) -> str:
     """How many of its jobs may run at once, over all workers."""
-    return str(queue.status.concurrency or display.NOTHING)
+    return str(queue.status.concurrency or display.EMPTY_VALUE)
 
 
-def _counter(of: State) -> Any:
-    @admin.display(description=of.label)
-    def shown(queue: Any) -> str:
+def _job_count_column(job_state: State) -> Any:
+    @admin.display(description=job_state.label)
+    def render_count(queue: Any) -> str:
         if queue.name == ALL_QUEUES:
             return ""
-        count = getattr(queue.status, of.value)
-        url = display.admin_url("job_changelist", queue=queue.name, state=of.value)
-        most = MAX_COUNTED_BLOCKED_JOBS if of == State.BLOCKED else MAX_COUNTED_JOBS
-        return display.linked(url, format_capped_count(count, most), style="pgqueue-count") if count else "0"
+        count = getattr(queue.status, job_state.value)
+        url = display.admin_url("job_changelist", queue=queue.name, state=job_state.value)
+        max_count = MAX_COUNTED_BLOCKED_JOBS if job_state == State.BLOCKED else MAX_COUNTED_JOBS
+        return display.render_link(url, format_capped_count(count, max_count), css_class="pgqueue-count") if count else "0"
 
-    shown.__name__ = of.value
-    return shown
+    render_count.__name__ = job_state.value
+    return render_count
 
 
-COUNTS = [_counter(of) for of in (State.READY, State.RUNNING, State.SCHEDULED, State.BLOCKED)]
+COUNT_COLUMNS = [_job_count_column(job_state) for job_state in (State.READY, State.RUNNING, State.SCHEDULED, State.BLOCKED)]
 
 
 @admin.action(permissions=["change"], description=gettext_lazy("Pause selected queues"))
 def pause_queues(queue_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
     """Let no more of their jobs begin."""
-    queue_admin.tell_each(request, partial(pause_queue, by=request.user.get_username()), _("Paused"))
+    queue_admin.apply_to_selected(request, partial(pause_queue, by=request.user.get_username()), _("Paused"))
 
 
 @admin.action(permissions=["change"], description=gettext_lazy("Resume selected queues"))
 def resume_queues(queue_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
     """Let their jobs begin again."""
-    queue_admin.tell_each(request, resume_queue, _("Resumed"))
+    queue_admin.apply_to_selected(request, resume_queue, _("Resumed"))
 
 
-def with_status(status: QueueStatus) -> Queue:
+def queue_from_status(status: QueueStatus) -> Queue:
     """Return a queue as the pages take it: a row, whether it has one or not."""
     resume_at = status.resume_at and showable(status.resume_at)
     queue = Queue(name=status.name, resume_at=resume_at, concurrency=status.concurrency)
@@ -98,7 +98,7 @@ def with_status(status: QueueStatus) -> Queue:
     return queue
 
 
-class DateAndTime(AdminSplitDateTime):
+class AccessibleSplitDateTime(AdminSplitDateTime):
     """Django's two fields for a time, whose labels screen readers find too."""
 
     def get_context(self, name: str, value: Any, attrs: Any) -> dict[str, Any]:
@@ -109,7 +109,7 @@ class DateAndTime(AdminSplitDateTime):
         return context
 
 
-class QueueForm(ShownForm):
+class QueueForm(HiddenInitialForm):
     """What a queue is told."""
 
     is_paused = forms.BooleanField(
@@ -120,7 +120,7 @@ class QueueForm(ShownForm):
     resume_at = forms.SplitDateTimeField(
         label=gettext_lazy("Resume at"),
         required=False,
-        widget=DateAndTime,
+        widget=AccessibleSplitDateTime,
         help_text=gettext_lazy("Empty: when somebody resumes it."),
     )
     concurrency = forms.IntegerField(
@@ -139,26 +139,26 @@ class QueueForm(ShownForm):
 
     def clean(self) -> dict[str, Any]:
         """Refuse a time at which no pause would end, unless the pause was taken out beside it."""
-        given: dict[str, Any] = super().clean() or self.cleaned_data
+        cleaned_data: dict[str, Any] = super().clean() or self.cleaned_data
         is_new = "resume_at" in self.changed_data and "is_paused" not in self.changed_data
-        if is_new and given.get("resume_at") and not given.get("is_paused"):
+        if is_new and cleaned_data.get("resume_at") and not cleaned_data.get("is_paused"):
             self.add_error("resume_at", _("A pause ends at this time: tick “Paused” too."))
-        return given
+        return cleaned_data
 
 
-class QueueList(BoundedChangeList):
+class QueueChangeList(BoundedChangeList):
     """Every queue that has jobs, is in TASKS or is told something: most have no row of their own."""
 
     def get_results(self, request: HttpRequest) -> None:
         """Fetch how the queues stand, in one query."""
-        found = [with_status(status) for status in queue_status(using=queue_database())]
-        if all(queue.name != ALL_QUEUES for queue in found):
-            found = [
-                with_status(status) for status in queue_status([ALL_QUEUES], using=queue_database())
-            ] + found
-        self.result_list = found
-        self.result_count = len(found)
-        self.paginator = Paginator(found, max(len(found), 1))
+        queues = [queue_from_status(status) for status in queue_status(using=queue_database())]
+        if all(queue.name != ALL_QUEUES for queue in queues):
+            queues = [
+                queue_from_status(status) for status in queue_status([ALL_QUEUES], using=queue_database())
+            ] + queues
+        self.result_list = queues
+        self.result_count = len(queues)
+        self.paginator = Paginator(queues, max(len(queues), 1))
         self.full_result_count = None
         self.show_full_result_count = self.can_show_all = self.multi_page = False
         self.show_admin_actions = True
@@ -170,16 +170,16 @@ class QueueAdmin(ReadOnlyAdmin):
 
     ordering = ("pk",)
     form = QueueForm
-    list_display = [name, state, at_once, *COUNTS]
+    list_display = [name, state, concurrency_limit, *COUNT_COLUMNS]
     actions = [pause_queues, resume_queues]
     fieldsets = [
-        (None, {"fields": [name, state, tuple(COUNTS)]}),
+        (None, {"fields": [name, state, tuple(COUNT_COLUMNS)]}),
         (gettext_lazy("What it is told"), {"fields": ["is_paused", "resume_at", "concurrency"]}),
     ]
 
-    def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[QueueList]:
+    def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[QueueChangeList]:
         """Return the list of all queues."""
-        return QueueList
+        return QueueChangeList
 
     def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         """Whether the user may change queues."""
@@ -187,42 +187,42 @@ class QueueAdmin(ReadOnlyAdmin):
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
         """Return how the queue stands; for `*` no concurrency is asked."""
-        told = ["is_paused", "resume_at"] + ["concurrency"] * (obj is None or obj.name != ALL_QUEUES)
-        return [field for field in super().get_readonly_fields(request, obj) if field not in told]
+        editable = ["is_paused", "resume_at"] + ["concurrency"] * (obj is None or obj.name != ALL_QUEUES)
+        return [field for field in super().get_readonly_fields(request, obj) if field not in editable]
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
         """Return the queue of this name, whether it has a row or not; None if nothing is known of it."""
         (status,) = queue_status([object_id], using=queue_database())
-        return with_status(status) if status.is_known or status.has_pause or status.concurrency else None
+        return queue_from_status(status) if status.is_known or status.has_pause or status.concurrency else None
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
         """Tell the queue what has changed in the form."""
-        given = form.cleaned_data
+        cleaned_data = form.cleaned_data
         if {"is_paused", "resume_at"} & {*form.changed_data}:
-            if given["is_paused"]:
-                pause_queue(obj.name, until=given["resume_at"], by=request.user.get_username())
+            if cleaned_data["is_paused"]:
+                pause_queue(obj.name, until=cleaned_data["resume_at"], by=request.user.get_username())
             else:
                 resume_queue(obj.name)
         if "concurrency" in form.changed_data:
-            set_queue_concurrency(obj.name, given["concurrency"])
+            set_queue_concurrency(obj.name, cleaned_data["concurrency"])
 
-    def tell_each(self, request: HttpRequest, what: Callable[[str], QueueStatus], done: str) -> None:
+    def apply_to_selected(self, request: HttpRequest, operation: Callable[[str], QueueStatus], label: str) -> None:
         """Tell the ticked queues something; say so of what can be no queue's name."""
         for queue in request.POST.getlist(ACTION_CHECKBOX_NAME):
             try:
-                self.tell(request, what(queue), done)
+                self.report_change(request, operation(queue), label)
             except ValueError as error:
                 self.message_user(request, str(error), messages.ERROR)
 
-    def tell(self, request: HttpRequest, queue: QueueStatus, done: str) -> None:
+    def report_change(self, request: HttpRequest, queue: QueueStatus, label: str) -> None:
         """Say what was done to a queue, and note it in its history."""
-        self.log_change(request, with_status(queue), done)
-        said = f"{done}: {name(queue)}."
+        self.log_change(request, queue_from_status(queue), label)
+        message = f"{label}: {name(queue)}."
         if queue.are_all_paused and not queue.has_pause:
             self.message_user(
-                request, _("%(said)s Every queue is still paused.") % {"said": said}, messages.WARNING
+                request, _("%(said)s Every queue is still paused.") % {"said": message}, messages.WARNING
             )
         elif not queue.is_known:
-            self.message_user(request, _("%(said)s It has no jobs.") % {"said": said}, messages.WARNING)
+            self.message_user(request, _("%(said)s It has no jobs.") % {"said": message}, messages.WARNING)
         else:
-            self.message_user(request, said)
+            self.message_user(request, message)

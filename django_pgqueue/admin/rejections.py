@@ -14,24 +14,24 @@ from ..constants import Action, State, Verdict
 from ..formatting import spoken
 from ..models import Rejection
 from . import display
-from .base import RecordAdmin
-from .filters import BeforeFilter, JobFilter, OverFilter, WordFilter
+from .base import JobRecordAdmin
+from .filters import BeforeIdFilter, JobFilter, PeriodFilter, ChoiceFilter
 
 
 @admin.display(description=gettext_lazy("verdict"))
 def verdict(rejection: Any) -> str:
     """Why the write was refused."""
-    return display.badge(rejection.verdict, Verdict, tone="failed")
+    return display.render_badge(rejection.verdict, Verdict, variant="failed")
 
 
 @admin.display(description=gettext_lazy("refused write"))
 def action(rejection: Any) -> str:
     """Which write was refused."""
-    return display.badge(rejection.action, Action, tone="plain")
+    return display.render_badge(rejection.action, Action, variant="plain")
 
 
 @admin.display(description=gettext_lazy("generation"))
-def against(rejection: Any) -> str:
+def fencing_token(rejection: Any) -> str:
     """The writer's generation, and the job's at that moment."""
     if rejection.current_generation is None:
         return str(rejection.generation)
@@ -47,34 +47,34 @@ def against(rejection: Any) -> str:
 @admin.display(description=gettext_lazy("late by"))
 def late_by(rejection: Any) -> str:
     """How long after the loss the write came."""
-    return display.NOTHING if rejection.late_by is None else spoken(rejection.late_by)
+    return display.EMPTY_VALUE if rejection.late_by is None else spoken(rejection.late_by)
 
 
 @admin.display(description=gettext_lazy("seen state"))
 def seen_state(rejection: Any) -> str:
     """What the job's row said when the write was refused; nothing if it was gone."""
-    return display.badge(rejection.seen_state, State) if rejection.seen_state else display.NOTHING
+    return display.render_badge(rejection.seen_state, State) if rejection.seen_state else display.EMPTY_VALUE
 
 
-class ActionFilter(WordFilter):
+class ActionFilter(ChoiceFilter):
     """By the refused write."""
 
     title = gettext_lazy("action")
     parameter_name = "action"
-    endings = "endings"
+    completions = "endings"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
         """Return the writes that can be refused."""
-        return [(self.endings, gettext_lazy("complete or fail")), *Action.choices]
+        return [(self.completions, gettext_lazy("complete or fail")), *Action.choices]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the refusals of the chosen write."""
-        if self.value() == self.endings:
+        if self.value() == self.completions:
             return queryset.completions()  # type: ignore[attr-defined, no-any-return]
         return super().queryset(request, queryset)
 
 
-class VerdictFilter(WordFilter):
+class VerdictFilter(ChoiceFilter):
     """By verdict."""
 
     title = gettext_lazy("verdict")
@@ -86,35 +86,35 @@ class VerdictFilter(WordFilter):
 
 
 @admin.register(Rejection)
-class RejectionAdmin(RecordAdmin):
+class RejectionAdmin(JobRecordAdmin):
     """Refused writes: who, which generation against which, and why."""
 
     list_display = [
-        display.number,
-        display.when,
+        display.row_id,
+        display.created_ago,
         display.job_link,
         action,
         verdict,
-        against,
+        fencing_token,
         late_by,
         seen_state,
         display.worker,
     ]
-    list_filter = [OverFilter, ActionFilter, VerdictFilter, JobFilter, BeforeFilter]
-    searched = "worker__startswith"
+    list_filter = [PeriodFilter, ActionFilter, VerdictFilter, JobFilter, BeforeIdFilter]
+    search_lookup = "worker__startswith"
     search_help_text = gettext_lazy("A job's id, or the beginning of a worker's name.")
     fieldsets = [
         (
             None,
-            {"fields": [display.job_link, action, verdict, against, late_by]},
+            {"fields": [display.job_link, action, verdict, fencing_token, late_by]},
         ),
         (
             gettext_lazy("What the job's row said then"),
             {
                 "fields": [
                     seen_state,
-                    display.moment(Rejection, "seen_claimed_at"),
-                    display.moment(Rejection, "seen_lease_until"),
+                    display.timestamp_field(Rejection, "seen_claimed_at"),
+                    display.timestamp_field(Rejection, "seen_lease_until"),
                 ]
             },
         ),
@@ -123,8 +123,8 @@ class RejectionAdmin(RecordAdmin):
             {
                 "fields": [
                     "worker",
-                    display.moment(Rejection, "claimed_at"),
-                    display.moment(Rejection, "created_at"),
+                    display.timestamp_field(Rejection, "claimed_at"),
+                    display.timestamp_field(Rejection, "created_at"),
                 ]
             },
         ),

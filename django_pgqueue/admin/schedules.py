@@ -25,47 +25,47 @@ from ..operations.schedules import LISTED_OCCURRENCES, change_schedule, check_sc
 from ..serialization import plain_arguments
 from ..tasks.schedules import parse
 from . import confirmation, display
-from .base import ReadOnlyAdmin, ShownForm
-from .filters import WordFilter
+from .base import ReadOnlyAdmin, HiddenInitialForm
+from .filters import ChoiceFilter
 
 # What people may change of each schedule, and of one that no task declares.
-TOLD = ("enabled", "catch_up", "overlap")
-OF_PEOPLE = ("name", "task", "arguments", "queue", "rule", "time_zone", *TOLD)
+ALWAYS_EDITABLE_FIELDS = ("enabled", "catch_up", "overlap")
+MANUAL_SCHEDULE_FIELDS = ("name", "task", "arguments", "queue", "rule", "time_zone", *ALWAYS_EDITABLE_FIELDS)
 
 
 @admin.action(permissions=["run"], description=gettext_lazy("Run selected schedules now"))
 def run_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Make a job of each now, beside its occurrences; ask once if it is the whole list."""
-    chosen = list(queryset)
-    if confirmation.is_whole_list(request) and not confirmation.is_sure(request):
-        question = ngettext("Run %(count)s schedule now?", "Run %(count)s schedules now?", len(chosen))
-        return confirmation.ask(
+    schedules = list(queryset)
+    if confirmation.is_select_across(request) and not confirmation.is_confirmed(request):
+        question = ngettext("Run %(count)s schedule now?", "Run %(count)s schedules now?", len(schedules))
+        return confirmation.render_confirmation(
             schedule_admin,
             request,
-            [schedule.pk for schedule in chosen],
+            [schedule.pk for schedule in schedules],
             title=_("Run now"),
-            question=question % {"count": len(chosen)},
+            question=question % {"count": len(schedules)},
             action="run_schedules",
-            back=request.get_full_path(),
+            back_url=request.get_full_path(),
         )
-    for schedule in chosen:
-        schedule_admin.run(request, schedule)
+    for schedule in schedules:
+        schedule_admin.run_and_report(request, schedule)
     return None
 
 
 @admin.action(permissions=["change"], description=gettext_lazy("Enable selected schedules"))
 def enable_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
     """Let them go on, from their next occurrences on."""
-    schedule_admin.tell(request, queryset, enable_schedule, _("Enabled"))
+    schedule_admin.apply_to_selected(request, queryset, enable_schedule, _("Enabled"))
 
 
 @admin.action(permissions=["change"], description=gettext_lazy("Disable selected schedules"))
 def disable_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
     """Let them make no more jobs."""
-    schedule_admin.tell(request, queryset, disable_schedule, _("Disabled"))
+    schedule_admin.apply_to_selected(request, queryset, disable_schedule, _("Disabled"))
 
 
-class EnabledFilter(WordFilter):
+class EnabledFilter(ChoiceFilter):
     """Those that are enabled, or not, or that say why they make no job."""
 
     title = gettext_lazy("state")
@@ -82,7 +82,7 @@ class EnabledFilter(WordFilter):
         return queryset.filter(enabled=self.value() == "enabled") if self.value() else queryset
 
 
-class ScheduleForm(ShownForm):
+class ScheduleForm(HiddenInitialForm):
     """Refuses a rule that is none, and a schedule that could make no job."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -93,40 +93,40 @@ class ScheduleForm(ShownForm):
     def clean_time_zone(self) -> str:
         """Refuse a time zone that nobody knows."""
         name = str(self.cleaned_data["time_zone"])
-        _read("every day", name)
+        _normalize_rule("every day", name)
         return name
 
     def clean_arguments(self) -> Any:
         """Refuse what is not of the form that jobs have, of anything else they would get nothing; and what none can."""
-        given = self.cleaned_data["arguments"] or {}
+        data = self.cleaned_data["arguments"] or {}
         if (
-            not isinstance(given, dict)
-            or given.keys() - {"args", "kwargs"}
-            or not isinstance(given.get("args", []), list)
-            or not isinstance(given.get("kwargs", {}), dict)
+            not isinstance(data, dict)
+            or data.keys() - {"args", "kwargs"}
+            or not isinstance(data.get("args", []), list)
+            or not isinstance(data.get("kwargs", {}), dict)
         ):
             raise ValidationError(_('Write the arguments as {"args": [], "kwargs": {"days": 30}}.'))
         try:
-            args, kwargs = plain_arguments(given.get("args", []), given.get("kwargs", {}))
+            args, kwargs = plain_arguments(data.get("args", []), data.get("kwargs", {}))
         except InvalidPayload as error:
             raise ValidationError(str(error)) from None
         return {"args": args, "kwargs": kwargs}
 
     def clean(self) -> dict[str, Any]:
         """Refuse a rule that is none, and a task that cannot be called so."""
-        given: dict[str, Any] = super().clean() or self.cleaned_data
-        if "rule" in given and "time_zone" in given:
+        data: dict[str, Any] = super().clean() or self.cleaned_data
+        if "rule" in data and "time_zone" in data:
             try:
-                given["rule"] = _read(given["rule"], given["time_zone"])
+                data["rule"] = _normalize_rule(data["rule"], data["time_zone"])
             except ValidationError as error:
                 self.add_error("rule", error)
-        job = {"task", "arguments", "queue"}
-        if {"name", *job} <= given.keys() and job & {*self.changed_data}:
+        job_fields = {"task", "arguments", "queue"}
+        if {"name", *job_fields} <= data.keys() and job_fields & {*self.changed_data}:
             try:
-                check_schedule(Schedule(**{name: given[name] for name in ("name", *job)}))
+                check_schedule(Schedule(**{name: data[name] for name in ("name", *job_fields)}))
             except ValueError as error:
                 self.add_error(None, str(error))
-        return given
+        return data
 
     def validate_unique(self) -> None:
         """Look for the name in the queue's own database."""
@@ -139,14 +139,14 @@ class ScheduleForm(ShownForm):
 def state(schedule: Any) -> str:
     """Whether it makes jobs."""
     if not schedule.enabled:
-        tone, text = ("failed", _("disabled")) if schedule.error else ("cancelled", _("disabled"))
+        variant, text = ("failed", _("disabled")) if schedule.error else ("cancelled", _("disabled"))
     elif schedule.error or schedule.status.problem:
-        tone, text = "failed", _("makes no job")
+        variant, text = "failed", _("makes no job")
     elif schedule.status.is_overdue:
-        tone, text = "failed", _("overdue")
+        variant, text = "failed", _("overdue")
     else:
-        tone, text = "done", _("enabled")
-    return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', tone, text)
+        variant, text = "done", _("enabled")
+    return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', variant, text)
 
 
 @admin.display(description=gettext_lazy("due"))
@@ -159,9 +159,9 @@ def description(schedule: Any) -> str:
 def next_run_at(schedule: Any) -> str:
     """The next occurrence on the schedule's own clocks."""
     return (
-        _occurrence(schedule, schedule.status.occurrences[0])
+        _render_occurrence(schedule, schedule.status.occurrences[0])
         if schedule.status.occurrences
-        else display.NOTHING
+        else display.EMPTY_VALUE
     )
 
 
@@ -169,19 +169,19 @@ def next_run_at(schedule: Any) -> str:
 def last_run_at(schedule: Any) -> str:
     """The last occurrence that got a job, or was left out."""
     last = schedule.status.last_run_at
-    return display.NOTHING if last is None else _occurrence(schedule, last)
+    return display.EMPTY_VALUE if last is None else _render_occurrence(schedule, last)
 
 
 @admin.display(description=gettext_lazy("last job"))
 def last_job(schedule: Any) -> str:
     """The last job with its state, linked to its page."""
-    found, job_id = schedule.status.last_job_state, schedule.last_job_id
+    job_state, job_id = schedule.status.last_job_state, schedule.last_job_id
     if job_id is None:
-        return display.NOTHING
-    if found is None:
+        return display.EMPTY_VALUE
+    if job_state is None:
         return _("%(job)s, deleted since") % {"job": job_id}
     url = display.admin_url("job_change", job_id)
-    return format_html("{} {}", display.linked(url, str(job_id)), display.badge(found, State))
+    return format_html("{} {}", display.render_link(url, str(job_id)), display.render_badge(job_state, State))
 
 
 @admin.register(Schedule)
@@ -211,24 +211,24 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def get_fieldsets(self, request: HttpRequest, obj: Any = None) -> Any:
         """Return what a new schedule needs; of an old one also how it stands."""
         # Who may not change the arguments sees them without what looks like a secret.
-        arguments = "arguments" if "arguments" in self._changeable(request, obj) else "shown_arguments"
-        what = (None, {"fields": ["name", "task", arguments, "queue"]})
-        when = (gettext_lazy("When"), {"fields": ["rule", "time_zone", *TOLD]})
+        arguments = "arguments" if "arguments" in self._get_editable_fields(request, obj) else "redacted_arguments"
+        task_fieldset = (None, {"fields": ["name", "task", arguments, "queue"]})
+        timing_fieldset = (gettext_lazy("When"), {"fields": ["rule", "time_zone", *ALWAYS_EDITABLE_FIELDS]})
         if obj is None:
-            return [what, when]
-        return [(None, {"fields": STANDING}), what, when]
+            return [task_fieldset, timing_fieldset]
+        return [(None, {"fields": STATUS_FIELDS}), task_fieldset, timing_fieldset]
 
     @admin.display(description=gettext_lazy("arguments"))
-    def shown_arguments(self, schedule: Any) -> str:
+    def redacted_arguments(self, schedule: Any) -> str:
         """The arguments as `redact` leaves them."""
-        text = display.indented(self.redact(schedule.arguments))
+        text = display.format_json(self.redact(schedule.arguments))
         return format_html('<pre class="pgqueue-pre" dir="ltr">{}</pre>', text)
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
         """Return how it stands, and what the code decides."""
-        shown = [field for _title, each in self.get_fieldsets(request, obj) for field in each["fields"]]
-        changeable = self._changeable(request, obj)
-        return [field for field in shown if field not in changeable]
+        fields = [field for _title, options in self.get_fieldsets(request, obj) for field in options["fields"]]
+        editable = self._get_editable_fields(request, obj)
+        return [field for field in fields if field not in editable]
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         """Whether the user may add schedules."""
@@ -246,15 +246,15 @@ class ScheduleAdmin(ReadOnlyAdmin):
         """Whether the user may delete schedules; one that a task declares would be back after the next `migrate`."""
         return not getattr(obj, "declared", None) and super().has_delete_permission(request, obj)
 
-    def rows(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
+    def get_page_objects(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
         """Return the schedules of one page of the list with how they stand: two queries."""
-        return with_status(super().rows(request, ids))
+        return attach_status(super().get_page_objects(request, ids))
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
         """Return the schedule with how it stands."""
-        found = super().get_object(request, object_id, from_field)
+        schedule = super().get_object(request, object_id, from_field)
         # Somebody may have deleted or renamed it between the two queries.
-        return next(iter(with_status([found] if found else [])), None)
+        return next(iter(attach_status([schedule] if schedule else [])), None)
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
         """Write a new schedule, or what has changed in the form: workers write the rest meanwhile."""
@@ -267,7 +267,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         """Add the button."""
         schedule = kwargs.get("obj")
         if schedule is not None and self.has_run_permission(request):
-            context["run_url"] = self.with_filters(request, display.admin_url("schedule_run", schedule.pk))
+            context["run_url"] = self.with_preserved_filters(request, display.admin_url("schedule_run", schedule.pk))
         return super().render_change_form(request, context, *args, **kwargs)
 
     def get_urls(self) -> list[URLPattern]:
@@ -288,7 +288,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         """Answer what a rule means, for the page on which it is typed."""
         if not (self.has_add_permission(request) or self.has_change_permission(request)):
             raise PermissionDenied
-        return JsonResponse(preview(request.GET.get("rule", ""), request.GET.get("time_zone", "")))
+        return JsonResponse(preview_rule(request.GET.get("rule", ""), request.GET.get("time_zone", "")))
 
     def run_view(self, request: HttpRequest, schedule_id: int) -> HttpResponse:
         """Make a job of one schedule now, for the button on its page; by POST only."""
@@ -297,12 +297,12 @@ class ScheduleAdmin(ReadOnlyAdmin):
         if not (self.has_view_permission(request) and self.has_run_permission(request)):
             raise PermissionDenied
         for schedule in self.get_queryset(request).filter(pk=schedule_id):
-            self.run(request, schedule)
+            self.run_and_report(request, schedule)
         return HttpResponseRedirect(
-            self.with_filters(request, display.admin_url("schedule_change", schedule_id))
+            self.with_preserved_filters(request, display.admin_url("schedule_change", schedule_id))
         )
 
-    def run(self, request: HttpRequest, schedule: Any) -> None:
+    def run_and_report(self, request: HttpRequest, schedule: Any) -> None:
         """Make a job of a schedule now, note it in its history, and say what has come of it."""
         try:
             result: Any = run_schedule(schedule.name, request.user.get_username())
@@ -315,42 +315,42 @@ class ScheduleAdmin(ReadOnlyAdmin):
             if result.existing
             else _("Job {} of {} is enqueued.")
         )
-        link = display.linked(display.admin_url("job_change", result.id), result.id)
+        link = display.render_link(display.admin_url("job_change", result.id), result.id)
         self.message_user(request, format_html(text, link, schedule.name))
 
-    def tell(
-        self, request: HttpRequest, queryset: QuerySet[Any], what: Callable[..., Any], done: str
+    def apply_to_selected(
+        self, request: HttpRequest, queryset: QuerySet[Any], operation: Callable[..., Any], label: str
     ) -> None:
         """Tell schedules something, and note it in their history."""
-        chosen = list(queryset)
-        for schedule in chosen:
-            what(schedule.name)
-            self.log_change(request, schedule, done)
-        names = ", ".join(schedule.name for schedule in chosen)
-        self.message_user(request, f"{done}: {display.cut(names, 500)}.")
+        schedules = list(queryset)
+        for schedule in schedules:
+            operation(schedule.name)
+            self.log_change(request, schedule, label)
+        names = ", ".join(schedule.name for schedule in schedules)
+        self.message_user(request, f"{label}: {display.truncate(names, 500)}.")
 
-    def _changeable(self, request: HttpRequest, obj: Any) -> tuple[str, ...]:
+    def _get_editable_fields(self, request: HttpRequest, obj: Any) -> tuple[str, ...]:
         if obj is None:
-            return OF_PEOPLE
+            return MANUAL_SCHEDULE_FIELDS
         if not self.has_change_permission(request, obj):
             return ()
-        return OF_PEOPLE if obj.declared is None else TOLD
+        return MANUAL_SCHEDULE_FIELDS if obj.declared is None else ALWAYS_EDITABLE_FIELDS
 
 
-def preview(rule: str, time_zone: str) -> dict[str, Any]:
+def preview_rule(rule: str, time_zone: str) -> dict[str, Any]:
     """Return a rule in words with its next occurrences, by this process's clock; or the `problem` with it."""
     try:
-        made = parse(rule, time_zone.strip())
+        parsed_rule = parse(rule, time_zone.strip())
         occurrences = [
-            format_time(occurrence, made.zone)
-            for occurrence in islice(made.occurrences(datetime.now(UTC)), LISTED_OCCURRENCES)
+            format_time(occurrence, parsed_rule.zone)
+            for occurrence in islice(parsed_rule.occurrences(datetime.now(UTC)), LISTED_OCCURRENCES)
         ]
     except ValueError as error:
         return {"problem": str(error)}
-    return {"description": made.description, "occurrences": occurrences}
+    return {"description": parsed_rule.description, "occurrences": occurrences}
 
 
-def _read(rule: str, time_zone: str) -> str:
+def _normalize_rule(rule: str, time_zone: str) -> str:
     """Return a rule as it is stored. Raises ValidationError in the words of `parse`."""
     try:
         return parse(rule, time_zone).text
@@ -358,31 +358,31 @@ def _read(rule: str, time_zone: str) -> str:
         raise ValidationError(str(error)) from None
 
 
-def with_status(schedules: list[Any]) -> list[Any]:
+def attach_status(schedules: list[Any]) -> list[Any]:
     """Return the schedules that are still there, each with how it stands: one query."""
-    found = schedule_status([schedule.name for schedule in schedules], using=queue_database())
-    by_id = {status.schedule.pk: status for status in found}
-    there = [schedule for schedule in schedules if schedule.pk in by_id]
-    for schedule in there:
+    statuses = schedule_status([schedule.name for schedule in schedules], using=queue_database())
+    by_id = {status.schedule.pk: status for status in statuses}
+    existing = [schedule for schedule in schedules if schedule.pk in by_id]
+    for schedule in existing:
         schedule.status = by_id[schedule.pk]
-    return there
+    return existing
 
 
-def _occurrence(schedule: Any, moment: Any) -> str:
-    return display.timed(moment, schedule.status.format_time(moment))
+def _render_occurrence(schedule: Any, moment: Any) -> str:
+    return display.render_time(moment, schedule.status.format_time(moment))
 
 
 @admin.display(description=gettext_lazy("next runs"))
 def next_occurrences(schedule: Any) -> str:
     """The next occurrences, one below the other."""
-    shown = ((_occurrence(schedule, occurrence),) for occurrence in schedule.status.occurrences)
-    return format_html_join("", "<div>{}</div>", shown) or display.NOTHING
+    items = ((_render_occurrence(schedule, occurrence),) for occurrence in schedule.status.occurrences)
+    return format_html_join("", "<div>{}</div>", items) or display.EMPTY_VALUE
 
 
 @admin.display(description=gettext_lazy("error"))
 def error(schedule: Any) -> str:
     """Why it makes no job, or was disabled."""
-    return schedule.error or display.NOTHING
+    return schedule.error or display.EMPTY_VALUE
 
 
 @admin.display(description=gettext_lazy("from"))
@@ -395,4 +395,4 @@ def origin(schedule: Any) -> str:
     return _("people")
 
 
-STANDING = [state, description, next_occurrences, last_run_at, last_job, error, origin]
+STATUS_FIELDS = [state, description, next_occurrences, last_run_at, last_job, error, origin]

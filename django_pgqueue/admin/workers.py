@@ -26,28 +26,28 @@ from ..operations.workers import answer_of, drain_worker
 from . import confirmation, display
 from .base import ReadOnlyAdmin
 
-SHOWN_JOBS = 50
+MAX_LISTED_JOBS = 50
 
 
 @admin.display(description=gettext_lazy("status"))
 def status(worker: Any) -> str:
     """Whether it is there, by when it was last seen; it says nothing about who owns a job."""
-    health = _health(worker)
-    tone = {WorkerHealth.ALIVE: "done", WorkerHealth.DRAINING: "scheduled", WorkerHealth.DEAD: "failed"}[health]
-    word = str(health.label)
+    health = _get_health(worker)
+    variant = {WorkerHealth.ALIVE: "done", WorkerHealth.DRAINING: "scheduled", WorkerHealth.DEAD: "failed"}[health]
+    label = str(health.label)
     if health == WorkerHealth.ALIVE and worker.drain_requested_at:
-        tone, word = "scheduled", _("asked to drain")
-    return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', tone, word)
+        variant, label = "scheduled", _("asked to drain")
+    return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', variant, label)
 
 
-def _health(worker: Any) -> WorkerHealth:
+def _get_health(worker: Any) -> WorkerHealth:
     return classify_worker_health(unseen_for=worker.unseen_for, draining=worker.draining)
 
 
 @admin.display(description=gettext_lazy("seen"))
-def seen(worker: Any) -> str:
+def last_seen(worker: Any) -> str:
     """How long ago the worker last wrote its row."""
-    return display.timed(worker.seen_at, _("%(age)s ago") % {"age": spoken(worker.unseen_for)})
+    return display.render_time(worker.seen_at, _("%(age)s ago") % {"age": spoken(worker.unseen_for)})
 
 
 @admin.display(description=gettext_lazy("up"))
@@ -59,46 +59,46 @@ def uptime(worker: Any) -> str:
 @admin.display(description=gettext_lazy("queues"))
 def queues(worker: Any) -> str:
     """The queues the worker serves."""
-    return display.cut(", ".join(map(str, worker.queues or [])), 200) or _("every queue")
+    return display.truncate(", ".join(map(str, worker.queues or [])), 200) or _("every queue")
 
 
 @admin.action(permissions=["drain"], description=gettext_lazy("Drain selected workers"))
 def drain_workers(worker_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Ask once if it is the whole list, then let them stop."""
     ids = list(queryset.values_list("pk", flat=True))
-    if confirmation.is_whole_list(request) and not confirmation.is_sure(request):
+    if confirmation.is_select_across(request) and not confirmation.is_confirmed(request):
         question = ngettext("Drain %(count)s worker?", "Drain %(count)s workers?", len(ids))
-        return confirmation.ask(
+        return confirmation.render_confirmation(
             worker_admin,
             request,
             ids,
             title=_("Drain"),
             question=question % {"count": len(ids)},
             action="drain_workers",
-            back=request.get_full_path(),
+            back_url=request.get_full_path(),
         )
     worker_admin.drain(request, ids)
     return None
 
 
 @admin.display(description=gettext_lazy("runs now"))
-def runs_now(worker: Any) -> str:
+def current_jobs(worker: Any) -> str:
     """The jobs whose newest claim is the worker's, the oldest first: by the index on running ones."""
-    if not display.may_view("job"):
-        return display.NOTHING
+    if not display.can_view("job"):
+        return display.EMPTY_VALUE
     jobs = Job.objects.using(queue_database()).running().alias(last_worker=LastArrayItem(F("worker_ids")))
-    found = list(
-        jobs.filter(last_worker=worker.pk).order_by("pk").values_list("pk", "task")[: SHOWN_JOBS + 1]
+    rows = list(
+        jobs.filter(last_worker=worker.pk).order_by("pk").values_list("pk", "task")[: MAX_LISTED_JOBS + 1]
     )
     lines = [
-        (display.linked(display.admin_url("job_change", job_id), str(job_id)), task)
-        for job_id, task in found[:SHOWN_JOBS]
+        (display.render_link(display.admin_url("job_change", job_id), str(job_id)), task)
+        for job_id, task in rows[:MAX_LISTED_JOBS]
     ]
-    shown = format_html_join("", '<li>{} <span class="pgqueue-path">{}</span></li>', lines)
-    if len(found) > SHOWN_JOBS:
-        more = display.linked(display.admin_url("job_changelist", worker=worker.pk), _("All jobs"))
-        shown = format_html("{}<li>{}</li>", shown, more)
-    return format_html('<ul class="pgqueue-jobs">{}</ul>', shown) if lines else display.NOTHING
+    html = format_html_join("", '<li>{} <span class="pgqueue-path">{}</span></li>', lines)
+    if len(rows) > MAX_LISTED_JOBS:
+        more = display.render_link(display.admin_url("job_changelist", worker=worker.pk), _("All jobs"))
+        html = format_html("{}<li>{}</li>", html, more)
+    return format_html('<ul class="pgqueue-jobs">{}</ul>', html) if lines else display.EMPTY_VALUE
 
 
 @admin.register(Worker)
@@ -106,49 +106,49 @@ class WorkerAdmin(ReadOnlyAdmin):
     """Worker processes. Nothing about ownership or recovery depends on these rows."""
 
     ordering = ("-seen_at", "-pk")
-    list_display = ["id", status, seen, "host", "pid_digits", queues, "running_of", uptime]
+    list_display = ["id", status, last_seen, "host", "process_id", queues, "slot_usage", uptime]
     actions = [drain_workers]
     search_fields = ["id"]
     search_help_text = gettext_lazy("A part of the worker's id or host.")
     fieldsets = [
         (
             None,
-            {"fields": ["id", status, seen, uptime, "host", "pid_digits", queues, "running_of", "draining"]},
+            {"fields": ["id", status, last_seen, uptime, "host", "process_id", queues, "slot_usage", "draining"]},
         ),
-        (gettext_lazy("Jobs"), {"fields": [runs_now]}),
+        (gettext_lazy("Jobs"), {"fields": [current_jobs]}),
         (
             gettext_lazy("Times"),
             {
                 "fields": [
-                    *display.moments(Worker, "started_at", "seen_at"),
-                    (display.moment(Worker, "drain_requested_at"), "drain_requested_by"),
+                    *display.timestamp_fields(Worker, "started_at", "seen_at"),
+                    (display.timestamp_field(Worker, "drain_requested_at"), "drain_requested_by"),
                 ]
             },
         ),
     ]
 
     @admin.display(description=gettext_lazy("pid"))
-    def pid_digits(self, worker: Worker) -> str:
+    def process_id(self, worker: Worker) -> str:
         """The process id as digits only."""
         return str(worker.pid)
 
     @admin.display(description=gettext_lazy("running jobs"))
-    def running_of(self, worker: Worker) -> str:
+    def slot_usage(self, worker: Worker) -> str:
         """Busy slots of all slots, with the way to their jobs; a dead worker's last word on it is no news."""
-        if _health(worker) == WorkerHealth.DEAD:
-            return display.NOTHING
+        if _get_health(worker) == WorkerHealth.DEAD:
+            return display.EMPTY_VALUE
         text = _("%(running)s of %(concurrency)s") % {
             "running": worker.running,
             "concurrency": worker.concurrency,
         }
-        return display.linked(
-            display.admin_url("job_changelist", worker=worker.pk), text, style="pgqueue-count"
+        return display.render_link(
+            display.admin_url("job_changelist", worker=worker.pk), text, css_class="pgqueue-count"
         )
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         """Return the rows with how long ago each worker was seen, by the database's clock."""
-        aged: QuerySet[Any] = super().get_queryset(request).annotate(unseen_for=Now() - F("seen_at"))
-        return aged
+        annotated: QuerySet[Any] = super().get_queryset(request).annotate(unseen_for=Now() - F("seen_at"))
+        return annotated
 
     def has_drain_permission(self, request: HttpRequest) -> bool:
         """Whether the user may drain workers."""
@@ -157,10 +157,10 @@ class WorkerAdmin(ReadOnlyAdmin):
     def render_change_form(self, request: HttpRequest, context: Any, *args: Any, **kwargs: Any) -> Any:
         """Add the button, for a worker that was not asked yet."""
         worker = kwargs.get("obj")
-        is_asked = worker is None or worker.draining or worker.drain_requested_at
-        if worker is not None and not is_asked and self.has_drain_permission(request):
+        drain_requested = worker is None or worker.draining or worker.drain_requested_at
+        if worker is not None and not drain_requested and self.has_drain_permission(request):
             url = display.admin_url("worker_drain", worker.pk)
-            context["drain_url"] = self.with_filters(request, url)
+            context["drain_url"] = self.with_preserved_filters(request, url)
         return super().render_change_form(request, context, *args, **kwargs)
 
     def get_urls(self) -> list[URLPattern]:
@@ -178,23 +178,23 @@ class WorkerAdmin(ReadOnlyAdmin):
         if not (self.has_view_permission(request) and self.has_drain_permission(request)):
             raise PermissionDenied
         self.drain(request, [unquote(worker_id)])
-        return HttpResponseRedirect(self.with_filters(request, display.admin_url("worker_changelist")))
+        return HttpResponseRedirect(self.with_preserved_filters(request, display.admin_url("worker_changelist")))
 
     def drain(self, request: HttpRequest, ids: Sequence[str]) -> None:
         """Ask workers to drain, note it in their history, and say what comes of it."""
-        answers: dict[str, list[str]] = defaultdict(list)
+        ids_by_message: dict[str, list[str]] = defaultdict(list)
         for worker_id in ids:
             try:
                 worker = drain_worker(worker_id, by=request.user.get_username(), using=queue_database())
             except ValueError:
-                answers[_("there is no such worker any more.")].append(worker_id)
+                ids_by_message[_("there is no such worker any more.")].append(worker_id)
             else:
                 self.log_change(request, Worker(pk=worker.id), _("Drain"))
-                answers[answer_of(worker)].append(worker.id)
-        for answer, named in answers.items():
+                ids_by_message[answer_of(worker)].append(worker.id)
+        for message, worker_ids in ids_by_message.items():
             # Django begins each message with a capital, which would make another id of one that stood there.
-            text = ngettext("Worker %(ids)s: %(answer)s", "Workers %(ids)s: %(answer)s", len(named))
-            self.message_user(request, text % {"ids": display.cut(", ".join(named), 500), "answer": answer})
+            text = ngettext("Worker %(ids)s: %(answer)s", "Workers %(ids)s: %(answer)s", len(worker_ids))
+            self.message_user(request, text % {"ids": display.truncate(", ".join(worker_ids), 500), "answer": message})
 
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str

@@ -8,17 +8,17 @@ from django import template
 from django.http import HttpRequest
 
 from ..admin import overview
-from ..admin.display import told
+from ..admin.display import render_sentence
 from ..formatting import spoken
 
 register = template.Library()
-register.filter("told", told)
+register.filter("told", render_sentence)
 
 
 @register.simple_tag
 def queue_overview(request: HttpRequest) -> dict[str, Any]:
     """Return how the queue fares, as far as the user may see it."""
-    return overview.context(request)
+    return overview.get_context(request)
 
 
 @register.filter

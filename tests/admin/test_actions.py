@@ -183,8 +183,8 @@ def test_retry_of_thousands_selected_across_pages(
 def test_select_across_acts_on_no_more_than_the_list_says(
     boss: Client, many_jobs: Callable[..., None], run_action: RunAction, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("django_pgqueue.admin.changelist.LISTED", 70)
-    monkeypatch.setattr("django_pgqueue.admin.actions.LISTED", 70)
+    monkeypatch.setattr("django_pgqueue.admin.changelist.MAX_LISTED_ROWS", 70)
+    monkeypatch.setattr("django_pgqueue.admin.actions.MAX_LISTED_ROWS", 70)
     many_jobs(100)
     assert "Select all 70 jobs" in boss.get(f"{JOBS}?state=failed").content.decode()
     ticked = Job.objects.order_by("-pk")[:1]
@@ -199,7 +199,7 @@ def test_select_across_acts_on_no_more_than_the_list_says(
 def test_an_action_stops_in_time_and_says_how_many_it_did_not_reach(make_job: MakeJob) -> None:
     """Report 109."""
     jobs = [make_job("failed").pk for _ in range(3)]
-    replies, not_reached = actions.apply(transitions.RETRYING, jobs, longest=timedelta(seconds=-1))
+    replies, not_reached = actions.apply_operation(transitions.RETRYING, jobs, time_limit=timedelta(seconds=-1))
     assert (replies, not_reached) == ({}, 3)
 
 

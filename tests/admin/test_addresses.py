@@ -29,7 +29,7 @@ def test_what_can_be_no_id_is_not_found(page: str, boss: Client) -> None:
 
 def test_no_button_or_download_is_found_for_what_can_be_no_id(boss: Client) -> None:
     for wrong in NO_NUMBERS:
-        buttons = [f"job/{wrong}/{verb}/" for verb in actions.VERBS]
+        buttons = [f"job/{wrong}/{verb}/" for verb in actions.JOB_ACTIONS]
         for address in (*buttons, f"schedule/{wrong}/run/"):
             assert boss.post(BASE + address).status_code == 404, address[:100]
         assert boss.get(f"{BASE}job/{wrong}/download/payload/").status_code == 404

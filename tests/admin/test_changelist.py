@@ -94,7 +94,7 @@ def test_a_search_finds_an_id_exactly_or_a_part_of_a_task(boss: Client, make_job
 def test_older_rows_are_a_link_away(
     boss: Client, many_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(changelist, "LISTED", 60)
+    monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 60)
     many_jobs(150)
     seen: list[int] = []
     address: str | None = "?state=failed"
@@ -111,7 +111,7 @@ def test_older_rows_are_a_link_away(
 def test_a_list_that_leaves_rows_out_says_so_above_them(
     boss: Client, many_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(changelist, "LISTED", 60)
+    monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 60)
     many_jobs(61)
     page = boss.get(f"{JOBS}?state=failed")
     text, markup = text_of(page), page.content.decode()
@@ -128,7 +128,7 @@ def test_a_condition_without_an_index_looks_through_a_bounded_number_of_rows(
     boss: Client, make_job: MakeJob, many_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Report 106."""
-    monkeypatch.setattr(changelist, "LOOKED_THROUGH", 20)
+    monkeypatch.setattr(changelist, "MAX_SCANNED_ROWS", 20)
     old = make_job("failed", task="old.task")
     waiting = make_job("ready", task="old.task")
     many_jobs(50, "done")

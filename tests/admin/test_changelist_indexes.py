@@ -52,7 +52,7 @@ def test_blocked_jobs_are_listed_whatever_they_wait_for(boss: Client, make_job: 
 def test_a_long_list_of_waiting_jobs_ends_and_says_so(
     state: str, boss: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(changelist, "LISTED", 3)
+    monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 3)
     more = {"limit_key": "k", "finished_at": None} if state == "blocked" else {}
     jobs = [make_job(state, queue="other" if place == 1 else "q", **more) for place in range(6)]
     assert listed(boss, f"state={state}&queue=q")[:2] == [jobs[0].pk, jobs[2].pk]
@@ -66,7 +66,7 @@ def test_waiting_jobs_are_found_behind_any_number_of_newer_ones_that_have_ended(
     boss: Client, many_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The same plans as with a million: the index of the state is read, and not the primary key."""
-    monkeypatch.setattr(changelist, "LISTED", 100)
+    monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 100)
     many_jobs(3_000, "ready")
     with connection.cursor() as cursor:
         cursor.execute(

@@ -87,7 +87,7 @@ def test_older_failures_are_no_part_of_a_shorter_span(boss: Client, make_job: Ma
     for age in (timedelta(minutes=50), timedelta(hours=23), timedelta(days=6), timedelta(days=8)):
         fail(make_job("failed"), created_at=now - age)
     counts = {
-        span: boss.get(f"{GROUPS}?over={span}").context["rows"][0].group.count for span in filters.SPANS
+        span: boss.get(f"{GROUPS}?over={span}").context["rows"][0].group.count for span in filters.PERIODS
     }
     assert counts == {"1h": 1, "24h": 2, "7d": 3}
     assert boss.get(f"{GROUPS}?over=x&before=x").context["rows"][0].group.count == 1
@@ -105,7 +105,7 @@ def test_the_page_of_one_kind_leads_to_the_others(boss: Client, outage: list[Job
 def test_failures_beyond_those_looked_at_are_a_link_away(
     boss: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(failures, "LOOKED_AT", 4)
+    monkeypatch.setattr(failures, "MAX_GROUPED_FAILURES", 4)
     jobs = [make_job("failed") for _ in range(6)]
     for job in jobs:
         fail(job)

@@ -32,7 +32,7 @@ def test_jobs_whose_lease_has_expired_have_a_filter(boss: Client, make_job: Make
 def test_the_queue_filter_knows_configured_ready_and_recent_queues(
     boss: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("django_pgqueue.admin.filters.NEWEST", 1)
+    monkeypatch.setattr("django_pgqueue.admin.filters.SAMPLED_ROWS", 1)
     make_job("done", queue="long-ago")
     make_job("ready", queue="ready-one")
     make_job("done", queue="recent")

@@ -96,7 +96,7 @@ def test_numbers_that_cannot_be_read_leave_the_page_and_say_why(client):
 
 
 def test_a_table_that_somebody_has_locked_holds_up_no_page_for_long(client, monkeypatch):
-    monkeypatch.setattr(overview, "PATIENCE", timedelta(milliseconds=100))
+    monkeypatch.setattr(overview, "STATEMENT_TIMEOUT", timedelta(milliseconds=100))
     client.force_login(User.objects.create_superuser("root"))
     with psycopg.connect(address_of(connection.settings_dict["NAME"])) as somebody:
         somebody.execute("SET idle_in_transaction_session_timeout = '5s'")  # a page without a limit fails

@@ -143,7 +143,7 @@ def test_very_large_arguments_are_not_even_read(
     boss: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Report 107."""
-    monkeypatch.setattr(job_detail, "SHOWN_BYTES", 100)
+    monkeypatch.setattr(job_detail, "MAX_DISPLAY_BYTES", 100)
     job = make_job(payload={"args": ["x" * 1000], "kwargs": {}})
     page = boss.get(f"{JOBS}{job.pk}/change/").content.decode()
     assert "Too large to show" in page

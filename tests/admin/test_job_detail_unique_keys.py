@@ -48,7 +48,7 @@ def test_a_search_finds_jobs_by_their_unique_key(boss: Client, make_job: MakeJob
 def test_the_job_that_holds_a_key_is_found_however_old_it_is(
     boss: Client, make_job: MakeJob, many_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(changelist, "LOOKED_THROUGH", 20)
+    monkeypatch.setattr(changelist, "MAX_SCANNED_ROWS", 20)
     make_job("done", unique_key="order-42")
     first, second = (make_job("scheduled", unique_key="order-42", task=f"shop.tasks.{name}") for name in "ab")
     make_job("ready", unique_key="order-43", task="shop.tasks.a")

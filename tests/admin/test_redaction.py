@@ -7,7 +7,7 @@ import pytest
 from django.contrib import admin
 from django.test import Client
 
-from django_pgqueue.admin.redaction import HIDDEN, is_secret, without_secrets
+from django_pgqueue.admin.redaction import REDACTED, is_secret, redact_secrets
 from django_pgqueue.models import Schedule
 
 SECRET = """
@@ -33,11 +33,11 @@ def test_a_name_that_only_contains_such_letters_is_none() -> None:
 
 
 def test_passwords_within_addresses_are_hidden_in_any_text() -> None:
-    shown = without_secrets(
+    shown = redact_secrets(
         ["see postgres://shop:hunter2@db/shop and redis://:p@ss@cache:6379/0", "https://a:80/b@c"]
     )
     assert shown == [
-        f"see postgres://shop:{HIDDEN}@db/shop and redis://:{HIDDEN}@cache:6379/0",
+        f"see postgres://shop:{REDACTED}@db/shop and redis://:{REDACTED}@cache:6379/0",
         "https://a:80/b@c",
     ]
 
@@ -45,7 +45,7 @@ def test_passwords_within_addresses_are_hidden_in_any_text() -> None:
 @pytest.mark.parametrize("text", ["a" * 500_000, "://" * 200_000, "://a:" * 100_000, "A" * 500_000])
 def test_a_long_text_or_name_takes_no_time(text: str) -> None:
     began = time.process_time()
-    without_secrets({text: text})
+    redact_secrets({text: text})
     assert time.process_time() - began < 2
 
 

@@ -16,7 +16,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from django_pgqueue import JobResult, PgQueueInstrumentor, consumer, operations, task
-from django_pgqueue.admin.redaction import HIDDEN
+from django_pgqueue.admin.redaction import REDACTED
 from django_pgqueue.checks import _GUARDS, _GUARDS_OF_TCP, _ISOLATION
 from django_pgqueue.models import Job
 from django_pgqueue.signals import completion_rejected, job_failed
@@ -115,7 +115,7 @@ def test_managing_jobs_examples(open_page, monkeypatch) -> None:
 
         payload = {"args": [], "kwargs": {"diagnosis": "flu", "password": "secret", "name": "Ann"}}
         redacted = admin.site.get_model_admin(Job).redact(payload)
-        assert redacted["kwargs"] == {"diagnosis": "***", "password": HIDDEN, "name": "Ann"}
+        assert redacted["kwargs"] == {"diagnosis": "***", "password": REDACTED, "name": "Ann"}
 
 
 def test_celery_migration_examples(open_page, monkeypatch) -> None:
