@@ -1,4 +1,4 @@
-"""The queue in Django's admin: everything can be looked at, and only named transitions change anything."""
+"""Django admin integration. Jobs are read-only and can be changed only through admin actions."""
 
 from .events import EventAdmin
 from .failures import FailureAdmin

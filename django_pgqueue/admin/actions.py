@@ -37,9 +37,9 @@ from . import confirmation, display
 from .changelist import MAX_LISTED_ROWS
 from .confirmation import get_confirmed_jobs
 
-# A web server kills a request after 30 s as a rule; what was not reached by then is reported instead.
+# Web servers commonly time out after 30 seconds. Stop earlier and report the unprocessed jobs.
 REQUEST_TIME_LIMIT = timedelta(seconds=20)
-# A running job may hold its own row (in `context.fence()`, or for its whole run if it is transactional).
+# A running job can lock its own row: in `context.fence()`, or for the whole attempt if it is transactional.
 LOCK_TIMEOUT = timedelta(seconds=1)
 
 MAX_COUNTED_FAILURES = 1_000
@@ -47,7 +47,10 @@ MAX_COUNTED_FAILURES = 1_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobAction:
-    """One thing that people can do to jobs, and how it is asked about. Without an operation it needs a form first."""
+    """An admin action on jobs, with its label and confirmation question.
+
+    `operation` is None if the action takes parameters. Its form then builds the operation.
+    """
 
     name: str
     label: Any
@@ -76,14 +79,14 @@ RUN_NOW = JobAction(
 RESCHEDULE = JobAction(
     name="reschedule",
     label=gettext_lazy("Reschedule"),
-    question=ngettext_lazy("When is %(count)s job to run?", "When are %(count)s jobs to run?", "count"),
+    question=ngettext_lazy("When should %(count)s job run?", "When should %(count)s jobs run?", "count"),
 )
 MOVE = JobAction(
     name="move",
     label=gettext_lazy("Move"),
     question=ngettext_lazy(
-        "To which queue or priority is %(count)s job to move?",
-        "To which queue or priority are %(count)s jobs to move?",
+        "Choose a new queue or priority for %(count)s job.",
+        "Choose a new queue or priority for %(count)s jobs.",
         "count",
     ),
 )
@@ -98,27 +101,27 @@ REVOKE_LEASE = JobAction(
 JOB_ACTIONS = {job_action.name: job_action for job_action in (RETRY, CANCEL, RUN_NOW, RESCHEDULE, MOVE, REVOKE_LEASE)}
 
 
-@admin.action(permissions=["retry"], description=gettext_lazy("Retry selected jobs that have ended"))
+@admin.action(permissions=["retry"], description=gettext_lazy("Retry selected finished jobs"))
 def retry_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-    """Make ended jobs ready again."""
+    """Make the selected finished jobs ready to run again."""
     return _run_list_action(job_admin, request, RETRY, queryset, "retry_jobs")
 
 
 @admin.action(permissions=["run_now"], description=gettext_lazy("Run selected scheduled jobs now"))
 def run_jobs_now(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-    """Make scheduled jobs ready at once."""
+    """Make the selected scheduled jobs ready immediately."""
     return _run_list_action(job_admin, request, RUN_NOW, queryset, "run_jobs_now")
 
 
 @admin.action(permissions=["cancel"], description=gettext_lazy("Cancel selected jobs"))
 def cancel_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-    """Cancel waiting jobs, and ask running ones to stop."""
+    """Cancel the selected waiting jobs, and request cancellation of the running ones."""
     return _run_list_action(job_admin, request, CANCEL, queryset, "cancel_jobs")
 
 
 @admin.action(permissions=["reschedule"], description=gettext_lazy("Reschedule selected jobs"))
 def reschedule_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-    """Ask for a time, then let waiting jobs run at it."""
+    """Prompt for a time and reschedule the selected waiting jobs."""
     return _run_list_action(job_admin, request, RESCHEDULE, queryset, "reschedule_jobs")
 
 
@@ -126,7 +129,7 @@ def reschedule_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any
     permissions=["move"], description=gettext_lazy("Move selected jobs to another queue or priority")
 )
 def move_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-    """Ask where to, then let waiting jobs wait there."""
+    """Prompt for a new queue or priority and apply it to the selected waiting jobs."""
     return _run_list_action(job_admin, request, MOVE, queryset, "move_jobs")
 
 
@@ -138,7 +141,10 @@ def revoke_leases(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any])
 
 @admin.action(permissions=["delete"], description=gettext_lazy("Delete selected jobs"))
 def delete_selected(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-    """Ask once, then delete in batches. Takes the place of Django's action, which lists every row."""
+    """Delete the selected jobs in batches after confirmation.
+
+    This replaces Django's built-in action, whose confirmation page lists every row.
+    """
     ids = get_selected_ids(request, job_admin.get_queryset(request), queryset)
     if not confirmation.is_confirmed(request):
         return _render_delete_confirmation(job_admin, request, ids)
@@ -149,7 +155,7 @@ def delete_selected(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any
 
 
 def has_action_permission(request: HttpRequest, job_action: JobAction) -> bool:
-    """Whether the user has the permission for `verb`."""
+    """Return whether the user has permission to perform `job_action`."""
     return bool(request.user.has_perm(f"django_pgqueue.{job_action.name}_job"))
 
 
@@ -169,7 +175,7 @@ def perform_action(
 
 
 def job_button_view(job_admin: Any, request: HttpRequest, job_id: int, *, job_action: JobAction) -> HttpResponse:
-    """Do `verb` to one job, for the button on its page; by POST only."""
+    """Handle the POST request from an action button on a job's detail page."""
     if request.method != "POST":
         return HttpResponseNotAllowed(["POST"])
     if not (job_admin.has_view_permission(request) and has_action_permission(request, job_action)):
@@ -195,7 +201,7 @@ def _confirm_and_perform(
     back_url: str,
     action: str = "",
 ) -> HttpResponse | None:
-    """Do `verb` to the jobs; or return the page that asks what it needs to know first, or whether it is meant."""
+    """Perform the action, or return an intermediate page if it needs parameters or confirmation."""
     question = job_action.question % {"count": len(ids)}
     render_page = partial(
         confirmation.render_confirmation,
@@ -236,7 +242,7 @@ def _render_delete_confirmation(job_admin: Any, request: HttpRequest, ids: list[
         question=question % {"count": len(ids)},
         notes=[
             running_jobs_warning(running) if running else "",
-            _("Rejections and events are kept: they outlive their jobs."),
+            _("Related rejections and events will not be deleted."),
         ],
         action="delete_selected",
         back_url=request.get_full_path(),
@@ -245,10 +251,11 @@ def _render_delete_confirmation(job_admin: Any, request: HttpRequest, ids: list[
 
 
 def get_selected_ids(request: HttpRequest, visible: QuerySet[Any], listed: QuerySet[Any]) -> list[int]:
-    """Return the ids an action is for, in id order: those asked about, the whole list, or the rows that were ticked.
+    """Return the sorted IDs of the jobs that an admin action applies to.
 
-    Ticked rows are taken as ticked even if the list's filter does not match them any more: then the transition
-    says why it refuses them, instead of passing over them in silence.
+    The IDs come from the confirmation page, the whole list ("Select all") or the checked rows, in that order
+    of precedence. Checked rows are included even if they no longer match the list's filters, so that the
+    operation can report why it did not change them.
     """
     if confirmed := get_confirmed_jobs(request):
         return sorted(visible.filter(pk__in=confirmed).values_list("pk", flat=True))
@@ -266,10 +273,10 @@ def apply_operation(
     expected_generations: Mapping[int, int] | None = None,
     time_limit: timedelta = REQUEST_TIME_LIMIT,
 ) -> tuple[dict[int, OperationResult], int]:
-    """Apply an operation to the jobs on behalf of `by`, stopping after `longest`.
+    """Apply an operation to the jobs on behalf of the user `by`, stopping after `time_limit`.
 
-    `seen` maps job ids to the generations that the page displayed. Other jobs use their current generation.
-    Return the replies by job id, and the number of jobs that were not reached in time.
+    `expected_generations` maps job IDs to the generations that the page displayed. Other jobs use their
+    current generation. Return the results by job ID and the number of jobs left unprocessed.
     """
     using = queue_database()
     deadline = time.monotonic() + time_limit.total_seconds()
@@ -284,7 +291,7 @@ def apply_operation(
 
 
 def log_admin_action(request: HttpRequest, job_action: JobAction, job_ids: Sequence[int]) -> None:
-    """Write who did it to the admin's history of each job."""
+    """Record the action and the user in each job's admin history."""
     jobs = Job.objects.using(queue_database()).filter(pk__in=job_ids).only("pk", "task")
     if request.user.pk is not None and job_ids:
         LogEntry.objects.log_actions(
@@ -303,34 +310,34 @@ def report_results(
     unchanged = Counter(result.message for result in results.values() if not result.accepted)
     for reason, count in sorted(accepted.items()):
         text = ngettext(
-            "%(verb)s: %(count)s job changed: %(outcome)s.",
-            "%(verb)s: %(count)s jobs changed: %(outcome)s.",
+            "%(action)s: %(count)s job changed: %(outcome)s.",
+            "%(action)s: %(count)s jobs changed: %(outcome)s.",
             count,
         )
-        messages.success(request, text % {"verb": job_action.label, "count": count, "outcome": _(reason)})
+        messages.success(request, text % {"action": job_action.label, "count": count, "outcome": _(reason)})
     for reason, count in sorted(unchanged.items()):
         text = ngettext(
-            "%(verb)s: %(count)s job was refused: %(reason)s.",
-            "%(verb)s: %(count)s jobs were refused: %(reason)s.",
+            "%(action)s: %(count)s job was not changed: %(reason)s.",
+            "%(action)s: %(count)s jobs were not changed: %(reason)s.",
             count,
         )
-        messages.warning(request, text % {"verb": job_action.label, "count": count, "reason": _(reason)})
+        messages.warning(request, text % {"action": job_action.label, "count": count, "reason": _(reason)})
     if unprocessed:
         text = ngettext(
-            "%(verb)s: %(count)s job was not reached in time; run the action again.",
-            "%(verb)s: %(count)s jobs were not reached in time; run the action again.",
+            "%(action)s: %(count)s job was not processed within the time limit; run the action again.",
+            "%(action)s: %(count)s jobs were not processed within the time limit; run the action again.",
             unprocessed,
         )
-        messages.warning(request, text % {"verb": job_action.label, "count": unprocessed})
+        messages.warning(request, text % {"action": job_action.label, "count": unprocessed})
     if not (results or unprocessed):
         messages.warning(
-            request, _("%(verb)s: none of the chosen jobs exists any more.") % {"verb": job_action.label}
+            request, _("%(action)s: the selected jobs no longer exist.") % {"action": job_action.label}
         )
 
 
 @dataclass(slots=True, kw_only=True)
 class DeletionCounts:
-    """How many jobs were deleted, and how many were left and why."""
+    """The number of jobs deleted, and the number skipped for each reason."""
 
     jobs: int = 0
     locked: int = 0
@@ -344,9 +351,9 @@ def delete_jobs(
     before: Callable[[Any], object] = lambda jobs: None,
     time_limit: timedelta = REQUEST_TIME_LIMIT,
 ) -> DeletionCounts:
-    """Delete the jobs with their failures, a batch per transaction; rows that someone has locked are left.
+    """Delete jobs and their failures, using one transaction per batch and skipping locked rows.
 
-    `before` is called with the jobs of each batch, in its transaction. Locks are taken in id order.
+    `before` is called with each batch's jobs inside its transaction. Rows are locked in ID order.
     """
     using, counts = queue_database(), DeletionCounts()
     deadline = time.monotonic() + time_limit.total_seconds()
@@ -363,9 +370,11 @@ def delete_jobs(
 
 
 def delete_job(job: Any) -> None:
-    """Delete one job, not waiting long for a row that a running job holds. Raises OperationalError then.
+    """Delete one job, waiting at most `LOCK_TIMEOUT` for its row lock.
 
-    Raises IntegrityError if a constraint that Django knows nothing of forbids it.
+    Raises:
+        OperationalError: If the lock timeout expires.
+        IntegrityError: If a database constraint that Django does not manage prevents the deletion.
     """
     using = queue_database()
     with lock_wait(using, LOCK_TIMEOUT):
@@ -379,7 +388,7 @@ def count_running_jobs(job_ids: Sequence[int]) -> int:
 
 
 def describe_deleted_objects(job: Any) -> list[str]:
-    """Return what goes when the job is deleted, as lines."""
+    """Return lines that describe a job and its failures for the delete confirmation page."""
     using = queue_database()
     failures = Failure.objects.using(using).filter(job_id=job.pk)[: MAX_COUNTED_FAILURES + 1].count()
     count_text = f"{MAX_COUNTED_FAILURES}+" if failures > MAX_COUNTED_FAILURES else str(failures)
@@ -392,16 +401,16 @@ def describe_deleted_objects(job: Any) -> list[str]:
 
 
 def running_jobs_warning(count: int) -> str:
-    """Return what it means to delete running jobs."""
+    """Return the warning that is shown before running jobs are deleted."""
     return ngettext(
-        "%(count)s job is running: its worker goes on until it notices, and its completion will be refused.",
-        "%(count)s jobs are running: their workers go on until they notice, and their completions will be refused.",
+        "%(count)s job is running. It may keep running after deletion, but its completion will be rejected.",
+        "%(count)s jobs are running. They may keep running after deletion, but their completions will be rejected.",
         count,
     ) % {"count": count}
 
 
 def get_protected_objects(job: Any) -> list[str]:
-    """Return the rows of other apps that forbid deleting the job."""
+    """Describe the objects whose PROTECT or RESTRICT foreign keys prevent deleting the job."""
     try:
         Collector(using=queue_database(), origin=job).collect([job])
     except ProtectedError as error:
@@ -412,7 +421,7 @@ def get_protected_objects(job: Any) -> list[str]:
 
 
 def get_deletion_messages(result: DeletionCounts) -> list[tuple[str, bool]]:
-    """Return what to tell the operator, each with whether it is good news."""
+    """Return `(message, is_success)` pairs that report the result of a bulk deletion."""
     lines = [
         (
             ngettext("%(count)s job deleted.", "%(count)s jobs deleted.", result.jobs)
@@ -421,9 +430,9 @@ def get_deletion_messages(result: DeletionCounts) -> list[tuple[str, bool]]:
         )
     ]
     reasons = [
-        (result.locked, _("in use by its worker; try again")),
-        (result.protected, _("other rows refer to it and forbid it")),
-        (result.unprocessed, _("not reached in time; run the action again")),
+        (result.locked, _("locked by another transaction; try again")),
+        (result.protected, _("referenced by protected related objects")),
+        (result.unprocessed, _("not processed within the time limit; run the action again")),
     ]
     for count, reason in reasons:
         if count:

@@ -25,16 +25,17 @@ from .changelist import BoundedChangeList, IndexScan
 from .display import admin_url
 from .redaction import redact_secrets
 
-if TYPE_CHECKING:  # Django's class takes no parameter when the program runs
+if TYPE_CHECKING:  # ModelAdmin is not subscriptable at runtime.
     ModelAdmin = admin.ModelAdmin[Model]
 else:
     ModelAdmin = admin.ModelAdmin
 
 
 class ReadOnlyAdmin(ModelAdmin):
-    """Show rows of the queue's database; add and change nothing.
+    """A model admin that reads from the queue's database and does not allow adding or editing rows.
 
-    Every row carries `clock`, the database's statement_timestamp(): ages and leases are judged by that clock.
+    Each row is annotated with `clock`, the database's `statement_timestamp()`, so that ages and lease expiry
+    do not depend on the web server's clock.
     """
 
     list_per_page = 50
@@ -49,7 +50,7 @@ class ReadOnlyAdmin(ModelAdmin):
     actions_on_bottom = False
     large_columns: tuple[str, ...] = ()
     deletable = False
-    # How many times as many pages its rows take as a job's: so many fewer are looked through.
+    # The size of a row relative to a job row. The change list divides its scan limit by this factor.
     row_size_factor = 1
 
     class Media:
@@ -57,18 +58,35 @@ class ReadOnlyAdmin(ModelAdmin):
 
     @property
     def urls(self) -> list[URLPattern]:
-        """Return the addresses of `get_urls()`; the links on their pages lead to this model's admin site."""
+        """The URL patterns, wrapped to validate IDs and to keep generated links on this admin site."""
         site = self.admin_site.name
         return [display.wrap_url_pattern(pattern, site, is_valid_pk=self.is_valid_pk) for pattern in super().urls]
 
     def is_valid_pk(self, text: str) -> bool:
-        """Whether a row may have this id: with others PostgreSQL refuses the query."""
+        """Return whether `text` can be used in a primary key lookup without causing a database error."""
         return parse_id(text) is not None if isinstance(self.opts.pk, IntegerField) else "\x00" not in text
 
     def redact(self, value: Any) -> Any:
-        """Return arguments, headers or a result as they may be shown and downloaded; override it to hide more.
+        """Hide secrets in arguments, headers or a result before they are displayed or downloaded.
 
-        The value is parsed JSON; arguments are `{"args": […], "kwargs": {…}}`.
+        By default, this hides passwords in URLs and the values of keys that look sensitive, such as
+        "password" or "token". Override it to hide more.
+
+        Args:
+            value: The parsed JSON value. Arguments have the form `{"args": [...], "kwargs": {...}}`.
+
+        Returns:
+            A JSON-serializable copy of the value, with secrets replaced by asterisks.
+
+        Example:
+            Hide all positional arguments as well::
+
+                class PrivateJobAdmin(JobAdmin):
+                    def redact(self, value):
+                        value = super().redact(value)
+                        if isinstance(value, dict) and "args" in value:
+                            value["args"] = ["***"] * len(value["args"])
+                        return value
         """
         return redact_secrets(value)
 
@@ -79,24 +97,24 @@ class ReadOnlyAdmin(ModelAdmin):
         return with_clock
 
     def get_page_objects(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
-        """Return the rows of one page of the list, in one query."""
+        """Fetch the objects for one change list page in a single query, in the order of `ids`."""
         rows_by_pk = {row.pk: row for row in self.annotate_for_list(self.get_queryset(request).filter(pk__in=ids))}
-        return [rows_by_pk[pk] for pk in ids if pk in rows_by_pk]  # one may have been deleted meanwhile
+        return [rows_by_pk[pk] for pk in ids if pk in rows_by_pk]  # Skip rows that were deleted concurrently.
 
     def annotate_for_list(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return `queryset` with what only the list shows."""
+        """Add annotations that only the change list needs. Subclasses can override this hook."""
         return queryset
 
     def is_indexed_lookup(self, active_filters: Mapping[str, str], term: str) -> bool:
-        """Whether an index bounds the work for these filters and this search, so that all rows can be asked for."""
+        """Return whether an index serves these filters and search term, so no scan limit is needed."""
         return parse_id(term.strip()) is not None or "job" in active_filters
 
     def search_by_index(self, term: str) -> list[Any]:
-        """Return the ids of what is searched for and older than the rows that were looked through."""
+        """Return matching IDs from an index, as a fallback when searching recent rows finds nothing."""
         return []
 
     def get_index_scans(self, active_filters: Mapping[str, str]) -> Sequence[IndexScan]:
-        """Return the indexes in whose order the rows of these filters are listed; none for the newest first."""
+        """Return the index scans that serve these filters. With none, the default ordering applies."""
         return ()
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
@@ -106,7 +124,7 @@ class ReadOnlyAdmin(ModelAdmin):
     def response_action(
         self, request: HttpRequest, queryset: QuerySet[Any], *args: Any, **kwargs: Any
     ) -> Any:
-        """Run an action on the ticked rows, without what can be no id."""
+        """Run an admin action, ignoring selected values that are not valid primary keys."""
         data = request.POST.copy()
         selected = data.getlist(ACTION_CHECKBOX_NAME)
         data.setlist(ACTION_CHECKBOX_NAME, [pk for pk in selected if self.is_valid_pk(pk.strip())])
@@ -114,44 +132,48 @@ class ReadOnlyAdmin(ModelAdmin):
         return super().response_action(request, queryset, *args, **kwargs)
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
-        """Return every field."""
+        """Make every field read-only."""
         return flatten_fieldsets(self.get_fieldsets(request, obj)) if self.fieldsets else ()
 
     def lookup_allowed(self, lookup: str, value: Any, request: HttpRequest | None = None) -> bool:
-        """Allow the lists' own filters only.
+        """Allow only the lookups used by the list filters.
 
-        Any other lookup on a column could read through the table, or guess at what `JobAdmin.redact` hides. One on an
-        annotation, and what is no lookup at all, lead back to the list: raises IncorrectLookupParameters.
+        Other field lookups could scan the whole table, or be used to guess values that `redact()` hides. A
+        parameter that is not a model field raises `IncorrectLookupParameters`, which makes Django redirect to
+        the change list.
         """
         name = lookup.split("__")[0]
         specs: Any = self.list_filter if request is None else self.get_list_filter(request)
-        # A subclass may have added columns: as names, or each with the class of its filter.
+        # A subclass can add field filters, either as names or as (name, filter class) tuples.
         columns = {spec[0] if isinstance(spec, tuple) else spec for spec in specs}
         if name in columns or lookup in {getattr(spec, "parameter_name", None) for spec in specs}:
             return True
         if name == "pk" or name in {field.name for field in self.opts.get_fields()}:
             return False
-        raise IncorrectLookupParameters(f"{lookup[:50]!r} is no filter of this list")
+        raise IncorrectLookupParameters(f"{lookup[:50]!r} is not a valid filter for this list")
 
     def has_add_permission(self, request: HttpRequest) -> bool:
-        """Nobody adds rows by hand."""
+        """Disallow adding rows in the admin."""
         return False
 
     def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Nobody edits rows by hand; a saved form would overwrite what workers wrote meanwhile."""
+        """Disallow editing, because saving a form would overwrite concurrent updates by workers."""
         return False
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Only what is `deletable`, with the permission; other records are pruned by the queue, not by hand."""
+        """Allow deletion only if the model admin sets `deletable` and the user has the permission."""
         return self.deletable and super().has_delete_permission(request, obj)
 
     def with_preserved_filters(self, request: HttpRequest, url: str) -> str:
-        """Return the address of one of this table's pages, from which the way leads back to the same filtered list."""
+        """Add the current change list filters to `url`, so that the user can return to the same list."""
         context: Any = {"preserved_filters": self.get_preserved_filters(request), "opts": self.opts}
         return str(add_preserved_filters(context, url))
 
     def response_delete(self, request: HttpRequest, obj_display: str, obj_id: Any) -> HttpResponse:
-        """Lead back to the same filtered list, as Django does for those who may change rows by hand."""
+        """Redirect to the filtered change list after a deletion.
+
+        Django does this only for users with the change permission, which read-only admins never grant.
+        """
         response = super().response_delete(request, obj_display, obj_id)
         if not (isinstance(response, HttpResponseRedirect) and self.has_view_permission(request)):
             return response
@@ -160,7 +182,10 @@ class ReadOnlyAdmin(ModelAdmin):
 
 
 class JobRecordAdmin(ReadOnlyAdmin):
-    """Show records of jobs; the search finds those of one job by its id, or `searched` (a lookup) by any other text."""
+    """Base admin for records that belong to a job: events, failures and rejections.
+
+    A numeric search term is treated as a job ID. Other terms are matched with `search_lookup`.
+    """
 
     search_lookup: str
     search_fields: ClassVar[Any] = ("job_id",)
@@ -174,7 +199,7 @@ class JobRecordAdmin(ReadOnlyAdmin):
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
     ) -> tuple[QuerySet[Any], bool]:
-        """Return the rows found, none of them twice."""
+        """Filter by job ID if the search term is numeric, and by `search_lookup` otherwise."""
         term = search_term.strip()
         job_id = parse_id(term)
         if job_id is not None:
@@ -182,10 +207,11 @@ class JobRecordAdmin(ReadOnlyAdmin):
         return (queryset.filter(**{self.search_lookup: term}) if term else queryset), False
 
 
-class HiddenInitialForm(forms.ModelForm):  # type: ignore[type-arg]  # Django's class takes no parameter when the program runs
-    """Compares with what the page showed, not with what holds by now: somebody may have changed the rest meanwhile.
+class HiddenInitialForm(forms.ModelForm):  # type: ignore[type-arg]  # Not subscriptable at runtime.
+    """A form that detects changes against the values originally displayed, kept in hidden inputs.
 
-    The page carries that in hidden fields. What is sent without them is compared with what holds.
+    This avoids overwriting fields that another user changed after the page was loaded. A submission without
+    the hidden inputs is compared with the current database values.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:

@@ -24,49 +24,54 @@ from ..constants import State
 from ..models.querysets import Negated
 from .filters import BEFORE_PARAM, BeforeIdFilter, StateFilter
 
-# Rows that one list shows, counts and acts on; older ones are a link away.
+# The maximum number of rows that a list shows, counts and acts on. A link leads to older rows.
 MAX_LISTED_ROWS = 10_000
-# Rows that one list looks through for a condition that no index answers.
+# The maximum number of rows scanned for a filter or search that cannot use an index.
 MAX_SCANNED_ROWS = 200_000
 
 
 def format_number(number: int) -> str:
-    """Return a number as people read it: "10,000"."""
+    """Format a number with localized thousands separators, such as "10,000"."""
     return number_format(number, use_l10n=True, force_grouping=True)
 
 
 class BoundedChangeList(ChangeList):
-    """List up to LISTED rows, newest first, found among at most LOOKED_THROUGH, in two queries.
+    """A change list that limits the rows it scans and lists, so that it stays fast on large tables.
 
-    Nothing is counted in the table: the number shown is the number of ids found. What is older is reached by
-    `?before=ID`, which costs the same however far back it leads. Waiting jobs come in the order of their index
-    instead, found among its first LISTED.
+    It lists up to `MAX_LISTED_ROWS` matches among the newest `MAX_SCANNED_ROWS` rows. The result count is the
+    number of IDs fetched, which avoids a COUNT query. Older rows are reached with keyset pagination
+    (`?before=ID`), whose cost does not depend on the position.
+
+    Unfinished jobs are listed in index order instead, from the first `MAX_LISTED_ROWS` index entries.
     """
 
     older_than: int | None = None
     is_truncated: bool = False
     scan_cutoff_id: int | None = None
     index_scans: Sequence[IndexScan] = ()
-    index_rows_scanned: int = 0  # rows of the walks, if any has more
+    index_rows_scanned: int = 0  # Zero unless an index scan reached its limit.
 
     model_admin: Any
 
     def get_filters(self, request: HttpRequest) -> Any:
-        """Return the filters. Raises IncorrectLookupParameters for a NUL character, which no text in PostgreSQL has."""
+        """Return the filters, raising `IncorrectLookupParameters` if a value contains a NUL character.
+
+        PostgreSQL does not accept NUL in text.
+        """
         for name, values in self.get_filters_params().items():
             if any("\x00" in value for value in values):
                 raise IncorrectLookupParameters(f"{name[:50]!r} contains a NUL character")
         return super().get_filters(request)
 
     def get_ordering(self, request: HttpRequest, queryset: QuerySet[Any]) -> list[Any]:
-        """Return the one ordering that has an index, whatever the address asks for."""
+        """Return the ordering that an index supports, ignoring any ordering in the query string."""
         self.index_scans = self.model_admin.get_index_scans(self._get_active_filters()) if self._has_no_search_or_cursor() else ()
         if self.index_scans:
             return list(self.index_scans[0].order if len(self.index_scans) == 1 else OLDEST_FIRST)
         return list(self.model_admin.ordering)
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> QuerySet[Any]:
-        """Return the matching rows, not looking further back than LOOKED_THROUGH."""
+        """Return the matching rows, restricted to a range that is cheap to scan."""
         queryset = super().get_queryset(request, exclude_parameters)
         if self.index_scans:
             return queryset.filter(self._build_index_scan_condition())
@@ -93,12 +98,13 @@ class BoundedChangeList(ChangeList):
                 self.older_than = self.scan_cutoff_id + 1
         self.paginator = Paginator(ids, self.list_per_page)
         self.multi_page = len(ids) > self.list_per_page
-        # After an action the last page may be gone: then it is the one before it, with the same filters.
+        # An action can empty the last page. get_page() then falls back to the new last page.
         page = self.paginator.get_page(self.page_num if self.multi_page else 1)
         self.page_num = page.number
         self.result_list = self.model_admin.get_page_objects(request, list(page.object_list))
         self.result_count = len(ids)
-        # Django says the number beside the search, unless it is that of all: here `summary` does.
+        # Django hides the count beside the search box if it equals the full count. Hide it for a truncated
+        # list, because `truncation_notice` shows it instead.
         self.full_result_count = len(ids) if self.is_truncated else None
         self.show_full_result_count = False
         self.show_admin_actions = True
@@ -106,19 +112,19 @@ class BoundedChangeList(ChangeList):
 
     @property
     def older_url(self) -> str | None:
-        """The address of the rows before this list's, None if there are none."""
+        """The URL that lists the next older rows, or None if there are none."""
         if self.older_than is None:
             return None
         return self.get_query_string({BEFORE_PARAM: str(self.older_than)})
 
     @property
     def truncation_notice(self) -> str:
-        """What the list leaves out, to be said above it; nothing if it has all."""
+        """A notice that the list is incomplete, or an empty string if all matches are listed."""
         if self.is_truncated:
             text = (
-                _("%(found)s %(rows)s: the newest %(count)s of them are listed.")
+                _("%(found)s %(rows)s: only the newest %(count)s are listed.")
                 if self._is_newest_first()
-                else _("%(found)s %(rows)s. This list ends after %(count)s rows.")
+                else _("%(found)s %(rows)s. Only the first %(count)s are listed.")
             )
             return text % {
                 "found": self.result_count_text,
@@ -126,18 +132,18 @@ class BoundedChangeList(ChangeList):
                 "count": format_number(self.paginator.count),
             }
         if self.scanned_row_count:
-            text = _("Only %(count)s rows were looked through.")
+            text = _("Only %(count)s rows were searched.")
             return text % {"count": format_number(self.scanned_row_count)}
         return ""
 
     @property
     def result_count_text(self) -> str:
-        """How many rows match, as far as they were counted."""
+        """The formatted number of matches, followed by "+" if the list is truncated."""
         return f"{format_number(self.result_count)}+" if self.is_truncated else format_number(self.result_count)
 
     @property
     def for_pagination(self) -> Any:
-        """This list for Django's line below it, which says the number as it is found here."""
+        """A copy of this change list for Django's pagination template, with a count such as "10,000+"."""
         changelist: Any = copy(self)
         if self.is_truncated:
             changelist.result_count = self.result_count_text
@@ -145,7 +151,7 @@ class BoundedChangeList(ChangeList):
 
     @property
     def scanned_row_count(self) -> int | None:
-        """How many rows were looked through, None if all that can match were."""
+        """The number of rows scanned if the scan limit ended the search, and None otherwise."""
         if self.is_truncated:
             return None
         if self.index_rows_scanned:
@@ -163,7 +169,7 @@ class BoundedChangeList(ChangeList):
         return BEFORE_PARAM not in self.get_filters_params() and not self.query.strip()
 
     def _get_active_filters(self) -> dict[str, str]:
-        """Return the filters in use by name, also a subclass's own, without the mark where an older list began."""
+        """Return the active filter values by parameter name, excluding the pagination cursor."""
         return {
             name: values[-1]
             for name, values in self.get_filters_params().items()
@@ -171,7 +177,10 @@ class BoundedChangeList(ChangeList):
         }
 
     def _build_index_scan_condition(self) -> Q:
-        """Return the condition for the first rows of each walk, one more than are listed."""
+        """Return a condition that selects the first rows of each index scan.
+
+        One row beyond `MAX_LISTED_ROWS` is included to detect whether the list is truncated.
+        """
         condition, has_more, index_rows_scanned = Q(), False, 0
         for scan in self.index_scans:
             max_rows = min(MAX_LISTED_ROWS, scan.max_rows or MAX_LISTED_ROWS)
@@ -183,7 +192,7 @@ class BoundedChangeList(ChangeList):
         return condition
 
     def _needs_table_scan(self) -> bool:
-        """Whether there is a condition, and no index that bounds the work for it."""
+        """Return whether a filter or search is active that cannot use an index."""
         active_filters = self._get_active_filters()
         if not self._is_newest_first() or not (active_filters or self.query.strip()):
             return False
@@ -192,11 +201,17 @@ class BoundedChangeList(ChangeList):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IndexScan:
-    """The rows of a partial index, in its order.
+    """A description of how to list jobs in the order of a partial index.
 
-    `columns` say the order in SQL, all of them ascending; `led_by` is the first one, if it has a filter. One that
-    `is_short` is read to its end, and of others at most `most` rows: the planner takes blocked jobs for fewer than they
-    are, and would rather sort them all than walk down the index for many. `first` tells people what comes first.
+    Attributes:
+        condition: The index predicate.
+        order: The index order, as `order_by()` arguments.
+        columns: The same order in SQL. All columns are ascending.
+        leading_column: The first index column, if a list filter can restrict it.
+        is_small: Whether the index is small enough to read in full.
+        max_rows: A smaller row limit for this index. The planner underestimates the number of blocked jobs,
+            and with a large limit it would sort them all instead of reading them in index order.
+        ordering_note: The text that explains the order to the user.
     """
 
     condition: Q
@@ -205,12 +220,12 @@ class IndexScan:
     leading_column: str = ""
     is_small: bool = False
     max_rows: int | None = None
-    ordering_note: Any = gettext_lazy("What comes next is listed first.")
+    ordering_note: Any = gettext_lazy("The jobs that will run next are listed first.")
 
     def first_rows_condition(self, jobs: QuerySet[Any], active_filters: Mapping[str, str], count: int) -> tuple[Q, bool]:
-        """Return the condition for the first `count` rows of `jobs`, and whether there are more.
+        """Return a condition that selects the first `count` index entries, and whether more exist.
 
-        Without it a condition that few rows meet would read on through the whole index.
+        Without this bound, a filter that matches few rows would scan the whole index.
         """
         condition = self.condition & Q(**{self.leading_column: active_filters[self.leading_column]}) if self.leading_column in active_filters else self.condition
         if self.is_small:
@@ -247,7 +262,7 @@ DEPENDENCY_BLOCKED_SCAN = IndexScan(
     columns="django_pgqueue_job.id",
     max_rows=1_000,
 )
-# As many as there are slots, and those whose workers are gone.
+# This index is small: one entry per busy worker slot, plus the jobs of dead workers.
 RUNNING_SCAN = IndexScan(
     condition=Q(state=State.RUNNING),
     order=("pk",),
@@ -255,16 +270,17 @@ RUNNING_SCAN = IndexScan(
     is_small=True,
     ordering_note=gettext_lazy("The oldest jobs are listed first."),
 )
-# Of jobs in two indexes. By a bare id PostgreSQL might walk the primary key, past every job that has ended.
+# The ordering for jobs from two indexes. Adding zero stops PostgreSQL from scanning the primary key index,
+# which contains every finished job.
 OLDEST_FIRST = (F("pk") + 0,)
 
 
-# Filters that narrow any of the lists: what they leave out is read all the same, as far as the walk goes.
+# These filters can be combined with any index scan. Rows they exclude still count towards the scan limit.
 SECONDARY_FILTERS = {"queue", "task", "age", "ran"}
 
 
 def get_index_scans(active_filters: Mapping[str, str]) -> Sequence[IndexScan]:
-    """Return the walks that together have the rows of these filters; none if they list jobs that have ended."""
+    """Return the index scans that cover the filtered jobs, or an empty list if no index applies."""
     match active_filters.get("state"), sorted(active_filters.keys() - {"state", *SECONDARY_FILTERS}):
         case State.READY, []:
             return [READY_SCAN]

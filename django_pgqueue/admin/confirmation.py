@@ -23,46 +23,46 @@ from ..operations.jobs import place_given
 from ..operations.transitions import Operation
 
 CONFIRM_LABEL = gettext_lazy("Yes, I’m sure")
-# What the page sends of the jobs that it asks about: how far each id is from the one before, and each generation.
-# Signed for Django's own form of such lists, which is short for thousands of jobs.
-CONFIRMED_JOBS_FIELD = "asked"
+# The hidden field that holds the delta-encoded IDs and the generations of the jobs being confirmed. It uses
+# signing.dumps() for its compression, which keeps the value short for thousands of jobs.
+CONFIRMED_JOBS_FIELD = "confirmed_jobs"
 
 
 class RescheduleForm(forms.Form):
-    """The time at which jobs are to run, in the time zone of the request."""
+    """The form for the reschedule action. The time is interpreted in the request's time zone."""
 
     run_after = forms.DateTimeField(
         label=gettext_lazy("Run after"), widget=forms.DateTimeInput(attrs={"type": "datetime-local"})
     )
 
     def get_operation(self) -> Operation:
-        """Return what was asked for."""
+        """Return the operation that reschedules jobs to the submitted time."""
         return transitions.rescheduling(self.cleaned_data["run_after"])
 
     def get_warning(self) -> str:
-        """Return nothing: any time will come."""
+        """Return an empty string, because rescheduling never needs a warning."""
         return ""
 
 
 class MoveForm(forms.Form):
-    """Where jobs are to wait."""
+    """The form for moving jobs to another queue or priority."""
 
     queue = forms.CharField(
         label=gettext_lazy("Queue"),
         required=False,
         max_length=MAX_QUEUE_NAME,
-        help_text=gettext_lazy("Empty: as it is."),
+        help_text=gettext_lazy("Leave blank to keep the current value."),
     )
     priority = forms.IntegerField(
         label=gettext_lazy("Priority"),
         required=False,
         min_value=PRIORITY.minimum,
         max_value=PRIORITY.maximum,
-        help_text=gettext_lazy("From -100 to 100; higher runs first. Empty: as it is."),
+        help_text=gettext_lazy("From -100 to 100; higher runs first. Leave blank to keep the current value."),
     )
 
     def clean(self) -> dict[str, Any]:
-        """Refuse a queue that `enqueue` would refuse, and an empty form."""
+        """Require a queue or a priority, and validate the queue name as `enqueue()` does."""
         cleaned_data: dict[str, Any] = super().clean() or self.cleaned_data
         if not self.errors:
             try:
@@ -72,33 +72,33 @@ class MoveForm(forms.Form):
         return cleaned_data
 
     def get_operation(self) -> Operation:
-        """Return what was asked for. Raises TypeError or ValueError for what is none."""
+        """Return the operation that moves the jobs. Invalid input raises TypeError or ValueError."""
         return place_given(self.cleaned_data["queue"] or None, self.cleaned_data["priority"])
 
     def get_warning(self) -> str:
-        """Say so if no worker serves the queue."""
+        """Return a warning if no worker serves the target queue, and an empty string otherwise."""
         queue = self.cleaned_data["queue"]
         if not queue or queue_has_worker(queue, using=queue_database()):
             return ""
-        return _("No worker serves queue %(queue)s now: the jobs wait for one.") % {"queue": queue}
+        return _("No worker is serving queue %(queue)s. The jobs will wait until a worker is available.") % {"queue": queue}
 
 
-# What is asked before these, by the verb's name.
+# The forms of the actions that take parameters, by action name.
 ACTION_FORMS: dict[str, type[RescheduleForm | MoveForm]] = {"reschedule": RescheduleForm, "move": MoveForm}
 
 
 def is_confirmed(request: HttpRequest) -> bool:
-    """Whether the page was shown and answered."""
+    """Return whether the request was submitted from the confirmation page."""
     return request.POST.get("post") == "yes"
 
 
 def is_select_across(request: HttpRequest) -> bool:
-    """Whether all rows of the list were chosen, also those on its other pages."""
+    """Return whether the user chose "Select all", which includes rows on other pages."""
     return request.POST.get("select_across") == "1"
 
 
 def get_confirmed_jobs(request: HttpRequest) -> dict[int, int]:
-    """Return the jobs that the answered page was about, with the generations that they had; empty without a page."""
+    """Return `{job_id: generation}` from the submitted confirmation page, or an empty dict."""
     try:
         id_deltas, generations = signing.loads(request.POST.get(CONFIRMED_JOBS_FIELD, ""), salt=CONFIRMED_JOBS_FIELD)
     except signing.BadSignature:
@@ -107,18 +107,18 @@ def get_confirmed_jobs(request: HttpRequest) -> dict[int, int]:
 
 
 def _encode_job_generations(generations: Mapping[int, int]) -> str:
-    """Return the jobs and their generations as the page sends them."""
+    """Encode job IDs and generations as a compact signed string for a hidden form field."""
     ids = sorted(generations)
     id_deltas = [job_id - previous_id for previous_id, job_id in pairwise([0, *ids])]
     return signing.dumps([id_deltas, [generations[job_id] for job_id in ids]], salt=CONFIRMED_JOBS_FIELD, compress=True)
 
 
 def done_jobs_warning(job_ids: list[int]) -> str:
-    """Say how many of the jobs a retry would run a second time although they are done; nothing if none."""
+    """Return a warning if a retry would repeat jobs that succeeded, and an empty string otherwise."""
     count = Job.objects.using(queue_database()).filter(pk__in=job_ids, state=State.DONE).count()
     text = ngettext(
-        "%(count)s job is done: it would do all that it did once more.",
-        "%(count)s jobs are done: they would do all that they did once more.",
+        "%(count)s job has already succeeded. Retrying it will repeat its side effects.",
+        "%(count)s jobs have already succeeded. Retrying them will repeat their side effects.",
         count,
     )
     return text % {"count": count} if count else ""
@@ -137,9 +137,10 @@ def render_confirmation(
     form: forms.Form | None = None,
     include_generations: bool = False,
 ) -> HttpResponse:
-    """Return the page. What it sends goes to the address that was asked; `action` is empty for a button's.
+    """Render the confirmation page, whose form posts back to the current URL.
 
-    A page about jobs names each with its generation, so that an answer that is sent twice counts once.
+    `action` is the name of the change list action, or empty for a button. With `include_generations`, the
+    form records each job's generation, so that a duplicate submission has no further effect.
     """
     select_across = is_select_across(request)
     hidden = {"action": action, "seen_generation": request.POST.get("seen_generation", "")}
@@ -154,13 +155,13 @@ def render_confirmation(
         "notes": [note for note in notes if note],
         "form": form,
         "submit": title if form else CONFIRM_LABEL,
-        "back": back_url,
+        "back_url": back_url,
         "select_across": "1" if select_across else "0",
-        # The whole list is named by the address's filters; only ticked rows are named one by one.
-        "ticked": [str(pk) for pk in (ids[:1] if select_across else ids)],
+        # With "Select all", the URL's filters identify the rows, so the IDs need not all be sent.
+        "selected_ids": [str(pk) for pk in (ids[:1] if select_across else ids)],
         "hidden": {name: value for name, value in hidden.items() if value},
         "action_checkbox_name": ACTION_CHECKBOX_NAME,
         "opts": model_admin.opts,
         "media": model_admin.media,
     }
-    return TemplateResponse(request, "admin/django_pgqueue/ask.html", context)
+    return TemplateResponse(request, "admin/django_pgqueue/action_confirmation.html", context)

@@ -1,7 +1,7 @@
 """Render values for the admin's list columns and detail pages. All text from the database is escaped.
 
 Rows are annotated with `clock`, the database time of the query. Jobs also have `last_worker` and, in lists,
-`refused_endings`. Django passes no request to a column, so this module tracks the current request and admin
+`rejected_completions`. Django passes no request to a column, so this module tracks the current request and admin
 site.
 """
 
@@ -35,15 +35,15 @@ from ..monitoring.history import ObjectReference, SentencePart, Sentence
 EMPTY_VALUE = "-"
 MAX_WORKER_NAME_CHARS = 40
 
-# A number of more digits is no int for Python; it is shown as text.
+# Python limits the number of digits that int() parses. Longer numbers are displayed as strings.
 MAX_INT_DIGITS = 4000
 
-# Django renders a page after its view has returned, so that it lasts until the request has finished.
+# Django renders templates after the view returns, so this stays set until the request has finished.
 _request: ContextVar[HttpRequest | None] = ContextVar("pgqueue_admin_request", default=None)
 
 
 def render_badge(value: str, choices: Any, *, variant: str = "") -> str:
-    """Return `word` as a badge; a word of a newer version is shown as it is."""
+    """Render a choice's label as a badge. Unknown values, as from a newer release, are shown as is."""
     known = value in choices.values
     label = choices(value).label if known else value
     variant = variant or (value if known else "unknown")
@@ -51,10 +51,10 @@ def render_badge(value: str, choices: Any, *, variant: str = "") -> str:
 
 
 def admin_url(page: str, *args: Any, **query: Any) -> str:
-    """Return the address of one of this app's pages on the admin site that serves the request, for `linked()`.
+    """Return the URL of one of this app's pages on the current admin site.
 
-    `args` begin with the row's id, which may hold any text. Nothing if that site does not show the model, or not to
-    this user. Numbers are never localised.
+    The first of `args` is the object's primary key, which is quoted. Numbers are never localized. Return an
+    empty string if the site does not register the model or the user cannot view it.
     """
     model, _underscore, view = page.partition("_")
     if view in ("changelist", "change") and not can_view(model):
@@ -67,7 +67,7 @@ def admin_url(page: str, *args: Any, **query: Any) -> str:
 
 
 def render_link(url: str, text: object, *, css_class: str = "") -> str:
-    """Return `text` as a link to `url`; as text only if there is none."""
+    """Render `text` as a link to `url`, or as escaped text if `url` is empty."""
     if not url:
         return format_html("{}", text)
     if css_class:
@@ -76,17 +76,17 @@ def render_link(url: str, text: object, *, css_class: str = "") -> str:
 
 
 def truncate(text: str, limit: int) -> str:
-    """Return `text`, or its beginning and an ellipsis."""
+    """Truncate `text` to `limit` characters, adding an ellipsis if it was longer."""
     return text if len(text) <= limit else f"{text[:limit]}…"
 
 
 def render_time(at: datetime, text: str) -> str:
-    """Return `text` about the moment `at`, which the title tells exactly."""
+    """Render `text` in a `<time>` element whose tooltip shows the exact timestamp."""
     return format_html('<time datetime="{}" title="{}">{}</time>', at.isoformat(), format_timestamp(at), text)
 
 
 def format_timestamp(at: datetime) -> str:
-    """Return a moment to the millisecond in the present time zone, which it names: "2026-12-24 00:08:56.123 CET"."""
+    """Format a datetime in the current time zone, such as "2026-12-24 00:08:56.123 CET"."""
     if timezone.is_naive(at):  # without USE_TZ
         at = at.replace(tzinfo=timezone.get_default_timezone())
     else:
@@ -95,7 +95,7 @@ def format_timestamp(at: datetime) -> str:
 
 
 def timestamp_field(model: type[Model], name: str) -> Callable[[Any], str]:
-    """Return the field of a page that tells the time in a column of `model`, under the column's own name."""
+    """Return a read-only admin field that shows a model's datetime field with millisecond precision."""
 
     def render_field(row: Any) -> str:
         at = getattr(row, name)
@@ -111,12 +111,12 @@ def timestamp_field(model: type[Model], name: str) -> Callable[[Any], str]:
 
 
 def timestamp_fields(model: type[Model], *names: str) -> tuple[Callable[[Any], str], ...]:
-    """Return such fields for several columns, to stand on one line."""
+    """Return a `timestamp_field()` for each name, as a tuple that forms one fieldset row."""
     return tuple(timestamp_field(model, name) for name in names)
 
 
 def render_worker_name(name: str | None, *, url: str = "") -> str:
-    """Return a worker's name, shortened and linked to `url`; the title has all of it."""
+    """Render a truncated worker name that links to `url` and has the full name as its tooltip."""
     if not name:
         return EMPTY_VALUE
     return format_html(
@@ -126,39 +126,39 @@ def render_worker_name(name: str | None, *, url: str = "") -> str:
 
 @admin.display(description=gettext_lazy("id"))
 def row_id(row: Any) -> str:
-    """The id as digits only, whatever the locale."""
+    """Show the primary key without thousands separators."""
     return str(row.pk)
 
 
 @admin.display(description=gettext_lazy("generation"))
 def generation(row: Any) -> str:
-    """The number of the claim."""
+    """Show the generation, a counter that increases each time the job is claimed."""
     return str(row.generation)
 
 
 @admin.display(description=gettext_lazy("worker"))
 def worker(row: Any) -> str:
-    """The worker of a record."""
+    """Show the name of the worker that a failure or rejection belongs to."""
     return render_worker_name(row.worker)
 
 
 @admin.display(description=gettext_lazy("job"))
 def job_link(row: Any) -> str:
-    """The job's id, linked to its page if there is still a job: records outlive theirs."""
+    """Show the job ID as a link, or mark it as deleted if the job no longer exists."""
     if not row.has_job:
         return format_html("{} ({})", str(row.job_id), _("deleted"))
     return render_link(admin_url("job_change", row.job_id), str(row.job_id))
 
 
-@admin.display(description=gettext_lazy("when"))
+@admin.display(description=gettext_lazy("time"))
 def created_ago(row: Any) -> str:
-    """When it was recorded, by the database's clock."""
+    """Show how long ago the row was created, according to the database clock."""
     return render_time(row.created_at, _("%(age)s ago") % {"age": spoken(row.clock - row.created_at)})
 
 
 @admin.display(description=gettext_lazy("task"))
 def task(job: Any) -> str:
-    """The function's name over its module's path, which may wrap after a dot."""
+    """Show the task's function name above its module path, which can wrap after each dot."""
     *modules, name = job.task.split(".")
     html = format_html('<span title="{}">{}</span>', job.task, name)
     if not modules:
@@ -169,7 +169,7 @@ def task(job: Any) -> str:
 
 @admin.display(description=gettext_lazy("state"))
 def state(job: Any) -> str:
-    """The state; of a running job how far it is, and whether its owner was asked to stop."""
+    """Show the job's state. For a running job, add its progress and any cancellation request."""
     html = render_badge(job.state, State)
     if job.state != State.RUNNING:
         return html
@@ -185,14 +185,14 @@ def state(job: Any) -> str:
 
 @admin.display(description=gettext_lazy("progress"))
 def progress(job: Any) -> str:
-    """How far the job's last attempt said that it was, and what of."""
+    """Show the progress percentage and note that the job's latest attempt reported."""
     reported = progress_of(job)
     return EMPTY_VALUE if reported is None else f"{reported.fraction:.0%} {reported.note}".strip()
 
 
 @admin.display(description=gettext_lazy("queue"))
 def queue(job: Any) -> str:
-    """The queue, and whether the job waits because it is paused."""
+    """Show the queue name, marked as paused if the job is waiting in a paused queue."""
     if not (job.is_queue_paused and job.state in WAITING_STATES):
         return str(job.queue)
     return format_html('{} <span class="pgqueue-quiet">{}</span>', job.queue, _("paused"))
@@ -200,7 +200,7 @@ def queue(job: Any) -> str:
 
 @admin.display(description=gettext_lazy("age"))
 def age(job: Any) -> str:
-    """Waiting since run_after, running since its claim, or ended since finished_at."""
+    """Show how long the job has been waiting or running, or how long ago it finished."""
     if job.state in WAITING_STATES:
         since, phrase = job.run_after, _("waiting %(age)s")
         if since and since > job.clock:
@@ -208,7 +208,7 @@ def age(job: Any) -> str:
     elif job.state == State.RUNNING:
         since, phrase = job.last_attempted_at, _("running %(age)s")
     else:
-        since, phrase = job.finished_at, _("ended %(age)s ago")
+        since, phrase = job.finished_at, _("finished %(age)s ago")
     if since is None:
         return EMPTY_VALUE
     return render_time(since, phrase % {"age": spoken(job.clock - since)})
@@ -216,7 +216,7 @@ def age(job: Any) -> str:
 
 @admin.display(description=gettext_lazy("attempts"))
 def attempts(job: Any) -> str:
-    """Runs so far, of the most allowed."""
+    """Show the number of attempts used and the maximum allowed."""
     return _("%(attempts)s of %(max_attempts)s") % {
         "attempts": job.attempts,
         "max_attempts": job.max_attempts,
@@ -225,7 +225,7 @@ def attempts(job: Any) -> str:
 
 @admin.display(description=gettext_lazy("lease"))
 def lease(job: Any) -> str:
-    """What is left of the lease, or how long ago it expired, by the database's clock."""
+    """Show the time left on the lease or since its expiry, according to the database clock."""
     if job.lease_until is None:
         return EMPTY_VALUE
     remaining = job.lease_until - job.clock
@@ -238,7 +238,7 @@ def lease(job: Any) -> str:
 
 @admin.display(description=gettext_lazy("worker"))
 def last_worker(job: Any) -> str:
-    """The worker of the newest generation, linked to its page if it still has one."""
+    """Show the worker that last claimed the job, as a link if the worker is still registered."""
     return render_worker_name(
         job.last_worker, url=admin_url("worker_change", job.last_worker) if job.has_worker else ""
     )
@@ -246,15 +246,15 @@ def last_worker(job: Any) -> str:
 
 @admin.display(description=gettext_lazy("rejected completions"))
 def rejected_completions(job: Any) -> str:
-    """How many attempts to complete or fail the job were refused, with a link to them."""
-    if not job.refused_endings:
+    """Show the job's number of rejected completions as a link to the list of rejections."""
+    if not job.rejected_completions:
         return "0"
     url = admin_url("rejection_changelist", job=job.pk, action="endings")
-    return render_link(url, str(job.refused_endings), css_class="pgqueue-count")
+    return render_link(url, str(job.rejected_completions), css_class="pgqueue-count")
 
 
 def render_sentence(part: SentencePart) -> str:
-    """Return a sentence, or a part of one, as HTML."""
+    """Render a sentence from a job's history, or one of its placeholder values, as HTML."""
     if isinstance(part, Sentence):
         placeholders: dict[str, Any] = {name: render_sentence(each) for name, each in part.parts.items()}
         return format_html(part.template, **placeholders) if placeholders else conditional_escape(part.template)
@@ -275,22 +275,22 @@ def _get_object_url(reference: ObjectReference) -> str:
 
 
 def parse_json(text: str) -> Any:
-    """Return the value of a JSON text from the database. Raises RecursionError if it is nested too deep."""
+    """Parse JSON text from the database. Deeply nested input raises RecursionError."""
     return json.loads(text, parse_int=lambda digits: int(digits) if len(digits) <= MAX_INT_DIGITS else digits)
 
 
 def format_json(value: Any) -> str:
-    """Return the JSON text of `value` as people read it."""
+    """Serialize `value` as indented JSON for display."""
     return json.dumps(value, indent=2, ensure_ascii=False)
 
 
 def set_current_request(request: HttpRequest) -> None:
-    """Let the links made from now on lead to the admin site that serves `request`, as far as its user may see."""
+    """Store the current request, which determines the admin site and permissions used for links."""
     _request.set(request)
 
 
 def clear_current_request(**signal: Any) -> None:
-    """Forget the request."""
+    """Clear the stored request when the `request_finished` signal is sent."""
     _request.set(None)
 
 
@@ -298,7 +298,7 @@ request_finished.connect(clear_current_request, dispatch_uid="django_pgqueue.adm
 
 
 def wrap_url_pattern(pattern: Any, site: str, *, is_valid_pk: Callable[[str], bool]) -> Any:
-    """Return an address of the admin site `site` whose view begins with `begin()`, and with an id that can be one."""
+    """Wrap a URL pattern's view so that it stores the current request and returns 404 for invalid IDs."""
     if isinstance(pattern, URLPattern):
         pattern.callback = _wrap_view(pattern.callback, site, is_valid_pk)
     return pattern
@@ -311,8 +311,8 @@ def _wrap_view(
     def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
         for name, value in kwargs.items():
             if name.endswith("_id") and not is_valid_pk(unquote(str(value))):
-                raise Http404(f"{str(value)[:50]!r} can be no id")
-        request.current_app = site  # as Django's own views set it, though later
+                raise Http404(f"{str(value)[:50]!r} is not a valid ID")
+        request.current_app = site  # Django's admin views also set this, but too late for building links.
         set_current_request(request)
         return view(request, *args, **kwargs)
 
@@ -320,12 +320,12 @@ def _wrap_view(
 
 
 def current_site_name() -> str | None:
-    """Return the name of the admin site that serves the request; None outside of one."""
+    """Return the name of the current admin site, or None outside an admin request."""
     return getattr(_request.get(), "current_app", None)
 
 
 def can_view(model: str) -> bool:
-    """Whether the user may see the rows of `model` ("job"); outside of a request everybody may."""
+    """Return whether the current user can view a model, such as "job". True outside a request."""
     request = _request.get()
     if request is None:
         return True
@@ -333,7 +333,7 @@ def can_view(model: str) -> bool:
 
 
 def is_model_registered(model: str) -> bool:
-    """Whether the admin site that serves the request shows `model`: a project chooses what it registers there."""
+    """Return whether the model is registered with the current admin site."""
     try:
         reverse(f"admin:django_pgqueue_{model}_changelist", current_app=current_site_name())
     except NoReverseMatch:

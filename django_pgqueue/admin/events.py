@@ -1,4 +1,4 @@
-"""What happened to jobs between their claims."""
+"""The admin for job events, such as releases, snoozes and manual retries."""
 
 from __future__ import annotations
 
@@ -20,42 +20,42 @@ MAX_NOTE_CHARS = 200
 
 @admin.display(description=_("kind"))
 def kind(event: Any) -> str:
-    """What happened."""
+    """Show the kind of event as a badge."""
     return display.render_badge(event.kind, EventKind, variant="plain")
 
 
 @admin.display(description=_("actor"))
 def actor(event: Any) -> str:
-    """The worker or the person who did it."""
+    """Show the worker or user that caused the event."""
     return display.render_worker_name(event.actor)
 
 
 @admin.display(description=_("note"))
 def note(event: Any) -> str:
-    """The beginning of the note."""
+    """Show the event's note, truncated for the change list."""
     return display.truncate(event.note, MAX_NOTE_CHARS) or display.EMPTY_VALUE
 
 
 @admin.display(description=_("note"))
 def full_note(event: Any) -> str:
-    """The note."""
+    """Show the event's full note as preformatted text."""
     return format_html('<pre class="pgqueue-pre">{}</pre>', event.note) if event.note else display.EMPTY_VALUE
 
 
 class EventKindFilter(ChoiceFilter):
-    """By what happened."""
+    """Filter events by kind."""
 
     title = _("kind")
     parameter_name = "kind"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        """Return what can happen."""
+        """Return the event kinds as filter choices."""
         return list(EventKind.choices)
 
 
 @admin.register(Event)
 class EventAdmin(JobRecordAdmin):
-    """Events: why a job was claimed again that neither failed nor lost its lease."""
+    """Read-only admin for job events, such as releases, snoozes and manual retries."""
 
     list_display = [
         display.row_id,
@@ -68,7 +68,7 @@ class EventAdmin(JobRecordAdmin):
     ]
     list_filter = [PeriodFilter, EventKindFilter, JobFilter, BeforeIdFilter]
     search_lookup = "actor__startswith"
-    search_help_text = _("A job's id, or the beginning of the name of who did it.")
+    search_help_text = _("Search by job ID or by the start of a user or worker name.")
     fieldsets = [
         (
             None,

@@ -29,31 +29,31 @@ from .filters import BEFORE_PARAM, PERIODS, BeforeIdFilter, JobFilter, RecentVal
 
 MAX_TRACEBACK_CHARS = 100_000
 
-# Failures that one page is about, each with a look at its job; older ones are a link away.
+# The number of failures grouped on one page. Each needs a job lookup. A link leads to older failures.
 MAX_GROUPED_FAILURES = 5_000
 MAX_GROUPS = 100
 PERIOD_PARAM, GROUP_FIELDS = "over", ("task", "exception_class", "kind")
-# The filters that the list of failures has too.
+# The filters that the grouped page shares with the change list.
 SHARED_FILTERS = (PERIOD_PARAM, "task", "exception_class")
-# What leads back from a retry, as Django names it on its own pages.
+# Django's parameter for preserved filters, used to return to the same page after a retry.
 PRESERVED_FILTERS_PARAM = "_changelist_filters"
 
 
 @admin.display(description=_("task"))
 def job_task(failure: Any) -> str:
-    """The task of a record's job."""
+    """Show the task of the job that failed."""
     return display.task(failure.job)
 
 
 @admin.display(description=_("kind"))
 def kind(failure: Any) -> str:
-    """Why the attempt failed."""
+    """Show the kind of failure as a badge."""
     return display.render_badge(failure.kind, FailureKind, variant="failed")
 
 
 @admin.display(description=_("message"))
 def message(failure: Any) -> str:
-    """The exception and the beginning of its message."""
+    """Show the exception's class name and the start of its message."""
     name = failure.exception_class.rpartition(".")[2]
     text = " ".join(display.truncate(failure.message_start, 160).split())
     return display.truncate(f"{name}: {text}" if name else text, 200)
@@ -61,13 +61,13 @@ def message(failure: Any) -> str:
 
 @admin.display(description=_("traceback"))
 def traceback(failure: Any) -> str:
-    """The traceback, cut only if something else than a worker wrote it."""
+    """Show the traceback. The length limit only affects rows that were not written by a worker."""
     return format_html('<pre class="pgqueue-pre">{}</pre>', display.truncate(failure.traceback, MAX_TRACEBACK_CHARS))
 
 
 @admin.display(description=_("message"))
 def full_message(failure: Any) -> str:
-    """The exception's message."""
+    """Show the full exception message as preformatted text."""
     return format_html(
         '<pre class="pgqueue-pre">{}</pre>',
         display.truncate(failure.message, MAX_TRACEBACK_CHARS),
@@ -75,26 +75,26 @@ def full_message(failure: Any) -> str:
 
 
 class ExceptionFilter(RecentValuesFilter):
-    """By the exception's class."""
+    """Filter failures by exception class."""
 
     title = _("exception")
     parameter_name = "exception_class"
 
 
 class FailureKindFilter(ChoiceFilter):
-    """By kind of failure."""
+    """Filter failures by kind."""
 
     title = _("kind")
     parameter_name = "kind"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        """Return the kinds."""
+        """Return the failure kinds as filter choices."""
         return list(FailureKind.choices)
 
 
 @admin.register(Failure)
 class FailureAdmin(JobRecordAdmin):
-    """Failed attempts: which job, which generation, and why."""
+    """Read-only admin for failed attempts, with their exceptions and tracebacks."""
 
     row_size_factor = 4
     large_columns = ("job__payload", "job__result", "job__worker_ids")
@@ -110,7 +110,7 @@ class FailureAdmin(JobRecordAdmin):
     ]
     list_filter = [PeriodFilter, TaskFilter, ExceptionFilter, FailureKindFilter, JobFilter, BeforeIdFilter]
     search_lookup = "exception_class__icontains"
-    search_help_text = _("A job's id, or a part of the exception's name.")
+    search_help_text = _("Search by job ID or exception class.")
     fieldsets = [
         (
             None,
@@ -129,7 +129,7 @@ class FailureAdmin(JobRecordAdmin):
     ]
 
     def get_urls(self) -> list[URLPattern]:
-        """Add the addresses of the page that groups them, and of its buttons."""
+        """Add the URLs for viewing and retrying failure groups."""
         views = {"groups": ("groups/", failure_groups_view), "retry": ("groups/retry/", retry_group_view)}
         return [
             path(
@@ -141,9 +141,9 @@ class FailureAdmin(JobRecordAdmin):
         ] + super().get_urls()
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
-        """Show the list, with the way to the same failures by kind."""
+        """Show the change list with a link to the grouped view of the same failures."""
         filters = {name: request.GET[name] for name in SHARED_FILTERS if request.GET.get(name)}
-        tools = [{"text": _("By kind"), "url": display.admin_url("failure_groups", **filters)}]
+        tools = [{"text": _("Group by cause"), "url": display.admin_url("failure_groups", **filters)}]
         return super().changelist_view(request, {"tools": tools, **(extra_context or {})})
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
@@ -151,7 +151,7 @@ class FailureAdmin(JobRecordAdmin):
         return super().get_queryset(request).select_related("job")
 
     def annotate_for_list(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the failures with the beginning of their messages."""
+        """Load only the start of each error message, and defer the traceback."""
         deferred = queryset.defer("message", "traceback")
         with_start: QuerySet[Any] = deferred.annotate(message_start=Left("message", 200))
         return with_start
@@ -159,7 +159,7 @@ class FailureAdmin(JobRecordAdmin):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FailureGroupRow:
-    """A group as the page shows it; `failed` jobs of it can be retried."""
+    """A table row on the failure groups page. `failed` is the number of jobs that can be retried."""
 
     group: FailureGroup
     last_seen: str
@@ -170,31 +170,31 @@ class FailureGroupRow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FailureQueryRange:
-    """The failures that a page is about: the newest LOOKED_AT of a span, or of those before an id."""
+    """The range of failures to group, limited by a time period and an exclusive maximum ID."""
 
     period: str
     before: int
 
     @classmethod
     def from_request(cls, request: HttpRequest) -> FailureQueryRange:
-        """Return what the address says; the last hour if it says nothing that is known."""
+        """Read the range from the query string. A missing or invalid period defaults to one hour."""
         period = request.GET.get(PERIOD_PARAM, "")
         before = parse_id(request.GET.get(BEFORE_PARAM, "").strip())
         return cls(period=period if period in PERIODS else next(iter(PERIODS)), before=before or MAX_ID)
 
     @property
     def duration(self) -> timedelta:
-        """How long the span is."""
+        """The length of the selected time period."""
         return PERIODS[self.period][0]
 
     @property
     def query_kwargs(self) -> dict[str, Any]:
-        """What both queries are given, so that they look at the same failures."""
+        """The arguments that make `failure_groups()` and `failed_jobs()` read the same failures."""
         return {"using": queue_database(), "max_failures": MAX_GROUPED_FAILURES, "before": self.before}
 
 
 def failure_groups_view(failure_admin: Any, request: HttpRequest) -> HttpResponse:
-    """Show the groups, the most frequent first, each with what its failed jobs need."""
+    """Show failures grouped by task and cause, most frequent first, with a retry button per group."""
     if not failure_admin.has_view_permission(request):
         raise PermissionDenied
     query_range = FailureQueryRange.from_request(request)
@@ -215,15 +215,15 @@ def failure_groups_view(failure_admin: Any, request: HttpRequest) -> HttpRespons
     ]
     context = {
         **failure_admin.admin_site.each_context(request),
-        "title": gettext("Failures by kind"),
+        "title": gettext("Failures by cause"),
         "rows": rows,
-        "spans": [
+        "periods": [
             (text, _build_groups_url(request, over=name), name == query_range.period) for name, (_s, text) in PERIODS.items()
         ],
         "all_url": _build_groups_url(request, **dict.fromkeys(GROUP_FIELDS)) if group_filters else "",
         "older_url": _build_groups_url(request, before=_get_oldest_scanned_id(query_range)) if count >= MAX_GROUPED_FAILURES else "",
-        "looked_at": MAX_GROUPED_FAILURES,
-        "may_retry": can_retry(request),
+        "max_failures": MAX_GROUPED_FAILURES,
+        "can_retry": can_retry(request),
         "opts": failure_admin.opts,
         "media": failure_admin.media,
     }
@@ -231,7 +231,7 @@ def failure_groups_view(failure_admin: Any, request: HttpRequest) -> HttpRespons
 
 
 def retry_group_view(failure_admin: Any, request: HttpRequest) -> HttpResponse:
-    """Ask once, then retry the jobs that have failed for good, their last attempt with a failure of this group."""
+    """After confirmation, retry the failed jobs whose last failure belongs to the selected group."""
     if request.method != "POST":
         return HttpResponseNotAllowed(["POST"])
     if not (failure_admin.has_view_permission(request) and can_retry(request)):
@@ -245,16 +245,16 @@ def retry_group_view(failure_admin: Any, request: HttpRequest) -> HttpResponse:
     if query := QueryDict(request.GET.get(PRESERVED_FILTERS_PARAM, "")).urlencode():
         back_url = f"{back_url}?{query}"
     if not ids:
-        messages.warning(request, gettext("No job that failed in this way is left to be retried."))
+        messages.warning(request, gettext("This group has no failed jobs left to retry."))
     elif confirmation.is_confirmed(request):
         actions.perform_action(request, actions.RETRY, ids)
     else:
         question = ngettext(
-            "Retry %(count)s job of %(task)s that failed with %(what)s?",
-            "Retry %(count)s jobs of %(task)s that failed with %(what)s?",
+            "Retry %(count)s job of %(task)s that failed with %(cause)s?",
+            "Retry %(count)s jobs of %(task)s that failed with %(cause)s?",
             len(ids),
         )
-        params = {"count": len(ids), "task": task, "what": format_failure_cause(exception_class, kind)}
+        params = {"count": len(ids), "task": task, "cause": format_failure_cause(exception_class, kind)}
         return confirmation.render_confirmation(
             failure_admin,
             request,
@@ -269,7 +269,7 @@ def retry_group_view(failure_admin: Any, request: HttpRequest) -> HttpResponse:
 
 
 def can_retry(request: HttpRequest) -> bool:
-    """Whether the user may retry jobs; who may not see them may not act."""
+    """Return whether the user has permission to both view and retry jobs."""
     return display.can_view("job") and actions.has_action_permission(request, actions.RETRY)
 
 
@@ -287,7 +287,7 @@ def _build_group_row(request: HttpRequest, query_range: FailureQueryRange, group
 
 
 def _build_groups_url(request: HttpRequest, **changes: Any) -> str:
-    """Return the page's address with other filters; the place in the past is kept only if it is given."""
+    """Return the failure groups URL with changed filters, resetting the `before` cursor by default."""
     query = {**request.GET.dict(), BEFORE_PARAM: None, **changes}
     return display.admin_url(
         "failure_groups", **{name: value for name, value in query.items() if value is not None}

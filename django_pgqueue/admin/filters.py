@@ -23,29 +23,29 @@ from ..monitoring.status import configured_queues
 
 BEFORE_PARAM = "before"
 HOUR, DAY, WEEK = timedelta(hours=1), timedelta(days=1), timedelta(days=7)
-# Spans of time as addresses name them, with what the pages say.
+# Maps each time period's query string value to its duration and label.
 PERIODS = {"1h": (HOUR, _("1 hour")), "24h": (DAY, _("24 hours")), "7d": (WEEK, _("7 days"))}
-# Of the newest rows the words are offered by the filters that know no others.
+# The number of recent rows that RecentValuesFilter reads, and the number of choices it offers.
 SAMPLED_ROWS, MAX_CHOICES = 1_000, 100
 
 
 class ChoiceFilter(admin.SimpleListFilter):
-    """A choice among words known without asking the table. Choosing one starts again at the newest rows.
+    """Base class for filters that match one value. Selecting a choice resets the pagination cursor.
 
-    `column` is what has the word, if it is not named as the address names it.
+    Set `column` if the field name differs from `parameter_name`.
     """
 
     column = ""
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the rows with the chosen word. Raises IncorrectLookupParameters for what no text can hold."""
+        """Filter by the selected value. A NUL character raises `IncorrectLookupParameters`."""
         value: Any = self.value()
         if value and "\x00" in value:
             raise IncorrectLookupParameters(f"{self.parameter_name} contains a NUL character")
         return queryset.filter(Q(**{self.column or str(self.parameter_name): value})) if value else queryset
 
     def choices(self, changelist: ChangeList) -> Iterator[Any]:
-        """Yield the choices, without the mark where an older list began."""
+        """Yield the filter choices, with the pagination cursor removed from their links."""
         yield {
             "selected": not self.value(),
             "query_string": changelist.get_query_string(remove=[str(self.parameter_name), BEFORE_PARAM]),
@@ -61,19 +61,19 @@ class ChoiceFilter(admin.SimpleListFilter):
 
 
 class RecentValuesFilter(ChoiceFilter):
-    """By a word that the newest rows have, or one that a link or the address names.
+    """A filter whose choices are the values found in the newest rows, plus the selected value.
 
-    DISTINCT over the table would read it whole. One query serves all such filters of a list.
+    SELECT DISTINCT would scan the whole table. All filters of this type on a page share one query.
     """
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        """Return the words, at most MOST_WORDS and the chosen one."""
+        """Return up to `MAX_CHOICES` recent values, plus the selected value."""
         selected: set[Any] = {self.value()} if self.value() else set()
         values = sorted(self.values(request, model_admin) - {""})[:MAX_CHOICES]
         return [(value, value) for value in sorted({*values, *selected})]
 
     def values(self, request: HttpRequest, model_admin: Any) -> set[str]:
-        """Return what the newest rows have in the column."""
+        """Return the column's distinct values in the newest rows, which are cached on the request."""
         filter_classes = [cls for cls in model_admin.list_filter if isinstance(cls, type)]
         columns = [str(cls.parameter_name) for cls in filter_classes if issubclass(cls, RecentValuesFilter)]
         rows = getattr(request, "pgqueue_newest", None)
@@ -86,34 +86,34 @@ class RecentValuesFilter(ChoiceFilter):
 
 
 class TaskFilter(RecentValuesFilter):
-    """By task."""
+    """Filter by task path."""
 
     title = _("task")
     parameter_name = "task"
 
 
 class PeriodFilter(ChoiceFilter):
-    """The records of the last hour, day or week."""
+    """Filter records to those created in the last hour, day or week."""
 
-    title = _("when")
+    title = _("time")
     parameter_name = "over"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        """Return the spans."""
+        """Return the time periods as filter choices."""
         return [(name, text) for name, (_span, text) in PERIODS.items()]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the records that are no older, by the database's clock."""
+        """Return the records created within the selected period, according to the database clock."""
         if self.value() not in PERIODS:
             return queryset
         return queryset.filter(created_at__gt=Now() - PERIODS[str(self.value())][0])
 
 
 class IdFilter(ChoiceFilter):
-    """A number that comes from a link; it offers nothing until there is one."""
+    """Base class for filters that take an ID from the query string and are hidden without one."""
 
     def get_id(self) -> int | None:
-        """Return the number. Raises IncorrectLookupParameters if it is not one."""
+        """Return the ID, or None if it is absent. An invalid ID raises `IncorrectLookupParameters`."""
         value = self.value()
         if value is None:
             return None
@@ -123,44 +123,44 @@ class IdFilter(ChoiceFilter):
         return pk
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        """Return the number in use."""
+        """Return the ID from the query string as the only choice."""
         value = self.value()
         return [] if value is None else [(value, f"#{value}")]
 
 
 class JobFilter(IdFilter):
-    """The rows of one job."""
+    """Filter records by job ID."""
 
     title = _("job")
     parameter_name = "job"
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the rows of the job."""
+        """Return the records that belong to the selected job."""
         pk = self.get_id()
         return queryset if pk is None else queryset.filter(job_id=pk)
 
 
 class BeforeIdFilter(IdFilter):
-    """Where a list of older rows begins."""
+    """The keyset pagination cursor, which restricts the list to rows below a given ID."""
 
-    title = _("rows before")
+    title = _("before ID")
     parameter_name = BEFORE_PARAM
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the rows before the number."""
+        """Return the rows whose ID is lower than the cursor."""
         pk = self.get_id()
         return queryset if pk is None else queryset.filter(pk__lt=pk)
 
 
 class StateFilter(ChoiceFilter):
-    """By state, with the running jobs whose lease has expired as a choice of their own."""
+    """Filter jobs by state, with an extra choice for running jobs whose lease has expired."""
 
     title = _("state")
     parameter_name = "state"
     expired = "expired"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        """Return the states."""
+        """Return the job states and the "lease expired" choice."""
         return [*State.choices, (self.expired, _("running, lease expired"))]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
@@ -171,13 +171,13 @@ class StateFilter(ChoiceFilter):
 
 
 class QueueFilter(RecentValuesFilter):
-    """By queue: the names in TASKS, of ready jobs (one index probe per name) and of the newest jobs."""
+    """Filter jobs by queue name."""
 
     title = _("queue")
     parameter_name = "queue"
 
     def values(self, request: HttpRequest, model_admin: Any) -> set[str]:
-        """Return the names."""
+        """Return the queue names from `TASKS`, recent jobs and ready jobs (one index probe per name)."""
         return super().values(request, model_admin) | configured_queues() | self._get_ready_queue_names()
 
     def _get_ready_queue_names(self) -> set[str]:
@@ -187,36 +187,36 @@ class QueueFilter(RecentValuesFilter):
 
 
 class LimitFilter(ChoiceFilter):
-    """The jobs of one limit; it offers nothing until there is one, which comes from a link."""
+    """Filter jobs by limit key. The filter is hidden unless the query string contains a key."""
 
     title = _("limit")
     parameter_name = "limit_key"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        """Return the key in use."""
+        """Return the selected limit key as the only choice."""
         value = self.value()
         return [(value, value)] if value else []
 
 
 class WorkerFilter(ChoiceFilter):
-    """The jobs that one worker runs now; it offers nothing until there is one, which comes from a link."""
+    """Filter running jobs by worker. The filter is hidden unless the query string names a worker."""
 
     title = _("running on")
     parameter_name = "worker"
     column = "last_worker"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        """Return the worker in use."""
+        """Return the selected worker as the only choice."""
         value = self.value()
         return [(value, value)] if value else []
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the running jobs whose newest claim is the worker's."""
+        """Return the running jobs that were last claimed by the selected worker."""
         return super().queryset(request, queryset.filter(state=State.RUNNING) if self.value() else queryset)
 
 
 class AgeFilter(ChoiceFilter):
-    """By what the column of this name says: since when a job has waited or run, or how long ago it ended."""
+    """Filter jobs by how long they have been waiting or running, or how long ago they finished."""
 
     title = _("age")
     parameter_name = "age"
@@ -227,7 +227,7 @@ class AgeFilter(ChoiceFilter):
     )
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        """Return both sides of each span."""
+        """Return an "up to" and an "over" choice for each time period."""
         younger = [
             (name, gettext("up to %(time)s") % {"time": text}) for name, (_span, text) in PERIODS.items()
         ]
@@ -238,7 +238,7 @@ class AgeFilter(ChoiceFilter):
         return younger + older
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the jobs of this age, by the database's clock; what is due later has none."""
+        """Filter by age according to the database clock. Jobs that are not yet due never match."""
         value = str(self.value() or "")
         if value.removeprefix("over-") not in PERIODS:
             return queryset
@@ -250,15 +250,15 @@ class AgeFilter(ChoiceFilter):
 
 
 class MultipleClaimsFilter(ChoiceFilter):
-    """The jobs that were claimed again, for whatever reason."""
+    """Filter jobs to those that were claimed more than once."""
 
-    title = _("ran")
+    title = _("claimed")
     parameter_name = "ran"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        """Return the one question."""
+        """Return the single choice, "more than once"."""
         return [("more-than-once", _("more than once"))]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the jobs of a second generation or a later one."""
+        """Return the jobs that were claimed more than once, if the filter is active."""
         return queryset.filter(generation__gt=1) if self.value() else queryset

@@ -30,10 +30,10 @@ from ..monitoring.history import MAX_HISTORY_ROWS, Attempt, AttemptStatus, fetch
 from . import actions, display
 from .display import EMPTY_VALUE, admin_url, truncate, render_link, render_sentence
 
-# JSON up to this size is shown, its beginning at least; more is left to the download.
+# JSON up to this size is displayed, possibly truncated. Larger values can only be downloaded.
 MAX_DISPLAY_BYTES = 1024 * 1024
 MAX_DISPLAY_CHARS = 20_000
-# A timeline with more entries is folded, so that the fields below it are not far away.
+# Longer timelines are collapsed, to keep the fields below them in view.
 MAX_EXPANDED_ENTRIES = 15
 JSON_COLUMNS = ("payload", "headers", "result")
 
@@ -42,7 +42,7 @@ MAX_UNIQUE_KEY_MATCHES = 50
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JsonSection:
-    """A JSON column as the page shows it."""
+    """A section of the job page that displays the arguments, headers or result."""
 
     title: str
     text: str
@@ -51,10 +51,10 @@ class JsonSection:
 
 
 def get_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[str, Any]:
-    """Return the page's history, arguments and result, and the jobs before and after this one.
+    """Return the template context with the job's history, arguments, result and dependencies.
 
-    Four queries, each with a bound; more only for a job in a flow, and one for a job that waits in vain. Nothing for a
-    job that was deleted meanwhile.
+    This runs four bounded queries, plus more for a job that is in a workflow or cannot start. The context is
+    empty if the job was deleted concurrently.
     """
     using = queue_database()
     row = fetch_annotated_job(job.pk, using=using, **_get_json_annotations())
@@ -71,21 +71,21 @@ def get_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[str, Any]:
         _build_json_section(row, "payload", _("Arguments"), redact),
         _build_json_section(row, "result", _("Result"), redact),
     ]
-    if row.headers_size is not None:  # few jobs have any
+    if row.headers_size is not None:  # Most jobs have no headers.
         json_sections.insert(1, _build_json_section(row, "headers", _("Headers"), redact))
     return {
-        "documents": json_sections,
+        "json_sections": json_sections,
         "summary": [render_sentence(sentence) for sentence in history.summary],
-        "picture": build_timeline_chart(history),
+        "chart": build_timeline_chart(history),
         "timeline": history.entries,
         "is_long": len(history.entries) > MAX_EXPANDED_ENTRIES,
-        "more": [
+        "record_links": [
             (label, admin_url(f"{name.removesuffix('s')}_changelist", job=job.pk))
             for name, label in _get_record_link_labels().items()
             if name in history.has_more
         ],
-        "shown": MAX_HISTORY_ROWS,
-        "sides": [group for group in (history.prerequisites, get_dependents(job, using)) if group is not None],
+        "max_records": MAX_HISTORY_ROWS,
+        "dependency_groups": [group for group in (history.prerequisites, get_dependents(job, using)) if group is not None],
     }
 
 
@@ -94,7 +94,7 @@ def _get_record_link_labels() -> dict[str, str]:
 
 
 def get_available_actions(job: Any) -> list[actions.JobAction]:
-    """Return what can be done to the job in its present state; the transition itself decides."""
+    """Return the actions to offer for the job's state. Each operation checks the state again."""
     available = []
     if job.state in FINISHED_STATES:
         available.append(actions.RETRY)
@@ -110,7 +110,7 @@ def get_available_actions(job: Any) -> list[actions.JobAction]:
 
 
 def get_json_download(job_id: int, column: str, *, redact: Callable[[Any], Any]) -> str | None:
-    """Return all of a JSON column as text, without what `redact` hides; None if there is no such job."""
+    """Return a JSON column's full redacted text, or None if the job is missing or the column is NULL."""
     text = (
         Job.objects.using(queue_database())
         .filter(pk=job_id)
@@ -122,7 +122,7 @@ def get_json_download(job_id: int, column: str, *, redact: Callable[[Any], Any])
 
 
 def _get_json_annotations() -> dict[str, Any]:
-    """Return the size of each document, and the text of those that are not too large."""
+    """Return annotations for each JSON column's size, and for its text if small enough to display."""
 
     def text_if_small(column: str) -> Case:
         when_small = When(**{f"{column}_size__lte": MAX_DISPLAY_BYTES}, then=Cast(column, TextField()))
@@ -144,7 +144,7 @@ def _build_json_section(job: Any, column: str, title: str, redact: Callable[[Any
     text = _format_redacted_json(getattr(job, f"{column}_text"), redact)
     note = ""
     if len(text) > MAX_DISPLAY_CHARS:
-        note = _("Only the beginning is shown, %(shown)s of %(all)s characters.") % {
+        note = _("Showing the first %(shown)s of %(all)s characters.") % {
             "shown": MAX_DISPLAY_CHARS,
             "all": len(text),
         }
@@ -155,27 +155,27 @@ def _format_redacted_json(text: str, redact: Callable[[Any], Any]) -> str:
     try:
         return display.format_json(redact(display.parse_json(text)))
     except RecursionError:
-        return _("This is nested too deep to be shown.")
+        return _("This value is too deeply nested to display.")
 
 
 @admin.display(description=gettext_lazy("unique key"))
 def unique_key(job: Any) -> str:
-    """The key, which is unique within the task; and the live job that holds it, because of which a retry is refused."""
+    """Show the job's unique key, and link to any other job that holds it and so prevents a retry."""
     if job.unique_key is None:
         return EMPTY_VALUE
-    until = _("held until the job starts") if job.unique_until_start else _("held until the job ends")
+    until = _("held until the job starts") if job.unique_until_start else _("held until the job finishes")
     html = format_html(
         '<span class="pgqueue-worker">{}</span> <span class="pgqueue-quiet">{}', job.unique_key, until
     )
     holder = _find_unique_key_holder(job)
     if holder is not None:
         link = render_link(admin_url("job_change", holder), str(holder))
-        html = format_html("{}; {}", html, format_html(_("job {} holds it now"), link))
+        html = format_html("{}; {}", html, format_html(_("currently held by job {}"), link))
     return format_html("{}</span>", html)
 
 
 def _find_unique_key_holder(job: Any) -> int | None:
-    """Return the other live job that holds the key of one that has ended, by the index on it."""
+    """Return the ID of the unfinished job that now holds a finished job's unique key, if any."""
     if job.state not in FINISHED_STATES:
         return None
     others = Job.objects.using(queue_database()).with_unique_key(job.task, job.unique_key)
@@ -183,8 +183,9 @@ def _find_unique_key_holder(job: Any) -> int | None:
     return holder_id
 
 
-# The live jobs that hold a unique key, of whichever task. Raw for the loose scan: pgqueue_job_unique_key begins with
-# the task, so that it is asked once for each task that has any such job. No lock.
+# Find the unfinished jobs of any task that hold a unique key. The index pgqueue_job_unique_key starts with
+# the task, so this loose index scan, which the ORM cannot express, probes it once per task. It takes no row
+# locks.
 UNIQUE_KEY_HOLDERS_SQL = f"""
     WITH RECURSIVE tasks AS (
         (SELECT task FROM django_pgqueue_job WHERE {HOLDS_KEY} ORDER BY task LIMIT 1)
@@ -197,28 +198,28 @@ UNIQUE_KEY_HOLDERS_SQL = f"""
         SELECT j.id FROM django_pgqueue_job AS j
         WHERE j.task = tasks.task AND j.unique_key = %(key)s AND {HOLDS_KEY} LIMIT 1
     ) AS held
-    ORDER BY held.id DESC LIMIT %(most)s
+    ORDER BY held.id DESC LIMIT %(limit)s
 """
 
 
 def find_jobs_by_unique_key(key: str) -> list[int]:
-    """Return the live jobs that hold the key, each for its task, however old they are; the newest first."""
+    """Return the IDs of the unfinished jobs of any task that hold the unique key, newest first."""
     with connections[queue_database()].cursor() as cursor:
-        cursor.execute(UNIQUE_KEY_HOLDERS_SQL, {"key": key, "most": MAX_UNIQUE_KEY_MATCHES})
+        cursor.execute(UNIQUE_KEY_HOLDERS_SQL, {"key": key, "limit": MAX_UNIQUE_KEY_MATCHES})
         return [job_id for (job_id,) in cursor.fetchall()]
 
 
 TimeSpan: TypeAlias = tuple[datetime, datetime]
-# The newest attempts that are drawn; the list has the others.
+# The chart draws only the latest attempts. The list below it includes earlier ones.
 MAX_DRAWN_ATTEMPTS = 12
 LANE_PIXELS = 40
-# So much of the width has each stretch of time at least: a second beside a week is still seen.
+# The minimum width of an attempt's bar, so that one second remains visible next to one week.
 MIN_BAR_PERCENT = 4.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TimelineBar:
-    """A stretch of time; `x` and `width` as SVG has them."""
+    """A bar in the timeline chart. `x` and `width` are SVG percentages."""
 
     variant: str
     x: str
@@ -227,7 +228,10 @@ class TimelineBar:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TimelineLane:
-    """A line of words with its bars below, in pixels from the top; `marks` are the places of refused writes."""
+    """One row of the timeline chart: a label with bars below it.
+
+    `top` is the vertical offset in pixels. `marks` holds the x positions of rejected writes.
+    """
 
     label: str
     top: int
@@ -236,23 +240,23 @@ class TimelineLane:
 
     @property
     def text_y(self) -> int:
-        """The line on which the words stand."""
+        """The y coordinate of the label's baseline, in pixels."""
         return self.top + 14
 
     @property
     def bar_y(self) -> int:
-        """Where the bars begin."""
+        """The y coordinate of the top of the bars, in pixels."""
         return self.top + 20
 
     @property
     def mark_y(self) -> int:
-        """The middle of the bars."""
+        """The y coordinate of the rejection markers, which are centered on the bars."""
         return self.top + 26
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TimelineChart:
-    """What the template draws; `left_out` are earlier attempts."""
+    """The data for the SVG chart of a job's most recent attempts."""
 
     height: int
     lanes: Sequence[TimelineLane]
@@ -263,12 +267,15 @@ class TimelineChart:
 
     @property
     def has_marks(self) -> bool:
-        """Whether a refused write is drawn."""
+        """Whether the chart contains a marker for a rejected write."""
         return any(lane.marks for lane in self.lanes)
 
 
 class TimeAxis:
-    """Where a moment stands between 0 and 100 percent: in order, and to scale unless an attempt would vanish."""
+    """Maps timestamps to horizontal chart positions from 0 to 100 percent.
+
+    The scale is linear unless an attempt would be too narrow to see, in which case attempts are widened.
+    """
 
     def __init__(self, timestamps: Iterable[datetime], spans: Sequence[TimeSpan]) -> None:
         times = sorted(set(timestamps))
@@ -292,17 +299,17 @@ class TimeAxis:
             self._positions[until] = min(position, 100.0)
 
     def get_position(self, at: datetime) -> str:
-        """Return the place of one of the moments."""
+        """Return the position, as a percentage, of a timestamp that was passed to the constructor."""
         return f"{self._positions[at]:.2f}%"
 
     def build_bar(self, variant: str, start: datetime, end: datetime) -> TimelineBar:
-        """Return a bar between two of the moments."""
+        """Return a bar that spans two timestamps on this axis."""
         width = max(self._positions[end] - self._positions[start], 0.5)
         return TimelineBar(variant=variant, x=self.get_position(start), width=f"{width:.2f}%")
 
 
 def build_timeline_chart(history: JobHistory) -> TimelineChart | None:
-    """Return the picture; None for a job of whose claims no time is known."""
+    """Build a job's timeline chart, or return None if it has no attempts or no recorded times."""
     attempts = history.attempts[-MAX_DRAWN_ATTEMPTS:]
     waits = [(each.waited_since, each.claimed_at) for each in attempts]
     waits = [*waits, (history.waiting_since, history.at)]
@@ -327,7 +334,7 @@ def build_timeline_chart(history: JobHistory) -> TimelineChart | None:
 
 
 def _get_attempt_span(attempt: Attempt, history: JobHistory) -> TimeSpan | None:
-    """Return how long the attempt had the job; a point if only one end of it is known."""
+    """Return the attempt's start and end times. If only one is known, it is used for both."""
     end = history.at if attempt.outcome == AttemptStatus.RUNNING else attempt.ended_at
     times = [at for at in (attempt.claimed_at, end) if at]
     return (times[0], max(times)) if times else None

@@ -1,4 +1,4 @@
-"""The jobs: a list that stays fast, and a page that shows what happened to one."""
+"""The admin for jobs: the change list, the detail page and JSON downloads."""
 
 from __future__ import annotations
 
@@ -46,9 +46,9 @@ RECENT_PERIOD = timedelta(hours=24)
 
 
 def count_recent_rejected_completions() -> dict[str, Any]:
-    """Return how many refused endings the last day saw, and whether that is only a lower bound.
+    """Return the number of rejected completions in the last 24 hours, and whether it is a lower bound.
 
-    Reads the newest COUNTED_REJECTIONS rows by primary key; there is no index on the time.
+    `created_at` has no index, so this reads only the newest `MAX_COUNTED_REJECTIONS` rows by primary key.
     """
     newest = Rejection.objects.using(queue_database()).order_by("-pk").annotate(clock=Now())
     rows = newest.values_list("action", "created_at", "clock")[:MAX_COUNTED_REJECTIONS]
@@ -61,7 +61,7 @@ def count_recent_rejected_completions() -> dict[str, Any]:
 
 @admin.register(Job)
 class JobAdmin(ReadOnlyAdmin):
-    """Jobs. Only operations and delete change anything, each with its own permission."""
+    """Admin for jobs. Fields are read-only, and each action requires its own permission."""
 
     deletable = True
     large_columns = ("payload", "headers", "result", "worker_ids")
@@ -88,7 +88,7 @@ class JobAdmin(ReadOnlyAdmin):
         BeforeIdFilter,
     ]
     search_fields = ["task"]
-    search_help_text = gettext_lazy("A job's id, its unique key, or a part of a task's name.")
+    search_help_text = gettext_lazy("Search by job ID, unique key or task name.")
     actions = [
         admin_actions.retry_jobs,
         admin_actions.run_jobs_now,
@@ -135,7 +135,7 @@ class JobAdmin(ReadOnlyAdmin):
     ]
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        """Return the jobs with their last worker and whether that is still known, and whether their queue is paused."""
+        """Annotate jobs with their last worker, whether it is registered, and if their queue is paused."""
         with_worker: QuerySet[Any] = (
             super()
             .get_queryset(request)
@@ -145,18 +145,21 @@ class JobAdmin(ReadOnlyAdmin):
         return with_worker
 
     def get_list_display(self, request: HttpRequest) -> Any:
-        """Return the columns, without those of records that the user may not see."""
+        """Return the columns, omitting rejected completions if the user cannot view rejections."""
         columns = super().get_list_display(request)
         return [
             name for name in columns if name is not display.rejected_completions or display.can_view("rejection")
         ]
 
     def annotate_for_list(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the jobs with the number of their refused endings, for who may see it; by the index on its job_id."""
+        """Annotate jobs with their number of rejected completions, if the user can view rejections.
+
+        The subquery uses the index on `Rejection.job_id`.
+        """
         if not display.can_view("rejection"):
             return queryset
         rejected = count_subquery(Rejection.objects.completions().for_outer_job())
-        with_count: QuerySet[Any] = queryset.annotate(refused_endings=rejected)
+        with_count: QuerySet[Any] = queryset.annotate(rejected_completions=rejected)
         return with_count
 
     def get_search_results(
@@ -170,25 +173,25 @@ class JobAdmin(ReadOnlyAdmin):
         return (queryset.filter(Q(task__icontains=term) | Q(unique_key=term)) if term else queryset), False
 
     def is_indexed_lookup(self, active_filters: Mapping[str, str], term: str) -> bool:
-        """Whether an index bounds the work: for an id, and the running jobs."""
+        """Return whether the request is for a job ID or for running jobs, both of which are indexed."""
         is_running = "worker" in active_filters or active_filters.get("state") in (State.RUNNING, StateFilter.expired)
         return parse_id(term.strip()) is not None or is_running
 
     def search_by_index(self, term: str) -> list[Any]:
-        """Return the live jobs whose unique key this is."""
+        """Return the IDs of the unfinished jobs whose unique key equals the search term."""
         return find_jobs_by_unique_key(term)
 
     def get_index_scans(self, active_filters: Mapping[str, str]) -> Sequence[IndexScan]:
-        """Return the indexes of waiting jobs that the filters ask for."""
+        """Return the scans of the partial indexes on unfinished jobs that serve these filters."""
         return get_index_scans(active_filters)
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
-        """Show the list under the number of recently refused endings."""
+        """Show the change list, with the number of recent rejected completions above it."""
         extra = {}
         if display.can_view("rejection"):
             extra = {
-                "recent_refused_endings": count_recent_rejected_completions,
-                "refused_endings_url": display.admin_url("rejection_changelist", action="endings"),
+                "recent_rejected_completions": count_recent_rejected_completions,
+                "rejected_completions_url": display.admin_url("rejection_changelist", action="endings"),
             }
         return super().changelist_view(request, {**extra, **(extra_context or {})})
 
@@ -198,7 +201,7 @@ class JobAdmin(ReadOnlyAdmin):
         if job is not None:
             context.update(job_detail.get_context(job, redact=self.redact))
             job.run_after = showable(job.run_after)
-            context["verbs"] = [
+            context["job_actions"] = [
                 {
                     "label": job_action.label,
                     "name": job_action.name,
@@ -210,7 +213,7 @@ class JobAdmin(ReadOnlyAdmin):
         return super().render_change_form(request, context, *args, **kwargs)
 
     def get_urls(self) -> list[URLPattern]:
-        """Add the buttons' and the download's addresses."""
+        """Add the URLs for the action buttons and JSON downloads."""
         views = [
             path(
                 f"<int:job_id>/{job_action.name}/",
@@ -229,7 +232,7 @@ class JobAdmin(ReadOnlyAdmin):
         return [*views, *super().get_urls()]
 
     def download_view(self, request: HttpRequest, job_id: int, column: str) -> HttpResponse:
-        """Send all of the arguments, the headers or the result as a JSON file."""
+        """Return the job's redacted arguments, headers or result as a JSON attachment."""
         if not self.has_view_permission(request):
             raise PermissionDenied
         if column not in job_detail.JSON_COLUMNS or not self.get_queryset(request).filter(pk=job_id).exists():
@@ -255,7 +258,7 @@ class JobAdmin(ReadOnlyAdmin):
         return admin_actions.has_action_permission(request, admin_actions.RUN_NOW)
 
     def has_reschedule_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may let waiting jobs run at another time."""
+        """Whether the user may reschedule waiting jobs."""
         return admin_actions.has_action_permission(request, admin_actions.RESCHEDULE)
 
     def has_move_permission(self, request: HttpRequest) -> bool:
@@ -263,11 +266,11 @@ class JobAdmin(ReadOnlyAdmin):
         return admin_actions.has_action_permission(request, admin_actions.MOVE)
 
     def has_revoke_lease_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may take running jobs from their workers."""
+        """Whether the user may revoke the leases of running jobs."""
         return admin_actions.has_action_permission(request, admin_actions.REVOKE_LEASE)
 
     def get_deleted_objects(self, objs: Any, request: HttpRequest) -> Any:
-        """Return what goes with one job, counted and not listed, for Django's page that asks."""
+        """Summarize a job for the delete confirmation page, counting its failures instead of listing them."""
         (job,) = objs
         return admin_actions.describe_deleted_objects(job), {self.opts.verbose_name: 1}, set(), admin_actions.get_protected_objects(job)
 
@@ -276,18 +279,18 @@ class JobAdmin(ReadOnlyAdmin):
         admin_actions.delete_job(obj)
 
     def delete_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> Any:
-        """Delete one job after asking; say so if its worker holds the row, or other rows refer to it."""
+        """Run Django's delete view, showing a warning if the job is locked or still referenced."""
         try:
             return super().delete_view(request, object_id, extra_context)
         except IntegrityError:
-            self.message_user(request, _("Other rows refer to the job and forbid it."), messages.WARNING)
+            self.message_user(request, _("The job cannot be deleted because other objects reference it."), messages.WARNING)
             return HttpResponseRedirect(
                 self.with_preserved_filters(request, display.admin_url("job_change", object_id))
             )
         except OperationalError as error:
             if not is_locked(error):
                 raise
-            self.message_user(request, _("The job's row is in use; try again."), messages.WARNING)
+            self.message_user(request, _("The job is locked by another transaction. Try again."), messages.WARNING)
             return HttpResponseRedirect(
                 self.with_preserved_filters(request, display.admin_url("job_change", object_id))
             )

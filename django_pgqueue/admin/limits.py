@@ -1,4 +1,4 @@
-"""Limits: the rule that the jobs bring, what an operator has set instead, and how many jobs are in hand and blocked."""
+"""The admin for concurrency and rate limits, which shows their usage and edits their overrides."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from .filters import ChoiceFilter
 
 
 def format_capped_count(count: int) -> str:
-    """Return a bounded count."""
+    """Format a job count, or return "over N" if it exceeds `MAX_COUNTED_PER_LIMIT`."""
     return (
         str(count)
         if count <= MAX_COUNTED_PER_LIMIT
@@ -34,40 +34,40 @@ def format_capped_count(count: int) -> str:
 
 @admin.display(description=gettext_lazy("key"))
 def key(limit: Any) -> str:
-    """The key, which may wrap anywhere."""
+    """Show the limit key, allowing line breaks at any character."""
     return format_html('<span class="pgqueue-worker">{}</span>', limit.key)
 
 
-@admin.display(description=gettext_lazy("in hand"))
+@admin.display(description=gettext_lazy("active jobs"))
 def active(limit: Any) -> str:
-    """Ready and running jobs."""
+    """Show the number of ready and running jobs that count towards the limit."""
     return format_capped_count(limit.status.active)
 
 
 @admin.display(description=gettext_lazy("blocked"))
 def blocked(limit: Any) -> str:
-    """Jobs that wait for it, with a link to them."""
+    """Show the number of jobs blocked by the limit, as a link to those jobs."""
     if not limit.status.blocked:
         return "0"
     url = display.admin_url("job_changelist", limit_key=limit.key, state=State.BLOCKED.value)
     return display.render_link(url, format_capped_count(limit.status.blocked), css_class="pgqueue-count")
 
 
-@admin.display(description=gettext_lazy("what holds"))
+@admin.display(description=gettext_lazy("effective limit"))
 def effective_limit(limit: Any) -> str:
-    """The numbers that hold now."""
+    """Show the concurrency and rate that currently apply, including overrides."""
     return limit.status.rule or display.EMPTY_VALUE
 
 
-@admin.display(description=gettext_lazy("rule of its jobs"))
+@admin.display(description=gettext_lazy("declared limit"))
 def declared_limit(limit: Any) -> str:
-    """What its newest job brought."""
+    """Show the concurrency and rate declared by the newest job with this limit key."""
     return format_limit_rule(limit.concurrency, limit.rate, limit.burst) or display.EMPTY_VALUE
 
 
-@admin.display(description=gettext_lazy("set by"))
+@admin.display(description=gettext_lazy("overridden by"))
 def set_by(limit: Any) -> str:
-    """Who set other numbers, and when."""
+    """Show who last set or cleared the overrides, and when."""
     if limit.set_at is None:
         return display.EMPTY_VALUE
     ago = _("%(age)s ago") % {"age": spoken(limit.clock - limit.set_at)}
@@ -75,25 +75,25 @@ def set_by(limit: Any) -> str:
     return format_html("{} {}", actor, display.render_time(limit.set_at, ago))
 
 
-@admin.display(description=gettext_lazy("next token"))
+@admin.display(description=gettext_lazy("next start allowed"))
 def next_token(limit: Any) -> str:
-    """When the next job may start, if its rate holds it back."""
+    """Show the time until the rate limit allows another job to start."""
     due = limit.status.next_token_in
     return display.EMPTY_VALUE if due is None else _("in %(time)s") % {"time": spoken(due)}
 
 
 class OverriddenFilter(ChoiceFilter):
-    """Those whose numbers an operator has set."""
+    """Filter limits to those that have an override."""
 
-    title = gettext_lazy("numbers")
+    title = gettext_lazy("overrides")
     parameter_name = "numbers"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        """Return the one choice."""
+        """Return the single choice, "overridden"."""
         return [("set", _("overridden"))]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the limits with a number of an operator's."""
+        """Return the limits with at least one override, if the filter is active."""
         if self.value() != "set":
             return queryset
         return queryset.filter(
@@ -102,41 +102,41 @@ class OverriddenFilter(ChoiceFilter):
 
 
 class LimitForm(HiddenInitialForm):
-    """An operator's numbers. Empty ones leave it to the jobs."""
+    """The form for a limit's overrides. A blank field uses the value that the task declares."""
 
     concurrency_override = forms.IntegerField(
         label=gettext_lazy("Concurrency"),
         min_value=0,
         max_value=LIMIT_CONCURRENCY.maximum,
         required=False,
-        help_text=gettext_lazy("Jobs in hand at once; 0 admits nothing more. Empty: as the jobs say."),
+        help_text=gettext_lazy("The maximum number of ready and running jobs; 0 blocks all further jobs. Leave blank to use the task's value."),
     )
     rate_override = forms.FloatField(
         label=gettext_lazy("Starts per second"),
         min_value=RATE_COUNT.minimum / RATE_PER.maximum.total_seconds(),
         max_value=RATE_COUNT.maximum / RATE_PER.minimum.total_seconds(),
         required=False,
-        help_text=gettext_lazy("100 a minute are 1.6667. Empty: as the jobs say."),
+        help_text=gettext_lazy("For 100 jobs per minute, enter 1.6667. Leave blank to use the task's value."),
     )
     burst_override = forms.FloatField(
         label=gettext_lazy("Burst"),
         min_value=BURST.minimum,
         max_value=BURST.maximum,
         required=False,
-        help_text=gettext_lazy("How many may start at once. Empty: as the jobs say."),
+        help_text=gettext_lazy("The number of jobs that can start in a single burst. Leave blank to use the task's value."),
     )
 
 
 @admin.register(LimitState)
 class LimitAdmin(ReadOnlyAdmin):
-    """Limits. Only an operator's numbers can be changed, with the permission to change limits."""
+    """Admin for concurrency and rate limits. Only the overrides are editable."""
 
     ordering = ("pk",)
     form = LimitForm
     list_display = [key, active, blocked, effective_limit, declared_limit, set_by]
     list_filter = [OverriddenFilter]
     search_fields = ["key"]
-    search_help_text = gettext_lazy("A part of a key: of a task's path, or of what comes after it.")
+    search_help_text = gettext_lazy("Search by any part of the limit key, such as the task path.")
     fieldsets = [
         (None, {"fields": [(active, blocked, next_token), effective_limit, declared_limit]}),
         (
@@ -146,7 +146,7 @@ class LimitAdmin(ReadOnlyAdmin):
     ]
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
-        """Return every field but the operator's numbers."""
+        """Make every field read-only except the overrides."""
         return [
             name
             for name in super().get_readonly_fields(request, obj)
@@ -158,16 +158,16 @@ class LimitAdmin(ReadOnlyAdmin):
         return bool(request.user.has_perm("django_pgqueue.change_limitstate"))
 
     def get_page_objects(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
-        """Return the limits of one page of the list with how they stand: two queries."""
+        """Fetch one page of limits with their status attached, in two queries."""
         return _attach_status(super().get_page_objects(request, ids))
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
-        """Return the limit with how it stands."""
+        """Return the limit with its status attached, or None if it does not exist."""
         limit = super().get_object(request, object_id, from_field)
         return limit and _attach_status([limit])[0]
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
-        """Write the operator's numbers only: workers write the others meanwhile."""
+        """Save only the changed overrides, because workers update the other columns concurrently."""
         changes = {name: form.cleaned_data[name] for name in form.changed_data}
         if changes:
             change_limit(obj.key, changes, by=request.user.get_username())

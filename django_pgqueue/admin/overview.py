@@ -25,12 +25,12 @@ from ..monitoring.status import MAX_COUNTED_BLOCKED_JOBS, FailureGroup, WorkerHe
 from . import display
 from .display import admin_url
 
-# For each statement: every open tab asks again and again, and would take a thread if somebody has locked a table.
+# Every open browser tab polls this page. Without a timeout, a locked table would tie up web server threads.
 STATEMENT_TIMEOUT = timedelta(seconds=3)
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
-# In the address of a page that shows the numbers anew: a day's charts are not read again every few seconds.
+# The query parameter that marks an automatic refresh, which skips the 24-hour charts.
 REFRESH_PARAM = "refresh"
-# Which model's permission shows a problem, and a part of the page.
+# The model that a user must be allowed to view to see each kind of problem. Defaults to "job".
 MODEL_BY_PROBLEM_KIND = {
     health.FAILURES: "failure",
     health.REJECTIONS: "rejection",
@@ -42,14 +42,14 @@ CHART_WIDTH, CHART_HEIGHT = 600, 80
 
 
 def get_context(request: HttpRequest) -> dict[str, Any]:
-    """Return what the page shows: only of what the user may view. Empty if that is nothing."""
+    """Return the overview's template context, or an empty dict if the user can view no part of it."""
     display.set_current_request(request)
     can_view = {model: display.can_view(model) for model in ("job", "failure", "rejection", "worker", "schedule")}
     if not any(can_view.values()):
         return {}
     using = queue_database()
     try:
-        # In a transaction: so a failed statement spoils none of the request's.
+        # This is an atomic block, so a failed query does not break the request's transaction.
         with limited(using, STATEMENT_TIMEOUT):
             data = overview(using=using)
             hour = _build_charts(HOUR, timedelta(minutes=1), data, using)
@@ -58,8 +58,8 @@ def get_context(request: HttpRequest) -> dict[str, Any]:
         return {"error": first_line(error)}
     return {
         "overview": data,
-        "may": can_view,
-        "sees_all": all(can_view.values()),
+        "can_view": can_view,
+        "can_view_all": all(can_view.values()),
         "problems": [
             {"problem": problem, "url": _get_problem_url(problem, data)}
             for problem in data.problems
@@ -72,8 +72,8 @@ def get_context(request: HttpRequest) -> dict[str, Any]:
                 "running": format_capped_count(queue.status.running),
                 "blocked": format_capped_count(queue.status.blocked, MAX_COUNTED_BLOCKED_JOBS),
                 "scheduled": format_capped_count(queue.status.scheduled),
-                "tone": _get_badge_variant(queue.health),
-                "is_wrong": queue.health in health.UNHEALTHY_STATUSES,  # why is said on top
+                "variant": _get_badge_variant(queue.health),
+                "has_problem": queue.health in health.UNHEALTHY_STATUSES,  # The list of problems already shows the reason.
                 "url": admin_url("job_changelist", queue=queue.name),
             }
             for queue in data.queues
@@ -94,7 +94,7 @@ def get_context(request: HttpRequest) -> dict[str, Any]:
 
 
 def _get_badge_variant(queue_health: QueueHealth) -> str:
-    """Return the class of a badge that says how a queue fares."""
+    """Return the CSS class suffix for a queue's health badge."""
     return {
         QueueHealth.IDLE: "plain",
         QueueHealth.BUSY: "done",
@@ -104,7 +104,7 @@ def _get_badge_variant(queue_health: QueueHealth) -> str:
 
 
 def _get_problem_url(problem: Problem, data: Overview) -> str:
-    """Return the address of the page from which a problem can be mended; empty if there is none for the user."""
+    """Return the URL of the admin page for investigating a problem, or an empty string if unavailable."""
     match problem.kind:
         case QueueHealth.STUCK:
             expired = any(queue.name == problem.subject and queue.status.expired for queue in data.queues)
@@ -131,12 +131,12 @@ def _get_failure_group_url(group: FailureGroup) -> str:
 
 
 def _build_charts(period: timedelta, step: timedelta, data: Overview, using: str) -> list[Chart]:
-    """Return what became of attempts, and for how long jobs waited, in each step of a time."""
+    """Build the charts of attempt outcomes and mean wait time, with one column per `step`."""
     steps = fetch_time_series(period, step=step, using=using)
     if period == HOUR:
-        attempts, waits = _("Attempts a minute, last hour"), _("Mean wait in seconds, last hour")
+        attempts, waits = _("Attempts per minute, last hour"), _("Mean wait in seconds, last hour")
     else:
-        attempts, waits = _("Attempts in 15 minutes, last day"), _("Mean wait in seconds, last day")
+        attempts, waits = _("Attempts per 15 minutes, last day"), _("Mean wait in seconds, last day")
 
     def count_failed_attempts(item: TimeSeriesPoint) -> int:
         return item.failed + item.retried
@@ -163,7 +163,7 @@ def _build_charts(period: timedelta, step: timedelta, data: Overview, using: str
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChartBar:
-    """A part of a column, in the units of the picture, and its `tone`: a class of the stylesheet."""
+    """One segment of a stacked chart column, in SVG units. `variant` is its CSS class suffix."""
 
     x: float
     y: float
@@ -174,7 +174,7 @@ class ChartBar:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChartTableRow:
-    """What a column shows, for the table behind the picture."""
+    """The values of one chart column, for the data table below the chart."""
 
     since: datetime
     values: tuple[float, ...]
@@ -182,7 +182,7 @@ class ChartTableRow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Chart:
-    """A picture and the same as a table. `most` is the height of the whole picture."""
+    """A stacked bar chart and its data table. `max_value` is the top of the y axis."""
 
     title: str
     names: tuple[str, ...]
@@ -203,9 +203,9 @@ def build_stacked_chart(
     period: timedelta,
     step: timedelta,
 ) -> Chart:
-    """Return columns for the time before `until`, each of one or more values on top of each other.
+    """Build a stacked bar chart for the period that ends at `until`.
 
-    `series` gives each value its name and its tone; `points` may leave out steps in which there was nothing.
+    `series` contains a `(label, CSS variant)` pair for each value. `points` can omit intervals without data.
     """
     names, variants = tuple(name for name, _ in series), tuple(variant for _, variant in series)
     columns = period / step + 1

@@ -1,4 +1,4 @@
-"""Queues: how they stand, and what people tell them."""
+"""The admin for queues, which shows job counts, pauses and resumes queues, and sets their concurrency."""
 
 from __future__ import annotations
 
@@ -28,36 +28,36 @@ from . import display
 from .base import ReadOnlyAdmin, HiddenInitialForm
 from .changelist import BoundedChangeList
 
-# Of a job.
+# An annotation for Job querysets.
 JOB_QUEUE_IS_PAUSED = Exists(Queue.objects.filter(IS_PAUSED, Q(name=OuterRef("queue")) | Q(name=ALL_QUEUES)))
 
 
 @admin.display(description=gettext_lazy("queue"))
 def name(queue: Any) -> str:
-    """The name; `*` stands for every queue."""
-    return _("every queue") if queue.name == ALL_QUEUES else str(queue.name)
+    """Show the queue name, or a descriptive label for the wildcard `*`."""
+    return _("all queues") if queue.name == ALL_QUEUES else str(queue.name)
 
 
 @admin.display(description=gettext_lazy("state"))
 def state(queue: Any) -> str:
-    """Whether its jobs may begin; if not, since when, by whom and for how long."""
+    """Show whether the queue is paused and, if so, by whom, since when and until when."""
     status: QueueStatus = queue.status
     if not status.is_paused:
-        return format_html('<span class="pgqueue-badge pgqueue-done">{}</span>', _("open"))
+        return format_html('<span class="pgqueue-badge pgqueue-done">{}</span>', _("active"))
     badge = format_html('<span class="pgqueue-badge pgqueue-failed">{}</span>', _("paused"))
     if not status.has_pause:
-        return format_html('{} <span class="pgqueue-quiet">{}</span>', badge, _("with every queue"))
+        return format_html('{} <span class="pgqueue-quiet">{}</span>', badge, _("all queues are paused"))
     parts = [_("by %(name)s") % {"name": display.truncate(status.paused_by, 60)}] if status.paused_by else []
     if status.paused_at:
-        parts.append(_("since %(age)s") % {"age": spoken(status.at - status.paused_at)})
+        parts.append(_("%(age)s ago") % {"age": spoken(status.at - status.paused_at)})
     if status.resume_at:
-        parts.append(_("for %(time)s more") % {"time": spoken(status.resume_at - status.at)})
+        parts.append(_("resumes in %(time)s") % {"time": spoken(status.resume_at - status.at)})
     return format_html('{} <span class="pgqueue-quiet">{}</span>', badge, ", ".join(parts))
 
 
-@admin.display(description=gettext_lazy("at once"))
+@admin.display(description=gettext_lazy("concurrency limit"))
 def concurrency_limit(queue: Any) -> str:
-    """How many of its jobs may run at once, over all workers."""
+    """Show the maximum number of the queue's jobs that can run concurrently across all workers."""
     return str(queue.status.concurrency or display.EMPTY_VALUE)
 
 
@@ -80,18 +80,18 @@ COUNT_COLUMNS = [_job_count_column(job_state) for job_state in (State.READY, Sta
 
 @admin.action(permissions=["change"], description=gettext_lazy("Pause selected queues"))
 def pause_queues(queue_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
-    """Let no more of their jobs begin."""
+    """Stop workers from starting jobs in the selected queues."""
     queue_admin.apply_to_selected(request, partial(pause_queue, by=request.user.get_username()), _("Paused"))
 
 
 @admin.action(permissions=["change"], description=gettext_lazy("Resume selected queues"))
 def resume_queues(queue_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
-    """Let their jobs begin again."""
+    """Allow workers to start jobs in the selected queues again."""
     queue_admin.apply_to_selected(request, resume_queue, _("Resumed"))
 
 
 def queue_from_status(status: QueueStatus) -> Queue:
-    """Return a queue as the pages take it: a row, whether it has one or not."""
+    """Build an unsaved `Queue` with `status` attached, because most queues have no database row."""
     resume_at = status.resume_at and showable(status.resume_at)
     queue = Queue(name=status.name, resume_at=resume_at, concurrency=status.concurrency)
     queue.status = status  # type: ignore[attr-defined]
@@ -99,10 +99,10 @@ def queue_from_status(status: QueueStatus) -> Queue:
 
 
 class AccessibleSplitDateTime(AdminSplitDateTime):
-    """Django's two fields for a time, whose labels screen readers find too."""
+    """Django's split date and time widget, with ARIA labels for screen readers."""
 
     def get_context(self, name: str, value: Any, attrs: Any) -> dict[str, Any]:
-        """Return what the template shows."""
+        """Add an `aria-label` attribute to the date input and the time input."""
         context: dict[str, Any] = super().get_context(name, value, attrs)
         for part, label in zip(context["widget"]["subwidgets"], ("date_label", "time_label"), strict=True):
             part["attrs"]["aria-label"] = context[label]
@@ -110,26 +110,26 @@ class AccessibleSplitDateTime(AdminSplitDateTime):
 
 
 class QueueForm(HiddenInitialForm):
-    """What a queue is told."""
+    """The form for pausing a queue and setting its concurrency limit."""
 
     is_paused = forms.BooleanField(
         label=gettext_lazy("Paused"),
         required=False,
-        help_text=gettext_lazy("No more of its jobs begin; running ones finish."),
+        help_text=gettext_lazy("Workers start no new jobs from this queue. Running jobs continue."),
     )
     resume_at = forms.SplitDateTimeField(
         label=gettext_lazy("Resume at"),
         required=False,
         widget=AccessibleSplitDateTime,
-        help_text=gettext_lazy("Empty: when somebody resumes it."),
+        help_text=gettext_lazy("Leave blank to pause the queue until it is resumed manually."),
     )
     concurrency = forms.IntegerField(
-        label=gettext_lazy("At once"),
+        label=gettext_lazy("Concurrency limit"),
         required=False,
         min_value=LIMIT_CONCURRENCY.minimum,
         max_value=LIMIT_CONCURRENCY.maximum,
         help_text=gettext_lazy(
-            "How many of its jobs may run, over all workers. Empty: as many as there are slots."
+            "The maximum number of running jobs across all workers. Leave blank for no limit."
         ),
     )
 
@@ -138,19 +138,22 @@ class QueueForm(HiddenInitialForm):
         self.initial["is_paused"] = self.instance.status.has_pause
 
     def clean(self) -> dict[str, Any]:
-        """Refuse a time at which no pause would end, unless the pause was taken out beside it."""
+        """Raise a validation error if a resume time is entered for a queue that is not paused.
+
+        The time is ignored if the same submission resumes the queue.
+        """
         cleaned_data: dict[str, Any] = super().clean() or self.cleaned_data
         is_new = "resume_at" in self.changed_data and "is_paused" not in self.changed_data
         if is_new and cleaned_data.get("resume_at") and not cleaned_data.get("is_paused"):
-            self.add_error("resume_at", _("A pause ends at this time: tick “Paused” too."))
+            self.add_error("resume_at", _("Select “Paused” to set a resume time."))
         return cleaned_data
 
 
 class QueueChangeList(BoundedChangeList):
-    """Every queue that has jobs, is in TASKS or is told something: most have no row of their own."""
+    """A change list of every queue that has jobs, is listed in `TASKS` or has stored settings."""
 
     def get_results(self, request: HttpRequest) -> None:
-        """Fetch how the queues stand, in one query."""
+        """Fetch the status of each queue, always including the wildcard `*`."""
         queues = [queue_from_status(status) for status in queue_status(using=queue_database())]
         if all(queue.name != ALL_QUEUES for queue in queues):
             queues = [
@@ -166,7 +169,7 @@ class QueueChangeList(BoundedChangeList):
 
 @admin.register(Queue)
 class QueueAdmin(ReadOnlyAdmin):
-    """Queues. Who may change them may pause and resume them, and set how many of their jobs run at once."""
+    """Admin for queues. The change permission allows pausing, resuming and setting the concurrency."""
 
     ordering = ("pk",)
     form = QueueForm
@@ -174,11 +177,11 @@ class QueueAdmin(ReadOnlyAdmin):
     actions = [pause_queues, resume_queues]
     fieldsets = [
         (None, {"fields": [name, state, tuple(COUNT_COLUMNS)]}),
-        (gettext_lazy("What it is told"), {"fields": ["is_paused", "resume_at", "concurrency"]}),
+        (gettext_lazy("Settings"), {"fields": ["is_paused", "resume_at", "concurrency"]}),
     ]
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[QueueChangeList]:
-        """Return the list of all queues."""
+        """Return the change list class that includes queues without a database row."""
         return QueueChangeList
 
     def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
@@ -186,17 +189,17 @@ class QueueAdmin(ReadOnlyAdmin):
         return bool(request.user.has_perm("django_pgqueue.change_queue"))
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
-        """Return how the queue stands; for `*` no concurrency is asked."""
+        """Make the status fields read-only, as well as the concurrency of the wildcard queue `*`."""
         editable = ["is_paused", "resume_at"] + ["concurrency"] * (obj is None or obj.name != ALL_QUEUES)
         return [field for field in super().get_readonly_fields(request, obj) if field not in editable]
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
-        """Return the queue of this name, whether it has a row or not; None if nothing is known of it."""
+        """Return the named queue, even if it has no database row, or None if the name is unknown."""
         (status,) = queue_status([object_id], using=queue_database())
         return queue_from_status(status) if status.is_known or status.has_pause or status.concurrency else None
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
-        """Tell the queue what has changed in the form."""
+        """Pause or resume the queue and set its concurrency, according to the changed form fields."""
         cleaned_data = form.cleaned_data
         if {"is_paused", "resume_at"} & {*form.changed_data}:
             if cleaned_data["is_paused"]:
@@ -207,7 +210,7 @@ class QueueAdmin(ReadOnlyAdmin):
             set_queue_concurrency(obj.name, cleaned_data["concurrency"])
 
     def apply_to_selected(self, request: HttpRequest, operation: Callable[[str], QueueStatus], label: str) -> None:
-        """Tell the ticked queues something; say so of what can be no queue's name."""
+        """Apply an operation to each selected queue, showing an error for invalid queue names."""
         for queue in request.POST.getlist(ACTION_CHECKBOX_NAME):
             try:
                 self.report_change(request, operation(queue), label)
@@ -215,14 +218,14 @@ class QueueAdmin(ReadOnlyAdmin):
                 self.message_user(request, str(error), messages.ERROR)
 
     def report_change(self, request: HttpRequest, queue: QueueStatus, label: str) -> None:
-        """Say what was done to a queue, and note it in its history."""
+        """Record a change in the queue's admin history and show a message to the user."""
         self.log_change(request, queue_from_status(queue), label)
         message = f"{label}: {name(queue)}."
         if queue.are_all_paused and not queue.has_pause:
             self.message_user(
-                request, _("%(said)s Every queue is still paused.") % {"said": message}, messages.WARNING
+                request, _("%(message)s The pause on all queues still applies.") % {"message": message}, messages.WARNING
             )
         elif not queue.is_known:
-            self.message_user(request, _("%(said)s It has no jobs.") % {"said": message}, messages.WARNING)
+            self.message_user(request, _("%(message)s This queue has no jobs.") % {"message": message}, messages.WARNING)
         else:
             self.message_user(request, message)

@@ -1,4 +1,4 @@
-"""What looks like a secret among arguments, headers and results, by its name."""
+"""Hide likely secrets in job arguments, headers and results before the admin displays them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from django.views.debug import SafeExceptionReporterFilter
 
 REDACTED = "********************"
 
-# Names are compared as `_word_word_`, so that `author` is not `auth`.
+# Names are normalized to `_word_word_` before matching, so that `auth` does not match `author`.
 SECRET_NAME_RE = re.compile(
     rf"_(?:{SafeExceptionReporterFilter.hidden_settings.pattern}|oauth2?|authentication|bearer|jwt|csrf|xsrf"
     r"|[a-z0-9]*(?:token|passw[a-z]*|passphrase|secret|credential|signature|cookie|authori[sz]ation)"
@@ -17,26 +17,26 @@ SECRET_NAME_RE = re.compile(
     r"|iban|card_?(?:number|no)|credit_?card|pan|cv[vc]2?|cvn|ssn|social_security_number|tax_id)s?_",
     re.IGNORECASE,
 )
-# No secrets, though a word of their names is one: numbers of something, and keys that only find it.
+# Quantities (`max_tokens`) and lookup keys (`cache_key`) contain sensitive words but are not secrets.
 QUANTITY_NAME_RE = re.compile(
     r"^_(?:max|min|num|number_of|total)_|_(?:count|limit|total|length|size|usage|budget)_$"
 )
 LOOKUP_KEY_RE = re.compile(r"_(?:primary|foreign|unique|idempotency|cache|sort|partition|group|object)_keys?(?=_)")
 WORD_BOUNDARY_RE = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])|[\W_]+")
-# The password of an address, such as a database's. It begins at `://`, so that a long text is read once.
+# Matches the password in a URL. Anchoring at `://` keeps the search linear on long strings.
 URL_PASSWORD_RE = re.compile(r"(?<=://)([^\s/:@]*):[^\s/]*@")
 
 
 def is_secret(name: str) -> bool:
-    """Whether the value of this name is hidden; snake_case, camelCase and kebab-case are the same."""
+    """Return whether a key name suggests a secret. Supports snake_case, camelCase and kebab-case."""
     words = f"_{WORD_BOUNDARY_RE.sub('_', name).strip('_').lower()}_"
     return not QUANTITY_NAME_RE.search(words) and bool(SECRET_NAME_RE.search(LOOKUP_KEY_RE.sub("", words)))
 
 
 def redact_secrets(value: Any) -> Any:
-    """Return `value` with the values of secret-looking names hidden, at any depth, and passwords within addresses.
+    """Return a copy of `value` with sensitive dictionary values and URL passwords hidden at any depth.
 
-    Positional arguments have no names and are shown: pass secrets by reference.
+    Positional arguments have no names to match, so pass tasks a reference to a secret instead of its value.
     """
     if isinstance(value, dict):
         return {

@@ -1,4 +1,4 @@
-"""The ledger of refused writes."""
+"""The admin for rejected completions and other writes that failed the fencing token check."""
 
 from __future__ import annotations
 
@@ -18,27 +18,27 @@ from .base import JobRecordAdmin
 from .filters import BeforeIdFilter, JobFilter, PeriodFilter, ChoiceFilter
 
 
-@admin.display(description=gettext_lazy("verdict"))
+@admin.display(description=gettext_lazy("reason"))
 def verdict(rejection: Any) -> str:
-    """Why the write was refused."""
+    """Show the reason why the write was rejected."""
     return display.render_badge(rejection.verdict, Verdict, variant="failed")
 
 
-@admin.display(description=gettext_lazy("refused write"))
+@admin.display(description=gettext_lazy("rejected write"))
 def action(rejection: Any) -> str:
-    """Which write was refused."""
+    """Show the type of write that was rejected, such as a completion."""
     return display.render_badge(rejection.action, Action, variant="plain")
 
 
-@admin.display(description=gettext_lazy("generation"))
+@admin.display(description=gettext_lazy("fencing token"))
 def fencing_token(rejection: Any) -> str:
-    """The writer's generation, and the job's at that moment."""
+    """Show the rejected write's fencing token and the token that was current at the time."""
     if rejection.current_generation is None:
         return str(rejection.generation)
     if rejection.verdict == Verdict.SUPERSEDED and rejection.current_generation == rejection.generation:
-        # After a failover that lost the first claim, a restore or a TRUNCATE.
-        return _("%(generation)s against another claim of this number") % {"generation": rejection.generation}
-    return _("%(generation)s against %(current)s") % {
+        # A token can be issued twice after a failover that lost the first claim, a restore or a TRUNCATE.
+        return _("%(generation)s (reissued to another claim)") % {"generation": rejection.generation}
+    return _("%(generation)s (current: %(current)s)") % {
         "generation": rejection.generation,
         "current": rejection.current_generation,
     }
@@ -46,48 +46,48 @@ def fencing_token(rejection: Any) -> str:
 
 @admin.display(description=gettext_lazy("late by"))
 def late_by(rejection: Any) -> str:
-    """How long after the loss the write came."""
+    """Show how long after losing its lease the worker attempted the write."""
     return display.EMPTY_VALUE if rejection.late_by is None else spoken(rejection.late_by)
 
 
-@admin.display(description=gettext_lazy("seen state"))
+@admin.display(description=gettext_lazy("job state"))
 def seen_state(rejection: Any) -> str:
-    """What the job's row said when the write was refused; nothing if it was gone."""
+    """Show the job's state when the write was rejected, or a dash if the job had been deleted."""
     return display.render_badge(rejection.seen_state, State) if rejection.seen_state else display.EMPTY_VALUE
 
 
 class ActionFilter(ChoiceFilter):
-    """By the refused write."""
+    """Filter rejections by the type of write."""
 
     title = gettext_lazy("action")
     parameter_name = "action"
     completions = "endings"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        """Return the writes that can be refused."""
+        """Return the types of write, plus a combined choice for "complete" and "fail"."""
         return [(self.completions, gettext_lazy("complete or fail")), *Action.choices]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the refusals of the chosen write."""
+        """Return the rejections for the selected type of write."""
         if self.value() == self.completions:
             return queryset.completions()  # type: ignore[attr-defined, no-any-return]
         return super().queryset(request, queryset)
 
 
 class VerdictFilter(ChoiceFilter):
-    """By verdict."""
+    """Filter rejections by the reason why the write was rejected."""
 
-    title = gettext_lazy("verdict")
+    title = gettext_lazy("reason")
     parameter_name = "verdict"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        """Return the verdicts that refuse."""
+        """Return the reasons for rejecting a write as filter choices."""
         return [(verdict.value, verdict.label) for verdict in Verdict if verdict.is_rejection]
 
 
 @admin.register(Rejection)
 class RejectionAdmin(JobRecordAdmin):
-    """Refused writes: who, which generation against which, and why."""
+    """Read-only admin for rejected writes, showing the worker, its fencing token and the reason."""
 
     list_display = [
         display.row_id,
@@ -102,14 +102,14 @@ class RejectionAdmin(JobRecordAdmin):
     ]
     list_filter = [PeriodFilter, ActionFilter, VerdictFilter, JobFilter, BeforeIdFilter]
     search_lookup = "worker__startswith"
-    search_help_text = gettext_lazy("A job's id, or the beginning of a worker's name.")
+    search_help_text = gettext_lazy("Search by job ID or by the start of a worker name.")
     fieldsets = [
         (
             None,
             {"fields": [display.job_link, action, verdict, fencing_token, late_by]},
         ),
         (
-            gettext_lazy("What the job's row said then"),
+            gettext_lazy("Job at the time of the rejection"),
             {
                 "fields": [
                     seen_state,
@@ -119,7 +119,7 @@ class RejectionAdmin(JobRecordAdmin):
             },
         ),
         (
-            gettext_lazy("Record"),
+            gettext_lazy("Rejected attempt"),
             {
                 "fields": [
                     "worker",

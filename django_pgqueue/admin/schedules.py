@@ -28,14 +28,14 @@ from . import confirmation, display
 from .base import ReadOnlyAdmin, HiddenInitialForm
 from .filters import ChoiceFilter
 
-# What people may change of each schedule, and of one that no task declares.
+# The fields that are editable on every schedule, and on schedules that are not declared in code.
 ALWAYS_EDITABLE_FIELDS = ("enabled", "catch_up", "overlap")
 MANUAL_SCHEDULE_FIELDS = ("name", "task", "arguments", "queue", "rule", "time_zone", *ALWAYS_EDITABLE_FIELDS)
 
 
 @admin.action(permissions=["run"], description=gettext_lazy("Run selected schedules now"))
 def run_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-    """Make a job of each now, beside its occurrences; ask once if it is the whole list."""
+    """Enqueue an extra job for each selected schedule. "Select all" requires confirmation."""
     schedules = list(queryset)
     if confirmation.is_select_across(request) and not confirmation.is_confirmed(request):
         question = ngettext("Run %(count)s schedule now?", "Run %(count)s schedules now?", len(schedules))
@@ -55,35 +55,35 @@ def run_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[
 
 @admin.action(permissions=["change"], description=gettext_lazy("Enable selected schedules"))
 def enable_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
-    """Let them go on, from their next occurrences on."""
+    """Enable the selected schedules, starting from their next occurrences."""
     schedule_admin.apply_to_selected(request, queryset, enable_schedule, _("Enabled"))
 
 
 @admin.action(permissions=["change"], description=gettext_lazy("Disable selected schedules"))
 def disable_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
-    """Let them make no more jobs."""
+    """Stop the selected schedules from enqueueing jobs."""
     schedule_admin.apply_to_selected(request, queryset, disable_schedule, _("Disabled"))
 
 
 class EnabledFilter(ChoiceFilter):
-    """Those that are enabled, or not, or that say why they make no job."""
+    """Filter schedules by whether they are enabled, are disabled or have an error."""
 
     title = gettext_lazy("state")
     parameter_name = "state"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        """Return the choices."""
+        """Return the choices "enabled", "disabled" and "with an error"."""
         return [("enabled", _("enabled")), ("disabled", _("disabled")), ("error", _("with an error"))]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the chosen schedules."""
+        """Return the schedules in the selected state."""
         if self.value() == "error":
             return queryset.exclude(error="")
         return queryset.filter(enabled=self.value() == "enabled") if self.value() else queryset
 
 
 class ScheduleForm(HiddenInitialForm):
-    """Refuses a rule that is none, and a schedule that could make no job."""
+    """The form for a schedule, which validates its rule, time zone, task and arguments."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -91,13 +91,13 @@ class ScheduleForm(HiddenInitialForm):
             self.fields["rule"].widget.attrs["data-pgqueue-preview"] = display.admin_url("schedule_preview")
 
     def clean_time_zone(self) -> str:
-        """Refuse a time zone that nobody knows."""
+        """Validate that the time zone exists."""
         name = str(self.cleaned_data["time_zone"])
         _normalize_rule("every day", name)
         return name
 
     def clean_arguments(self) -> Any:
-        """Refuse what is not of the form that jobs have, of anything else they would get nothing; and what none can."""
+        """Validate that the arguments have the form `{"args": [...], "kwargs": {...}}` and can be stored."""
         data = self.cleaned_data["arguments"] or {}
         if (
             not isinstance(data, dict)
@@ -113,7 +113,7 @@ class ScheduleForm(HiddenInitialForm):
         return {"args": args, "kwargs": kwargs}
 
     def clean(self) -> dict[str, Any]:
-        """Refuse a rule that is none, and a task that cannot be called so."""
+        """Validate the rule, and check that the task can be enqueued with these arguments and queue."""
         data: dict[str, Any] = super().clean() or self.cleaned_data
         if "rule" in data and "time_zone" in data:
             try:
@@ -129,19 +129,19 @@ class ScheduleForm(HiddenInitialForm):
         return data
 
     def validate_unique(self) -> None:
-        """Look for the name in the queue's own database."""
+        """Check that the name is unique, using the queue's database instead of the default one."""
         others = Schedule.objects.using(queue_database()).exclude(pk=self.instance.pk)
         if "name" in self.cleaned_data and others.filter(name=self.cleaned_data["name"]).exists():
-            self.add_error("name", _("There is a schedule with this name."))
+            self.add_error("name", _("A schedule with this name already exists."))
 
 
 @admin.display(description=gettext_lazy("state"))
 def state(schedule: Any) -> str:
-    """Whether it makes jobs."""
+    """Show whether the schedule is enabled, disabled, overdue or unable to enqueue jobs."""
     if not schedule.enabled:
         variant, text = ("failed", _("disabled")) if schedule.error else ("cancelled", _("disabled"))
     elif schedule.error or schedule.status.problem:
-        variant, text = "failed", _("makes no job")
+        variant, text = "failed", _("cannot enqueue jobs")
     elif schedule.status.is_overdue:
         variant, text = "failed", _("overdue")
     else:
@@ -149,15 +149,15 @@ def state(schedule: Any) -> str:
     return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', variant, text)
 
 
-@admin.display(description=gettext_lazy("due"))
+@admin.display(description=gettext_lazy("schedule"))
 def description(schedule: Any) -> str:
-    """The rule in words, or why it cannot be read."""
+    """Show a readable description of the schedule's rule, or the error if the rule is invalid."""
     return str(schedule.status.description or schedule.status.problem)
 
 
 @admin.display(description=gettext_lazy("next run"))
 def next_run_at(schedule: Any) -> str:
-    """The next occurrence on the schedule's own clocks."""
+    """Show the next occurrence in the schedule's time zone."""
     return (
         _render_occurrence(schedule, schedule.status.occurrences[0])
         if schedule.status.occurrences
@@ -167,26 +167,29 @@ def next_run_at(schedule: Any) -> str:
 
 @admin.display(description=gettext_lazy("last run"))
 def last_run_at(schedule: Any) -> str:
-    """The last occurrence that got a job, or was left out."""
+    """Show the most recent occurrence, whether it was enqueued or skipped."""
     last = schedule.status.last_run_at
     return display.EMPTY_VALUE if last is None else _render_occurrence(schedule, last)
 
 
 @admin.display(description=gettext_lazy("last job"))
 def last_job(schedule: Any) -> str:
-    """The last job with its state, linked to its page."""
+    """Show a link to the schedule's most recent job, with the job's state."""
     job_state, job_id = schedule.status.last_job_state, schedule.last_job_id
     if job_id is None:
         return display.EMPTY_VALUE
     if job_state is None:
-        return _("%(job)s, deleted since") % {"job": job_id}
+        return _("%(job)s (deleted)") % {"job": job_id}
     url = display.admin_url("job_change", job_id)
     return format_html("{} {}", display.render_link(url, str(job_id)), display.render_badge(job_state, State))
 
 
 @admin.register(Schedule)
 class ScheduleAdmin(ReadOnlyAdmin):
-    """Schedules. Of those that tasks declare only a few things can be changed; the code decides the rest."""
+    """Admin for the schedules of periodic tasks.
+
+    For a schedule that is declared in code, only `enabled`, `catch_up` and `overlap` are editable.
+    """
 
     ordering = ("name",)
     form = ScheduleForm
@@ -202,15 +205,15 @@ class ScheduleAdmin(ReadOnlyAdmin):
     ]
     list_filter = [EnabledFilter]
     search_fields = ["name", "task"]
-    search_help_text = gettext_lazy("A part of a name, or of a task's path.")
+    search_help_text = gettext_lazy("Search by schedule name or task path.")
     actions = [run_schedules, enable_schedules, disable_schedules]
 
     class Media:
         js = ["django_pgqueue/schedule.js"]
 
     def get_fieldsets(self, request: HttpRequest, obj: Any = None) -> Any:
-        """Return what a new schedule needs; of an old one also how it stands."""
-        # Who may not change the arguments sees them without what looks like a secret.
+        """Return the task and timing fieldsets, preceded by the status for an existing schedule."""
+        # Redact the arguments unless the user can edit them.
         arguments = "arguments" if "arguments" in self._get_editable_fields(request, obj) else "redacted_arguments"
         task_fieldset = (None, {"fields": ["name", "task", arguments, "queue"]})
         timing_fieldset = (gettext_lazy("When"), {"fields": ["rule", "time_zone", *ALWAYS_EDITABLE_FIELDS]})
@@ -220,12 +223,12 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("arguments"))
     def redacted_arguments(self, schedule: Any) -> str:
-        """The arguments as `redact` leaves them."""
+        """Show the schedule's arguments with secrets hidden by `redact()`."""
         text = display.format_json(self.redact(schedule.arguments))
         return format_html('<pre class="pgqueue-pre" dir="ltr">{}</pre>', text)
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
-        """Return how it stands, and what the code decides."""
+        """Return the status fields and any fields that the user cannot edit on this schedule."""
         fields = [field for _title, options in self.get_fieldsets(request, obj) for field in options["fields"]]
         editable = self._get_editable_fields(request, obj)
         return [field for field in fields if field not in editable]
@@ -243,35 +246,35 @@ class ScheduleAdmin(ReadOnlyAdmin):
         return bool(request.user.has_perm("django_pgqueue.run_schedule"))
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Whether the user may delete schedules; one that a task declares would be back after the next `migrate`."""
+        """Disallow deleting a schedule declared in code, because the next `migrate` would recreate it."""
         return not getattr(obj, "declared", None) and super().has_delete_permission(request, obj)
 
     def get_page_objects(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
-        """Return the schedules of one page of the list with how they stand: two queries."""
+        """Fetch one page of schedules with their status attached, in two queries."""
         return attach_status(super().get_page_objects(request, ids))
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
-        """Return the schedule with how it stands."""
+        """Return the schedule with its status attached, or None if it does not exist."""
         schedule = super().get_object(request, object_id, from_field)
-        # Somebody may have deleted or renamed it between the two queries.
+        # The schedule can be deleted or renamed between the two queries.
         return next(iter(attach_status([schedule] if schedule else [])), None)
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
-        """Write a new schedule, or what has changed in the form: workers write the rest meanwhile."""
+        """Create the schedule, or save only its changed fields to preserve concurrent updates by workers."""
         if not change:
             obj.save(using=queue_database())
         elif form.changed_data:
             change_schedule(obj, {name: form.cleaned_data[name] for name in form.changed_data})
 
     def render_change_form(self, request: HttpRequest, context: Any, *args: Any, **kwargs: Any) -> Any:
-        """Add the button."""
+        """Add the "Run now" button if the user has permission to run schedules."""
         schedule = kwargs.get("obj")
         if schedule is not None and self.has_run_permission(request):
             context["run_url"] = self.with_preserved_filters(request, display.admin_url("schedule_run", schedule.pk))
         return super().render_change_form(request, context, *args, **kwargs)
 
     def get_urls(self) -> list[URLPattern]:
-        """Add the button's and the preview's addresses."""
+        """Add the URLs for the "Run now" button and the rule preview."""
         views: list[tuple[str, Callable[..., HttpResponse], str]] = [
             ("preview/", self.preview_view, "preview"),
             ("<int:schedule_id>/run/", self.run_view, "run"),
@@ -285,13 +288,13 @@ class ScheduleAdmin(ReadOnlyAdmin):
         ]
 
     def preview_view(self, request: HttpRequest) -> HttpResponse:
-        """Answer what a rule means, for the page on which it is typed."""
+        """Return a rule's description and next occurrences as JSON, for the form's live preview."""
         if not (self.has_add_permission(request) or self.has_change_permission(request)):
             raise PermissionDenied
         return JsonResponse(preview_rule(request.GET.get("rule", ""), request.GET.get("time_zone", "")))
 
     def run_view(self, request: HttpRequest, schedule_id: int) -> HttpResponse:
-        """Make a job of one schedule now, for the button on its page; by POST only."""
+        """Handle the POST request from the "Run now" button on a schedule's page."""
         if request.method != "POST":
             return HttpResponseNotAllowed(["POST"])
         if not (self.has_view_permission(request) and self.has_run_permission(request)):
@@ -303,7 +306,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         )
 
     def run_and_report(self, request: HttpRequest, schedule: Any) -> None:
-        """Make a job of a schedule now, note it in its history, and say what has come of it."""
+        """Enqueue a job for the schedule, record it in the admin history, and show the result."""
         try:
             result: Any = run_schedule(schedule.name, request.user.get_username())
         except ValueError as error:
@@ -311,9 +314,9 @@ class ScheduleAdmin(ReadOnlyAdmin):
             return
         self.log_change(request, schedule, _("Run now: job %(job)s") % {"job": result.id})
         text = (
-            _("Job {} holds the unique key of {} already.")
+            _("Job {} already holds the unique key for schedule {}. No new job was enqueued.")
             if result.existing
-            else _("Job {} of {} is enqueued.")
+            else _("Enqueued job {} for schedule {}.")
         )
         link = display.render_link(display.admin_url("job_change", result.id), result.id)
         self.message_user(request, format_html(text, link, schedule.name))
@@ -321,7 +324,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def apply_to_selected(
         self, request: HttpRequest, queryset: QuerySet[Any], operation: Callable[..., Any], label: str
     ) -> None:
-        """Tell schedules something, and note it in their history."""
+        """Apply an operation to each selected schedule and record it in the admin history."""
         schedules = list(queryset)
         for schedule in schedules:
             operation(schedule.name)
@@ -338,7 +341,10 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
 
 def preview_rule(rule: str, time_zone: str) -> dict[str, Any]:
-    """Return a rule in words with its next occurrences, by this process's clock; or the `problem` with it."""
+    """Return a rule's description and next occurrences, or `{"problem": message}` if it is invalid.
+
+    The occurrences are based on the web server's clock.
+    """
     try:
         parsed_rule = parse(rule, time_zone.strip())
         occurrences = [
@@ -351,7 +357,7 @@ def preview_rule(rule: str, time_zone: str) -> dict[str, Any]:
 
 
 def _normalize_rule(rule: str, time_zone: str) -> str:
-    """Return a rule as it is stored. Raises ValidationError in the words of `parse`."""
+    """Return the rule in its stored form, raising `ValidationError` if it cannot be parsed."""
     try:
         return parse(rule, time_zone).text
     except ValueError as error:
@@ -359,7 +365,7 @@ def _normalize_rule(rule: str, time_zone: str) -> str:
 
 
 def attach_status(schedules: list[Any]) -> list[Any]:
-    """Return the schedules that are still there, each with how it stands: one query."""
+    """Attach `status` to each schedule in one query, omitting schedules that no longer exist."""
     statuses = schedule_status([schedule.name for schedule in schedules], using=queue_database())
     by_id = {status.schedule.pk: status for status in statuses}
     existing = [schedule for schedule in schedules if schedule.pk in by_id]
@@ -374,25 +380,25 @@ def _render_occurrence(schedule: Any, moment: Any) -> str:
 
 @admin.display(description=gettext_lazy("next runs"))
 def next_occurrences(schedule: Any) -> str:
-    """The next occurrences, one below the other."""
+    """Show the schedule's next occurrences, one per line."""
     items = ((_render_occurrence(schedule, occurrence),) for occurrence in schedule.status.occurrences)
     return format_html_join("", "<div>{}</div>", items) or display.EMPTY_VALUE
 
 
 @admin.display(description=gettext_lazy("error"))
 def error(schedule: Any) -> str:
-    """Why it makes no job, or was disabled."""
+    """Show the error that disabled the schedule or prevents it from enqueueing jobs."""
     return schedule.error or display.EMPTY_VALUE
 
 
-@admin.display(description=gettext_lazy("from"))
+@admin.display(description=gettext_lazy("source"))
 def origin(schedule: Any) -> str:
-    """Who made it: then it is known what can be changed here."""
+    """Show whether the schedule was declared in code or created manually."""
     if schedule.status.is_removed_from_code:
-        return _("the code, which declares it no more")
+        return _("no longer declared in code")
     if schedule.status.is_from_code:
-        return _("the code: change its rule and its arguments there")
-    return _("people")
+        return _("declared in code; edit the task to change the rule or arguments")
+    return _("created manually")
 
 
 STATUS_FIELDS = [state, description, next_occurrences, last_run_at, last_job, error, origin]

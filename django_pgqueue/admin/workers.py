@@ -1,4 +1,4 @@
-"""Worker processes, as they last reported themselves."""
+"""The admin for worker processes, which shows their last reported status and can drain them."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ MAX_LISTED_JOBS = 50
 
 @admin.display(description=gettext_lazy("status"))
 def status(worker: Any) -> str:
-    """Whether it is there, by when it was last seen; it says nothing about who owns a job."""
+    """Show whether the worker is alive, draining or dead, based on when it last reported its status."""
     health = _get_health(worker)
     variant = {WorkerHealth.ALIVE: "done", WorkerHealth.DRAINING: "scheduled", WorkerHealth.DEAD: "failed"}[health]
     label = str(health.label)
     if health == WorkerHealth.ALIVE and worker.drain_requested_at:
-        variant, label = "scheduled", _("asked to drain")
+        variant, label = "scheduled", _("drain requested")
     return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', variant, label)
 
 
@@ -44,27 +44,27 @@ def _get_health(worker: Any) -> WorkerHealth:
     return classify_worker_health(unseen_for=worker.unseen_for, draining=worker.draining)
 
 
-@admin.display(description=gettext_lazy("seen"))
+@admin.display(description=gettext_lazy("last seen"))
 def last_seen(worker: Any) -> str:
-    """How long ago the worker last wrote its row."""
+    """Show how long ago the worker last reported its status."""
     return display.render_time(worker.seen_at, _("%(age)s ago") % {"age": spoken(worker.unseen_for)})
 
 
-@admin.display(description=gettext_lazy("up"))
+@admin.display(description=gettext_lazy("uptime"))
 def uptime(worker: Any) -> str:
-    """How long the process had run when it was last seen."""
+    """Show how long the worker had been running when it was last seen."""
     return spoken(worker.seen_at - worker.started_at)
 
 
 @admin.display(description=gettext_lazy("queues"))
 def queues(worker: Any) -> str:
     """The queues the worker serves."""
-    return display.truncate(", ".join(map(str, worker.queues or [])), 200) or _("every queue")
+    return display.truncate(", ".join(map(str, worker.queues or [])), 200) or _("all queues")
 
 
 @admin.action(permissions=["drain"], description=gettext_lazy("Drain selected workers"))
 def drain_workers(worker_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-    """Ask once if it is the whole list, then let them stop."""
+    """Request a graceful shutdown of the selected workers. "Select all" requires confirmation."""
     ids = list(queryset.values_list("pk", flat=True))
     if confirmation.is_select_across(request) and not confirmation.is_confirmed(request):
         question = ngettext("Drain %(count)s worker?", "Drain %(count)s workers?", len(ids))
@@ -81,9 +81,9 @@ def drain_workers(worker_admin: Any, request: HttpRequest, queryset: QuerySet[An
     return None
 
 
-@admin.display(description=gettext_lazy("runs now"))
+@admin.display(description=gettext_lazy("current jobs"))
 def current_jobs(worker: Any) -> str:
-    """The jobs whose newest claim is the worker's, the oldest first: by the index on running ones."""
+    """List the worker's running jobs, oldest first, using the partial index on running jobs."""
     if not display.can_view("job"):
         return display.EMPTY_VALUE
     jobs = Job.objects.using(queue_database()).running().alias(last_worker=LastArrayItem(F("worker_ids")))
@@ -103,13 +103,13 @@ def current_jobs(worker: Any) -> str:
 
 @admin.register(Worker)
 class WorkerAdmin(ReadOnlyAdmin):
-    """Worker processes. Nothing about ownership or recovery depends on these rows."""
+    """Admin for worker processes. These rows are informational: leases do not depend on them."""
 
     ordering = ("-seen_at", "-pk")
     list_display = ["id", status, last_seen, "host", "process_id", queues, "slot_usage", uptime]
     actions = [drain_workers]
     search_fields = ["id"]
-    search_help_text = gettext_lazy("A part of the worker's id or host.")
+    search_help_text = gettext_lazy("Search by worker ID or host.")
     fieldsets = [
         (
             None,
@@ -129,12 +129,12 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("pid"))
     def process_id(self, worker: Worker) -> str:
-        """The process id as digits only."""
+        """Show the process ID without thousands separators."""
         return str(worker.pid)
 
     @admin.display(description=gettext_lazy("running jobs"))
     def slot_usage(self, worker: Worker) -> str:
-        """Busy slots of all slots, with the way to their jobs; a dead worker's last word on it is no news."""
+        """Show busy and total slots, linked to the running jobs. A dead worker's stale count is hidden."""
         if _get_health(worker) == WorkerHealth.DEAD:
             return display.EMPTY_VALUE
         text = _("%(running)s of %(concurrency)s") % {
@@ -155,7 +155,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         return bool(request.user.has_perm("django_pgqueue.drain_worker"))
 
     def render_change_form(self, request: HttpRequest, context: Any, *args: Any, **kwargs: Any) -> Any:
-        """Add the button, for a worker that was not asked yet."""
+        """Add the "Drain" button, unless the worker is draining or a drain was already requested."""
         worker = kwargs.get("obj")
         drain_requested = worker is None or worker.draining or worker.drain_requested_at
         if worker is not None and not drain_requested and self.has_drain_permission(request):
@@ -164,7 +164,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         return super().render_change_form(request, context, *args, **kwargs)
 
     def get_urls(self) -> list[URLPattern]:
-        """Add the button's address."""
+        """Add the URL for the "Drain" button."""
         view = self.admin_site.admin_view(self.drain_view)
         return [
             path("<path:worker_id>/drain/", view, name="django_pgqueue_worker_drain"),
@@ -172,7 +172,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         ]
 
     def drain_view(self, request: HttpRequest, worker_id: str) -> HttpResponse:
-        """Drain one worker, for the button on its page; by POST only."""
+        """Handle the POST request from the "Drain" button on a worker's page."""
         if request.method != "POST":
             return HttpResponseNotAllowed(["POST"])
         if not (self.has_view_permission(request) and self.has_drain_permission(request)):
@@ -181,20 +181,20 @@ class WorkerAdmin(ReadOnlyAdmin):
         return HttpResponseRedirect(self.with_preserved_filters(request, display.admin_url("worker_changelist")))
 
     def drain(self, request: HttpRequest, ids: Sequence[str]) -> None:
-        """Ask workers to drain, note it in their history, and say what comes of it."""
+        """Request that the workers drain, record it in the admin history, and show the results."""
         ids_by_message: dict[str, list[str]] = defaultdict(list)
         for worker_id in ids:
             try:
                 worker = drain_worker(worker_id, by=request.user.get_username(), using=queue_database())
             except ValueError:
-                ids_by_message[_("there is no such worker any more.")].append(worker_id)
+                ids_by_message[_("no longer registered.")].append(worker_id)
             else:
                 self.log_change(request, Worker(pk=worker.id), _("Drain"))
                 ids_by_message[answer_of(worker)].append(worker.id)
         for message, worker_ids in ids_by_message.items():
-            # Django begins each message with a capital, which would make another id of one that stood there.
-            text = ngettext("Worker %(ids)s: %(answer)s", "Workers %(ids)s: %(answer)s", len(worker_ids))
-            self.message_user(request, text % {"ids": display.truncate(", ".join(worker_ids), 500), "answer": message})
+            # Django capitalizes the first letter of each message, so a message must not start with an ID.
+            text = ngettext("Worker %(ids)s: %(message)s", "Workers %(ids)s: %(message)s", len(worker_ids))
+            self.message_user(request, text % {"ids": display.truncate(", ".join(worker_ids), 500), "message": message})
 
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str

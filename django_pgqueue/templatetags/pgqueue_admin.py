@@ -1,4 +1,4 @@
-"""What the pages of this app ask for beside what their views give them."""
+"""Template tags and filters for the queue's admin pages."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from ..admin.display import render_sentence
 from ..formatting import spoken
 
 register = template.Library()
-register.filter("told", render_sentence)
+register.filter("render_sentence", render_sentence)
 
 
 @register.simple_tag
 def queue_overview(request: HttpRequest) -> dict[str, Any]:
-    """Return how the queue fares, as far as the user may see it."""
+    """Return the context for the queue overview, according to the user's permissions."""
     return overview.get_context(request)
 
 
 @register.filter
 def duration(value: Any) -> str:
-    """Return a length of time as people read it; nothing for None."""
+    """Format a timedelta for display, or return an empty string for None."""
     return "" if value is None else spoken(value)
 
 
 @register.filter
 def since(at: Any, now: Any) -> str:
-    """Return how long before `now` a moment was."""
+    """Format the time elapsed between `at` and `now`, or return an empty string if `at` is None."""
     return "" if at is None else spoken(now - at)

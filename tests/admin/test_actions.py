@@ -43,9 +43,9 @@ def test_retry_changes_only_ended_jobs_and_says_why_it_refused_others(
     shown = run_action(boss, "retry_jobs", *one_of_each.values(), post="yes")
     assert shown == [
         "Retry: 3 jobs changed: ready.",
-        "Retry: 1 job was refused: the job is ready.",
-        "Retry: 1 job was refused: the job is running.",
-        "Retry: 1 job was refused: the job is scheduled.",
+        "Retry: 1 job was not changed: the job is ready.",
+        "Retry: 1 job was not changed: the job is running.",
+        "Retry: 1 job was not changed: the job is scheduled.",
     ]
     assert states(one_of_each) == {
         "scheduled": "scheduled",
@@ -69,9 +69,9 @@ def test_cancel_gives_three_honest_answers(
     assert shown == [
         "Cancel: 1 job changed: cancellation requested.",
         "Cancel: 2 jobs changed: cancelled.",
-        "Cancel: 1 job was refused: the job has already ended as cancelled.",
-        "Cancel: 1 job was refused: the job has already ended as done.",
-        "Cancel: 1 job was refused: the job has already ended as failed.",
+        "Cancel: 1 job was not changed: the job has already ended as cancelled.",
+        "Cancel: 1 job was not changed: the job has already ended as done.",
+        "Cancel: 1 job was not changed: the job has already ended as failed.",
     ]
     assert states(one_of_each)["running"] == "running"
     assert Job.objects.get(pk=one_of_each["running"].pk).cancel_requested_at is not None
@@ -106,7 +106,7 @@ def test_the_buttons_on_the_page_do_the_same(
 
 def test_the_page_offers_only_what_fits_the_state(boss: Client, one_of_each: dict[str, Job]) -> None:
     offered = {
-        state: {verb["name"] for verb in boss.get(f"{JOBS}{job.pk}/change/").context["verbs"]}
+        state: {verb["name"] for verb in boss.get(f"{JOBS}{job.pk}/change/").context["job_actions"]}
         for state, job in one_of_each.items()
     }
     assert offered == {
@@ -121,7 +121,7 @@ def test_the_page_offers_only_what_fits_the_state(boss: Client, one_of_each: dic
 
 def test_a_button_for_a_job_that_is_gone_says_so(boss: Client, db: None) -> None:
     response = boss.post(f"{JOBS}77/retry/", follow=True)
-    assert "Retry: none of the chosen jobs exists any more." in map(str, response.context["messages"])
+    assert "Retry: the selected jobs no longer exist." in map(str, response.context["messages"])
 
 
 def test_a_unique_key_taken_meanwhile_refuses_a_retry(
@@ -129,7 +129,7 @@ def test_a_unique_key_taken_meanwhile_refuses_a_retry(
 ) -> None:
     old, _live = make_job("failed", unique_key="k"), make_job("ready", unique_key="k")
     assert run_action(boss, "retry_jobs", old) == [
-        "Retry: 1 job was refused: another live job holds its unique key."
+        "Retry: 1 job was not changed: another live job holds its unique key."
     ]
 
 
@@ -139,7 +139,7 @@ def test_a_ticked_job_that_left_the_filter_meanwhile_is_answered_for(
     """Report 157."""
     job = make_job("running")
     assert run_action(boss, "retry_jobs", job, query="?state=failed") == [
-        "Retry: 1 job was refused: the job is running."
+        "Retry: 1 job was not changed: the job is running."
     ]
 
 
@@ -225,7 +225,7 @@ def test_a_row_that_a_running_job_holds_is_not_waited_for_long(
     assert time.monotonic() - started < 5
     assert shown == [
         "Cancel: 1 job changed: cancellation requested.",
-        "Cancel: 1 job was refused: the job's row is in use; try again.",
+        "Cancel: 1 job was not changed: the job's row is in use; try again.",
     ]
 
 
@@ -251,7 +251,7 @@ def test_a_reschedule_asks_for_the_time_and_then_does_it(
     assert "Enter a valid date/time" in boss.post(JOBS, {**data, "run_after": "soon"}).content.decode()
     assert run_action(boss, "reschedule_jobs", *jobs, run_after="2200-01-01T08:00") == [
         "Reschedule: 2 jobs changed: scheduled.",
-        "Reschedule: 1 job was refused: the job is running.",
+        "Reschedule: 1 job was not changed: the job is running.",
     ]
     assert Job.objects.get(pk=jobs[0].pk).run_after.year == 2200
     button = f"{JOBS}{jobs[0].pk}/reschedule/"
@@ -266,7 +266,7 @@ def test_jobs_that_are_done_are_run_again_only_after_a_question(
     done, failed = make_job("done", generation=3), make_job("failed")
     data = {"action": "retry_jobs", "_selected_action": [done.pk, failed.pk]}
     page = text_of(boss.post(JOBS, data))
-    assert "Retry 2 jobs?" in page and "1 job is done: it would do all that it did once more." in page
+    assert "Retry 2 jobs?" in page and "1 job has already succeeded. Retrying it will repeat its side effects." in page
     button = f"{JOBS}{done.pk}/retry/"
     asked = boss.post(button, {"seen_generation": "3"})
     assert "Retry 1 job?" in text_of(asked)
@@ -290,7 +290,7 @@ def test_an_answer_that_is_sent_twice_retries_done_jobs_once(
     make_job("done")  # which nobody was asked about
     again = boss.post(f"{JOBS}?state=done", answer, follow=True)
     assert [str(message) for message in again.context["messages"]] == [
-        "Retry: 2 jobs were refused: the job has been claimed again."
+        "Retry: 2 jobs were not changed: the job has been claimed again."
     ]
     assert set(Job.objects.values_list("state", flat=True)) == {"done"}
 
@@ -317,7 +317,7 @@ def test_a_move_asks_where_to_and_says_if_no_worker_serves_the_queue(
     assert "is not in QUEUES of TASKS" in text_of(boss.post(JOBS, {**data, "queue": "emials"}))
     assert run_action(boss, "move_jobs", *jobs, queue="reports", priority="7") == [
         "Move: 1 job changed: ready.",
-        "Move: 1 job was refused: the job is running.",
+        "Move: 1 job was not changed: the job is running.",
         "No worker serves queue reports now: the jobs wait for one.",
     ]
     assert Event.objects.get().note == "queue default -> reports, priority 0 -> 7"
@@ -353,7 +353,7 @@ def test_lease_is_revoked_only_in_the_generation_that_the_page_showed(
     Job.objects.update(generation=8)
     response = boss.post(f"{JOBS}{job.pk}/revoke_lease/", {"seen_generation": "7"}, follow=True)
     assert [str(message) for message in response.context["messages"]] == [
-        "Revoke lease: 1 job was refused: the job has been claimed again."
+        "Revoke lease: 1 job was not changed: the job has been claimed again."
     ]
     boss.post(f"{JOBS}{job.pk}/revoke_lease/", {"seen_generation": "8"})
     assert Job.objects.get().state == "ready"

@@ -73,7 +73,7 @@ def test_five_thousand_selected_across_pages_are_asked_for_once_and_deleted(
         "action": "delete_selected",
         "post": "yes",
         "select_across": "1",
-        "_selected_action": page.context["ticked"],
+        "_selected_action": page.context["selected_ids"],
     }
     response = boss.post(address, confirmed, follow=True)
     assert time.monotonic() - started < 20
@@ -91,10 +91,10 @@ def test_a_row_that_a_running_job_holds_is_left_and_reported(
         session.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [held.pk])
         assert run_action(boss, "delete_selected", held, free, post="yes") == [
             "1 job deleted.",
-            "1 job not deleted: in use by its worker; try again.",
+            "1 job not deleted: locked by another transaction; try again.",
         ]
         response = boss.post(f"{JOBS}{held.pk}/delete/", {"post": "yes"}, follow=True)
-        assert "The job's row is in use; try again." in map(str, response.context["messages"])
+        assert "The job is locked by another transaction. Try again." in map(str, response.context["messages"])
     assert list(Job.objects.all()) == [held]
 
 
@@ -117,9 +117,9 @@ def test_a_job_that_only_the_database_knows_to_be_referred_to_is_left_and_said_s
         )
     try:
         page = boss.post(f"{JOBS}{jobs[1].pk}/delete/", {"post": "yes"}, follow=True)
-        assert "Other rows refer to the job and forbid it." in page.content.decode()
+        assert "The job cannot be deleted because other objects reference it." in page.content.decode()
         said = " ".join(run_action(boss, "delete_selected", *jobs, post="yes"))
-        assert "2 jobs deleted" in said and "1 job not deleted: other rows refer to it and forbid it" in said
+        assert "2 jobs deleted" in said and "1 job not deleted: referenced by protected related objects" in said
         assert list(Job.objects.all()) == [jobs[1]]
     finally:
         with connection.cursor() as cursor:

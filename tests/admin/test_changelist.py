@@ -133,7 +133,7 @@ def test_a_condition_without_an_index_looks_through_a_bounded_number_of_rows(
     waiting = make_job("ready", task="old.task")
     many_jobs(50, "done")
     first = boss.get(f"{JOBS}?state=failed")
-    assert "20 rows were looked through." in text_of(first)
+    assert "20 rows were searched." in text_of(first)
     address, turns = first.context["cl"].older_url, 0
     while not (listed := boss.get(JOBS + address).context["cl"]).result_list:
         address, turns = listed.older_url, turns + 1

@@ -28,7 +28,7 @@ def test_ready_jobs_are_listed_as_they_will_be_claimed(boss: Client, make_job: M
     other = make_job(queue="a-queue")
     assert listed(boss, "state=ready&queue=default") == [first.pk, second.pk, last.pk]
     assert listed(boss, "state=ready") == [other.pk, first.pk, second.pk, last.pk]
-    assert "What comes next is listed first." in text_of(boss.get(f"{JOBS}?state=ready"))
+    assert "The jobs that will run next are listed first." in text_of(boss.get(f"{JOBS}?state=ready"))
 
 
 def test_scheduled_jobs_are_listed_as_they_fall_due(boss: Client, make_job: MakeJob) -> None:

@@ -49,4 +49,4 @@ def test_a_project_can_hide_more(boss: Client, make_job: MakeJob, monkeypatch: p
 def test_a_result_of_null_and_no_result_are_none(boss: Client, make_job: MakeJob) -> None:
     job = make_job("done", result=None)
     page = boss.get(f"{JOBS}{job.pk}/change/")
-    assert page.context["documents"][1].note == "None"
+    assert page.context["json_sections"][1].note == "None"

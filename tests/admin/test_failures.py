@@ -1,4 +1,4 @@
-"""Failures by kind: one look says whether it is one thing, one button retries what it ended."""
+"""Failures by cause: one look says whether it is one thing, one button retries what it ended."""
 
 import re
 from collections.abc import Callable
@@ -79,7 +79,7 @@ def test_one_button_retries_what_a_kind_of_failure_has_ended(boss: Client, outag
     assert LogEntry.objects.count() == Event.objects.filter(kind="retried", actor="boss").count() == 3
     assert [row.failed for row in done.context["rows"]] == [0, 1, 0]
     again = boss.post(first, {"post": "yes"}, follow=True)
-    assert "No job that failed in this way is left to be retried." in text_of(again)
+    assert "This group has no failed jobs left to retry." in text_of(again)
 
 
 def test_older_failures_are_no_part_of_a_shorter_span(boss: Client, make_job: MakeJob) -> None:
@@ -110,7 +110,7 @@ def test_failures_beyond_those_looked_at_are_a_link_away(
     for job in jobs:
         fail(job)
     page = boss.get(GROUPS)
-    assert "Only the newest 4 failures were looked at." in text_of(page)
+    assert "Only the newest 4 failures are included." in text_of(page)
     older = boss.get(page.context["older_url"])
     assert [row.failed for row in (*page.context["rows"], *older.context["rows"])] == [4, 2]
     assert not older.context["older_url"]

@@ -57,7 +57,7 @@ def test_the_page_says_what_is_wrong_and_leads_to_what_mends_it(client, things):
         ("view_failure", ["app.tasks.fails"], ["Queue reports", "worker-one", "Ran twice"]),
         ("view_worker", ["worker-one"], ["Queue reports", "app.tasks.fails", "Ran twice"]),
         ("view_rejection", ["Ran twice"], ["Queue reports", "app.tasks.fails", "worker-one"]),
-        ("view_event", [], ["Queue reports", "app.tasks.fails", "worker-one", "Ran twice", "What is wrong"]),
+        ("view_event", [], ["Queue reports", "app.tasks.fails", "worker-one", "Ran twice", "Problems"]),
     ],
 )
 def test_the_page_shows_only_what_the_user_may_view(client, things, permission, seen, unseen):
@@ -70,11 +70,11 @@ def test_the_page_shows_only_what_the_user_may_view(client, things, permission, 
 
 
 def test_only_who_may_see_all_is_told_that_nothing_is_wrong(client, staff, boss):
-    assert "Nothing is wrong</h2>" in boss.get(ADDRESS).content.decode()
+    assert "No problems detected</h2>" in boss.get(ADDRESS).content.decode()
     Job.objects.create(task="app.tasks.waits", queue="reports")
-    assert "Nothing is wrong" not in boss.get(ADDRESS).content.decode()
+    assert "No problems detected" not in boss.get(ADDRESS).content.decode()
     assert (
-        "Nothing is wrong, as far as you may see</h2>" in staff("view_worker").get(ADDRESS).content.decode()
+        "No problems detected in the data you have permission to view</h2>" in staff("view_worker").get(ADDRESS).content.decode()
     )
 
 

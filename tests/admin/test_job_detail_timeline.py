@@ -177,4 +177,4 @@ def test_a_job_that_got_the_id_of_an_earlier_one_has_none_of_its_history(boss: C
     Job.objects.create(pk=job, task="another")
     assert events(boss.get(f"{JOBS}{job}/change/")) == ["Enqueued"]
     (listed,) = boss.get(JOBS).context["cl"].result_list
-    assert listed.refused_endings == 0
+    assert listed.rejected_completions == 0

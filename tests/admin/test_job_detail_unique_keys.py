@@ -23,7 +23,7 @@ def test_the_page_tells_the_key_and_how_long_it_is_held(boss: Client, make_job: 
         make_job("ready", unique_key="<k>"),
         make_job("ready", unique_key="s", unique_until_start=True),
     )
-    assert "&lt;k&gt;</span>" in text_of(boss, ready.pk) and "held until the job ends" in text_of(
+    assert "&lt;k&gt;</span>" in text_of(boss, ready.pk) and "held until the job finishes" in text_of(
         boss, ready.pk
     )
     assert "held until the job starts" in text_of(boss, until_start.pk)

@@ -38,7 +38,7 @@ def address(result: Any) -> str:
 
 def sides(client: Client, result: Any) -> dict[str, list[tuple[int, str]]]:
     """Return the ids and states that the page shows under each title."""
-    found = client.get(address(result)).context["sides"]
+    found = client.get(address(result)).context["dependency_groups"]
     return {side.title: [(job.job_id, job.state) for job in side.visible_jobs] for side in found}
 
 

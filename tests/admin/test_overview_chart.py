@@ -44,12 +44,12 @@ def test_the_last_hour_and_day_are_drawn_and_told(boss: Client) -> None:
     charts = charts_of(boss)
     tables = {title: rows for title, (_, rows) in charts.items()}
     assert tables == {
-        "Attempts a minute, last hour": [["6", "4"], ["2", "0"]],
+        "Attempts per minute, last hour": [["6", "4"], ["2", "0"]],
         "Mean wait in seconds, last hour": [["1.500"], ["1"]],
-        "Attempts in 15 minutes, last day": [["6", "4"], ["2", "0"], ["20", "0"]],
+        "Attempts per 15 minutes, last day": [["6", "4"], ["2", "0"], ["20", "0"]],
         "Mean wait in seconds, last day": [["1.500"], ["1"], ["0.500"]],
     }
-    bars = charts["Attempts a minute, last hour"][0]
+    bars = charts["Attempts per minute, last hour"][0]
     assert [(tone, float(y), float(height)) for tone, _, y, _, height in bars] == [
         *(("done", 64, 16), ("done", 32, 48), ("failed", 0, 32))
     ]
@@ -59,6 +59,6 @@ def test_the_last_hour_and_day_are_drawn_and_told(boss: Client) -> None:
 
 
 def test_without_numbers_each_chart_says_so_and_a_refresh_leaves_the_days_out(boss: Client) -> None:
-    nothing = "Nothing in this time."
+    nothing = "No data for this period."
     assert text_of(boss.get(INDEX)).count(nothing) == 4
     assert text_of(boss.get(f"{INDEX}?refresh=1")).count(nothing) == 2

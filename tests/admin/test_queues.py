@@ -40,7 +40,7 @@ def test_queues_without_a_row_are_listed_paused_and_resumed(
     make_job(queue="emails")
     client = staff("view_queue", "change_queue", "view_job")
     page = client.get(QUEUES).content.decode()
-    assert "every queue" in page and "emails" in page and "queue=emails&amp;state=ready" in page
+    assert "all queues" in page and "emails" in page and "queue=emails&amp;state=ready" in page
     assert said(act(client, "pause_queues", "emails", "*")) == ["Paused: emails.", "Paused: every queue."]
     assert said(act(client, "resume_queues", "emails")) == ["Resumed: emails. Every queue is still paused."]
     assert is_paused("emails")

@@ -25,7 +25,7 @@ def test_rejected_completions_are_counted_and_linked(boss: Client, make_job: Mak
         job_id=other.pk, generation=1, action="complete", verdict="superseded", worker="other"
     )
     page = boss.get(JOBS)
-    assert cells(page, job)["refused_endings"] == "2"
+    assert cells(page, job)["rejected_completions"] == "2"
     assert "3 rejected completions in the last 24 hours" in text_of(page)
     link = re.search(rf'class="pgqueue-count" href="([^"]+job={job.pk}[^"]*)"', page.content.decode())
     assert link is not None

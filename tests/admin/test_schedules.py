@@ -110,7 +110,7 @@ def test_a_schedule_is_added_and_its_rule_written_as_it_is_stored(staff: Staff) 
         ({"rule": "61 * * * *"}, "rule", "the minute must be 0 to 59"),
         ({"rule": "0 0 31 2 *"}, "rule", "one that its month has"),
         ({"time_zone": "Mars/Base"}, "time_zone", "no time zone that is known here"),
-        ({"name": "other"}, "name", "There is a schedule with this name."),
+        ({"name": "other"}, "name", "A schedule with this name already exists."),
         ({"arguments": '{"days": 7}'}, "arguments", "Write the arguments as"),
         ({"arguments": r'{"args": ["\u0000"]}'}, "arguments", "args[0] contains"),
         ({"arguments": '{"kwargs": {"hours": 7}}'}, "__all__", "got an unexpected keyword argument 'hours'"),

@@ -38,7 +38,7 @@ def test_the_overview_is_refreshed_while_it_is_looked_at(transactional_db: None,
         page.evaluate(HIDE, False)
 
     page.locator(".pgqueue-refresh").click()
-    assert page.locator(".pgqueue-refresh").inner_text() == "Refresh again"
+    assert page.locator(".pgqueue-refresh").inner_text() == "Resume refreshing"
     before = len(asked)
     page.clock.run_for(60_000)
     assert len(asked) == before

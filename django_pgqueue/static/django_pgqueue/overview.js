@@ -1,4 +1,4 @@
-// Shows the overview anew every few seconds, but while nobody looks at it, or somebody has paused it.
+// Refresh the overview periodically, unless the tab is hidden or the user has paused refreshing.
 "use strict";
 
 document.addEventListener("DOMContentLoaded", () => {
@@ -7,11 +7,11 @@ document.addEventListener("DOMContentLoaded", () => {
     if (!first) {
         return;
     }
-    const pause = 1000 * Number(first.dataset.pgqueueRefresh);
+    const intervalMs = 1000 * Number(first.dataset.pgqueueRefresh);
     let isPaused = false;
     let timer = 0;
 
-    const sayState = () => {
+    const updateButton = () => {
         const button = document.querySelector(`#${id} .pgqueue-refresh`);
         if (button) {
             button.hidden = false;
@@ -19,47 +19,47 @@ document.addEventListener("DOMContentLoaded", () => {
         }
     };
 
-    const plan = () => {
+    const scheduleRefresh = () => {
         clearTimeout(timer);
         if (!isPaused && !document.hidden) {
-            timer = setTimeout(refresh, pause);
+            timer = setTimeout(refresh, intervalMs);
         }
     };
 
-    // What is open or has the focus stays so: found again by its place among its like.
-    const places = (root, kind) => [...root.querySelectorAll(kind)];
+    // Match old and new elements by position to preserve the focus and expanded <details> elements.
+    const findAll = (root, selector) => [...root.querySelectorAll(selector)];
 
-    const show = (next) => {
-        const now = document.getElementById(id);
-        const kind = "a, button, summary, [tabindex]";
-        const focused = places(now, kind).indexOf(document.activeElement);
-        const open = places(now, "details").map((item) => item.open);
-        places(next, "details").forEach((item, place) => { item.open = Boolean(open[place]); });
-        now.replaceWith(next);
+    const replaceOverview = (next) => {
+        const current = document.getElementById(id);
+        const selector = "a, button, summary, [tabindex]";
+        const focused = findAll(current, selector).indexOf(document.activeElement);
+        const open = findAll(current, "details").map((item) => item.open);
+        findAll(next, "details").forEach((item, index) => { item.open = Boolean(open[index]); });
+        current.replaceWith(next);
         if (focused >= 0) {
-            places(next, kind)[focused]?.focus({ preventScroll: true });
+            findAll(next, selector)[focused]?.focus({ preventScroll: true });
         }
-        sayState();
+        updateButton();
     };
 
     const refresh = async () => {
         try {
-            const answer = await fetch(`${location.pathname}?refresh`, { credentials: "same-origin" });
-            const page = new DOMParser().parseFromString(await answer.text(), "text/html");
-            const next = answer.ok && page.getElementById(id);
+            const response = await fetch(`${location.pathname}?refresh`, { credentials: "same-origin" });
+            const page = new DOMParser().parseFromString(await response.text(), "text/html");
+            const next = response.ok && page.getElementById(id);
             if (next && !isPaused) {
-                show(document.adoptNode(next));
+                replaceOverview(document.adoptNode(next));
             }
         } catch {
-            // the server is away: the time that the page says is the time of what it shows
+            // The server is unavailable. Keep the old content, whose timestamp shows its age.
         }
-        plan();
+        scheduleRefresh();
     };
 
     document.addEventListener("click", (event) => {
         if (event.target.closest(`#${id} .pgqueue-refresh`)) {
             isPaused = !isPaused;
-            sayState();
+            updateButton();
             if (isPaused) {
                 clearTimeout(timer);
             } else {
@@ -68,6 +68,6 @@ document.addEventListener("DOMContentLoaded", () => {
         }
     });
     document.addEventListener("visibilitychange", () => (document.hidden ? clearTimeout(timer) : isPaused || refresh()));
-    sayState();
-    plan();
+    updateButton();
+    scheduleRefresh();
 });

@@ -1,4 +1,4 @@
-// Says below the rule of a schedule, as it is typed, what it means and when it is due next.
+// Preview a schedule rule's description and next occurrences while the user types.
 "use strict";
 
 document.addEventListener("DOMContentLoaded", () => {
@@ -7,29 +7,29 @@ document.addEventListener("DOMContentLoaded", () => {
         return;
     }
     const zone = document.getElementById("id_time_zone");
-    const shown = document.createElement("div");
-    shown.className = "help pgqueue-preview";
-    shown.setAttribute("role", "status");
-    (rule.closest(".form-row") || rule.parentElement).append(shown);
+    const preview = document.createElement("div");
+    preview.className = "help pgqueue-preview";
+    preview.setAttribute("role", "status");
+    (rule.closest(".form-row") || rule.parentElement).append(preview);
     let timer = 0;
-    let asked = 0;
+    let latestRequestId = 0;
 
-    const lines = (said) => (said.problem ? [said.problem] : [said.description, ...said.occurrences]);
+    const lines = (data) => (data.problem ? [data.problem] : [data.description, ...data.occurrences]);
 
-    const show = async () => {
-        const number = ++asked;
+    const updatePreview = async () => {
+        const requestId = ++latestRequestId;
         let texts = [];
         if (rule.value.trim()) {
             const query = new URLSearchParams({ rule: rule.value, time_zone: zone ? zone.value : "" });
             try {
-                const answer = await fetch(`${rule.dataset.pgqueuePreview}?${query}`, { credentials: "same-origin" });
-                texts = answer.ok ? lines(await answer.json()) : [];
+                const response = await fetch(`${rule.dataset.pgqueuePreview}?${query}`, { credentials: "same-origin" });
+                texts = response.ok ? lines(await response.json()) : [];
             } catch {
-                texts = [];  // the server is away: the form says what is wrong once it is sent
+                texts = [];  // The server is unavailable. The rule is still validated on submit.
             }
         }
-        if (number === asked) {  // else a later question has its answer already, or gets it soon
-            shown.replaceChildren(...texts.map((text) => {
+        if (requestId === latestRequestId) {  // Ignore responses to superseded requests.
+            preview.replaceChildren(...texts.map((text) => {
                 const line = document.createElement("div");
                 line.textContent = text;
                 return line;
@@ -40,8 +40,8 @@ document.addEventListener("DOMContentLoaded", () => {
     for (const field of [rule, zone]) {
         field?.addEventListener("input", () => {
             clearTimeout(timer);
-            timer = setTimeout(show, 250);
+            timer = setTimeout(updatePreview, 250);
         });
     }
-    show();
+    updatePreview();
 });
