@@ -16,7 +16,7 @@ from pathlib import Path
 from django.template.autoreload import get_template_directories
 from django.utils import autoreload
 
-from ..worker.os_signals import heard
+from ..worker.os_signals import get_handled_signals
 from ..worker.pools.spawn import die_with_parent
 
 WATCHED_SUFFIXES = (".py", ".mo")
@@ -41,7 +41,7 @@ class Reloader:
 
     def run(self) -> int:
         """Supervise the worker until it exits normally or is stopped by a signal, and return its exit status."""
-        for signum in heard():
+        for signum in get_handled_signals():
             signal.signal(
                 signum, self._forward_signal if signum == signal.SIGTERM else self._handle_terminal_signal
             )

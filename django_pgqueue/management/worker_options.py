@@ -12,7 +12,7 @@ from django.core.management.base import CommandParser
 from .. import constants
 from ..conf import Options, backend_aliases, queues_of, raw_options, read_options
 from ..db.routing import queue_database
-from ..worker.options import Address, PoolKind, WorkerSettings, worker_id
+from ..worker.options import Address, PoolKind, WorkerSettings, generate_worker_id
 from ..worker.pools.spawn import memory
 from .base import (
     get_database_alias,
@@ -138,7 +138,7 @@ def build_worker_settings(options: dict[str, Any]) -> WorkerSettings:
         using=using,
         options=backend_options,
         backend=backend,
-        id=worker_id(_parse_worker_name(options["worker_id"])),
+        id=generate_worker_id(_parse_worker_name(options["worker_id"])),
         queues=queues,
         excluded=excluded,
         concurrency=parse_integer("--concurrency", options["concurrency"], constants.CONCURRENCY),

@@ -37,7 +37,7 @@ from ..jobs.store import RowLock, Rows, get_transaction_id
 from ..log import about, logger
 from ..operations.base import GONE, OperationResult, changed, wrong_state
 from ..serialization import ErrorText
-from ..worker.executor import Execution
+from ..worker.executor import JobExecutor
 from .transactions import unready_rows
 from .worker import run, tell
 
@@ -145,7 +145,7 @@ class Line:
                 self._waiting.append(job)
 
     def _attempt(self, job: MemoryJob) -> None:
-        execution = Execution(job.options, on_options=lambda holding: None)
+        execution = JobExecutor(job.options, on_options=lambda holding: None)
         holding = MemoryHolding(job.claim(), sent_at=math.inf, stopping=threading.Event(), using=job.using)
         job.trust = holding.trust
         ending = run(execution, holding)

@@ -19,7 +19,7 @@ from psycopg.sql import Composable
 
 from ..db.connections import APART, end_session, is_spoilt
 from ..jobs.fence import is_read
-from ..worker.cleanup import end_blocks
+from ..worker.cleanup import close_leaked_atomic_blocks
 
 # The attribute of a connection whose caller has rows that no commit would let through yet.
 _UNREADY = "pgqueue_unready"
@@ -54,7 +54,7 @@ def as_in_autocommit() -> Iterator[None]:
                 stack.enter_context(_Nested(connection).entered())
             elif connection.autocommit or connection.connection is None:
                 stack.enter_context(_made_new(connection))
-        stack.callback(end_blocks)
+        stack.callback(close_leaked_atomic_blocks)
         yield
 
 

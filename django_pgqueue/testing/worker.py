@@ -26,8 +26,8 @@ from ..jobs.finish import Accepted, end, end_singly, settle
 from ..jobs.lease import Holding, Trust, uptime
 from ..jobs.outcomes import Ending, Settled
 from ..jobs.reporting import has_line, is_end_heard, tell_end, tell_settled
-from ..worker.executor import Execution
-from ..worker.options import worker_id
+from ..worker.executor import JobExecutor
+from ..worker.options import generate_worker_id
 from .transactions import as_in_autocommit, check_rows
 
 # What a job's own end may be; any other that is no Exception is for the test: Ctrl-C, pytest.fail(), a time limit.
@@ -48,7 +48,7 @@ class Turns:
     """
 
     def __init__(self, *, using: str) -> None:
-        self.id = worker_id("test")
+        self.id = generate_worker_id("test")
         self.stopping = threading.Event()
         self._using = using
         options = options_of_all()
@@ -57,7 +57,7 @@ class Turns:
         self._first = "default" if "default" in options else next(iter(options))
         self._lease = options[self._first].lease
         self._executions = {
-            alias: Execution(own, on_options=lambda holding: None) for alias, own in options.items()
+            alias: JobExecutor(own, on_options=lambda holding: None) for alias, own in options.items()
         }
 
     def take(self, job_id: int) -> Settled | None:
@@ -104,7 +104,7 @@ class Turns:
             return end_singly([ending], using=self._using)
 
 
-def run(execution: Execution, holding: Holding) -> Ending | None:
+def run(execution: JobExecutor, holding: Holding) -> Ending | None:
     """Run a job as a worker would, on this thread; return its ending, None if a fenced write of its own was refused.
 
     One that took longer than its timeout ends as a worker would have ended it, though nothing interrupts it.
@@ -119,7 +119,7 @@ def run(execution: Execution, holding: Holding) -> Ending | None:
     if ending.cause is not None and not issubclass(type(ending.cause), _OF_JOBS):
         raise ending.cause
     if holding.is_overdue and not holding.run.completed:
-        ending = execution.timed_out(holding)
+        ending = execution.build_timeout_outcome(holding)
     return ending._replace(progress=holding.untold_progress)
 
 

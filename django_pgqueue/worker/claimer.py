@@ -26,7 +26,7 @@ from ..jobs.outcomes import Ending
 from ..log import about, logger
 from ..policies.queues import ClaimCursor, Selection, claim_as_told, claim_in_parts_as_told, full
 from .executor import UnknownTasks
-from .leases import Registry
+from .leases import LeaseRegistry
 from .options import WorkerSettings
 from .pools.base import Pool
 
@@ -47,7 +47,7 @@ PREFETCH_SECONDS = 0.05
 MAX_PREFETCH_WAIT_SECONDS = 0.5
 
 
-_DUE = f"""
+_DUE_JOBS_SQL = f"""
             SELECT FROM django_pgqueue_job AS j
             WHERE j.state = '{{state}}' AND j.run_after <= statement_timestamp() AND j.generation < {MAX_GENERATION}
               AND (%(queues)s::text[] IS NULL OR j.queue = ANY (%(queues)s::text[]))
@@ -56,19 +56,19 @@ _DUE = f"""
 """
 # IS_DUE takes no row locks, so it sees the jobs that a claim skips. It runs only after an empty claim, and
 # has one branch per state so that each can use that state's partial index.
-IS_DUE = f"SELECT EXISTS ({_DUE.format(state='ready')}) OR EXISTS ({_DUE.format(state='scheduled')})"
+HAS_DUE_JOBS_SQL = f"SELECT EXISTS ({_DUE_JOBS_SQL.format(state='ready')}) OR EXISTS ({_DUE_JOBS_SQL.format(state='scheduled')})"
 
 
 class Claimer:
     """Claims ready jobs for this worker, and finds claims that were lost in a database error."""
 
-    def __init__(self, settings: WorkerSettings, registry: Registry, unknown: UnknownTasks) -> None:
+    def __init__(self, settings: WorkerSettings, registry: LeaseRegistry, unknown_tasks: UnknownTasks) -> None:
         self._settings = settings
         self._registry = registry
-        self._unknown = unknown
-        self._selection = Selection(settings.queues, settings.excluded, using=settings.using)
+        self._unknown_tasks = unknown_tasks
+        self._selector = Selection(settings.queues, settings.excluded, using=settings.using)
         self._cursor = ClaimCursor(using=settings.using)
-        self.reclaimer = Reclaimer(settings, registry, self._selection)
+        self.reclaimer = Reclaimer(settings, registry, self._selector)
         self._prefetch_suspended = False
         self._is_contended = False
         self._row_errors: Refusals[int] = Refusals("Job %s cannot be claimed")
@@ -82,40 +82,40 @@ class Claimer:
         """Claim up to `size.limit` ready jobs, in the caller's transaction."""
         if not size.limit or (self._prefetch_suspended and not size.free_slots):
             return []
-        selection, settings, started_at = self._selection, self._settings, time.monotonic()
+        selector, settings, started_at = self._selector, self._settings, time.monotonic()
         leases, self._is_contended = claim_as_told(
-            selection.queues(),
-            selection.told,
+            selector.queues(),
+            selector.told,
             limit=size.limit,
             free_slots=size.free_slots,
             worker=settings.id,
             lease=settings.lease,
             after=self._cursor.begin_claim(),
             skip_ids=self._row_errors.passed_over(),
-            skip_tasks=self._unknown.passed_over(),
+            skip_tasks=self._unknown_tasks.get_skipped_tasks(),
             using=settings.using,
         )
         if leases:
-            self._registry.counting.claims.add(time.monotonic() - started_at)
-        selection.claimed(leases, size.limit)
+            self._registry.stats.claims.add(time.monotonic() - started_at)
+        selector.claimed(leases, size.limit)
         self._cursor.advance(leases, size.limit)
         # A prefetch comes up short if the queues are empty or the next job requires a free slot. Keep the next
         # slot for that job's queue, or jobs prefetched from other queues would starve it.
         self._prefetch_suspended = not size.free_slots and len(leases) < size.limit
         if self._prefetch_suspended:
-            selection.repeat_turn()
+            selector.repeat_turn()
         return leases
 
-    def hint(self, *, retold: bool = False) -> None:
+    def notify(self, *, settings_changed: bool = False) -> None:
         """Record that there may be new jobs or, with `retold`, new queue settings. Any thread may call this."""
-        self._selection.hint(retold=retold)
+        self._selector.hint(retold=settings_changed)
 
-    def take_pause(self) -> bool:
+    def pop_pause_flag(self) -> bool:
         """Return whether a queue was paused since the last call. The loop then releases its unstarted jobs."""
-        return self._selection.take_pause()
+        return self._selector.take_pause()
 
     @property
-    def again_in(self) -> float | None:
+    def retry_delay(self) -> float | None:
         """The seconds until the next claim if the last one found a limited queue locked, otherwise None."""
         return CONTENDED_RETRY_SECONDS if self._is_contended else None
 
@@ -125,31 +125,31 @@ class Claimer:
 
     def claim_in_parts(self, free: int) -> list[Lease]:
         """Claim up to `free` jobs in separate transactions, to find and skip the rows that made `claim()` fail."""
-        settings, queues = self._settings, self._selection.queues()
+        settings, queues = self._settings, self._selector.queues()
         return claim_in_parts_as_told(
             queues,
-            self._selection.told,
+            self._selector.told,
             worker=settings.id,
             limit=free,
             lease=settings.lease,
             refused=self._row_errors,
-            skip_tasks=self._unknown.passed_over(),
+            skip_tasks=self._unknown_tasks.get_skipped_tasks(),
             using=settings.using,
         )
 
-    def received(self, leases: Sequence[Lease]) -> None:
+    def record_committed_claims(self, leases: Sequence[Lease]) -> None:
         """Record claims that are known to have committed."""
         if leases:
-            self._registry.counting.record_claims(leases)
+            self._registry.stats.record_claims(leases)
             self._latest_claim = max(self._latest_claim, *(lease.claimed for lease in leases))
 
-    def note_failure(self) -> None:
+    def record_database_error(self) -> None:
         """After a database error, start checking for orphans and give other workers time to renew their leases."""
         self._latest_claim_before_error = self._latest_claim
         self._error_at = self._check_orphans_at = time.monotonic()
-        self.reclaimer.note_outage()
+        self.reclaimer.record_outage()
 
-    def orphans(self) -> list[Ending]:
+    def find_orphaned_claims(self) -> list[Ending]:
         """Return outcomes that release jobs which the database assigns to this worker but the registry lacks.
 
         Usually the claim committed but its response was lost, so the job never started. A commit can also
@@ -163,7 +163,7 @@ class Claimer:
         if since is None or now < self._check_orphans_at:
             return []
         self._check_orphans_at = now + max(ORPHAN_CHECK_SECONDS, (now - since) / 4)
-        found = orphans(
+        leases = orphans(
             worker=self._settings.id,
             known=frozenset(self._registry.keys()),
             lease=self._settings.lease,
@@ -171,8 +171,8 @@ class Claimer:
         )
         if now - since > self._settings.lease.total_seconds():
             self._error_at = None
-        self._registry.counting.record_claims(found)
-        return [self._build_orphan_outcome(lease) for lease in found]
+        self._registry.stats.record_claims(leases)
+        return [self._build_orphan_outcome(lease) for lease in leases]
 
     def _build_orphan_outcome(self, lease: Lease) -> Ending:
         has_run = lease.claimed <= self._latest_claim_before_error
@@ -188,12 +188,12 @@ class Claimer:
         )
         return Ending.released(lease, started=has_run, note=reason if has_run else "")
 
-    def scope(self) -> dict[str, Any]:
+    def get_queue_params(self) -> dict[str, Any]:
         """Return the query parameters that select this worker's queues, excluding paused and full queues."""
-        scope, limited = self._selection.scope(), self._selection.told.limited
+        params, limited = self._selector.scope(), self._selector.told.limited
         if limited:
-            scope["excluded"] = sorted({*scope["excluded"], *full(limited, using=self._settings.using)})
-        return scope
+            params["excluded"] = sorted({*params["excluded"], *full(limited, using=self._settings.using)})
+        return params
 
     def has_due_jobs(self, skip_ids: Sequence[int]) -> bool:
         """Return whether any job other than `skip_ids` is due, even if another transaction has locked it."""
@@ -201,18 +201,18 @@ class Claimer:
             return False  # Too many rows have errors to distinguish them from locked jobs.
         settings = self._settings
         params = {
-            **self.scope(),
+            **self.get_queue_params(),
             "passed_over": [*skip_ids, *self._row_errors.passed_over()],
-            "unknown": self._unknown.passed_over(),
+            "unknown": self._unknown_tasks.get_skipped_tasks(),
         }
         with connections[settings.using].cursor() as cursor:
-            cursor.execute(IS_DUE, params)
+            cursor.execute(HAS_DUE_JOBS_SQL, params)
             return bool(cursor.fetchone()[0])
 
     @property
     def limited_queues(self) -> frozenset[str]:
         """The names of the queues that have a concurrency limit."""
-        return self._selection.told.limited
+        return self._selector.told.limited
 
     def requires_free_slot(self, lease: Lease) -> bool:
         """Return whether the job is of a kind that is never prefetched."""
@@ -220,7 +220,7 @@ class Claimer:
 
     def notify_unused_capacity(self, outcomes: Sequence[Ending], claimed: Sequence[Lease]) -> None:
         """Notify other workers if this worker freed capacity in a limited queue and claimed no job from it."""
-        limited = self._selection.told.limited
+        limited = self._selector.told.limited
         if not limited:
             return
         freed_queues = {outcome.lease.queue for outcome in outcomes} & limited
@@ -246,10 +246,10 @@ class Reclaimer:
     job. A worker holds one of these jobs at a time, so that only the crashing job uses up its attempts.
     """
 
-    def __init__(self, settings: WorkerSettings, registry: Registry, selection: Selection) -> None:
+    def __init__(self, settings: WorkerSettings, registry: LeaseRegistry, selector: Selection) -> None:
         self._settings = settings
         self._registry = registry
-        self._selection = selection
+        self._selector = selector
         self._grace = Grace(RECLAIMABLE, using=settings.using)
         self._row_errors: Refusals[Key] = Refusals("Job %s, whose lease has expired, cannot be claimed again")
         self._expired: list[ExpiredJob] = []
@@ -264,7 +264,7 @@ class Reclaimer:
         self._scan_at = time.monotonic() + self._settings.reclaim_seconds * random.uniform(0.8, 1.0)
         self._expired, self._needs_rescan = [], True
         skipped = [*self._registry.keys(), *self._row_errors.passed_over()]
-        keys = self._grace.over({**self._selection.scope(), **left_alone(skipped)})
+        keys = self._grace.over({**self._selector.scope(), **left_alone(skipped)})
         if (seconds := self._grace.next_in) is not None:
             self._scan_within(seconds)
         if keys:
@@ -292,15 +292,15 @@ class Reclaimer:
         self._expired = [job for job in self._expired if job.key[0] not in handled_ids]
         if leases and jobs[0].needs_isolation:
             self._isolated_lease = leases[0].key
-        self._report(leases)
+        self._report_reclaimed(leases)
         return leases
 
-    def note_finished(self, endings: Sequence[Ending]) -> None:
+    def record_finished(self, outcomes: Sequence[Ending]) -> None:
         """If the isolated job is among these outcomes, let the next one have its slot."""
-        if self._isolated_lease and any(ending.lease.key == self._isolated_lease for ending in endings):
+        if self._isolated_lease and any(outcome.lease.key == self._isolated_lease for outcome in outcomes):
             self._isolated_lease = None
 
-    def note_outage(self) -> None:
+    def record_outage(self) -> None:
         """Give the owners of expired leases more time, because they could not reach the database either."""
         if self._expired:
             self._expired, self._needs_rescan = [], True
@@ -358,7 +358,7 @@ class Reclaimer:
         def reclaim_part(part: Sequence[Key]) -> None:
             with patience(settings.using):
                 batch = reclaim(
-                    **self._selection.scope(),
+                    **self._selector.scope(),
                     worker=settings.id,
                     among=[key[0] for key in part],
                     limit=limit - len(leases),
@@ -375,8 +375,8 @@ class Reclaimer:
                 raise  # After an outage, Claimer.orphans() finds the jobs that were already reclaimed.
         return leases
 
-    def _report(self, leases: Sequence[Lease]) -> None:
-        self._registry.counting.record_reclaims(leases)
+    def _report_reclaimed(self, leases: Sequence[Lease]) -> None:
+        self._registry.stats.record_reclaims(leases)
         for lease in leases:
             logger.warning(
                 "Job %s (%s): reclaimed as generation %s; the lease of worker %s had expired",
@@ -411,9 +411,9 @@ class Capacity:
 
         A slot is not free until its last job's outcome is saved. Otherwise a crash could fail both jobs.
         """
-        self._prefetch.note(*self._pool.take_measure())
+        self._prefetch.record_durations(*self._pool.take_measure())
         free = self._pool.free
-        limit = min(self._prefetch.room(free), self._slots + self._prefetch.maximum - held)
+        limit = min(self._prefetch.get_claim_limit(free), self._slots + self._prefetch.maximum - held)
         if self._max_tasks is not None:
             limit = min(limit, self._max_tasks - self.claimed)
         return ClaimSize(max(limit, 0), max(min(limit, free, self._slots - held), 0))
@@ -427,13 +427,13 @@ class Capacity:
         self._prefetch.reset()
 
     @property
-    def is_full(self) -> bool:
+    def has_reached_max_tasks(self) -> bool:
         """Whether --max-tasks jobs were claimed."""
         return self._max_tasks is not None and self.claimed >= self._max_tasks
 
-    def gather(self, stopping: threading.Event) -> None:
+    def wait_for_more_outcomes(self, stopping: threading.Event) -> None:
         """Wait briefly for more outcomes to save together, while prefetched jobs keep the slots busy."""
-        lasts = self._prefetch.lasts(self._pool.free) if self.may_gather else 0.0
+        lasts = self._prefetch.estimate_seconds_until_claim(self._pool.free) if self.may_gather else 0.0
         if lasts > MIN_GATHER_SECONDS:
             stopping.wait(min(lasts, MAX_GATHER_SECONDS))
 
@@ -451,20 +451,20 @@ class Prefetch:
         self._mean: float | None = None
         self._ceiling = 0
 
-    def note(self, jobs: int, seconds: float) -> None:
+    def record_durations(self, jobs: int, seconds: float) -> None:
         """Record the number of jobs finished since the last call, and their total run time."""
         if not jobs:
             return
         mean = seconds / jobs
-        share = min(jobs / 20, 0.5)
-        self._mean = mean if self._mean is None else self._mean + (mean - self._mean) * share
+        weight = min(jobs / 20, 0.5)
+        self._mean = mean if self._mean is None else self._mean + (mean - self._mean) * weight
         self._ceiling = min(self._ceiling + jobs, self.maximum)
 
     def reset(self) -> None:
         """Stop prefetching until one job per slot has finished, then grow from zero."""
         self._ceiling = -self._slots
 
-    def room(self, free: int) -> int:
+    def get_claim_limit(self, free: int) -> int:
         """Return how many jobs to claim, given `Pool.free`.
 
         A small claim costs almost as much as a large one, so this is 0 until half of the prefetched jobs started.
@@ -472,7 +472,7 @@ class Prefetch:
         size = self.size
         return 0 if -free * 2 > size else free + size
 
-    def lasts(self, free: int) -> float:
+    def estimate_seconds_until_claim(self, free: int) -> float:
         """Return the estimated seconds until the next claim is needed, given `Pool.free`."""
         return max(-free - self.size / 2, 0) * (self._mean or 0.0) / self._slots
 

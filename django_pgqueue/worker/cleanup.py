@@ -49,55 +49,55 @@ MAX_IDLE_PER_SLOT = 4
 _COLLECTIONS = (list, set, deque)
 
 
-class Cleaning:
+class ConnectionCleaner:
     """The connections of one thread that runs jobs. Costs next to nothing for a job that has used none."""
 
     def __init__(self, *, name: str, sessions: Sessions) -> None:
         name_connections(name)
         self._sessions = sessions
-        self._kept: dict[str, Kept] = {}
-        self._others: set[str] = set()  # aliases that are not on PostgreSQL
+        self._reusable: dict[str, ReusableConnection] = {}
+        self._non_postgres_aliases: set[str] = set()  # aliases that are not on PostgreSQL
         for alias in connections:
-            self._adopt(alias)
+            self._track_alias(alias)
 
-    def after(self) -> None:
+    def clean_up_after_job(self) -> None:
         """Release or close every connection that the job used."""
         if self._is_untouched():
             return
-        end_blocks()
-        for alias in self._kept.keys() - set(connections):  # made by a job, and given up by one
-            end_session(self._kept.pop(alias).connection)
+        close_leaked_atomic_blocks()
+        for alias in self._reusable.keys() - set(connections):  # made by a job, and given up by one
+            end_session(self._reusable.pop(alias).connection)
         for alias in connections:
-            if alias in self._kept:
-                self._kept[alias].make_new()
-            elif alias in self._others:
-                _tidy(alias)
+            if alias in self._reusable:
+                self._reusable[alias].reset()
+            elif alias in self._non_postgres_aliases:
+                _close_non_postgres_connection(alias)
             else:  # made by the job
                 discard(alias)
-                self._adopt(alias)
+                self._track_alias(alias)
         self._sessions.is_unopened = True
 
     def close(self) -> None:
         """Close the thread's connections, at its end."""
         close_all()
 
-    def _adopt(self, alias: str) -> None:
+    def _track_alias(self, alias: str) -> None:
         if connections[alias].vendor == "postgresql":
-            self._kept[alias] = Kept(connections[alias], self._sessions)
+            self._reusable[alias] = ReusableConnection(connections[alias], self._sessions)
         else:
-            self._others.add(alias)
+            self._non_postgres_aliases.add(alias)
 
     def _is_untouched(self) -> bool:
         """Whether the job has opened no connection, and made no alias: then there is nothing to look at."""
-        if not self._sessions.is_unopened or len(connections.settings) != len(self._kept):
+        if not self._sessions.is_unopened or len(connections.settings) != len(self._reusable):
             return False
-        for kept in self._kept.values():  # noqa: SIM110 - a generator takes twice as long, in every job
-            if not kept.is_unused:
+        for reusable in self._reusable.values():  # noqa: SIM110 - a generator takes twice as long, in every job
+            if not reusable.is_unused:
                 return False
         return True
 
 
-def _tidy(alias: str) -> None:
+def _close_non_postgres_connection(alias: str) -> None:
     """Close a connection to a database other than PostgreSQL, because there is no portable way to reset it."""
     connection = connections[alias]
     try:
@@ -110,28 +110,28 @@ def _tidy(alias: str) -> None:
     connection.queries_log.clear()
 
 
-def end_blocks() -> None:
+def close_leaked_atomic_blocks() -> None:
     """Free generators that stand inside an atomic block, and that only a reference cycle keeps alive."""
     if any(connection.in_atomic_block for connection in connections.all(initialized_only=True)):
         gc.collect()
 
 
-def unwind(error: BaseException) -> None:
+def clear_traceback_locals(error: BaseException) -> None:
     """Clear the local variables in the traceback frames of an exception and of the exceptions chained to it.
 
     A local generator may be suspended inside an atomic block or hold a server-side cursor. Otherwise it would be
     closed when the exception is freed, possibly on another thread, where it would roll back an unrelated transaction.
     """
     seen: set[int] = set()
-    todo: list[BaseException | None] = [error]
-    while todo:
-        one = todo.pop()
-        if one is None or id(one) in seen:
+    pending: list[BaseException | None] = [error]
+    while pending:
+        current = pending.pop()
+        if current is None or id(current) in seen:
             continue
-        seen.add(id(one))
-        traceback.clear_frames(get_builtin_attribute(one, "__traceback__"))
-        todo += [get_builtin_attribute(one, "__cause__"), get_builtin_attribute(one, "__context__")]
-        todo += get_group_members(one)
+        seen.add(id(current))
+        traceback.clear_frames(get_builtin_attribute(current, "__traceback__"))
+        pending += [get_builtin_attribute(current, "__cause__"), get_builtin_attribute(current, "__context__")]
+        pending += get_group_members(current)
 
 
 def enable_reuse(sessions: Sessions | None) -> None:
@@ -151,7 +151,7 @@ def release_connections() -> None:
             connector.release()
 
 
-class Kept:
+class ReusableConnection:
     """A job thread's Django wrapper for one PostgreSQL alias, restored to its initial state after each job."""
 
     def __init__(self, connection: BaseDatabaseWrapper, sessions: Sessions) -> None:
@@ -160,9 +160,9 @@ class Kept:
         self._connector = Connector(connection, sessions)
         # What a job can change of the connection itself: a backend like that of django-tenants keeps the schema there,
         # also for a session that is yet to be opened.
-        self._has_state = not type(connection).__module__.startswith("django.")
-        self._state = _copied(vars(connection))
-        self._size = len(self._state)
+        self._is_third_party_backend = not type(connection).__module__.startswith("django.")
+        self._initial_state = _copy_state(vars(connection))
+        self._attribute_count = len(self._initial_state)
 
     @property
     def is_unused(self) -> bool:
@@ -170,37 +170,37 @@ class Kept:
 
         Asked after every job, so it looks at little.
         """
-        own = self.connection
+        wrapper = self.connection
         return not (
-            own.connection is not None
-            or self._has_state
-            or own.execute_wrappers
-            or own.settings_dict["NAME"] != self._settings["NAME"]
-            or len(own.__dict__) != self._size
+            wrapper.connection is not None
+            or self._is_third_party_backend
+            or wrapper.execute_wrappers
+            or wrapper.settings_dict["NAME"] != self._settings["NAME"]
+            or len(wrapper.__dict__) != self._attribute_count
         )
 
-    def make_new(self) -> None:
+    def reset(self) -> None:
         """Release or close the connection, and undo the job's changes to the wrapper."""
-        own, connector = self.connection, self._connector
-        current = connections[own.alias]
-        if current is not own:  # Replaced by the job, or by a fenced block that lost its connection.
+        wrapper, connector = self.connection, self._connector
+        current = connections[wrapper.alias]
+        if current is not wrapper:  # Replaced by the job, or by a fenced block that lost its connection.
             connector.lost_pid = end_session(current) or connector.lost_pid
-            connections[own.alias] = own
-        is_unchanged = current is own and own.settings_dict == self._settings
-        if own.connection is not None and not (is_unchanged and connector.release()):
-            connector.lost_pid = end_session(own) or connector.lost_pid
-        own.connection, own.closed_in_transaction = None, False
-        own.close()  # there is nothing to close: backends of others forget here what they have set on the session
-        for name in vars(own).keys() - self._state.keys():
-            if not hasattr(type(own), name):  # what Django has found out of the server stays
-                delattr(own, name)
-        vars(own).update(_copied(self._state))
-        if own.settings_dict != self._settings:
-            own.settings_dict = deepcopy(self._settings)
-        self._size = len(vars(own))
+            connections[wrapper.alias] = wrapper
+        is_unchanged = current is wrapper and wrapper.settings_dict == self._settings
+        if wrapper.connection is not None and not (is_unchanged and connector.release()):
+            connector.lost_pid = end_session(wrapper) or connector.lost_pid
+        wrapper.connection, wrapper.closed_in_transaction = None, False
+        wrapper.close()  # there is nothing to close: backends of others forget here what they have set on the session
+        for name in vars(wrapper).keys() - self._initial_state.keys():
+            if not hasattr(type(wrapper), name):  # what Django has found out of the server stays
+                delattr(wrapper, name)
+        vars(wrapper).update(_copy_state(self._initial_state))
+        if wrapper.settings_dict != self._settings:
+            wrapper.settings_dict = deepcopy(self._settings)
+        self._attribute_count = len(vars(wrapper))
 
 
-def _copied(state: dict[str, Any]) -> dict[str, Any]:
+def _copy_state(state: dict[str, Any]) -> dict[str, Any]:
     return {name: copy(value) if isinstance(value, _COLLECTIONS) else value for name, value in state.items()}
 
 
@@ -210,7 +210,7 @@ class Connector:
     def __init__(self, wrapper: BaseDatabaseWrapper, sessions: Sessions) -> None:
         self._wrapper: Any = wrapper
         self._sessions = sessions
-        self._entry: _Entry | None = None
+        self._entry: _ConnectionEntry | None = None
         self._server_cursors: WeakSet[Any] = WeakSet()
         # The backend of a lost connection. The next connection terminates it.
         self.lost_pid: int | None = None
@@ -262,7 +262,7 @@ class Connector:
         wrapper.isolation_level = self._entry.isolation_level  # Django sets this in get_new_connection().
         return self._entry.raw
 
-    def _take_idle(self, key: object, name: str) -> _Entry | None:
+    def _take_idle(self, key: object, name: str) -> _ConnectionEntry | None:
         entry = IDLE_CONNECTIONS.take(key, name)
         if entry is None:
             return None
@@ -281,13 +281,13 @@ class Connector:
                 entry.raw.close()
         return entry._replace(name=name) if is_usable else None
 
-    def _open_new(self, params: dict[str, Any], key: object, name: str) -> _Entry:
+    def _open_new(self, params: dict[str, Any], key: object, name: str) -> _ConnectionEntry:
         raw = self._open_connection(params)
         max_age = self._wrapper.settings_dict["CONN_MAX_AGE"] or inf
         if "on" in map(raw.info.parameter_status, ("in_hot_standby", "default_transaction_read_only")):
             max_age = min(max_age, READ_ONLY_MAX_AGE_SECONDS)
         isolation_level = getattr(self._wrapper, "isolation_level", None)
-        return _Entry(raw, key, name, isolation_level, expires_at=time.monotonic() + max_age)
+        return _ConnectionEntry(raw, key, name, isolation_level, expires_at=time.monotonic() + max_age)
 
     def _chunked_cursor(self) -> Any:
         cursor = self._open_cursor()
@@ -295,7 +295,7 @@ class Connector:
         return cursor
 
 
-class _Entry(NamedTuple):
+class _ConnectionEntry(NamedTuple):
     """A psycopg connection and the facts needed to reuse it. Times are from `time.monotonic()`."""
 
     raw: Raw
@@ -311,7 +311,7 @@ class IdleConnections:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._entries: list[_Entry] = []  # Longest idle first.
+        self._entries: list[_ConnectionEntry] = []  # Longest idle first.
         self._capacity = 0
         self._pid = 0
         self.default_name = ""
@@ -348,19 +348,19 @@ class IdleConnections:
                 self._close_excess()
             closer.join()
 
-    def take(self, key: object, name: str) -> _Entry | None:
+    def take(self, key: object, name: str) -> _ConnectionEntry | None:
         """Remove and return a connection for `key`: preferably one called `name`, otherwise the last one used."""
         with self._lock:
-            found = None
+            fallback_index = None
             for index in reversed(range(len(self._entries))):
                 entry = self._entries[index]
                 if entry.name == name and entry.key == key:
                     return self._entries.pop(index)
-                if found is None and entry.key == key:
-                    found = index
-            return None if found is None else self._entries.pop(found)
+                if fallback_index is None and entry.key == key:
+                    fallback_index = index
+            return None if fallback_index is None else self._entries.pop(fallback_index)
 
-    def put(self, entry: _Entry) -> None:
+    def put(self, entry: _ConnectionEntry) -> None:
         """Store a connection that has been reset."""
         with self._lock:
             self._entries.append(entry._replace(idle_since=time.monotonic()))

@@ -22,8 +22,8 @@ from ..log import about, logger
 from ..policies.limits import Admission, Admitting, admit
 from ..policies.workflows import Asked, Following, Released, release
 from .claimer import Claimer, ClaimSize
-from .leases import Registry
-from .reporter import Announcer
+from .leases import LeaseRegistry
+from .reporter import Reporter
 
 # After a lock timeout on the failure or event table, how long to postpone the outcomes that write there.
 TABLE_LOCK_PAUSE_SECONDS = 0.25
@@ -40,14 +40,14 @@ class Dispatcher:
     """
 
     def __init__(
-        self, *, using: str, registry: Registry, claimer: Claimer, limits: Admitting, announcer: Announcer
+        self, *, using: str, registry: LeaseRegistry, claimer: Claimer, limits: Admitting, reporter: Reporter
     ) -> None:
         self._using = using
         self._registry = registry
         self._claimer = claimer
         self._limits = limits
-        self._announcer = announcer
-        self._workflows = Following(using=using, send=announcer.send)
+        self._reporter = reporter
+        self._workflows = Following(using=using, send=reporter.send)
         self._unsaved = UnsavedOutcomes(registry)
         self._table_locked_until = 0.0
         self._log_table_lock_at = 0.0
@@ -65,7 +65,7 @@ class Dispatcher:
         if time.monotonic() < self._table_locked_until:
             outcomes = [outcome for outcome in outcomes if not outcome.leaves_record]
         try:
-            result, released, admission = retry_conflicts(
+            result, workflow_result, limit_result = retry_conflicts(
                 lambda: self._run_transaction(outcomes, dependents, limit_keys, size)
             )
         except DatabaseError as error:
@@ -75,11 +75,11 @@ class Dispatcher:
             if is_outage(error):
                 raise
             return self._run_separate_transactions(outcomes, dependents, limit_keys, size)
-        if dependents is not None and released is not None:
-            self._workflows.note(dependents, released)
-            self._limits.hear(released.keys, is_new=True)
-        if admission is not None:
-            self._limits.note(limit_keys, admission)
+        if dependents is not None and workflow_result is not None:
+            self._workflows.note(dependents, workflow_result)
+            self._limits.hear(workflow_result.keys, is_new=True)
+        if limit_result is not None:
+            self._limits.note(limit_keys, limit_result)
         return result
 
     def _run_transaction(
@@ -88,22 +88,22 @@ class Dispatcher:
         """Return the transaction's result, and the jobs that workflows and limits unblocked in it."""
         with transaction.atomic(using=self._using):
             accepted = end(outcomes, using=self._using)
-            released = None
+            workflow_result = None
             if dependents is not None:
-                released = release(dependents.ended, children=dependents.children, using=self._using)
-            admission = admit(limit_keys, using=self._using) if limit_keys else None
-            unblocked = [*(released.ready if released else ()), *(admission.jobs if admission else ())]
+                workflow_result = release(dependents.ended, children=dependents.children, using=self._using)
+            limit_result = admit(limit_keys, using=self._using) if limit_keys else None
+            unblocked = [*(workflow_result.ready if workflow_result else ()), *(limit_result.jobs if limit_result else ())]
             if unblocked:
                 self._claimer.record_unblocked(unblocked)
             leases = self._claimer.claim(size)
             # Notify other workers of the unblocked jobs that this worker did not claim.
             if unblocked and {job_id for _, (_, job_id) in unblocked} - {lease.job_id for lease in leases}:
                 hint_after_commit(State.READY, using=self._using)
-            if released is not None and released.is_scheduled:
+            if workflow_result is not None and workflow_result.is_scheduled:
                 hint_after_commit(State.SCHEDULED, using=self._using)
         has_waiters = dependents is not None or bool(limit_keys) or bool(self._claimer.limited_queues)
         is_plain = not has_waiters and all(outcome.state == State.DONE for outcome in outcomes)
-        return DispatchResult(leases, accepted, is_plain), released, admission
+        return DispatchResult(leases, accepted, is_plain), workflow_result, limit_result
 
     def _run_separate_transactions(
         self, outcomes: list[Ending], dependents: Asked | None, limit_keys: list[str], size: ClaimSize
@@ -134,20 +134,20 @@ class Dispatcher:
         try:
             results = settle(unaccepted, accepted, using=self._using, of_jobs=True)
         except BaseException:
-            self._registry.put_back(unaccepted)
+            self._registry.requeue_outcomes(unaccepted)
             raise
         unresolved = [result.ending for result in results if result.busy]
-        self._registry.put_back(self._unsaved.set_aside(unresolved, is_stopping=is_stopping))
+        self._registry.requeue_outcomes(self._unsaved.set_aside(unresolved, is_stopping=is_stopping))
         return self._finalize([result for result in results if not result.busy])
 
     def _finalize(self, results: Sequence[Settled]) -> int:
         """Drop the leases, report the results, and return how many jobs were released without starting."""
-        self._registry.forget([result.ending.lease for result in results])
+        self._registry.remove([result.ending.lease for result in results])
         saved_verdicts = (Verdict.ACCEPTED, Verdict.ALREADY_ACCEPTED)
         if saved := [result for result in results if result.verdict in saved_verdicts]:
-            self._announcer.announce(saved)
+            self._reporter.report_outcomes(saved)
             self._workflows.hear(saved)
-        self._registry.counting.record_outcomes(results)
+        self._registry.stats.record_outcomes(results)
         return sum(result.ending.is_released_unstarted for result in results)
 
     def cancel_dependents(self) -> None:
@@ -199,7 +199,7 @@ class UnsavedOutcomes:
     many of these outcomes, it abandons them and lets their leases expire.
     """
 
-    def __init__(self, registry: Registry) -> None:
+    def __init__(self, registry: LeaseRegistry) -> None:
         self._registry = registry
         self._outcomes: dict[Key, Ending] = {}
         self._backoff: Refusals[Key] = Refusals("The end of job %s cannot be written")
@@ -216,7 +216,7 @@ class UnsavedOutcomes:
         due = [key for key in self._outcomes if key not in waiting]
         if not is_stopping:
             due = due[:UNSAVED_RETRY_BATCH_SIZE]
-        self._registry.put_back([self._outcomes.pop(key) for key in due])
+        self._registry.requeue_outcomes([self._outcomes.pop(key) for key in due])
 
     def set_aside(self, outcomes: Sequence[Ending], *, is_stopping: bool) -> list[Ending]:
         """Keep the outcomes that have an entry in `new_errors`, and return the others."""
@@ -233,7 +233,7 @@ class UnsavedOutcomes:
         return others
 
     def _abandon(self, outcome: Ending) -> None:
-        self._registry.forget([outcome.lease])
+        self._registry.remove([outcome.lease])
         logger.warning(
             "Job %s: its end could not be written, and it is left to its lease",
             outcome.lease.job_id,

@@ -67,7 +67,7 @@ from ..serialization import (
 from ..tasks import registry
 from ..tasks.base import PgTask, carried_by, has_carried
 from ..tasks.registry import find_task, is_path
-from .cleanup import unwind
+from .cleanup import clear_traceback_locals
 
 # A module that raises is not run again for each of a thousand jobs.
 IMPORT_RETRY_SECONDS = 5.0
@@ -82,20 +82,20 @@ UNKNOWN_TASK_MIN_DELAY = timedelta(seconds=1)
 UNKNOWN_TASK_MAX_DELAY = timedelta(minutes=1)
 
 # After one of these its task was known to somebody.
-_HAS_RUN = (EventKind.RELEASED, EventKind.SNOOZED, EventKind.CONFLICT, EventKind.LEASE_REVOKED)
+_STARTED_EVENT_KINDS = (EventKind.RELEASED, EventKind.SNOOZED, EventKind.CONFLICT, EventKind.LEASE_REVOKED)
 
 # What looks for a task: an error from there is no module's.
 _IMPORT_MACHINERY_FILES = {registry.__file__, module_loading.__file__, importlib.__file__}
 
 # A job that finds no session for its first statement is given back with its attempt, after a delay in this range, until
 # it was given back so many times in all.
-PUT_OFF_SECONDS = (1.0, 5.0)
-MOST_GIVEN_BACK = 20
+NO_CONNECTION_DELAY_SECONDS = (1.0, 5.0)
+MAX_NO_CONNECTION_RELEASES = 20
 # After a conflict: apart from the job that it met.
-CONFLICT_SECONDS = (0.5, 1.0)
+CONFLICT_DELAY_SECONDS = (0.5, 1.0)
 
 
-class Execution:
+class JobExecutor:
     """Runs jobs and says how each shall end. Shared by the threads of a pool; keeps no state of a job.
 
     `on_options` is called once the task's own options hold for a job, `on_unknown` with each task that is not known
@@ -109,115 +109,115 @@ class Execution:
         on_options: Callable[[Holding], object],
         on_unknown: Callable[[str, str], object] | None = None,
     ) -> None:
-        self.unknown = UnknownTasks()
-        self._on_unknown = on_unknown or self.unknown.note
+        self.unknown_tasks = UnknownTasks()
+        self._on_unknown = on_unknown or self.unknown_tasks.record
         self._options = options
         self._on_options = on_options
-        self._finder = Finder(options, on_options=on_options)
-        self._async: dict[str, bool] = {}
+        self._loader = TaskLoader(options, on_options=on_options)
+        self._is_async_by_path: dict[str, bool] = {}
         # The functions of tasks whose jobs need nothing but a call, by path. Without this cache, empty jobs
         # measured 34 instead of 30 microseconds of worker CPU, and the worker has no margin over plain psycopg.
         self._functions: dict[str, Callable[..., Any]] = {}
         # Whether anybody hears that an attempt begins; None: not known, and asked for each. The loop asks for a batch.
-        self.is_start_heard: bool | None = None
+        self.should_report_start: bool | None = None
 
-    def run(self, holding: Holding) -> Ending | None:
+    def run(self, job: Holding) -> Ending | None:
         """Run the job of a lease in a context of its own, and return its ending. Raises nothing.
 
         None if a fenced write of the job was refused: that refusal is on record, and there is nothing to end.
 
         Language, time zone and every context variable that the job sets end with the context.
         """
-        return Context().run(self._run, holding)
+        return Context().run(self._run, job)
 
-    def _run(self, holding: Holding) -> Ending | None:
-        if holding.trust.cancel_requested or not holding.may_start:
-            return Ending.released(holding.lease)
-        if holding.has_expired:
-            return Ending.expired(holding.lease)
+    def _run(self, job: Holding) -> Ending | None:
+        if job.trust.cancel_requested or not job.may_start:
+            return Ending.released(job.lease)
+        if job.has_expired:
+            return Ending.expired(job.lease)
         if tracing.active_tracer is not None:
-            return tracing.active_tracer.run(self._attempt, holding)
-        return self._attempt(holding)
+            return tracing.active_tracer.run(self._run_attempt, job)
+        return self._run_attempt(job)
 
-    def _attempt(self, holding: Holding) -> Ending | None:
-        lease = holding.lease
+    def _run_attempt(self, job: Holding) -> Ending | None:
+        lease = job.lease
         try:
-            function = None if self.is_start_heard is not False else self._functions.get(lease.task)
+            function = None if self.should_report_start is not False else self._functions.get(lease.task)
             if function is not None and not has_carried(lease.payload):
-                OPENED_BY.set(holding.sessions)
-                run = holding.run
+                OPENED_BY.set(job.sessions)
+                run = job.run
                 run.started = time.monotonic()
                 args, kwargs = decode_payload(lease.payload)
                 value = function(*args, **kwargs)
                 if value is None and not run.completed:
                     return Ending(lease, time.monotonic() - run.started)
-                return _done(holding, value)
-            task = self._begin(holding)
-            return _done(holding, _call(task, holding))
+                return _build_success_outcome(job, value)
+            task = self._start_attempt(job)
+            return _build_success_outcome(job, _call_task(task, job))
         except BaseException as error:  # SystemExit and CancelledError end the job, not the worker
-            ending = self._after(error, holding)
-            unwind(error)
-            return ending
+            outcome = self._handle_exception(error, job)
+            clear_traceback_locals(error)
+            return outcome
 
-    def is_known_as_async(self, holding: Holding) -> bool:
+    def is_known_as_async(self, job: Holding) -> bool:
         """Return whether the job's task was found to be a coroutine function before."""
-        return self._async.get(holding.lease.task, False)
+        return self._is_async_by_path.get(job.lease.task, False)
 
-    def is_async(self, holding: Holding) -> bool:
+    def is_async(self, job: Holding) -> bool:
         """Return whether the job's task is a coroutine function; not, if it cannot even be found."""
-        known = self._async.get(holding.lease.task)
-        if known is not None:
-            return known
+        cached = self._is_async_by_path.get(job.lease.task)
+        if cached is not None:
+            return cached
         try:
-            found = iscoroutinefunction(self._finder.find(holding).func)
+            is_coroutine = iscoroutinefunction(self._loader.load_task(job).func)
         except BaseException:  # whatever the module raises when imported: `run` meets and records it
             return False
-        self._async[holding.lease.task] = found
-        return found
+        self._is_async_by_path[job.lease.task] = is_coroutine
+        return is_coroutine
 
-    async def arun(self, holding: Holding) -> Ending | None:
+    async def arun(self, job: Holding) -> Ending | None:
         """Do as `run` for a coroutine function, on the running event loop."""
-        if not holding.may_start:
-            return Ending.released(holding.lease)
-        if holding.has_expired:
-            return Ending.expired(holding.lease)
+        if not job.may_start:
+            return Ending.released(job.lease)
+        if job.has_expired:
+            return Ending.expired(job.lease)
         if tracing.active_tracer is not None:
-            return await tracing.active_tracer.arun(self._aattempt, holding)
-        return await self._aattempt(holding)
+            return await tracing.active_tracer.arun(self._arun_attempt, job)
+        return await self._arun_attempt(job)
 
-    async def _aattempt(self, holding: Holding) -> Ending | None:
+    async def _arun_attempt(self, job: Holding) -> Ending | None:
         try:
             # A receiver may use the database, which Django refuses on an event loop.
             if is_start_received():
-                task = await sync_to_async(self._begin)(holding)
+                task = await sync_to_async(self._start_attempt)(job)
             else:
-                task = self._begin(holding)
-            return _done(holding, await _acall(task, holding))
+                task = self._start_attempt(job)
+            return _build_success_outcome(job, await _acall_task(task, job))
         except BaseException as error:
-            return self._after(error, holding)
+            return self._handle_exception(error, job)
 
-    def _begin(self, holding: Holding) -> Task:
-        OPENED_BY.set(holding.sessions)
-        task = self._finder.find(holding)
-        self._heed(holding, task)
-        if self.is_start_heard is not False:
-            tell_started(holding.lease, task)
-        if not (task.takes_context or _is_transactional(task) or self._functions.get(holding.lease.task)):
-            self._note_function(holding, task)
+    def _start_attempt(self, job: Holding) -> Task:
+        OPENED_BY.set(job.sessions)
+        task = self._loader.load_task(job)
+        self._apply_task_options(job, task)
+        if self.should_report_start is not False:
+            tell_started(job.lease, task)
+        if not (task.takes_context or _is_transactional(task) or self._functions.get(job.lease.task)):
+            self._cache_task_function(job, task)
         return task
 
-    def _note_function(self, holding: Holding, task: Task) -> None:
+    def _cache_task_function(self, job: Holding, task: Task) -> None:
         """Remember the function of a task that has no options which a job would have to heed."""
-        run, lease = holding.run, holding.lease
+        run, lease = job.run, job.lease
         has_options = run.timeout or run.backoff or run.no_retry_on or lease.is_strict
-        is_called = type(task).call is Task.call and not iscoroutinefunction(task.func)
-        if is_called and not has_options and getattr(task, "lease", None) is None:
+        is_direct_call = type(task).call is Task.call and not iscoroutinefunction(task.func)
+        if is_direct_call and not has_options and getattr(task, "lease", None) is None:
             self._functions[lease.task] = task.func
 
-    def _after(self, error: BaseException, holding: Holding) -> Ending | None:
+    def _handle_exception(self, error: BaseException, job: Holding) -> Ending | None:
         """Return the outcome of an attempt that raised `error`, and log it if the failure is permanent."""
-        lease = holding.lease
-        if holding.run.completed:  # The job has already committed its completion.
+        lease = job.lease
+        if job.run.completed:  # The job has already committed its completion.
             text = render_exception(error)
             logger.warning(
                 "Job %s (%s): done, and then raised %s: %s",
@@ -225,61 +225,61 @@ class Execution:
                 exc_info=get_loggable_exception(error, text),
                 extra=about("raised_after_completion", lease),
             )
-            return Ending.of_itself(holding)
+            return Ending.of_itself(job)
         try:
-            ending = self._classify(word_in(error), holding)
+            outcome = self._classify_exception(word_in(error), job)
         # Any attribute access on the exception, even isinstance(), can run the job's code.
         except BaseException:
-            ending = (
-                None if holding.fate.abandoned else self._build_failure(error, holding, FailureKind.ERROR)
+            outcome = (
+                None if job.fate.abandoned else self._build_failure(error, job, FailureKind.ERROR)
             )
-        if ending is None or ending.state != State.FAILED or holding.may_be_lost or holding.fate.ended:
-            return ending  # Logged after the outcome is saved.
+        if outcome is None or outcome.state != State.FAILED or job.may_be_lost or job.fate.ended:
+            return outcome  # Logged after the outcome is saved.
         # Logged here, where the context that the job gave to a tool like Sentry still applies.
-        tell_failed(ending)
-        return ending._replace(is_told=True)
+        tell_failed(outcome)
+        return outcome._replace(is_told=True)
 
-    def _classify(self, error: BaseException, holding: Holding) -> Ending | None:
+    def _classify_exception(self, error: BaseException, job: Holding) -> Ending | None:
         """Return the outcome for `error`, or None if there is no outcome to save."""
-        lease = holding.lease
+        lease = job.lease
         if isinstance(error, LeaseLost) and error.verdict and error.job_id == lease.job_id:
             return None  # refused and recorded
-        if holding.fate.abandoned:
+        if job.fate.abandoned:
             return None  # timed out: its ending is already on its way
-        if found_no_session(error, holding):
-            return put_off_unopened(error, lease)
-        if isinstance(error, Unfound):
-            why = say_why(error.cause)
-            self._on_unknown(lease.task, why)
+        if should_wait_for_connection(error, job):
+            return postpone_without_connection(error, lease)
+        if isinstance(error, TaskNotFound):
+            reason = describe_import_error(error.cause)
+            self._on_unknown(lease.task, reason)
             grace = self._options.unknown_task_grace
-            if ending := put_off(lease, why, grace=grace, using=holding.using):
-                return ending
-            error, holding.run.no_retry_on = error.cause, (BaseException,)
-        return self._ending_of(error, holding)
+            if outcome := postpone_unknown_task(lease, reason, grace=grace, using=job.using):
+                return outcome
+            error, job.run.no_retry_on = error.cause, (BaseException,)
+        return self._build_error_outcome(error, job)
 
-    def timed_out(self, holding: Holding) -> Ending:
+    def build_timeout_outcome(self, job: Holding) -> Ending:
         """Return the ending of a job that has run for longer than its timeout; it may have completed itself before."""
-        if holding.run.completed:
+        if job.run.completed:
             logger.warning(
                 "Job %s (%s): completed, and given up: it ran on for longer than its timeout of %g s",
-                *(holding.lease.job_id, holding.lease.task, holding.run.timeout),
-                extra=about("timed_out_after_completion", holding.lease),
+                *(job.lease.job_id, job.lease.task, job.run.timeout),
+                extra=about("timed_out_after_completion", job.lease),
             )
-            return Ending.of_itself(holding)
-        error = JobTimeout(f"the job ran for longer than its timeout of {holding.run.timeout:g} s")
-        return self._ending_of(error, holding)
+            return Ending.of_itself(job)
+        error = JobTimeout(f"the job ran for longer than its timeout of {job.run.timeout:g} s")
+        return self._build_error_outcome(error, job)
 
-    def crashed(self, holding: Holding, how: str) -> Ending:
+    def build_crash_outcome(self, job: Holding, reason: str) -> Ending:
         """Return the ending of a job whose process died; `how` is for its record."""
-        return self._ending_of(JobCrashed(how), holding)
+        return self._build_error_outcome(JobCrashed(reason), job)
 
-    def _heed(self, holding: Holding, task: Task) -> None:
+    def _apply_task_options(self, job: Holding, task: Task) -> None:
         """Let the task's own options hold for this job; the next heartbeat writes the lease."""
-        lease, run = holding.lease, holding.run
+        lease, run = job.lease, job.run
         duration, fencing, timeout = lease.duration, self._options.fencing, self._options.timeout
         if isinstance(task, PgTask):
-            own = carried_by(lease.payload)  # empty for almost every job
-            options: Any = unchecked(task, **own) if own else task
+            overrides = carried_by(lease.payload)  # empty for almost every job
+            options: Any = unchecked(task, **overrides) if overrides else task
             duration = options.lease or duration
             if options.fencing is not None and options.fencing in Fencing.values:
                 fencing = Fencing(options.fencing)
@@ -287,59 +287,59 @@ class Execution:
             run.backoff, run.no_retry_on = options.backoff, options.no_retry_on
         run.timeout = timeout.total_seconds() if timeout else None
         if (duration, fencing) != (lease.duration, lease.fencing):
-            holding.lease = lease._replace(duration=duration, fencing=fencing)
+            job.lease = lease._replace(duration=duration, fencing=fencing)
         elif not (run.timeout or run.backoff or run.no_retry_on):
             return
-        self._on_options(holding)
+        self._on_options(job)
 
-    def _ending_of(self, error: BaseException, holding: Holding) -> Ending:
-        lease = holding.lease
+    def _build_error_outcome(self, error: BaseException, job: Holding) -> Ending:
+        lease = job.lease
         if isinstance(error, Snooze) and isinstance(getattr(error, "delay", None), timedelta):
             return Ending.snoozed(lease, error.delay)
-        if error is holding.run.conflict:
-            return given_way(lease, error)
+        if error is job.run.conflict:
+            return postpone_after_conflict(lease, error)
         kind = FailureKind.ERROR
         if isinstance(error, JobCancelled) or (
-            isinstance(error, CancelledError) and holding.trust.cancel_requested
+            isinstance(error, CancelledError) and job.trust.cancel_requested
         ):
             kind = FailureKind.CANCELLED
         elif isinstance(error, JobTimeout):
             kind = FailureKind.TIMEOUT
         elif isinstance(error, JobCrashed):
             kind = FailureKind.CRASHED
-        return self._build_failure(error, holding, kind)
+        return self._build_failure(error, job, kind)
 
-    def _build_failure(self, error: BaseException, holding: Holding, kind: FailureKind) -> Ending:
+    def _build_failure(self, error: BaseException, job: Holding, kind: FailureKind) -> Ending:
         """Return a failed outcome with its retry delay. Never raises, whatever `error` overrides."""
-        lease = holding.lease
+        lease = job.lease
         delay = next_delay(
             attempt=lease.attempt,
             max_attempts=lease.max_attempts,
             exception=error,
-            policies=(holding.run.backoff, self._options.backoff),
-            no_retry_on=holding.run.no_retry_on,
+            policies=(job.run.backoff, self._options.backoff),
+            no_retry_on=job.run.no_retry_on,
             # After these no thread of the job is left: the loop asks, which a slow function would hold up.
             may_call=kind not in (FailureKind.TIMEOUT, FailureKind.CRASHED),
         )
         cause = get_builtin_attribute(error, "__cause__")
         if issubclass(type(error), Retry) and cause is not None:
             error = cause
-        ending = Ending.failed(lease, render_exception(error), delay, kind, error)
-        return ending._replace(seconds=holding.run.seconds)
+        outcome = Ending.failed(lease, render_exception(error), delay, kind, error)
+        return outcome._replace(seconds=job.run.seconds)
 
 
-def _done(holding: Holding, value: Any) -> Ending:
-    if holding.run.completed:
-        return Ending.of_itself(holding)
-    return Ending.done(holding.lease, encode_result(value), holding.run.seconds)
+def _build_success_outcome(job: Holding, value: Any) -> Ending:
+    if job.run.completed:
+        return Ending.of_itself(job)
+    return Ending.done(job.lease, encode_result(value), job.run.seconds)
 
 
-def _arguments(task: Task, holding: Holding) -> tuple[list[Any], dict[str, Any]]:
-    holding.run.started = time.monotonic()
-    args, kwargs = holding.lease.arguments()
+def _prepare_arguments(task: Task, job: Holding) -> tuple[list[Any], dict[str, Any]]:
+    job.run.started = time.monotonic()
+    args, kwargs = job.lease.arguments()
     if task.takes_context:
-        result = partial(result_of_lease, holding.lease, status=TaskResultStatus.RUNNING, task=task)
-        args = [JobContext(task_result=result, holding=holding), *args]
+        result = partial(result_of_lease, job.lease, status=TaskResultStatus.RUNNING, task=task)
+        args = [JobContext(task_result=result, holding=job), *args]
     return args, kwargs
 
 
@@ -347,12 +347,12 @@ def _is_transactional(task: Task) -> bool:
     return isinstance(task, PgTask) and task.transactional
 
 
-def _call(task: Task, holding: Holding) -> Any:
-    args, kwargs = _arguments(task, holding)
+def _call_task(task: Task, job: Holding) -> Any:
+    args, kwargs = _prepare_arguments(task, job)
     if not _is_transactional(task):
         return _call_sync(task, args, kwargs)
     # The whole body and the fenced completion are one transaction, which holds the job's row all the while.
-    with completing(holding) as completion:
+    with completing(job) as completion:
         completion.result = _call_sync(task, args, kwargs)
     return None
 
@@ -376,16 +376,16 @@ def _call_sync(task: Task, args: list[Any], kwargs: dict[str, Any]) -> Any:
     return value
 
 
-async def _acall(task: Task, holding: Holding) -> Any:
-    args, kwargs = _arguments(task, holding)
+async def _acall_task(task: Task, job: Holding) -> Any:
+    args, kwargs = _prepare_arguments(task, job)
     if not _is_transactional(task):
         return await task.func(*args, **kwargs)
-    async with Block(lambda: completing(holding)) as completion:
+    async with Block(lambda: completing(job)) as completion:
         completion.result = await task.func(*args, **kwargs)
     return None
 
 
-class Unfound(Exception):
+class TaskNotFound(Exception):
     """The task is not to be had in this process, but maybe in another; its cause says why."""
 
     def __init__(self, cause: BaseException) -> None:
@@ -393,7 +393,7 @@ class Unfound(Exception):
         self.__cause__ = self.cause = cause
 
 
-class Finder:
+class TaskLoader:
     """Imports each task once. Shared by the threads of a pool.
 
     `on_options` is called once TIMEOUT holds for an import.
@@ -403,48 +403,48 @@ class Finder:
         self._options = options
         self._on_options = on_options
         self._tasks: dict[str, Task] = {}
-        self._missed: dict[str, tuple[BaseException, float]] = {}  # what was raised, and when
+        self._import_failures: dict[str, tuple[BaseException, float]] = {}  # what was raised, and when
 
-    def find(self, holding: Holding) -> Task:
+    def load_task(self, job: Holding) -> Task:
         """Return the task of a job. Raises Unfound if another worker may have it, whatever this one's code raises."""
-        path = holding.lease.task
+        path = job.lease.task
         task = self._tasks.get(path)
         if task is None:
-            task = self._tasks[path] = self._import(path, holding)
+            task = self._tasks[path] = self._import_task(path, job)
         return task
 
-    def _import(self, path: str, holding: Holding) -> Task:
+    def _import_task(self, path: str, job: Holding) -> Task:
         """Import a task. The TIMEOUT setting applies, because the task's own timeout is not known yet."""
         if not is_path(path):  # a row may hold anything, and no worker ever has such a task
             raise ImportError(f"{path!r} is no path of a task")
-        error, missed_at = self._missed.get(path, (None, 0.0))
-        if error is not None and time.monotonic() < missed_at + IMPORT_RETRY_SECONDS:
-            raise Unfound(error)
-        run = holding.run
+        error, failed_at = self._import_failures.get(path, (None, 0.0))
+        if error is not None and time.monotonic() < failed_at + IMPORT_RETRY_SECONDS:
+            raise TaskNotFound(error)
+        run = job.run
         if self._options.timeout is not None:
             run.timeout, run.started = self._options.timeout.total_seconds(), time.monotonic()
-            self._on_options(holding)
+            self._on_options(job)
         try:
-            found = find_task(path)
+            task = find_task(path)
         except BaseException as error:
             with suppress(BaseException):  # A frozen dataclass, for example, rejects notes.
                 error.add_note(f"This came up while importing the task {path}.")
             if issubclass(type(error), INTERRUPTIONS) or has_no_session(error):
                 raise
-            self._miss(path, error)
-            raise Unfound(error) from error
+            self._cache_import_failure(path, error)
+            raise TaskNotFound(error) from error
         finally:
             run.started = None  # its own time has not begun
-        if are_threads_greenlets() and iscoroutinefunction(found.func):
+        if are_threads_greenlets() and iscoroutinefunction(task.func):
             raise RuntimeError(
                 f"{path} is async, which a worker under gevent cannot run: start one without it"
             )
-        return found
+        return task
 
-    def _miss(self, path: str, error: BaseException) -> None:
-        self._missed[path] = (error, time.monotonic())
-        if len(self._missed) > MAX_CACHED_IMPORT_FAILURES:
-            self._missed.pop(next(iter(self._missed)), None)
+    def _cache_import_failure(self, path: str, error: BaseException) -> None:
+        self._import_failures[path] = (error, time.monotonic())
+        if len(self._import_failures) > MAX_CACHED_IMPORT_FAILURES:
+            self._import_failures.pop(next(iter(self._import_failures)), None)
 
 
 class UnknownTasks:
@@ -457,11 +457,11 @@ class UnknownTasks:
         self._lock = threading.Lock()
         self._pauses: dict[str, tuple[float, float]] = {}  # until when, and how long that is; oldest first
 
-    def note(self, task: str, why: str) -> None:
+    def record(self, task: str, reason: str) -> None:
         """Leave the jobs of this task alone for a while, ever longer; the first time with a line in the log."""
         with self._lock:
-            now, known = time.monotonic(), self._pauses.get(task)
-            until, pause = known or (0.0, 0.0)
+            now, previous = time.monotonic(), self._pauses.get(task)
+            until, pause = previous or (0.0, 0.0)
             if until > now:
                 return
             self._pauses.pop(task, None)
@@ -469,14 +469,14 @@ class UnknownTasks:
             self._pauses[task] = now + pause * random.uniform(0.8, 1.2), pause
             if len(self._pauses) > MAX_UNKNOWN_TASKS:
                 del self._pauses[next(iter(self._pauses))]
-        if known is None:
+        if previous is None:
             logger.warning(
                 "The task %s is unknown to this worker, which leaves its jobs to others: %s",
-                *(task, why),
+                *(task, reason),
                 extra={**about("unknown_task"), "task": one_line(task)},
             )
 
-    def passed_over(self) -> list[str]:
+    def get_skipped_tasks(self) -> list[str]:
         """Return those whose jobs are not to be claimed now."""
         if not self._pauses:
             return []
@@ -485,20 +485,20 @@ class UnknownTasks:
             return [task for task, (until, _) in self._pauses.items() if until > now]
 
 
-def say_why(error: BaseException) -> str:
+def describe_import_error(error: BaseException) -> str:
     """Return a one-line description of an import error, with its location if the task's module raised it."""
     stack = extract_tb(get_builtin_attribute(error, "__traceback__"))
     frames = [frame for frame in stack if not frame.filename.startswith("<frozen")]
     last = frames[-1] if frames else None
-    place = (
+    location = (
         f" ({last.filename}, line {last.lineno})"
         if last and last.filename not in _IMPORT_MACHINERY_FILES
         else ""
     )
-    return f"{type(error).__name__}: {first_line(error)}{place}"
+    return f"{type(error).__name__}: {first_line(error)}{location}"
 
 
-def put_off(lease: Lease, why: str, *, grace: timedelta, using: str) -> Ending | None:
+def postpone_unknown_task(lease: Lease, reason: str, *, grace: timedelta, using: str) -> Ending | None:
     """Return the ending that gives the job back, with its attempt; None if it was first found unknown `grace` ago.
 
     That is remembered by an event, one for each time that the job has become unknown.
@@ -506,24 +506,24 @@ def put_off(lease: Lease, why: str, *, grace: timedelta, using: str) -> Ending |
     if not grace:
         return None
     try:
-        since = _unknown_for(lease, using)
+        since = _get_unknown_task_age(lease, using)
     except Error:  # the next look will tell
         since = timedelta(0)
-    known_for = since or timedelta(0)
-    if known_for >= grace:
+    elapsed = since or timedelta(0)
+    if elapsed >= grace:
         return None
-    delay = min(max(known_for / 4, UNKNOWN_TASK_MIN_DELAY), UNKNOWN_TASK_MAX_DELAY) * random.uniform(1, 1.5)
-    ending = Ending.put_off(lease, delay, why, EventKind.UNKNOWN_TASK)
-    return ending if since is None else ending._replace(event=None, note="")
+    delay = min(max(elapsed / 4, UNKNOWN_TASK_MIN_DELAY), UNKNOWN_TASK_MAX_DELAY) * random.uniform(1, 1.5)
+    outcome = Ending.put_off(lease, delay, reason, EventKind.UNKNOWN_TASK)
+    return outcome if since is None else outcome._replace(event=None, note="")
 
 
-def _unknown_for(lease: Lease, using: str) -> timedelta | None:
+def _get_unknown_task_age(lease: Lease, using: str) -> timedelta | None:
     """Return how long ago the job was first found unknown, None if it was not since it was last run or retried."""
     failed_since = Failure.objects.filter(job_id=OuterRef("job_id"), generation__gt=OuterRef("generation"))
     age = ExpressionWrapper(ClockTimestamp() - F("created_at"), output_field=DurationField())
     events = Event.objects.using(using).filter(
         job_id=lease.job_id,
-        kind__in=[EventKind.UNKNOWN_TASK, EventKind.RETRIED, *_HAS_RUN],
+        kind__in=[EventKind.UNKNOWN_TASK, EventKind.RETRIED, *_STARTED_EVENT_KINDS],
         created_at__gte=Job.objects.filter(pk=lease.job_id).values(
             "enqueued_at"
         ),  # not an earlier job of its id
@@ -535,39 +535,39 @@ def _unknown_for(lease: Lease, using: str) -> timedelta | None:
     return since
 
 
-def given_way(lease: Lease, error: BaseException) -> Ending:
+def postpone_after_conflict(lease: Lease, error: BaseException) -> Ending:
     """Return the ending of a job whose block was rolled back for the sake of another transaction, and say so."""
-    what = first_line(error)
+    reason = first_line(error)
     logger.info(
         "Job %s (%s): rolled back in a conflict with another transaction (%s); again soon",
-        *(lease.job_id, lease.task, what),
+        *(lease.job_id, lease.task, reason),
         extra=about("conflict", lease),
     )
-    delay = timedelta(seconds=random.uniform(*CONFLICT_SECONDS))
-    return Ending.put_off(lease, delay, what, EventKind.CONFLICT)
+    delay = timedelta(seconds=random.uniform(*CONFLICT_DELAY_SECONDS))
+    return Ending.put_off(lease, delay, reason, EventKind.CONFLICT)
 
 
-def found_no_session(error: BaseException, holding: Holding) -> bool:
+def should_wait_for_connection(error: BaseException, job: Holding) -> bool:
     """Whether the job has failed for want of its first session; not for ever, or nobody would hear of it."""
-    lease, sessions = holding.lease, holding.sessions
+    lease, sessions = job.lease, job.sessions
     return (
         has_no_session(error)
         and sessions is not None
         and sessions.is_unopened
-        and lease.generation - lease.attempt < MOST_GIVEN_BACK
+        and lease.generation - lease.attempt < MAX_NO_CONNECTION_RELEASES
     )
 
 
-def put_off_unopened(error: BaseException, lease: Lease) -> Ending:
+def postpone_without_connection(error: BaseException, lease: Lease) -> Ending:
     """Return the ending of a job that found no session, and say so."""
-    delay = timedelta(seconds=random.uniform(*PUT_OFF_SECONDS))
-    why = f"no session to be had: {first_line(error)}"
+    delay = timedelta(seconds=random.uniform(*NO_CONNECTION_DELAY_SECONDS))
+    reason = f"no session to be had: {first_line(error)}"
     logger.warning(
         "Job %s (%s): %s; given back, again in %.1f s",
-        *(lease.job_id, lease.task, why, delay.total_seconds()),
+        *(lease.job_id, lease.task, reason, delay.total_seconds()),
         extra=about("connection_unavailable", lease),
     )
-    return Ending.put_off(lease, delay, why)
+    return Ending.put_off(lease, delay, reason)
 
 
 def are_threads_greenlets() -> bool:

@@ -28,17 +28,17 @@ from ..log import about, logger, one_line
 from ..models import Job, Worker
 from ..monitoring.stats import Histogram
 from ..signals import lease_lost, tell
-from .service import Service
+from .service import ServiceThread
 
-LONGEST_RETRY_SECONDS = 2.0
+MAX_RETRY_SECONDS = 2.0
 # How soon a row is asked for again that others keep locked: a replacement waits for longer.
-LOCKED_SECONDS = 0.05
-SHORTEST_PATIENCE_SECONDS = 1.0
-SHORTEST_OPENING_SECONDS = 2  # the least that the driver knows
+LOCKED_RETRY_SECONDS = 0.05
+MIN_STUCK_TIMEOUT_SECONDS = 1.0
+MIN_CONNECT_TIMEOUT_SECONDS = 2  # the least that the driver knows
 
 # The worker's own row; written at the heartbeat's rate. Says who has asked the worker to drain ("" is anybody); NULL if
 # nobody has. Primary key.
-SEEN = """
+UPSERT_WORKER_SQL = """
     INSERT INTO django_pgqueue_worker (id, host, pid, queues, excluded, concurrency, running, draining)
     VALUES (%(id)s, %(host)s, %(pid)s, %(queues)s, %(excluded)s, %(concurrency)s, %(running)s, %(draining)s)
     ON CONFLICT (id) DO UPDATE
@@ -61,162 +61,162 @@ class Heartbeat:
         *,
         using: str,
         name: str,
-        beat_seconds: float,
-        holdings: Callable[[], list[Holding]],
-        row: Callable[[], dict[str, Any]],
+        interval_seconds: float,
+        get_jobs: Callable[[], list[Holding]],
+        get_worker_row: Callable[[], dict[str, Any]],
         on_cancelled: Callable[[], object] = lambda: None,
         on_drain: Callable[[], object] = lambda: None,
         lease: timedelta = constants.LEASE.default,
         margins: Histogram | None = None,
     ) -> None:
         self._using = using
-        self._beat_seconds = beat_seconds
-        self._holdings = holdings
-        self._row = row
+        self._interval_seconds = interval_seconds
+        self._get_jobs = get_jobs
+        self._get_worker_row = get_worker_row
         self._on_cancelled = on_cancelled
         self._on_drain = on_drain
-        self._is_to_drain = False
+        self._drain_requested = False
         self._margins = margins
         self._lease_seconds = lease.total_seconds()
-        opens_within = max(math.ceil((self._lease_seconds - beat_seconds) / 3), SHORTEST_OPENING_SECONDS)
-        self.service = Service("heartbeat", name=name, using=using, lease=lease, opens_within=opens_within)
+        connect_timeout = max(math.ceil((self._lease_seconds - interval_seconds) / 3), MIN_CONNECT_TIMEOUT_SECONDS)
+        self.service = ServiceThread("heartbeat", name=name, using=using, lease=lease, connect_timeout=connect_timeout)
         # The thread's own: leases that run out before the next beat because others have locked their rows, and refused
         # renewals that are not on record yet.
-        self._locked_out: list[Holding] = []
-        self._unrecorded: list[RejectedWrite] = []
-        self._is_unseen = False
-        self._refused: Refusals[Key] = Refusals("The lease of job %s cannot be renewed")
+        self._expiring_locked_jobs: list[Holding] = []
+        self._unsaved_rejections: list[RejectedWrite] = []
+        self._has_logged_register_error = False
+        self._row_errors: Refusals[Key] = Refusals("The lease of job %s cannot be renewed")
 
     def run(self) -> None:
         """Beat until stopped; the body of the thread."""
-        with self.service.session():
+        with self.service.connection_scope():
             while not self.service.stopping:
-                if (error := self.service.attempt(self._beat)) is not None:
-                    self.service.warn("heartbeat_failed", "Heartbeat failed (%s); trying again", error)
-                self._wait()
-            self._sign_off()
+                if (error := self.service.attempt(self._send_heartbeat)) is not None:
+                    self.service.log_failure("heartbeat_failed", "Heartbeat failed (%s); trying again", error)
+                self._wait_for_next_heartbeat()
+            self._deregister_worker()
 
-    def nudge(self) -> None:
+    def wake(self) -> None:
         """Beat now: a job has a lease of its own."""
-        self.service.woken.set()
+        self.service.wakeup.set()
 
     def stop(self) -> None:
         """End the thread after the round it is in."""
         self.service.stop()
 
     @property
-    def patience(self) -> float:
+    def stuck_timeout(self) -> float:
         """After how many seconds to cut a beat that does not return: early enough for another before a lease runs out.
 
         Of leases below some 3 s that cannot be said: on a busy machine a beat may take a second.
         """
-        shortest = min([self._lease_seconds, *self._durations()])
-        return max((shortest - self._interval) / 3, SHORTEST_PATIENCE_SECONDS)
+        shortest = min([self._lease_seconds, *self._get_lease_durations()])
+        return max((shortest - self._interval) / 3, MIN_STUCK_TIMEOUT_SECONDS)
 
-    def _beat(self) -> None:
-        holdings = self._holdings()
-        self._renew(holdings)
-        self._write_progress(holdings)
-        self._record()
+    def _send_heartbeat(self) -> None:
+        jobs = self._get_jobs()
+        self._renew_leases(jobs)
+        self._write_progress(jobs)
+        self._save_rejections()
         try:
             with patience(self._using), connections[self._using].cursor() as cursor:
-                cursor.execute(SEEN, self._row())
-                answer = cursor.fetchone()
+                cursor.execute(UPSERT_WORKER_SQL, self._get_worker_row())
+                row = cursor.fetchone()
         except DatabaseError as error:
             if is_outage(error) and not is_locked(error):
                 raise
-            self._note_unseen(error)
+            self._log_register_error(error)
             return
-        if answer is not None and answer[0] is not None and not self._is_to_drain:
-            self._is_to_drain = True
+        if row is not None and row[0] is not None and not self._drain_requested:
+            self._drain_requested = True
             self._on_drain()  # first: nobody may read the log, and then its write does not return
             logger.info(
                 "Stopping, as %s has asked: no new jobs, and the shutdown timeout for running ones",
-                one_line(answer[0]) or "somebody",
+                one_line(row[0]) or "somebody",
                 extra=about("stopping"),
             )
 
-    def _note_unseen(self, error: DatabaseError) -> None:
+    def _log_register_error(self, error: DatabaseError) -> None:
         """Say once that the worker's own row cannot be written, which is for people only: by a trigger, say."""
-        if not (self._is_unseen or is_locked(error)):
-            self._is_unseen = True
+        if not (self._has_logged_register_error or is_locked(error)):
+            self._has_logged_register_error = True
             logger.warning(
                 "The worker's row cannot be written: %s",
                 first_line(error),
                 extra=about("worker_register_failed"),
             )
 
-    def _wait(self) -> None:
+    def _wait_for_next_heartbeat(self) -> None:
         """Wait for the next beat; until then ask again for leases that run out behind somebody's lock."""
         if self.service.failures:
-            self.service.wait(self.service.retry_in(min(LONGEST_RETRY_SECONDS, self._beat_seconds)))
+            self.service.wait(self.service.get_retry_delay(min(MAX_RETRY_SECONDS, self._interval_seconds)))
             return
         beat_at = time.monotonic() + self._interval
-        while self._locked_out and (left := beat_at - time.monotonic()) > 0:
-            if self.service.wait(min(left, LOCKED_SECONDS)):
+        while self._expiring_locked_jobs and (remaining := beat_at - time.monotonic()) > 0:
+            if self.service.wait(min(remaining, LOCKED_RETRY_SECONDS)):
                 return
-            if self.service.attempt(lambda: self._renew(self._locked_out)) is not None:
+            if self.service.attempt(lambda: self._renew_leases(self._expiring_locked_jobs)) is not None:
                 return
         self.service.wait(max(beat_at - time.monotonic(), 0.0))
 
-    def _renew(self, holdings: list[Holding]) -> None:
-        held = {
-            holding.lease.key: holding
-            for holding in holdings
-            if not (holding.trust.lost or holding.run.completed)
+    def _renew_leases(self, jobs: list[Holding]) -> None:
+        jobs_by_key = {
+            job.lease.key: job
+            for job in jobs
+            if not (job.trust.lost or job.run.completed)
         }
         sent_at = uptime()
-        reply = push([holding.lease for holding in held.values()], using=self._using)
-        for refused, error in reply.errors.items():
-            self._refused.note(refused, error)
-        for key in reply.renewed:
+        result = push([job.lease for job in jobs_by_key.values()], using=self._using)
+        for failed_key, error in result.errors.items():
+            self._row_errors.note(failed_key, error)
+        for key in result.renewed:
             if self._margins is not None:
-                self._margins.add(held[key].share_left(sent_at))
-            held[key].renewed(sent_at=sent_at)
-        for key in reply.busy:
-            held[key].found_locked(sent_at=sent_at)
-        by = sent_at + self._interval + LOCKED_SECONDS
-        self._locked_out = [held[key] for key in reply.busy if held[key].runs_out(by)]
-        for key in reply.cancel_requested:
-            held[key].trust.cancel_requested = True
-        if reply.cancel_requested:
+                self._margins.add(jobs_by_key[key].share_left(sent_at))
+            jobs_by_key[key].renewed(sent_at=sent_at)
+        for key in result.busy:
+            jobs_by_key[key].found_locked(sent_at=sent_at)
+        next_renewal_at = sent_at + self._interval + LOCKED_RETRY_SECONDS
+        self._expiring_locked_jobs = [jobs_by_key[key] for key in result.busy if jobs_by_key[key].runs_out(next_renewal_at)]
+        for key in result.cancel_requested:
+            jobs_by_key[key].trust.cancel_requested = True
+        if result.cancel_requested:
             self._on_cancelled()
-        for item in reply.lost:
-            if item.state_left == State.DONE:
-                held[item.key].found_ended()
-        lost = [item for item in reply.lost if not _has_ended(held[item.key], item)]
-        self._unrecorded += lost
-        for item in lost:
-            self._lose(held[item.key])
+        for rejection in result.lost:
+            if rejection.state_left == State.DONE:
+                jobs_by_key[rejection.key].found_ended()
+        lost = [rejection for rejection in result.lost if not _has_finished(jobs_by_key[rejection.key], rejection)]
+        self._unsaved_rejections += lost
+        for rejection in lost:
+            self._mark_lease_lost(jobs_by_key[rejection.key])
 
-    def _write_progress(self, holdings: list[Holding]) -> None:
+    def _write_progress(self, jobs: list[Holding]) -> None:
         """Write what jobs have said since the last beat; where somebody has the row, with the next one."""
-        said = {
-            holding.lease.key: (holding, progress)
-            for holding in holdings
-            if (progress := holding.untold_progress) and not (holding.trust.lost or holding.is_over)
+        unsaved = {
+            job.lease.key: (job, progress)
+            for job in jobs
+            if (progress := job.untold_progress) and not (job.trust.lost or job.is_over)
         }
         written: set[Key] = set()
 
         def write_part(part: Sequence[Report]) -> None:
             written.update(write(part, using=self._using))
 
-        def drop(report: Report, error: DatabaseError) -> None:
+        def discard_report(report: Report, error: DatabaseError) -> None:
             written.add(report[0].key)  # a trigger refuses it, say: the job goes on, and so do the others
 
-        in_parts(write_part, [(holding.lease, progress) for holding, progress in said.values()], drop)
-        for holding, progress in [said[key] for key in written]:
-            holding.trust.progress = progress
+        in_parts(write_part, [(job.lease, progress) for job, progress in unsaved.values()], discard_report)
+        for job, progress in [unsaved[key] for key in written]:
+            job.trust.progress = progress
 
-    def _record(self) -> None:
+    def _save_rejections(self) -> None:
         """Keep the refused renewals; while somebody has locked the ledger, they wait for the next beat."""
-        with left_if_locked():
-            record(self._unrecorded, using=self._using, wait=False)
-            self._unrecorded = []
+        with skip_if_locked():
+            record(self._unsaved_rejections, using=self._using, wait=False)
+            self._unsaved_rejections = []
 
-    def _lose(self, holding: Holding) -> None:
-        holding.trust.lost = True
-        lease = holding.lease
+    def _mark_lease_lost(self, job: Holding) -> None:
+        job.trust.lost = True
+        lease = job.lease
         logger.warning(
             "Job %s (%s): generation %s has lost its lease; it runs on here, but what it writes under that is refused",
             *(lease.job_id, lease.task, lease.generation),
@@ -224,11 +224,11 @@ class Heartbeat:
         )
         tell(lease_lost, Job, job_id=lease.job_id, generation=lease.generation, worker=lease.worker)
 
-    def _sign_off(self) -> None:
+    def _deregister_worker(self) -> None:
         try:
-            self._record()
-            with left_if_locked(), patience(self._using):
-                Worker.objects.using(self._using).filter(pk=self._row()["id"]).delete()
+            self._save_rejections()
+            with skip_if_locked(), patience(self._using):
+                Worker.objects.using(self._using).filter(pk=self._get_worker_row()["id"]).delete()
         except (DatabaseError, InterfaceError) as error:  # the row is for people only
             logger.info(
                 "The worker's row could not be deleted: %s",
@@ -238,19 +238,19 @@ class Heartbeat:
 
     @property
     def _interval(self) -> float:
-        return min([self._beat_seconds, *(seconds / 3 for seconds in self._durations())])
+        return min([self._interval_seconds, *(seconds / 3 for seconds in self._get_lease_durations())])
 
-    def _durations(self) -> Iterator[float]:
-        return (holding.lease.duration.total_seconds() for holding in self._holdings())
+    def _get_lease_durations(self) -> Iterator[float]:
+        return (job.lease.duration.total_seconds() for job in self._get_jobs())
 
 
-def _has_ended(holding: Holding, refused: RejectedWrite) -> bool:
+def _has_finished(job: Holding, rejection: RejectedWrite) -> bool:
     """Whether the job is not lost but over: its ending went through, or is on its way and will be judged itself."""
-    return holding.is_over or refused.state_left == State.DONE
+    return job.is_over or rejection.state_left == State.DONE
 
 
 @contextmanager
-def left_if_locked() -> Iterator[None]:
+def skip_if_locked() -> Iterator[None]:
     """Leave what no lease depends on if somebody else has a lock that it needs."""
     try:
         yield

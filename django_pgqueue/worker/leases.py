@@ -11,7 +11,7 @@ from ..jobs.outcomes import Ending
 from ..monitoring.stats import StatsCollector
 
 
-class Registry:
+class LeaseRegistry:
     """Every lease this process holds, from its claim to the verdict on its ending. Thread-safe.
 
     The first ending of a lease counts: a job that finishes after its worker gave it back has no second one. `end` is
@@ -21,73 +21,73 @@ class Registry:
 
     def __init__(self, wake: threading.Event) -> None:
         self._lock = threading.Lock()  # of `_holdings`: written by the loop, read by every service
-        self._holdings: dict[Key, Holding] = {}
-        self._open: dict[Holding, None] = {}  # without an ending; whoever takes one out has the say
-        self._endings: deque[Ending] = deque()  # written by whoever ends a lease, taken by the loop
+        self._jobs: dict[Key, Holding] = {}
+        self._unfinished: dict[Holding, None] = {}  # without an ending; whoever takes one out has the say
+        self._outcomes: deque[Ending] = deque()  # written by whoever ends a lease, taken by the loop
         self._wake = wake
-        self.counting = StatsCollector()
+        self.stats = StatsCollector()
 
     def __len__(self) -> int:
-        return len(self._holdings)
+        return len(self._jobs)
 
     def __contains__(self, key: object) -> bool:
-        return key in self._holdings
+        return key in self._jobs
 
-    def add(self, holdings: list[Holding]) -> list[Holding]:
+    def add(self, jobs: list[Holding]) -> list[Holding]:
         """Hold leases that were just claimed, and return them."""
         with self._lock:
-            self._holdings.update({holding.lease[:3]: holding for holding in holdings})
-        self._open.update(dict.fromkeys(holdings))
-        return holdings
+            self._jobs.update({job.lease[:3]: job for job in jobs})
+        self._unfinished.update(dict.fromkeys(jobs))
+        return jobs
 
-    def forget(self, leases: Sequence[Lease]) -> None:
+    def remove(self, leases: Sequence[Lease]) -> None:
         """Drop leases whose endings have their verdicts."""
         with self._lock:
             for lease in leases:
-                self._holdings.pop(lease[:3], None)
+                self._jobs.pop(lease[:3], None)
 
     def keys(self) -> list[Key]:
         """Return the keys of what is held now."""
         with self._lock:
-            return list(self._holdings)
+            return list(self._jobs)
 
-    def holdings(self) -> list[Holding]:
+    def get_jobs(self) -> list[Holding]:
         """Return what is held now."""
         with self._lock:
-            return list(self._holdings.values())
+            return list(self._jobs.values())
 
-    def end(self, holding: Holding, ending: Ending | None) -> bool:
+    def submit_outcome(self, job: Holding, outcome: Ending | None) -> bool:
         """Queue the ending of a lease, or just drop the lease if there is none; False if it already has one."""
         try:
-            del self._open[holding]  # one step for the interpreter: of two threads only one succeeds
+            del self._unfinished[job]  # one step for the interpreter: of two threads only one succeeds
         except KeyError:
             return False
-        holding.fate.ended = True
-        if ending is None:
-            self.forget([holding.lease])
-            self.counting.record_rejection(holding.lease)
+        job.fate.ended = True
+        if outcome is None:
+            self.remove([job.lease])
+            self.stats.record_rejection(job.lease)
         else:
-            if holding.run.progress is not None:
-                ending = ending._replace(progress=holding.untold_progress)
-            self._endings.append(ending)
+            if job.run.progress is not None:
+                outcome = outcome._replace(progress=job.untold_progress)
+            self._outcomes.append(outcome)
         if not self._wake.is_set():
             self._wake.set()
         return True
 
-    def take_endings(self) -> list[Ending]:
+    def take_outcomes(self) -> list[Ending]:
         """Return the endings to be written, and hand them to the caller, who alone takes any."""
-        return [self._endings.popleft() for _ in range(len(self._endings))]
+        return [self._outcomes.popleft() for _ in range(len(self._outcomes))]
 
-    def put_back(self, endings: Sequence[Ending]) -> None:
+    def requeue_outcomes(self, outcomes: Sequence[Ending]) -> None:
         """Return endings that have no verdict yet; they will be asked again with the same generation."""
-        self._endings.extendleft(reversed(endings))
+        self._outcomes.extendleft(reversed(outcomes))
 
     @property
-    def has_unended(self) -> bool:
+    def has_unfinished_jobs(self) -> bool:
         """Whether a job has no ending yet."""
-        return bool(self._open)
+        return bool(self._unfinished)
 
     @property
-    def has_endings(self) -> bool:
+    def has_pending_outcomes(self) -> bool:
         """Whether an ending waits to be written."""
-        return bool(self._endings)
+        return bool(self._outcomes)

@@ -25,20 +25,20 @@ from ..log import about, logger
 from ..policies.limits import Admitting
 from ..serialization import render_exception
 from .claimer import Claimer
-from .leases import Registry
+from .leases import LeaseRegistry
 from .options import WorkerSettings
 from .pools.base import Pool, Reach
-from .service import Service
+from .service import ServiceThread
 
 # A frozen session would be silent for ever, and polls may be far apart.
-LONGEST_SILENCE_SECONDS = 10.0
-_FOR_UPKEEP = CHANNELS[State.SCHEDULED], CHANNELS[State.BLOCKED]  # but for one with a limit's key
+MAX_LISTEN_WAIT_SECONDS = 10.0
+_MAINTENANCE_CHANNELS = CHANNELS[State.SCHEDULED], CHANNELS[State.BLOCKED]  # but for one with a limit's key
 
 # How soon to retry the cancellation of a job that is starting or committing.
 CANCEL_RETRY_SECONDS = 0.05
 
 
-class Hints:
+class NotificationListener:
     """Passes each on to whom it concerns. A lost one costs a poll, never a job.
 
     Those of the server come by NOTIFY. On every new session the loop listens first, and looks for everything then. It
@@ -48,112 +48,112 @@ class Hints:
     def __init__(
         self,
         settings: WorkerSettings,
-        service: Service,
+        service: ServiceThread,
         *,
         claimer: Claimer,
-        admitting: Admitting,
-        cancelling: Cancelling,
-        hurry: Callable[[State], object],
+        limits: Admitting,
+        cancellations: CancellationHandler,
+        wake_maintenance: Callable[[State], object],
     ) -> None:
         self._using = settings.using
-        self._is_wanted = settings.listen and not settings.batch
+        self._is_enabled = settings.listen and not settings.batch
         self._service = service
         self._claimer = claimer
-        self._admitting = admitting
-        self._cancelling = cancelling
-        self._hurry = hurry  # upkeep, about jobs of that state
+        self._limits = limits
+        self._cancellations = cancellations
+        self._wake_maintenance = wake_maintenance  # upkeep, about jobs of that state
         # By channel, and given what the hint carries: a limit's key, mostly nothing.
-        self._heed: Mapping[str, Callable[[str], object]] = {
-            CHANNELS[State.READY]: lambda _: claimer.hint(),
-            CHANNELS[State.BLOCKED]: self._heed_blocked,
-            CHANNELS[State.SCHEDULED]: lambda _: hurry(State.SCHEDULED),
-            CANCELLED: lambda _: cancelling.ask(),
-            RETOLD: lambda _: claimer.hint(retold=True),
+        self._handlers: Mapping[str, Callable[[str], object]] = {
+            CHANNELS[State.READY]: lambda _: claimer.notify(),
+            CHANNELS[State.BLOCKED]: self._handle_blocked_notification,
+            CHANNELS[State.SCHEDULED]: lambda _: wake_maintenance(State.SCHEDULED),
+            CANCELLED: lambda _: cancellations.request_check(),
+            RETOLD: lambda _: claimer.notify(settings_changed=True),
         }
-        self._session: psycopg.Connection | None = None  # the last one it was told of
-        self._listens = False  # on that one
-        self._is_pooler_noted = False
-        self._has_news = False  # its socket had something to read
-        self._heard: deque[psycopg.Notify] = deque()
-        self._farewell = ""  # with which the server has ended it
+        self._raw_connection: psycopg.Connection | None = None  # the last one it was told of
+        self._is_listening = False  # on that one
+        self._has_logged_pooler = False
+        self._is_readable = False  # its socket had something to read
+        self._notifications: deque[psycopg.Notify] = deque()
+        self._fatal_message = ""  # with which the server has ended it
 
     # For any thread
 
-    def jobs(self) -> None:
+    def notify_jobs_ready(self) -> None:
         """Look for jobs now: there are some."""
-        self._claimer.hint()
-        self._service.woken.set()
+        self._claimer.notify()
+        self._service.wakeup.set()
 
-    def cancelled(self) -> None:
+    def notify_cancellation(self) -> None:
         """Look now for running jobs that are to be cancelled."""
-        self._cancelling.ask()
-        self._service.woken.set()
+        self._cancellations.request_check()
+        self._service.wakeup.set()
 
-    def room(self, keys: Sequence[str], *, is_new: bool = False) -> None:
+    def notify_limit_capacity(self, keys: Sequence[str], *, is_new: bool = False) -> None:
         """Look now whether these limits have room; `is_new`: they may have a newer rule."""
-        self._admitting.hear(keys, is_new=is_new)
-        self._service.woken.set()
+        self._limits.hear(keys, is_new=is_new)
+        self._service.wakeup.set()
 
     # For the loop
 
     def wait(self, seconds: float) -> bool:
         """Wait until there is something to do, at most so long; return whether there is."""
-        woken, session = self._service.woken, self._session
-        if not self._listens or session is None or session.closed or woken.is_set():
-            woken.wait(seconds)
+        wakeup, raw_connection = self._service.wakeup, self._raw_connection
+        if not self._is_listening or raw_connection is None or raw_connection.closed or wakeup.is_set():
+            wakeup.wait(seconds)
         else:
-            self._collect(session)  # the last exchange may have read some
-            seconds = min(seconds, LONGEST_SILENCE_SECONDS)
-            self._has_news = not self._heard and woken.wait_with(session.pgconn.socket, seconds)
-        is_told = self.has_news or woken.is_set()
-        woken.clear()
-        return is_told
+            self._collect_notifications(raw_connection)  # the last exchange may have read some
+            seconds = min(seconds, MAX_LISTEN_WAIT_SECONDS)
+            self._is_readable = not self._notifications and wakeup.wait_with_socket(raw_connection.pgconn.socket, seconds)
+        has_work = self.has_pending_input or wakeup.is_set()
+        wakeup.clear()
+        return has_work
 
     @property
-    def has_news(self) -> bool:
+    def has_pending_input(self) -> bool:
         """Whether the server has said something, which `heed` passes on."""
-        return self._has_news or bool(self._heard)
+        return self._is_readable or bool(self._notifications)
 
-    def heed(self) -> bool:
+    def process_notifications(self) -> bool:
         """Pass on what the server has said, before a look at anything; inside an attempt, on its session.
 
         Return whether any of it is for the loop: who has sent that may have more, and does not say so each time.
         """
-        if not self._is_wanted:
+        if not self._is_enabled:
             return False
         connection = connections[self._using]
-        session: psycopg.Connection = connection.connection
-        if session is not self._session:
-            self._begin(connection, session)
-        if not self._listens:
+        raw_connection: psycopg.Connection = connection.connection
+        if raw_connection is not self._raw_connection:
+            self._start_listening(connection, raw_connection)
+        if not self._is_listening:
             return False
         with connection.wrap_database_errors:
-            if self._has_news:
-                self._has_news = False
-                session.pgconn.consume_input()
-            self._collect(session)
-            if self._farewell:
-                raise psycopg.OperationalError(self._farewell)
+            if self._is_readable:
+                self._is_readable = False
+                raw_connection.pgconn.consume_input()
+            self._collect_notifications(raw_connection)
+            if self._fatal_message:
+                raise psycopg.OperationalError(self._fatal_message)
         is_for_loop = False
-        while self._heard:
-            channel, payload, _ = self._heard.popleft()
-            self._heed[channel](payload)
-            is_for_loop |= bool(payload) or channel not in _FOR_UPKEEP
+        while self._notifications:
+            channel, payload, _ = self._notifications.popleft()
+            self._handlers[channel](payload)
+            is_for_loop |= bool(payload) or channel not in _MAINTENANCE_CHANNELS
         return is_for_loop
 
-    def _begin(self, connection: BaseDatabaseWrapper, session: psycopg.Connection) -> None:
-        self._session, self._listens, self._has_news, self._farewell = session, False, False, ""
-        self._heard.clear()
+    def _start_listening(self, connection: BaseDatabaseWrapper, raw_connection: psycopg.Connection) -> None:
+        self._raw_connection, self._is_listening, self._is_readable, self._fatal_message = raw_connection, False, False, ""
+        self._notifications.clear()
         if not self._service.is_direct:
-            if not self._is_pooler_noted:
+            if not self._has_logged_pooler:
                 logger.info("A pooler stands before the database: polling only", extra=about("not_listening"))
-            self._is_pooler_noted = True
+            self._has_logged_pooler = True
             return
-        session.add_notify_handler(self._heard.append)  # For notifications that arrive during a query.
-        session.add_notice_handler(self._note)
+        raw_connection.add_notify_handler(self._notifications.append)  # For notifications that arrive during a query.
+        raw_connection.add_notice_handler(self._handle_notice)
         try:
             with connection.wrap_database_errors:
-                ask(session, "; ".join(f"LISTEN {channel}" for channel in self._heed).encode())
+                ask(raw_connection, "; ".join(f"LISTEN {channel}" for channel in self._handlers).encode())
         except DatabaseError as error:
             if is_outage(error):
                 raise
@@ -161,117 +161,117 @@ class Hints:
                 "Listening failed (%s); polling goes on", first_line(error), extra=about("listen_failed")
             )
             return
-        self._listens = True
-        for heed in self._heed.values():
-            heed("")
+        self._is_listening = True
+        for handler in self._handlers.values():
+            handler("")
 
-    def _collect(self, session: psycopg.Connection) -> None:
+    def _collect_notifications(self, raw_connection: psycopg.Connection) -> None:
         """Queue the notifications that libpq has already read. This does not block."""
-        while (raw := session.pgconn.notifies()) is not None:
+        while (raw := raw_connection.pgconn.notifies()) is not None:
             payload = raw.extra.decode(errors="replace")
-            self._heard.append(psycopg.Notify(raw.relname.decode(), payload, raw.be_pid))
+            self._notifications.append(psycopg.Notify(raw.relname.decode(), payload, raw.be_pid))
 
-    def _note(self, notice: psycopg.errors.Diagnostic) -> None:
+    def _handle_notice(self, notice: psycopg.errors.Diagnostic) -> None:
         if notice.severity_nonlocalized == "FATAL":  # between two statements that is no error, but a notice
-            self._farewell = notice.message_primary or "the server has ended this session"
+            self._fatal_message = notice.message_primary or "the server has ended this session"
 
-    def _heed_blocked(self, key: str) -> None:
+    def _handle_blocked_notification(self, key: str) -> None:
         if key:
-            self._admitting.hear([key], is_new=True)
-        self._hurry(State.BLOCKED)  # hints are throttled: there may be other keys
+            self._limits.hear([key], is_new=True)
+        self._wake_maintenance(State.BLOCKED)  # hints are throttled: there may be other keys
 
 
 # Which of these jobs are to be cancelled, and whether by force. Raw for the claim's time, which a datetime could not
 # carry (see Lease). No lock: an owner's fence that holds one of them is not waited for. Primary key.
-CANCELLATIONS = f"""
+CANCEL_REQUESTS_SQL = f"""
     SELECT j.id, j.generation, {CLAIMED}, j.cancel_forced IS TRUE
     FROM django_pgqueue_job AS j
     WHERE j.id = ANY (%(ids)s::bigint[]) AND j.state = 'running' AND j.cancel_requested_at IS NOT NULL
 """
 
 
-class Cancelling:
+class CancellationHandler:
     """Asks the table which of this process's jobs are to be cancelled, once somebody says that there may be some.
 
     That is a hint, or a heartbeat's reply. Each job is reached once, and once more if force comes later. All is bound
     to its own lease: what runs after it on the same thread, loop or child process hears nothing.
     """
 
-    def __init__(self, *, using: str, registry: Registry, pool: Pool) -> None:
+    def __init__(self, *, using: str, registry: LeaseRegistry, pool: Pool) -> None:
         self._using = using
         self._registry = registry
         self._pool = pool
-        self._asked = threading.Event()  # set by any thread
+        self._check_requested = threading.Event()  # set by any thread
         # The loop's own: what is still to be done, and what was done, each with whether by force.
-        self._due: dict[Holding, bool] = {}
-        self._done: dict[Holding, bool] = {}
+        self._pending: dict[Holding, bool] = {}
+        self._delivered: dict[Holding, bool] = {}
 
-    def ask(self) -> None:
+    def request_check(self) -> None:
         """Look in the next cycle; for any thread."""
-        self._asked.set()
+        self._check_requested.set()
 
     @property
-    def again_in(self) -> float | None:
+    def retry_delay(self) -> float | None:
         """In how many seconds to come back; None if no job is left to be reached."""
-        return CANCEL_RETRY_SECONDS if self._due else None
+        return CANCEL_RETRY_SECONDS if self._pending else None
 
-    def heed(self) -> None:
+    def process_cancellations(self) -> None:
         """Look, if somebody has asked for it, and reach the jobs that are to be cancelled."""
-        if self._asked.is_set():
-            self._asked.clear()  # first: what is requested during the look has a look of its own
+        if self._check_requested.is_set():
+            self._check_requested.clear()  # first: what is requested during the look has a look of its own
             try:
-                self._look()
+                self._fetch_cancel_requests()
             except BaseException:
-                self._asked.set()
+                self._check_requested.set()
                 raise
-        for holding, forced in list(self._due.items()):
-            if _is_over(holding) or self._reach(holding, forced=forced):
-                del self._due[holding]
+        for job, forced in list(self._pending.items()):
+            if _has_finished(job) or self._deliver_cancellation(job, forced=forced):
+                del self._pending[job]
 
-    def _look(self) -> None:
-        held = {item.lease.key: item for item in self._registry.holdings() if not _is_over(item)}
-        self._done = {item: forced for item, forced in self._done.items() if item.lease.key in held}
-        if not held:
+    def _fetch_cancel_requests(self) -> None:
+        jobs_by_key = {item.lease.key: item for item in self._registry.get_jobs() if not _has_finished(item)}
+        self._delivered = {item: forced for item, forced in self._delivered.items() if item.lease.key in jobs_by_key}
+        if not jobs_by_key:
             return
         with connections[self._using].cursor() as cursor:
-            cursor.execute(CANCELLATIONS, columns([item.lease for item in held.values()]))
+            cursor.execute(CANCEL_REQUESTS_SQL, columns([item.lease for item in jobs_by_key.values()]))
             rows = cursor.fetchall()
         for *key, forced in rows:
-            holding = held.get((key[0], key[1], key[2]))
-            if holding is not None and self._done.get(holding) not in (True, forced):
-                holding.trust.cancel_requested = True
-                self._due[holding] = forced
+            job = jobs_by_key.get((key[0], key[1], key[2]))
+            if job is not None and self._delivered.get(job) not in (True, forced):
+                job.trust.cancel_requested = True
+                self._pending[job] = forced
 
-    def _reach(self, holding: Holding, *, forced: bool) -> bool:
+    def _deliver_cancellation(self, job: Holding, *, forced: bool) -> bool:
         """Let the pool do what it can; False if it cannot reach the job at this moment."""
-        if holding.run.committing_since is not None:
+        if job.run.committing_since is not None:
             return False  # too late to interrupt it, unless that commit ends no more than a block
-        reach = self._pool.cancel(holding, forced=forced)
-        if reach == Reach.NOT_NOW:
+        status = self._pool.cancel(job, forced=forced)
+        if status == Reach.NOT_NOW:
             return False
-        self._done[holding] = forced
-        lease = holding.lease
+        self._delivered[job] = forced
+        lease = job.lease
         logger.info(
             "Job %s (%s) is to be cancelled: %s",
-            *(lease.job_id, lease.task, reach.value),
+            *(lease.job_id, lease.task, status.value),
             extra=about("cancelling", lease),
         )
-        if reach == Reach.TAKEN_BACK:
+        if status == Reach.TAKEN_BACK:
             # Its row says that it is to be cancelled, and so it is, instead of waiting again.
-            self._registry.end(holding, Ending.released(lease))
-        elif reach == Reach.INTERRUPTED:
-            self._registry.end(holding, _cancelled(holding))
+            self._registry.submit_outcome(job, Ending.released(lease))
+        elif status == Reach.INTERRUPTED:
+            self._registry.submit_outcome(job, _build_cancelled_outcome(job))
         return True
 
 
-def _is_over(holding: Holding) -> bool:
-    return holding.fate.ended or holding.run.completed
+def _has_finished(job: Holding) -> bool:
+    return job.fate.ended or job.run.completed
 
 
-def _cancelled(holding: Holding) -> Ending:
+def _build_cancelled_outcome(job: Holding) -> Ending:
     """Return the ending of a job that was interrupted; it may have completed itself just before."""
-    if holding.run.completed:
-        return Ending.of_itself(holding)
-    error = JobCancelled(holding.lease.job_id)
-    ending = Ending.failed(holding.lease, render_exception(error), None, FailureKind.CANCELLED, error)
-    return ending._replace(seconds=holding.run.seconds)
+    if job.run.completed:
+        return Ending.of_itself(job)
+    error = JobCancelled(job.lease.job_id)
+    outcome = Ending.failed(job.lease, render_exception(error), None, FailureKind.CANCELLED, error)
+    return outcome._replace(seconds=job.run.seconds)

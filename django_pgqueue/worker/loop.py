@@ -30,13 +30,13 @@ from ..policies.schedules import Fire
 from ..policies.workflows import SweepFlows
 from .claimer import MAX_PREFETCH_WAIT_SECONDS, Capacity, Claimer, ClaimSize
 from .dispatcher import Dispatcher, DispatchResult
-from .executor import Execution
-from .leases import Registry
-from .listener import Cancelling, Hints
+from .executor import JobExecutor
+from .leases import LeaseRegistry
+from .listener import CancellationHandler, NotificationListener
 from .options import WorkerSettings
 from .pools.base import Pool
-from .reporter import Announcer
-from .service import Outage, Service
+from .reporter import Reporter
+from .service import OutageTracker, ServiceThread
 
 # Bounds on the wait between iterations.
 MIN_POLL_SECONDS = 0.005
@@ -66,11 +66,11 @@ class WorkerLoop:
         self,
         settings: WorkerSettings,
         *,
-        service: Service,
-        registry: Registry,
+        service: ServiceThread,
+        registry: LeaseRegistry,
         pool: Pool,
-        execution: Execution,
-        announcer: Announcer,
+        executor: JobExecutor,
+        reporter: Reporter,
         stopping: threading.Event,
         wake_maintenance: Callable[[State], object],
     ) -> None:
@@ -78,33 +78,33 @@ class WorkerLoop:
         self._settings = settings
         self._registry = registry
         self._pool = pool
-        self._execution = execution
+        self._executor = executor
         self._stopping = stopping
         self._wake_maintenance = wake_maintenance
 
         using = settings.using
         self._limits = Admitting(using=using)
-        self._claimer = Claimer(settings, registry, execution.unknown)
+        self._claimer = Claimer(settings, registry, executor.unknown_tasks)
         self._capacity = Capacity(
             pool, slots=settings.concurrency, prefetch=settings.prefetch, max_tasks=settings.max_tasks
         )
         self._dispatcher = Dispatcher(
-            using=using, registry=registry, claimer=self._claimer, limits=self._limits, announcer=announcer
+            using=using, registry=registry, claimer=self._claimer, limits=self._limits, reporter=reporter
         )
 
-        self._cancellations = Cancelling(using=using, registry=registry, pool=pool)
-        self.listener = Hints(
+        self._cancellations = CancellationHandler(using=using, registry=registry, pool=pool)
+        self.listener = NotificationListener(
             settings,
             service,
             claimer=self._claimer,
-            admitting=self._limits,
-            cancelling=self._cancellations,
-            hurry=wake_maintenance,
+            limits=self._limits,
+            cancellations=self._cancellations,
+            wake_maintenance=wake_maintenance,
         )
         self._poll = PollBackoff(settings.interval.total_seconds())
-        self._outage = Outage()
+        self._outage = OutageTracker()
 
-        self._drain = Drain(settings.shutdown_timeout.total_seconds(), registry=registry, pool=pool)
+        self._drain = GracefulShutdown(settings.shutdown_timeout.total_seconds(), registry=registry, pool=pool)
         self._batch_exit = BatchExitCheck(
             using=using,
             registry=registry,
@@ -118,12 +118,12 @@ class WorkerLoop:
         self._has_connected = False
         self._has_succeeded = False
         # Written by the loop thread and read by the worker's other threads.
-        self.fatal: str | None = None  # The reason why the worker cannot start.
+        self.startup_error: str | None = None  # The reason why the worker cannot start.
         self.first_iteration_done = threading.Event()  # Set even if the iteration failed.
 
     def run(self) -> None:
         """Run until the worker has been stopped and has drained."""
-        with self.service.session():
+        with self.service.connection_scope():
             while not self._is_finished():
                 self._enforce_timeouts()
                 error = self.service.attempt(self._run_iteration)
@@ -151,30 +151,30 @@ class WorkerLoop:
         """Stop claiming, and wait for running jobs until the shutdown timeout."""
         self._drain.start_timeout()
         self._stopping.set()
-        self.service.woken.set()
+        self.service.wakeup.set()
 
-    def retire(self) -> None:
+    def stop_without_timeout(self) -> None:
         """Stop claiming, and wait for running jobs without a timeout."""
         self._drain.defer_timeout()
         self._stopping.set()
-        self.service.woken.set()
+        self.service.wakeup.set()
 
     @property
     def claimed(self) -> int:
         """The number of jobs claimed so far, excluding those released without starting."""
         return self._capacity.claimed
 
-    def cut_if_stuck(self) -> None:
+    def disconnect_if_stuck(self) -> None:
         """Close the loop's connection if a statement hangs. The limit is shorter after the shutdown timeout."""
-        self.service.cut_if_stuck(SHUTDOWN_STATEMENT_SECONDS if self._drain.is_time_up else None)
+        self.service.disconnect_if_stuck(SHUTDOWN_STATEMENT_SECONDS if self._drain.has_timed_out else None)
 
     # The steps of run(), in order.
 
     def _is_finished(self) -> bool:
-        if not self._stopping.is_set() or not self._drain.is_over(during_outage=self._outage.is_on):
+        if not self._stopping.is_set() or not self._drain.is_complete(during_outage=self._outage.is_active):
             return False
         # Stay to unblock the jobs that were waiting for this worker's last jobs, if the database is available.
-        return self._outage.is_on or not (self._dispatcher.has_pending_dependents or self._limits.is_owed())
+        return self._outage.is_active or not (self._dispatcher.has_pending_dependents or self._limits.is_owed())
 
     def _enforce_timeouts(self) -> None:
         """Abandon jobs that have exceeded their timeout. This runs no query, so it also works during an outage."""
@@ -183,41 +183,41 @@ class WorkerLoop:
             return
         self._check_timeouts_at = now + TIMEOUT_CHECK_SECONDS
         self._has_jobs_with_timeout = False
-        for holding in self._registry.holdings():
-            if holding.is_overdue:
-                self._registry.end(holding, self._execution.timed_out(holding))
-                self._pool.abandon(holding)
-            elif holding.is_found_ended:
+        for job in self._registry.get_jobs():
+            if job.is_overdue:
+                self._registry.submit_outcome(job, self._executor.build_timeout_outcome(job))
+                self._pool.abandon(job)
+            elif job.is_found_ended:
                 # The job committed its own completion, but its thread is still waiting for the response.
-                self._registry.end(holding, Ending.done(holding.lease))
-                self._pool.abandon(holding)
-            if holding.run.timeout is not None:
+                self._registry.submit_outcome(job, Ending.done(job.lease))
+                self._pool.abandon(job)
+            if job.run.timeout is not None:
                 self._has_jobs_with_timeout = True
 
     def _update_outage_state(self, error: Exception | None) -> None:
         """Record the iteration's database error, or its success if `error` is None."""
         if error is None:
-            self._outage.over()
+            self._outage.record_success()
             self._has_succeeded = True
-            if self.service.was_held_up:
+            if self.service.was_slow:
                 # The same delay may have kept other workers from renewing their leases.
-                self._claimer.reclaimer.note_outage()
-                self._batch_exit.note_outage()
+                self._claimer.reclaimer.record_outage()
+                self._batch_exit.record_outage()
             return
         if self._settings.batch and not self._has_connected:
-            self.fatal = f"Could not connect to database {self._settings.using!r}: {first_line(error)}"
+            self.startup_error = f"Could not connect to database {self._settings.using!r}: {first_line(error)}"
             self._stopping.set()
             return
-        self._claimer.note_failure()
-        self._batch_exit.note_outage()
-        self._poll.set_delay(self._outage.note(error))
+        self._claimer.record_database_error()
+        self._batch_exit.record_outage()
+        self._poll.set_delay(self._outage.record_failure(error))
 
     def _wait_for_work(self) -> None:
         """Wait for a notification, a wake-up from another thread, or the next poll."""
-        self._capacity.gather(self._stopping)
+        self._capacity.wait_for_more_outcomes(self._stopping)
         if self._is_finished():
             return
-        if self.listener.wait(self._poll.seconds) and not self.listener.has_news:
+        if self.listener.wait(self._poll.seconds) and not self.listener.has_pending_input:
             self._poll.reset()  # Another thread woke the loop, and may soon have more work.
 
     # The steps of _run_iteration(), in order.
@@ -226,31 +226,31 @@ class WorkerLoop:
         """At startup, stop the worker and return False if it cannot use the queue's tables."""
         self._has_connected = True
         if not self._has_succeeded:
-            self.fatal = obstacle(self._settings.using)
-            if self.fatal:
+            self.startup_error = obstacle(self._settings.using)
+            if self.startup_error:
                 self._stopping.set()
                 return False
         return True
 
     def _handle_notifications(self) -> None:
-        if self.listener.heed():
+        if self.listener.process_notifications():
             self._poll.reset()
-        self._cancellations.heed()
+        self._cancellations.process_cancellations()
 
     def _release_jobs(self) -> None:
         """Release jobs at shutdown, after a queue was paused, or when prefetched jobs have waited too long."""
         if self._stopping.is_set():
             self._drain.release_jobs()
-        elif self._claimer.take_pause() or self._capacity.is_stalled():
+        elif self._claimer.pop_pause_flag() or self._capacity.is_stalled():
             self._capacity.reset_prefetch()
             self._drain.release_unstarted_jobs()
 
     def _recover_lost_claims(self) -> None:
         """Release jobs that the database assigns to this worker but that are missing from the registry."""
         sent_at = uptime()
-        for outcome in self._claimer.orphans():
-            (holding,) = self._register_leases([outcome.lease], sent_at)
-            self._registry.end(holding, outcome)
+        for outcome in self._claimer.find_orphaned_claims():
+            (job,) = self._register_leases([outcome.lease], sent_at)
+            self._registry.submit_outcome(job, outcome)
 
     def _scan_for_expired_jobs(self) -> None:
         if self._stopping.is_set():
@@ -266,8 +266,8 @@ class WorkerLoop:
         """Run the loop's main transaction and start the new jobs. Return whether any job was saved or claimed."""
         self._dispatcher.requeue_unsaved(is_stopping=self._stopping.is_set())
         sent_at = uptime()
-        outcomes = self._registry.take_endings()
-        self._claimer.reclaimer.note_finished(outcomes)
+        outcomes = self._registry.take_outcomes()
+        self._claimer.reclaimer.record_finished(outcomes)
         try:
             if self._claimer.reclaimer.has_reclaimable_jobs:
                 size = ClaimSize()  # Keep the capacity for the expired jobs.
@@ -275,7 +275,7 @@ class WorkerLoop:
                 size = self._get_claim_size(finished=len(outcomes))
             result = self._dispatcher.dispatch(outcomes, size)
         except BaseException:
-            self._registry.put_back(outcomes)
+            self._registry.requeue_outcomes(outcomes)
             raise
         self._handle_dispatch_result(outcomes, result, sent_at)
         return bool(result.leases or result.accepted)
@@ -306,23 +306,23 @@ class WorkerLoop:
             leases = self._claimer.reclaimer.reclaim(self._get_claim_size())
         self._start_jobs(leases, sent_at)
         if not self._claimer.reclaimer.has_reclaimable_jobs:
-            self.service.woken.set()  # Ready jobs can be claimed again.
+            self.service.wakeup.set()  # Ready jobs can be claimed again.
         return bool(leases)
 
     def _schedule_next_iteration(self, *, is_busy: bool) -> None:
         if self._dispatcher.has_pending_dependents:
-            self.service.woken.set()  # No other worker may know that a dependent can be unblocked.
+            self.service.wakeup.set()  # No other worker may know that a dependent can be unblocked.
         if is_busy:
-            self._batch_exit.note_progress()
+            self._batch_exit.record_progress()
             self._poll.reset()
         else:
             self._poll.increase(
                 MAX_POLL_SECONDS_WITH_TIMEOUTS if self._has_jobs_with_timeout else None,
                 MAX_PREFETCH_WAIT_SECONDS / 2 if self._pool.free < 0 else None,
-                MAX_POLL_SECONDS_WITH_LOCKED_ROWS if self._registry.has_endings else None,
+                MAX_POLL_SECONDS_WITH_LOCKED_ROWS if self._registry.has_pending_outcomes else None,
                 self._drain.seconds_left(MIN_POLL_SECONDS),
-                self._cancellations.again_in,
-                self._claimer.again_in,
+                self._cancellations.retry_delay,
+                self._claimer.retry_delay,
                 self._limits.again_in,
                 None if self._stopping.is_set() else self._claimer.reclaimer.grace_seconds,
             )
@@ -332,13 +332,13 @@ class WorkerLoop:
         if self._settings.batch and not is_busy and self._is_batch_finished():
             self._stopping.set()
         # Wait for the last jobs first, because stopping would limit them to the shutdown timeout.
-        if self._capacity.is_full and self._count_jobs_in_progress() <= 0:
+        if self._capacity.has_reached_max_tasks and self._count_jobs_in_progress() <= 0:
             self._stopping.set()
 
     def _is_batch_finished(self) -> bool:
         if (
             self._count_jobs_in_progress() > 0
-            or self._registry.has_endings
+            or self._registry.has_pending_outcomes
             or not self._get_claim_size().limit
         ):
             return False
@@ -364,8 +364,8 @@ class WorkerLoop:
             # prefetch would lock many rows only to leave them unclaimed.
             leases = sorted(leases, key=self._claimer.requires_free_slot, reverse=True)
             self._capacity.reset_prefetch()
-        self._claimer.received(leases)
-        self._execution.is_start_heard = is_start_heard()
+        self._claimer.record_committed_claims(leases)
+        self._executor.should_report_start = is_start_heard()
         self._pool.submit(self._register_leases(leases, sent_at))
 
     def _register_leases(self, leases: Sequence[Lease], sent_at: float) -> list[Holding]:
@@ -414,10 +414,10 @@ class PollBackoff:
         self._seconds = seconds
 
 
-class Drain:
+class GracefulShutdown:
     """Carries out a graceful shutdown: waits for running jobs until the timeout, then releases them."""
 
-    def __init__(self, shutdown_timeout: float, *, registry: Registry, pool: Pool) -> None:
+    def __init__(self, shutdown_timeout: float, *, registry: LeaseRegistry, pool: Pool) -> None:
         self._shutdown_timeout = shutdown_timeout
         self._registry = registry
         self._pool = pool
@@ -434,28 +434,28 @@ class Drain:
         if self._timeout_at is None:
             self._timeout_at = time.monotonic() + self._shutdown_timeout
 
-    def is_over(self, *, during_outage: bool) -> bool:
+    def is_complete(self, *, during_outage: bool) -> bool:
         """Return whether the loop may exit. Also start the shutdown timeout, unless it is deferred.
 
         Normally the loop exits when it holds no leases. After the timeout, leases that cannot be released
         because of an outage or a row lock are left to expire.
         """
-        is_waiting = self._is_timeout_deferred and self._registry.has_unended
+        is_waiting = self._is_timeout_deferred and self._registry.has_unfinished_jobs
         if not is_waiting:  # Saving the remaining outcomes is always subject to the timeout.
             self.start_timeout()
         is_late = self._exit_at is not None and time.monotonic() > self._exit_at
-        return len(self._registry) == 0 or is_late or (during_outage and self.is_time_up)
+        return len(self._registry) == 0 or is_late or (during_outage and self.has_timed_out)
 
     def release_jobs(self) -> None:
         """Release the jobs that have not started and, after the shutdown timeout, the running jobs too."""
         self.release_unstarted_jobs()
-        if self.is_time_up:
+        if self.has_timed_out:
             self._release_running_jobs()
 
     def release_unstarted_jobs(self) -> None:
         """Release the jobs that have not started."""
-        for holding in self._pool.take_unstarted():
-            self._registry.end(holding, Ending.released(holding.lease))
+        for job in self._pool.take_unstarted():
+            self._registry.submit_outcome(job, Ending.released(job.lease))
 
     def seconds_left(self, minimum: float) -> float | None:
         """Return the seconds until the shutdown timeout, at least `minimum`, or None if no timeout is pending."""
@@ -464,13 +464,13 @@ class Drain:
         return max(self._timeout_at - time.monotonic(), minimum)
 
     def _release_running_jobs(self) -> None:
-        for holding in self._registry.holdings():
-            lease = holding.lease
-            if holding.run.completed:  # The job has called complete() and is only cleaning up.
-                self._registry.end(holding, Ending.of_itself(holding))
-            elif holding.run.started is None:
-                self._registry.end(holding, Ending.released(lease))
-            elif self._registry.end(holding, Ending.released(lease, started=True, note=STILL_RUNNING)):
+        for job in self._registry.get_jobs():
+            lease = job.lease
+            if job.run.completed:  # The job has called complete() and is only cleaning up.
+                self._registry.submit_outcome(job, Ending.of_itself(job))
+            elif job.run.started is None:
+                self._registry.submit_outcome(job, Ending.released(lease))
+            elif self._registry.submit_outcome(job, Ending.released(lease, started=True, note=STILL_RUNNING)):
                 logger.warning(
                     "Job %s (%s): %s; given back, to run again",
                     lease.job_id,
@@ -482,7 +482,7 @@ class Drain:
             self._exit_at = time.monotonic() + SHUTDOWN_RELEASE_SECONDS
 
     @property
-    def is_time_up(self) -> bool:
+    def has_timed_out(self) -> bool:
         """Whether the shutdown timeout has passed. Any thread may read this."""
         return self._timeout_at is not None and time.monotonic() >= self._timeout_at
 
@@ -498,7 +498,7 @@ class BatchExitCheck:
         self,
         *,
         using: str,
-        registry: Registry,
+        registry: LeaseRegistry,
         claimer: Claimer,
         limits: Admitting,
         on_table_lock: Callable[[BaseException], object],
@@ -506,24 +506,24 @@ class BatchExitCheck:
         self._claimer = claimer
         self._limits = limits
         self._on_table_lock = on_table_lock
-        self._fire: Fire | None = Fire(using=using)
-        self._exhaust = Exhaust(
+        self._scheduler: Fire | None = Fire(using=using)
+        self._finalizer = Exhaust(
             using=using,
             held=registry.keys,
             grace=AFTER_LOCK_SECONDS,
             freed=limits.hear,
-            counted=registry.counting.record_terminated_jobs,
+            counted=registry.stats.record_terminated_jobs,
         )
-        self._promote = Promote(using=using, blocked=partial(limits.hear, is_new=True))
-        self._flows = SweepFlows(using=using)
+        self._promoter = Promote(using=using, blocked=partial(limits.hear, is_new=True))
+        self._workflow_scanner = SweepFlows(using=using)
         self._locked_since: float | None = None
 
-    def note_outage(self) -> None:
+    def record_outage(self) -> None:
         """Give the owners of expired leases time to reconnect, and restart the wait for locked jobs."""
-        self._exhaust.note_outage()
+        self._finalizer.note_outage()
         self._locked_since = None
 
-    def note_progress(self) -> None:
+    def record_progress(self) -> None:
         """Restart the wait for locked jobs, because the worker has claimed or finished a job."""
         self._locked_since = None
 
@@ -531,17 +531,17 @@ class BatchExitCheck:
         """Return whether the worker may exit: no job of its queues is due, or the due jobs have stayed locked."""
         if (
             not self._claimer.reclaimer.is_idle
-            or self._fire_due_schedules()
+            or self._run_due_schedules()
             or self._finish_exhausted_jobs()
-            or self._promote.run_once()
-            or self._flows.walk()
+            or self._promoter.run_once()
+            or self._workflow_scanner.walk()
         ):
             return False
-        delays = self._limits.get_unblock_delays(self._claimer.scope())
+        delays = self._limits.get_unblock_delays(self._claimer.get_queue_params())
         if any(seconds > 0 for seconds in delays):  # A rate limit is about to let a job start.
             self._locked_since = None
             return False
-        if not delays and not self._claimer.has_due_jobs(self._promote.refused.passed_over()):
+        if not delays and not self._claimer.has_due_jobs(self._promoter.refused.passed_over()):
             return True
         return self._is_lock_wait_over()
 
@@ -557,13 +557,13 @@ class BatchExitCheck:
         )
         return True
 
-    def _fire_due_schedules(self) -> bool:
+    def _run_due_schedules(self) -> bool:
         """Fire the due schedules, and return whether there were any.
 
         Only the first call does this. Otherwise a frequent schedule could keep the worker from ever exiting.
         """
-        fire, self._fire = self._fire, None
-        return fire is not None and sum(iter(fire.run_once, 0)) > 0
+        scheduler, self._scheduler = self._scheduler, None
+        return scheduler is not None and sum(iter(scheduler.run_once, 0)) > 0
 
     def _finish_exhausted_jobs(self) -> bool:
         """Finish jobs whose lease expired on their last attempt.
@@ -571,7 +571,7 @@ class BatchExitCheck:
         Return whether there were any, or whether a grace period or a table lock requires another check.
         """
         try:
-            return self._exhaust.run_once() > 0 or self._exhaust.next_in() is not None
+            return self._finalizer.run_once() > 0 or self._finalizer.next_in() is not None
         except OperationalError as error:
             if not is_locked(error):
                 raise

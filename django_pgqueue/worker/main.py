@@ -22,29 +22,29 @@ from ..jobs.lease import Holding
 from ..log import about, logger, shown
 from ..signals import SENT_BY
 from .cleanup import IDLE_CONNECTIONS
-from .executor import Execution
+from .executor import JobExecutor
 from .heartbeat import Heartbeat
-from .leases import Registry
+from .leases import LeaseRegistry
 from .loop import WorkerLoop
-from .maintenance import Housekeeper, chores
+from .maintenance import MaintenanceRunner, build_maintenance_steps
 from .options import PoolKind, WorkerSettings
-from .os_signals import OsSignals
+from .os_signals import ShutdownSignalHandler
 from .pools.base import Pool
 from .pools.processes import ProcessPool
 from .pools.spawn import ChildSettings, Wear, memory
 from .pools.threads import ThreadPool
-from .probes import Window
-from .reporter import Announcer
-from .service import Service
-from .watchdog import Pulse
+from .probes import MonitoringEndpoints
+from .reporter import Reporter
+from .service import ServiceThread
+from .watchdog import WatchdogClient
 
 EXIT_OK = 0
-EXIT_BROKEN = 1
-WATCH_SECONDS = 1.0
-LAST_WORDS_SECONDS = 5.0
-LAST_JOBS_SECONDS = 0.2
+EXIT_ERROR = 1
+SUPERVISE_INTERVAL_SECONDS = 1.0
+THREAD_JOIN_TIMEOUT_SECONDS = 5.0
+POOL_STOP_TIMEOUT_SECONDS = 0.2
 # As many as there are slots, but at least so many.
-FEWEST_LOST_THREADS = 10
+MIN_ABANDONED_THREAD_LIMIT = 10
 MEMORY_CHECK_SECONDS = 2.0
 # Warn if the worker reaches --max-memory sooner than this, because it would spend much of its time restarting.
 EARLY_RECYCLE_SECONDS = 60.0
@@ -56,169 +56,169 @@ class Worker:
     def __init__(self, settings: WorkerSettings) -> None:
         self.settings = settings
         self._stopping = threading.Event()
-        self._loop_service = Service(
-            "loop", name=settings.name("loop"), using=settings.using, lease=settings.lease, keeps=True
+        self._loop_service = ServiceThread(
+            "loop", name=settings.get_application_name("loop"), using=settings.using, lease=settings.lease, use_prepared_statements=True
         )
-        self._registry = Registry(self._loop_service.woken)
-        self._execution = Execution(settings.options, on_options=self._note_options)
-        self._pool, self._announcer = self._create_pool_and_announcer()
+        self._registry = LeaseRegistry(self._loop_service.wakeup)
+        self._executor = JobExecutor(settings.options, on_options=self._on_task_options)
+        self._pool, self._reporter = self._create_pool_and_reporter()
         self._loop = WorkerLoop(
             settings,
             service=self._loop_service,
             registry=self._registry,
             pool=self._pool,
-            execution=self._execution,
-            announcer=self._announcer,
+            executor=self._executor,
+            reporter=self._reporter,
             stopping=self._stopping,
-            wake_maintenance=lambda state: self._housekeeper.hurry(state),
+            wake_maintenance=lambda state: self._maintenance.wake(state),
         )
         self._heartbeat = Heartbeat(
             using=settings.using,
-            name=settings.name("heartbeat"),
+            name=settings.get_application_name("heartbeat"),
             lease=settings.lease,
-            beat_seconds=settings.beat.total_seconds(),
-            holdings=self._registry.holdings,
-            row=self._row,
-            on_cancelled=self._loop.listener.cancelled,
+            interval_seconds=settings.heartbeat_interval.total_seconds(),
+            get_jobs=self._registry.get_jobs,
+            get_worker_row=self._get_worker_row,
+            on_cancelled=self._loop.listener.notify_cancellation,
             on_drain=self.stop,
-            margins=self._registry.counting.renewals,
+            margins=self._registry.stats.renewals,
         )
-        self._housekeeper = Housekeeper(
+        self._maintenance = MaintenanceRunner(
             using=settings.using,
-            name=settings.name("maintenance"),
+            name=settings.get_application_name("maintenance"),
             lease=settings.lease,
-            turns=chores(
+            timers=build_maintenance_steps(
                 settings,
-                held=self._registry.keys,
-                counting=self._registry.counting,
-                hint=self._loop.listener.jobs,
-                has_room=self._loop.listener.room,
+                get_lease_keys=self._registry.keys,
+                stats=self._registry.stats,
+                on_jobs_ready=self._loop.listener.notify_jobs_ready,
+                on_limit_capacity=self._loop.listener.notify_limit_capacity,
             ),
         )
-        self._window = Window(
+        self._endpoints = MonitoringEndpoints(
             settings,
             loop=self._loop_service,
             is_stopping=self._stopping.is_set,
-            counting=self._registry.counting,
+            stats=self._registry.stats,
             free=lambda: self._pool.free,
         )
-        self._pulse = Pulse(worker=settings.id, lease=settings.lease, holdings=self._registry.holdings)
-        self._growth = Growth(settings.max_memory if settings.pool == PoolKind.THREADS else None)
-        self._is_shut: str | None = None  # a port that is taken, say
-        self._is_broken = False  # written by a thread that broke, read by the main one at the end
+        self._watchdog = WatchdogClient(worker=settings.id, lease=settings.lease, get_jobs=self._registry.get_jobs)
+        self._memory_monitor = MemoryMonitor(settings.max_memory if settings.pool == PoolKind.THREADS else None)
+        self._endpoint_error: str | None = None  # a port that is taken, say
+        self._has_failed = False  # written by a thread that broke, read by the main one at the end
 
-    def run(self, *, watched: bool = False, begun: Callable[[], object] = lambda: None) -> int:
+    def run(self, *, use_watchdog: bool = False, on_started: Callable[[], object] = lambda: None) -> int:
         """Work until stopped. The first SIGTERM or SIGINT drains; a second one leaves at once.
 
         `watched`: a process beside this one ends it if a job holds the interpreter; for a process of the worker's own.
         `begun` is called once signals are heard: whoever is told then may send one.
         """
         settings = self.settings
-        if (problem := self._window.open()) is not None:
-            self._is_shut = problem
-            return EXIT_BROKEN
+        if (problem := self._endpoints.open()) is not None:
+            self._endpoint_error = problem
+            return EXIT_ERROR
         slots = settings.concurrency if settings.pool == PoolKind.THREADS else 1
-        sessions = guarding(lease=settings.lease, name=settings.name("job"), slots=slots)
+        sessions = guarding(lease=settings.lease, name=settings.get_application_name("job"), slots=slots)
         reuse = IDLE_CONNECTIONS.reusing(
-            name=settings.name("job"), slots=slots, enabled=settings.options.reuse_connections
+            name=settings.get_application_name("job"), slots=slots, enabled=settings.options.reuse_connections
         )
-        with OsSignals() as os_signals, sessions, reuse:
-            begun()
-            self._window.start(self._guard)
-            over = threading.Event()
-            if watched:
-                self._pulse.start(lambda run: lambda: self._guard("watchdog", run))
-            beside: list[Heartbeat | Housekeeper | Announcer]
-            beside = [self._heartbeat, self._housekeeper, self._announcer]
-            for each in beside:
-                each.service.start(self._beside_the_loop(each.service.role, each.run))
-            self._loop_service.start(lambda: self._run_loop(over, os_signals))
+        with ShutdownSignalHandler() as os_signals, sessions, reuse:
+            on_started()
+            self._endpoints.start(self._run_or_stop_worker)
+            loop_finished = threading.Event()
+            if use_watchdog:
+                self._watchdog.start(lambda run: lambda: self._run_or_stop_worker("watchdog", run))
+            components: list[Heartbeat | MaintenanceRunner | Reporter]
+            components = [self._heartbeat, self._maintenance, self._reporter]
+            for component in components:
+                component.service.start(self._make_thread_target(component.service.role, component.run))
+            self._loop_service.start(lambda: self._run_loop(loop_finished, os_signals))
             self._pool.start()
-            self._watch(over, os_signals)
-            self._join([self._loop_service], os_signals)  # it pokes the signals once more
+            self._supervise(loop_finished, os_signals)
+            self._join_threads([self._loop_service], os_signals)  # it pokes the signals once more
             self._heartbeat.stop()
-            self._housekeeper.stop()
-            self._join([self._heartbeat.service, self._housekeeper.service], os_signals)
-            self._window.stop()
-            self._announcer.stop()  # after these, whose signals it sends
-            self._pool.stop(timeout=LAST_JOBS_SECONDS)
-            self._join([self._announcer.service, *self._window.services], os_signals)
-            if not self.has_stragglers:  # one might hold the interpreter now; the caller leaves at once then
-                self._pulse.stop()
-                self._join([self._pulse.service], os_signals)
-        return EXIT_BROKEN if self._is_broken or self.fatal else EXIT_OK
+            self._maintenance.stop()
+            self._join_threads([self._heartbeat.service, self._maintenance.service], os_signals)
+            self._endpoints.stop()
+            self._reporter.stop()  # after these, whose signals it sends
+            self._pool.stop(timeout=POOL_STOP_TIMEOUT_SECONDS)
+            self._join_threads([self._reporter.service, *self._endpoints.services], os_signals)
+            if not self.has_running_jobs:  # one might hold the interpreter now; the caller leaves at once then
+                self._watchdog.stop()
+                self._join_threads([self._watchdog.service], os_signals)
+        return EXIT_ERROR if self._has_failed or self.startup_error else EXIT_OK
 
     def stop(self) -> None:
         """Ask the worker to stop: claim nothing more, drain, give back the rest."""
         self._loop.stop()
 
     @property
-    def fatal(self) -> str | None:
+    def startup_error(self) -> str | None:
         """Why the worker could not start, for the person who started it."""
-        return self._is_shut or self._loop.fatal
+        return self._endpoint_error or self._loop.startup_error
 
     @property
-    def has_stragglers(self) -> bool:
+    def has_running_jobs(self) -> bool:
         """Whether a job is still running in a thread although its lease was given back."""
         return self._pool.is_busy
 
     @property
     def urls(self) -> list[str]:
         """Where it answers; for whoever is told that it has begun."""
-        return self._window.urls
+        return self._endpoints.urls
 
-    def _create_pool_and_announcer(self) -> tuple[Pool, Announcer]:
+    def _create_pool_and_reporter(self) -> tuple[Pool, Reporter]:
         """Create the pool that `--pool` selects. In a process pool, children send the signals for finished jobs."""
         settings = self.settings
-        name = settings.name("reporter")
+        name = settings.get_application_name("reporter")
         if settings.pool != PoolKind.PROCESSES:
             return ThreadPool(
                 settings.concurrency,
-                execution=self._execution,
-                ended=self._registry.end,
-                name=settings.name("job"),
-                guard=self._guard,
-            ), Announcer(name=name)
+                execution=self._executor,
+                ended=self._registry.submit_outcome,
+                name=settings.get_application_name("job"),
+                guard=self._run_or_stop_worker,
+            ), Reporter(name=name)
         children = ProcessPool(
             settings.concurrency,
             child=ChildSettings(
                 using=settings.using,
                 backend=settings.backend,
-                name=settings.name("job"),
+                name=settings.get_application_name("job"),
                 lease=settings.lease,
                 names={alias: str(connections.settings[alias]["NAME"]) for alias in connections},
                 shown=shown(),
             ),
-            execution=self._execution,
-            ended=self._registry.end,
-            on_options=self._note_options,
-            wake=self._loop_service.woken.set,
+            execution=self._executor,
+            ended=self._registry.submit_outcome,
+            on_options=self._on_task_options,
+            wake=self._loop_service.wakeup.set,
             wear=Wear(memory=settings.max_memory, tasks=settings.max_tasks_per_child),
-            guard=self._guard,
+            guard=self._run_or_stop_worker,
         )
-        return children, Announcer(name=name, hand_over=children.announce)
+        return children, Reporter(name=name, delegate=children.announce)
 
-    def _run_loop(self, over: threading.Event, os_signals: OsSignals) -> None:
-        SENT_BY.set(self._announcer.send)
+    def _run_loop(self, loop_finished: threading.Event, os_signals: ShutdownSignalHandler) -> None:
+        SENT_BY.set(self._reporter.send)
         try:
-            self._guard("loop", self._loop.run)
+            self._run_or_stop_worker("loop", self._loop.run)
         finally:
             self._loop.first_iteration_done.set()
-            over.set()
-            os_signals.poke()  # no other thread does: one that outlives `run` would write into a pipe that is closed
+            loop_finished.set()
+            os_signals.wake()  # no other thread does: one that outlives `run` would write into a pipe that is closed
 
-    def _beside_the_loop(self, role: str, run: Callable[[], None]) -> Callable[[], None]:
+    def _make_thread_target(self, role: str, run: Callable[[], None]) -> Callable[[], None]:
         """Return the body of a thread that begins once the loop has tried the database, and said what is wrong."""
 
-        def body() -> None:
-            SENT_BY.set(None if role == "reporter" else self._announcer.send)
+        def target() -> None:
+            SENT_BY.set(None if role == "reporter" else self._reporter.send)
             self._loop.first_iteration_done.wait()
-            if not self.fatal:
-                self._guard(role, run)
+            if not self.startup_error:
+                self._run_or_stop_worker(role, run)
 
-        return body
+        return target
 
-    def _guard(self, role: str, run: Callable[[], None]) -> None:
+    def _run_or_stop_worker(self, role: str, run: Callable[[], None]) -> None:
         try:
             run()
         except BaseException:
@@ -228,58 +228,58 @@ class Worker:
                 exc_info=True,
                 extra=about("worker_crashed"),
             )
-            self._is_broken = True
+            self._has_failed = True
             self.stop()
 
-    def _watch(self, over: threading.Event, os_signals: OsSignals) -> None:
-        asked = False
-        while not over.is_set():
-            patience = self._heartbeat.patience
-            os_signals.wait(min(patience / 4, WATCH_SECONDS))
-            if os_signals.has_come and not asked:
-                asked = True
-                os_signals.let_echo_pass()
+    def _supervise(self, loop_finished: threading.Event, os_signals: ShutdownSignalHandler) -> None:
+        stop_requested = False
+        while not loop_finished.is_set():
+            heartbeat_timeout = self._heartbeat.stuck_timeout
+            os_signals.wait(min(heartbeat_timeout / 4, SUPERVISE_INTERVAL_SECONDS))
+            if os_signals.received and not stop_requested:
+                stop_requested = True
+                os_signals.wait_for_duplicate_signals()
                 self.stop()  # first: nobody may read the log, and then its write does not return
                 logger.info(
                     "Stopping: no new jobs, at most %s for running ones; a second signal leaves at once",
                     self.settings.shutdown_timeout,
                     extra=about("stopping"),
                 )
-            self._heed_second(os_signals)
-            self._leave_if_threads_are_lost()
-            if self._growth.is_enough(jobs=self._loop.claimed):
-                self._loop.retire()
-            self._loop.cut_if_stuck()
-            self._heartbeat.service.cut_if_stuck(patience)
-            self._housekeeper.service.cut_if_stuck()
-            for holding in self._registry.holdings():
-                holding.look_if_stuck()
-                if holding.is_found_ended:
-                    self._loop_service.woken.set()
+            self._exit_on_second_signal(os_signals)
+            self._enforce_abandoned_thread_limit()
+            if self._memory_monitor.should_recycle(jobs=self._loop.claimed):
+                self._loop.stop_without_timeout()
+            self._loop.disconnect_if_stuck()
+            self._heartbeat.service.disconnect_if_stuck(heartbeat_timeout)
+            self._maintenance.service.disconnect_if_stuck()
+            for job in self._registry.get_jobs():
+                job.look_if_stuck()
+                if job.is_found_ended:
+                    self._loop_service.wakeup.set()
 
-    def _leave_if_threads_are_lost(self) -> None:
+    def _enforce_abandoned_thread_limit(self) -> None:
         """Drain and fail once too many jobs that were given up keep their threads, which end with the process only."""
-        lost = self._pool.tend_lost()
-        most = max(FEWEST_LOST_THREADS, self.settings.concurrency)
-        if len(lost) >= most and not self._is_broken:
+        abandoned = self._pool.tend_lost()
+        limit = max(MIN_ABANDONED_THREAD_LIMIT, self.settings.concurrency)
+        if len(abandoned) >= limit and not self._has_failed:
             logger.error(
                 "%s threads are lost to jobs that were given up and never came back (%s): "
                 "leaving with exit code %s, for a new worker to take over",
-                *(len(lost), ", ".join(sorted(set(lost))), EXIT_BROKEN),
+                *(len(abandoned), ", ".join(sorted(set(abandoned))), EXIT_ERROR),
                 extra=about("threads_lost"),
             )
-            self._is_broken = True
+            self._has_failed = True
             self.stop()
 
-    def _join(self, services: list[Service], os_signals: OsSignals) -> None:
+    def _join_threads(self, services: list[ServiceThread], os_signals: ShutdownSignalHandler) -> None:
         """Wait for the last words of the threads, which a frozen database session could hold up."""
-        deadline = time.monotonic() + LAST_WORDS_SECONDS
+        deadline = time.monotonic() + THREAD_JOIN_TIMEOUT_SECONDS
         for thread in [service.thread for service in services if service.thread is not None]:
             while thread.is_alive() and time.monotonic() < deadline:
                 thread.join(0.1)
-                self._heed_second(os_signals)
+                self._exit_on_second_signal(os_signals)
 
-    def _heed_second(self, os_signals: OsSignals) -> None:
+    def _exit_on_second_signal(self, os_signals: ShutdownSignalHandler) -> None:
         if os_signals.count > 1 and os_signals.last is not None:
             logger.warning(
                 "A second signal: leaving at once; jobs that run again once their leases expire: %s",
@@ -289,14 +289,14 @@ class Worker:
             logging.shutdown()
             os._exit(128 + os_signals.last)
 
-    def _note_options(self, holding: Holding) -> None:
-        if holding.lease.duration != self.settings.lease:
-            self._pulse.nudge()
-            self._heartbeat.nudge()
-        if holding.run.timeout is not None:
-            self._loop_service.woken.set()  # it looks after the time limit from now on
+    def _on_task_options(self, job: Holding) -> None:
+        if job.lease.duration != self.settings.lease:
+            self._watchdog.wake()
+            self._heartbeat.wake()
+        if job.run.timeout is not None:
+            self._loop_service.wakeup.set()  # it looks after the time limit from now on
 
-    def _row(self) -> dict[str, Any]:
+    def _get_worker_row(self) -> dict[str, Any]:
         return {
             "id": self.settings.id,
             "host": socket.gethostname(),
@@ -309,29 +309,29 @@ class Worker:
         }
 
 
-class Growth:
+class MemoryMonitor:
     """Looks now and then at the memory of this process; never at a job's expense."""
 
-    def __init__(self, most: int | None) -> None:
-        self._wear = Wear(memory=most)
-        self._born_at = self._looked_at = time.monotonic()
-        self._is_over = most is None
+    def __init__(self, limit: int | None) -> None:
+        self._limits = Wear(memory=limit)
+        self._started_at = self._checked_at = time.monotonic()
+        self._is_disabled = limit is None
 
-    def is_enough(self, *, jobs: int) -> bool:
+    def should_recycle(self, *, jobs: int) -> bool:
         """Return, once, that the process is to be replaced after `jobs` jobs, and say so in the log."""
         now = time.monotonic()
-        if self._is_over or now - self._looked_at < MEMORY_CHECK_SECONDS:
+        if self._is_disabled or now - self._checked_at < MEMORY_CHECK_SECONDS:
             return False
-        self._looked_at = now
-        why = self._wear.of(memory=memory(), tasks=jobs)
-        if why is None:
+        self._checked_at = now
+        reason = self._limits.of(memory=memory(), tasks=jobs)
+        if reason is None:
             return False
-        self._is_over = True
-        lived = now - self._born_at
-        is_early = lived < EARLY_RECYCLE_SECONDS
+        self._is_disabled = True
+        age = now - self._started_at
+        is_early = age < EARLY_RECYCLE_SECONDS
         (logger.warning if is_early else logger.info)(
             "Leaving for a new worker to take over, with exit code 0, after the running jobs: %s%s",
-            *(why, f"; it came to that in {lived:.0f} s: raise it" if is_early else ""),
+            *(reason, f"; it came to that in {age:.0f} s: raise it" if is_early else ""),
             extra=about("recycled"),
         )
         return True

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from .. import constants
 from ..conf import Options
 
-SLOWEST_RECLAIM_SECONDS = 3.0
+MAX_RECLAIM_INTERVAL_SECONDS = 3.0
 
 
 class PoolKind(StrEnum):
@@ -35,13 +35,13 @@ class Address(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-def worker_id(name: str | None = None) -> str:
+def generate_worker_id(name: str | None = None) -> str:
     """Return an id that no other run of any process has: `name` (or host and pid) and a random suffix.
 
     The suffix is what makes the id prove that a claim was this process's own.
     """
-    stem = name or f"{socket.gethostname()[:20]}-{os.getpid()}"
-    return f"{stem}-{secrets.token_hex(4)}"
+    prefix = name or f"{socket.gethostname()[:20]}-{os.getpid()}"
+    return f"{prefix}-{secrets.token_hex(4)}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,7 +51,7 @@ class WorkerSettings:
     using: str
     options: Options
     backend: str = "default"
-    id: str = field(default_factory=worker_id)
+    id: str = field(default_factory=generate_worker_id)
     queues: Sequence[str] | None = None
     excluded: frozenset[str] = frozenset()
     concurrency: int = constants.CONCURRENCY.default
@@ -70,15 +70,15 @@ class WorkerSettings:
     metrics_port: Address | None = None
 
     @property
-    def beat(self) -> timedelta:
+    def heartbeat_interval(self) -> timedelta:
         """Time between renewals: HEARTBEAT_INTERVAL, but never more than a third of this worker's lease."""
         return min(self.options.beat, self.lease / 3)
 
     @property
     def reclaim_seconds(self) -> float:
         """How often to look for expired leases: four times in a lease, but often enough for long ones."""
-        return min(self.lease.total_seconds() / 4, SLOWEST_RECLAIM_SECONDS)
+        return min(self.lease.total_seconds() / 4, MAX_RECLAIM_INTERVAL_SECONDS)
 
-    def name(self, role: str) -> str:
+    def get_application_name(self, role: str) -> str:
         """Return what a session of this worker says it is, in `application_name`."""
         return f"pgqueue {self.id} {role}"

@@ -23,7 +23,7 @@ from weakref import WeakSet
 from ..log import about, logger
 from ..monitoring.stats import StatsCollector
 from .options import Address, WorkerSettings
-from .service import Service
+from .service import ServiceThread
 
 METRICS_PATH = "/metrics"
 
@@ -39,48 +39,48 @@ ACCEPT_RETRY_SECONDS = 0.2
 CLIENT_TIMEOUT_SECONDS = 10.0
 
 # A process forked by a job must close these sockets, or it would keep a restarted worker from using the ports.
-_OPEN_SERVERS: WeakSet[Server] = WeakSet()
+_OPEN_SERVERS: WeakSet[ProbeServer] = WeakSet()
 
 
-class Window:
+class MonitoringEndpoints:
     """The ports and health file that the worker's options enable. `free` returns the number of idle slots."""
 
     def __init__(
         self,
         settings: WorkerSettings,
         *,
-        loop: Service,
+        loop: ServiceThread,
         is_stopping: Callable[[], bool],
-        counting: StatsCollector,
+        stats: StatsCollector,
         free: Callable[[], int],
     ) -> None:
-        health = Health(loop, interval=settings.interval, is_stopping=is_stopping)
+        health = HealthCheck(loop, interval=settings.interval, is_stopping=is_stopping)
         self._file = None if settings.health_file is None else HealthFile(settings.health_file, health)
-        pages: defaultdict[Address, Pages] = defaultdict(dict)
+        routes: defaultdict[Address, Routes] = defaultdict(dict)
         if settings.health_port is not None:
-            pages[settings.health_port] |= {
-                "/healthz": lambda _: _reply(health.live()),
-                "/readyz": lambda _: _reply(health.ready()),
+            routes[settings.health_port] |= {
+                "/healthz": lambda _: _build_health_response(health.check_liveness()),
+                "/readyz": lambda _: _build_health_response(health.check_readiness()),
             }
         if settings.metrics_port is not None:
             # Late: nobody else needs `prometheus_client`, and it takes up to 100 ms of a start.
             from ..monitoring.prometheus import WorkerMetrics, render_metrics
 
-            metrics = WorkerMetrics(counting, slots=settings.concurrency, free=free)
-            pages[settings.metrics_port][METRICS_PATH] = lambda accept: Reply(
+            metrics = WorkerMetrics(stats, slots=settings.concurrency, free=free)
+            routes[settings.metrics_port][METRICS_PATH] = lambda accept: ProbeResponse(
                 200, *render_metrics(metrics, accept=accept)
             )
-        self._pages = pages
-        self._servers: list[Server] = []
-        self.services: list[Service] = []
+        self._routes = routes
+        self._servers: list[ProbeServer] = []
+        self.services: list[ServiceThread] = []
 
     def open(self) -> str | None:
         """Bind the ports and create the health file. Return an error message on failure."""
         with ExitStack() as stack:
             servers = []
-            for address, pages in self._pages.items():
+            for address, routes in self._routes.items():
                 try:
-                    servers.append(stack.enter_context(Server(address, pages)))
+                    servers.append(stack.enter_context(ProbeServer(address, routes)))
                 except OSError as error:
                     return f"cannot listen on {address}: {error.strerror}"
             if self._file is not None:
@@ -95,11 +95,11 @@ class Window:
     @property
     def urls(self) -> list[str]:
         """The URLs of the endpoints. Empty until `open()` succeeds."""
-        return [f"http://{server.address}{path}" for server in self._servers for path in server.pages]
+        return [f"http://{server.address}{path}" for server in self._servers for path in server.routes]
 
     def start(self, guard: Callable[[str, Callable[[], None]], None]) -> None:
         """Start a thread for each port and for the health file. `guard` runs each thread's body."""
-        probes: list[Server | HealthFile | None] = [*self._servers, self._file]
+        probes: list[ProbeServer | HealthFile | None] = [*self._servers, self._file]
         for probe in filter(None, probes):
             probe.service.start(partial(guard, probe.service.role, probe.run))
             self.services.append(probe.service)
@@ -110,62 +110,62 @@ class Window:
             service.stop()
 
 
-def _reply(answer: Answer) -> Reply:
-    return Reply(200 if answer.is_good else 503, f"{answer.text}\n".encode())
+def _build_health_response(result: HealthResult) -> ProbeResponse:
+    return ProbeResponse(200 if result.is_ok else 503, f"{result.text}\n".encode())
 
 
-class Answer(NamedTuple):
+class HealthResult(NamedTuple):
     """Whether all is well, and in a few words why."""
 
-    is_good: bool
+    is_ok: bool
     text: str
 
 
-class Health:
+class HealthCheck:
     """Judges the worker by its loop, which claims and ends all jobs: by when that has last come round.
 
     A worker whose database is away is alive, for it tries again, and a restart mends nothing; but it is not ready.
     """
 
-    def __init__(self, loop: Service, *, interval: timedelta, is_stopping: Callable[[], bool]) -> None:
+    def __init__(self, loop: ServiceThread, *, interval: timedelta, is_stopping: Callable[[], bool]) -> None:
         self._loop = loop
-        self._longest = interval + STUCK_AFTER
+        self._stuck_after = interval + STUCK_AFTER
         self._is_stopping = is_stopping
 
-    def live(self) -> Answer:
+    def check_liveness(self) -> HealthResult:
         """Return whether the loop comes round; if not, only a restart helps."""
-        silence = timedelta(seconds=time.monotonic() - self._loop.turned_at)
-        if silence > self._longest:
-            return Answer(False, f"the loop has been stuck for {silence.total_seconds():.0f} s")
-        ready = self.ready()
-        return Answer(True, "ok" if ready.is_good else f"ok, but {ready.text}")
+        elapsed = timedelta(seconds=time.monotonic() - self._loop.last_attempt_at)
+        if elapsed > self._stuck_after:
+            return HealthResult(False, f"the loop has been stuck for {elapsed.total_seconds():.0f} s")
+        ready = self.check_readiness()
+        return HealthResult(True, "ok" if ready.is_ok else f"ok, but {ready.text}")
 
-    def ready(self) -> Answer:
+    def check_readiness(self) -> HealthResult:
         """Return whether it takes jobs."""
         if self._is_stopping():
-            return Answer(False, "it stops: no new jobs")
+            return HealthResult(False, "it stops: no new jobs")
         if self._loop.failures:
-            return Answer(
+            return HealthResult(
                 False, "the database does not answer, or refuses what a worker must do; it tries again"
             )
-        if not self._loop.has_worked:
-            return Answer(False, "it has not reached the database yet")
-        return Answer(True, "ok")
+        if not self._loop.has_succeeded:
+            return HealthResult(False, "it has not reached the database yet")
+        return HealthResult(True, "ok")
 
 
 class HealthFile:
     """Touches a file while the worker is alive. This needs its own thread, because disk access can block."""
 
-    def __init__(self, path: Path, health: Health) -> None:
-        self.service = Service("health")
+    def __init__(self, path: Path, health: HealthCheck) -> None:
+        self.service = ServiceThread("health")
         self.path = path
         self._health = health
-        self._is_refused = False
+        self._has_logged_error = False
 
     def run(self) -> None:
         """Touch the file until stopped, then delete it; the body of the thread."""
         while not self.service.stopping:
-            if self._health.live().is_good:
+            if self._health.check_liveness().is_ok:
                 self._touch(self.path)
             self.service.wait(TOUCH_SECONDS)
         with suppress(OSError):
@@ -174,10 +174,10 @@ class HealthFile:
     def _touch(self, path: Path) -> None:
         try:
             path.touch()
-            self._is_refused = False
+            self._has_logged_error = False
         except OSError as error:
-            if not self._is_refused:
-                self._is_refused = True
+            if not self._has_logged_error:
+                self._has_logged_error = True
                 logger.warning(
                     "The health file %s cannot be written (%s): who looks at its age takes this worker for dead",
                     *(path, error.strerror),
@@ -185,7 +185,7 @@ class HealthFile:
                 )
 
 
-class Reply(NamedTuple):
+class ProbeResponse(NamedTuple):
     """What a page says."""
 
     status: int
@@ -194,22 +194,22 @@ class Reply(NamedTuple):
 
 
 # Given what the client accepts.
-Page = Callable[[str], Reply]
-Pages = dict[str, Page]
+Endpoint = Callable[[str], ProbeResponse]
+Routes = dict[str, Endpoint]
 
 
-class Server(ThreadingTCPServer):
+class ProbeServer(ThreadingTCPServer):
     """An HTTP server for one port. Unlike `http.server.HTTPServer`, it does no reverse DNS lookup at startup."""
 
     allow_reuse_address = True
     daemon_threads = True
     request_queue_size = 64
 
-    def __init__(self, address: Address, pages: Pages) -> None:
-        self.pages = pages
-        self.service = Service("ports")
+    def __init__(self, address: Address, routes: Routes) -> None:
+        self.routes = routes
+        self.service = ServiceThread("ports")
         self.address_family, _, _, _, resolved = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0]
-        super().__init__(resolved[:2], Handler)  # type: ignore[arg-type]
+        super().__init__(resolved[:2], ProbeRequestHandler)  # type: ignore[arg-type]
         self.socket.settimeout(STOP_CHECK_SECONDS)
         _OPEN_SERVERS.add(self)
 
@@ -236,36 +236,36 @@ class Server(ThreadingTCPServer):
         """Ignore clients that disconnect early. `Handler` logs errors in the endpoints."""
 
 
-class Handler(BaseHTTPRequestHandler):
+class ProbeRequestHandler(BaseHTTPRequestHandler):
     """Answers one request."""
 
-    server: Server
+    server: ProbeServer
     server_version = "pgqueue"
     sys_version = ""
     timeout = CLIENT_TIMEOUT_SECONDS
 
     def do_GET(self) -> None:
         """Send a page."""
-        reply = self._reply()
-        self.send_response(reply.status)
-        self.send_header("Content-Type", reply.content_type)
-        self.send_header("Content-Length", str(len(reply.text)))
+        response = self._get_response()
+        self.send_response(response.status)
+        self.send_header("Content-Type", response.content_type)
+        self.send_header("Content-Length", str(len(response.text)))
         self.send_header("Cache-Control", "no-store")
         self.end_headers()
         if self.command != "HEAD":
-            self.wfile.write(reply.text)
+            self.wfile.write(response.text)
 
     do_HEAD = do_GET
 
-    def _reply(self) -> Reply:
-        page = self.server.pages.get(self.path.partition("?")[0])
-        if page is None:
-            return Reply(404, f"There is {' and '.join(self.server.pages)}\n".encode())
+    def _get_response(self) -> ProbeResponse:
+        endpoint = self.server.routes.get(self.path.partition("?")[0])
+        if endpoint is None:
+            return ProbeResponse(404, f"There is {' and '.join(self.server.routes)}\n".encode())
         try:
-            return page(self.headers.get("Accept", ""))
+            return endpoint(self.headers.get("Accept", ""))
         except Exception:
             logger.exception("The page %s could not be made", self.path, extra=about("endpoint_failed"))
-            return Reply(500, b"This page could not be made; the worker's log says why\n")
+            return ProbeResponse(500, b"This page could not be made; the worker's log says why\n")
 
     def log_message(self, format: str, *args: Any) -> None:
         """Write no line for each request."""

@@ -21,65 +21,65 @@ from pathlib import Path
 
 from ..jobs.lease import Holding
 from ..log import about, logger
-from .service import Service
+from .service import ServiceThread
 
-PULSE_SECONDS = 0.5
-SHORTEST_ALLOWANCE = timedelta(seconds=3)
-WATCHER = Path(__file__).with_name("watchdog_process.py")
+PING_INTERVAL_SECONDS = 0.5
+MIN_STALL_TIMEOUT = timedelta(seconds=3)
+WATCHDOG_SCRIPT = Path(__file__).with_name("watchdog_process.py")
 
 
-class Pulse:
+class WatchdogClient:
     """Starts the watcher, and writes into its pipe, twice a second, for how long there may be silence, and who writes.
 
     Its thread waits for nothing but time, so that only a job which holds the interpreter stops it. The allowance is
     the longest lease that is held: up to then the heartbeat could still renew it, after it every lease is lost.
     """
 
-    def __init__(self, *, worker: str, lease: timedelta, holdings: Callable[[], list[Holding]]) -> None:
-        self.service = Service("watchdog")
+    def __init__(self, *, worker: str, lease: timedelta, get_jobs: Callable[[], list[Holding]]) -> None:
+        self.service = ServiceThread("watchdog")
         self._worker = worker
         self._lease = lease
-        self._holdings = holdings
-        self._watcher: subprocess.Popen[bytes] | None = None  # the thread's own, once that runs
+        self._get_jobs = get_jobs
+        self._process: subprocess.Popen[bytes] | None = None  # the thread's own, once that runs
 
-    def start(self, guarded: Callable[[Callable[[], None]], Callable[[], None]]) -> None:
+    def start(self, wrap_target: Callable[[Callable[[], None]], Callable[[], None]]) -> None:
         """Start the watcher and the thread, whose body is `guarded`; where there can be no watcher, say so."""
-        if (problem := self._start_watcher()) is not None:
+        if (problem := self._start_process()) is not None:
             logger.warning(
                 "No process watches over this worker (%s): one job that holds the interpreter can freeze it",
                 problem,
                 extra=about("watchdog_unavailable"),
             )
             return
-        let_abort_show_stacks(is_first=os.getpid() == 1)
-        self.service.start(guarded(self.run))
+        enable_stack_dump_on_abort(is_pid_1=os.getpid() == 1)
+        self.service.start(wrap_target(self.run))
 
     def run(self) -> None:
         """Write until stopped; the body of the thread."""
         try:
-            while not self.service.stopping and self._beat():
-                self.service.wait(PULSE_SECONDS)
+            while not self.service.stopping and self._send_ping():
+                self.service.wait(PING_INTERVAL_SECONDS)
         finally:
-            self._end_watcher()
+            self._stop_process()
 
-    def nudge(self) -> None:
+    def wake(self) -> None:
         """Write now: a job has a lease of its own, and may be about to hold the interpreter."""
-        self.service.woken.set()
+        self.service.wakeup.set()
 
     def stop(self) -> None:
         """End the thread and the watcher."""
         self.service.stop()
 
     @property
-    def _allowance(self) -> timedelta:
-        held = (holding.lease.duration for holding in self._holdings())
-        return max(SHORTEST_ALLOWANCE, self._lease, *held)
+    def _stall_timeout(self) -> timedelta:
+        durations = (job.lease.duration for job in self._get_jobs())
+        return max(MIN_STALL_TIMEOUT, self._lease, *durations)
 
-    def _beat(self) -> bool:
-        assert self._watcher and self._watcher.stdin
-        said = f"{self._allowance.total_seconds()} {threading.get_native_id()}\n"
+    def _send_ping(self) -> bool:
+        assert self._process and self._process.stdin
+        message = f"{self._stall_timeout.total_seconds()} {threading.get_native_id()}\n"
         try:
-            os.write(self._watcher.stdin.fileno(), said.encode())
+            os.write(self._process.stdin.fileno(), message.encode())
         except BlockingIOError:
             return True  # the pipe is full: the watcher is stopped, and counts nothing then
         except OSError:
@@ -89,16 +89,16 @@ class Pulse:
             return False
         return True
 
-    def _start_watcher(self) -> str | None:
+    def _start_process(self) -> str | None:
         """Return what is in the way, if anything is."""
-        if (problem := what_hides_threads()) is not None:
+        if (problem := check_proc_filesystem()) is not None:
             return problem
-        if not (sys.executable and WATCHER.is_file()) or getattr(sys, "frozen", False):
+        if not (sys.executable and WATCHDOG_SCRIPT.is_file()) or getattr(sys, "frozen", False):
             return "there is no Python to run a script with"
         try:
-            self._watcher = subprocess.Popen(
+            self._process = subprocess.Popen(
                 # No `site`, no environment of Python's: it starts in 10 ms and stays small.
-                [sys.executable, "-I", "-S", str(WATCHER), str(os.getpid()), self._worker],
+                [sys.executable, "-I", "-S", str(WATCHDOG_SCRIPT), str(os.getpid()), self._worker],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 stderr=None if sys.__stderr__ is not None else subprocess.DEVNULL,
@@ -108,19 +108,19 @@ class Pulse:
             )
         except OSError as error:
             return str(error)
-        assert self._watcher.stdin
-        os.set_blocking(self._watcher.stdin.fileno(), False)
+        assert self._process.stdin
+        os.set_blocking(self._process.stdin.fileno(), False)
         return None
 
-    def _end_watcher(self) -> None:
-        watcher = self._watcher
-        assert watcher and watcher.stdin
-        watcher.kill()  # its pipe's end alone would not do: a process that a job forked may have that too
-        watcher.stdin.close()
-        watcher.wait()  # the worker does not wait for this thread for ever
+    def _stop_process(self) -> None:
+        process = self._process
+        assert process and process.stdin
+        process.kill()  # its pipe's end alone would not do: a process that a job forked may have that too
+        process.stdin.close()
+        process.wait()  # the worker does not wait for this thread for ever
 
 
-def what_hides_threads() -> str | None:
+def check_proc_filesystem() -> str | None:
     """Return why the watcher would not find this process's threads in /proc, or not how often one has woken."""
     try:
         if os.readlink("/proc/self") != str(os.getpid()):
@@ -132,13 +132,13 @@ def what_hides_threads() -> str | None:
     return None
 
 
-def let_abort_show_stacks(*, is_first: bool) -> None:
+def enable_stack_dump_on_abort(*, is_pid_1: bool) -> None:
     """Let SIGABRT write the stacks of all threads to stderr, and end the process, without the interpreter.
 
     `is_first`: process 1, as in a container, for which the kernel ignores a signal that has no handler, and so that
     of the abort too: the handler below faulthandler's is then `_exit`, and the exit code the signal's number.
     """
-    if is_first:
+    if is_pid_1:
         faulthandler.disable()  # or it would have noted another handler below its own
         with suppress(OSError, AttributeError):  # no such C library
             libc = ctypes.CDLL(None)

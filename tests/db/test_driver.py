@@ -187,13 +187,13 @@ def keeping(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.fixture
 def run(keeping: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Task], None]]:
     """Give a function that lets one warm worker run a job."""
-    monkeypatch.setattr(executor, "CONFLICT_SECONDS", (0.0, 0.01))
+    monkeypatch.setattr(executor, "CONFLICT_DELAY_SECONDS", (0.0, 0.01))
     worker = Worker(WorkerSettings(using="default", options=Options(), concurrency=1, listen=False))
     running = InThread(worker.run)
 
     def run(each: Task) -> None:
         each.enqueue()
-        worker._loop.listener.jobs()
+        worker._loop.listener.notify_jobs_ready()
         until(lambda: not Job.objects.unfinished().exists(), f"{each.name} is done", within=PATIENCE)
 
     yield run

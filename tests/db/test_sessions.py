@@ -15,7 +15,7 @@ from django_pgqueue.db import sessions
 from django_pgqueue.db.connections import replace, server_process
 from django_pgqueue.db.errors import is_outage
 from django_pgqueue.db.sessions import ALIVE, OPENED_BY, Sessions, end_predecessor, guarding, guards, silence
-from django_pgqueue.worker.service import Service
+from django_pgqueue.worker.service import ServiceThread
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -107,10 +107,10 @@ def test_what_the_server_does_not_know_is_left_out_and_the_rest_is_set() -> None
     assert show("client_connection_check_interval") == "3s"
 
 
-def opened(service: Service) -> dict[str, str]:
+def opened(service: ServiceThread) -> dict[str, str]:
     own = connections["default"]
     seen = {}
-    with service.session():
+    with service.connection_scope():
         assert (
             service.attempt(
                 lambda: seen.update(
@@ -130,7 +130,7 @@ def test_a_session_of_the_workers_own_may_be_idle_whatever_the_server_says_of_ot
     with connection.cursor() as cursor:
         cursor.execute(f"ALTER DATABASE \"{database}\" SET idle_session_timeout = '1min'")
     try:
-        seen = opened(Service("tester", name="pgqueue w tester", using="default", lease=LEASE))
+        seen = opened(ServiceThread("tester", name="pgqueue w tester", using="default", lease=LEASE))
         assert seen["idle_session_timeout"] == "0"
     finally:
         with connection.cursor() as cursor:
@@ -146,7 +146,7 @@ def test_a_session_of_the_workers_own_may_not_be_left_in_a_transaction_and_a_str
         cursor.execute(f'ALTER DATABASE "{database}" SET {IDLE} = %s', [configured])
     try:
         assert (
-            opened(Service("tester", name="pgqueue w tester", using="default", lease=LEASE))[IDLE] == expected
+            opened(ServiceThread("tester", name="pgqueue w tester", using="default", lease=LEASE))[IDLE] == expected
         )
     finally:
         with connection.cursor() as cursor:
@@ -155,11 +155,11 @@ def test_a_session_of_the_workers_own_may_not_be_left_in_a_transaction_and_a_str
 
 def test_a_session_left_in_a_transaction_is_ended_and_its_rows_are_free_again() -> None:
     with mock.patch.object(sessions, "SHORTEST_SILENCE", timedelta(seconds=1)):
-        service = Service(
+        service = ServiceThread(
             "tester", name="pgqueue w tester", using="default", lease=timedelta(milliseconds=100)
         )
         own = connections["default"]
-        with service.session():
+        with service.connection_scope():
 
             def leave_it_open() -> None:
                 with connections["default"].cursor() as cursor:

@@ -15,7 +15,7 @@ from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.jobs import fence
 from django_pgqueue.jobs import finish as jobs_finish
 from django_pgqueue.models import Failure, Job, Rejection
-from django_pgqueue.worker.executor import Execution
+from django_pgqueue.worker.executor import JobExecutor
 from testproject.shop.models import Order
 from tests.support.holding import bad_line, context_of, holding_of
 from tests.support.tools import at_once, backend_pid, claim_one, new_job, reclaimed, row, session
@@ -254,7 +254,7 @@ def ending_of(one, *args):
     """Run a task as a worker does, and send its ending as a worker does."""
     one.enqueue(*args)
     holding = holding_of(claim_one("A"))
-    ending = Execution(Options(), on_options=lambda _: None).run(holding)
+    ending = JobExecutor(Options(), on_options=lambda _: None).run(holding)
     if ending is not None:
         with transaction.atomic():
             accepted = jobs_finish.end([ending], using="default")

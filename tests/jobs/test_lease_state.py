@@ -11,7 +11,7 @@ import pytest
 from django_pgqueue import task
 from django_pgqueue.conf import Options
 from django_pgqueue.models import Job
-from django_pgqueue.worker.executor import Execution
+from django_pgqueue.worker.executor import JobExecutor
 from tests.support.tools import claim_one
 from tests.worker.held import hold
 
@@ -47,6 +47,6 @@ def test_a_job_can_be_overdue_inside_its_own_completion_and_after_it_and_is_done
     with completing(holding):
         assert holding.is_overdue
     assert holding.is_overdue
-    ending = Execution(Options(), on_options=lambda _: None).timed_out(holding)
+    ending = JobExecutor(Options(), on_options=lambda _: None).build_timeout_outcome(holding)
     assert ending.finished_at == Job.objects.get().finished_at is not None
     assert ending.state == Job.objects.get().state == "done"

@@ -32,7 +32,7 @@ def said(job_id: int) -> Progress | None:
 
 def beat_once(*holdings: Holding) -> None:
     """Do what a beat does for progress, on this thread."""
-    heart = Heartbeat(using="default", name="test", beat_seconds=1, holdings=list, row=dict)
+    heart = Heartbeat(using="default", name="test", interval_seconds=1, get_jobs=list, get_worker_row=dict)
     heart._write_progress(list(holdings))
 
 

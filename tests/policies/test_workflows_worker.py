@@ -12,7 +12,7 @@ from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import Ending, Settled
 from django_pgqueue.models import Job
 from django_pgqueue.policies.workflows import Asked, Following, Released, release
-from django_pgqueue.worker.reporter import Announcer
+from django_pgqueue.worker.reporter import Reporter
 from tests.support.tools import claim_one
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -25,7 +25,7 @@ def plain() -> None:
 
 @pytest.fixture
 def following() -> Following:
-    return Following(using="default", send=Announcer(name="test").send)
+    return Following(using="default", send=Reporter(name="test").send)
 
 
 def exchange(following: Following, *endings: Ending) -> Released | None:

@@ -62,9 +62,9 @@ def beating(*holdings: Holding, beat_seconds: float = BEAT_SECONDS) -> Iterator[
     heart = Heartbeat(
         using="default",
         name="heartbeat of a test",
-        beat_seconds=beat_seconds,
-        holdings=lambda: list(holdings),
-        row=lambda: {
+        interval_seconds=beat_seconds,
+        get_jobs=lambda: list(holdings),
+        get_worker_row=lambda: {
             "id": "worker of a test",
             "host": "here",
             "pid": 1,

@@ -15,7 +15,7 @@ from django_pgqueue.conf import Options
 from django_pgqueue.models import Job
 from django_pgqueue.operations import transitions
 from django_pgqueue.tasks.base import carried_by
-from django_pgqueue.worker.executor import Execution
+from django_pgqueue.worker.executor import JobExecutor
 from tests.support.tools import claim_one
 from tests.worker.held import hold
 
@@ -82,7 +82,7 @@ def test_it_also_names_what_held_the_job_back(changes: dict[str, Any]) -> None:
 @pytest.mark.django_db(transaction=True)
 def test_a_worker_heeds_them_also_after_an_operators_retry() -> None:
     result = fail.using(timeout=HOUR, lease=timedelta(minutes=2), backoff=SLOWLY).enqueue()
-    execution = Execution(Options(), on_options=lambda holding: None)
+    execution = JobExecutor(Options(), on_options=lambda holding: None)
     for _ in range(2):
         holding = hold(claim_one())
         ending = execution.run(holding)
@@ -96,7 +96,7 @@ def test_a_worker_heeds_them_also_after_an_operators_retry() -> None:
 def test_another_job_of_the_task_has_the_tasks_own() -> None:
     fail.enqueue('"using"')
     holding = hold(claim_one())
-    Execution(Options(), on_options=lambda holding: None).run(holding)
+    JobExecutor(Options(), on_options=lambda holding: None).run(holding)
     assert (holding.run.timeout, holding.lease.duration) == (5, timedelta(seconds=40))
     assert holding.run.backoff is None
 

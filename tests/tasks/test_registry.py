@@ -13,7 +13,7 @@ from django_pgqueue.exceptions import INTERRUPTIONS
 from django_pgqueue.jobs.results import JobError, result_of
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.tasks import registry
-from django_pgqueue.worker.executor import Finder
+from django_pgqueue.worker.executor import TaskLoader
 from tests.worker.batches import succeed
 from tests.worker.held import claimed_from, hold
 
@@ -101,11 +101,11 @@ if not once.exists():
     (tmp_path / f"{module}.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
     allow(settings, module)
-    finder = Finder(Options(), on_options=lambda holding: None)
+    finder = TaskLoader(Options(), on_options=lambda holding: None)
     holding = hold(claimed_from("default")._replace(task=f"{module}.send"))
     with pytest.raises(INTERRUPTIONS):
-        finder.find(holding)
-    assert finder.find(holding) is succeed
+        finder.load_task(holding)
+    assert finder.load_task(holding) is succeed
 
 
 def test_a_broken_tasks_module_is_one_line_of_the_log(tmp_path: Path, monkeypatch, caplog) -> None:

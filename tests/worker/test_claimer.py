@@ -17,7 +17,7 @@ from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import Ending
 from django_pgqueue.worker.claimer import Claimer, ClaimSize
 from django_pgqueue.worker.executor import UnknownTasks
-from django_pgqueue.worker.leases import Registry
+from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
 from tests.support.stage import Stage
 from tests.support.tools import claim_one, expire, new_job, new_jobs
@@ -27,7 +27,7 @@ from tests.worker.held import hold
 def a_claimer(monkeypatch, worker: str = "A") -> Claimer:
     monkeypatch.setattr("django_pgqueue.worker.claimer.ORPHAN_CHECK_SECONDS", 0.0)
     settings = WorkerSettings(using="default", options=Options(), id=worker)
-    return Claimer(settings, Registry(threading.Event()), UnknownTasks())
+    return Claimer(settings, LeaseRegistry(threading.Event()), UnknownTasks())
 
 
 @pytest.mark.django_db(transaction=True)
@@ -35,15 +35,15 @@ def test_a_claim_that_comes_through_long_after_its_failure_is_found(monkeypatch)
     """Through a pooler a COMMIT may arrive late; on its last attempt the job would fail without having run."""
     job_id = new_job(max_attempts=1)
     claimer = a_claimer(monkeypatch)
-    assert claimer.orphans() == []
-    claimer.note_failure()
-    assert claimer.orphans() == []
-    claimer.received(
+    assert claimer.find_orphaned_claims() == []
+    claimer.record_database_error()
+    assert claimer.find_orphaned_claims() == []
+    claimer.record_committed_claims(
         claim.claim(worker="A")
     )  # what is claimed meanwhile is no proof that the late one has run
     late = new_job(max_attempts=1)
     claim_one("A")
-    given_back = {ending.lease.job_id: ending.event for ending in claimer.orphans()}
+    given_back = {ending.lease.job_id: ending.event for ending in claimer.find_orphaned_claims()}
     assert given_back == {job_id: None, late: None}
 
 
@@ -58,7 +58,7 @@ def test_an_expired_job_is_left_to_its_owner_for_a_moment_and_after_an_outage_fo
     for seconds, after_an_outage in ((0.5, False), (3.0, True)):
         expire(job_id)
         if after_an_outage:
-            claimer.note_failure()
+            claimer.record_database_error()
         clock.now += 10
         assert reclaim(claimer) == []
         clock.now += seconds - 0.1
@@ -84,7 +84,7 @@ def test_an_expired_job_that_was_found_is_not_forgotten_when_the_database_answer
     expire(claim_one("owner").job_id)
     claimer = a_claimer(monkeypatch)
     assert not takes(claimer, clock, after=0)
-    claimer.reclaimer.note_outage()
+    claimer.reclaimer.record_outage()
     assert claimer.reclaimer.grace_seconds is not None
     assert takes(claimer, clock, after=5) or takes(claimer, clock, after=5)
     assert claimer.reclaimer.grace_seconds is None
@@ -116,7 +116,7 @@ def test_a_lease_that_runs_out_soon_after_an_outage_is_left_to_its_owner_for_as_
     job_id = new_job()
     claim_one("owner")
     claimer = a_claimer(monkeypatch)
-    claimer.note_failure()
+    claimer.record_database_error()
     assert not takes(claimer, clock, after=0)
     expire(job_id)
     assert not takes(claimer, clock, after=1.5)  # the owner may still be waiting for its next try
@@ -151,7 +151,7 @@ def test_where_every_statement_is_slow_expired_jobs_are_taken_all_the_same(monke
     for _ in range(10):
         if takes(claimer, clock, after=5):
             return
-        claimer.reclaimer.note_outage()
+        claimer.reclaimer.record_outage()
     pytest.fail("the job is left to its owner for ever")
 
 
@@ -226,7 +226,7 @@ def test_jobs_that_lost_two_leases_are_held_one_at_a_time(clock) -> None:
     for take in (claim.claim, claim.reclaim):
         for lease in take(worker="gone", limit=2):
             expire(lease.job_id)
-    registry = Registry(threading.Event())
+    registry = LeaseRegistry(threading.Event())
     claimer = Claimer(WorkerSettings(using="default", options=Options()), registry, UnknownTasks())
     assert not reclaim(claimer)
     clock.now += 1
@@ -234,7 +234,7 @@ def test_jobs_that_lost_two_leases_are_held_one_at_a_time(clock) -> None:
     registry.add([hold(first)])
     assert not reclaim(claimer)
     assert not claimer.reclaimer.has_reclaimable_jobs  # Ready jobs may use the other slots.
-    claimer.reclaimer.note_finished([Ending.done(first)])
+    claimer.reclaimer.record_finished([Ending.done(first)])
     assert claimer.reclaimer.has_reclaimable_jobs
     assert [lease.job_id for lease in (first, *reclaim(claimer))] == job_ids
 

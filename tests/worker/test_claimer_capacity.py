@@ -22,9 +22,9 @@ def test_slot_is_not_free_until_the_outcome_is_saved() -> None:
 def test_no_more_are_claimed_than_max_tasks_leaves() -> None:
     capacity, _ = make_capacity(4, max_tasks=5)
     capacity.claimed = 2
-    assert (capacity.get_claim_size(held=0).limit, capacity.is_full) == (3, False)
+    assert (capacity.get_claim_size(held=0).limit, capacity.has_reached_max_tasks) == (3, False)
     capacity.claimed = 5
-    assert (capacity.get_claim_size(held=0).limit, capacity.is_full) == (0, True)
+    assert (capacity.get_claim_size(held=0).limit, capacity.has_reached_max_tasks) == (0, True)
 
 
 def test_jobs_that_are_done_wait_for_others_only_while_there_is_work_and_nobody_waits_for_them() -> None:
@@ -33,11 +33,11 @@ def test_jobs_that_are_done_wait_for_others_only_while_there_is_work_and_nobody_
     waits: list[float] = []
     stopping: Any = SimpleNamespace(wait=waits.append)
     pool.free = -20  # work for 50 ms
-    capacity.gather(stopping)
+    capacity.wait_for_more_outcomes(stopping)
     assert waits == []
     capacity.may_gather = True
-    capacity.gather(stopping)
+    capacity.wait_for_more_outcomes(stopping)
     assert waits == [MAX_GATHER_SECONDS]
     pool.free = -10  # half of the prefetch: time to claim
-    capacity.gather(stopping)
+    capacity.wait_for_more_outcomes(stopping)
     assert waits == [MAX_GATHER_SECONDS]

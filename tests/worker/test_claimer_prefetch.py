@@ -15,7 +15,7 @@ from tests.worker.tools import TASKS, enqueue
 def after(*measures: tuple[int, float], slots: int = 4) -> int:
     prefetch = Prefetch(slots)
     for jobs, seconds in measures:
-        prefetch.note(jobs, seconds)
+        prefetch.record_durations(jobs, seconds)
     return prefetch.size
 
 
@@ -54,22 +54,22 @@ def test_one_long_job_among_many_short_ones_does_not_stop_it():
 
 def test_after_jobs_had_to_be_given_back_it_starts_again_from_nothing():
     prefetch = Prefetch(4)
-    prefetch.note(50, 0.05)
+    prefetch.record_durations(50, 0.05)
     prefetch.reset()
     assert prefetch.size == 0
-    prefetch.note(4, 0.004)
+    prefetch.record_durations(4, 0.004)
     assert prefetch.size == 0
-    prefetch.note(2, 0.002)
+    prefetch.record_durations(2, 0.002)
     assert prefetch.size == 2
 
 
 def test_nothing_is_claimed_while_more_than_half_of_it_waits():
     prefetch = Prefetch(4)
-    assert (prefetch.room(4), prefetch.room(0), prefetch.room(-1)) == (4, 0, 0)
-    prefetch.note(100, 1.0)  # 10 ms each: 20 are claimed ahead
+    assert (prefetch.get_claim_limit(4), prefetch.get_claim_limit(0), prefetch.get_claim_limit(-1)) == (4, 0, 0)
+    prefetch.record_durations(100, 1.0)  # 10 ms each: 20 are claimed ahead
     assert prefetch.size == 20
-    assert [prefetch.room(-waiting) for waiting in (0, 10, 11, 20)] == [20, 10, 0, 0]
-    assert [round(prefetch.lasts(-waiting), 4) for waiting in (0, 10, 14, 20)] == [0, 0, 0.01, 0.025]
+    assert [prefetch.get_claim_limit(-waiting) for waiting in (0, 10, 11, 20)] == [20, 10, 0, 0]
+    assert [round(prefetch.estimate_seconds_until_claim(-waiting), 4) for waiting in (0, 10, 14, 20)] == [0, 0, 0.01, 0.025]
 
 
 @pytest.mark.slow

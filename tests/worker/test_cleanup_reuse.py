@@ -18,7 +18,7 @@ from psycopg.rows import dict_row
 from psycopg.types.numeric import FloatLoader
 
 from django_pgqueue.db.sessions import OPENED_BY, Sessions, guarding
-from django_pgqueue.worker.cleanup import IDLE_CONNECTIONS, Cleaning
+from django_pgqueue.worker.cleanup import IDLE_CONNECTIONS, ConnectionCleaner
 from testproject.shop.models import Order
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -34,11 +34,11 @@ def run(*jobs: Job) -> list[Any]:
     def body() -> None:
         sessions = Sessions()
         OPENED_BY.set(sessions)
-        cleaning = Cleaning(name="pgqueue w job 0", sessions=sessions)
+        cleaning = ConnectionCleaner(name="pgqueue w job 0", sessions=sessions)
         try:
             for job in jobs:
                 results.append(job())
-                cleaning.after()
+                cleaning.clean_up_after_job()
         except BaseException as error:
             errors.append(error)
         finally:

@@ -13,9 +13,9 @@ from django_pgqueue.policies.limits import Admitting
 from django_pgqueue.worker.claimer import Claimer
 from django_pgqueue.worker.dispatcher import Dispatcher
 from django_pgqueue.worker.executor import UnknownTasks
-from django_pgqueue.worker.leases import Registry
+from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
-from django_pgqueue.worker.reporter import Announcer
+from django_pgqueue.worker.reporter import Reporter
 from tests.support.tools import claim_one, new_job, reclaimed, session
 from tests.worker.held import hold
 
@@ -26,8 +26,8 @@ class Stage:
     """The parts that meet there."""
 
     def __init__(self) -> None:
-        announcer = Announcer(name="test")
-        self.registry = Registry(threading.Event())
+        announcer = Reporter(name="test")
+        self.registry = LeaseRegistry(threading.Event())
         self.dispatcher = Dispatcher(
             using="default",
             registry=self.registry,
@@ -35,7 +35,7 @@ class Stage:
                 WorkerSettings(using="default", options=Options()), self.registry, UnknownTasks()
             ),
             limits=Admitting(using="default"),
-            announcer=announcer,
+            reporter=announcer,
         )
 
     def take(self) -> Ending:
@@ -43,8 +43,8 @@ class Stage:
         new_job()
         holding = hold(claim_one())
         self.registry.add([holding])
-        self.registry.end(holding, Ending.done(holding.lease))
-        (ending,) = self.registry.take_endings()
+        self.registry.submit_outcome(holding, Ending.done(holding.lease))
+        (ending,) = self.registry.take_outcomes()
         return ending
 
 
@@ -62,7 +62,7 @@ def test_a_refused_end_is_forgotten_too_and_not_asked_again() -> None:
     reclaimed(ending.lease)
     accepted = finish.end([ending], using="default")
     assert stage.dispatcher.handle_unaccepted([ending], accepted, is_stopping=False) == 0
-    assert (stage.registry.keys(), stage.registry.take_endings()) == ([], [])
+    assert (stage.registry.keys(), stage.registry.take_outcomes()) == ([], [])
 
 
 def test_an_end_whose_row_is_locked_is_asked_again() -> None:
@@ -73,4 +73,4 @@ def test_an_end_whose_row_is_locked_is_asked_again() -> None:
         accepted = finish.end([ending], using="default")
         stage.dispatcher.handle_unaccepted([ending], accepted, is_stopping=False)
     assert stage.registry.keys() == [ending.lease.key]
-    assert stage.registry.take_endings() == [ending]
+    assert stage.registry.take_outcomes() == [ending]

@@ -28,7 +28,7 @@ def nothing() -> None:
 def test_after_a_timeout_no_function_of_the_users_is_asked() -> None:
     """The loop decides there, and may not run a user's code. Report 48."""
     from django_pgqueue.conf import Options
-    from django_pgqueue.worker.executor import Execution
+    from django_pgqueue.worker.executor import JobExecutor
 
     asked = []
 
@@ -40,20 +40,20 @@ def test_after_a_timeout_no_function_of_the_users_is_asked() -> None:
     holding = hold(claim_one())
     holding.run.backoff, holding.run.timeout = policy, 1.0
     backoff = Backoff(base=timedelta(seconds=7), jitter=0)
-    execution = Execution(Options(backoff=backoff), on_options=lambda holding: None)
-    assert execution.timed_out(holding).delay == timedelta(seconds=7)
-    assert execution.crashed(holding, "gone").delay == timedelta(seconds=7)
+    execution = JobExecutor(Options(backoff=backoff), on_options=lambda holding: None)
+    assert execution.build_timeout_outcome(holding).delay == timedelta(seconds=7)
+    assert execution.build_crash_outcome(holding, "gone").delay == timedelta(seconds=7)
     assert asked == []
 
 
 def test_a_job_that_is_cancelled_while_its_task_is_imported_does_not_begin() -> None:
     from django_pgqueue.conf import Options
-    from django_pgqueue.worker.executor import Execution
+    from django_pgqueue.worker.executor import JobExecutor
 
     nothing.enqueue()
     holding = hold(claim_one())
     holding.trust.cancel_requested = True
-    ending = Execution(Options(), on_options=lambda holding: None).run(holding)
+    ending = JobExecutor(Options(), on_options=lambda holding: None).run(holding)
     assert ending is not None and ending.gives_back
     assert holding.run.started is None
 

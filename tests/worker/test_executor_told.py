@@ -9,7 +9,7 @@ import pytest
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs.lease import uptime
 from django_pgqueue.models import Event, Job
-from django_pgqueue.worker.executor import Execution
+from django_pgqueue.worker.executor import JobExecutor
 from tests.support.holding import holding_of
 from tests.support.stage import Stage
 from tests.support.tools import claim_one, end_batch, new_job
@@ -46,7 +46,7 @@ def test_a_job_that_was_claimed_a_moment_too_late_ends_unbegun_unless_it_has_beg
     holding = holding_of(lease._replace(expires_in=5.0))
     assert not holding.has_expired
     holding.held_since = uptime() - 6
-    ending = Execution(Options(), on_options=lambda holding: None).run(holding)
+    ending = JobExecutor(Options(), on_options=lambda holding: None).run(holding)
     assert ending is not None
     end_batch([ending])
     job = Job.objects.get(pk=job_id)

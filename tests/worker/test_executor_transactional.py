@@ -12,7 +12,7 @@ from django_pgqueue.conf import Options
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.lease import Holding
 from django_pgqueue.models import Failure, Job, Rejection
-from django_pgqueue.worker.executor import Execution
+from django_pgqueue.worker.executor import JobExecutor
 from testproject.shop.models import Order
 from tests.support.holding import bad_line, holding_of
 from tests.support.tools import InThread, claim_one, expire, new_job, only_rejection, row
@@ -89,7 +89,7 @@ def work():
 
 
 def run(holding: Holding):
-    return Execution(Options(), on_options=lambda _: None).run(holding)
+    return JobExecutor(Options(), on_options=lambda _: None).run(holding)
 
 
 @pytest.mark.parametrize("one", [charge, acharge], ids=["sync", "async"])

@@ -18,7 +18,7 @@ from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.operations.transitions import retry
 from django_pgqueue.worker import executor
-from django_pgqueue.worker.executor import UnknownTasks, put_off
+from django_pgqueue.worker.executor import UnknownTasks, postpone_unknown_task
 from tests.support.tools import claim_one, new_job, new_jobs
 from tests.worker.batches import run_worker, succeed
 
@@ -44,7 +44,7 @@ def move_on(time: timedelta = timedelta(0)) -> None:
 
 def look(lease: Lease, grace: timedelta = HOUR) -> bool:
     """Find the task of a claimed job unknown; return whether the job was given back."""
-    ending = put_off(lease, "not here", grace=grace, using="default")
+    ending = postpone_unknown_task(lease, "not here", grace=grace, using="default")
     if ending is not None:
         assert end([ending], using="default", wait=True)
         move_on()
@@ -166,7 +166,7 @@ def test_the_delay_grows_with_the_time_for_which_the_task_has_been_unknown(monke
     delays = []
     for _ in range(4):
         lease = claim_one()
-        ending = put_off(lease, "", grace=HOUR, using="default")
+        ending = postpone_unknown_task(lease, "", grace=HOUR, using="default")
         assert ending is not None and ending.delay is not None
         delays.append(ending.delay)
         assert look(lease)
@@ -182,13 +182,13 @@ def test_an_unknown_task_is_passed_over_for_ever_longer_and_told_once(monkeypatc
     now = 1000.0
     monkeypatch.setattr(executor, "time", SimpleNamespace(monotonic=lambda: now))
     tasks = UnknownTasks()
-    assert tasks.passed_over() == []
+    assert tasks.get_skipped_tasks() == []
     pauses = []
     for _ in range(8):
-        tasks.note("shop.new", "why")
-        tasks.note("shop.new", "why")
+        tasks.record("shop.new", "why")
+        tasks.record("shop.new", "why")
         began = now
-        while tasks.passed_over():
+        while tasks.get_skipped_tasks():
             now += 0.1
         pauses.append(now - began)
     assert pauses[0] < 2 < pauses[3] and 7 < pauses[-1] < 13  # with jitter

@@ -17,9 +17,9 @@ from django_pgqueue.constants import State
 from django_pgqueue.db import notify as db_notify
 from django_pgqueue.db.notify import CHANNELS
 from django_pgqueue.worker import listener
-from django_pgqueue.worker.listener import Hints
+from django_pgqueue.worker.listener import NotificationListener
 from django_pgqueue.worker.options import WorkerSettings
-from django_pgqueue.worker.service import Service
+from django_pgqueue.worker.service import ServiceThread
 from tests.support.stage import Stage
 from tests.support.tools import session
 from tests.worker.waking import QUICK_SECONDS, be_idle, enqueued, pick_up_seconds
@@ -36,23 +36,23 @@ class Loop:
         self.told: list[str] = []
         self.is_hinted = False
         loop: Any = self
-        self.service = Service("loop", name="a loop under test", using="default", keeps=True)
-        self.hints = Hints(
+        self.service = ServiceThread("loop", name="a loop under test", using="default", use_prepared_statements=True)
+        self.hints = NotificationListener(
             WorkerSettings(using="default", options=Options(), **settings),
             self.service,
             claimer=loop,
-            admitting=loop,
-            cancelling=loop,
-            hurry=self.told.append,
+            limits=loop,
+            cancellations=loop,
+            wake_maintenance=self.told.append,
         )
 
-    def hint(self, *, retold: bool = False) -> None:
-        self.told.append("queues" if retold else "jobs")
+    def notify(self, *, settings_changed: bool = False) -> None:
+        self.told.append("queues" if settings_changed else "jobs")
 
     def hear(self, keys: list[str], *, is_new: bool = False) -> None:
         self.told.append(f"limits {keys} {is_new}")
 
-    def ask(self) -> None:
+    def request_check(self) -> None:
         self.told.append("cancelled")
 
     def cycle(self, work: Callable[[], object] = lambda: None) -> list[str]:
@@ -60,7 +60,7 @@ class Loop:
         self.told.clear()
 
         def attempt() -> None:
-            self.is_hinted = self.hints.heed()
+            self.is_hinted = self.hints.process_notifications()
             work()
 
         error = self.service.attempt(attempt)
@@ -77,7 +77,7 @@ def begin() -> Iterator[Callable[..., Loop]]:
 
     def begin(**settings: Any) -> Loop:
         loop = Loop(**settings)
-        begun.append(loop.service.session())
+        begun.append(loop.service.connection_scope())
         begun[-1].__enter__()
         return loop
 
@@ -151,7 +151,7 @@ def test_a_hint_that_comes_beside_the_reply_to_a_statement_is_not_left_unread(be
         by_cursor()
 
     loop.cycle(hinted_meanwhile)
-    with mock.patch.object(loop.service.woken, "wait_with", side_effect=AssertionError("it is read already")):
+    with mock.patch.object(loop.service.wakeup, "wait_with_socket", side_effect=AssertionError("it is read already")):
         assert loop.hints.wait(LONG)
     assert loop.cycle() == ["jobs"]
 
@@ -160,9 +160,9 @@ def test_another_thread_wakes_it_too(begin) -> None:
     loop = begin()
     loop.cycle()
     for tell, told in (
-        (loop.hints.jobs, "jobs"),
-        (loop.hints.cancelled, "cancelled"),
-        (lambda: loop.hints.room(["a"]), "limits ['a'] False"),
+        (loop.hints.notify_jobs_ready, "jobs"),
+        (loop.hints.notify_cancellation, "cancelled"),
+        (lambda: loop.hints.notify_limit_capacity(["a"]), "limits ['a'] False"),
     ):
         loop.told.clear()
         tell()
@@ -178,7 +178,7 @@ def test_a_session_that_the_server_has_ended_is_found_out_at_once_and_the_next_o
     before = pid()
     end_session(before)
     assert loop.hints.wait(LONG)
-    error = loop.service.attempt(loop.hints.heed)
+    error = loop.service.attempt(loop.hints.process_notifications)
     assert "terminating connection due to administrator command" in str(error)
     since = time.monotonic()
     assert not loop.hints.wait(0.05)

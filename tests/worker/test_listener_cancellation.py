@@ -16,8 +16,8 @@ from django_pgqueue.jobs.lease import Holding
 from django_pgqueue.jobs.outcomes import Ending
 from django_pgqueue.models import Failure, Rejection
 from django_pgqueue.operations import transitions
-from django_pgqueue.worker.leases import Registry
-from django_pgqueue.worker.listener import CANCEL_RETRY_SECONDS, Cancelling
+from django_pgqueue.worker.leases import LeaseRegistry
+from django_pgqueue.worker.listener import CANCEL_RETRY_SECONDS, CancellationHandler
 from django_pgqueue.worker.pools.base import Reach
 from tests.support.holding import holding_of
 from tests.support.tools import claim_one, new_job, reclaimed, row
@@ -29,11 +29,11 @@ class Here:
     """A loop's part in cancellations, and what it has asked its pool for."""
 
     def __init__(self) -> None:
-        self.registry = Registry(threading.Event())
+        self.registry = LeaseRegistry(threading.Event())
         self.answers: list[Reach] = []  # TOLD, once there are no more
         self.calls: list[tuple[int, bool]] = []
         pool: Any = self
-        self.cancelling = Cancelling(using="default", registry=self.registry, pool=pool)
+        self.cancelling = CancellationHandler(using="default", registry=self.registry, pool=pool)
 
     def cancel(self, holding: Holding, *, forced: bool) -> Reach:
         self.calls.append((holding.lease.job_id, forced))
@@ -48,12 +48,12 @@ class Here:
     def look(self) -> int:
         """Heed what is asked; return with how many statements."""
         with CaptureQueriesContext(connection) as queries:
-            self.cancelling.heed()
+            self.cancelling.process_cancellations()
         return len(queries)
 
     def write(self) -> None:
         """Write the endings that wait, as the next cycle does."""
-        endings = self.registry.take_endings()
+        endings = self.registry.take_outcomes()
         finish.settle(endings, finish.end(endings, using="default"), using="default", of_jobs=True)
 
 
@@ -73,7 +73,7 @@ def test_a_cycle_without_a_cancellation_asks_nothing(here: Here) -> None:
 
 
 def test_a_worker_without_jobs_asks_nothing(here: Here) -> None:
-    here.cancelling.ask()
+    here.cancelling.request_check()
     assert here.look() == 0
 
 
@@ -82,10 +82,10 @@ def test_one_statement_finds_those_that_are_to_be_cancelled_and_each_is_reached_
     request(wanted)
     request(other, by_force=True)
     for _ in range(3):  # each heartbeat asks again, as long as they run
-        here.cancelling.ask()
+        here.cancelling.request_check()
         assert here.look() == 1
     assert here.calls == [(wanted.lease.job_id, False), (other.lease.job_id, True)]
-    assert [holding.trust.cancel_requested for holding in here.registry.holdings()] == [True, False, True]
+    assert [holding.trust.cancel_requested for holding in here.registry.get_jobs()] == [True, False, True]
     assert here.look() == 0
 
 
@@ -93,7 +93,7 @@ def test_force_comes_through_after_a_plain_request(here: Here) -> None:
     holding = here.hold()
     for by_force in (False, True, True):
         request(holding, by_force=by_force)
-        here.cancelling.ask()
+        here.cancelling.request_check()
         here.look()
     assert here.calls == [(holding.lease.job_id, False), (holding.lease.job_id, True)]
 
@@ -101,10 +101,10 @@ def test_force_comes_through_after_a_plain_request(here: Here) -> None:
 def test_a_job_that_cannot_be_reached_now_is_tried_again_soon_without_a_statement(here: Here) -> None:
     here.answers = [Reach.NOT_NOW, Reach.NOT_NOW]
     request(here.hold())
-    here.cancelling.ask()
-    assert here.cancelling.again_in is None
-    assert (here.look(), here.cancelling.again_in) == (1, CANCEL_RETRY_SECONDS)
-    assert (here.look(), here.look(), here.cancelling.again_in) == (0, 0, None)
+    here.cancelling.request_check()
+    assert here.cancelling.retry_delay is None
+    assert (here.look(), here.cancelling.retry_delay) == (1, CANCEL_RETRY_SECONDS)
+    assert (here.look(), here.look(), here.cancelling.retry_delay) == (0, 0, None)
     assert len(here.calls) == 3
 
 
@@ -112,7 +112,7 @@ def test_nothing_is_interrupted_in_the_middle_of_a_commit_of_its_own(here: Here)
     holding = here.hold()
     request(holding, by_force=True)
     holding.run.committing_since = 1.0
-    here.cancelling.ask()
+    here.cancelling.request_check()
     here.look()
     assert here.calls == []
     holding.run.committing_since = None
@@ -124,9 +124,9 @@ def test_a_job_that_has_ended_by_itself_is_left_alone_and_keeps_its_end(here: He
     ended, completed = here.hold(), here.hold()
     for holding in (ended, completed):
         request(holding, by_force=True)
-    here.registry.end(ended, Ending.done(ended.lease))
+    here.registry.submit_outcome(ended, Ending.done(ended.lease))
     completed.run.completed = True
-    here.cancelling.ask()
+    here.cancelling.request_check()
     here.look()
     assert here.calls == []
     here.write()
@@ -137,9 +137,9 @@ def test_one_that_ends_while_it_is_interrupted_has_the_end_that_came_first(here:
     holding = here.hold()
     request(holding, by_force=True)
     here.cancel = lambda holding, **given: (  # type: ignore[method-assign]
-        here.registry.end(holding, Ending.done(holding.lease)) and Reach.INTERRUPTED
+        here.registry.submit_outcome(holding, Ending.done(holding.lease)) and Reach.INTERRUPTED
     )
-    here.cancelling.ask()
+    here.cancelling.request_check()
     here.look()
     here.write()
     assert row(holding.lease.job_id).state == "done"
@@ -150,7 +150,7 @@ def test_the_request_for_a_claim_that_another_worker_has_by_now_reaches_nobody_h
     stale = here.hold()
     reclaimed(stale.lease)
     request(stale, by_force=True)
-    here.cancelling.ask()
+    here.cancelling.request_check()
     assert here.look() == 1
     assert (here.calls, stale.trust.cancel_requested) == ([], False)
 
@@ -160,7 +160,7 @@ def test_an_interrupted_job_is_on_record_as_cancelled(here: Here, caplog: Any) -
     holding = here.hold()
     request(holding, by_force=True)
     here.answers = [Reach.INTERRUPTED]
-    here.cancelling.ask()
+    here.cancelling.request_check()
     here.look()
     here.write()
     job = row(holding.lease.job_id)
@@ -177,7 +177,7 @@ def test_a_job_that_was_taken_back_is_cancelled_without_a_failure_and_without_an
     holding = here.hold()
     request(holding)
     here.answers = [Reach.TAKEN_BACK]
-    here.cancelling.ask()
+    here.cancelling.request_check()
     here.look()
     here.write()
     job = row(holding.lease.job_id)
@@ -186,12 +186,12 @@ def test_a_job_that_was_taken_back_is_cancelled_without_a_failure_and_without_an
 
 def test_a_look_that_the_database_fails_is_repeated(here: Here) -> None:
     request(here.hold())
-    here.cancelling.ask()
+    here.cancelling.request_check()
 
     def fail(execute: Callable[..., Any], *given: Any) -> Any:
         raise OperationalError("away")
 
     with connection.execute_wrapper(fail), pytest.raises(OperationalError):
-        here.cancelling.heed()
+        here.cancelling.process_cancellations()
     assert here.look() == 1
     assert len(here.calls) == 1

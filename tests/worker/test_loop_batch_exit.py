@@ -22,11 +22,11 @@ def test_owners_of_spent_jobs_have_longer_after_an_outage(was_away: bool) -> Non
     claim_one("A")
     Job.objects.update(lease_until=Now() - timedelta(seconds=1))
     stub: Any = SimpleNamespace(reclaimer=SimpleNamespace(is_idle=True), hear=lambda *args, **kwargs: None)
-    registry: Any = SimpleNamespace(keys=tuple, counting=SimpleNamespace(record_terminated_jobs=lambda jobs: None))
+    registry: Any = SimpleNamespace(keys=tuple, stats=SimpleNamespace(record_terminated_jobs=lambda jobs: None))
     check = BatchExitCheck(using="default", registry=registry, claimer=stub, limits=stub, on_table_lock=stub)
     if was_away:
-        check.note_outage()
+        check.record_outage()
     assert not check.may_exit()
-    left = check._exhaust.next_in()
+    left = check._finalizer.next_in()
     assert left is not None and (left > AFTER_LOCK_SECONDS) == was_away
     assert Job.objects.get().state == "running"

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from django_pgqueue.jobs.outcomes import Ending
-from django_pgqueue.worker.leases import Registry
-from django_pgqueue.worker.loop import Drain
+from django_pgqueue.worker.leases import LeaseRegistry
+from django_pgqueue.worker.loop import GracefulShutdown
 from tests.support.stage import Stage
 from tests.worker.held import claimed_from, hold
 from tests.worker.tools import LONG, TASKS, Start, enqueue, enqueue_behind_one
@@ -146,22 +146,22 @@ def test_what_waits_behind_another_job_in_a_child_process_is_given_back_without_
 
 
 def test_a_patient_drain_waits_for_jobs_and_not_for_what_cannot_be_written() -> None:
-    registry = Registry(threading.Event())
-    drain = Drain(0.0, registry=registry, pool=Any)
+    registry = LeaseRegistry(threading.Event())
+    drain = GracefulShutdown(0.0, registry=registry, pool=Any)
     holding = hold(claimed_from("default"))
     registry.add([holding])
     drain.defer_timeout()
-    assert not drain.is_over(during_outage=True)
-    assert not drain.is_time_up
-    registry.end(holding, Ending.done(holding.lease))
-    assert drain.is_over(during_outage=True)
-    assert drain.is_time_up
+    assert not drain.is_complete(during_outage=True)
+    assert not drain.has_timed_out
+    registry.submit_outcome(holding, Ending.done(holding.lease))
+    assert drain.is_complete(during_outage=True)
+    assert drain.has_timed_out
 
 
 def test_a_stop_ends_the_patience() -> None:
-    registry = Registry(threading.Event())
-    drain = Drain(0.0, registry=registry, pool=Any)
+    registry = LeaseRegistry(threading.Event())
+    drain = GracefulShutdown(0.0, registry=registry, pool=Any)
     registry.add([hold(claimed_from("default"))])
     drain.defer_timeout()
     drain.start_timeout()
-    assert drain.is_time_up
+    assert drain.has_timed_out

@@ -11,7 +11,7 @@ from django_pgqueue import task
 from django_pgqueue.conf import Options
 from django_pgqueue.models import Event, Job
 from django_pgqueue.worker import main
-from django_pgqueue.worker.main import Growth, Worker
+from django_pgqueue.worker.main import MemoryMonitor, Worker
 from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
 from tests.support.stage import Stage
@@ -64,11 +64,11 @@ def test_a_worker_over_its_memory_waits_for_its_jobs_and_takes_no_more(
 def test_an_idle_worker_stays_whatever_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(main, "memory", lambda: 500)
     monkeypatch.setattr(main, "MEMORY_CHECK_SECONDS", 0.0)
-    own = Growth(100)
-    assert not own.is_enough(jobs=0)
-    assert own.is_enough(jobs=1)
-    assert not own.is_enough(jobs=1)  # it was said
-    assert not Growth(None).is_enough(jobs=1)
+    own = MemoryMonitor(100)
+    assert not own.should_recycle(jobs=0)
+    assert own.should_recycle(jobs=1)
+    assert not own.should_recycle(jobs=1)  # it was said
+    assert not MemoryMonitor(None).should_recycle(jobs=1)
 
 
 @pytest.mark.slow

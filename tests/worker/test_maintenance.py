@@ -12,7 +12,7 @@ from django.db.models.functions import Now
 from django_pgqueue.maintenance.promote import Promote
 from django_pgqueue.models import Event
 from django_pgqueue.worker import maintenance
-from django_pgqueue.worker.maintenance import Housekeeper, Turn
+from django_pgqueue.worker.maintenance import MaintenanceRunner, StepTimer
 from tests.support.rows import DAY, ended, left
 from tests.support.stage import Stage
 from tests.support.tools import InThread
@@ -53,8 +53,8 @@ def test_a_due_job_that_somebody_has_locked_does_not_keep_upkeep_busy(
     monkeypatch.setattr(Promote, "run_once", counted)
     job = stage.enqueue("noop", state="scheduled")
     chore = Promote(using="default")
-    turn = Turn(chore=chore, every_seconds=60, next_in=chore.next_in)
-    upkeep = Housekeeper(using="default", name="pgqueue test maintenance", turns=[turn])
+    turn = StepTimer(step=chore, every_seconds=60, get_next_delay=chore.next_in)
+    upkeep = MaintenanceRunner(using="default", name="pgqueue test maintenance", timers=[turn])
     with stage.connect() as somebody, somebody.transaction():
         somebody.execute("SELECT FROM django_pgqueue_job FOR UPDATE")
         running = InThread(upkeep.run)
@@ -88,22 +88,22 @@ def test_what_is_due_at_the_end_waits_for_a_lock_and_not_for_a_server(
             raise OperationalError from result
 
     chore = Chore()
-    turn = Turn(chore=chore, every_seconds=60, at_the_end=True)
-    upkeep = Housekeeper(using="default", name="pgqueue test maintenance", turns=[turn])
+    turn = StepTimer(step=chore, every_seconds=60, run_at_shutdown=True)
+    upkeep = MaintenanceRunner(using="default", name="pgqueue test maintenance", timers=[turn])
     upkeep.stop()
     InThread(upkeep.run).result()
     assert chore.had == turns
 
 
 def test_a_lock_that_stays_holds_up_the_end_for_a_moment_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(maintenance, "LAST_SECONDS", 0.3)
+    monkeypatch.setattr(maintenance, "FINAL_RUN_TIMEOUT_SECONDS", 0.3)
 
     class Locked:
         def run_once(self) -> int:
             raise OperationalError from psycopg.errors.LockNotAvailable()
 
-    turn = Turn(chore=Locked(), every_seconds=60, at_the_end=True)
-    upkeep = Housekeeper(using="default", name="pgqueue test maintenance", turns=[turn])
+    turn = StepTimer(step=Locked(), every_seconds=60, run_at_shutdown=True)
+    upkeep = MaintenanceRunner(using="default", name="pgqueue test maintenance", timers=[turn])
     upkeep.stop()
     InThread(upkeep.run).result()
     assert turn.is_locked

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from django.core.management import call_command
 
-from django_pgqueue.worker.os_signals import OsSignals
+from django_pgqueue.worker.os_signals import ShutdownSignalHandler
 from testproject import MANAGE
 from tests.integration.processes import tasks
 from tests.support.stage import DEFAULT_FLAGS, Stage
@@ -129,7 +129,7 @@ def test_a_signal_ends_a_wait_in_a_process_with_many_open_files(monkeypatch: pyt
     try:
         with monkeypatch.context() as system:
             system.setattr(os, "pipe", lambda: high)
-            os_signals = OsSignals()
+            os_signals = ShutdownSignalHandler()
         with os_signals:
             signal.raise_signal(TERM)
             os_signals.wait(60)
@@ -178,9 +178,9 @@ def test_a_worker_whose_terminal_closes_ends_its_jobs_first(stage: Stage, pool: 
 def test_under_nohup_a_hangup_stays_ignored() -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        with OsSignals() as os_signals:
+        with ShutdownSignalHandler() as os_signals:
             signal.raise_signal(signal.SIGHUP)
-            assert not os_signals.has_come
+            assert not os_signals.received
             assert signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
     finally:
         signal.signal(signal.SIGHUP, before)
@@ -189,7 +189,7 @@ def test_under_nohup_a_hangup_stays_ignored() -> None:
 def test_a_worker_that_inherits_an_ignored_sigchld_learns_how_its_children_end() -> None:
     before = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     try:
-        with OsSignals():
+        with ShutdownSignalHandler():
             assert subprocess.run([sys.executable, "-S", "-c", "raise SystemExit(7)"]).returncode == 7
         assert signal.getsignal(signal.SIGCHLD) == signal.SIG_IGN
     finally:

@@ -52,7 +52,7 @@ def start(monkeypatch: pytest.MonkeyPatch, transactional_db: None) -> Iterator[S
             )
         )
         begun = threading.Event()
-        running.append((worker, InThread(lambda: worker.run(begun=begun.set))))
+        running.append((worker, InThread(lambda: worker.run(on_started=begun.set))))
         assert begun.wait(PATIENCE.total_seconds())
         return worker
 
@@ -153,7 +153,7 @@ def test_a_port_that_is_taken_keeps_the_worker_from_starting(start: Start, tmp_p
         )
     )
     assert second.run() == 1
-    assert second.fatal == f"cannot listen on 127.0.0.1:{port}: Address already in use"
+    assert second.startup_error == f"cannot listen on 127.0.0.1:{port}: Address already in use"
     assert not (tmp_path / "f").exists()
 
 
@@ -163,4 +163,4 @@ def test_a_health_file_that_cannot_be_written_keeps_the_worker_from_starting(tmp
         WorkerSettings(using="default", options=Options(), health_port=ANY_PORT, health_file=file)
     )
     assert worker.run() == 1
-    assert worker.fatal == f"--health-file {file} cannot be written: No such file or directory"
+    assert worker.startup_error == f"--health-file {file} cannot be written: No such file or directory"

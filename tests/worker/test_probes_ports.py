@@ -18,12 +18,12 @@ from django_pgqueue.conf import Options
 from django_pgqueue.worker import probes
 from django_pgqueue.worker.main import Worker
 from django_pgqueue.worker.options import Address, WorkerSettings
-from django_pgqueue.worker.probes import Handler, Reply, Server
-from django_pgqueue.worker.service import Service
+from django_pgqueue.worker.probes import ProbeRequestHandler, ProbeResponse, ProbeServer
+from django_pgqueue.worker.service import ServiceThread
 from testproject.lab.waiting import until
 
 
-def broken(accept: str) -> Reply:
+def broken(accept: str) -> ProbeResponse:
     raise ZeroDivisionError
 
 
@@ -46,7 +46,7 @@ def has_ipv6() -> bool:
 @pytest.fixture
 def port(host: str) -> Iterator[Address]:
     """Give the address of a port with two pages."""
-    server = Server(Address(host, 0), {"/well": lambda accept: Reply(200, accept.encode()), "/ill": broken})
+    server = ProbeServer(Address(host, 0), {"/well": lambda accept: ProbeResponse(200, accept.encode()), "/ill": broken})
     server.service.start(server.run)
     try:
         yield server.address
@@ -83,8 +83,8 @@ def test_many_slow_clients_do_not_block_a_request(port: Address) -> None:
 
 
 def test_silent_client_is_disconnected(port: Address, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert Handler.timeout == probes.CLIENT_TIMEOUT_SECONDS
-    monkeypatch.setattr(Handler, "timeout", 0.05)
+    assert ProbeRequestHandler.timeout == probes.CLIENT_TIMEOUT_SECONDS
+    monkeypatch.setattr(ProbeRequestHandler, "timeout", 0.05)
     with socket.create_connection(port, 10) as client:
         assert client.recv(1) == b""
 
@@ -94,14 +94,14 @@ def test_a_process_without_a_file_to_spare_rests_before_it_asks_again(
 ) -> None:
     left, rests, accept = [1, 2, 3], [], TCPServer.get_request
 
-    def get_request(server: Server) -> object:
+    def get_request(server: ProbeServer) -> object:
         if left:
             left.pop()
             raise OSError(errno.EMFILE, "Too many open files")
         return accept(server)
 
     monkeypatch.setattr(TCPServer, "get_request", get_request)
-    monkeypatch.setattr(Service, "wait", lambda service, seconds: rests.append(seconds))
+    monkeypatch.setattr(ServiceThread, "wait", lambda service, seconds: rests.append(seconds))
     assert ask(port, "/well")[0].status == 200
     assert rests == [probes.ACCEPT_RETRY_SECONDS] * 3
 
@@ -126,16 +126,16 @@ def test_a_host_that_is_nobody_s_is_named() -> None:
     address = Address("no-such-host.invalid", 0)
     worker = Worker(WorkerSettings(using="default", options=Options(), health_port=address))
     assert worker.run() == 1
-    problem = worker.fatal
+    problem = worker.startup_error
     assert problem is not None and problem.startswith("cannot listen on no-such-host.invalid:0: ")
 
 
 def test_a_process_that_a_job_has_forked_does_not_keep_the_port() -> None:
     """It may outlive the worker, whose successor needs it."""
-    first = Server(Address("127.0.0.1", 0), {})
+    first = ProbeServer(Address("127.0.0.1", 0), {})
 
     def is_free() -> bool:
-        with suppress(OSError), Server(first.address, {}):
+        with suppress(OSError), ProbeServer(first.address, {}):
             return True
         return False
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from django_pgqueue.worker import service
-from django_pgqueue.worker.service import Outage
+from django_pgqueue.worker.service import OutageTracker
 
 
 @pytest.fixture
@@ -24,20 +24,20 @@ def events(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 def test_an_outage_is_logged_at_once_then_twice_a_minute_and_at_its_end(clock, caplog) -> None:
-    outage = Outage()
+    outage = OutageTracker()
     with caplog.at_level(logging.WARNING, "django_pgqueue"):
         for _ in range(61):
-            outage.note(OSError("gone"))
+            outage.record_failure(OSError("gone"))
             clock[0] += 1
-        outage.over()
+        outage.record_success()
     assert events(caplog) == ["outage"] * 3 + ["outage_over"]
 
 
 def test_a_session_that_is_ended_whenever_it_is_idle_is_one_line_an_hour(clock, caplog) -> None:
-    outage = Outage()
+    outage = OutageTracker()
     with caplog.at_level(logging.WARNING, "django_pgqueue"):
         for _ in range(1300):
-            outage.note(OSError("terminating connection due to idle-session timeout"))
-            outage.over()
+            outage.record_failure(OSError("terminating connection due to idle-session timeout"))
+            outage.record_success()
             clock[0] += 3
     assert events(caplog) == ["outage", "outage_over"] * 2

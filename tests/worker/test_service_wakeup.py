@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from django_pgqueue.worker.service import Wakeup
+from django_pgqueue.worker.service import WakeupEvent
 
 LONG = 30.0
 
@@ -26,31 +26,31 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
 
 def test_it_ends_with_set_with_news_on_the_socket_or_with_its_time(pair) -> None:
     here, there = pair
-    woken = Wakeup()
+    woken = WakeupEvent()
     since = time.monotonic()
-    assert not woken.wait_with(there.fileno(), 0.05)
+    assert not woken.wait_with_socket(there.fileno(), 0.05)
     assert 0.05 <= time.monotonic() - since < LONG
     assert not woken.is_set()
 
     threading.Timer(0.05, woken.set).start()
-    assert not woken.wait_with(there.fileno(), LONG)
+    assert not woken.wait_with_socket(there.fileno(), LONG)
     assert woken.is_set()
-    assert not woken.wait_with(there.fileno(), LONG)  # it is set already
+    assert not woken.wait_with_socket(there.fileno(), LONG)  # it is set already
     woken.clear()
 
     threading.Timer(0.05, here.send, [b"!"]).start()
-    assert woken.wait_with(there.fileno(), LONG)
+    assert woken.wait_with_socket(there.fileno(), LONG)
     assert not woken.is_set()
     there.recv(1)
     here.close()
-    assert woken.wait_with(there.fileno(), LONG)  # the other end is gone
+    assert woken.wait_with_socket(there.fileno(), LONG)  # the other end is gone
     assert time.monotonic() - since < LONG
 
 
 def test_no_set_is_lost_whenever_it_comes(pair) -> None:
     """Each round waits for the one before: a lost one would cost `LONG`."""
     _, there = pair
-    woken, answered = Wakeup(), threading.Event()
+    woken, answered = WakeupEvent(), threading.Event()
     rounds = 3000
 
     def ask() -> None:
@@ -63,7 +63,7 @@ def test_no_set_is_lost_whenever_it_comes(pair) -> None:
     since = time.monotonic()
     asking.start()
     for _ in range(rounds):
-        woken.wait_with(there.fileno(), LONG)
+        woken.wait_with_socket(there.fileno(), LONG)
         assert woken.is_set()
         woken.clear()
         answered.set()
@@ -81,23 +81,23 @@ def test_set_writes_only_while_somebody_waits_with_a_socket(pair, monkeypatch: p
         return write(descriptor, data)
 
     monkeypatch.setattr(os, "write", note)
-    woken = Wakeup()
+    woken = WakeupEvent()
     woken.set()
     assert woken.wait(LONG)
     woken.clear()
-    woken.wait_with(there.fileno(), 0)
+    woken.wait_with_socket(there.fileno(), 0)
     woken.set()
     assert written == []
     woken.clear()
     threading.Timer(0.05, woken.set).start()
-    woken.wait_with(there.fileno(), LONG)
+    woken.wait_with_socket(there.fileno(), LONG)
     assert len(written) == 1
 
 
 def test_its_pipe_is_closed_with_it(pair) -> None:
     _, there = pair
-    woken = Wakeup()
-    woken.wait_with(there.fileno(), 0)
+    woken = WakeupEvent()
+    woken.wait_with_socket(there.fileno(), 0)
     assert woken._pipe is not None
     pipe = woken._pipe
     os.fstat(pipe[0])

@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from django_pgqueue.worker.watchdog import SHORTEST_ALLOWANCE
+from django_pgqueue.worker.watchdog import MIN_STALL_TIMEOUT
 from tests.support.stage import LEASE, Stage, Worker
 from tests.worker.tools import children, enqueue, is_running, start_processes
 
@@ -104,7 +104,7 @@ def test_the_job_of_the_longest_lease_decides_how_long_it_may_take(stage: Stage)
         "it is renewed",
     )
     watcher = watcher_of(worker)
-    held = enqueue(stage, "hold_the_interpreter", SHORTEST_ALLOWANCE.total_seconds() + 2)
+    held = enqueue(stage, "hold_the_interpreter", MIN_STALL_TIMEOUT.total_seconds() + 2)
     stage.wait_state(held, "done")
     assert stage.brief(longer) == ("running", 1, 1)
     assert watcher.is_running()
@@ -125,7 +125,7 @@ def test_a_worker_that_was_stopped_and_continued_goes_on(
     stage: Stage, busy: bool, times: int, seconds: float
 ) -> None:
     """For more than two leases, and for longer than it may be silent."""
-    assert seconds > max(2 * LEASE, SHORTEST_ALLOWANCE.total_seconds() + 1)
+    assert seconds > max(2 * LEASE, MIN_STALL_TIMEOUT.total_seconds() + 1)
     worker = stage.worker("--concurrency", str(THREADS))
     lasts = times * (seconds + 2.0)
     jobs = [stage.enqueue("spin" if busy else "nap", lasts) for _ in range(THREADS)]
@@ -175,7 +175,7 @@ def freezer() -> Iterator[Path]:
 def test_a_worker_that_is_frozen_without_its_watcher_goes_on(stage: Stage, freezer: Path, task: str) -> None:
     """Its threads seem to sleep then."""
     worker = stage.worker()
-    seconds = SHORTEST_ALLOWANCE.total_seconds() + 3
+    seconds = MIN_STALL_TIMEOUT.total_seconds() + 3
     jobs = [stage.enqueue(task, seconds + 3) for _ in range(2)]
     for job in jobs:
         stage.wait_note("started", job)
@@ -242,8 +242,8 @@ def test_a_process_whose_short_call_gets_no_core_goes_on() -> None:
     code = """
 import re
 from datetime import timedelta
-from django_pgqueue.worker.watchdog import Pulse
-pulse = Pulse(worker="w", lease=timedelta(0), holdings=list)
+from django_pgqueue.worker.watchdog import WatchdogClient
+pulse = WatchdogClient(worker="w", lease=timedelta(0), get_jobs=list)
 pulse.start(lambda run: run)
 input("started")
 re.match(r"(a+)+$", "a" * 22 + "b")
@@ -254,7 +254,7 @@ pulse.stop()
         try:
             assert process.stdout and process.stdout.read(7) == b"started"
             with crowded(process.pid, is_apart=False), pytest.raises(subprocess.TimeoutExpired):
-                process.communicate(b"\n", timeout=3 * SHORTEST_ALLOWANCE.total_seconds())
+                process.communicate(b"\n", timeout=3 * MIN_STALL_TIMEOUT.total_seconds())
             assert process.wait(60) == 0
         finally:
             process.kill()
@@ -268,7 +268,7 @@ def test_in_a_child_process_such_a_job_freezes_nobody_else(stage: Stage) -> None
     bad = enqueue(stage, "match_for_ever")
     stage.wait_note("started", bad)
     since = time.monotonic()
-    while time.monotonic() - since < SHORTEST_ALLOWANCE.total_seconds() + 2:
+    while time.monotonic() - since < MIN_STALL_TIMEOUT.total_seconds() + 2:
         stage.wait_state(enqueue(stage, "add", 1, 2), "done")
     assert stage.brief(bad) == ("running", 1, 1)
     assert worker.returncode is None
@@ -354,7 +354,7 @@ def test_where_proc_is_of_another_namespace_it_says_that_there_is_no_watcher() -
     apart = ["unshare", "--pid", "--fork"]
     if shutil.which("unshare") is None or subprocess.run([*apart, "true"], capture_output=True).returncode:
         pytest.skip("no PID namespace can be made")
-    code = "from django_pgqueue.worker.watchdog import what_hides_threads; print(what_hides_threads())"
+    code = "from django_pgqueue.worker.watchdog import check_proc_filesystem; print(check_proc_filesystem())"
     for command, problem in (([], "None"), (apart, "/proc is that of another PID namespace")):
         done = subprocess.run(
             [*command, sys.executable, "-c", code], capture_output=True, text=True, timeout=60
@@ -366,8 +366,8 @@ def test_process_1_ends_with_its_stacks_too() -> None:
     """The kernel spares it an abort's own end, as if SIGABRT were ignored."""
     code = """
 import os, signal
-from django_pgqueue.worker.watchdog import let_abort_show_stacks
-let_abort_show_stacks(is_first=True)
+from django_pgqueue.worker.watchdog import enable_stack_dump_on_abort
+enable_stack_dump_on_abort(is_pid_1=True)
 def guilty():
     os.kill(os.getpid(), signal.SIGABRT)
 guilty()

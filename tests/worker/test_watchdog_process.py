@@ -13,7 +13,7 @@ from collections.abc import Iterator
 import pytest
 
 from django_pgqueue.worker import watchdog_process
-from django_pgqueue.worker.watchdog_process import FEWEST_WAKES, TICK_SECONDS, Silence, end, look, say, watch
+from django_pgqueue.worker.watchdog_process import MIN_WAKEUPS_PER_TICK, TICK_SECONDS, GilStallTimer, abort_worker, sample_process, write_stderr, monitor_worker
 
 RUNS, SLEEPS, ON_DISK = "R", "S", "D"
 WAITS = 50  # times a tick, at a switch interval of 5 ms
@@ -21,11 +21,11 @@ WAITS = 50  # times a tick, at a switch interval of 5 ms
 
 def silence_after(
     ticks: int, *, wakes: int = WAITS, states: str = SLEEPS, share: float = 0.0, allowance: float = 1.0
-) -> Silence:
+) -> GilStallTimer:
     """Return the silence after so many ticks, in each of which the thread woke so often; `share` is that of a core."""
-    silence = Silence(allowance=allowance, thread=1)
+    silence = GilStallTimer(timeout=allowance, thread=1)
     for tick in range(ticks + 1):
-        silence.add(wakes=7 + tick * wakes, cpu_seconds=7.0 + tick * TICK_SECONDS * share, states=set(states))
+        silence.add_sample(wakeups=7 + tick * wakes, cpu_seconds=7.0 + tick * TICK_SECONDS * share, states=set(states))
     return silence
 
 
@@ -33,8 +33,8 @@ def silence_after(
 def test_all_the_time_counts_in_which_the_thread_waits_for_the_interpreter(states: str, share: float) -> None:
     """Whether the job that holds it sleeps or computes, on one core or two."""
     assert silence_after(4, states=states, share=share).seconds == 1.0
-    assert not silence_after(4, states=states, share=share).is_too_long
-    assert silence_after(5, states=states, share=share).is_too_long
+    assert not silence_after(4, states=states, share=share).has_timed_out
+    assert silence_after(5, states=states, share=share).has_timed_out
 
 
 def test_the_first_look_after_a_pulse_counts_nothing() -> None:
@@ -45,7 +45,7 @@ def test_the_first_look_after_a_pulse_counts_nothing() -> None:
 def test_a_thread_that_does_not_wake_does_not_wait_for_the_interpreter(states: str) -> None:
     """Its process is stopped, frozen or suspended, now and then for a moment not; or it waits for something else."""
     assert silence_after(1000, wakes=0, states=states, share=1.0).seconds == 0.0
-    assert silence_after(1000, wakes=FEWEST_WAKES - 1, states=states, share=1.0).seconds == 0.0
+    assert silence_after(1000, wakes=MIN_WAKEUPS_PER_TICK - 1, states=states, share=1.0).seconds == 0.0
 
 
 @pytest.mark.parametrize("state", [RUNS, ON_DISK])
@@ -56,8 +56,8 @@ def test_a_worker_that_waits_for_a_core_or_a_disk_is_not_silent(state: str) -> N
 
 def test_a_quarter_of_a_core_is_enough_for_a_job_that_computes_on_a_busy_machine() -> None:
     """The end comes with the lease's, as on a quiet one; with less of a core it comes later."""
-    assert silence_after(5, states=RUNS, share=0.25).is_too_long
-    assert not silence_after(8, states=RUNS, share=0.125).is_too_long
+    assert silence_after(5, states=RUNS, share=0.25).has_timed_out
+    assert not silence_after(8, states=RUNS, share=0.125).has_timed_out
 
 
 def test_a_time_in_which_nobody_looked_counts_as_one_tick() -> None:
@@ -69,11 +69,11 @@ def test_before_the_first_pulse_it_does_not_look_at_the_worker(monkeypatch: pyte
     parents = iter([1, 1, 1, 0])
     looks: list[int] = []
     reader, writer = os.pipe()
-    monkeypatch.setattr(watchdog_process, "PULSES", reader)
-    monkeypatch.setattr(watchdog_process, "PATIENCE_SECONDS", 0.0)
-    monkeypatch.setattr(watchdog_process, "look", lambda pid, thread: looks.append(pid))
+    monkeypatch.setattr(watchdog_process, "STDIN_FD", reader)
+    monkeypatch.setattr(watchdog_process, "PING_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr(watchdog_process, "sample_process", lambda pid, thread: looks.append(pid))
     monkeypatch.setattr(os, "getppid", lambda: next(parents))
-    watch(1, "w")
+    monitor_worker(1, "w")
     assert (looks, list(parents)) == ([], [])
     os.close(reader)
     os.close(writer)
@@ -100,9 +100,9 @@ def process() -> Iterator[subprocess.Popen[bytes]]:
 
 def test_it_sees_the_states_of_all_threads_and_their_cpu_time(process: subprocess.Popen[bytes]) -> None:
     wait = threading.Event().wait
-    while look(process.pid, process.pid)[2] != {SLEEPS}:
+    while sample_process(process.pid, process.pid)[2] != {SLEEPS}:
         wait(0.01)
-    _, cpu_seconds, states = look(os.getpid(), threading.get_native_id())
+    _, cpu_seconds, states = sample_process(os.getpid(), threading.get_native_id())
     assert RUNS in states
     assert 0.0 < cpu_seconds <= sum(os.times()[:2]) + 0.1
 
@@ -113,31 +113,31 @@ def test_it_sees_which_thread_waits_for_the_interpreter() -> None:
     threads = [threading.Thread(target=wait) for wait in (lambda: spin_until(ended), ended.wait)]
     for thread in threads:
         thread.start()
-    before = [look(os.getpid(), thread.native_id or 0)[0] for thread in threads]
+    before = [sample_process(os.getpid(), thread.native_id or 0)[0] for thread in threads]
     ctypes.PyDLL(None).usleep(int(TICK_SECONDS * 1_000_000))
     wanting, waiting = (
-        look(os.getpid(), thread.native_id or 0)[0] - wakes
+        sample_process(os.getpid(), thread.native_id or 0)[0] - wakes
         for thread, wakes in zip(threads, before, strict=True)
     )
     ended.set()
     for thread in threads:
         thread.join()
-    assert waiting < FEWEST_WAKES < wanting
+    assert waiting < MIN_WAKEUPS_PER_TICK < wanting
 
 
 def test_it_sees_that_the_process_is_gone(process: subprocess.Popen[bytes]) -> None:
     process.kill()
     process.wait()
     with pytest.raises(OSError):
-        look(process.pid, process.pid)
+        sample_process(process.pid, process.pid)
 
 
 def test_it_kills_a_worker_that_an_abort_does_not_end(
     process: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watchdog_process, "LAST_WORDS_SECONDS", 0.2)
+    monkeypatch.setattr(watchdog_process, "ABORT_TIMEOUT_SECONDS", 0.2)
     monkeypatch.setattr(os, "getppid", lambda: process.pid)
-    end(process.pid, "w", 1.0)
+    abort_worker(process.pid, "w", 1.0)
     assert process.wait(10) == -signal.SIGKILL
 
 
@@ -146,7 +146,7 @@ def test_it_leaves_a_process_alone_that_is_no_longer_its_worker(
 ) -> None:
     """The worker ended after the abort, and another process may have its number."""
     monkeypatch.setattr(os, "getppid", lambda: process.pid + 1)
-    end(process.pid, "w", 1.0)
+    abort_worker(process.pid, "w", 1.0)
     with pytest.raises(subprocess.TimeoutExpired):
         process.wait(0.3)
 
@@ -154,16 +154,16 @@ def test_it_leaves_a_process_alone_that_is_no_longer_its_worker(
 def test_a_full_pipe_does_not_hold_up_what_it_says(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody reads the worker's stderr: the worker is to end all the same."""
     reader, writer = os.pipe()
-    monkeypatch.setattr(watchdog_process, "ERRORS", writer)
-    say("heard")
+    monkeypatch.setattr(watchdog_process, "STDERR_FD", writer)
+    write_stderr("heard")
     assert os.read(reader, 100) == b"heard"
     os.set_blocking(writer, False)
     with pytest.raises(BlockingIOError):
         while True:
             os.write(writer, b"." * 4096)
     os.set_blocking(writer, True)
-    say("not heard")
+    write_stderr("not heard")
     os.close(reader)
-    say("nor this")
+    write_stderr("nor this")
     os.close(writer)
-    say("nor this")
+    write_stderr("nor this")

@@ -19,7 +19,7 @@ from ...tasks.registry import discover
 from ...worker.executor import are_threads_greenlets
 from ...worker.main import Worker
 from ...worker.options import PoolKind
-from ...worker.os_signals import leave_within
+from ...worker.os_signals import schedule_forced_exit
 from ..autoreload import Reloader
 from ..base import (
     QueueCommand,
@@ -60,13 +60,13 @@ class Command(QueueCommand):
         owns_process = getattr(self, "_called_from_command_line", False)
         if owns_process:
             gc.freeze()  # Exclude objects created at startup from future garbage collections.
-        exit_code = worker.run(watched=owns_process, begun=lambda: self._print_banner(worker, options))
+        exit_code = worker.run(use_watchdog=owns_process, on_started=lambda: self._print_banner(worker, options))
         if owns_process:
             # Non-daemon threads started by jobs would otherwise keep the process alive.
-            leave_within(THREAD_EXIT_TIMEOUT_SECONDS, exit_code)
-        if worker.fatal:
-            raise CommandError(worker.fatal, returncode=exit_code)
-        if worker.has_stragglers and owns_process:
+            schedule_forced_exit(THREAD_EXIT_TIMEOUT_SECONDS, exit_code)
+        if worker.startup_error:
+            raise CommandError(worker.startup_error, returncode=exit_code)
+        if worker.has_running_jobs and owns_process:
             # A released job is still running in a thread. Exit without waiting for it.
             if tracing.active_tracer is not None:
                 tracing.active_tracer.flush()

@@ -15,8 +15,8 @@ from typing import Protocol
 from ...db.sessions import Sessions
 from ...jobs.lease import Holding
 from ...jobs.outcomes import Ending
-from ..cleanup import Cleaning
-from ..executor import Execution
+from ..cleanup import ConnectionCleaner
+from ..executor import JobExecutor
 
 # After how long a thread is taken for lost that has not come back from a job which was given up.
 LOST_AFTER_SECONDS = 5.0
@@ -81,10 +81,10 @@ class Reach(Enum):
 class Bench:
     """Where one thread runs its jobs, one after the other; `name` is what its sessions say they are."""
 
-    def __init__(self, execution: Execution, *, name: str) -> None:
+    def __init__(self, execution: JobExecutor, *, name: str) -> None:
         self._execution = execution
         self.sessions = Sessions()  # of this thread: they outlive a job
-        self._cleaning = Cleaning(name=name, sessions=self.sessions)
+        self._cleaning = ConnectionCleaner(name=name, sessions=self.sessions)
         self._pid = os.getpid()
         self.flaw: Exception | None = None  # what went wrong outside a job: nothing more should run here
 
@@ -96,14 +96,14 @@ class Bench:
             os._exit(0)  # a fork that came back from the task: nothing here is its own
         seconds = 0.0 if ending is None else ending.seconds
         try:
-            self._cleaning.after()
+            self._cleaning.clean_up_after_job()
         except Exception as error:
             self.flaw = error  # after the job: its ending counts
         return ending, seconds
 
     def clean(self) -> None:
         """Clean up after code that was no job."""
-        self._cleaning.after()
+        self._cleaning.clean_up_after_job()
 
     def close(self) -> None:
         """Clean up for good, at the thread's end."""

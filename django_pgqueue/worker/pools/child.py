@@ -30,8 +30,8 @@ from ...jobs.rejections import RECORDED
 from ...jobs.reporting import is_start_heard, tell_settled
 from ...retry import without_calls
 from ..cleanup import IDLE_CONNECTIONS
-from ..executor import Execution
-from ..os_signals import disregard, heard
+from ..executor import JobExecutor
+from ..os_signals import ignore_signal, get_handled_signals
 from .base import Bench
 from .ipc import Announce, Completed, News, OwnOptions, Progressed, Result, Returned, Run, Unknown, Word
 from .spawn import ChildSettings, Line, Tally
@@ -42,8 +42,8 @@ DEATHS = (JobTimeout, JobCrashed)  # of which the parent tells
 
 def main(line: Line, tally: Tally, settings: ChildSettings) -> None:
     """Run jobs in a child process until the parent stops it or exits."""
-    for number in heard():
-        signal.signal(number, disregard)
+    for number in get_handled_signals():
+        signal.signal(number, ignore_signal)
     for alias, name in settings.names.items():
         connections[alias].settings_dict["NAME"] = name
     options = read_options(settings.backend, raw_options(settings.backend))
@@ -71,7 +71,7 @@ class Child:
         # Jobs that were given together, with the message that gave them, and ends to tell of; None is the last.
         self._todo: queue.SimpleQueue[tuple[list[Holding], Run] | Settled | None] = queue.SimpleQueue()
         options = read_options(settings.backend, raw_options(settings.backend))
-        self._execution = Execution(options, on_options=self._tell_options, on_unknown=self._tell_unknown)
+        self._execution = JobExecutor(options, on_options=self._tell_options, on_unknown=self._tell_unknown)
         self._bench = Bench(self._execution, name=settings.name)
 
     def serve(self) -> None:
@@ -87,7 +87,7 @@ class Child:
         self._bench.close()
 
     def _run_all(self, holdings: list[Holding], given: Run) -> None:
-        self._execution.is_start_heard = is_start_heard()
+        self._execution.should_report_start = is_start_heard()
         for place, holding in enumerate(holdings, given.place):
             if self._may_begin(holding, place, given.begin_by):
                 self._run(holding)

@@ -30,8 +30,8 @@ from ...db.sessions import OPENED_BY, Sessions
 from ...jobs.lease import Holding
 from ...jobs.outcomes import Ending
 from ...log import about, logger
-from ..cleanup import IDLE_CONNECTIONS, enable_reuse, end_blocks, release_connections, unwind
-from ..executor import Execution
+from ..cleanup import IDLE_CONNECTIONS, enable_reuse, close_leaked_atomic_blocks, release_connections, clear_traceback_locals
+from ..executor import JobExecutor
 from .base import LOST_AFTER_SECONDS, Reach, tend
 
 NO_LOOP_DELAY = timedelta(seconds=1)
@@ -51,7 +51,7 @@ class Coroutines:
 
     def __init__(
         self,
-        execution: Execution,
+        execution: JobExecutor,
         *,
         over: Callable[[Holding, Ending | None], object],
         unbegun: Callable[[Holding, Ending], object] | None = None,
@@ -386,8 +386,8 @@ def _may_have_sync_thread(context: ThreadSensitiveContext) -> bool:
 def _leave(ending: Ending | None) -> None:
     """Release or close the connections of the thread that ran an async job's sync code."""
     if ending is not None and ending.cause is not None:
-        unwind(ending.cause)
-    end_blocks()
+        clear_traceback_locals(ending.cause)
+    close_leaked_atomic_blocks()
     release_connections()
     close_all()
 

@@ -23,7 +23,7 @@ from typing import Any
 from ...jobs.lease import Holding, uptime
 from ...jobs.outcomes import Ending, Settled
 from ...log import about, logger
-from ..executor import Execution
+from ..executor import JobExecutor
 from .base import Guard, Reach, unguarded
 from .ipc import (
     Announce,
@@ -66,7 +66,7 @@ class ProcessPool:
         size: int,
         *,
         child: ChildSettings,
-        execution: Execution,
+        execution: JobExecutor,
         ended: Callable[[Holding, Ending | None], object],
         on_options: Callable[[Holding], object],
         wake: Callable[[], object],
@@ -275,7 +275,7 @@ class ProcessPool:
             case Result():
                 self._finish(member, message)
             case Unknown():
-                self._execution.unknown.note(message.task, message.why)
+                self._execution.unknown_tasks.record(message.task, message.why)
             case Returned():
                 with self._lock:  # for another child, if none has it by now
                     self._waiting.extendleft(member.take_returned(message))
@@ -356,7 +356,7 @@ class ProcessPool:
             return Ending.released(holding.lease, started=True, note=note)
         if not is_first:  # The first job's message was unreadable, so this job is not at fault.
             return Ending.released(holding.lease, started=True, note=reason)
-        return None if holding.fate.abandoned else self._execution.crashed(holding, reason)
+        return None if holding.fate.abandoned else self._execution.build_crash_outcome(holding, reason)
 
     def _record_duration(self, seconds: float) -> None:
         """Add a finished job to the statistics. The caller holds the lock."""

@@ -23,7 +23,7 @@ from ...exceptions import INTERRUPTIONS, JobCancelled, JobTimeout
 from ...jobs.lease import Holding, uptime
 from ...jobs.outcomes import Ending
 from ...log import about, logger
-from ..executor import Execution
+from ..executor import JobExecutor
 from .base import Bench, Guard, Reach, tend, unguarded
 from .coroutines import Coroutines
 
@@ -48,7 +48,7 @@ class ThreadPool:
         self,
         size: int,
         *,
-        execution: Execution,
+        execution: JobExecutor,
         ended: Callable[[Holding, Ending | None], object],
         name: str,
         guard: Guard = unguarded,
@@ -250,7 +250,7 @@ class ThreadPool:
         except BaseException as error:  # outside a job: the thread is the worker's, which ends
             if holding is not None:
                 how = f"the thread that was to run the job broke ({type(error).__name__})"
-                self._ended(holding, self._execution.crashed(holding, how))
+                self._ended(holding, self._execution.build_crash_outcome(holding, how))
             raise
         finally:
             if holding is not None:

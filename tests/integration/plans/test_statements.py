@@ -38,7 +38,7 @@ from django_pgqueue.operations import transitions
 from django_pgqueue.operations.transitions import RETRYING, cancelling, operate
 from django_pgqueue.policies import queues
 from django_pgqueue.serialization import ErrorText
-from django_pgqueue.worker.listener import CANCELLATIONS
+from django_pgqueue.worker.listener import CANCEL_REQUESTS_SQL
 from tests.integration.plans.explaining import explain
 from tests.worker.held import lease_of
 
@@ -282,7 +282,7 @@ def test_a_look_for_cancellations_finds_its_rows_by_primary_key(measured):
 
     def look() -> None:
         with connections[BIG].cursor() as cursor:
-            cursor.execute(CANCELLATIONS, columns(batch))
+            cursor.execute(CANCEL_REQUESTS_SQL, columns(batch))
 
     plan = plan_of(look)
     measured["cancellations 50"] = plan.buffers

@@ -78,7 +78,7 @@ def test_a_job_of_a_flow_is_ended_with_one_statement_more_and_what_follows_begin
         worker.exchange(1)
         worker.conclude()
         (holding,) = worker.running
-        worker.registry.end(holding, Ending.done(holding.lease))
+        worker.registry.submit_outcome(holding, Ending.done(holding.lease))
         with CaptureQueriesContext(connection) as queries:
             worker.exchange(1)
         counts.append(len(queries))

@@ -131,15 +131,15 @@ def note_finished_slowly(task_result: Any, **kwargs: Any) -> None:
 
 
 def announce_slowly() -> None:
-    from django_pgqueue.worker.reporter import Announcer
+    from django_pgqueue.worker.reporter import Reporter
 
-    announce = Announcer.announce
+    announce = Reporter.report_outcomes
 
-    def slowly(self: Announcer, ended: Any) -> None:
+    def slowly(self: Reporter, ended: Any) -> None:
         threading.Event().wait(0.2)
         announce(self, ended)
 
-    Announcer.announce = slowly
+    Reporter.report_outcomes = slowly
 
 
 def is_open(gate: str) -> bool:

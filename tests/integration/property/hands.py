@@ -11,9 +11,9 @@ from django_pgqueue.policies.limits import Admitting, blocked_keys
 from django_pgqueue.worker.claimer import Claimer, ClaimSize
 from django_pgqueue.worker.dispatcher import Dispatcher, DispatchResult
 from django_pgqueue.worker.executor import UnknownTasks
-from django_pgqueue.worker.leases import Registry
+from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
-from django_pgqueue.worker.reporter import Announcer
+from django_pgqueue.worker.reporter import Reporter
 
 USING = "default"
 
@@ -24,7 +24,7 @@ class Hands:
     def __init__(self, name: str) -> None:
         settings = WorkerSettings(using=USING, options=Options(), id=name)
         self.name = name
-        self.registry = Registry(threading.Event())
+        self.registry = LeaseRegistry(threading.Event())
         self._admitting = Admitting(using=USING)
         self._claimer = Claimer(settings, self.registry, UnknownTasks())
         self.dispatcher = Dispatcher(
@@ -32,7 +32,7 @@ class Hands:
             registry=self.registry,
             claimer=self._claimer,
             limits=self._admitting,
-            announcer=Announcer(name=name),
+            reporter=Reporter(name=name),
         )
         self._sent: list[Ending] = []
         self._got = DispatchResult([], {})
@@ -43,7 +43,7 @@ class Hands:
         ended = {ending.lease.key for ending in self._sent}
         return [
             holding
-            for holding in self.registry.holdings()
+            for holding in self.registry.get_jobs()
             if not holding.fate.ended and holding.lease.key not in ended
         ]
 
@@ -56,9 +56,9 @@ class Hands:
 
     def exchange(self, free: int) -> None:
         """End what has ended, and claim so many, in one transaction; not a word of what came of it is heard yet."""
-        self._claimer.hint(retold=True)
+        self._claimer.notify(settings_changed=True)
         self._admitting.hear(blocked_keys(limit=10, using=USING), is_new=True)
-        self._sent = self.registry.take_endings()
+        self._sent = self.registry.take_outcomes()
         self._got = self.dispatcher.dispatch(self._sent, ClaimSize(free, free))
 
     def conclude(self) -> None:

@@ -175,7 +175,7 @@ class AnyOrderOfFlows(RuleBasedStateMachine):
         for pick in picked:
             if running := self.hands[worker].running:
                 holding = running[pick % len(running)]
-                self.hands[worker].registry.end(holding, ending_of(holding.lease, how))
+                self.hands[worker].registry.submit_outcome(holding, ending_of(holding.lease, how))
 
     @precondition(lambda self: self.open is None)
     @rule(pick=picks)
@@ -272,7 +272,7 @@ class AnyOrderOfFlows(RuleBasedStateMachine):
                 self.reclaim(worker)
                 self.exchange(worker, 20)
                 for holding in self.hands[worker].running:
-                    self.hands[worker].registry.end(holding, outcomes.Ending.done(holding.lease))
+                    self.hands[worker].registry.submit_outcome(holding, outcomes.Ending.done(holding.lease))
                 self.exchange(worker, 0)
             if sweeps:
                 self.sweep()

@@ -18,7 +18,7 @@ from django_pgqueue.jobs import finish
 from django_pgqueue.jobs.lease import Holding
 from django_pgqueue.jobs.outcomes import Ending
 from django_pgqueue.models import Job
-from django_pgqueue.worker.executor import Execution
+from django_pgqueue.worker.executor import JobExecutor
 from django_pgqueue.worker.pools import coroutines
 from django_pgqueue.worker.pools.base import Reach
 from django_pgqueue.worker.pools.coroutines import Coroutines
@@ -90,7 +90,7 @@ def over() -> Iterator[tuple[Coroutines, queue.SimpleQueue[Ending | None]]]:
     reached.clear()
     gate.clear()
     ended: queue.SimpleQueue[Ending | None] = queue.SimpleQueue()
-    execution = Execution(read_options("default", {}), on_options=lambda holding: None)
+    execution = JobExecutor(read_options("default", {}), on_options=lambda holding: None)
     here = Coroutines(execution, over=lambda holding, ending: ended.put(ending))
     yield here, ended
     gate.set()
