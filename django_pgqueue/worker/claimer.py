@@ -54,7 +54,7 @@ _DUE_JOBS_SQL = f"""
               AND NOT j.queue = ANY (%(excluded)s::text[]) AND NOT j.id = ANY (%(passed_over)s::bigint[])
               AND NOT j.task = ANY (%(unknown)s::text[])
 """
-# IS_DUE takes no row locks, so it sees the jobs that a claim skips. It runs only after an empty claim, and
+# This query takes no row locks, so it sees the jobs that a claim skips. It runs only after an empty claim, and
 # has one branch per state so that each can use that state's partial index.
 HAS_DUE_JOBS_SQL = f"SELECT EXISTS ({_DUE_JOBS_SQL.format(state='ready')}) OR EXISTS ({_DUE_JOBS_SQL.format(state='scheduled')})"
 
@@ -73,7 +73,7 @@ class Claimer:
         self._is_contended = False
         self._row_errors: Refusals[int] = Refusals("Job %s cannot be claimed")
         self._latest_claim = 0  # The highest `Lease.claimed` that this worker has received.
-        # The same value at the latest database error, and the time of that error. See orphans().
+        # The same value at the latest database error, and the time of that error. See find_orphaned_claims().
         self._latest_claim_before_error = 0
         self._error_at: float | None = None
         self._check_orphans_at = 0.0
@@ -107,7 +107,7 @@ class Claimer:
         return leases
 
     def notify(self, *, settings_changed: bool = False) -> None:
-        """Record that there may be new jobs or, with `retold`, new queue settings. Any thread may call this."""
+        """Record that there may be new jobs, or that queue settings have changed. Any thread may call this."""
         self._selector.hint(retold=settings_changed)
 
     def pop_pause_flag(self) -> bool:
@@ -177,12 +177,12 @@ class Claimer:
     def _build_orphan_outcome(self, lease: Lease) -> Ending:
         has_run = lease.claimed <= self._latest_claim_before_error
         reason = (
-            "the server has lost its end"
+            "the database lost its committed outcome"
             if has_run
-            else "its claim had gone through although the reply was lost"
+            else "its claim was committed but the response was lost"
         )
         logger.warning(
-            "Job %s (%s): %s; given back, to run again" if has_run else "Job %s (%s): %s; given back, to run",
+            "Job %s (%s): %s; released to run again" if has_run else "Job %s (%s): %s; released to the queue",
             *(lease.job_id, lease.task, reason),
             extra=about("claim_recovered", lease),
         )
@@ -296,7 +296,9 @@ class Reclaimer:
         return leases
 
     def record_finished(self, outcomes: Sequence[Ending]) -> None:
-        """If the isolated job is among these outcomes, let the next one have its slot."""
+        """If the job that is suspected of crashing workers has finished, allow the next such job to be
+        reclaimed.
+        """
         if self._isolated_lease and any(outcome.lease.key == self._isolated_lease for outcome in outcomes):
             self._isolated_lease = None
 
@@ -372,7 +374,7 @@ class Reclaimer:
         except DatabaseError as error:
             self._expired, self._needs_rescan = [], True  # Ready jobs proceed until the next scan.
             if not (leases and (is_locked(error) or is_conflict(error))):
-                raise  # After an outage, Claimer.orphans() finds the jobs that were already reclaimed.
+                raise  # After an outage, Claimer.find_orphaned_claims() finds the jobs that were already reclaimed.
         return leases
 
     def _report_reclaimed(self, leases: Sequence[Lease]) -> None:
@@ -433,7 +435,7 @@ class Capacity:
 
     def wait_for_more_outcomes(self, stopping: threading.Event) -> None:
         """Wait briefly for more outcomes to save together, while prefetched jobs keep the slots busy."""
-        lasts = self._prefetch.estimate_seconds_until_claim(self._pool.free) if self.may_gather else 0.0
+        seconds = self._prefetch.estimate_seconds_until_claim(self._pool.free) if self.may_gather else 0.0
         if lasts > MIN_GATHER_SECONDS:
             stopping.wait(min(lasts, MAX_GATHER_SECONDS))
 

@@ -1,7 +1,7 @@
 """Clean up after each job that a pool runs, and reuse its PostgreSQL connections.
 
-A thread that runs sync jobs calls `Cleaning.after()` after each job. Async jobs use `enable_reuse()` and
-`release_connections()` instead.
+A thread that runs sync jobs calls `ConnectionCleaner.clean_up_after_job()`. Async jobs use `enable_reuse()`
+and `release_connections()` instead.
 
 After a job, its psycopg connections are reset, detached from Django's wrappers and stored in
 `IDLE_CONNECTIONS`. The next job that calls Django's `connect()` receives one of them. Django's own setup and
@@ -10,7 +10,7 @@ After a job, its psycopg connections are reset, detached from Django's wrappers 
 A wrapper and its `Connector` belong to one thread. Idle connections are shared by all threads of the process,
 so sync and async jobs together need only one connection per slot.
 
-Blocks that a job left open are closed on the job's own thread. Otherwise they could be finalized later on
+Atomic blocks that a job left open are closed on its thread. Otherwise they could be finalized later on
 another thread, inside an unrelated transaction.
 """
 
@@ -50,13 +50,13 @@ _COLLECTIONS = (list, set, deque)
 
 
 class ConnectionCleaner:
-    """The connections of one thread that runs jobs. Costs next to nothing for a job that has used none."""
+    """Resets a job thread's database connections between jobs. This is cheap if the job used no connection."""
 
     def __init__(self, *, name: str, sessions: Sessions) -> None:
         name_connections(name)
         self._sessions = sessions
         self._reusable: dict[str, ReusableConnection] = {}
-        self._non_postgres_aliases: set[str] = set()  # aliases that are not on PostgreSQL
+        self._non_postgres_aliases: set[str] = set()
         for alias in connections:
             self._track_alias(alias)
 
@@ -65,20 +65,20 @@ class ConnectionCleaner:
         if self._is_untouched():
             return
         close_leaked_atomic_blocks()
-        for alias in self._reusable.keys() - set(connections):  # made by a job, and given up by one
+        for alias in self._reusable.keys() - set(connections):  # Temporary aliases that a job has removed.
             end_session(self._reusable.pop(alias).connection)
         for alias in connections:
             if alias in self._reusable:
                 self._reusable[alias].reset()
             elif alias in self._non_postgres_aliases:
                 _close_non_postgres_connection(alias)
-            else:  # made by the job
+            else:  # The job added this alias.
                 discard(alias)
                 self._track_alias(alias)
         self._sessions.is_unopened = True
 
     def close(self) -> None:
-        """Close the thread's connections, at its end."""
+        """Close the thread's connections before the thread exits."""
         close_all()
 
     def _track_alias(self, alias: str) -> None:
@@ -88,10 +88,10 @@ class ConnectionCleaner:
             self._non_postgres_aliases.add(alias)
 
     def _is_untouched(self) -> bool:
-        """Whether the job has opened no connection, and made no alias: then there is nothing to look at."""
+        """Return whether cleanup can be skipped, because the job opened no connection and changed no alias."""
         if not self._sessions.is_unopened or len(connections.settings) != len(self._reusable):
             return False
-        for reusable in self._reusable.values():  # noqa: SIM110 - a generator takes twice as long, in every job
+        for reusable in self._reusable.values():  # noqa: SIM110 - all() takes twice as long, after every job
             if not reusable.is_unused:
                 return False
         return True
@@ -105,13 +105,13 @@ def _close_non_postgres_connection(alias: str) -> None:
             discard(alias)
         elif connection.connection is not None:
             connection.close()
-    except Exception:  # a job can break a connection in any way; the next job must not care
+    except Exception:  # A job can break a connection in any way, and the next job must be unaffected.
         discard(alias)
     connection.queries_log.clear()
 
 
 def close_leaked_atomic_blocks() -> None:
-    """Free generators that stand inside an atomic block, and that only a reference cycle keeps alive."""
+    """Garbage-collect generators that are suspended in an atomic block and kept alive by a reference cycle."""
     if any(connection.in_atomic_block for connection in connections.all(initialized_only=True)):
         gc.collect()
 
@@ -158,17 +158,17 @@ class ReusableConnection:
         self.connection = connection
         self._settings = deepcopy(connection.settings_dict)
         self._connector = Connector(connection, sessions)
-        # What a job can change of the connection itself: a backend like that of django-tenants keeps the schema there,
-        # also for a session that is yet to be opened.
+        # A third-party backend may store state on the wrapper even without an open connection. For example,
+        # django-tenants stores the current schema there.
         self._is_third_party_backend = not type(connection).__module__.startswith("django.")
         self._initial_state = _copy_state(vars(connection))
         self._attribute_count = len(self._initial_state)
 
     @property
     def is_unused(self) -> bool:
-        """Whether no job has opened it, or changed it for the next: its database, its wrappers, what is kept there.
+        """Whether the wrapper has no open connection and appears to be unmodified.
 
-        Asked after every job, so it looks at little.
+        This runs after every job, so it checks only the database name, execute wrappers and attribute count.
         """
         wrapper = self.connection
         return not (
@@ -190,9 +190,9 @@ class ReusableConnection:
         if wrapper.connection is not None and not (is_unchanged and connector.release()):
             connector.lost_pid = end_session(wrapper) or connector.lost_pid
         wrapper.connection, wrapper.closed_in_transaction = None, False
-        wrapper.close()  # there is nothing to close: backends of others forget here what they have set on the session
+        wrapper.close()  # No connection is open, but third-party backends clear their state in close().
         for name in vars(wrapper).keys() - self._initial_state.keys():
-            if not hasattr(type(wrapper), name):  # what Django has found out of the server stays
+            if not hasattr(type(wrapper), name):  # Keep cached properties, such as the server version.
                 delattr(wrapper, name)
         vars(wrapper).update(_copy_state(self._initial_state))
         if wrapper.settings_dict != self._settings:
@@ -326,7 +326,7 @@ class IdleConnections:
         """Reuse job connections inside the block, and close the idle connections on exit.
 
         Args:
-            name: The `application_name` for jobs whose thread has no name of its own.
+            name: The `application_name` for jobs whose thread has not set one.
             slots: The number of jobs that run concurrently in this process.
             enabled: If false, the block has no effect.
         """

@@ -175,7 +175,7 @@ class Dispatcher:
         if now >= self._log_table_lock_at:
             self._log_table_lock_at = now + TABLE_LOCK_LOG_INTERVAL_SECONDS
             logger.warning(
-                "Somebody has locked a table of records (%s): failed attempts and expired jobs wait for it",
+                "The failure or event table is locked (%s). Saving failures and reclaiming jobs are delayed.",
                 first_line(error),
                 extra=about("records_locked"),
             )
@@ -202,7 +202,7 @@ class UnsavedOutcomes:
     def __init__(self, registry: LeaseRegistry) -> None:
         self._registry = registry
         self._outcomes: dict[Key, Ending] = {}
-        self._backoff: Refusals[Key] = Refusals("The end of job %s cannot be written")
+        self._backoff: Refusals[Key] = Refusals("Could not save the outcome of job %s")
         self.new_errors: dict[Key, DatabaseError] = {}  # Filled by end_singly(), consumed by set_aside().
 
     def __len__(self) -> int:
@@ -235,7 +235,7 @@ class UnsavedOutcomes:
     def _abandon(self, outcome: Ending) -> None:
         self._registry.remove([outcome.lease])
         logger.warning(
-            "Job %s: its end could not be written, and it is left to its lease",
+            "Could not save the outcome of job %s. Its lease will no longer be renewed.",
             outcome.lease.job_id,
             extra=about("outcome_not_saved", outcome.lease),
         )

@@ -1,10 +1,10 @@
 """Run one attempt of a job: find the task, call it, and turn its result or exception into an outcome.
 
-The pools and the test helpers use `Execution`, which catches everything that a task raises. A job can be
+The pools and the test helpers use `JobExecutor`, which catches everything that a task raises. A job can be
 released without using an attempt after a transaction conflict, when no connection is available, or when its
 task is unknown. During a deployment, another worker may know that task.
 
-A pool's threads share one `Execution`. The state of an attempt is on the job's `Holding`. The task caches need
+A pool's threads share one `JobExecutor`. The state of an attempt is on its `ClaimedJob`. The task caches need
 no lock, because a race only repeats a lookup. `UnknownTasks`, which the worker loop reads, has its own lock.
 """
 
@@ -69,37 +69,39 @@ from ..tasks.base import PgTask, carried_by, has_carried
 from ..tasks.registry import find_task, is_path
 from .cleanup import clear_traceback_locals
 
-# A module that raises is not run again for each of a thousand jobs.
+# Import failures are cached, so that a broken module is not executed again for every job.
 IMPORT_RETRY_SECONDS = 5.0
 MAX_CACHED_IMPORT_FAILURES = 1000
 
-# For how long the jobs of an unknown task are left to others, before some are looked at again.
+# Bounds on how long this worker stops claiming the jobs of an unknown task.
 UNKNOWN_TASK_MIN_SKIP_SECONDS = 1.0
 UNKNOWN_TASK_MAX_SKIP_SECONDS = 10.0
 MAX_UNKNOWN_TASKS = 1000
-# For how long one that was looked at is put off: a quarter of the time for which its task has been unknown.
+# A claimed job is postponed by a quarter of the time that its task has been unknown, within these bounds.
 UNKNOWN_TASK_MIN_DELAY = timedelta(seconds=1)
 UNKNOWN_TASK_MAX_DELAY = timedelta(minutes=1)
 
-# After one of these its task was known to somebody.
+# These events show that a worker was able to import the job's task.
 _STARTED_EVENT_KINDS = (EventKind.RELEASED, EventKind.SNOOZED, EventKind.CONFLICT, EventKind.LEASE_REVOKED)
 
-# What looks for a task: an error from there is no module's.
+# An error raised in these files comes from the task lookup, not from the task's module.
 _IMPORT_MACHINERY_FILES = {registry.__file__, module_loading.__file__, importlib.__file__}
 
-# A job that finds no session for its first statement is given back with its attempt, after a delay in this range, until
-# it was given back so many times in all.
+# A job that cannot open its first connection is postponed by a delay in this range, without using an attempt.
+# This applies only until the job has been released MAX_NO_CONNECTION_RELEASES times, for any reason.
 NO_CONNECTION_DELAY_SECONDS = (1.0, 5.0)
 MAX_NO_CONNECTION_RELEASES = 20
-# After a conflict: apart from the job that it met.
+# A random delay keeps the job from conflicting with the same transaction again.
 CONFLICT_DELAY_SECONDS = (0.5, 1.0)
 
 
 class JobExecutor:
-    """Runs jobs and says how each shall end. Shared by the threads of a pool; keeps no state of a job.
+    """Runs jobs and returns their outcomes. It keeps no per-job state, so a pool's threads can share it.
 
-    `on_options` is called once the task's own options hold for a job, `on_unknown` with each task that is not known
-    here, and why.
+    Args:
+        options: The backend's options.
+        on_options: Called with the job after a timeout or other task options have been applied to it.
+        on_unknown: Called with the task path and the reason when a task cannot be imported.
     """
 
     def __init__(
@@ -118,15 +120,18 @@ class JobExecutor:
         # The functions of tasks whose jobs need nothing but a call, by path. Without this cache, empty jobs
         # measured 34 instead of 30 microseconds of worker CPU, and the worker has no margin over plain psycopg.
         self._functions: dict[str, Callable[..., Any]] = {}
-        # Whether anybody hears that an attempt begins; None: not known, and asked for each. The loop asks for a batch.
+        # Whether the start of an attempt has to be reported. The loop sets this once per batch. If it is
+        # None, the check is made for each job.
         self.should_report_start: bool | None = None
 
     def run(self, job: Holding) -> Ending | None:
-        """Run the job of a lease in a context of its own, and return its ending. Raises nothing.
+        """Run a claimed job and return its outcome. Never raises.
 
-        None if a fenced write of the job was refused: that refusal is on record, and there is nothing to end.
+        Return None if there is no outcome to save, for example because a fenced write was rejected and the
+        rejection is already recorded.
 
-        Language, time zone and every context variable that the job sets end with the context.
+        The job runs in a new context, so its language, time zone and context variables do not affect later
+        jobs.
         """
         return Context().run(self._run, job)
 
@@ -154,29 +159,29 @@ class JobExecutor:
                 return _build_success_outcome(job, value)
             task = self._start_attempt(job)
             return _build_success_outcome(job, _call_task(task, job))
-        except BaseException as error:  # SystemExit and CancelledError end the job, not the worker
+        except BaseException as error:  # SystemExit and CancelledError must not stop the worker.
             outcome = self._handle_exception(error, job)
             clear_traceback_locals(error)
             return outcome
 
     def is_known_as_async(self, job: Holding) -> bool:
-        """Return whether the job's task was found to be a coroutine function before."""
+        """Return whether the job's task is already cached as async, without importing it."""
         return self._is_async_by_path.get(job.lease.task, False)
 
     def is_async(self, job: Holding) -> bool:
-        """Return whether the job's task is a coroutine function; not, if it cannot even be found."""
+        """Return whether the job's task is a coroutine function. Return False if it cannot be imported."""
         cached = self._is_async_by_path.get(job.lease.task)
         if cached is not None:
             return cached
         try:
             is_coroutine = iscoroutinefunction(self._loader.load_task(job).func)
-        except BaseException:  # whatever the module raises when imported: `run` meets and records it
+        except BaseException:  # run() encounters the same import error and records it.
             return False
         self._is_async_by_path[job.lease.task] = is_coroutine
         return is_coroutine
 
     async def arun(self, job: Holding) -> Ending | None:
-        """Do as `run` for a coroutine function, on the running event loop."""
+        """Run an async job on the current event loop and return its outcome. See `run()`."""
         if not job.may_start:
             return Ending.released(job.lease)
         if job.has_expired:
@@ -187,7 +192,7 @@ class JobExecutor:
 
     async def _arun_attempt(self, job: Holding) -> Ending | None:
         try:
-            # A receiver may use the database, which Django refuses on an event loop.
+            # A signal receiver may query the database, which Django forbids on an event loop.
             if is_start_received():
                 task = await sync_to_async(self._start_attempt)(job)
             else:
@@ -207,7 +212,7 @@ class JobExecutor:
         return task
 
     def _cache_task_function(self, job: Holding, task: Task) -> None:
-        """Remember the function of a task that has no options which a job would have to heed."""
+        """Cache the function of a sync task without options, so that later jobs can call it directly."""
         run, lease = job.run, job.lease
         has_options = run.timeout or run.backoff or run.no_retry_on or lease.is_strict
         is_direct_call = type(task).call is Task.call and not iscoroutinefunction(task.func)
@@ -220,7 +225,7 @@ class JobExecutor:
         if job.run.completed:  # The job has already committed its completion.
             text = render_exception(error)
             logger.warning(
-                "Job %s (%s): done, and then raised %s: %s",
+                "Job %s (%s): committed its completion and then raised %s: %s",
                 *(lease.job_id, lease.task, text.exception_class.rpartition(".")[2], first_line(error)),
                 exc_info=get_loggable_exception(error, text),
                 extra=about("raised_after_completion", lease),
@@ -243,9 +248,9 @@ class JobExecutor:
         """Return the outcome for `error`, or None if there is no outcome to save."""
         lease = job.lease
         if isinstance(error, LeaseLost) and error.verdict and error.job_id == lease.job_id:
-            return None  # refused and recorded
+            return None  # The rejection is already recorded.
         if job.fate.abandoned:
-            return None  # timed out: its ending is already on its way
+            return None  # The worker has already submitted an outcome, such as a timeout.
         if should_wait_for_connection(error, job):
             return postpone_without_connection(error, lease)
         if isinstance(error, TaskNotFound):
@@ -258,10 +263,10 @@ class JobExecutor:
         return self._build_error_outcome(error, job)
 
     def build_timeout_outcome(self, job: Holding) -> Ending:
-        """Return the ending of a job that has run for longer than its timeout; it may have completed itself before."""
+        """Return the outcome of a job that exceeded its timeout: a failure, unless it had already completed."""
         if job.run.completed:
             logger.warning(
-                "Job %s (%s): completed, and given up: it ran on for longer than its timeout of %g s",
+                "Job %s (%s): abandoned because it kept running after completion and exceeded its timeout of %g s",
                 *(job.lease.job_id, job.lease.task, job.run.timeout),
                 extra=about("timed_out_after_completion", job.lease),
             )
@@ -270,15 +275,17 @@ class JobExecutor:
         return self._build_error_outcome(error, job)
 
     def build_crash_outcome(self, job: Holding, reason: str) -> Ending:
-        """Return the ending of a job whose process died; `how` is for its record."""
+        """Return a failed outcome for a job whose process died, with `reason` as the error message."""
         return self._build_error_outcome(JobCrashed(reason), job)
 
     def _apply_task_options(self, job: Holding, task: Task) -> None:
-        """Let the task's own options hold for this job; the next heartbeat writes the lease."""
+        """Apply the task's lease, fencing, timeout and retry options. The next heartbeat saves a changed
+        lease.
+        """
         lease, run = job.lease, job.run
         duration, fencing, timeout = lease.duration, self._options.fencing, self._options.timeout
         if isinstance(task, PgTask):
-            overrides = carried_by(lease.payload)  # empty for almost every job
+            overrides = carried_by(lease.payload)  # Empty for almost every job.
             options: Any = unchecked(task, **overrides) if overrides else task
             duration = options.lease or duration
             if options.fencing is not None and options.fencing in Fencing.values:
@@ -318,7 +325,8 @@ class JobExecutor:
             exception=error,
             policies=(job.run.backoff, self._options.backoff),
             no_retry_on=job.run.no_retry_on,
-            # After these no thread of the job is left: the loop asks, which a slow function would hold up.
+            # These failures are handled on the worker's own threads, which a slow backoff function would
+            # block.
             may_call=kind not in (FailureKind.TIMEOUT, FailureKind.CRASHED),
         )
         cause = get_builtin_attribute(error, "__cause__")
@@ -351,7 +359,7 @@ def _call_task(task: Task, job: Holding) -> Any:
     args, kwargs = _prepare_arguments(task, job)
     if not _is_transactional(task):
         return _call_sync(task, args, kwargs)
-    # The whole body and the fenced completion are one transaction, which holds the job's row all the while.
+    # The task and its fenced completion share one transaction, which locks the job's row throughout.
     with completing(job) as completion:
         completion.result = _call_sync(task, args, kwargs)
     return None
@@ -386,7 +394,7 @@ async def _acall_task(task: Task, job: Holding) -> Any:
 
 
 class TaskNotFound(Exception):
-    """The task is not to be had in this process, but maybe in another; its cause says why."""
+    """This process cannot import the task, but another worker may be able to. `cause` is the import error."""
 
     def __init__(self, cause: BaseException) -> None:
         super().__init__()
@@ -394,19 +402,19 @@ class TaskNotFound(Exception):
 
 
 class TaskLoader:
-    """Imports each task once. Shared by the threads of a pool.
+    """Imports and caches tasks. Shared by the threads of a pool.
 
-    `on_options` is called once TIMEOUT holds for an import.
+    `on_options` is called with the job when the TIMEOUT setting starts to apply to an import.
     """
 
     def __init__(self, options: Options, *, on_options: Callable[[Holding], object]) -> None:
         self._options = options
         self._on_options = on_options
         self._tasks: dict[str, Task] = {}
-        self._import_failures: dict[str, tuple[BaseException, float]] = {}  # what was raised, and when
+        self._import_failures: dict[str, tuple[BaseException, float]] = {}  # The error and its time.
 
     def load_task(self, job: Holding) -> Task:
-        """Return the task of a job. Raises Unfound if another worker may have it, whatever this one's code raises."""
+        """Return the job's task. Raises TaskNotFound if the import fails but could succeed in another worker."""
         path = job.lease.task
         task = self._tasks.get(path)
         if task is None:
@@ -415,8 +423,8 @@ class TaskLoader:
 
     def _import_task(self, path: str, job: Holding) -> Task:
         """Import a task. The TIMEOUT setting applies, because the task's own timeout is not known yet."""
-        if not is_path(path):  # a row may hold anything, and no worker ever has such a task
-            raise ImportError(f"{path!r} is no path of a task")
+        if not is_path(path):  # The column can contain any text, and no worker can import an invalid path.
+            raise ImportError(f"{path!r} is not a valid task path")
         error, failed_at = self._import_failures.get(path, (None, 0.0))
         if error is not None and time.monotonic() < failed_at + IMPORT_RETRY_SECONDS:
             raise TaskNotFound(error)
@@ -428,16 +436,16 @@ class TaskLoader:
             task = find_task(path)
         except BaseException as error:
             with suppress(BaseException):  # A frozen dataclass, for example, rejects notes.
-                error.add_note(f"This came up while importing the task {path}.")
+                error.add_note(f"This error occurred while importing the task {path}.")
             if issubclass(type(error), INTERRUPTIONS) or has_no_session(error):
                 raise
             self._cache_import_failure(path, error)
             raise TaskNotFound(error) from error
         finally:
-            run.started = None  # its own time has not begun
+            run.started = None  # The import does not count towards the task's timeout.
         if are_threads_greenlets() and iscoroutinefunction(task.func):
             raise RuntimeError(
-                f"{path} is async, which a worker under gevent cannot run: start one without it"
+                f"{path} is async and cannot run under gevent. Start a worker without gevent."
             )
         return task
 
@@ -448,17 +456,19 @@ class TaskLoader:
 
 
 class UnknownTasks:
-    """The tasks that this worker does not know. Written by any thread, read by the loop, which leaves their jobs alone.
+    """Tracks the tasks that this worker cannot import, so that the loop temporarily skips their jobs.
+    Thread-safe.
 
-    Else thousands of them would stand before all others, and those who know the task would not get them at once.
+    Otherwise a backlog of such jobs would delay all other jobs, and would be kept from workers that can run
+    them.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._pauses: dict[str, tuple[float, float]] = {}  # until when, and how long that is; oldest first
+        self._pauses: dict[str, tuple[float, float]] = {}  # (end time, duration), oldest first.
 
     def record(self, task: str, reason: str) -> None:
-        """Leave the jobs of this task alone for a while, ever longer; the first time with a line in the log."""
+        """Skip the task's jobs with exponential backoff. Log a warning the first time."""
         with self._lock:
             now, previous = time.monotonic(), self._pauses.get(task)
             until, pause = previous or (0.0, 0.0)
@@ -471,13 +481,13 @@ class UnknownTasks:
                 del self._pauses[next(iter(self._pauses))]
         if previous is None:
             logger.warning(
-                "The task %s is unknown to this worker, which leaves its jobs to others: %s",
+                "The task %s is unknown to this worker, which leaves its jobs to other workers: %s",
                 *(task, reason),
                 extra={**about("unknown_task"), "task": one_line(task)},
             )
 
     def get_skipped_tasks(self) -> list[str]:
-        """Return those whose jobs are not to be claimed now."""
+        """Return the paths of the tasks whose jobs must not be claimed now."""
         if not self._pauses:
             return []
         with self._lock:
@@ -499,15 +509,15 @@ def describe_import_error(error: BaseException) -> str:
 
 
 def postpone_unknown_task(lease: Lease, reason: str, *, grace: timedelta, using: str) -> Ending | None:
-    """Return the ending that gives the job back, with its attempt; None if it was first found unknown `grace` ago.
+    """Return an outcome that postpones a job with an unknown task, without using an attempt.
 
-    That is remembered by an event, one for each time that the job has become unknown.
+    Return None if the task has been unknown for `grace` or longer. An event records the start of that period.
     """
     if not grace:
         return None
     try:
         since = _get_unknown_task_age(lease, using)
-    except Error:  # the next look will tell
+    except Error:  # The check is repeated when the job is next claimed.
         since = timedelta(0)
     elapsed = since or timedelta(0)
     if elapsed >= grace:
@@ -518,7 +528,7 @@ def postpone_unknown_task(lease: Lease, reason: str, *, grace: timedelta, using:
 
 
 def _get_unknown_task_age(lease: Lease, using: str) -> timedelta | None:
-    """Return how long ago the job was first found unknown, None if it was not since it was last run or retried."""
+    """Return how long the job's task has been unknown, or None if not since the job last ran or was retried."""
     failed_since = Failure.objects.filter(job_id=OuterRef("job_id"), generation__gt=OuterRef("generation"))
     age = ExpressionWrapper(ClockTimestamp() - F("created_at"), output_field=DurationField())
     events = Event.objects.using(using).filter(
@@ -526,7 +536,7 @@ def _get_unknown_task_age(lease: Lease, using: str) -> timedelta | None:
         kind__in=[EventKind.UNKNOWN_TASK, EventKind.RETRIED, *_STARTED_EVENT_KINDS],
         created_at__gte=Job.objects.filter(pk=lease.job_id).values(
             "enqueued_at"
-        ),  # not an earlier job of its id
+        ),  # Ignore the events of an earlier job with the same ID.
     )
     newest = events.order_by("-id").values_list("kind", age, Exists(failed_since)).first()
     if newest is None or newest[0] != EventKind.UNKNOWN_TASK or newest[2]:
@@ -536,10 +546,10 @@ def _get_unknown_task_age(lease: Lease, using: str) -> timedelta | None:
 
 
 def postpone_after_conflict(lease: Lease, error: BaseException) -> Ending:
-    """Return the ending of a job whose block was rolled back for the sake of another transaction, and say so."""
+    """Log that a transaction conflict rolled the job back, and return an outcome that postpones the job."""
     reason = first_line(error)
     logger.info(
-        "Job %s (%s): rolled back in a conflict with another transaction (%s); again soon",
+        "Job %s (%s): rolled back in a conflict with another transaction (%s); retrying shortly",
         *(lease.job_id, lease.task, reason),
         extra=about("conflict", lease),
     )
@@ -548,7 +558,10 @@ def postpone_after_conflict(lease: Lease, error: BaseException) -> Ending:
 
 
 def should_wait_for_connection(error: BaseException, job: Holding) -> bool:
-    """Whether the job has failed for want of its first session; not for ever, or nobody would hear of it."""
+    """Return whether to postpone the job because it could not open its first database connection.
+
+    The number of releases is limited, so that a permanent problem is eventually reported as a failure.
+    """
     lease, sessions = job.lease, job.sessions
     return (
         has_no_session(error)
@@ -559,11 +572,11 @@ def should_wait_for_connection(error: BaseException, job: Holding) -> bool:
 
 
 def postpone_without_connection(error: BaseException, lease: Lease) -> Ending:
-    """Return the ending of a job that found no session, and say so."""
+    """Log that no database connection was available, and return an outcome that postpones the job."""
     delay = timedelta(seconds=random.uniform(*NO_CONNECTION_DELAY_SECONDS))
-    reason = f"no session to be had: {first_line(error)}"
+    reason = f"no database connection available: {first_line(error)}"
     logger.warning(
-        "Job %s (%s): %s; given back, again in %.1f s",
+        "Job %s (%s): %s; released to run again in %.1f s",
         *(lease.job_id, lease.task, reason, delay.total_seconds()),
         extra=about("connection_unavailable", lease),
     )
@@ -571,6 +584,6 @@ def postpone_without_connection(error: BaseException, lease: Lease) -> Ending:
 
 
 def are_threads_greenlets() -> bool:
-    """Whether gevent has replaced threads: then all share one, and no event loop can run beside them."""
+    """Return whether gevent has patched threading. Greenlets share one thread, so no event loop can run."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched("threading"))

@@ -31,13 +31,13 @@ from ..signals import lease_lost, tell
 from .service import ServiceThread
 
 MAX_RETRY_SECONDS = 2.0
-# How soon a row is asked for again that others keep locked: a replacement waits for longer.
+# How soon to retry renewing a locked row. A worker that would reclaim the job waits longer than this.
 LOCKED_RETRY_SECONDS = 0.05
 MIN_STUCK_TIMEOUT_SECONDS = 1.0
-MIN_CONNECT_TIMEOUT_SECONDS = 2  # the least that the driver knows
+MIN_CONNECT_TIMEOUT_SECONDS = 2  # The minimum that the driver supports.
 
-# The worker's own row; written at the heartbeat's rate. Says who has asked the worker to drain ("" is anybody); NULL if
-# nobody has. Primary key.
+# Writes this worker's row, by primary key, on each heartbeat. Returns the name of the actor that requested a
+# drain ("" if anonymous), or NULL if there is no request.
 UPSERT_WORKER_SQL = """
     INSERT INTO django_pgqueue_worker (id, host, pid, queues, excluded, concurrency, running, draining)
     VALUES (%(id)s, %(host)s, %(pid)s, %(queues)s, %(excluded)s, %(concurrency)s, %(running)s, %(draining)s)
@@ -48,12 +48,14 @@ UPSERT_WORKER_SQL = """
 
 
 class Heartbeat:
-    """Pushes ahead exactly the leases in the registry, and learns from the reply which are lost.
+    """Periodically renews the leases in the registry, and detects the leases that were lost.
 
-    A failed round means "unknown", not "lost": it is tried again on a new connection, soon. Until when the
-    worker may believe in a lease is the holding's own monotonic deadline. `on_cancelled` is called in each round that
-    has found running jobs whose cancellation was requested, `on_drain` once somebody has asked this worker to drain.
-    `margins` gets the share of each lease that was left.
+    A failed heartbeat does not mean that a lease is lost, and is soon retried on a new connection. Each
+    claimed job has a monotonic deadline until which its lease is known to be valid.
+
+    `on_cancelled` is called by each heartbeat that finds a cancellation request for a running job. `on_drain`
+    is called once, when a drain is requested. `margins` records the fraction of each lease that remained at
+    renewal.
     """
 
     def __init__(
@@ -80,15 +82,15 @@ class Heartbeat:
         self._lease_seconds = lease.total_seconds()
         connect_timeout = max(math.ceil((self._lease_seconds - interval_seconds) / 3), MIN_CONNECT_TIMEOUT_SECONDS)
         self.service = ServiceThread("heartbeat", name=name, using=using, lease=lease, connect_timeout=connect_timeout)
-        # The thread's own: leases that run out before the next beat because others have locked their rows, and refused
-        # renewals that are not on record yet.
+        # Used only by the heartbeat thread: jobs whose row is locked and whose lease expires before the next
+        # heartbeat, and rejected renewals that are not saved yet.
         self._expiring_locked_jobs: list[Holding] = []
         self._unsaved_rejections: list[RejectedWrite] = []
         self._has_logged_register_error = False
         self._row_errors: Refusals[Key] = Refusals("The lease of job %s cannot be renewed")
 
     def run(self) -> None:
-        """Beat until stopped; the body of the thread."""
+        """Send heartbeats until stopped, then delete the worker's row."""
         with self.service.connection_scope():
             while not self.service.stopping:
                 if (error := self.service.attempt(self._send_heartbeat)) is not None:
@@ -97,18 +99,20 @@ class Heartbeat:
             self._deregister_worker()
 
     def wake(self) -> None:
-        """Beat now: a job has a lease of its own."""
+        """Send a heartbeat immediately, because a job has a custom lease duration."""
         self.service.wakeup.set()
 
     def stop(self) -> None:
-        """End the thread after the round it is in."""
+        """Stop the thread after the current heartbeat."""
         self.service.stop()
 
     @property
     def stuck_timeout(self) -> float:
-        """After how many seconds to cut a beat that does not return: early enough for another before a lease runs out.
+        """The seconds after which a hanging heartbeat is disconnected, leaving time to retry before a lease
+        expires.
 
-        Of leases below some 3 s that cannot be said: on a busy machine a beat may take a second.
+        The minimum is one second, which a heartbeat can take on a busy machine. Leases shorter than about
+        three seconds may therefore expire first.
         """
         shortest = min([self._lease_seconds, *self._get_lease_durations()])
         return max((shortest - self._interval) / 3, MIN_STUCK_TIMEOUT_SECONDS)
@@ -129,15 +133,17 @@ class Heartbeat:
             return
         if row is not None and row[0] is not None and not self._drain_requested:
             self._drain_requested = True
-            self._on_drain()  # first: nobody may read the log, and then its write does not return
+            self._on_drain()  # Before logging, which blocks if the log's pipe is full.
             logger.info(
-                "Stopping, as %s has asked: no new jobs, and the shutdown timeout for running ones",
-                one_line(row[0]) or "somebody",
+                "Stopping at the request of %s. Waiting for running jobs until the shutdown timeout.",
+                one_line(row[0]) or "an unknown user",
                 extra=about("stopping"),
             )
 
     def _log_register_error(self, error: DatabaseError) -> None:
-        """Say once that the worker's own row cannot be written, which is for people only: by a trigger, say."""
+        """Log once that the worker's row cannot be written. Jobs are unaffected, because the row is
+        informational.
+        """
         if not (self._has_logged_register_error or is_locked(error)):
             self._has_logged_register_error = True
             logger.warning(
@@ -147,7 +153,7 @@ class Heartbeat:
             )
 
     def _wait_for_next_heartbeat(self) -> None:
-        """Wait for the next beat; until then ask again for leases that run out behind somebody's lock."""
+        """Wait for the next heartbeat, and keep retrying locked leases that would expire before then."""
         if self.service.failures:
             self.service.wait(self.service.get_retry_delay(min(MAX_RETRY_SECONDS, self._interval_seconds)))
             return
@@ -190,7 +196,9 @@ class Heartbeat:
             self._mark_lease_lost(jobs_by_key[rejection.key])
 
     def _write_progress(self, jobs: list[Holding]) -> None:
-        """Write what jobs have said since the last beat; where somebody has the row, with the next one."""
+        """Save the progress that jobs reported since the last heartbeat. Locked rows wait for the next
+        heartbeat.
+        """
         unsaved = {
             job.lease.key: (job, progress)
             for job in jobs
@@ -202,14 +210,14 @@ class Heartbeat:
             written.update(write(part, using=self._using))
 
         def discard_report(report: Report, error: DatabaseError) -> None:
-            written.add(report[0].key)  # a trigger refuses it, say: the job goes on, and so do the others
+            written.add(report[0].key)  # An error, for example in a trigger, must not affect any job.
 
         in_parts(write_part, [(job.lease, progress) for job, progress in unsaved.values()], discard_report)
         for job, progress in [unsaved[key] for key in written]:
             job.trust.progress = progress
 
     def _save_rejections(self) -> None:
-        """Keep the refused renewals; while somebody has locked the ledger, they wait for the next beat."""
+        """Save the rejected renewals. If the rejection table is locked, keep them for the next heartbeat."""
         with skip_if_locked():
             record(self._unsaved_rejections, using=self._using, wait=False)
             self._unsaved_rejections = []
@@ -218,7 +226,7 @@ class Heartbeat:
         job.trust.lost = True
         lease = job.lease
         logger.warning(
-            "Job %s (%s): generation %s has lost its lease; it runs on here, but what it writes under that is refused",
+            "Job %s (%s): generation %s has lost its lease; the job keeps running, but its fenced writes will be rejected",
             *(lease.job_id, lease.task, lease.generation),
             extra=about("lease_lost", lease),
         )
@@ -229,7 +237,7 @@ class Heartbeat:
             self._save_rejections()
             with skip_if_locked(), patience(self._using):
                 Worker.objects.using(self._using).filter(pk=self._get_worker_row()["id"]).delete()
-        except (DatabaseError, InterfaceError) as error:  # the row is for people only
+        except (DatabaseError, InterfaceError) as error:  # The row is only informational.
             logger.info(
                 "The worker's row could not be deleted: %s",
                 first_line(error),
@@ -245,13 +253,13 @@ class Heartbeat:
 
 
 def _has_finished(job: Holding, rejection: RejectedWrite) -> bool:
-    """Whether the job is not lost but over: its ending went through, or is on its way and will be judged itself."""
+    """Return whether a renewal was rejected only because the job's outcome is saved or is about to be saved."""
     return job.is_over or rejection.state_left == State.DONE
 
 
 @contextmanager
 def skip_if_locked() -> Iterator[None]:
-    """Leave what no lease depends on if somebody else has a lock that it needs."""
+    """Suppress a lock timeout, for work that no lease depends on."""
     try:
         yield
     except OperationalError as error:

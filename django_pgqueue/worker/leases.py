@@ -12,18 +12,19 @@ from ..monitoring.stats import StatsCollector
 
 
 class LeaseRegistry:
-    """Every lease this process holds, from its claim to the verdict on its ending. Thread-safe.
+    """Tracks each lease of this process from its claim until its outcome is accepted or rejected.
+    Thread-safe.
 
-    The first ending of a lease counts: a job that finishes after its worker gave it back has no second one. `end` is
-    what every job comes through, on its thread, so it takes no lock that jobs of other threads would wait for.
-    `counting` is told of all that it comes to.
+    Only the first outcome of a lease counts, so the result of a job that the worker has already released is
+    ignored. Every job calls `submit_outcome()` on its own thread, so queueing an outcome takes no registry
+    lock. `stats` collects the worker's statistics.
     """
 
     def __init__(self, wake: threading.Event) -> None:
-        self._lock = threading.Lock()  # of `_holdings`: written by the loop, read by every service
+        self._lock = threading.Lock()  # Protects `_jobs`, which the loop writes and other threads read.
         self._jobs: dict[Key, Holding] = {}
-        self._unfinished: dict[Holding, None] = {}  # without an ending; whoever takes one out has the say
-        self._outcomes: deque[Ending] = deque()  # written by whoever ends a lease, taken by the loop
+        self._unfinished: dict[Holding, None] = {}  # The thread that removes a job sets its outcome.
+        self._outcomes: deque[Ending] = deque()  # Appended by any thread, consumed by the loop.
         self._wake = wake
         self.stats = StatsCollector()
 
@@ -34,32 +35,35 @@ class LeaseRegistry:
         return key in self._jobs
 
     def add(self, jobs: list[Holding]) -> list[Holding]:
-        """Hold leases that were just claimed, and return them."""
+        """Register newly claimed jobs and return them."""
         with self._lock:
             self._jobs.update({job.lease[:3]: job for job in jobs})
         self._unfinished.update(dict.fromkeys(jobs))
         return jobs
 
     def remove(self, leases: Sequence[Lease]) -> None:
-        """Drop leases whose endings have their verdicts."""
+        """Remove leases from the registry, so that the heartbeat stops renewing them."""
         with self._lock:
             for lease in leases:
                 self._jobs.pop(lease[:3], None)
 
     def keys(self) -> list[Key]:
-        """Return the keys of what is held now."""
+        """Return the keys of the registered leases."""
         with self._lock:
             return list(self._jobs)
 
     def get_jobs(self) -> list[Holding]:
-        """Return what is held now."""
+        """Return a snapshot of the claimed jobs."""
         with self._lock:
             return list(self._jobs.values())
 
     def submit_outcome(self, job: Holding, outcome: Ending | None) -> bool:
-        """Queue the ending of a lease, or just drop the lease if there is none; False if it already has one."""
+        """Queue a job's outcome for the loop to save, or drop the lease if `outcome` is None.
+
+        Return False if the job already has an outcome.
+        """
         try:
-            del self._unfinished[job]  # one step for the interpreter: of two threads only one succeeds
+            del self._unfinished[job]  # Atomic, so only one of two racing threads succeeds.
         except KeyError:
             return False
         job.fate.ended = True
@@ -75,19 +79,19 @@ class LeaseRegistry:
         return True
 
     def take_outcomes(self) -> list[Ending]:
-        """Return the endings to be written, and hand them to the caller, who alone takes any."""
+        """Remove and return the outcomes that are waiting to be saved. Only the loop thread may call this."""
         return [self._outcomes.popleft() for _ in range(len(self._outcomes))]
 
     def requeue_outcomes(self, outcomes: Sequence[Ending]) -> None:
-        """Return endings that have no verdict yet; they will be asked again with the same generation."""
+        """Put unsaved outcomes back at the front of the queue, to be retried with the same fencing token."""
         self._outcomes.extendleft(reversed(outcomes))
 
     @property
     def has_unfinished_jobs(self) -> bool:
-        """Whether a job has no ending yet."""
+        """Whether any claimed job has no outcome yet."""
         return bool(self._unfinished)
 
     @property
     def has_pending_outcomes(self) -> bool:
-        """Whether an ending waits to be written."""
+        """Whether any outcome is waiting to be saved."""
         return bool(self._outcomes)

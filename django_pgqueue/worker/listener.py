@@ -30,19 +30,20 @@ from .options import WorkerSettings
 from .pools.base import Pool, Reach
 from .service import ServiceThread
 
-# A frozen session would be silent for ever, and polls may be far apart.
+# A frozen connection delivers no notifications. Detect that early, even with a long poll interval.
 MAX_LISTEN_WAIT_SECONDS = 10.0
-_MAINTENANCE_CHANNELS = CHANNELS[State.SCHEDULED], CHANNELS[State.BLOCKED]  # but for one with a limit's key
+_MAINTENANCE_CHANNELS = CHANNELS[State.SCHEDULED], CHANNELS[State.BLOCKED]  # Unless a limit key is sent.
 
 # How soon to retry the cancellation of a job that is starting or committing.
 CANCEL_RETRY_SECONDS = 0.05
 
 
 class NotificationListener:
-    """Passes each on to whom it concerns. A lost one costs a poll, never a job.
+    """Routes notifications to the worker's components. A lost notification only delays a job until the next
+    poll.
 
-    Those of the server come by NOTIFY. On every new session the loop listens first, and looks for everything then. It
-    does not listen behind a pooler, which cannot carry that.
+    On each new connection, the listener runs LISTEN and then calls every handler, to cover notifications that
+    it missed. It does not listen through a connection pooler, which cannot deliver notifications.
     """
 
     def __init__(
@@ -61,8 +62,8 @@ class NotificationListener:
         self._claimer = claimer
         self._limits = limits
         self._cancellations = cancellations
-        self._wake_maintenance = wake_maintenance  # upkeep, about jobs of that state
-        # By channel, and given what the hint carries: a limit's key, mostly nothing.
+        self._wake_maintenance = wake_maintenance
+        # One handler per channel. Each receives the payload, which is a limit key or empty.
         self._handlers: Mapping[str, Callable[[str], object]] = {
             CHANNELS[State.READY]: lambda _: claimer.notify(),
             CHANNELS[State.BLOCKED]: self._handle_blocked_notification,
@@ -70,39 +71,39 @@ class NotificationListener:
             CANCELLED: lambda _: cancellations.request_check(),
             RETOLD: lambda _: claimer.notify(settings_changed=True),
         }
-        self._raw_connection: psycopg.Connection | None = None  # the last one it was told of
-        self._is_listening = False  # on that one
+        self._raw_connection: psycopg.Connection | None = None  # The loop's most recent connection.
+        self._is_listening = False  # Whether LISTEN succeeded on that connection.
         self._has_logged_pooler = False
-        self._is_readable = False  # its socket had something to read
+        self._is_readable = False  # Whether the connection's socket has unread data.
         self._notifications: deque[psycopg.Notify] = deque()
-        self._fatal_message = ""  # with which the server has ended it
+        self._fatal_message = ""  # The message with which the server closed the connection.
 
-    # For any thread
+    # Methods that any thread may call.
 
     def notify_jobs_ready(self) -> None:
-        """Look for jobs now: there are some."""
+        """Wake the loop to claim ready jobs."""
         self._claimer.notify()
         self._service.wakeup.set()
 
     def notify_cancellation(self) -> None:
-        """Look now for running jobs that are to be cancelled."""
+        """Wake the loop to check for requests to cancel running jobs."""
         self._cancellations.request_check()
         self._service.wakeup.set()
 
     def notify_limit_capacity(self, keys: Sequence[str], *, is_new: bool = False) -> None:
-        """Look now whether these limits have room; `is_new`: they may have a newer rule."""
+        """Wake the loop to check these limits for capacity. `is_new` means that their rules may have changed."""
         self._limits.hear(keys, is_new=is_new)
         self._service.wakeup.set()
 
-    # For the loop
+    # Methods for the loop thread.
 
     def wait(self, seconds: float) -> bool:
-        """Wait until there is something to do, at most so long; return whether there is."""
+        """Wait up to `seconds` for a notification or a wake-up, and return whether one arrived."""
         wakeup, raw_connection = self._service.wakeup, self._raw_connection
         if not self._is_listening or raw_connection is None or raw_connection.closed or wakeup.is_set():
             wakeup.wait(seconds)
         else:
-            self._collect_notifications(raw_connection)  # the last exchange may have read some
+            self._collect_notifications(raw_connection)  # The last query may have received some.
             seconds = min(seconds, MAX_LISTEN_WAIT_SECONDS)
             self._is_readable = not self._notifications and wakeup.wait_with_socket(raw_connection.pgconn.socket, seconds)
         has_work = self.has_pending_input or wakeup.is_set()
@@ -111,13 +112,15 @@ class NotificationListener:
 
     @property
     def has_pending_input(self) -> bool:
-        """Whether the server has said something, which `heed` passes on."""
+        """Whether the server has sent data that `process_notifications()` has not handled yet."""
         return self._is_readable or bool(self._notifications)
 
     def process_notifications(self) -> bool:
-        """Pass on what the server has said, before a look at anything; inside an attempt, on its session.
+        """Call the handlers of the received notifications. Call this in `ServiceThread.attempt()`, before
+        polling.
 
-        Return whether any of it is for the loop: who has sent that may have more, and does not say so each time.
+        Return whether any notification concerns the loop. Senders throttle notifications, so more work may
+        follow without another one.
         """
         if not self._is_enabled:
             return False
@@ -146,7 +149,7 @@ class NotificationListener:
         self._notifications.clear()
         if not self._service.is_direct:
             if not self._has_logged_pooler:
-                logger.info("A pooler stands before the database: polling only", extra=about("not_listening"))
+                logger.info("Connection pooler detected. LISTEN is disabled, so the worker uses polling only.", extra=about("not_listening"))
             self._has_logged_pooler = True
             return
         raw_connection.add_notify_handler(self._notifications.append)  # For notifications that arrive during a query.
@@ -158,7 +161,7 @@ class NotificationListener:
             if is_outage(error):
                 raise
             logger.warning(
-                "Listening failed (%s); polling goes on", first_line(error), extra=about("listen_failed")
+                "LISTEN failed (%s). Falling back to polling.", first_line(error), extra=about("listen_failed")
             )
             return
         self._is_listening = True
@@ -172,17 +175,17 @@ class NotificationListener:
             self._notifications.append(psycopg.Notify(raw.relname.decode(), payload, raw.be_pid))
 
     def _handle_notice(self, notice: psycopg.errors.Diagnostic) -> None:
-        if notice.severity_nonlocalized == "FATAL":  # between two statements that is no error, but a notice
-            self._fatal_message = notice.message_primary or "the server has ended this session"
+        if notice.severity_nonlocalized == "FATAL":  # Between statements, a fatal error arrives as a notice.
+            self._fatal_message = notice.message_primary or "the server closed the connection"
 
     def _handle_blocked_notification(self, key: str) -> None:
         if key:
             self._limits.hear([key], is_new=True)
-        self._wake_maintenance(State.BLOCKED)  # hints are throttled: there may be other keys
+        self._wake_maintenance(State.BLOCKED)  # Notifications are throttled, so scan for other keys too.
 
 
-# Which of these jobs are to be cancelled, and whether by force. Raw for the claim's time, which a datetime could not
-# carry (see Lease). No lock: an owner's fence that holds one of them is not waited for. Primary key.
+# Selects, by primary key, the given jobs that have a cancellation request. Raw SQL, because a datetime cannot
+# represent the claim time (see Lease). It takes no lock, so it does not wait for a fenced transaction.
 CANCEL_REQUESTS_SQL = f"""
     SELECT j.id, j.generation, {CLAIMED}, j.cancel_forced IS TRUE
     FROM django_pgqueue_job AS j
@@ -191,34 +194,35 @@ CANCEL_REQUESTS_SQL = f"""
 
 
 class CancellationHandler:
-    """Asks the table which of this process's jobs are to be cancelled, once somebody says that there may be some.
+    """Fetches cancellation requests for this process's jobs and delivers them through the pool.
 
-    That is a hint, or a heartbeat's reply. Each job is reached once, and once more if force comes later. All is bound
-    to its own lease: what runs after it on the same thread, loop or child process hears nothing.
+    A notification or a heartbeat triggers the check. A request is delivered once, and again if it is later
+    forced. It applies to one lease, so later jobs on the same thread, event loop or child process are
+    unaffected.
     """
 
     def __init__(self, *, using: str, registry: LeaseRegistry, pool: Pool) -> None:
         self._using = using
         self._registry = registry
         self._pool = pool
-        self._check_requested = threading.Event()  # set by any thread
-        # The loop's own: what is still to be done, and what was done, each with whether by force.
+        self._check_requested = threading.Event()  # Set by any thread.
+        # Used only by the loop thread. The values indicate whether the cancellation is forced.
         self._pending: dict[Holding, bool] = {}
         self._delivered: dict[Holding, bool] = {}
 
     def request_check(self) -> None:
-        """Look in the next cycle; for any thread."""
+        """Check for cancellation requests in the loop's next iteration. Any thread may call this."""
         self._check_requested.set()
 
     @property
     def retry_delay(self) -> float | None:
-        """In how many seconds to come back; None if no job is left to be reached."""
+        """The seconds until undelivered cancellations are retried, or None if there are none."""
         return CANCEL_RETRY_SECONDS if self._pending else None
 
     def process_cancellations(self) -> None:
-        """Look, if somebody has asked for it, and reach the jobs that are to be cancelled."""
+        """Fetch cancellation requests if a check was requested, and deliver the pending requests."""
         if self._check_requested.is_set():
-            self._check_requested.clear()  # first: what is requested during the look has a look of its own
+            self._check_requested.clear()  # Clear first, so that a request during the query is not lost.
             try:
                 self._fetch_cancel_requests()
             except BaseException:
@@ -243,21 +247,21 @@ class CancellationHandler:
                 self._pending[job] = forced
 
     def _deliver_cancellation(self, job: Holding, *, forced: bool) -> bool:
-        """Let the pool do what it can; False if it cannot reach the job at this moment."""
+        """Cancel the job through the pool. Return False if the cancellation has to be retried later."""
         if job.run.committing_since is not None:
-            return False  # too late to interrupt it, unless that commit ends no more than a block
+            return False  # A commit cannot be interrupted. Retry in case the job continues afterwards.
         status = self._pool.cancel(job, forced=forced)
         if status == Reach.NOT_NOW:
             return False
         self._delivered[job] = forced
         lease = job.lease
         logger.info(
-            "Job %s (%s) is to be cancelled: %s",
+            "Job %s (%s) is being cancelled: %s",
             *(lease.job_id, lease.task, status.value),
             extra=about("cancelling", lease),
         )
         if status == Reach.TAKEN_BACK:
-            # Its row says that it is to be cancelled, and so it is, instead of waiting again.
+            # The row has a cancellation request, so releasing the job cancels it instead of making it ready.
             self._registry.submit_outcome(job, Ending.released(lease))
         elif status == Reach.INTERRUPTED:
             self._registry.submit_outcome(job, _build_cancelled_outcome(job))
@@ -269,7 +273,7 @@ def _has_finished(job: Holding) -> bool:
 
 
 def _build_cancelled_outcome(job: Holding) -> Ending:
-    """Return the ending of a job that was interrupted; it may have completed itself just before."""
+    """Return the outcome of an interrupted job: cancelled, unless it had already committed its completion."""
     if job.run.completed:
         return Ending.of_itself(job)
     error = JobCancelled(job.lease.job_id)

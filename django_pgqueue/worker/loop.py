@@ -472,7 +472,7 @@ class GracefulShutdown:
                 self._registry.submit_outcome(job, Ending.released(lease))
             elif self._registry.submit_outcome(job, Ending.released(lease, started=True, note=STILL_RUNNING)):
                 logger.warning(
-                    "Job %s (%s): %s; given back, to run again",
+                    "Job %s (%s): %s; released to run again",
                     lease.job_id,
                     lease.task,
                     STILL_RUNNING,
@@ -558,7 +558,7 @@ class BatchExitCheck:
         return True
 
     def _run_due_schedules(self) -> bool:
-        """Fire the due schedules, and return whether there were any.
+        """Enqueue the jobs of due schedules, and return whether there were any.
 
         Only the first call does this. Otherwise a frequent schedule could keep the worker from ever exiting.
         """

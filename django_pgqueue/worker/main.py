@@ -43,7 +43,7 @@ EXIT_ERROR = 1
 SUPERVISE_INTERVAL_SECONDS = 1.0
 THREAD_JOIN_TIMEOUT_SECONDS = 5.0
 POOL_STOP_TIMEOUT_SECONDS = 0.2
-# As many as there are slots, but at least so many.
+# The limit on abandoned threads is the number of slots, or this value if it is higher.
 MIN_ABANDONED_THREAD_LIMIT = 10
 MEMORY_CHECK_SECONDS = 2.0
 # Warn if the worker reaches --max-memory sooner than this, because it would spend much of its time restarting.
@@ -104,14 +104,18 @@ class Worker:
         )
         self._watchdog = WatchdogClient(worker=settings.id, lease=settings.lease, get_jobs=self._registry.get_jobs)
         self._memory_monitor = MemoryMonitor(settings.max_memory if settings.pool == PoolKind.THREADS else None)
-        self._endpoint_error: str | None = None  # a port that is taken, say
-        self._has_failed = False  # written by a thread that broke, read by the main one at the end
+        self._endpoint_error: str | None = None  # For example, a port is already in use.
+        self._has_failed = False  # Set by a failing thread, and read by the main thread at exit.
 
     def run(self, *, use_watchdog: bool = False, on_started: Callable[[], object] = lambda: None) -> int:
-        """Work until stopped. The first SIGTERM or SIGINT drains; a second one leaves at once.
+        """Run jobs until stopped, and return the exit code.
 
-        `watched`: a process beside this one ends it if a job holds the interpreter; for a process of the worker's own.
-        `begun` is called once signals are heard: whoever is told then may send one.
+        The first SIGTERM or SIGINT starts a graceful shutdown. A second signal exits immediately.
+
+        Args:
+            use_watchdog: Whether to abort the process if a job holds the GIL for too long. Use this only
+                if the process is dedicated to the worker.
+            on_started: Called after the signal handlers are installed, when it is safe to send a signal.
         """
         settings = self.settings
         if (problem := self._endpoints.open()) is not None:
@@ -135,36 +139,36 @@ class Worker:
             self._loop_service.start(lambda: self._run_loop(loop_finished, os_signals))
             self._pool.start()
             self._supervise(loop_finished, os_signals)
-            self._join_threads([self._loop_service], os_signals)  # it pokes the signals once more
+            self._join_threads([self._loop_service], os_signals)  # The loop still writes to the signal pipe.
             self._heartbeat.stop()
             self._maintenance.stop()
             self._join_threads([self._heartbeat.service, self._maintenance.service], os_signals)
             self._endpoints.stop()
-            self._reporter.stop()  # after these, whose signals it sends
+            self._reporter.stop()  # After the threads whose signals it sends.
             self._pool.stop(timeout=POOL_STOP_TIMEOUT_SECONDS)
             self._join_threads([self._reporter.service, *self._endpoints.services], os_signals)
-            if not self.has_running_jobs:  # one might hold the interpreter now; the caller leaves at once then
+            if not self.has_running_jobs:  # A running job could still hold the GIL before the caller exits.
                 self._watchdog.stop()
                 self._join_threads([self._watchdog.service], os_signals)
         return EXIT_ERROR if self._has_failed or self.startup_error else EXIT_OK
 
     def stop(self) -> None:
-        """Ask the worker to stop: claim nothing more, drain, give back the rest."""
+        """Start a graceful shutdown: stop claiming, wait for running jobs, and release those that remain."""
         self._loop.stop()
 
     @property
     def startup_error(self) -> str | None:
-        """Why the worker could not start, for the person who started it."""
+        """The message that explains why the worker could not start, or None."""
         return self._endpoint_error or self._loop.startup_error
 
     @property
     def has_running_jobs(self) -> bool:
-        """Whether a job is still running in a thread although its lease was given back."""
+        """Whether a job is still running in a thread although its lease was released."""
         return self._pool.is_busy
 
     @property
     def urls(self) -> list[str]:
-        """Where it answers; for whoever is told that it has begun."""
+        """The URLs of the worker's health and metrics endpoints."""
         return self._endpoints.urls
 
     def _create_pool_and_reporter(self) -> tuple[Pool, Reporter]:
@@ -205,10 +209,10 @@ class Worker:
         finally:
             self._loop.first_iteration_done.set()
             loop_finished.set()
-            os_signals.wake()  # no other thread does: one that outlives `run` would write into a pipe that is closed
+            os_signals.wake()  # Only this thread does so. Others may outlive run(), which closes the pipe.
 
     def _make_thread_target(self, role: str, run: Callable[[], None]) -> Callable[[], None]:
-        """Return the body of a thread that begins once the loop has tried the database, and said what is wrong."""
+        """Return a thread target that calls `run` after the loop's first iteration, unless startup failed."""
 
         def target() -> None:
             SENT_BY.set(None if role == "reporter" else self._reporter.send)
@@ -223,7 +227,7 @@ class Worker:
             run()
         except BaseException:
             logger.critical(
-                "The %s thread of the worker broke; the worker stops, with exit code 1",
+                "The worker's %s thread crashed. Stopping with exit code 1.",
                 role,
                 exc_info=True,
                 extra=about("worker_crashed"),
@@ -239,9 +243,9 @@ class Worker:
             if os_signals.received and not stop_requested:
                 stop_requested = True
                 os_signals.wait_for_duplicate_signals()
-                self.stop()  # first: nobody may read the log, and then its write does not return
+                self.stop()  # Before logging, which blocks if the log's pipe is full.
                 logger.info(
-                    "Stopping: no new jobs, at most %s for running ones; a second signal leaves at once",
+                    "Stopping: waiting up to %s for running jobs. Send a second signal to exit immediately.",
                     self.settings.shutdown_timeout,
                     extra=about("stopping"),
                 )
@@ -258,13 +262,15 @@ class Worker:
                     self._loop_service.wakeup.set()
 
     def _enforce_abandoned_thread_limit(self) -> None:
-        """Drain and fail once too many jobs that were given up keep their threads, which end with the process only."""
+        """Stop with an error if too many threads are stuck in abandoned jobs. Only exiting frees these
+        threads.
+        """
         abandoned = self._pool.tend_lost()
         limit = max(MIN_ABANDONED_THREAD_LIMIT, self.settings.concurrency)
         if len(abandoned) >= limit and not self._has_failed:
             logger.error(
-                "%s threads are lost to jobs that were given up and never came back (%s): "
-                "leaving with exit code %s, for a new worker to take over",
+                "%s threads are stuck in abandoned jobs (%s). "
+                "Stopping with exit code %s so that a supervisor can restart the worker.",
                 *(len(abandoned), ", ".join(sorted(set(abandoned))), EXIT_ERROR),
                 extra=about("threads_lost"),
             )
@@ -272,7 +278,7 @@ class Worker:
             self.stop()
 
     def _join_threads(self, services: list[ServiceThread], os_signals: ShutdownSignalHandler) -> None:
-        """Wait for the last words of the threads, which a frozen database session could hold up."""
+        """Wait for the threads to exit, with a timeout in case a database connection is frozen."""
         deadline = time.monotonic() + THREAD_JOIN_TIMEOUT_SECONDS
         for thread in [service.thread for service in services if service.thread is not None]:
             while thread.is_alive() and time.monotonic() < deadline:
@@ -282,7 +288,7 @@ class Worker:
     def _exit_on_second_signal(self, os_signals: ShutdownSignalHandler) -> None:
         if os_signals.count > 1 and os_signals.last is not None:
             logger.warning(
-                "A second signal: leaving at once; jobs that run again once their leases expire: %s",
+                "Received a second signal. Exiting immediately. Jobs to be reclaimed after their leases expire: %s",
                 len(self._registry),
                 extra=about("worker_force_quit"),
             )
@@ -294,7 +300,7 @@ class Worker:
             self._watchdog.wake()
             self._heartbeat.wake()
         if job.run.timeout is not None:
-            self._loop_service.wakeup.set()  # it looks after the time limit from now on
+            self._loop_service.wakeup.set()  # The loop enforces the timeout.
 
     def _get_worker_row(self) -> dict[str, Any]:
         return {
@@ -310,7 +316,7 @@ class Worker:
 
 
 class MemoryMonitor:
-    """Looks now and then at the memory of this process; never at a job's expense."""
+    """Periodically compares this process's memory use with --max-memory, on the main thread."""
 
     def __init__(self, limit: int | None) -> None:
         self._limits = Wear(memory=limit)
@@ -318,7 +324,7 @@ class MemoryMonitor:
         self._is_disabled = limit is None
 
     def should_recycle(self, *, jobs: int) -> bool:
-        """Return, once, that the process is to be replaced after `jobs` jobs, and say so in the log."""
+        """Log and return True the first time that the memory limit is exceeded. `jobs` is the number claimed."""
         now = time.monotonic()
         if self._is_disabled or now - self._checked_at < MEMORY_CHECK_SECONDS:
             return False
@@ -330,8 +336,8 @@ class MemoryMonitor:
         age = now - self._started_at
         is_early = age < EARLY_RECYCLE_SECONDS
         (logger.warning if is_early else logger.info)(
-            "Leaving for a new worker to take over, with exit code 0, after the running jobs: %s%s",
-            *(reason, f"; it came to that in {age:.0f} s: raise it" if is_early else ""),
+            "Exiting with code 0 after the running jobs finish, so that a supervisor can restart the worker: %s%s",
+            *(reason, f"; the limit was reached after only {age:.0f} s, so consider raising it" if is_early else ""),
             extra=about("recycled"),
         )
         return True

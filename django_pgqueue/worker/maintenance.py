@@ -1,7 +1,7 @@
 """The worker thread that runs each maintenance step at its own interval, on a separate connection.
 
-`Worker` passes the steps that `chores()` lists to a `Housekeeper`. The steps themselves are implemented in
-`maintenance`, `policies` and `monitoring.stats`. There is no leader, so every worker runs them.
+`Worker` passes the result of `build_maintenance_steps()` to a `MaintenanceRunner`. The steps are implemented
+in `maintenance`, `policies` and `monitoring.stats`. There is no leader, so every worker runs them.
 """
 
 from __future__ import annotations
@@ -34,24 +34,25 @@ from .options import WorkerSettings
 from .service import ServiceThread
 
 PRUNE_SECONDS = 60.0
-EXPIRE_SECONDS = 5.0  # what is claimed meanwhile is judged by its worker
-# So many times as long as a page takes: a million jobs that are due at once must not keep the server from the others.
+EXPIRE_SECONDS = 5.0  # Workers also check the expiry of each job that they claim.
+# Pause for this multiple of a batch's duration, so that pruning a large backlog does not starve other
+# queries.
 PRUNE_PAUSE_FACTOR = 4.0
 PRUNE_STATS_SECONDS = 600.0
-WORKFLOW_SCAN_SECONDS = 5.0  # only for what a crash has left
-# After a hint: many may come at once, and a look at many keys is not free.
+WORKFLOW_SCAN_SECONDS = 5.0  # The scan only finds work that a crash left unfinished.
+# Delay the scan after a notification, so that a burst of notifications causes only one scan.
 BLOCKED_SCAN_DELAY_SECONDS = 0.1
 RETRY_SECONDS = 0.5
 MAX_RETRY_SECONDS = 5.0
-# How soon to ask again for what is due and could not be had, because somebody else has locked it: ever later.
+# Bounds on the exponential backoff when another transaction has locked the rows that are due.
 MIN_LOCKED_RETRY_SECONDS = 0.01
 MAX_LOCKED_RETRY_SECONDS = 0.25
-# For how long a last turn may wait for the locks of others, such as of workers that leave at the same time.
+# How long a step may wait for locks at shutdown, for example when several workers stop together.
 FINAL_RUN_TIMEOUT_SECONDS = 2.0
 
 
 class MaintenanceRunner:
-    """Gives every chore its turn, with jitter, so that several workers do not step on each other's feet."""
+    """Runs each maintenance step when it is due, with jitter to reduce contention between workers."""
 
     def __init__(
         self, *, using: str, name: str, timers: Sequence[StepTimer], lease: timedelta = constants.LEASE.default
@@ -60,7 +61,7 @@ class MaintenanceRunner:
         self._timers = timers
 
     def run(self) -> None:
-        """Do the chores until stopped; the body of the thread."""
+        """Run the due steps until stopped, then run the steps that are required at shutdown."""
         with self.service.connection_scope():
             while not self.service.stopping:
                 for timer in self._timers:
@@ -73,18 +74,20 @@ class MaintenanceRunner:
                     self._run_step_at_shutdown(timer)
 
     def stop(self) -> None:
-        """End the thread after the turn it is in."""
+        """Stop the thread after the current step."""
         self.service.stop()
 
     def wake(self, state: State) -> None:
-        """Give the chores that heed hints of such jobs their turns now, or soon."""
+        """Bring forward the steps that handle jobs in `state`. Any thread may call this."""
         for timer in self._timers:
             if timer.wake_on == state:
                 timer.next_at = min(timer.next_at, time.monotonic() + timer.wake_delay)
         self.service.wakeup.set()
 
     def _run_step_at_shutdown(self, timer: StepTimer) -> None:
-        """Give a chore its last turn, and another one while it is locked or has more to do; not in an outage."""
+        """Run a step at shutdown, and repeat it while it is locked or has more work. Do not retry in an
+        outage.
+        """
         deadline = time.monotonic() + FINAL_RUN_TIMEOUT_SECONDS
         self._attempt_step(timer)
         while (timer.is_locked or timer.next_at <= time.monotonic()) and time.monotonic() < deadline:
@@ -139,10 +142,15 @@ def build_maintenance_steps(
     on_jobs_ready: Callable[[], object],
     on_limit_capacity: Callable[..., object],
 ) -> list[StepTimer]:
-    """Return what a worker does besides running jobs.
+    """Return the worker's maintenance steps with their timers.
 
-    `held` gives its own leases, `counting` what it has done, `hint` is told of promoted jobs, `has_room` of limit keys
-    that may have room, and with `is_new` if a newer rule too.
+    Args:
+        settings: The worker's settings.
+        get_lease_keys: Returns the keys of the worker's leases.
+        stats: The worker's statistics collector.
+        on_jobs_ready: Called after a step has made jobs ready.
+        on_limit_capacity: Called with the keys of limits that may have capacity, and with
+            `is_new=True` if their rules may have changed.
     """
     options, using = settings.options, settings.using
     finalizer = Exhaust(
@@ -174,7 +182,7 @@ def build_maintenance_steps(
     for records in (Event, Rejection):
         step = PruneRecords(records=records, using=using, keep=records_kept(rules))
         timers.append(StepTimer(step=step, every_seconds=PRUNE_SECONDS, pause_factor=PRUNE_PAUSE_FACTOR))
-    if not settings.batch:  # a batch does these by itself, to know when nothing is due
+    if not settings.batch:  # With --batch, BatchExitCheck runs these steps.
         timers.append(
             StepTimer(
                 step=finalizer,
@@ -200,30 +208,30 @@ def build_maintenance_steps(
 
 
 class MaintenanceStep(Protocol):
-    """One kind of upkeep; `run_once` returns whether it did something."""
+    """The interface of a maintenance operation, such as pruning old jobs."""
 
     def run_once(self) -> int:
-        """Do one turn of it."""
+        """Process one batch, and return a nonzero count if any work was done."""
 
 
 @dataclass(slots=True, kw_only=True)
 class StepTimer:
-    """A chore, its rate, whom to tell that it did something, when it should come sooner than its rate.
+    """A maintenance step, its interval and the time of its next run.
 
-    `was_away` is told when the database was away, or answered late. With `at_the_end` it has another turn before the
-    worker leaves.
+    `get_next_delay` can bring the next run forward. `on_progress` is called after a repeating step has done
+    work. `on_outage` is called when the database was unavailable or slow.
     """
 
     step: MaintenanceStep
     every_seconds: float
     on_progress: Callable[[], object] | None = None
-    repeat: bool = True  # after it did something: there may be more
-    pause_factor: float = 0.0  # and how long before that, as a multiple of the time that it took
+    repeat: bool = True  # Run again after doing work, because there may be more.
+    pause_factor: float = 0.0  # The pause before repeating, as a multiple of the last run's duration.
     get_next_delay: Callable[[], float | None] | None = None
     on_outage: Callable[[], object] | None = None
-    wake_on: State | None = None  # the hints that hurry it
-    wake_delay: float = 0.0  # how soon, in seconds
+    wake_on: State | None = None  # Notifications about jobs in this state trigger the step.
+    wake_delay: float = 0.0  # Seconds from such a notification to the run.
     run_at_shutdown: bool = False
-    next_at: float = field(default=0.0)  # written by upkeep, and by whoever hurries it
+    next_at: float = field(default=0.0)  # Written by the maintenance thread and by wake().
     locked_retry_seconds: float = field(default=MIN_LOCKED_RETRY_SECONDS)
-    is_locked: bool = field(default=False)  # the last time, by somebody else
+    is_locked: bool = field(default=False)  # Whether the last run hit a lock timeout.

@@ -19,14 +19,14 @@ MAX_RECLAIM_INTERVAL_SECONDS = 3.0
 
 
 class PoolKind(StrEnum):
-    """What runs the jobs: see `--pool`."""
+    """The choices for `--pool`: run jobs in threads or in child processes."""
 
     THREADS = "threads"
     PROCESSES = "processes"
 
 
 class Address(NamedTuple):
-    """Where a port is: a host and its number; 0 for any that is free."""
+    """A host and port to listen on. Port 0 selects any free port."""
 
     host: str
     port: int
@@ -36,9 +36,9 @@ class Address(NamedTuple):
 
 
 def generate_worker_id(name: str | None = None) -> str:
-    """Return an id that no other run of any process has: `name` (or host and pid) and a random suffix.
+    """Return a unique worker ID: `name` (by default, the host and PID) followed by a random suffix.
 
-    The suffix is what makes the id prove that a claim was this process's own.
+    The suffix distinguishes this process's claims from those of any other process with the same name.
     """
     prefix = name or f"{socket.gethostname()[:20]}-{os.getpid()}"
     return f"{prefix}-{secrets.token_hex(4)}"
@@ -46,7 +46,7 @@ def generate_worker_id(name: str | None = None) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerSettings:
-    """A worker's settings. `queues` None means every queue; `excluded` are never taken. Times are `timedelta`."""
+    """A worker's settings. If `queues` is None, the worker serves every queue that is not in `excluded`."""
 
     using: str
     options: Options
@@ -63,7 +63,7 @@ class WorkerSettings:
     batch: bool = False
     listen: bool = True
     max_tasks: int | None = None
-    max_memory: int | None = None  # MB: of the worker, or with `processes` of each child
+    max_memory: int | None = None  # In MB. With a process pool, the limit applies to each child.
     max_tasks_per_child: int | None = None
     health_port: Address | None = None
     health_file: Path | None = None
@@ -76,9 +76,9 @@ class WorkerSettings:
 
     @property
     def reclaim_seconds(self) -> float:
-        """How often to look for expired leases: four times in a lease, but often enough for long ones."""
+        """The interval between scans for expired leases: a quarter of the lease, up to three seconds."""
         return min(self.lease.total_seconds() / 4, MAX_RECLAIM_INTERVAL_SECONDS)
 
     def get_application_name(self, role: str) -> str:
-        """Return what a session of this worker says it is, in `application_name`."""
+        """Return the PostgreSQL `application_name` for this worker's connection with the given role."""
         return f"pgqueue {self.id} {role}"

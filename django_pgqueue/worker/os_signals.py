@@ -1,4 +1,4 @@
-"""Signals that ask for a stop: a handler only notes that one came; nothing is ever raised inside the worker's code."""
+"""Handle the OS signals that stop a worker. Handlers record the signal and never raise an exception."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any
 
-# SIGQUIT is what some images and supervisors stop a service with, SIGHUP what comes when a terminal closes.
+# Some container images and supervisors stop a service with SIGQUIT. SIGHUP arrives when a terminal closes.
 SHUTDOWN_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
 FORCE_EXIT_SECONDS = 1.0
 DUPLICATE_SIGNAL_SECONDS = 0.1
 
 
 def schedule_forced_exit(seconds: float, code: int) -> threading.Timer:
-    """End this process with `code` after so many seconds, whatever its threads wait for, unless it ends before.
+    """Exit the process with `code` after `seconds`, even if its threads are blocked.
 
-    At once, if there can be no thread that waits. Cancel the timer that is returned to call it off.
+    Return a timer that the caller can cancel. Exit immediately if the timer's thread cannot be started.
     """
     timer = threading.Timer(seconds, os._exit, [code])
     timer.daemon = True
@@ -32,15 +32,15 @@ def schedule_forced_exit(seconds: float, code: int) -> threading.Timer:
 
 
 def get_handled_signals() -> list[signal.Signals]:
-    """Return those of SIGNALS that this process shall hear: under `nohup` no SIGHUP, which stays ignored."""
+    """Return the shutdown signals to handle. SIGHUP is excluded if it is already ignored, as under `nohup`."""
     ignores_sighup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
     return [signum for signum in SHUTDOWN_SIGNALS if not (ignores_sighup and signum == signal.SIGHUP)]
 
 
 def ignore_signal(signum: int, frame: FrameType | None) -> None:
-    """Do nothing: the handler of a child process, whose parent drains.
+    """Ignore a signal in a child process, because the parent manages the shutdown.
 
-    Not SIG_IGN, which the programs that a job starts would inherit.
+    SIG_IGN is unsuitable, because programs started by a job would inherit it.
     """
 
 
@@ -48,7 +48,7 @@ _forking = threading.local()
 
 
 def _before_fork() -> None:
-    """Hold signals back until the child has the default handlers: its parent may call `terminate()` at once."""
+    """Block signals until the child has the default handlers, in case the parent terminates it immediately."""
     _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, SHUTDOWN_SIGNALS)
 
 
@@ -57,7 +57,7 @@ def _after_fork() -> None:
 
 
 def _after_fork_in_child() -> None:
-    """Let SIGTERM end a process that a job forks, as `multiprocessing` expects of its own."""
+    """Restore the default signal handlers in a process forked by a job, as `multiprocessing` expects."""
     for signum in SHUTDOWN_SIGNALS:
         handler = signal.getsignal(signum)
         if handler is ignore_signal or isinstance(getattr(handler, "__self__", None), ShutdownSignalHandler):
@@ -69,19 +69,22 @@ os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_c
 
 
 class ShutdownSignalHandler:
-    """Counts what asks for a stop while installed, and lets the main thread wait for it.
+    """A context manager that counts shutdown signals and lets the main thread wait for them.
 
-    Installed only on the main thread (elsewhere Python allows no handlers, and the owner of the process has
-    its own). The wait is on a pipe, because an Event may not be set in a handler that interrupted its wait.
-    Of a second signal the main thread makes the end; if it is stuck, in the write of a log line that nobody reads,
-    the process ends `LEAVE_SECONDS` later all the same. SIGHUP is never the second: a shell sends one more when its
-    terminal closes, and systemd one behind its SIGTERM. Nor is one within `ECHO_SECONDS` of the first: `timeout`, say,
-    signals the worker and then the group that it is in.
+    Handlers are installed only on the main thread, as Python requires. Waiting uses a pipe, because a handler
+    cannot safely set an Event whose `wait()` it has interrupted.
+
+    The main thread exits on a second signal. If it is blocked, for example on a full log pipe, a timer exits
+    the process after `FORCE_EXIT_SECONDS`.
+
+    SIGHUP never counts as a second signal, because a closing shell repeats it and systemd can send it after
+    SIGTERM. Neither does a signal within `DUPLICATE_SIGNAL_SECONDS` of the first, because programs such as
+    `timeout` signal both the worker and its process group.
     """
 
     def __init__(self) -> None:
-        self.count = 0  # without SIGHUP
-        self.received = False  # any of them
+        self.count = 0  # Excludes SIGHUP.
+        self.received = False  # Includes SIGHUP.
         self.last: int | None = None
         self._first_at = 0.0  # monotonic seconds
         self.installed = threading.current_thread() is threading.main_thread()
@@ -89,7 +92,7 @@ class ShutdownSignalHandler:
         self._exit_timer: threading.Timer | None = None
         self._reader, self._writer = os.pipe()
         os.set_blocking(self._writer, False)
-        self._poll = select.poll()  # select() takes no descriptor above 1,023
+        self._poll = select.poll()  # select() does not support descriptors above 1023.
         self._poll.register(self._reader, select.POLLIN)
 
     def __enter__(self) -> ShutdownSignalHandler:
@@ -97,7 +100,7 @@ class ShutdownSignalHandler:
             for signum in get_handled_signals():
                 self._previous_handlers[signum] = signal.signal(signum, self._handle_signal)
             if signal.getsignal(signal.SIGCHLD) == signal.SIG_IGN:
-                # Inherited so, it would leave the exit code of every child process unknown.
+                # An inherited SIG_IGN would discard the exit codes of child processes.
                 self._previous_handlers[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         return self
 
@@ -121,15 +124,17 @@ class ShutdownSignalHandler:
         self.wake()
 
     def wait_for_duplicate_signals(self) -> None:
-        """Return once any further signal is a second one; call it after the first, before anybody is told of it."""
+        """Wait until another signal would no longer be ignored as a duplicate. Call this before logging the
+        first.
+        """
         threading.Event().wait(DUPLICATE_SIGNAL_SECONDS)
 
     def wake(self) -> None:
-        """End a wait; also from another thread."""
-        with suppress(OSError):  # full, so a wait will end anyway; or closed, so nobody waits
+        """Interrupt `wait()`. Any thread may call this."""
+        with suppress(OSError):  # A full pipe already wakes the reader, and a closed pipe has no reader.
             os.write(self._writer, b"!")
 
     def wait(self, seconds: float) -> None:
-        """Wait for a signal or a poke, at most `seconds`."""
+        """Wait up to `seconds` for a signal or a call to `wake()`."""
         if self._poll.poll(seconds * 1000):
             os.read(self._reader, 4096)

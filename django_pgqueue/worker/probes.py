@@ -1,7 +1,7 @@
 """The health file and the HTTP ports through which `Worker` exposes its liveness and metrics.
 
-`Health` derives liveness and readiness from the worker loop. The health file, each port and each HTTP request
-have their own thread. None of them queries the database.
+`HealthCheck` derives liveness and readiness from the worker loop. The health file, each port and each HTTP
+request have their own thread. None of them queries the database.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from .service import ServiceThread
 
 METRICS_PATH = "/metrics"
 
-# Longer than the loop needs to give up on a server: a statement that does not return is cut after 20 s, and where the
-# name service is away too, the next session may take a minute to fail.
+# Longer than an iteration can take in an outage: a hanging statement is disconnected after 20 seconds, and
+# reconnecting can take a minute to fail if DNS is also unavailable.
 STUCK_AFTER = timedelta(minutes=2)
 TOUCH_SECONDS = 5.0
 
@@ -63,7 +63,7 @@ class MonitoringEndpoints:
                 "/readyz": lambda _: _build_health_response(health.check_readiness()),
             }
         if settings.metrics_port is not None:
-            # Late: nobody else needs `prometheus_client`, and it takes up to 100 ms of a start.
+            # Imported here, because prometheus_client is optional and adds up to 100 ms to startup.
             from ..monitoring.prometheus import WorkerMetrics, render_metrics
 
             metrics = WorkerMetrics(stats, slots=settings.concurrency, free=free)
@@ -115,16 +115,17 @@ def _build_health_response(result: HealthResult) -> ProbeResponse:
 
 
 class HealthResult(NamedTuple):
-    """Whether all is well, and in a few words why."""
+    """Whether a health check passed, and a short explanation."""
 
     is_ok: bool
     text: str
 
 
 class HealthCheck:
-    """Judges the worker by its loop, which claims and ends all jobs: by when that has last come round.
+    """Derives the worker's liveness and readiness from the last iteration of its loop.
 
-    A worker whose database is away is alive, for it tries again, and a restart mends nothing; but it is not ready.
+    During a database outage the worker is alive but not ready. It keeps retrying, so a restart would not
+    help.
     """
 
     def __init__(self, loop: ServiceThread, *, interval: timedelta, is_stopping: Callable[[], bool]) -> None:
@@ -133,7 +134,7 @@ class HealthCheck:
         self._is_stopping = is_stopping
 
     def check_liveness(self) -> HealthResult:
-        """Return whether the loop comes round; if not, only a restart helps."""
+        """Check that the loop has finished an iteration recently. If it has not, the worker needs a restart."""
         elapsed = timedelta(seconds=time.monotonic() - self._loop.last_attempt_at)
         if elapsed > self._stuck_after:
             return HealthResult(False, f"the loop has been stuck for {elapsed.total_seconds():.0f} s")
@@ -141,15 +142,15 @@ class HealthCheck:
         return HealthResult(True, "ok" if ready.is_ok else f"ok, but {ready.text}")
 
     def check_readiness(self) -> HealthResult:
-        """Return whether it takes jobs."""
+        """Check that the worker can use the database and is not shutting down."""
         if self._is_stopping():
-            return HealthResult(False, "it stops: no new jobs")
+            return HealthResult(False, "the worker is shutting down")
         if self._loop.failures:
             return HealthResult(
-                False, "the database does not answer, or refuses what a worker must do; it tries again"
+                False, "the database is unavailable or is rejecting the worker's queries; retrying"
             )
         if not self._loop.has_succeeded:
-            return HealthResult(False, "it has not reached the database yet")
+            return HealthResult(False, "the worker has not reached the database yet")
         return HealthResult(True, "ok")
 
 
@@ -163,7 +164,7 @@ class HealthFile:
         self._has_logged_error = False
 
     def run(self) -> None:
-        """Touch the file until stopped, then delete it; the body of the thread."""
+        """Touch the health file periodically until stopped, then delete it."""
         while not self.service.stopping:
             if self._health.check_liveness().is_ok:
                 self._touch(self.path)
@@ -179,21 +180,21 @@ class HealthFile:
             if not self._has_logged_error:
                 self._has_logged_error = True
                 logger.warning(
-                    "The health file %s cannot be written (%s): who looks at its age takes this worker for dead",
+                    "The health file %s cannot be written (%s). Liveness probes may report this worker as dead.",
                     *(path, error.strerror),
                     extra=about("health_file_write_failed"),
                 )
 
 
 class ProbeResponse(NamedTuple):
-    """What a page says."""
+    """The HTTP response of a health or metrics endpoint."""
 
     status: int
     text: bytes
     content_type: str = "text/plain; charset=utf-8"
 
 
-# Given what the client accepts.
+# An endpoint receives the request's Accept header.
 Endpoint = Callable[[str], ProbeResponse]
 Routes = dict[str, Endpoint]
 
@@ -233,11 +234,11 @@ class ProbeServer(ThreadingTCPServer):
             raise
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Ignore clients that disconnect early. `Handler` logs errors in the endpoints."""
+        """Ignore clients that disconnect early. `ProbeRequestHandler` logs errors in the endpoints."""
 
 
 class ProbeRequestHandler(BaseHTTPRequestHandler):
-    """Answers one request."""
+    """Handles one HTTP request for a health or metrics endpoint."""
 
     server: ProbeServer
     server_version = "pgqueue"
@@ -245,7 +246,7 @@ class ProbeRequestHandler(BaseHTTPRequestHandler):
     timeout = CLIENT_TIMEOUT_SECONDS
 
     def do_GET(self) -> None:
-        """Send a page."""
+        """Send the response of the requested endpoint."""
         response = self._get_response()
         self.send_response(response.status)
         self.send_header("Content-Type", response.content_type)
@@ -260,15 +261,15 @@ class ProbeRequestHandler(BaseHTTPRequestHandler):
     def _get_response(self) -> ProbeResponse:
         endpoint = self.server.routes.get(self.path.partition("?")[0])
         if endpoint is None:
-            return ProbeResponse(404, f"There is {' and '.join(self.server.routes)}\n".encode())
+            return ProbeResponse(404, f"Not found. Available paths: {' and '.join(self.server.routes)}\n".encode())
         try:
             return endpoint(self.headers.get("Accept", ""))
         except Exception:
-            logger.exception("The page %s could not be made", self.path, extra=about("endpoint_failed"))
-            return ProbeResponse(500, b"This page could not be made; the worker's log says why\n")
+            logger.exception("The endpoint %s raised an exception", self.path, extra=about("endpoint_failed"))
+            return ProbeResponse(500, b"Internal server error. See the worker's log for details.\n")
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Write no line for each request."""
+        """Disable the access log."""
 
 
 def _close_in_child() -> None:

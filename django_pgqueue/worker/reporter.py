@@ -16,22 +16,27 @@ from .service import ServiceThread
 
 
 class Reporter:
-    """Sends `task_finished` (and `job_failed`) for each job that has ended for good, and the signals of other threads.
+    """Sends `task_finished` and `job_failed` for finished jobs, and sends signals on behalf of other threads.
 
-    Writes the log's lines of their ends too, which a handler may hold up.
+    It also logs job outcomes, because a log handler can block.
 
-    With `hand_over`, somebody else tells of the ends: the child processes, where user code belongs.
+    If `delegate` is given, it sends the signals for finished jobs instead. The process pool uses this to run
+    receivers, which are user code, in its child processes.
     """
 
     def __init__(self, *, name: str, delegate: Callable[[Settled], object] | None = None) -> None:
         self.service = ServiceThread("reporter")
         self._name = name
         self._delegate = delegate
-        self._queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()  # None is the last
+        # None stops the thread.
+        self._queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
 
     def report_outcomes(self, accepted: Sequence[Settled]) -> None:
-        """Queue the announcements of accepted endings, if anybody is there to hear or read them."""
-        log_done, signal_done = is_done_written(), is_end_heard(State.DONE)  # asked once: most jobs are done
+        """Queue the log messages and signals for saved outcomes, skipping those without a handler or
+        receiver.
+        """
+        # Checked once, because most jobs succeed.
+        log_done, signal_done = is_done_written(), is_end_heard(State.DONE)
         to_log = [result for result in accepted if (log_done if result.state == State.DONE else has_line(result))]
         if to_log:
             self._queue.put(partial(_log_outcomes, to_log))
@@ -43,15 +48,15 @@ class Reporter:
                     self._queue.put(partial(tell_settled, result))
 
     def send(self, signal: Callable[[], None]) -> None:
-        """Queue a signal of another thread, which goes on."""
+        """Queue a callable that sends a signal, without blocking the calling thread."""
         self._queue.put(signal)
 
     def stop(self) -> None:
-        """End the thread once everything queued has been announced."""
+        """Stop the thread after it has processed everything in the queue."""
         self._queue.put(None)
 
     def run(self) -> None:
-        """Announce until stopped; the body of the thread."""
+        """Send the queued signals and log messages until stopped."""
         with self.service.connection_scope():
             name_connections(self._name)
             while (callback := self._queue.get()) is not None:
@@ -60,6 +65,6 @@ class Reporter:
 
 
 def _log_outcomes(results: Sequence[Settled]) -> None:
-    """Write the log's lines of these ends: together, for each that is handed over costs more than the line."""
+    """Log a batch of outcomes. Queueing each one separately would cost more than logging it."""
     for result in results:
         tell_end(result)

@@ -1,8 +1,8 @@
 """Building blocks for the worker's threads.
 
-`Service` is a thread with its own database connection, which it replaces after a failure. `Wakeup` is an
-event that a thread can wait for together with a socket. `Outage` tracks and logs a period in which the
-database is unavailable.
+`ServiceThread` is a thread with its own database connection, which it replaces after a failure. `WakeupEvent`
+is an event that a thread can wait for together with a socket. `OutageTracker` tracks and logs a period in
+which the database is unavailable.
 """
 
 from __future__ import annotations
@@ -27,24 +27,29 @@ from ..db.errors import first_line, is_outage
 from ..db.sessions import cut, end_predecessor, guard, guard_transactions, guards
 from ..log import about, logger
 
-# A statement of the worker that takes longer than this is stuck: no statement of it comes near.
+# A statement that takes longer than this is considered stuck. The worker's statements are normally far
+# faster.
 STUCK_SECONDS = 20.0
-# One that takes longer than this was held up, by a lock or a server that stood still, as those of others may have been.
+# A slower attempt suggests a lock or a stalled server, which may have delayed other workers too.
 SLOW_ATTEMPT_SECONDS = 1.0
 RETRY_SECONDS = 0.2
 LOGGED_FAILURES = (1, 10, 100, 1000)
-# For statements outside a transaction too, with which psycopg's isolation level has nothing to do.
+# Unlike psycopg's isolation level, this also applies to statements outside a transaction.
 ISOLATION = {"default_transaction_isolation": "read committed"}
-# How rarely a failure is logged that the next attempt mends, if it comes again and again.
+# The minimum interval between warnings about recurring failures that succeed on the first retry.
 TRANSIENT_ERROR_LOG_SECONDS = 3600.0
 
 
 class ServiceThread:
-    """One thread: its session, its waits, its failures and its end.
+    """A background thread with a dedicated database connection, which is replaced after an error.
 
-    `name` is the session's `application_name`, `lease` what its guards are derived from; without `using` the thread
-    opens no session of its own. With `keeps` the server keeps its statements. `opens_within` is in how many seconds it
-    must be open; None is what holds for every session.
+    Args:
+        role: The thread's purpose, used in its name and in log messages.
+        name: The connection's `application_name`.
+        using: The database alias. If empty, the thread has no dedicated connection.
+        lease: The lease duration, from which the connection's server-side timeouts are derived.
+        use_prepared_statements: Whether to prepare statements, unless connected through a pooler.
+        connect_timeout: The connection timeout in seconds, or None for the default.
     """
 
     def __init__(
@@ -63,35 +68,35 @@ class ServiceThread:
         self._lease = lease
         self._use_prepared_statements = use_prepared_statements
         self._connect_timeout = connect_timeout
-        self._pid: int | None = None  # the server process of the last session that was opened
-        self.is_direct = True  # whether that is the server's own session, and not a pooler's
-        self.wakeup = WakeupEvent()  # ends a wait; set by any thread
-        self.stopping = False  # written by whoever stops it, read by the thread
-        self.failures = 0  # in a row; written by the thread
-        self.was_slow = False  # the last attempt; the thread's own
+        self._pid: int | None = None  # The backend PID of the most recent connection.
+        self.is_direct = True  # False if the connection goes through a pooler.
+        self.wakeup = WakeupEvent()  # Any thread may set this to interrupt a wait.
+        self.stopping = False  # Set by any thread.
+        self.failures = 0  # Consecutive failed attempts. Written only by this thread.
+        self.was_slow = False  # Describes the last attempt. Used only by this thread.
         self._warned_at = -math.inf
-        self._unlogged_failures = 0  # failures since the last warning
-        # Written by the thread, read by the worker's watch.
+        self._unlogged_failures = 0
+        # Written by this thread, and read by the main thread and the health checks.
         self.busy_since: float | None = None
-        self.last_attempt_at = time.monotonic()  # the end of its last attempt, however that went
-        self.has_succeeded = False  # whether any attempt has succeeded
+        self.last_attempt_at = time.monotonic()  # When the last attempt finished, even if it failed.
+        self.has_succeeded = False
         self.connection: BaseDatabaseWrapper | None = None
         self.thread: threading.Thread | None = None
 
     def start(self, target: Callable[[], None]) -> None:
-        """Run `body` on the thread."""
+        """Start a daemon thread that calls `target`."""
         self.last_attempt_at = time.monotonic()
         self.thread = threading.Thread(target=target, name=f"pgqueue-{self.role}", daemon=True)
         self.thread.start()
 
     def stop(self) -> None:
-        """Let the thread end after what it is at."""
+        """Request that the thread exit after its current work."""
         self.stopping = True
         self.wakeup.set()
 
     @contextmanager
     def connection_scope(self) -> Iterator[None]:
-        """Give the current thread its session, and close all that it has opened at the end."""
+        """Set up the current thread's dedicated connection, and close all its connections on exit."""
         if self._using:
             self.connection = adopt(self._using, name=self._name, opens_within=self._connect_timeout)
         try:
@@ -100,13 +105,15 @@ class ServiceThread:
             close_all()
 
     def wait(self, seconds: float) -> bool:
-        """Wait until woken, at most `seconds`; return whether somebody has."""
+        """Wait up to `seconds`, and return whether another thread interrupted the wait."""
         woken = self.wakeup.wait(seconds)
         self.wakeup.clear()
         return woken
 
     def attempt(self, work: Callable[[], object]) -> Exception | None:
-        """Do `work` on the session; return the error if the database failed it, with a fresh session for the next."""
+        """Connect if necessary and call `work`. On a database error, discard the connection and return the
+        error.
+        """
         self.busy_since = started_at = time.monotonic()
         try:
             self._ensure_connection()
@@ -124,7 +131,7 @@ class ServiceThread:
         return None
 
     def _ensure_connection(self) -> None:
-        """Open the session if there is none, guarded, once the one before it has surely ended."""
+        """Open and configure a connection if there is none, and terminate the previous connection's backend."""
         connection = connections[self._using]
         if connection.connection is not None:
             return
@@ -140,9 +147,10 @@ class ServiceThread:
             keep_statements(self._using)
 
     def log_failure(self, event: str, text: str, error: Exception) -> None:
-        """Log a failed attempt, now and then while they go on; `text` has a place for what the database said.
+        """Log a failed attempt, less often as failures continue. `text` has a `%s` placeholder for the error.
 
-        One that the next attempt has mended each time, as where a pooler ends idle sessions, only once an hour.
+        Failures that succeed on the first retry, as when a pooler closes idle connections, are logged once an
+        hour.
         """
         self._unlogged_failures += 1
         now = time.monotonic()
@@ -152,18 +160,18 @@ class ServiceThread:
             return
         detail = first_line(error)
         if self.failures == 1 and self._unlogged_failures > 1:
-            detail += f"; {self._unlogged_failures} times since the last such line"
+            detail += f"; {self._unlogged_failures} times since the last warning"
         self._warned_at, self._unlogged_failures = now, 0
         logger.warning(text, detail, extra=about(event))
 
     def get_retry_delay(self, max_seconds: float, step: float = RETRY_SECONDS) -> float:
-        """Return for how many seconds to wait after a failed attempt: `step` more each time."""
+        """Return the seconds to wait before a retry: `step` per consecutive failure, up to `max_seconds`."""
         return min(step * self.failures, max_seconds)
 
     def disconnect_if_stuck(self, seconds: float | None = None) -> None:
-        """Cut the connection if a statement does not return: the server, or the way to it, is frozen.
+        """Close the connection if a statement hangs, for example because the server or the network is frozen.
 
-        One that is just being opened has a limit of its own.
+        A connection that is still being opened is left to its connect timeout.
         """
         max_seconds = STUCK_SECONDS if seconds is None else min(seconds, STUCK_SECONDS)
         since, connection = self.busy_since, self.connection
@@ -171,7 +179,7 @@ class ServiceThread:
             return
         if time.monotonic() - since > max_seconds:
             logger.warning(
-                "A statement of the %s thread has not returned for %.0f s; cutting its connection, and trying again",
+                "A statement of the %s thread has not returned for %.0f s; closing its connection and retrying",
                 *(self.role, max_seconds),
                 extra=about("statement_stuck"),
             )
@@ -179,36 +187,36 @@ class ServiceThread:
 
 
 class WakeupEvent(threading.Event):
-    """Costs other threads what an Event does: `set` writes to a pipe only while one is in `wait_with`.
+    """An Event that one thread at a time can wait for together with a socket.
 
-    Only one thread at a time may be in there.
+    `set()` writes to a pipe only during `wait_with_socket()`. Otherwise it costs the same as a plain Event.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self._is_polled = False
-        self._pipe: tuple[int, int] | None = None  # opened for the first wait with a socket
+        self._pipe: tuple[int, int] | None = None  # Opened by the first wait_with_socket().
 
     def set(self) -> None:
-        """Do as an Event does."""
+        """Set the event, and wake a thread that is in `wait_with_socket()`."""
         super().set()
         if self._is_polled and self._pipe is not None:
-            with suppress(BlockingIOError):  # it is full, which wakes just as well
+            with suppress(BlockingIOError):  # A full pipe already wakes the reader.
                 os.write(self._pipe[1], b"!")
 
     def wait_with_socket(self, socket: int, seconds: float) -> bool:
-        """Wait until set, or until `socket` has something to read, at most so long; return whether it has."""
+        """Wait up to `seconds` for the event or for data on `socket`. Return whether the socket is readable."""
         reader, _ = self._pipe = self._pipe or self._open_pipe()
-        poll = select.poll()  # select() takes no descriptor above 1,023
+        poll = select.poll()  # select() does not support descriptors above 1023.
         poll.register(reader, select.POLLIN)
         poll.register(socket, select.POLLIN)
         deadline = time.monotonic() + seconds
-        self._is_polled = True  # before the look at the flag: whoever sets it after that writes
+        self._is_polled = True  # Before checking the event, so that any later set() writes to the pipe.
         try:
             while not self.is_set() and (remaining := deadline - time.monotonic()) > 0:
                 ready = [descriptor for descriptor, _ in poll.poll(remaining * 1000)]
                 if reader in ready:
-                    os.read(reader, 4096)  # maybe written for the wait before this one
+                    os.read(reader, 4096)  # The data may be left over from the previous wait.
                 if socket in ready:
                     return True
             return False
@@ -218,7 +226,7 @@ class WakeupEvent(threading.Event):
     def _open_pipe(self) -> tuple[int, int]:
         reader, writer = os.pipe()
         os.set_blocking(writer, False)
-        for descriptor in (reader, writer):  # not sooner than nobody can write any more
+        for descriptor in (reader, writer):  # Close only when no thread can call set() any more.
             weakref.finalize(self, os.close, descriptor)
         return reader, writer
 
@@ -229,24 +237,25 @@ OUTAGE_LOG_INTERVAL_SECONDS = 30.0
 
 
 class OutageTracker:
-    """Whether the database is away, since when, and how long to wait before the next try."""
+    """Tracks and logs a database outage, and computes the backoff between retries."""
 
     def __init__(self) -> None:
         self._since: float | None = None
-        self._is_logged = False  # this one
+        self._is_logged = False  # Whether the current outage has been logged.
         self._logged_at = -math.inf
-        self._start_logged_at = -math.inf  # when a first failed try was logged last
+        self._start_logged_at = -math.inf  # When the start of an outage was last logged.
         self._pause = 0.0
 
     @property
     def is_active(self) -> bool:
-        """Whether the last try failed."""
+        """Whether the last attempt to use the database failed."""
         return self._since is not None
 
     def record_failure(self, error: BaseException) -> float:
-        """Note a failed try; return for how many seconds to wait. Logged at once, then twice a minute.
+        """Record a database error, and return the seconds to wait before retrying.
 
-        One that the next try mends each time, as where a pooler ends idle sessions, only once an hour.
+        An outage is logged immediately and then every 30 seconds. Failures that succeed on the first retry,
+        as when a pooler closes idle connections, are logged once an hour.
         """
         now = time.monotonic()
         if self._since is None:
@@ -261,8 +270,8 @@ class OutageTracker:
         if should_log:
             self._is_logged, self._logged_at = True, now
             logger.warning(
-                "The database %s (%s: %s); trying again, and jobs wait meanwhile",
-                "does not answer" if is_outage(error) else "refuses what a worker must do",
+                "The database %s (%s: %s). Retrying; jobs are delayed until it recovers.",
+                "is unavailable" if is_outage(error) else "is rejecting the worker's queries",
                 type(error).__name__,
                 first_line(error),
                 extra=about("outage"),
@@ -270,7 +279,7 @@ class OutageTracker:
         return self._pause
 
     def record_success(self) -> None:
-        """Note a try that succeeded."""
+        """End the current outage, if any, and log the recovery if the outage was logged."""
         if self._since is not None:
             seconds = time.monotonic() - self._since
             self._since = None

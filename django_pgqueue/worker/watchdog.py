@@ -29,10 +29,11 @@ WATCHDOG_SCRIPT = Path(__file__).with_name("watchdog_process.py")
 
 
 class WatchdogClient:
-    """Starts the watcher, and writes into its pipe, twice a second, for how long there may be silence, and who writes.
+    """Starts the watchdog process and pings it twice a second with the stall timeout and the sender's thread
+    ID.
 
-    Its thread waits for nothing but time, so that only a job which holds the interpreter stops it. The allowance is
-    the longest lease that is held: up to then the heartbeat could still renew it, after it every lease is lost.
+    The thread waits only on a timer, so only a job that holds the GIL can stop the pings. The timeout is the
+    worker's longest lease, because every lease has expired after a stall of that length.
     """
 
     def __init__(self, *, worker: str, lease: timedelta, get_jobs: Callable[[], list[Holding]]) -> None:
@@ -40,13 +41,13 @@ class WatchdogClient:
         self._worker = worker
         self._lease = lease
         self._get_jobs = get_jobs
-        self._process: subprocess.Popen[bytes] | None = None  # the thread's own, once that runs
+        self._process: subprocess.Popen[bytes] | None = None  # Owned by the thread after it starts.
 
     def start(self, wrap_target: Callable[[Callable[[], None]], Callable[[], None]]) -> None:
-        """Start the watcher and the thread, whose body is `guarded`; where there can be no watcher, say so."""
+        """Start the watchdog process and the thread that pings it, or log why the watchdog is unavailable."""
         if (problem := self._start_process()) is not None:
             logger.warning(
-                "No process watches over this worker (%s): one job that holds the interpreter can freeze it",
+                "The watchdog is unavailable (%s). A job that holds the GIL can freeze this worker.",
                 problem,
                 extra=about("watchdog_unavailable"),
             )
@@ -55,7 +56,7 @@ class WatchdogClient:
         self.service.start(wrap_target(self.run))
 
     def run(self) -> None:
-        """Write until stopped; the body of the thread."""
+        """Ping the watchdog process until stopped, then terminate it."""
         try:
             while not self.service.stopping and self._send_ping():
                 self.service.wait(PING_INTERVAL_SECONDS)
@@ -63,11 +64,11 @@ class WatchdogClient:
             self._stop_process()
 
     def wake(self) -> None:
-        """Write now: a job has a lease of its own, and may be about to hold the interpreter."""
+        """Send the stall timeout immediately, before a job with a custom lease duration can hold the GIL."""
         self.service.wakeup.set()
 
     def stop(self) -> None:
-        """End the thread and the watcher."""
+        """Stop the thread and the watchdog process."""
         self.service.stop()
 
     @property
@@ -81,30 +82,31 @@ class WatchdogClient:
         try:
             os.write(self._process.stdin.fileno(), message.encode())
         except BlockingIOError:
-            return True  # the pipe is full: the watcher is stopped, and counts nothing then
+            return True  # A full pipe means that the watchdog is suspended and is not measuring.
         except OSError:
             logger.warning(
-                "The watcher of this worker is gone; going on without", extra=about("watchdog_unavailable")
+                "The watchdog process has exited. Continuing without it.", extra=about("watchdog_unavailable")
             )
             return False
         return True
 
     def _start_process(self) -> str | None:
-        """Return what is in the way, if anything is."""
+        """Start the watchdog process. Return an error message on failure."""
         if (problem := check_proc_filesystem()) is not None:
             return problem
         if not (sys.executable and WATCHDOG_SCRIPT.is_file()) or getattr(sys, "frozen", False):
-            return "there is no Python to run a script with"
+            return "the Python executable or the watchdog script was not found"
         try:
             self._process = subprocess.Popen(
-                # No `site`, no environment of Python's: it starts in 10 ms and stays small.
+                # Without `site` and Python's environment variables, it starts in 10 ms and uses little
+                # memory.
                 [sys.executable, "-I", "-S", str(WATCHDOG_SCRIPT), str(os.getpid()), self._worker],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 stderr=None if sys.__stderr__ is not None else subprocess.DEVNULL,
                 bufsize=0,
                 cwd="/",
-                start_new_session=True,  # Ctrl-C and signals to the worker's group are not for it
+                start_new_session=True,  # Do not receive Ctrl-C or signals for the worker's process group.
             )
         except OSError as error:
             return str(error)
@@ -115,35 +117,36 @@ class WatchdogClient:
     def _stop_process(self) -> None:
         process = self._process
         assert process and process.stdin
-        process.kill()  # its pipe's end alone would not do: a process that a job forked may have that too
+        process.kill()  # Closing the pipe is not enough, because a job's fork may have inherited it.
         process.stdin.close()
-        process.wait()  # the worker does not wait for this thread for ever
+        process.wait()  # The worker joins this thread with a timeout.
 
 
 def check_proc_filesystem() -> str | None:
-    """Return why the watcher would not find this process's threads in /proc, or not how often one has woken."""
+    """Return why /proc cannot provide the thread statistics that the watchdog needs, or None if it can."""
     try:
         if os.readlink("/proc/self") != str(os.getpid()):
-            return "/proc is that of another PID namespace"
+            return "/proc belongs to another PID namespace"
         if b"voluntary_ctxt_switches:" not in Path("/proc/self/status").read_bytes():
-            return "/proc does not count how often a thread sleeps"  # gVisor's
+            return "/proc does not report context switches"  # For example, under gVisor.
     except OSError:
-        return "there is no /proc of Linux"
+        return "the Linux /proc filesystem is not available"
     return None
 
 
 def enable_stack_dump_on_abort(*, is_pid_1: bool) -> None:
-    """Let SIGABRT write the stacks of all threads to stderr, and end the process, without the interpreter.
+    """Make SIGABRT write the stacks of all threads to stderr and exit the process, without needing the GIL.
 
-    `is_first`: process 1, as in a container, for which the kernel ignores a signal that has no handler, and so that
-    of the abort too: the handler below faulthandler's is then `_exit`, and the exit code the signal's number.
+    For PID 1, as in a container, the kernel ignores signals that have no handler, including the SIGABRT that
+    faulthandler raises again. With `is_pid_1`, faulthandler therefore chains to `_exit()`, and the exit code
+    is the signal number.
     """
     if is_pid_1:
-        faulthandler.disable()  # or it would have noted another handler below its own
-        with suppress(OSError, AttributeError):  # no such C library
+        faulthandler.disable()  # faulthandler saves the previous handler when it is enabled.
+        with suppress(OSError, AttributeError):  # The C library is unavailable.
             libc = ctypes.CDLL(None)
             libc.signal.argtypes = [ctypes.c_int, ctypes.c_void_p]
             libc.signal(signal.SIGABRT, ctypes.cast(libc._exit, ctypes.c_void_p))
     if not faulthandler.is_enabled() and sys.__stderr__ is not None:
-        with suppress(OSError, ValueError, AttributeError):  # a stderr that is no file, or closed
+        with suppress(OSError, ValueError, AttributeError):  # stderr is closed or is not a file.
             faulthandler.enable(sys.__stderr__)

@@ -14,12 +14,12 @@ import sys
 import time
 
 TICK_SECONDS = 0.25
-# Without a pulse, until it looks at the worker at all: more than a pulse takes.
+# How long to wait for a ping before sampling the worker. This must exceed the ping interval.
 PING_TIMEOUT_SECONDS = 0.75
-# A thread that waits for the interpreter wakes some 50 times a tick, one that is stopped and continued twice. With
-# `sys.setswitchinterval` above 0.04 s it wakes too seldom, and the worker is left alone.
+# A thread that waits for the GIL wakes about 50 times per tick. A thread that is stopped and continued wakes
+# twice. With `sys.setswitchinterval()` above 0.04 seconds, wake-ups are too rare to detect a stall.
 MIN_WAKEUPS_PER_TICK = 5
-# A job that computes gets so much of a core on all but the busiest machines; with less, its end comes later.
+# A CPU-bound job gets this share of a core on all but the busiest machines. With less, the abort comes later.
 MIN_CPU_SHARE = 0.25
 ABORT_TIMEOUT_SECONDS = 5.0
 STDIN_FD = 0
@@ -28,12 +28,14 @@ TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 
 class GilStallTimer:
-    """For how long the pulse's thread has waited for the interpreter since its last pulse, while the worker ran.
+    """Measures how long the worker's ping thread has waited for the GIL since its last ping.
 
-    A thread that waits for it wakes at every switch interval (5 ms), in vain, whether the holder computes or sleeps.
-    One that waits for anything else does not, nor does any in a worker that is stopped, frozen or suspended. On a busy
-    or swapping machine it does, although the holder may not run: while a thread wants a core (R) or waits for a disk
-    (D), only CPU time counts.
+    A thread that waits for the GIL wakes at every switch interval (5 ms), whether the holder computes or
+    sleeps. A thread that waits for anything else does not, and neither does a stopped, frozen or suspended
+    worker.
+
+    On a busy or swapping machine, the thread also wakes while the holder is unable to run. Therefore only CPU
+    time counts while any thread is runnable (state R) or waiting for disk (state D).
     """
 
     def __init__(self, *, timeout: float, thread: int) -> None:
@@ -43,7 +45,7 @@ class GilStallTimer:
         self._previous_sample: tuple[int, float] | None = None
 
     def add_sample(self, *, wakeups: int, cpu_seconds: float, states: set[str]) -> None:
-        """Count the tick between the last look and this one, however long it was; the first look counts nothing."""
+        """Add up to one tick of stall time for the period since the previous sample, if there was one."""
         previous, self._previous_sample = self._previous_sample, (wakeups, cpu_seconds)
         if previous is None or wakeups - previous[0] < MIN_WAKEUPS_PER_TICK:
             return
@@ -53,14 +55,14 @@ class GilStallTimer:
 
     @property
     def has_timed_out(self) -> bool:
-        """Whether the worker is beyond help: its leases have run out."""
+        """Whether the stall has lasted long enough for all the worker's leases to expire."""
         return self.seconds > self.timeout
 
 
 def sample_process(pid: int, thread: int) -> tuple[int, float, set[str]]:
-    """Return how often the thread has gone to sleep, and the CPU time and the states of the threads of its process.
+    """Return the thread's voluntary context switches, the process's CPU seconds, and its threads' states.
 
-    Raises OSError if it is gone.
+    Raises OSError if the thread or process has exited.
     """
     tasks = f"/proc/{pid}/task"
     with open(f"{tasks}/{thread}/status", errors="replace") as file:
@@ -69,7 +71,7 @@ def sample_process(pid: int, thread: int) -> tuple[int, float, set[str]]:
     for name in os.listdir(tasks):
         try:
             states.add(_read_stat_fields(f"{tasks}/{name}/stat")[0])
-        except OSError:  # it has ended
+        except OSError:  # The thread has exited.
             continue
     fields = _read_stat_fields(f"/proc/{pid}/stat")
     return wakeups, (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND, states
@@ -77,16 +79,17 @@ def sample_process(pid: int, thread: int) -> tuple[int, float, set[str]]:
 
 def _read_stat_fields(path: str) -> list[str]:
     with open(path, errors="replace") as file:
-        return file.read().rpartition(")")[2].split()  # before it is the name, which may hold anything
+        # Skip the process name, which can contain any character.
+        return file.read().rpartition(")")[2].split()
 
 
 def monitor_worker(pid: int, worker: str) -> None:
-    """Read pulses until the worker is gone; end it if its silence is too long."""
+    """Read pings until the worker exits, and abort the worker if a job holds the GIL for too long."""
     stall: GilStallTimer | None = None
     poller = select.poll()
     poller.register(STDIN_FD, select.POLLIN)
     poll_seconds = PING_TIMEOUT_SECONDS
-    # The pipe's end alone would not do: a process that a job forked may have it too.
+    # Waiting for the pipe to close is not enough, because a job's fork may have inherited it.
     while os.getppid() == pid:
         if poller.poll(poll_seconds * 1000):
             if not (fields := os.read(STDIN_FD, 65536).split()):
@@ -97,7 +100,7 @@ def monitor_worker(pid: int, worker: str) -> None:
             try:
                 wakeups, cpu_seconds, states = sample_process(pid, stall.thread)
             except OSError:
-                continue  # it is just ending
+                continue  # The worker is exiting.
             stall.add_sample(wakeups=wakeups, cpu_seconds=cpu_seconds, states=states)
             poll_seconds = TICK_SECONDS
             if stall.has_timed_out:
@@ -106,10 +109,10 @@ def monitor_worker(pid: int, worker: str) -> None:
 
 
 def abort_worker(pid: int, worker: str, seconds: float) -> None:
-    """Abort the worker, which then writes the stacks of its threads; kill it if that does not end it."""
+    """Send SIGABRT so that the worker dumps its stacks, and then SIGKILL if it has not exited."""
     write_stderr(
         f"django_pgqueue: worker {worker} (process {pid}): no Python thread could run for {seconds:.1f} s, so that no "
-        "lease was renewed: a job holds the interpreter (the GIL). Aborting the process; the stacks of its threads "
+        "lease was renewed: a job holds the GIL. Aborting the process; the stacks of its threads "
         "follow. Run such code with --pool processes.\n"
     )
     disable_core_dump(pid)
@@ -121,26 +124,26 @@ def abort_worker(pid: int, worker: str, seconds: float) -> None:
 
 
 def signal_worker(pid: int, signum: int) -> None:
-    """Send a signal to the worker; never to another process that has got its number."""
+    """Signal the worker only if it is still this process's parent, because its PID may have been reused."""
     if os.getppid() == pid:
         os.kill(pid, signum)
 
 
 def write_stderr(text: str) -> None:
-    """Write to the worker's stderr, if whoever reads it has kept up: a full pipe shall not save the worker."""
+    """Write to the worker's stderr if it is writable, so that a full pipe cannot prevent the abort."""
     poller = select.poll()
     poller.register(STDERR_FD, select.POLLOUT)
     try:
         if poller.poll(TICK_SECONDS * 1000):
             os.write(STDERR_FD, text.encode())
     except OSError:
-        return  # closed: nobody reads it
+        return  # stderr is closed.
 
 
 def disable_core_dump(pid: int) -> None:
-    """Let the process leave no core file: it would hold what its jobs hold, and each attempt would leave one."""
+    """Disable the worker's core dumps, which would contain job data and accumulate with each attempt."""
     try:
-        import resource  # late: hardly any watcher comes here
+        import resource  # Imported here because it is rarely needed.
 
         resource.prlimit(pid, resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
     except (ImportError, OSError, ValueError):
@@ -148,7 +151,7 @@ def disable_core_dump(pid: int) -> None:
 
 
 if __name__ == "__main__":
-    # These may reach every process of a service or container; the watcher stays for as long as the worker drains.
+    # These signals may reach every process in a service or container. Keep running while the worker drains.
     for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
         signal.signal(signum, signal.SIG_IGN)
     monitor_worker(int(sys.argv[1]), sys.argv[2])
