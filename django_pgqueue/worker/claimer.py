@@ -436,8 +436,8 @@ class Capacity:
     def wait_for_more_outcomes(self, stopping: threading.Event) -> None:
         """Wait briefly for more outcomes to save together, while prefetched jobs keep the slots busy."""
         seconds = self._prefetch.estimate_seconds_until_claim(self._pool.free) if self.may_gather else 0.0
-        if lasts > MIN_GATHER_SECONDS:
-            stopping.wait(min(lasts, MAX_GATHER_SECONDS))
+        if seconds > MIN_GATHER_SECONDS:
+            stopping.wait(min(seconds, MAX_GATHER_SECONDS))
 
 
 class Prefetch:

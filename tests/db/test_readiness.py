@@ -49,7 +49,7 @@ def test_a_missing_right_ends_a_worker_at_once_with_the_grant_that_mends_it(poor
     (line,) = [line for line in worker.output.splitlines() if "lacks rights" in line]
     grant = f"{MISSING[right]} TO {QUOTED};"
     assert line.endswith(f"Let the tables' owner run: {grant}")
-    assert "does not answer" not in worker.output and "Traceback" not in worker.output
+    assert "database is unavailable" not in worker.output and "Traceback" not in worker.output
 
     poor.sql(line.partition("owner run: ")[2])
     job = poor.enqueue("noop")
@@ -77,7 +77,7 @@ def test_new_code_on_an_older_schema_ends_with_one_line_that_says_migrate(older:
     assert worker.output.splitlines()[-1].endswith(
         "are older than this code (missing: 0001_initial): run manage.py migrate --database=default"
     )
-    assert "does not answer" not in worker.output and "Traceback" not in worker.output
+    assert "database is unavailable" not in worker.output and "Traceback" not in worker.output
 
 
 @pytest.mark.slow

@@ -273,7 +273,7 @@ def test_an_exception_after_the_completion_does_not_fail_the_job(error):
 def test_what_it_raises_then_is_logged_with_its_message_and_traceback(caplog):
     job, _ = ending_of(complete_then_raise, "value")
     (record,) = [record for record in caplog.records if record.name == "django_pgqueue"]
-    assert record.getMessage().endswith("done, and then raised ValueError: after the end")
+    assert record.getMessage().endswith("committed its completion and then raised ValueError: after the end")
     assert (record.levelname, record.job_id, record.exc_info[0]) == ("WARNING", job.pk, ValueError)
 
 

@@ -172,4 +172,4 @@ def test_gevent_logs_warning_and_fails_async_tasks(gevent: None, caplog: pytest.
     async_noop.enqueue()
     call_command("runworker", batch=True, verbosity=0)
     assert "async tasks fail in this worker" in caplog.messages[0]
-    assert "is async, which a worker under gevent cannot run" in Job.objects.get().failures.get().message
+    assert "is async and cannot run under gevent" in Job.objects.get().failures.get().message

@@ -78,7 +78,7 @@ def test_a_worker_that_is_asked_to_drain_takes_no_new_job_lets_the_running_one_e
         assert running.result() == 0
     assert (Job.objects.get(pk=held.id).state, Job.objects.get(pk=later.id).state) == ("done", "ready")
     assert not Worker.objects.exists()
-    assert "Stopping, as anna has asked" in caplog.text
+    assert "Stopping at the request of anna" in caplog.text
 
 
 def test_a_dead_worker_and_an_unknown_one_are_told_apart() -> None:

@@ -48,12 +48,12 @@ def test_an_end_that_cannot_be_written_stops_no_other_job_and_is_written_once_it
     for job in others:
         refusing.wait_state(job, "done")
     assert refusing.brief(bad) == ("running", 1, 1)
-    said = f"The end of job {bad} cannot be written: the database refuses it (not this row)"
+    said = f"Could not save the outcome of job {bad}: the database refuses it (not this row)"
     worker.wait_for(lambda: said in worker.output, what="the refusal is logged")
 
     refusing.sql("DROP TRIGGER refuse ON django_pgqueue_job")
     assert refusing.wait_state(bad, "done")["generation"] == 1  # it has run once
-    assert (worker.output.count(said), "does not answer" in worker.output) == (1, False)
+    assert (worker.output.count(said), "database is unavailable" in worker.output) == (1, False)
     worker.stop()
 
 
@@ -62,7 +62,7 @@ def test_a_stop_does_not_wait_for_an_end_that_cannot_be_written(refusing: Stage)
     refuse(refusing, f"NEW.id = {bad} AND OLD.state = 'running' AND NEW.state <> 'running'")
     worker = refusing.worker("--batch", "--shutdown-timeout", "600", wait=False)
     assert worker.wait() == 0
-    assert f"Job {bad}: its end could not be written, and it is left to its lease" in worker.output
+    assert f"Could not save the outcome of job {bad}. Its lease will no longer be renewed." in worker.output
 
 
 KINDS = {
@@ -99,7 +99,7 @@ def test_a_row_that_cannot_be_taken_is_passed_over_and_named_once(refusing: Stag
     for _ in range(3):
         refusing.wait_state(refusing.enqueue("noop"), "done")
     assert worker.output.count(f"{said.format(bad)}: the database refuses it (not this row)") == 1
-    assert "does not answer" not in worker.output and "Maintenance failed" not in worker.output
+    assert "database is unavailable" not in worker.output and "Maintenance failed" not in worker.output
 
 
 def test_a_lease_that_cannot_be_renewed_takes_no_other_along(refusing: Stage) -> None:

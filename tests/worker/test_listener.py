@@ -237,6 +237,6 @@ def test_an_idle_worker_is_quick_also_after_its_session_was_lost(stage: Stage) -
     )
     be_idle(stage)
     assert pick_up_seconds(stage, enqueued()) < QUICK_SECONDS
-    assert worker.output.count("The database does not answer") == 1
+    assert worker.output.count("The database is unavailable") == 1
     worker.stop()
     assert worker.wait() == 0

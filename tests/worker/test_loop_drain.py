@@ -128,7 +128,7 @@ def test_a_job_that_still_tidies_up_after_its_own_completion_is_done(
     assert worker.wait(10) == 0, worker.output
     assert stage.brief(job) == ("done", 1, 1)
     assert stage.rejections(job) == stage.events(job) == []
-    assert "given back" not in worker.output
+    assert "released" not in worker.output
 
 
 @pytest.mark.slow

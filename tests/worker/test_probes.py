@@ -128,7 +128,7 @@ def test_a_worker_without_its_database_is_alive_and_not_ready(
     worker._loop._run_iteration = fail  # type: ignore[method-assign]
     until(lambda: ask(ready)[0] == 503, "the outage is seen", within=PATIENCE)
     status, text = ask(live)
-    assert status == 200 and "the database does not answer" in text
+    assert status == 200 and "the database is unavailable" in text
 
 
 def test_a_worker_answers_with_what_it_has_counted(start: Start) -> None:

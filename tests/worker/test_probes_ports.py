@@ -108,12 +108,12 @@ def test_a_process_without_a_file_to_spare_rests_before_it_asks_again(
 
 def test_a_page_that_is_not_there_names_those_that_are(port: Address) -> None:
     reply, text = ask(port, "/")
-    assert (reply.status, text) == (404, b"There is /well and /ill\n")
+    assert (reply.status, text) == (404, b"Not found. Available paths: /well and /ill\n")
 
 
 def test_a_page_that_breaks_is_in_the_log(port: Address, caplog: pytest.LogCaptureFixture) -> None:
     reply, text = ask(port, "/ill")
-    assert (reply.status, text) == (500, b"This page could not be made; the worker's log says why\n")
+    assert (reply.status, text) == (500, b"Internal server error. See the worker's log for details.\n")
     assert [getattr(record, "event", "") for record in caplog.records] == ["endpoint_failed"]
 
 

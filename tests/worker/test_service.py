@@ -169,7 +169,7 @@ def test_a_failure_that_the_next_attempt_mends_each_time_is_one_line_an_hour(
         service._warned_at -= module.TRANSIENT_ERROR_LOG_SECONDS
         fail_and_mend(2)
     assert [record.getMessage() for record in caplog.records[1:]] == [
-        "Testing failed (division by zero; 12 times since the last such line)"
+        "Testing failed (division by zero; 12 times since the last warning)"
     ]
 
 

@@ -21,7 +21,7 @@ from tests.support.stage import LEASE, Stage, Worker
 from tests.worker.tools import children, enqueue, is_running, start_processes
 
 THREADS = 4
-LEFT = "No process watches over this worker"
+LEFT = "The watchdog is unavailable"
 
 
 def watcher_of(worker: Worker) -> psutil.Process:
@@ -337,7 +337,7 @@ def test_a_worker_without_a_watcher_says_so_and_goes_on(stage: Stage) -> None:
     worker = stage.worker()
     assert LEFT not in worker.output
     watcher_of(worker).kill()
-    worker.wait_for_output("The watcher of this worker is gone; going on without")
+    worker.wait_for_output("The watchdog process has exited. Continuing without it.")
     stage.wait_state(stage.enqueue("noop"), "done")
     worker.stop()
     assert worker.wait() == 0, worker.output
@@ -355,7 +355,7 @@ def test_where_proc_is_of_another_namespace_it_says_that_there_is_no_watcher() -
     if shutil.which("unshare") is None or subprocess.run([*apart, "true"], capture_output=True).returncode:
         pytest.skip("no PID namespace can be made")
     code = "from django_pgqueue.worker.watchdog import check_proc_filesystem; print(check_proc_filesystem())"
-    for command, problem in (([], "None"), (apart, "/proc is that of another PID namespace")):
+    for command, problem in (([], "None"), (apart, "/proc belongs to another PID namespace")):
         done = subprocess.run(
             [*command, sys.executable, "-c", code], capture_output=True, text=True, timeout=60
         )

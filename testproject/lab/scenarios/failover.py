@@ -26,7 +26,7 @@ def server_restart(stage: Stage) -> None:
         stack.callback(server.start)
         server.stop()
         stage.record.event("the server is stopped (fast), and the job ends meanwhile")
-        worker.wait_for_output("does not answer")
+        worker.wait_for_output("database is unavailable")
     stage.record.event("the server is started")
     stage.facts.reconnect()
     stage.until_state(1, "done", 1)

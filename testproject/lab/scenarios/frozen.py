@@ -27,7 +27,7 @@ def interpreter(stage: Stage) -> None:
     stage.record.event("no other thread of worker-A can run: it renews nothing and hears no signal")
     code = worker.wait(30)
     stage.check("worker-A was aborted", code == ABORTED, code)
-    for words in ("a job holds the interpreter", "in hog"):
+    for words in ("a job holds the GIL", "in hog"):
         stage.check(f"its last words have {words!r}", words in worker.output)
     stage.worker("B")
     stage.until_state(job, "done", 2)

@@ -108,7 +108,7 @@ def refused(stage: Stage) -> None:
     proxy.cut()
     stage.record.event("every connection is reset, and new ones are refused")
     stage.open_gate("go")
-    worker.wait_for_output("does not answer")
+    worker.wait_for_output("database is unavailable")
     proxy.refusing = False
     stage.record.event("connections are accepted again")
     stage.until_state(1, "done", 1)

@@ -87,7 +87,7 @@ def read_only(stage: Stage) -> None:
     try:
         _set_read_only(stage, "on")
         _despite_read_only(stage, "INSERT INTO lab_gates VALUES ('go')")
-        worker.wait_for_output("does not answer")
+        worker.wait_for_output("database is unavailable")
         stage.record.event("worker-A has tried to write the job's ending")
         stage.check_value(
             "while nothing can be written, the job stays the worker's own",

@@ -121,7 +121,7 @@ def test_a_job_that_finds_no_place_in_the_pool_is_given_back_with_its_attempt(st
     assert (row["attempts"], stage.failures(waits)) == (1, [])
     generation, what, by, note = stage.events(waits)[0]
     assert (generation, what, by) == (1, "released", worker.id)
-    assert "no session to be had: couldn't get a connection" in note
+    assert "no database connection available: couldn't get a connection" in note
 
 
 def test_a_job_that_runs_out_of_time_cuts_no_session_that_it_gave_back_to_a_pool(stage: Stage) -> None:
@@ -249,7 +249,7 @@ def test_a_table_lock_of_many_times_the_patience_costs_no_session_more(stage: St
     with stage.connect() as outsider, outsider.transaction():
         outsider.execute("LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
         count_flat(stage, worker, len(ROLES) - 1, seconds=12)
-    assert "cutting its connection" in worker.output
+    assert "closing its connection" in worker.output
     stage.open("end")
     for job in held:
         stage.wait_state(job, "done")

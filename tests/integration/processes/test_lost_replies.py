@@ -74,7 +74,7 @@ def test_a_claim_whose_reply_was_lost_is_found_and_run_without_waiting_for_the_l
     assert {(row["generation"], row["attempts"]) for row in rows} == {(2, 1)}
     assert {worker_id for row in rows for worker_id in row["worker_ids"]} == {worker.id}
     assert len(stage.notes("ran")) == 10
-    assert worker.output.count("its claim had gone through") == 10
+    assert worker.output.count("its claim was committed") == 10
     stage.open("end")
     stage.wait_state(held, "done")
     assert stage.brief(held) == ("done", 1, 1)
@@ -99,7 +99,7 @@ def test_a_claim_that_was_rolled_back_is_not_mistaken_for_another_workers_of_the
     later = stage.enqueue("noop", queue="later")
     stage.wait_state(later, "done")
 
-    assert "its claim had gone through" not in first.output
+    assert "its claim was committed" not in first.output
     assert (stage.brief(job), stage.job(job)["worker_ids"]) == (("running", 1, 1), [second.id])
     stage.open("end")
     stage.wait_state(job, "done")

@@ -83,7 +83,7 @@ def test_a_crash_that_loses_the_commit_of_an_end_is_told_by_an_event(lonely: Sta
                 break
         lonely.wait_state(job, "done")
         assert len(lonely.notes("started", job)) == 2
-        assert lonely.events(job) == [(1, "released", worker.id, "the server has lost its end")]
+        assert lonely.events(job) == [(1, "released", worker.id, "the database lost its committed outcome")]
         assert lonely.rejections(job) == lonely.failures(job) == []
     finally:
         with lonely.connect() as session:
@@ -168,9 +168,9 @@ def test_a_worker_started_before_the_server_says_so_and_waits_for_it(lonely: Sta
     job = lonely.enqueue("noop")
     server.stop()
     worker = lonely.worker(wait=False)
-    worker.wait_for(lambda: "The database does not answer" in worker.output)
+    worker.wait_for(lambda: "The database is unavailable" in worker.output)
     stopped = lonely.worker(wait=False)
-    stopped.wait_for(lambda: "The database does not answer" in stopped.output)
+    stopped.wait_for(lambda: "The database is unavailable" in stopped.output)
     stopped.stop()
     assert stopped.wait(8) == 0
     server.start()

@@ -129,7 +129,7 @@ def test_a_thread_of_a_pool_that_breaks_ends_the_worker_which_gives_its_jobs_bac
     stage.open("break")
     stage.enqueue("noop")
     assert worker.wait(60) == 1
-    assert "thread of the worker broke" in worker.output
+    assert "thread crashed" in worker.output
     assert "broken on purpose" in worker.output
     assert stage.count("django_pgqueue_job", "state = 'running'") == 0
 

@@ -413,15 +413,15 @@ def test_a_worker_that_has_lost_too_many_threads_drains_and_fails_saying_why(sta
     lost += [enqueue(stage, "anever_come_back", max_attempts=1) for _ in range(2)]
     for job in lost:
         stage.wait_state(job, "failed")
-    stage.stays(lambda: "threads are lost" not in worker.output, 7, "one less is no reason to leave")
+    stage.stays(lambda: "threads are stuck" not in worker.output, 7, "one less is no reason to leave")
     stage.wait_state(enqueue(stage, "never_come_back", max_attempts=1), "failed")
-    stage.wait(lambda: "threads are lost" in worker.output, "it says why it leaves")
+    stage.wait(lambda: "threads are stuck" in worker.output, "it says why it leaves")
     stage.open("end")
     stage.wait_state(drained, "done")
     assert worker.wait() == 1, worker.output
-    lines = [line for line in worker.output.splitlines() if "threads are lost" in line]
+    lines = [line for line in worker.output.splitlines() if "threads are stuck" in line]
     assert len(lines) == 1
-    assert "ERROR 12 threads are lost" in lines[0]
+    assert "ERROR 12 threads are stuck" in lines[0]
     assert "tests.worker.tasks.anever_come_back, tests.worker.tasks.never_come_back" in lines[0]
 
 
