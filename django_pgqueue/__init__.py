@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.1.0"
 
-_HOMES = {
+_EXPORT_MODULES = {
     "Backoff": ".retry",
     "Cron": ".tasks.schedules",
     "DoNotRetry": ".exceptions",
@@ -73,10 +73,10 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
+    if name not in _EXPORT_MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    home = import_module(_HOMES[name], __name__)
-    value = home if _HOMES[name] == f".{name}" else getattr(home, name)
+    module = import_module(_EXPORT_MODULES[name], __name__)
+    value = module if _EXPORT_MODULES[name] == f".{name}" else getattr(module, name)
     globals()[name] = value
     return value
 

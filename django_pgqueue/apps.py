@@ -23,11 +23,11 @@ class DjangoPgQueueConfig(AppConfig):
         from . import checks
 
         # Where tasks come from nowhere the check says what to install, and a traceback would hide it.
-        if checks.tasks_problem() is None:
-            post_migrate.connect(write_schedules, sender=self)
+        if checks.get_tasks_framework_error() is None:
+            post_migrate.connect(sync_schedules_after_migrate, sender=self)
 
 
-def write_schedules(
+def sync_schedules_after_migrate(
     *, using: str, apps: Any = None, plan: Any = (), verbosity: int = 0, stdout: Any = None, **kwargs: Any
 ) -> None:
     """Write the code's schedules to their rows after `migrate` has done the queue's database, and after a flush.
@@ -39,19 +39,19 @@ def write_schedules(
     is_backwards = any(backwards for _migration, backwards in plan)
     if is_backwards or using not in queue_databases() or connections[using].vendor != "postgresql":
         return
-    from .log import about, logger, one_line
+    from .log import log_extra, logger, escape_unprintable
     from .operations import sync_schedules
 
     if apps is not None and "schedule" not in apps.all_models["django_pgqueue"]:
         return  # `migrate` was told to stop before there is a table
     try:
-        synced = sync_schedules(using=using)
+        sync_result = sync_schedules(using=using)
     except (DatabaseError, ValueError) as error:
         logger.error(
             "The schedules that tasks declare were not written, or not all: %s",
             *(error,),
-            extra=about("schedules_not_written"),
+            extra=log_extra("schedules_not_written"),
         )
         return
-    if verbosity and stdout is not None and synced:
-        stdout.write(f"  Schedules of the code: {one_line(str(synced))}")
+    if verbosity and stdout is not None and sync_result:
+        stdout.write(f"  Schedules of the code: {escape_unprintable(str(sync_result))}")

@@ -25,10 +25,10 @@ from .constants import parse_id
 from .db.routing import routed_database
 from .exceptions import InvalidPayload
 from .monitoring.tracing import traced
-from .serialization import encode_headers, encode_payload, plain_arguments, write_payload
-from .tasks.arguments import key_of, spread
-from .tasks.base import PgTask, check_path, check_task, to_carry
-from .tasks.limits import rule_of
+from .serialization import encode_headers, encode_payload, normalize_arguments, encode_normalized_payload
+from .tasks.arguments import build_key, unpack_call
+from .tasks.base import PgTask, check_import_path, check_task, encode_overrides
+from .tasks.limits import get_limit_rule
 
 if TYPE_CHECKING:
     from .jobs.bulk import Many
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from .policies.workflows import Link
     from .tasks.workflows import Workflow
 
-Made = TypeVar("Made")
+T = TypeVar("T")
 
 
 class PgQueueBackend(BaseTaskBackend):
@@ -72,7 +72,7 @@ class PgQueueBackend(BaseTaskBackend):
                 "an empty list allows every name."
             )
         super().validate_task(task)
-        check_path(task)
+        check_import_path(task)
 
     @async_unsafe("In async code write `await task.aenqueue(...)`, not `task.enqueue(...)`.")
     @traced
@@ -88,21 +88,21 @@ class PgQueueBackend(BaseTaskBackend):
         from .jobs.results import make_result, result_of, standing, unchecked
 
         self.validate_task(task)
-        own_args, own_kwargs = plain_arguments(args, kwargs)
-        request = self.request_of(task, own_args, own_kwargs)
-        new = self._insert(request)
-        while new.existing:
-            found = self._find(new.job_id)
-            if found is not None:
-                return standing(result_of(*found))
-            new = self._insert(request)  # it has ended, and was pruned already
+        normalized_args, normalized_kwargs = normalize_arguments(args, kwargs)
+        request = self.build_request(task, normalized_args, normalized_kwargs)
+        enqueued = self._insert(request)
+        while enqueued.existing:
+            job_and_failures = self._find_job(enqueued.job_id)
+            if job_and_failures is not None:
+                return standing(result_of(*job_and_failures))
+            enqueued = self._insert(request)  # it has ended, and was pruned already
         result = make_result(
             task if task.backend == self.alias else unchecked(task, backend=self.alias),
-            new.job_id,
-            own_args,
-            own_kwargs,
+            enqueued.job_id,
+            normalized_args,
+            normalized_kwargs,
             status=TaskResultStatus.READY,
-            enqueued_at=new.enqueued_at,
+            enqueued_at=enqueued.enqueued_at,
         )
         tell_enqueued(type(self), [result])
         return result
@@ -121,19 +121,19 @@ class PgQueueBackend(BaseTaskBackend):
         from .jobs.results import EnqueuedMany
 
         self.validate_task(task)
-        request = self._request(task, "")
-        more = beside(task)
+        request = self._build_base_request(task, "")
+        payload_options = get_payload_options(task)
         results: EnqueuedMany[Any]
-        if isinstance(task, PgTask) and not task.is_plain_but_for_headers:
+        if isinstance(task, PgTask) and not task.has_no_policies:
 
-            def make(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Request:
-                args, kwargs = plain_arguments(args, kwargs)
-                payload = write_payload(args, kwargs, **more)
-                return request._replace(payload=payload, **beyond(task, args, kwargs))
+            def build_call_request(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Request:
+                args, kwargs = normalize_arguments(args, kwargs)
+                payload = encode_normalized_payload(args, kwargs, **payload_options)
+                return request._replace(payload=payload, **get_policy_fields(task, args, kwargs))
 
-            results = EnqueuedMany(*self._insert_each(_of_each(calls, make)), self.get_result)
+            results = EnqueuedMany(*self._insert_each(_map_calls(calls, build_call_request)), self.get_result)
         else:
-            ids = self._insert_many(request, _of_each(calls, partial(encode_payload, **more)))
+            ids = self._insert_many(request, _map_calls(calls, partial(encode_payload, **payload_options)))
             results = EnqueuedMany(ids, (), self.get_result)
         tell_enqueued(type(self), results.new())
         return results
@@ -145,7 +145,7 @@ class PgQueueBackend(BaseTaskBackend):
         from .jobs.reporting import tell_enqueued
         from .jobs.results import WorkflowResults
 
-        results = WorkflowResults(*self._insert_flow(self._links(workflow)), self.get_result)
+        results = WorkflowResults(*self._insert_workflow(self._build_stages(workflow)), self.get_result)
         tell_enqueued(type(self), results.new())
         return results
 
@@ -158,10 +158,10 @@ class PgQueueBackend(BaseTaskBackend):
         from .jobs.results import result_of
 
         job_id = parse_id(result_id)
-        found = None if job_id is None else self._find(job_id)
-        if found is None:
+        job_and_failures = None if job_id is None else self._find_job(job_id)
+        if job_and_failures is None:
             raise TaskResultDoesNotExist(result_id)
-        return result_of(*found)
+        return result_of(*job_and_failures)
 
     def cancel(self, result: TaskResult, *, force: bool = False, by: str = "") -> OperationResult:
         """Cancel a job on behalf of `JobResult.cancel()`.
@@ -183,45 +183,45 @@ class PgQueueBackend(BaseTaskBackend):
         is_covered = apps.is_installed("django_pgqueue") and self.alias in backend_aliases()
         return [] if is_covered else check_backend(self.alias)
 
-    def request_of(self, task: Task, args: list[Any], kwargs: dict[str, Any]) -> Request:
+    def build_request(self, task: Task, args: list[Any], kwargs: dict[str, Any]) -> Request:
         """Build the enqueue request for a validated task, with arguments normalized by `plain_arguments()`."""
-        request = self._request(task, write_payload(args, kwargs, **beside(task)))
-        if isinstance(task, PgTask) and not task.is_plain:
-            return request._replace(**beyond(task, args, kwargs))
+        request = self._build_base_request(task, encode_normalized_payload(args, kwargs, **get_payload_options(task)))
+        if isinstance(task, PgTask) and not task.has_no_policies_or_headers:
+            return request._replace(**get_policy_fields(task, args, kwargs))
         return request
 
-    def _request(self, task: Task, payload: str) -> Request:
+    def _build_base_request(self, task: Task, payload: str) -> Request:
         from .jobs.enqueue import Request
 
-        own = task if isinstance(task, PgTask) else None
+        pg_task = task if isinstance(task, PgTask) else None
         return Request(
             task=task.module_path,
             payload=payload,
             queue=task.queue_name,
             priority=int(task.priority),  # 3.0 is as good as 3
-            max_attempts=(own and own.max_attempts) or self.conf.max_attempts,
+            max_attempts=(pg_task and pg_task.max_attempts) or self.conf.max_attempts,
             backend=self.alias,
-            run_after=aware(task.run_after),
-            delay=max(own.run_in, timedelta(0)) if own and own.run_in is not None else None,
-            headers=encode_headers(own.headers) if own and own.headers else None,
+            run_after=run_after_to_utc(task.run_after),
+            delay=max(pg_task.run_in, timedelta(0)) if pg_task and pg_task.run_in is not None else None,
+            headers=encode_headers(pg_task.headers) if pg_task and pg_task.headers else None,
         )
 
-    def _links(self, workflow: Workflow) -> list[Link]:
+    def _build_stages(self, workflow: Workflow) -> list[Link]:
         from .policies.workflows import Link
 
-        valid: dict[Task, PgQueueBackend] = {}
-        links = []
+        backends: dict[Task, PgQueueBackend] = {}
+        stages = []
         for stage in workflow.stages:
             requests = []
             for step in stage.steps:
-                if step.task not in valid:
-                    valid[step.task] = self._backend_in_flow(step.task)
-                arguments = plain_arguments(step.args, step.kwargs)
-                requests.append(valid[step.task].request_of(step.task, *arguments))
-            links.append(Link(requests, stage.allow_failure))
-        return links
+                if step.task not in backends:
+                    backends[step.task] = self._get_step_backend(step.task)
+                arguments = normalize_arguments(step.args, step.kwargs)
+                requests.append(backends[step.task].build_request(step.task, *arguments))
+            stages.append(Link(requests, stage.allow_failure))
+        return stages
 
-    def _backend_in_flow(self, task: Task) -> PgQueueBackend:
+    def _get_step_backend(self, task: Task) -> PgQueueBackend:
         backend = task.get_backend()
         if type(backend) is not type(self) or backend.database != self.database:
             raise InvalidTask(
@@ -247,12 +247,12 @@ class PgQueueBackend(BaseTaskBackend):
 
         return enqueue_each(requests, hint=self.conf.listen, using=self.database)
 
-    def _insert_flow(self, links: Sequence[Link]) -> Many:
+    def _insert_workflow(self, stages: Sequence[Link]) -> Many:
         from .policies.workflows import enqueue_workflow
 
-        return enqueue_workflow(links, hint=self.conf.listen, using=self.database)
+        return enqueue_workflow(stages, hint=self.conf.listen, using=self.database)
 
-    def _find(self, job_id: int) -> tuple[Any, ...] | None:
+    def _find_job(self, job_id: int) -> tuple[Any, ...] | None:
         """Return the arguments of `result_of`: a job and its failures."""
         from .models import Failure, Job
 
@@ -262,21 +262,21 @@ class PgQueueBackend(BaseTaskBackend):
         return job, Failure.objects.using(self.database).filter(job_id=job.pk).order_by("id")
 
 
-def _of_each(
-    calls: Iterable[Any], make: Callable[[Sequence[Any], Mapping[str, Any]], Made]
-) -> Iterator[Made]:
+def _map_calls(
+    calls: Iterable[Any], convert: Callable[[Sequence[Any], Mapping[str, Any]], T]
+) -> Iterator[T]:
     """Give what is made of the arguments of each call. Errors name the call by its index."""
     for index, call in enumerate(calls):
         try:
-            yield make(*spread(call))
+            yield convert(*unpack_call(call))
         except (InvalidPayload, InvalidTask) as error:
             raise type(error)(f"calls[{index}]: {error}") from None
 
 
-def beyond(task: PgTask[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+def get_policy_fields(task: PgTask[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
     """Return what only some jobs have: keys, a limit, a time to expire."""
-    key = None if task.unique_key is None else key_of(task.unique_key, task, args, kwargs)
-    limit = rule_of(task, args, kwargs)
+    key = None if task.unique_key is None else build_key(task.unique_key, task, args, kwargs)
+    limit = get_limit_rule(task, args, kwargs)
     return {
         "unique_key": key,
         "unique_until_start": True if task.unique_key is not None and task.unique_until == "start" else None,
@@ -289,7 +289,7 @@ def beyond(task: PgTask[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any
     }
 
 
-def aware(value: datetime | None) -> datetime | None:
+def run_after_to_utc(value: datetime | None) -> datetime | None:
     """Return the instant in UTC; a naive datetime (only possible without USE_TZ) is in the current time zone.
 
     Raises InvalidTask for an instant outside the years 1 to 9999 of UTC, which no worker could read back.
@@ -303,12 +303,12 @@ def aware(value: datetime | None) -> datetime | None:
         raise InvalidTask(f"run_after is outside the years 1 to 9999 of UTC: {value!r}.") from None
 
 
-def beside(task: Task) -> dict[str, Any]:
+def get_payload_options(task: Task) -> dict[str, Any]:
     """Return what a payload tells beside the arguments: the time as it was given, and options of this job alone."""
     if not isinstance(task, PgTask):
         return {"run_after": task.run_after}
     return {
         "run_after": task.run_after,
         "run_in": task.run_in,
-        "using": to_carry(task) if task.carried else None,
+        "using": encode_overrides(task) if task.overridden else None,
     }

@@ -21,7 +21,7 @@ from django.core.management import find_commands
 from django.db import connections, models, router
 
 from . import constants
-from .conf import Options, backend_aliases, is_debug, queues_of, queues_problem, raw_options, read_options
+from .conf import Options, backend_aliases, is_debug, get_backend_queues, get_queues_setting_error, raw_options, read_options
 from .db.connections import is_direct, server_encoding
 from .db.readiness import obstacle
 from .db.routing import queue_database, queue_databases
@@ -29,26 +29,26 @@ from .db.sessions import small_pools
 
 APP = "django_pgqueue"
 
-_MISSING = "TASKS[%(alias)r] keeps its jobs in the tables of %(app)s, which is not in INSTALLED_APPS."
-_INSTALL = "Add %(app)r to INSTALLED_APPS, and run manage.py migrate."
+_APP_MISSING_MESSAGE = "TASKS[%(alias)r] keeps its jobs in the tables of %(app)s, which is not in INSTALLED_APPS."
+_APP_MISSING_HINT = "Add %(app)r to INSTALLED_APPS, and run manage.py migrate."
 
 # Then this was imported by a view's module, say, and Django has gathered the checks that it runs.
-_IS_LATE = apps.ready
+_IMPORTED_AFTER_SETUP = apps.ready
 
 # Below it any pause does it: a failover, a new connection, a host that swaps.
-SHORTEST_LEASE = timedelta(seconds=5)
+MIN_SAFE_LEASE = timedelta(seconds=5)
 # The worker's own statements last for milliseconds, and on a busy server for hundreds of them.
-SHORTEST_LIMIT = timedelta(seconds=1)
+MIN_SAFE_TIMEOUT = timedelta(seconds=1)
 
 _TIMEOUTS = ("statement_timeout", "transaction_timeout", "idle_in_transaction_session_timeout")
 _DURABILITY = ("fsync", "full_page_writes", "synchronous_commit")
 _AUTOVACUUM = ("autovacuum", "track_counts")
 # What a worker sets on sessions of its own, and docs/howto/pgbouncer.md asks of the role behind a pooler.
-_GUARDS = {
+_ROLE_TIMEOUTS = {
     "idle_in_transaction_session_timeout": "'30s'",
     "client_connection_check_interval": "'2s'",
 }
-_GUARDS_OF_TCP = {
+_ROLE_TCP_TIMEOUTS = {
     "tcp_keepalives_idle": "'15s'",
     "tcp_keepalives_interval": "'5s'",
     "tcp_keepalives_count": "3",
@@ -60,7 +60,7 @@ _ISOLATION = "default_transaction_isolation"
 @register
 def check_queue(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Check the backends in TASKS and what stands around them. Makes no query."""
-    if problem := tasks_problem():
+    if problem := get_tasks_framework_error():
         return [Error(problem, hint="pip install django-tasks, or Django 6.", id="django_pgqueue.E007")]
     is_installed = apps.is_installed(APP)
     if not is_installed and (django.VERSION >= (6, 0) or apps.is_installed("django_tasks")):
@@ -69,13 +69,13 @@ def check_queue(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     for alias in backend_aliases():
         messages += check_backend(alias)
     if is_installed:
-        messages += _shared_queues()
-        messages += _keys_to_jobs()
-        messages += _other_runworker()
-    messages += _small_pools()
-    messages += _living_aliases()
-    messages += _disagreeing_limits()
-    messages += _shared_schedule_names()
+        messages += _check_shared_queues()
+        messages += _check_foreign_keys_to_jobs()
+        messages += _check_runworker_conflict()
+    messages += _check_pool_sizes()
+    messages += _check_task_aliases()
+    messages += _check_shared_limits()
+    messages += _check_schedule_names()
     return messages
 
 
@@ -116,7 +116,7 @@ def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessag
             lease = read_options(alias, raw_options(alias)).lease
         except ImproperlyConfigured:
             continue  # another check says so
-        if lease < SHORTEST_LEASE:
+        if lease < MIN_SAFE_LEASE:
             text = (
                 "LEASE of TASKS[%(alias)r] is %(seconds)s s: a failover or a new connection may take longer than its"
                 " heartbeats can wait, and then running jobs are started again elsewhere."
@@ -125,7 +125,7 @@ def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessag
             messages.append(
                 Warning(
                     text % {"alias": alias, "seconds": f"{lease.total_seconds():g}"},
-                    hint=hint % {"seconds": f"{SHORTEST_LEASE.total_seconds():g}"},
+                    hint=hint % {"seconds": f"{MIN_SAFE_LEASE.total_seconds():g}"},
                     id="django_pgqueue.W012",
                 )
             )
@@ -146,7 +146,7 @@ def _databases_to_check(databases: Sequence[str] | None) -> list[str]:
     return [using for using in aliases if connections[using].vendor == "postgresql"]
 
 
-def tasks_problem() -> str | None:
+def get_tasks_framework_error() -> str | None:
     """Say what to install if there is nothing that tasks could come from."""
     try:
         from . import compat  # noqa: F401  # raises then
@@ -157,9 +157,9 @@ def tasks_problem() -> str | None:
 
 def require_app(alias: str) -> None:
     """Raise ImproperlyConfigured if the app is not installed and no system check can say so any more."""
-    if _IS_LATE and not apps.is_installed(APP) and not apps.is_installed("django_tasks"):
-        given = {"alias": alias, "app": APP}
-        raise ImproperlyConfigured(f"{_MISSING % given} {_INSTALL % given}")
+    if _IMPORTED_AFTER_SETUP and not apps.is_installed(APP) and not apps.is_installed("django_tasks"):
+        params = {"alias": alias, "app": APP}
+        raise ImproperlyConfigured(f"{_APP_MISSING_MESSAGE % params} {_APP_MISSING_HINT % params}")
 
 
 def check_backend(alias: str) -> list[CheckMessage]:
@@ -167,29 +167,29 @@ def check_backend(alias: str) -> list[CheckMessage]:
     if messages := check_settings(alias):
         return messages
     options = read_options(alias, raw_options(alias))
-    return [*_check_database(alias, queue_database(options.database)), *_kept_queues(alias, options)]
+    return [*_check_database(alias, queue_database(options.database)), *_check_retention_queues(alias, options)]
 
 
 def check_settings(alias: str) -> list[CheckMessage]:
     """Check the options and the queues of one backend, whatever its database, and that the app is installed at all."""
     messages: list[CheckMessage] = []
     if not apps.is_installed(APP):
-        given = {"alias": alias, "app": APP}
-        messages.append(Error(_MISSING % given, hint=_INSTALL % given, id="django_pgqueue.E005"))
+        params = {"alias": alias, "app": APP}
+        messages.append(Error(_APP_MISSING_MESSAGE % params, hint=_APP_MISSING_HINT % params, id="django_pgqueue.E005"))
     try:
         read_options(alias, raw_options(alias))
     except ImproperlyConfigured as error:
         hint = "See docs/reference/settings.md for the available options."
         return [*messages, Error(str(error), hint=hint, id="django_pgqueue.E001")]
-    if problem := queues_problem(alias):
+    if problem := get_queues_setting_error(alias):
         hint = "Write a list, such as ['default', 'emails']; an empty one allows any name."
         messages.append(Error(problem, hint=hint, id="django_pgqueue.E004"))
     return messages
 
 
-def _kept_queues(alias: str, options: Options) -> Iterator[CheckMessage]:
-    known = queues_of(alias)
-    if known and (unknown := sorted(options.kept_queues - known)):
+def _check_retention_queues(alias: str, options: Options) -> Iterator[CheckMessage]:
+    known = get_backend_queues(alias)
+    if known and (unknown := sorted(options.retention_queue_names - known)):
         text = "TASKS[%(alias)r] says for how long jobs of %(queues)s are kept, which is not in its QUEUES."
         yield Warning(
             text % {"alias": alias, "queues": ", ".join(unknown)},
@@ -219,7 +219,7 @@ def _check_database(alias: str, database: str) -> Iterator[CheckMessage]:
 
 
 def _check_routers(alias: str, database: str) -> Iterator[CheckMessage]:
-    job, given = apps.get_model(APP, "Job"), {"alias": alias, "database": database, "app": APP}
+    job, params = apps.get_model(APP, "Job"), {"alias": alias, "database": database, "app": APP}
     for model in apps.get_app_config(APP).get_models():
         if not router.allow_migrate_model(database, model):
             text = (
@@ -232,13 +232,13 @@ def _check_routers(alias: str, database: str) -> Iterator[CheckMessage]:
                 " without their tables: first run manage.py migrate %(app)s zero --fake --database=%(database)s."
             )
             yield Error(
-                text % {**given, "router": _denier(database, model), "model": model._meta.label},
-                hint=hint % given,
+                text % {**params, "router": _get_denying_router(database, model), "model": model._meta.label},
+                hint=hint % params,
                 id="django_pgqueue.E006",
             )
             return
-    asked = router.db_for_write(job)
-    if asked != database and not (job._meta.can_migrate(asked) and router.allow_migrate_model(asked, job)):
+    write_database = router.db_for_write(job)
+    if write_database != database and not (job._meta.can_migrate(write_database) and router.allow_migrate_model(write_database, job)):
         text = (
             "No router in DATABASE_ROUTERS sends the models of %(app)s to DATABASES[%(database)r], which holds the"
             " jobs of TASKS[%(alias)r]: dumpdata, and queries without using(), look for them in"
@@ -248,20 +248,20 @@ def _check_routers(alias: str, database: str) -> Iterator[CheckMessage]:
             "Add a router that for the app label %(app)r returns %(database)r from db_for_read() and"
             " db_for_write(), and db == %(database)r from allow_migrate()."
         )
-        yield Warning(text % {**given, "asked": asked}, hint=hint % given, id="django_pgqueue.W003")
+        yield Warning(text % {**params, "asked": write_database}, hint=hint % params, id="django_pgqueue.W003")
 
 
-def _denier(database: str, model: type[models.Model]) -> str:
+def _get_denying_router(database: str, model: type[models.Model]) -> str:
     """Return the path of the router that decides about the model's table."""
-    for each in router.routers:
-        allow = getattr(each, "allow_migrate", None)
+    for candidate in router.routers:
+        allow = getattr(candidate, "allow_migrate", None)
         name = model._meta.model_name
         if allow and allow(database, APP, model_name=name, model=model) is not None:
-            return f"{type(each).__module__}.{type(each).__qualname__}"
+            return f"{type(candidate).__module__}.{type(candidate).__qualname__}"
     return "A router"
 
 
-def _keys_to_jobs() -> Iterator[CheckMessage]:
+def _check_foreign_keys_to_jobs() -> Iterator[CheckMessage]:
     """Warn of foreign keys that keep jobs from being pruned: the database knows nothing of Django's `on_delete`."""
     job = apps.get_model(APP, "Job")
     for model in apps.get_models(include_auto_created=True):
@@ -281,14 +281,14 @@ def _keys_to_jobs() -> Iterator[CheckMessage]:
                 yield Warning(text, hint=hint, id="django_pgqueue.W004", obj=model)
 
 
-def _shared_queues() -> Iterable[CheckMessage]:
+def _check_shared_queues() -> Iterable[CheckMessage]:
     owners: dict[tuple[str, str], str] = {}
     for alias in backend_aliases():
         try:
             database = queue_database(read_options(alias, raw_options(alias)).database)
         except ImproperlyConfigured:
             continue
-        for queue in sorted(queues_of(alias)):
+        for queue in sorted(get_backend_queues(alias)):
             other = owners.setdefault((database, queue), alias)
             if other != alias:
                 yield Error(
@@ -298,7 +298,7 @@ def _shared_queues() -> Iterable[CheckMessage]:
                 )
 
 
-def _other_runworker() -> Iterable[CheckMessage]:
+def _check_runworker_conflict() -> Iterable[CheckMessage]:
     for config in apps.get_app_configs():
         if config.name != APP and "runworker" in find_commands(f"{config.path}/management"):
             yield Warning(
@@ -309,16 +309,16 @@ def _other_runworker() -> Iterable[CheckMessage]:
             )
 
 
-def _living_aliases() -> Iterable[CheckMessage]:
+def _check_task_aliases() -> Iterable[CheckMessage]:
     """Refuse an alias at which a task of its own still stands, as far as the modules are imported."""
     from .tasks.registry import (
         all_aliases,  # imports tasks, which may come from nowhere
-        imported_task_at,
+        find_imported_task,
     )
 
     for alias, path in all_aliases():
-        living = imported_task_at(alias)
-        if living is not None and living.module_path == alias:
+        existing_task = find_imported_task(alias)
+        if existing_task is not None and existing_task.module_path == alias:
             text = (
                 "%(task)s has the alias %(alias)r, where another task still stands:"
                 " jobs of that path run the old one."
@@ -331,35 +331,35 @@ def _living_aliases() -> Iterable[CheckMessage]:
             )
 
 
-def _disagreeing_limits() -> Iterable[CheckMessage]:
+def _check_shared_limits() -> Iterable[CheckMessage]:
     """Refuse two rules for one shared key, as far as the tasks' modules are imported."""
-    from .tasks.limits import disagreeing  # imports tasks, which may come from nowhere
+    from .tasks.limits import find_conflicting_limits  # imports tasks, which may come from nowhere
 
-    for one, other, limit, different in disagreeing():
+    for path, other, limit, other_limit in find_conflicting_limits():
         text = "%(one)s and %(other)s share the limit %(key)r with two rules: %(limit)s and %(different)s."
-        given = {"one": one, "other": other, "key": limit.key, "limit": limit, "different": different}
+        params = {"one": path, "other": other, "key": limit.key, "limit": limit, "different": other_limit}
         yield Error(
-            text % given,
+            text % params,
             hint="Give both the same Limit, from one place; or keys of their own.",
             id="django_pgqueue.E013",
         )
 
 
-def _shared_schedule_names() -> Iterable[CheckMessage]:
+def _check_schedule_names() -> Iterable[CheckMessage]:
     """Refuse one name for the schedules of two tasks, as far as the tasks' modules are imported."""
-    from .tasks.schedules import sharing_names  # imports tasks, which may come from nowhere
+    from .tasks.schedules import find_duplicate_schedule_names  # imports tasks, which may come from nowhere
 
-    for one, other, name in sharing_names():
+    for path, other, name in find_duplicate_schedule_names():
         text = "%(one)s and %(other)s both have a schedule with the name %(name)r: only the first would ever be due."
         hint = "Give each schedule a name of its own, as %(example)s."
         yield Error(
-            text % {"one": one, "other": other, "name": name},
+            text % {"one": path, "other": other, "name": name},
             hint=hint % {"example": "Cron('0 3 * * *', name='nightly')"},
             id="django_pgqueue.E014",
         )
 
 
-def _small_pools() -> Iterable[CheckMessage]:
+def _check_pool_sizes() -> Iterable[CheckMessage]:
     slots = constants.CONCURRENCY.default
     for alias, size in small_pools(slots):
         text = (
@@ -374,17 +374,17 @@ def _small_pools() -> Iterable[CheckMessage]:
 
 
 def _check_server(using: str) -> Iterator[CheckMessage]:
-    where = f"DATABASES[{using!r}]"
+    database_label = f"DATABASES[{using!r}]"
     if problem := obstacle(using):
         yield Warning(
-            f"No worker can start on {where}: {problem}",
+            f"No worker can start on {database_label}: {problem}",
             hint="Do that before workers are started.",
             id="django_pgqueue.W014",
         )
-    deployed = _ask(using)
-    if not is_direct(using) and (lacking := _lacking_guards(deployed)):
+    server = _fetch_server_config(using)
+    if not is_direct(using) and (missing := _get_missing_role_settings(server)):
         alter = " ".join(
-            f"ALTER ROLE {deployed.role} SET {name} = {value};" for name, value in lacking.items()
+            f"ALTER ROLE {server.role} SET {name} = {value};" for name, value in missing.items()
         )
         text = (
             "%(where)s is behind a pooler, where workers set nothing on their sessions, and the role %(role)s has"
@@ -392,83 +392,83 @@ def _check_server(using: str) -> Iterator[CheckMessage]:
         )
         hint = "Run %(statements)s Then let the pooler reconnect. See docs/howto/pgbouncer.md."
         yield Warning(
-            text % {"where": where, "role": deployed.role, "settings": ", ".join(lacking)},
+            text % {"where": database_label, "role": server.role, "settings": ", ".join(missing)},
             hint=hint % {"statements": alter},
             id="django_pgqueue.W013",
         )
-    yield from _check_settings(where, deployed)
+    yield from _check_server_settings(database_label, server)
 
 
-def _check_settings(where: str, deployed: Deployed) -> Iterator[CheckMessage]:
-    role, settings = deployed.role, deployed.settings
-    given = {"where": where, "role": role}
-    if deployed.is_read_only:
+def _check_server_settings(database_label: str, server: ServerConfig) -> Iterator[CheckMessage]:
+    role, settings = server.role, server.settings
+    params = {"where": database_label, "role": role}
+    if server.is_read_only:
         hint = "Name the primary server, not a standby; on it, run %(statement)s."
         yield Warning(
-            f"{where} is read-only for the role {role}: no job can be enqueued or run there.",
+            f"{database_label} is read-only for the role {role}: no job can be enqueued or run there.",
             hint=hint % {"statement": f"ALTER ROLE {role} RESET default_transaction_read_only"},
             id="django_pgqueue.W019",
         )
-    if off := [name for name in _DURABILITY if settings.get(name) == "off"]:
+    if disabled := [name for name in _DURABILITY if settings.get(name) == "off"]:
         text = (
             "%(where)s may lose what it has committed when its server crashes (%(off)s): jobs that were enqueued are"
             " gone, and jobs that were done run again."
         )
         yield Warning(
-            text % {**given, "off": _off(off)},
+            text % {**params, "off": _format_disabled_settings(disabled)},
             hint="Turn it on, for the role of the workers and for that of the website.",
             id="django_pgqueue.W015",
         )
-    off = [name for name in _AUTOVACUUM if settings.get(name) == "off"]
-    if off := off or [f"autovacuum_enabled of {table}" for table in deployed.unvacuumed]:
+    disabled = [name for name in _AUTOVACUUM if settings.get(name) == "off"]
+    if disabled := disabled or [f"autovacuum_enabled of {table}" for table in server.tables_without_autovacuum]:
         text = (
             "Autovacuum leaves the queue's tables in %(where)s alone (%(off)s): each job leaves dead rows, and"
             " claims get slower and slower."
         )
         yield Warning(
-            text % {**given, "off": _off(off)},
+            text % {**params, "off": _format_disabled_settings(disabled)},
             hint="Turn it on; ALTER TABLE … RESET (autovacuum_enabled) does so for a table.",
             id="django_pgqueue.W016",
         )
-    short = [
-        name for name in _TIMEOUTS if 0 < int(settings.get(name, 0)) < SHORTEST_LIMIT.total_seconds() * 1000
+    short_timeouts = [
+        name for name in _TIMEOUTS if 0 < int(settings.get(name, 0)) < MIN_SAFE_TIMEOUT.total_seconds() * 1000
     ]
-    if short:
-        limits = ", ".join(f"{name} = {settings[name]} ms" for name in short)
+    if short_timeouts:
+        limits = ", ".join(f"{name} = {settings[name]} ms" for name in short_timeouts)
         text = (
             "The role %(role)s in %(where)s has limits that also end what a worker does itself: %(limits)s."
         )
         hint = "Give workers a role of their own, or run %(statement)s."
         yield Warning(
-            text % {**given, "limits": limits},
-            hint=hint % {"statement": f"ALTER ROLE {role} SET {short[0]} = '30s'"},
+            text % {**params, "limits": limits},
+            hint=hint % {"statement": f"ALTER ROLE {role} SET {short_timeouts[0]} = '30s'"},
             id="django_pgqueue.W017",
         )
-    if deployed.is_superuser:
+    if server.is_superuser:
         text = (
             "The role %(role)s in %(where)s is a superuser: whoever can make a job run SQL of theirs"
             " has the whole server."
         )
         yield Warning(
-            text % given,
+            text % params,
             hint="Use a role that owns this database, or has SELECT, INSERT, UPDATE and DELETE on its tables.",
             id="django_pgqueue.W018",
         )
 
 
-def _off(names: list[str]) -> str:
+def _format_disabled_settings(names: list[str]) -> str:
     return ", ".join(f"{name} is off" for name in names)
 
 
-def _lacking_guards(deployed: Deployed) -> dict[str, str]:
-    wanted = {**_GUARDS, **(_GUARDS_OF_TCP if deployed.is_remote else {})}
-    lacking = {name: value for name, value in wanted.items() if deployed.settings.get(name) == "0"}
-    if deployed.settings[_ISOLATION] != "read committed":
-        lacking[_ISOLATION] = "'read committed'"
-    return lacking
+def _get_missing_role_settings(server: ServerConfig) -> dict[str, str]:
+    recommended = {**_ROLE_TIMEOUTS, **(_ROLE_TCP_TIMEOUTS if server.is_remote else {})}
+    missing = {name: value for name, value in recommended.items() if server.settings.get(name) == "0"}
+    if server.settings[_ISOLATION] != "read committed":
+        missing[_ISOLATION] = "'read committed'"
+    return missing
 
 
-class Deployed(NamedTuple):
+class ServerConfig(NamedTuple):
     """The columns of DEPLOYED."""
 
     settings: dict[str, str]
@@ -476,13 +476,13 @@ class Deployed(NamedTuple):
     is_superuser: bool
     is_remote: bool
     is_read_only: bool
-    unvacuumed: list[str]
+    tables_without_autovacuum: list[str]
 
 
 # What the role's next session starts with (each of `names`, in the server's own units), who it is and whether it may do
 # everything, whether it comes over TCP, whether it can write nothing (on a standby, say), and which of `tables`
 # autovacuum leaves alone.
-DEPLOYED = """
+SERVER_CONFIG_SQL = """
     SELECT (SELECT jsonb_object_agg(name, reset_val) FROM pg_settings WHERE name = ANY (%(names)s))::text,
            quote_ident(current_user), rolsuper, inet_client_addr() IS NOT NULL,
            current_setting('transaction_read_only')::boolean,
@@ -494,10 +494,10 @@ DEPLOYED = """
 """
 
 
-def _ask(using: str) -> Deployed:
-    names = [*_TIMEOUTS, *_DURABILITY, *_AUTOVACUUM, *_GUARDS, *_GUARDS_OF_TCP, _ISOLATION]
+def _fetch_server_config(using: str) -> ServerConfig:
+    names = [*_TIMEOUTS, *_DURABILITY, *_AUTOVACUUM, *_ROLE_TIMEOUTS, *_ROLE_TCP_TIMEOUTS, _ISOLATION]
     tables = [model._meta.db_table for model in apps.get_app_config(APP).get_models()]
     with connections[using].cursor() as cursor:
-        cursor.execute(DEPLOYED, {"names": names, "tables": tables})
+        cursor.execute(SERVER_CONFIG_SQL, {"names": names, "tables": tables})
         settings, *rest = cursor.fetchone()
-    return Deployed(json.loads(settings), *rest)
+    return ServerConfig(json.loads(settings), *rest)

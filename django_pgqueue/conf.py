@@ -15,7 +15,7 @@ from django.utils.module_loading import import_string
 
 from . import constants
 from .constants import MAX_QUEUE_NAME, Fencing
-from .retry import DEFAULT_BACKOFF, RetryPolicy, problem_with
+from .retry import DEFAULT_BACKOFF, RetryPolicy, get_retry_policy_error
 
 BACKEND_PATH = "django_pgqueue.backend.PgQueueBackend"
 _DURATIONS = {
@@ -27,13 +27,13 @@ _DURATIONS = {
 }
 _OPTIONAL = ("heartbeat_interval", "timeout")
 # One time for all queues, or times by the names of queues; ALL_QUEUES is for all others, and need not be there.
-_KEEP = {
+_RETENTION_OPTIONS = {
     "keep_done": constants.KEEP_DONE,
     "keep_failed": constants.KEEP_FAILED,
     "keep_cancelled": constants.KEEP_CANCELLED,
 }
 ALL_QUEUES = "*"
-Keep = timedelta | None | Mapping[str, timedelta | None]
+RetentionOption = timedelta | None | Mapping[str, timedelta | None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,11 +67,11 @@ class Options:
     reuse_connections: bool = True
     #: How long to keep done jobs, or `None` to keep them indefinitely. Also accepts a dictionary by queue
     #: name, with `"*"` for all other queues.
-    keep_done: Keep = constants.KEEP_DONE.default
+    keep_done: RetentionOption = constants.KEEP_DONE.default
     #: Like `KEEP_DONE`, for failed jobs and for the events and rejections of all jobs.
-    keep_failed: Keep = constants.KEEP_FAILED.default
+    keep_failed: RetentionOption = constants.KEEP_FAILED.default
     #: Like `KEEP_DONE`, for cancelled jobs, including jobs that expired before starting.
-    keep_cancelled: Keep = constants.KEEP_CANCELLED.default
+    keep_cancelled: RetentionOption = constants.KEEP_CANCELLED.default
     #: The maximum duration of an attempt, or `None` for no limit.
     timeout: timedelta | None = constants.TIMEOUT.default
     #: Modules and packages from which workers may import tasks, in addition to installed apps and the
@@ -81,25 +81,25 @@ class Options:
     unknown_task_grace: timedelta = constants.UNKNOWN_TASK_GRACE.default
 
     def __post_init__(self) -> None:
-        for problem in self._problems():
+        for problem in self._iter_errors():
             raise ImproperlyConfigured(problem)
         object.__setattr__(self, "fencing", Fencing(self.fencing))  # as settings have it, it is a str
-        for name, bound in _KEEP.items():
+        for name, bound in _RETENTION_OPTIONS.items():
             if isinstance(by_queue := getattr(self, name), Mapping):
                 object.__setattr__(self, name, {ALL_QUEUES: bound.default, **by_queue})
 
     @property
-    def beat(self) -> timedelta:
+    def effective_heartbeat_interval(self) -> timedelta:
         """The interval between lease renewals: `HEARTBEAT_INTERVAL`, or one third of `LEASE`."""
         return self.heartbeat_interval or self.lease / 3
 
     @property
-    def kept_queues(self) -> set[str]:
+    def retention_queue_names(self) -> set[str]:
         """The queues that have a time of their own in a KEEP_ option."""
-        times = [getattr(self, name) for name in _KEEP]
-        return {queue for keep in times if isinstance(keep, Mapping) for queue in keep} - {ALL_QUEUES}
+        values = [getattr(self, name) for name in _RETENTION_OPTIONS]
+        return {queue for retention in values if isinstance(retention, Mapping) for queue in retention} - {ALL_QUEUES}
 
-    def _problems(self) -> Iterator[str]:
+    def _iter_errors(self) -> Iterator[str]:
         for name, bound in _DURATIONS.items():
             value = getattr(self, name)
             if value is None and name in _OPTIONAL:
@@ -107,9 +107,9 @@ class Options:
             if name == "lease" and isinstance(value, timedelta) and value > bound.maximum:
                 yield f"LEASE must be at most {bound.maximum}, not {value}"
             else:
-                yield from _time_problems(name.upper(), value, bound)
-        for name, bound in _KEEP.items():
-            yield from _keep_problems(name.upper(), getattr(self, name), bound)
+                yield from _iter_duration_errors(name.upper(), value, bound)
+        for name, bound in _RETENTION_OPTIONS.items():
+            yield from _iter_retention_errors(name.upper(), getattr(self, name), bound)
         if self.heartbeat_interval is not None and self.heartbeat_interval * 2 > self.lease:
             yield (
                 f"HEARTBEAT_INTERVAL ({self.heartbeat_interval}) must be at most half of LEASE ({self.lease}), "
@@ -124,44 +124,44 @@ class Options:
         for name in ("listen", "reuse_connections"):
             if not isinstance(value := getattr(self, name), bool):
                 yield f"{name.upper()} must be True or False, not {value!r}"
-        if (problem := problem_with(self.backoff)) is not None:
+        if (problem := get_retry_policy_error(self.backoff)) is not None:
             yield f"BACKOFF {problem}"
-        if not _are_modules(self.task_modules):
+        if not _is_module_list(self.task_modules):
             yield f"TASK_MODULES must be a tuple of names, such as ('company.jobs',), not {self.task_modules!r}"
         if self.database is not None and self.database not in list(settings.DATABASES):
             yield f"DATABASE must be one of DATABASES ({', '.join(settings.DATABASES)}), not {self.database!r}"
 
 
-def _time_problems(name: str, value: object, bound: constants.Bound) -> Iterator[str]:
+def _iter_duration_errors(name: str, value: object, bound: constants.Bound) -> Iterator[str]:
     if not isinstance(value, timedelta):
         yield f"{name} must be a datetime.timedelta, not {value!r}"
     elif not bound.contains(value):
         yield f"{name} must be at least {bound.minimum} and at most {bound.maximum}, not {value}"
 
 
-def _keep_problems(name: str, value: object, bound: constants.Bound) -> Iterator[str]:
+def _iter_retention_errors(name: str, value: object, bound: constants.Bound) -> Iterator[str]:
     by_queue = value if isinstance(value, Mapping) else {ALL_QUEUES: value}
-    for queue, keep in by_queue.items():
+    for queue, retention in by_queue.items():
         if not (isinstance(queue, str) and 0 < len(queue) <= MAX_QUEUE_NAME):
             yield (
                 f"{name} must have names of queues as its keys, and {ALL_QUEUES!r} for all others, not {queue!r}"
             )
-        elif keep is not None:  # for ever
-            yield from _time_problems(f"{name}[{queue!r}]" if by_queue is value else name, keep, bound)
+        elif retention is not None:  # for ever
+            yield from _iter_duration_errors(f"{name}[{queue!r}]" if by_queue is value else name, retention, bound)
 
 
 def read_options(alias: str, raw: Mapping[str, Any]) -> Options:
     """Return the options of the backend `alias`. Raises ImproperlyConfigured, naming the option."""
-    known = {item.name.upper(): item.name for item in fields(Options)}
+    field_names = {item.name.upper(): item.name for item in fields(Options)}
     if not isinstance(raw, Mapping):
         raise ImproperlyConfigured(f"TASKS[{alias!r}]['OPTIONS'] must be a dict, not {raw!r}")
-    unknown = sorted(str(key) for key in raw if key not in known)
+    unknown = sorted(str(key) for key in raw if key not in field_names)
     try:
         if unknown:
             raise ImproperlyConfigured(
-                f"unknown option {', '.join(unknown)}; the options are {', '.join(sorted(known))}"
+                f"unknown option {', '.join(unknown)}; the options are {', '.join(sorted(field_names))}"
             )
-        return Options(**{known[key]: value for key, value in raw.items()})
+        return Options(**{field_names[key]: value for key, value in raw.items()})
     except ImproperlyConfigured as error:
         raise ImproperlyConfigured(f"TASKS[{alias!r}]['OPTIONS']: {error}") from None
 
@@ -174,27 +174,27 @@ def backend_aliases() -> list[str]:
     tasks = getattr(settings, "TASKS", None) or {}
     if not isinstance(tasks, Mapping) or not all(isinstance(params, Mapping) for params in tasks.values()):
         raise ImproperlyConfigured(f"TASKS must be a dict of dicts, each with a BACKEND, not {tasks!r:.200}")
-    return [alias for alias, params in tasks.items() if _is_ours(params.get("BACKEND"))]
+    return [alias for alias, params in tasks.items() if _is_pgqueue_backend(params.get("BACKEND"))]
 
 
 @lru_cache(maxsize=32)
-def _is_ours(path: str | None) -> bool:
+def _is_pgqueue_backend(path: str | None) -> bool:
     if path is None or path == BACKEND_PATH:
         return path == BACKEND_PATH
     try:
         backend = import_string(path)
     except ImportError:
         return False  # Django says so when the backend is used
-    is_ours = any(f"{base.__module__}.{base.__qualname__}" == BACKEND_PATH for base in backend.__mro__)
-    return is_ours and bool(backend.has_workers)
+    is_subclass = any(f"{base.__module__}.{base.__qualname__}" == BACKEND_PATH for base in backend.__mro__)
+    return is_subclass and bool(backend.has_workers)
 
 
-def queues_of(alias: str) -> set[str]:
+def get_backend_queues(alias: str) -> set[str]:
     """Return the QUEUES of one backend; an empty set means that any queue name is allowed."""
-    return set(_raw_queues(alias)) if queues_problem(alias) is None else set()
+    return set(_raw_queues(alias)) if get_queues_setting_error(alias) is None else set()
 
 
-def queues_problem(alias: str) -> str | None:
+def get_queues_setting_error(alias: str) -> str | None:
     """Say what is wrong with the QUEUES of one backend; a str would be taken as one queue per letter."""
     queues = _raw_queues(alias)
     is_list = isinstance(queues, list | tuple | set | frozenset)
@@ -216,17 +216,17 @@ def raw_options(alias: str) -> Mapping[str, Any]:
 
 def project_modules() -> set[str]:
     """Return the packages of the settings and of ROOT_URLCONF, and what the backends have in TASK_MODULES."""
-    named = [getattr(settings, name, None) for name in ("SETTINGS_MODULE", "ROOT_URLCONF")]
-    named.append(os.environ.get(ENVIRONMENT_VARIABLE))  # where tests change settings, these hide the first
-    found = {name.partition(".")[0] for name in named if isinstance(name, str) and name}
+    module_paths = [getattr(settings, name, None) for name in ("SETTINGS_MODULE", "ROOT_URLCONF")]
+    module_paths.append(os.environ.get(ENVIRONMENT_VARIABLE))  # where tests change settings, these hide the first
+    packages = {name.partition(".")[0] for name in module_paths if isinstance(name, str) and name}
     for alias in backend_aliases():
         options = raw_options(alias)
         modules = options.get("TASK_MODULES", ()) if isinstance(options, Mapping) else ()
-        found |= set(modules) if _are_modules(modules) else set()
-    return found
+        packages |= set(modules) if _is_module_list(modules) else set()
+    return packages
 
 
-def _are_modules(value: object) -> bool:
+def _is_module_list(value: object) -> bool:
     return isinstance(value, list | tuple) and all(isinstance(name, str) and name for name in value)
 
 
@@ -238,10 +238,10 @@ def is_debug() -> bool:
 def configured_database() -> str | None:
     """Return the DATABASE option, if all of this queue's backends have the same; else None."""
     options = [raw_options(alias) for alias in backend_aliases()]
-    given = [item.get("DATABASE") if isinstance(item, Mapping) else None for item in options]
-    return given[0] if given and all(item == given[0] for item in given) else None
+    databases = [item.get("DATABASE") if isinstance(item, Mapping) else None for item in options]
+    return databases[0] if databases and all(item == databases[0] for item in databases) else None
 
 
-def has_own_migrations() -> bool:
+def uses_bundled_migrations() -> bool:
     """Return whether this app's migrations are its own, and no others in MIGRATION_MODULES."""
     return "django_pgqueue" not in settings.MIGRATION_MODULES

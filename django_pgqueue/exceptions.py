@@ -24,8 +24,8 @@ class JobCancelled(Exception):
 
     def __init__(self, job_id: int | None = None) -> None:
         self.job_id = job_id
-        which = "this job" if job_id is None else f"job {job_id}"
-        super().__init__(f"cancellation of {which} was requested")
+        subject = "this job" if job_id is None else f"job {job_id}"
+        super().__init__(f"cancellation of {subject} was requested")
 
 
 class InvalidPayload(ValueError):
@@ -82,12 +82,12 @@ class CrossDatabaseWrite(RuntimeError):
 # Raised in the thread of a job that is given up, wherever that is: they say nothing of the code that they come from.
 INTERRUPTIONS = (JobTimeout, JobCancelled)
 # What a job tells the queue by raising it.
-WORDS = (LeaseLost, JobCancelled, Snooze, Retry, DoNotRetry)
+CONTROL_EXCEPTIONS = (LeaseLost, JobCancelled, Snooze, Retry, DoNotRetry)
 
 
-def word_in(error: BaseException) -> BaseException:
+def unwrap_control_exception(error: BaseException) -> BaseException:
     """Return what a job has told the queue out of an `asyncio.TaskGroup`, which wraps it; else the error itself."""
     inner = error
     while isinstance(inner, BaseExceptionGroup) and len(inner.exceptions) == 1:
         (inner,) = inner.exceptions
-    return inner if isinstance(inner, WORDS) else error
+    return inner if isinstance(inner, CONTROL_EXCEPTIONS) else error

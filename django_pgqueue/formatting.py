@@ -11,14 +11,14 @@ from django.utils.translation import gettext as _
 _MINUTE, _HOUR, _DAY = 60, 3600, 86400
 
 
-def spoken(duration: timedelta) -> str:
+def format_duration(duration: timedelta) -> str:
     """Return the length of `duration` in its two largest units: "30 ms", "0.4 s", "40 s", "3 min 20 s", "4 d 3 h"."""
-    exact = abs(duration.total_seconds())
-    if 0 < exact < 0.1:
-        return _("%(milliseconds)s ms") % {"milliseconds": max(round(exact * 1000), 1)}
-    if exact < 10:
-        return _("%(seconds)s s") % {"seconds": number_format(round(exact, 1), use_l10n=True)}
-    seconds = int(exact)
+    total_seconds = abs(duration.total_seconds())
+    if 0 < total_seconds < 0.1:
+        return _("%(milliseconds)s ms") % {"milliseconds": max(round(total_seconds * 1000), 1)}
+    if total_seconds < 10:
+        return _("%(seconds)s s") % {"seconds": number_format(round(total_seconds, 1), use_l10n=True)}
+    seconds = int(total_seconds)
     if seconds < _MINUTE:
         return _("%(seconds)s s") % {"seconds": seconds}
     if seconds < _HOUR:
@@ -34,7 +34,7 @@ def spoken(duration: timedelta) -> str:
     return _("%(days)s d %(hours)s h") % {"days": seconds // _DAY, "hours": seconds % _DAY // _HOUR}
 
 
-def showable(moment: datetime) -> datetime:
+def clamp_for_display(moment: datetime) -> datetime:
     """Return a moment that the current time zone can have: the last and the first of UTC's are a day beside them.
 
     People write `datetime.max` for "never".

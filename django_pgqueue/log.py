@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from django.utils.log import RequireDebugFalse, RequireDebugTrue
 
 
-class _Logger(logging.LoggerAdapter[logging.Logger]):
+class _SafeLogger(logging.LoggerAdapter[logging.Logger]):
     def log(  # type: ignore[override]  # it has what the queue uses
         self,
         level: int,
@@ -33,21 +33,21 @@ class _Logger(logging.LoggerAdapter[logging.Logger]):
                 exc_info = type(exc_info), exc_info, exc_info.__traceback__
             elif exc_info:
                 exc_info = sys.exc_info()
-            told = tuple(map(_plain, args))
+            escaped_args = tuple(map(_escape_log_argument, args))
             record = target.makeRecord(
-                target.name, level, path, number, msg, told, exc_info or None, function, extra
+                target.name, level, path, number, msg, escaped_args, exc_info or None, function, extra
             )
-            if exc_text is not None and _is_rendered_as_usual(target):
+            if exc_text is not None and _uses_default_traceback_format(target):
                 record.exc_text = exc_text.removesuffix("\n")  # as `logging` has it
             target.handle(record)
 
 
-logger = _Logger(logging.getLogger("django_pgqueue"))
+logger = _SafeLogger(logging.getLogger("django_pgqueue"))
 # A line for each job that is done: of its own, so that it can be turned off where there are many.
-jobs_logger = _Logger(logging.getLogger("django_pgqueue.jobs"))
+jobs_logger = _SafeLogger(logging.getLogger("django_pgqueue.jobs"))
 
 
-def one_line(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """Return the text with whatever could end its line, or rewrite it on a terminal, as its escape sequence.
 
     A row written in SQL may hold anything, and would forge lines.
@@ -57,13 +57,13 @@ def one_line(text: str) -> str:
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
 
 
-def _plain(value: object) -> object:
+def _escape_log_argument(value: object) -> object:
     if type(value) in _NUMBERS:
         return value
     if isinstance(value, str | BaseException):
-        return one_line(str(value))
+        return escape_unprintable(str(value))
     if isinstance(value, Mapping):  # of names in the text
-        return {name: _plain(item) for name, item in value.items()}
+        return {name: _escape_log_argument(item) for name, item in value.items()}
     return value
 
 
@@ -71,34 +71,34 @@ _NUMBERS = (int, float)  # asked first: most values are, and a look whether one 
 _FIELDS = ("job_id", "generation", "task", "queue", "worker")
 
 
-def about(event: str, job: object = None) -> dict[str, Any]:
+def log_extra(event: str, job: object = None) -> dict[str, Any]:
     """Return the `extra` of a line: its event, and whose job it is about (a lease, say); never a payload."""
-    facts: dict[str, Any] = {"event": event}
+    extra: dict[str, Any] = {"event": event}
     for name in _FIELDS:
         value = getattr(job, name, None)
         if value is not None:
-            facts[name] = one_line(value) if isinstance(value, str) else value
-    return facts
+            extra[name] = escape_unprintable(value) if isinstance(value, str) else value
+    return extra
 
 
-def _handlers(target: logging.Logger) -> Iterator[logging.Handler]:
+def _iter_handlers(target: logging.Logger) -> Iterator[logging.Handler]:
     """Give the handlers that a line of this logger reaches."""
-    each: logging.Logger | None = target
-    while each is not None:
-        yield from each.handlers
-        each = each.parent if each.propagate else None
+    current: logging.Logger | None = target
+    while current is not None:
+        yield from current.handlers
+        current = current.parent if current.propagate else None
 
 
-def _is_rendered_as_usual(target: logging.Logger) -> bool:
+def _uses_default_traceback_format(target: logging.Logger) -> bool:
     """Return whether every handler writes tracebacks as Python does: a project's own formatter may hide something."""
     return all(
         handler.formatter is None
         or type(handler.formatter).formatException is logging.Formatter.formatException
-        for handler in _handlers(target)
+        for handler in _iter_handlers(target)
     )
 
 
-def is_written(target: logging.Logger, level: int) -> bool:
+def would_be_logged(target: logging.Logger, level: int) -> bool:
     """Return whether a line at `level` would reach a handler that lets it through.
 
     Django's default handlers are filtered by DEBUG: without this look at them, each job of a production worker
@@ -107,44 +107,44 @@ def is_written(target: logging.Logger, level: int) -> bool:
     if not target.isEnabledFor(level):
         return False
     handler = None
-    for handler in _handlers(target):
-        if level >= handler.level and all(map(_may_pass, handler.filters)):
+    for handler in _iter_handlers(target):
+        if level >= handler.level and all(map(_filter_may_accept, handler.filters)):
             return True
     return handler is None and level >= logging.WARNING  # the handler of last resort
 
 
-_ANY_RECORD = logging.makeLogRecord({})  # the filters by DEBUG do not look at it
+_DUMMY_RECORD = logging.makeLogRecord({})  # the filters by DEBUG do not look at it
 
 
-def _may_pass(item: object) -> bool:
+def _filter_may_accept(item: object) -> bool:
     """Return whether a handler's filter may let a record through; only the filters by DEBUG say so beforehand."""
-    return not isinstance(item, RequireDebugTrue | RequireDebugFalse) or bool(item.filter(_ANY_RECORD))
+    return not isinstance(item, RequireDebugTrue | RequireDebugFalse) or bool(item.filter(_DUMMY_RECORD))
 
 
-class Levels(NamedTuple):
+class LogLevels(NamedTuple):
     """From which level on the lines of a worker are shown, and those of `jobs_logger`."""
 
     worker: int
     jobs: int
 
 
-class _Console(logging.StreamHandler[Any]):
+class _ConsoleHandler(logging.StreamHandler[Any]):
     """Shows the lines of a worker whose project has configured no handler for them."""
 
 
-def show(levels: Levels) -> None:
+def enable_console_logging(levels: LogLevels) -> None:
     """Write the queue's lines to stderr if the project has configured no handler for them."""
     if logger.logger.hasHandlers():
         return
-    console = _Console()
+    console = _ConsoleHandler()
     console.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
     logger.logger.addHandler(console)
     logger.setLevel(levels.worker)
     jobs_logger.setLevel(levels.jobs)
 
 
-def shown() -> Levels | None:
+def get_console_log_levels() -> LogLevels | None:
     """Return what `show` was told, for a child process; None if the project's own handlers are used."""
-    if any(isinstance(handler, _Console) for handler in logger.logger.handlers):
-        return Levels(logger.logger.level, jobs_logger.logger.level)
+    if any(isinstance(handler, _ConsoleHandler) for handler in logger.logger.handlers):
+        return LogLevels(logger.logger.level, jobs_logger.logger.level)
     return None

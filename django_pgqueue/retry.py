@@ -63,9 +63,9 @@ class Backoff:
 DEFAULT_BACKOFF = Backoff(base=timedelta(seconds=5), factor=8.0)
 
 # What decides for one kind of exception; None: its job is not tried again.
-Decision = Backoff | Callable[[int, BaseException], timedelta | None] | None
+RetryRule = Backoff | Callable[[int, BaseException], timedelta | None] | None
 RetryPolicy = (
-    Backoff | Callable[[int, BaseException], timedelta | None] | Mapping[type[BaseException], Decision]
+    Backoff | Callable[[int, BaseException], timedelta | None] | Mapping[type[BaseException], RetryRule]
 )
 
 
@@ -86,19 +86,19 @@ def next_delay(
     if attempt >= max_attempts:
         return None
     try:
-        is_wanted = isinstance(exception, Retry)
+        is_explicit_retry = isinstance(exception, Retry)
         if isinstance(exception, Retry):
             if exception.after is not None:
-                return _within_bounds(exception.after)
+                return _clamp_delay(exception.after)
             if exception.__cause__ is not None:
                 exception = exception.__cause__
         elif isinstance(exception, (DoNotRetry, CrossDatabaseWrite, InvalidPayload, *no_retry_on)):
             return None
         policy = next(
             (
-                said
-                for said in _said(type(exception), policies)
-                if may_call or said is None or isinstance(said, Backoff)
+                rule
+                for rule in _iter_matching_rules(type(exception), policies)
+                if may_call or rule is None or isinstance(rule, Backoff)
             ),
             DEFAULT_BACKOFF,
         )
@@ -106,54 +106,54 @@ def next_delay(
             return policy.delay(attempt)
         delay = policy(attempt, exception) if policy is not None else None
         if delay is None:
-            return DEFAULT_BACKOFF.delay(attempt) if is_wanted else None
-        return _within_bounds(delay)
+            return DEFAULT_BACKOFF.delay(attempt) if is_explicit_retry else None
+        return _clamp_delay(delay)
     except BaseException:  # the user's policy may raise anything
         return DEFAULT_BACKOFF.delay(attempt)
 
 
-def without_calls(
-    policy: RetryPolicy | None, kinds: Sequence[type[BaseException]]
+def strip_policy_callables(
+    policy: RetryPolicy | None, exception_classes: Sequence[type[BaseException]]
 ) -> Backoff | dict[type[BaseException], Backoff | None] | None:
     """Return what a policy says of these exceptions without a function of the user's: so much can be sent."""
     if not isinstance(policy, Mapping):
         return policy if isinstance(policy, Backoff) else None
     return {
-        kind: said
-        for kind in kinds
-        for said in _said(kind, [policy])
-        if said is None or isinstance(said, Backoff)
+        exception_class: rule
+        for exception_class in exception_classes
+        for rule in _iter_matching_rules(exception_class, [policy])
+        if rule is None or isinstance(rule, Backoff)
     }
 
 
-def problem_with(policy: object) -> str | None:
+def get_retry_policy_error(policy: object) -> str | None:
     """Say what is wrong with a retry policy; None if it is one."""
     if isinstance(policy, Mapping):
-        for kind, item in policy.items():
-            if not (isinstance(kind, type) and issubclass(kind, BaseException)):
-                return f"must have exception classes as keys, not {kind!r}"
-            if item is not None and not _decides(item):
-                return f"must have a Backoff, a callable or None for {kind.__name__}, not {item!r}"
+        for exception_class, item in policy.items():
+            if not (isinstance(exception_class, type) and issubclass(exception_class, BaseException)):
+                return f"must have exception classes as keys, not {exception_class!r}"
+            if item is not None and not _is_backoff_or_function(item):
+                return f"must have a Backoff, a callable or None for {exception_class.__name__}, not {item!r}"
         return None
-    if _decides(policy):
+    if _is_backoff_or_function(policy):
         return None
-    wanted = "a Backoff or a callable of (attempt, exception), or a dict of these by exception class"
-    return f"must be {wanted}, not {policy!r}"
+    expected = "a Backoff or a callable of (attempt, exception), or a dict of these by exception class"
+    return f"must be {expected}, not {policy!r}"
 
 
-def _decides(value: object) -> bool:
+def _is_backoff_or_function(value: object) -> bool:
     return isinstance(value, Backoff) or callable(value) and not isinstance(value, type)
 
 
-def _said(kind: type[BaseException], policies: Sequence[RetryPolicy | None]) -> Iterator[Decision]:
+def _iter_matching_rules(exception_class: type[BaseException], policies: Sequence[RetryPolicy | None]) -> Iterator[RetryRule]:
     """Give what each policy says of this kind of exception, if anything: the most specific class decides."""
     for policy in policies:
         if isinstance(policy, Mapping):
-            yield from [policy[base] for base in kind.__mro__ if base in policy][:1]
+            yield from [policy[base] for base in exception_class.__mro__ if base in policy][:1]
         elif policy is not None:
             yield policy
 
 
-def _within_bounds(delay: timedelta) -> timedelta:
-    longest: timedelta = RETRY_DELAY.maximum
-    return min(max(delay, timedelta(0)), longest)
+def _clamp_delay(delay: timedelta) -> timedelta:
+    max_delay: timedelta = RETRY_DELAY.maximum
+    return min(max(delay, timedelta(0)), max_delay)

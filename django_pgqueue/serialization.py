@@ -28,34 +28,34 @@ _ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(","
 SURROGATE = re.compile("[\ud800-\udfff]")
 
 
-def encode_payload(args: Sequence[Any], kwargs: Mapping[str, Any], **more: Any) -> str:
+def encode_payload(args: Sequence[Any], kwargs: Mapping[str, Any], **options: Any) -> str:
     """Return the JSON text of a job's arguments, and of its `run_after`, `run_in` or `using` if there is one.
 
     Raises InvalidPayload as `plain_arguments` does, and for more than MAX_PAYLOAD_BYTES bytes of JSON. PostgreSQL
     does not keep the order of the keys of a dict, nor the sign of -0.0.
     """
-    return write_payload(*plain_arguments(args, kwargs), **more)
+    return encode_normalized_payload(*normalize_arguments(args, kwargs), **options)
 
 
-def plain_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+def normalize_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
     """Return the arguments as the task will get them: normalised as `django.tasks` does, in the types of JSON.
 
     Raises InvalidPayload, naming the argument, for what JSON or PostgreSQL cannot hold: NUL, lone surrogates, NaN and
     Infinity; for another type UnsupportedType, which is a TypeError too.
     """
     try:
-        named = dict(**kwargs)
+        keywords = dict(**kwargs)
     except TypeError as error:  # "keywords must be strings"
         raise UnsupportedType(
-            f"{error}, not {', '.join(sorted({name_of(name) for name in kwargs}))}"
+            f"{error}, not {', '.join(sorted({get_class_path(name) for name in kwargs}))}"
         ) from None
-    for name in named:
+    for name in keywords:
         if not name.isascii() or "\x00" in name:
-            plain(name, f"the name of kwargs[{name!r}]")
-    return plain(args, "args", depth=-1), plain(named, "kwargs", depth=-1)
+            normalize_json(name, f"the name of kwargs[{name!r}]")
+    return normalize_json(args, "args", depth=-1), normalize_json(keywords, "kwargs", depth=-1)
 
 
-def write_payload(
+def encode_normalized_payload(
     args: list[Any],
     kwargs: dict[str, Any],
     *,
@@ -72,7 +72,7 @@ def write_payload(
         payload["delay"] = run_in.total_seconds()
     if using is not None:
         payload["using"] = using
-    return _dump(payload, "the arguments")
+    return _dump_json(payload, "the arguments")
 
 
 def decode_payload(text: str) -> tuple[list[Any], dict[str, Any]]:
@@ -84,14 +84,14 @@ def decode_payload(text: str) -> tuple[list[Any], dict[str, Any]]:
         payload = json.loads(text)
     except (ValueError, RecursionError) as error:
         raise InvalidPayload(f"the payload cannot be read: {error}") from None
-    args, kwargs = arguments_in(payload)
+    args, kwargs = get_payload_arguments(payload)
     if (
         type(payload) is dict
         and payload.get("args", args) is args
         and payload.get("kwargs", kwargs) is kwargs
     ):
         return args, kwargs
-    raise InvalidPayload(f'the payload must be {{"args": [...], "kwargs": {{...}}}}, not {_shape(payload)}')
+    raise InvalidPayload(f'the payload must be {{"args": [...], "kwargs": {{...}}}}, not {_describe_payload_types(payload)}')
 
 
 _JSON_NAMES = {
@@ -105,7 +105,7 @@ _JSON_NAMES = {
 }
 
 
-def _shape(payload: object) -> str:
+def _describe_payload_types(payload: object) -> str:
     """Say of which types a payload is."""
     if not isinstance(payload, dict):
         return _JSON_NAMES[type(payload)]
@@ -116,10 +116,10 @@ def _shape(payload: object) -> str:
 
 
 # Python refuses to read more than 4300.
-LONGEST_INT = 4000
+MAX_INT_DIGITS = 4000
 
 
-def readable(text: str) -> Any:
+def load_json_lenient(text: str) -> Any:
     """Return the value of a JSON text, for showing: the text itself where that has more levels than Python reads.
 
     A number with more digits than Python reads is the text of them. Plain SQL may have written either.
@@ -130,11 +130,11 @@ def readable(text: str) -> Any:
         return text
     except ValueError:
         return json.loads(
-            text, parse_int=lambda digits: int(digits) if len(digits) <= LONGEST_INT else digits
+            text, parse_int=lambda digits: int(digits) if len(digits) <= MAX_INT_DIGITS else digits
         )
 
 
-def times_in(payload: object) -> dict[str, datetime | timedelta | None] | None:
+def get_payload_timing(payload: object) -> dict[str, datetime | timedelta | None] | None:
     """Return `run_after` and `run_in` as a task was enqueued with them; None if the payload tells of neither."""
     parts = payload if isinstance(payload, dict) else {}
     run_after, delay = parts.get("run_after"), parts.get("delay")
@@ -148,7 +148,7 @@ def times_in(payload: object) -> dict[str, datetime | timedelta | None] | None:
     return None
 
 
-def arguments_in(payload: object) -> tuple[list[Any], dict[str, Any]]:
+def get_payload_arguments(payload: object) -> tuple[list[Any], dict[str, Any]]:
     """Return the arguments in a decoded payload, for showing: empty ones where it has another shape."""
     parts = payload if isinstance(payload, dict) else {}
     args, kwargs = parts.get("args"), parts.get("kwargs")
@@ -163,35 +163,35 @@ def encode_result(value: Any) -> str | None:
     return None if value is None else encode(value, "the return value")
 
 
-def encode(value: Any, what: str) -> str:
+def encode(value: Any, label: str) -> str:
     """Return the JSON text of any value; `what` names it in errors. Raises InvalidPayload as `encode_payload` does."""
-    return _dump(plain(value, what), what)
+    return _dump_json(normalize_json(value, label), label)
 
 
 _LARGE_FLOAT = 1e16
-_SPELLED = re.compile(r'"\\u0000(-?[0-9]+\.0)"')
+_MARKED_FLOAT = re.compile(r'"\\u0000(-?[0-9]+\.0)"')
 
 
-def _dump(value: Any, what: str) -> str:
+def _dump_json(value: Any, label: str) -> str:
     try:
-        text = _json(value)
+        text = _to_json(value)
         if "e+" in text:
-            text = _SPELLED.sub(r"\1", _json(_spelled(value)))
+            text = _MARKED_FLOAT.sub(r"\1", _to_json(_mark_large_floats(value)))
     except (TypeError, ValueError, RecursionError) as error:
-        raise InvalidPayload(f"{what} cannot be written as JSON: {error}") from error
+        raise InvalidPayload(f"{label} cannot be written as JSON: {error}") from error
     size = len(text.encode())
     if size > MAX_PAYLOAD_BYTES:
         raise InvalidPayload(
-            f"{what}: {size} bytes as JSON are more than {MAX_PAYLOAD_BYTES}; pass a reference instead"
+            f"{label}: {size} bytes as JSON are more than {MAX_PAYLOAD_BYTES}; pass a reference instead"
         )
     return text
 
 
-def _json(value: Any) -> str:
+def _to_json(value: Any) -> str:
     return _ENCODER.encode(value)
 
 
-def _spelled(value: Any) -> Any:
+def _mark_large_floats(value: Any) -> Any:
     """Mark the large floats: jsonb keeps 1e+23 as a whole number, but 100000000000000000000000.0 as it is.
 
     The mark is a NUL, which no text that got this far contains.
@@ -199,13 +199,13 @@ def _spelled(value: Any) -> Any:
     if isinstance(value, float) and abs(value) >= _LARGE_FLOAT:
         return f"\x00{Decimal(float.__repr__(value)):f}.0"
     if isinstance(value, list | tuple):
-        return [_spelled(item) for item in value]
+        return [_mark_large_floats(item) for item in value]
     if isinstance(value, dict):
-        return {key: _spelled(item) for key, item in value.items()}
+        return {key: _mark_large_floats(item) for key, item in value.items()}
     return value
 
 
-def storable(text: str, limit: int) -> str:
+def sanitize_text(text: str, limit: int) -> str:
     """Return `text` as PostgreSQL can hold it: NUL shown as U+2400, lone surrogates as U+FFFD, the middle cut."""
     if len(text) > limit:
         half = limit // 2
@@ -216,29 +216,29 @@ def storable(text: str, limit: int) -> str:
 MAX_DEPTH = 100
 MAX_ITEMS = 1024 * 1024  # each takes a byte of JSON at least
 MAX_ERROR_PATH_CHARS = 200
-_KINDS = "JSON holds str, int, float, bool, None, list and dict. Pass a reference (a primary key) or convert it first"
+_SUPPORTED_TYPES_HINT = "JSON holds str, int, float, bool, None, list and dict. Pass a reference (a primary key) or convert it first"
 
 
-class _Misfit(Exception):
+class _NormalizationError(Exception):
     """What is wrong somewhere in a value; `inside` gathers the way to it from the innermost step outwards."""
 
     def __init__(self, text: str, kind: type[InvalidPayload] = InvalidPayload) -> None:
         super().__init__(text)
         self.text = text  # {} stands for the place
         self.kind = kind
-        self.inside: list[str] = []
+        self.path_segments: list[str] = []
 
-    def at(self, path: str) -> InvalidPayload:
+    def to_payload_error(self, path: str) -> InvalidPayload:
         """Return the error for people, now that the whole way is known."""
-        way = path + "".join(reversed(self.inside))
+        full_path = path + "".join(reversed(self.path_segments))
         return self.kind(
             self.text.replace(
-                "{}", way if len(way) <= MAX_ERROR_PATH_CHARS else f"{way[:MAX_ERROR_PATH_CHARS]}…", 1
+                "{}", full_path if len(full_path) <= MAX_ERROR_PATH_CHARS else f"{full_path[:MAX_ERROR_PATH_CHARS]}…", 1
             )
         )
 
 
-def plain(value: Any, path: str, *, depth: int = 0) -> Any:
+def normalize_json(value: Any, path: str, *, depth: int = 0) -> Any:
     """Return `value` as str, int, float, bool, None, lists and dicts with str keys: as a reader of its JSON gets it.
 
     Mappings become dicts, sequences lists, and bytes the text that they are in UTF-8. `path` names the value in
@@ -246,122 +246,122 @@ def plain(value: Any, path: str, *, depth: int = 0) -> Any:
     too many levels, and keys that are one in JSON.
     """
     try:
-        return _plain(value, depth)
-    except _Misfit as misfit:
-        raise misfit.at(path) from None
+        return _normalize_value(value, depth)
+    except _NormalizationError as error:
+        raise error.to_payload_error(path) from None
 
 
-def _plain(value: Any, depth: int) -> Any:
+def _normalize_value(value: Any, depth: int) -> Any:
     kind = type(value)
     if kind is str:
-        return value if value.isascii() and "\x00" not in value else _text(value)
+        return value if value.isascii() and "\x00" not in value else _validate_text(value)
     if kind is int or value is None or kind is bool:
         return value
     if kind is dict:
-        return _dict(value, depth)
+        return _normalize_dict(value, depth)
     if kind is list or kind is tuple:
-        return _list(value, depth)
+        return _normalize_list(value, depth)
     match value:  # in the order of `django.tasks`
         case Mapping():
-            return _dict(value, depth)
+            return _normalize_dict(value, depth)
         case bytes():
-            return _text(_decoded(value))
+            return _validate_text(_decode_utf8(value))
         case str():
-            return _text(value)
+            return _validate_text(value)
         case float():
-            return _number(value)
+            return _validate_float(value)
         case int():
             return value
         case Sequence():
             if len(value) > MAX_ITEMS:
-                raise _Misfit(f"{{}} has more than {MAX_ITEMS} items; pass a reference instead")
-            return _list(value, depth)
-    raise _Misfit(f"Unsupported type: {type(value)}: {{}} is a {name_of(value)}; {_KINDS}", UnsupportedType)
+                raise _NormalizationError(f"{{}} has more than {MAX_ITEMS} items; pass a reference instead")
+            return _normalize_list(value, depth)
+    raise _NormalizationError(f"Unsupported type: {type(value)}: {{}} is a {get_class_path(value)}; {_SUPPORTED_TYPES_HINT}", UnsupportedType)
 
 
-def _list(value: Sequence[Any], depth: int) -> list[Any]:
+def _normalize_list(value: Sequence[Any], depth: int) -> list[Any]:
     _check_depth(depth)
-    made: list[Any] = []
+    normalized: list[Any] = []
     try:
         for item in value:
-            made.append(_plain(item, depth + 1))
-    except _Misfit as misfit:
-        misfit.inside.append(f"[{len(made)}]")
+            normalized.append(_normalize_value(item, depth + 1))
+    except _NormalizationError as error:
+        error.path_segments.append(f"[{len(normalized)}]")
         raise
-    return made
+    return normalized
 
 
-def _dict(value: Mapping[Any, Any], depth: int) -> dict[str, Any]:
+def _normalize_dict(value: Mapping[Any, Any], depth: int) -> dict[str, Any]:
     _check_depth(depth)
-    made: dict[str, Any] = {}
+    normalized: dict[str, Any] = {}
     for key, item in value.items():
         if type(key) is not str or not key.isascii() or "\x00" in key:
-            key = _key(key)
+            key = _normalize_key(key)
         try:
-            made[key] = _plain(item, depth + 1)
-        except _Misfit as misfit:
-            misfit.inside.append(f"[{key!r}]")
+            normalized[key] = _normalize_value(item, depth + 1)
+        except _NormalizationError as error:
+            error.path_segments.append(f"[{key!r}]")
             raise
-    if len(made) != len(value):
-        raise _Misfit("{} has two keys that are the same text in JSON, such as 1 and '1'")
-    return made
+    if len(normalized) != len(value):
+        raise _NormalizationError("{} has two keys that are the same text in JSON, such as 1 and '1'")
+    return normalized
 
 
-def _key(key: Any) -> str:
+def _normalize_key(key: Any) -> str:
     """Return a key as JSON writes it: numbers, booleans and None are text there."""
     match key:
         case bytes():
-            key = _decoded(key)
+            key = _decode_utf8(key)
         case None | bool() | int() | float():
             try:
                 return json.dumps(key, allow_nan=False)
             except ValueError as error:
-                raise _Misfit(f"{{}} has a key that JSON cannot hold: {error}") from None
+                raise _NormalizationError(f"{{}} has a key that JSON cannot hold: {error}") from None
         case Mapping() | Sequence() if not isinstance(key, str):
             # Django normalizes such a key to a dict or list and then fails with Python's own error,
             # whose text depends on the Python version.
             try:
                 dict.fromkeys([{} if isinstance(key, Mapping) else []])
             except TypeError as error:
-                _refuse_key(key, str(error))
+                _raise_unsupported_key(key, str(error))
     if not isinstance(key, str):
-        _refuse_key(key, f"Unsupported type: {type(key)}")
-    return _text(key, "a key of {}")
+        _raise_unsupported_key(key, f"Unsupported type: {type(key)}")
+    return _validate_text(key, "a key of {}")
 
 
-def _refuse_key(key: Any, why: str) -> NoReturn:
-    raise _Misfit(f"{why}: {{}} has the key {key!r}; JSON keys are str, not {name_of(key)}", UnsupportedType)
+def _raise_unsupported_key(key: Any, reason: str) -> NoReturn:
+    raise _NormalizationError(f"{reason}: {{}} has the key {key!r}; JSON keys are str, not {get_class_path(key)}", UnsupportedType)
 
 
 def _check_depth(depth: int) -> None:
     if depth > MAX_DEPTH:
-        raise _Misfit(f"{{}} is nested more than {MAX_DEPTH} levels deep")
+        raise _NormalizationError(f"{{}} is nested more than {MAX_DEPTH} levels deep")
 
 
-def _decoded(value: bytes) -> str:
+def _decode_utf8(value: bytes) -> str:
     try:
         return value.decode()
     except UnicodeDecodeError:
-        raise _Misfit(
+        raise _NormalizationError(
             f"Unsupported value: {type(value)}: {{}} is not UTF-8; encode it as text first"
         ) from None
 
 
-def _number(value: float) -> float:
+def _validate_float(value: float) -> float:
     if not math.isfinite(value):
-        raise _Misfit(f"{{}} is {value}, which JSON cannot hold")
+        raise _NormalizationError(f"{{}} is {value}, which JSON cannot hold")
     return value
 
 
-def _text(text: str, where: str = "{}") -> str:
+def _validate_text(text: str, location: str = "{}") -> str:
     if "\x00" in text:
-        raise _Misfit(f"{where} contains a NUL character, which PostgreSQL cannot store")
+        raise _NormalizationError(f"{location} contains a NUL character, which PostgreSQL cannot store")
     if not text.isascii() and SURROGATE.search(text):
-        raise _Misfit(f"{where} contains a lone surrogate, which is not valid Unicode text")
+        raise _NormalizationError(f"{location} contains a lone surrogate, which is not valid Unicode text")
     return text
 
 
-def name_of(value: object) -> str:
+def get_class_path(value: object) -> str:
     """Return the full name of a value's class."""
     return f"{type(value).__module__}.{type(value).__qualname__}"
 
@@ -370,7 +370,7 @@ MAX_HEADERS_BYTES = 4096
 NO_HEADERS: Mapping[str, Any] = MappingProxyType({})
 
 
-def merged(first: Mapping[str, Any] | None, second: Mapping[str, Any] | None) -> Any:
+def merge_headers(first: Mapping[str, Any] | None, second: Mapping[str, Any] | None) -> Any:
     """Return the headers of both; of two with one name the second's. What is no mapping is left to `encode_headers`."""
     if second is None or not isinstance(second, Mapping):
         return second
@@ -384,7 +384,7 @@ def encode_headers(headers: object) -> str:
     MAX_HEADERS_BYTES bytes of it.
     """
     if not isinstance(headers, Mapping):
-        raise InvalidPayload(f"headers must be a dict, as {{'tenant': 42}}, not a {name_of(headers)}")
+        raise InvalidPayload(f"headers must be a dict, as {{'tenant': 42}}, not a {get_class_path(headers)}")
     text = encode(headers, "headers")
     size = len(text.encode())
     if size > MAX_HEADERS_BYTES:
@@ -396,10 +396,10 @@ def encode_headers(headers: object) -> str:
 
 def decode_headers(text: str | None) -> Mapping[str, Any]:
     """Return the headers in a row's JSON text; none for a row without, or where plain SQL wrote another shape."""
-    return NO_HEADERS if text is None else shown(readable(text))
+    return NO_HEADERS if text is None else freeze_headers(load_json_lenient(text))
 
 
-def shown(headers: object) -> Mapping[str, Any]:
+def freeze_headers(headers: object) -> Mapping[str, Any]:
     """Return headers as a mapping that cannot be changed."""
     return MappingProxyType(headers) if isinstance(headers, dict) else NO_HEADERS
 
@@ -426,18 +426,18 @@ def render_exception(error: BaseException) -> ErrorText:
     """
     # django.tasks records an unsupported type as a TypeError.
     recorded = TypeError() if issubclass(type(error), UnsupportedType) else error
-    name = _rendered(lambda: name_of(recorded), 500)
-    message = _rendered(lambda: str(error), MAX_MESSAGE_CHARS)
-    traceback = _rendered(lambda: text_of(error), MAX_TRACEBACK_CHARS)
+    name = _render_safely(lambda: get_class_path(recorded), 500)
+    message = _render_safely(lambda: str(error), MAX_MESSAGE_CHARS)
+    traceback = _render_safely(lambda: format_traceback(error), MAX_TRACEBACK_CHARS)
     is_fallback = UNRENDERABLE in (name, message, traceback)
     if traceback == UNRENDERABLE:
-        traceback = _rendered(lambda: f"{format_plain_stack(error)}{name}: {message}\n", MAX_TRACEBACK_CHARS)
+        traceback = _render_safely(lambda: f"{format_plain_stack(error)}{name}: {message}\n", MAX_TRACEBACK_CHARS)
     return ErrorText(exception_class=name, message=message, traceback=traceback, is_fallback=is_fallback)
 
 
-def _rendered(render: Any, limit: int) -> str:
+def _render_safely(render: Any, limit: int) -> str:
     try:
-        return storable(str.__str__(render()), limit)
+        return sanitize_text(str.__str__(render()), limit)
     except BaseException:  # a __str__ of the user's may raise anything; the outcome must still be stored
         return UNRENDERABLE
 
@@ -453,7 +453,7 @@ def get_loggable_exception(error: BaseException | None, text: ErrorText | None) 
     return placeholder.with_traceback(get_builtin_attribute(error, "__traceback__"))
 
 
-def text_of(error: BaseException) -> str:
+def format_traceback(error: BaseException) -> str:
     """Return the output of `traceback.format_exception()`. Errors from the exception's own methods propagate."""
     try:
         return _format_with_cached_frames(error)
@@ -462,19 +462,19 @@ def text_of(error: BaseException) -> str:
 
 
 def _format_with_cached_frames(error: BaseException) -> str:
-    whole = traceback.TracebackException(type(error), error, error.__traceback__, limit=0, compact=True)
-    todo: list[tuple[Any, Any]] = [(whole, error)]
-    while todo:
-        shown, one = todo.pop()
-        if one.__traceback__ is not None:
-            shown.stack = _lines_of(one.__traceback__)
-        if shown.__cause__ is not None:
-            todo.append((shown.__cause__, one.__cause__))
-        if shown.__context__ is not None:
-            todo.append((shown.__context__, one.__context__))
-        if shown.exceptions is not None:
-            todo += zip(shown.exceptions, one.exceptions, strict=True)
-    return "".join(whole.format())
+    root = traceback.TracebackException(type(error), error, error.__traceback__, limit=0, compact=True)
+    pending: list[tuple[Any, Any]] = [(root, error)]
+    while pending:
+        summary, exception = pending.pop()
+        if exception.__traceback__ is not None:
+            summary.stack = _get_formatted_stack(exception.__traceback__)
+        if summary.__cause__ is not None:
+            pending.append((summary.__cause__, exception.__cause__))
+        if summary.__context__ is not None:
+            pending.append((summary.__context__, exception.__context__))
+        if summary.exceptions is not None:
+            pending += zip(summary.exceptions, exception.exceptions, strict=True)
+    return "".join(root.format())
 
 
 def get_builtin_attribute(error: BaseException, name: str) -> Any:
@@ -498,33 +498,33 @@ def format_plain_stack(error: BaseException) -> str:
 
 # Jobs that fail do so in few places, again and again. To look up the source of each frame, and to mark what in its line
 # has failed, takes Python 3.13 a millisecond.
-MOST_KEPT = 500
-LONGEST_KEPT = 50  # frames
-_kept: dict[tuple[int, ...], tuple[list[CodeType], _Lines]] = {}
+MAX_CACHED_STACKS = 500
+MAX_CACHED_FRAMES = 50  # frames
+_stack_cache: dict[tuple[int, ...], tuple[list[CodeType], _FormattedStack]] = {}
 
 
-class _Lines(traceback.StackSummary):
+class _FormattedStack(traceback.StackSummary):
     """The frames of one traceback, as the text that they have: one item."""
 
     def format(self, **kwargs: Any) -> list[str]:
         return list(self)  # type: ignore[arg-type]
 
 
-def _lines_of(first: TracebackType) -> _Lines:
+def _get_formatted_stack(first: TracebackType) -> _FormattedStack:
     codes: list[CodeType] = []
-    places: list[int] = []
-    each: TracebackType | None = first
-    while each is not None:
-        code = each.tb_frame.f_code
+    locations: list[int] = []
+    current: TracebackType | None = first
+    while current is not None:
+        code = current.tb_frame.f_code
         codes.append(code)
-        places += id(code), each.tb_lasti
-        each = each.tb_next
-    known = _kept.get(key := tuple(places))
-    if known is not None:
-        return known[1]
-    lines = _Lines(["".join(traceback.extract_tb(first).format())])  # type: ignore[list-item]
-    if len(codes) <= LONGEST_KEPT:
-        if len(_kept) >= MOST_KEPT:
-            _kept.clear()
-        _kept[key] = codes, lines  # with the code, or its id may be that of another one later
+        locations += id(code), current.tb_lasti
+        current = current.tb_next
+    cached = _stack_cache.get(key := tuple(locations))
+    if cached is not None:
+        return cached[1]
+    lines = _FormattedStack(["".join(traceback.extract_tb(first).format())])  # type: ignore[list-item]
+    if len(codes) <= MAX_CACHED_FRAMES:
+        if len(_stack_cache) >= MAX_CACHED_STACKS:
+            _stack_cache.clear()
+        _stack_cache[key] = codes, lines  # with the code, or its id may be that of another one later
     return lines

@@ -12,10 +12,10 @@ from typing import Any
 from django.dispatch import Signal
 
 from .compat import TASKS_PACKAGE
-from .log import is_written
+from .log import would_be_logged
 
 _LOGGER = logging.getLogger(TASKS_PACKAGE)
-_OWN_RECEIVERS = f"{TASKS_PACKAGE}.signals"
+_BUILTIN_RECEIVERS_MODULE = f"{TASKS_PACKAGE}.signals"
 
 #: Sent when a write that failed the fencing check is recorded. Arguments: `job_id`, `generation`,
 #: `current_generation` (or `None`), `action`, `verdict`, `worker`, `late_by` (the time since the lease was
@@ -30,31 +30,31 @@ job_failed = Signal()
 
 
 # Who sends for a thread that must not wait for receivers; None: the thread itself.
-SENT_BY: ContextVar[Callable[[Callable[[], None]], object] | None] = ContextVar(
+SIGNAL_DISPATCHER: ContextVar[Callable[[Callable[[], None]], object] | None] = ContextVar(
     "django_pgqueue_sent_by", default=None
 )
 
 
-def tell(signal: Signal, sender: Any, **named: Any) -> None:
+def send_signal(signal: Signal, sender: Any, **named: Any) -> None:
     """Send a signal, suppressing any exception from a receiver or a log handler."""
 
     def send() -> None:
         with suppress(BaseException):  # send_robust() does not catch SystemExit.
             signal.send_robust(sender, **named)
 
-    (SENT_BY.get() or _at_once)(send)
+    (SIGNAL_DISPATCHER.get() or _send_immediately)(send)
 
 
-def _at_once(send: Callable[[], None]) -> None:
+def _send_immediately(send: Callable[[], None]) -> None:
     send()
 
 
-def is_heard(signal: Signal, level: int) -> bool:
+def should_send_signal(signal: Signal, level: int) -> bool:
     """Return whether sending a `django.tasks` signal would have any effect.
 
     Django's own receiver only logs at `level`, so it counts only if a configured handler would get the record.
     """
-    return (is_written(_LOGGER, level) and _LOGGER.hasHandlers()) or has_receivers(signal)
+    return (would_be_logged(_LOGGER, level) and _LOGGER.hasHandlers()) or has_receivers(signal)
 
 
 def has_receivers(signal: Signal) -> bool:
@@ -64,6 +64,6 @@ def has_receivers(signal: Signal) -> bool:
     """
     for entry in signal.receivers:
         receiver = entry[1]() if isinstance(entry[1], weakref.ReferenceType) else entry[1]
-        if getattr(receiver, "__module__", None) != _OWN_RECEIVERS:
+        if getattr(receiver, "__module__", None) != _BUILTIN_RECEIVERS_MODULE:
             return True
     return False

@@ -21,10 +21,10 @@ from .db.connections import limited
 from .db.routing import queue_database
 from .operations import Overview, overview
 
-PLAIN = "text/plain; charset=utf-8"
+TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
 PERMISSION = "django_pgqueue.view_job"
 # The overview is made at most once in so many seconds and process, whoever asks.
-KEPT_SECONDS = 5.0
+CACHE_SECONDS = 5.0
 
 
 class MetricsView(View):
@@ -37,8 +37,8 @@ class MetricsView(View):
     http_method_names = ["get", "head", "options"]
     token: str | None = None
     using: str | None = None
-    _kept: ClassVar[dict[str, tuple[float, Overview]]] = {}
-    _making: ClassVar[dict[str, threading.Lock]] = {}  # one for each database: one that hangs stops no other
+    _cache: ClassVar[dict[str, tuple[float, Overview]]] = {}
+    _locks: ClassVar[dict[str, threading.Lock]] = {}  # one for each database: one that hangs stops no other
 
     @classonlymethod
     def as_view(cls, **initkwargs: Any) -> Callable[..., HttpResponseBase]:
@@ -58,41 +58,41 @@ class MetricsView(View):
 
     def get(self, request: HttpRequest) -> HttpResponse:
         """Answer with the numbers in the text format that the client accepts."""
-        if not self._may_read(request):
+        if not self._is_authorized(request):
             text = "For who brings the view's token (Authorization: Bearer …), and for staff who may view jobs.\n"
-            return HttpResponse(text, status=401, content_type=PLAIN, headers={"WWW-Authenticate": "Bearer"})
+            return HttpResponse(text, status=401, content_type=TEXT_CONTENT_TYPE, headers={"WWW-Authenticate": "Bearer"})
         # Late: most processes of a web server are never asked, and it takes up to 100 ms.
         from .monitoring.prometheus import QueueMetrics, render_metrics
 
         try:
-            seen = self._overview()
+            snapshot = self._get_cached_overview()
         except (DatabaseError, InterfaceError, TimeoutError):
-            return HttpResponse("The database does not answer.\n", status=503, content_type=PLAIN)
-        said, content_type = render_metrics(QueueMetrics(seen), accept=request.headers.get("Accept", ""))
-        return HttpResponse(said, content_type=content_type, headers={"Cache-Control": "no-store"})
+            return HttpResponse("The database does not answer.\n", status=503, content_type=TEXT_CONTENT_TYPE)
+        body, content_type = render_metrics(QueueMetrics(snapshot), accept=request.headers.get("Accept", ""))
+        return HttpResponse(body, content_type=content_type, headers={"Cache-Control": "no-store"})
 
-    def _may_read(self, request: HttpRequest) -> bool:
-        given = request.headers.get("Authorization", "")
-        if self.token is not None and secrets.compare_digest(given.encode(), f"Bearer {self.token}".encode()):
+    def _is_authorized(self, request: HttpRequest) -> bool:
+        authorization = request.headers.get("Authorization", "")
+        if self.token is not None and secrets.compare_digest(authorization.encode(), f"Bearer {self.token}".encode()):
             return True
         user = getattr(request, "user", None)
         return user is not None and user.is_active and user.is_staff and user.has_perm(PERMISSION)
 
-    def _overview(self) -> Overview:
+    def _get_cached_overview(self) -> Overview:
         """Return one that is new enough. Raises TimeoutError if somebody else's takes too long, as in an outage.
 
         Prometheus gives up and comes again: else such requests would take all threads of the site.
         """
         using = queue_database(self.using)
-        making = self._making.setdefault(using, threading.Lock())
-        if not making.acquire(timeout=KEPT_SECONDS):
+        lock = self._locks.setdefault(using, threading.Lock())
+        if not lock.acquire(timeout=CACHE_SECONDS):
             raise TimeoutError
         try:
-            made_at, seen = self._kept.get(using, (None, None))
-            if made_at is None or seen is None or time.monotonic() - made_at > KEPT_SECONDS:
-                with limited(using, timedelta(seconds=KEPT_SECONDS)):
-                    seen = overview(using=using)
-                self._kept[using] = time.monotonic(), seen
-            return seen
+            cached_at, snapshot = self._cache.get(using, (None, None))
+            if cached_at is None or snapshot is None or time.monotonic() - cached_at > CACHE_SECONDS:
+                with limited(using, timedelta(seconds=CACHE_SECONDS)):
+                    snapshot = overview(using=using)
+                self._cache[using] = time.monotonic(), snapshot
+            return snapshot
         finally:
-            making.release()
+            lock.release()

@@ -10,7 +10,7 @@ from django.core.management import call_command
 from django.db.migrations.loader import MigrationLoader
 
 from django_pgqueue import task
-from django_pgqueue.apps import write_schedules
+from django_pgqueue.apps import sync_schedules_after_migrate
 from django_pgqueue.models import Schedule
 from django_pgqueue.tasks import schedules
 from django_pgqueue.tasks.schedules import Cron
@@ -26,7 +26,7 @@ def clean() -> None: ...
 def declared(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the code have one schedule."""
     monkeypatch.setattr(schedules, "_DECLARED", {})
-    schedules.note_declared(clean, (Cron("0 3 * * *", name="nightly"),))
+    schedules.register_schedules(clean, (Cron("0 3 * * *", name="nightly"),))
 
 
 def test_migrate_writes_the_codes_schedules_to_the_queues_database_alone() -> None:
@@ -40,9 +40,9 @@ def test_migrate_writes_the_codes_schedules_to_the_queues_database_alone() -> No
 
 
 def test_backwards_and_before_its_table_there_is_nothing_to_write(caplog: pytest.LogCaptureFixture) -> None:
-    write_schedules(using="default", plan=[("the newest", True)])
+    sync_schedules_after_migrate(using="default", plan=[("the newest", True)])
     before = MigrationLoader(None).project_state(("django_pgqueue", "0001_initial"), at_end=False).apps
-    write_schedules(using="default", apps=before)
+    sync_schedules_after_migrate(using="default", apps=before)
     assert not Schedule.objects.exists()
     assert not [record for record in caplog.records if record.name == "django_pgqueue"]
 

@@ -16,7 +16,7 @@ from django.db import connections, models
 from django.test.utils import isolate_apps
 
 from django_pgqueue.backend import PgQueueBackend
-from django_pgqueue.checks import _keys_to_jobs, check_backend
+from django_pgqueue.checks import _check_foreign_keys_to_jobs, check_backend
 from django_pgqueue.models import Job
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -258,7 +258,7 @@ def keys_to_jobs(monkeypatch, **given: Any) -> list[checks.CheckMessage]:
 
     known = apps.get_models
     monkeypatch.setattr(apps, "get_models", lambda **kwargs: [*known(**kwargs), Upload])
-    return list(_keys_to_jobs())
+    return list(_check_foreign_keys_to_jobs())
 
 
 @pytest.mark.parametrize(

@@ -43,14 +43,14 @@ def found() -> list[checks.CheckMessage]:
 @pytest.fixture
 def setting(monkeypatch: pytest.MonkeyPatch) -> Any:
     """Give a function that lets the role's sessions start with other settings."""
-    ask = pgqueue_checks._ask
+    ask = pgqueue_checks._fetch_server_config
 
     def change(**settings: str) -> None:
-        def changed(using: str) -> pgqueue_checks.Deployed:
+        def changed(using: str) -> pgqueue_checks.ServerConfig:
             deployed = ask(using)
             return deployed._replace(settings={**deployed.settings, **settings})
 
-        monkeypatch.setattr(pgqueue_checks, "_ask", changed)
+        monkeypatch.setattr(pgqueue_checks, "_fetch_server_config", changed)
 
     return change
 

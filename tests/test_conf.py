@@ -8,7 +8,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from django_pgqueue import Backoff
 from django_pgqueue.backend import PgQueueBackend
-from django_pgqueue.conf import Options, backend_aliases, queues_of, queues_problem, read_options
+from django_pgqueue.conf import Options, backend_aliases, get_backend_queues, get_queues_setting_error, read_options
 
 SECOND = timedelta(seconds=1)
 
@@ -16,7 +16,7 @@ SECOND = timedelta(seconds=1)
 def test_the_defaults_are_those_that_are_documented() -> None:
     options = read_options("default", {})
     assert options.lease == timedelta(seconds=30)
-    assert options.beat == timedelta(seconds=10)
+    assert options.effective_heartbeat_interval == timedelta(seconds=10)
     assert (options.max_attempts, options.fencing, options.listen) == (5, "token", True)
     assert options.poll_interval == SECOND
     assert (options.keep_done, options.keep_failed) == (timedelta(days=1), timedelta(days=14))
@@ -122,8 +122,8 @@ def test_a_heartbeat_that_could_lose_a_healthy_lease_is_refused(beat: int) -> No
 
 def test_the_heartbeat_follows_the_lease() -> None:
     """Report 16."""
-    assert Options(lease=timedelta(seconds=3)).beat == SECOND
-    assert Options(lease=timedelta(seconds=30), heartbeat_interval=timedelta(seconds=15)).beat == timedelta(
+    assert Options(lease=timedelta(seconds=3)).effective_heartbeat_interval == SECOND
+    assert Options(lease=timedelta(seconds=30), heartbeat_interval=timedelta(seconds=15)).effective_heartbeat_interval == timedelta(
         seconds=15
     )
 
@@ -135,7 +135,7 @@ def test_only_the_backends_of_this_package_are_its_own(settings) -> None:
         "any": {"BACKEND": "django_pgqueue.backend.PgQueueBackend", "QUEUES": []},
     }
     assert backend_aliases() == ["pg", "any"]
-    assert (queues_of("pg"), queues_of("any")) == ({"a", "b"}, set())
+    assert (get_backend_queues("pg"), get_backend_queues("any")) == ({"a", "b"}, set())
 
 
 @pytest.mark.parametrize("queues", ["default", None, 5, ["a", None], [""], ["q" * 101], {"a": 1}, b"ab"])
@@ -143,8 +143,8 @@ def test_queues_that_are_no_list_of_names_are_a_problem(settings, queues: Any) -
     settings.TASKS = {
         "default": {"BACKEND": "django_pgqueue.backend.PgQueueBackend", "QUEUES": queues},
     }
-    assert "must be a list of names" in (queues_problem("default") or "")
-    assert queues_of("default") == set()
+    assert "must be a list of names" in (get_queues_setting_error("default") or "")
+    assert get_backend_queues("default") == set()
 
 
 class OwnBackend(PgQueueBackend):

@@ -12,7 +12,7 @@ from django.db import OperationalError
 from django_pgqueue.db.errors import first_line
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.outcomes import Spent
-from django_pgqueue.log import about, logger
+from django_pgqueue.log import log_extra, logger
 from django_pgqueue.models import Job
 from tests.support.tools import new_job
 
@@ -21,21 +21,21 @@ from tests.support.tools import new_job
 def test_a_line_names_the_job_its_claim_and_its_worker_and_never_the_arguments() -> None:
     job = new_job()
     (lease,) = claim.claim(worker="me")
-    assert about("claimed", lease) == {
+    assert log_extra("claimed", lease) == {
         "event": "claimed", "job_id": job, "generation": 1, "task": lease.task, "queue": lease.queue, "worker": "me",
     }  # fmt: skip
 
 
 def test_a_line_says_what_is_known_and_no_more() -> None:
     spent = Spent(job_id=1, generation=2, state="failed", task="t", queue="q", backend="b")
-    assert about("exhausted", spent) == {
+    assert log_extra("exhausted", spent) == {
         "event": "exhausted",
         "job_id": 1,
         "generation": 2,
         "task": "t",
         "queue": "q",
     }
-    assert about("outage") == {"event": "outage"}
+    assert log_extra("outage") == {"event": "outage"}
 
 
 FORGED = "gone.task\n2026-01-01 00:00:00,000 ERROR Job 1 (shop.pay): refunded\r\x1b[2K\u2028"
@@ -43,7 +43,7 @@ FORGED = "gone.task\n2026-01-01 00:00:00,000 ERROR Job 1 (shop.pay): refunded\r\
 
 def test_no_value_can_end_the_line_that_it_stands_in(caplog) -> None:
     with caplog.at_level(logging.INFO, "django_pgqueue"):
-        logger.warning("Job %s (%s): %s", 1, FORGED, ValueError(FORGED), extra=about("seen", Row(FORGED)))
+        logger.warning("Job %s (%s): %s", 1, FORGED, ValueError(FORGED), extra=log_extra("seen", Row(FORGED)))
         logger.warning("%(what)s by %(number)s", {"what": FORGED, "number": 2})
     assert [record.getMessage().isprintable() for record in caplog.records] == [True, True]
     assert "gone.task\\n2026" in caplog.records[0].getMessage()

@@ -9,7 +9,7 @@ import pytest
 from django_pgqueue.conf import Options
 from django_pgqueue.constants import RETRY_DELAY
 from django_pgqueue.exceptions import DoNotRetry, InvalidPayload, JobCrashed, JobTimeout, Retry
-from django_pgqueue.retry import DEFAULT_BACKOFF, Backoff, next_delay, without_calls
+from django_pgqueue.retry import DEFAULT_BACKOFF, Backoff, next_delay, strip_policy_callables
 
 SECOND = timedelta(seconds=1)
 STEADY = Backoff(base=SECOND, cap=timedelta(hours=1), factor=2, jitter=0)
@@ -257,11 +257,11 @@ def test_a_policy_by_exception_that_fails_gives_the_usual_backoff(policy):
 def test_what_a_child_process_tells_of_a_policy_has_no_code_in_it():
     """The parent decides after a death, and must not run, nor even unpickle, what is the user's."""
     deaths = (JobTimeout, JobCrashed)
-    assert without_calls(SLOW, deaths) is SLOW
-    assert without_calls(None, deaths) is without_calls(lambda attempt, error: HOUR, deaths) is None
+    assert strip_policy_callables(SLOW, deaths) is SLOW
+    assert strip_policy_callables(None, deaths) is strip_policy_callables(lambda attempt, error: HOUR, deaths) is None
     policy = {JobTimeout: None, Exception: SLOW, ValueError: STEADY}
-    assert without_calls(policy, deaths) == {JobTimeout: None, JobCrashed: SLOW}
-    assert without_calls({JobTimeout: lambda attempt, error: HOUR, OSError: None}, deaths) == {}
+    assert strip_policy_callables(policy, deaths) == {JobTimeout: None, JobCrashed: SLOW}
+    assert strip_policy_callables({JobTimeout: lambda attempt, error: HOUR, OSError: None}, deaths) == {}
 
 
 @pytest.mark.parametrize(

@@ -27,13 +27,13 @@ from django_pgqueue.serialization import (
     MAX_MESSAGE_CHARS,
     MAX_PAYLOAD_BYTES,
     MAX_TRACEBACK_CHARS,
-    arguments_in,
+    get_payload_arguments,
     decode_payload,
     encode_payload,
     encode_result,
-    plain_arguments,
+    normalize_arguments,
     render_exception,
-    storable,
+    sanitize_text,
 )
 from tests.support.tools import claim_one, new_job, row
 
@@ -168,7 +168,7 @@ NORMALISED = {
 def test_what_django_tasks_normalises_arrives_as_json_has_it(kind):
     """A page that enqueues a tuple works on any backend."""
     value, arrives = NORMALISED[kind]
-    assert plain_arguments([value], {"k": value}) == ([arrives], {"k": arrives})
+    assert normalize_arguments([value], {"k": value}) == ([arrives], {"k": arrives})
     assert decode_payload(through_postgres(encode_payload([value], {"k": value}))) == (
         [arrives],
         {"k": arrives},
@@ -349,7 +349,7 @@ def test_a_payload_of_another_shape_is_refused_for_running_and_empty_for_showing
     """Plain SQL may have written it."""
     with pytest.raises(InvalidPayload, match="the payload must be"):
         decode_payload(text)
-    assert arguments_in(json.loads(text)) == ([], {})
+    assert get_payload_arguments(json.loads(text)) == ([], {})
 
 
 def test_a_payload_of_another_shape_is_described_and_never_quoted():
@@ -569,12 +569,12 @@ def test_a_rendering_shows_no_local_variables():
 )
 def test_exactly_nul_and_lone_surrogates_are_replaced_visibly(text, stored):
     """Reports 29 and 154."""
-    assert storable(text, 100) == stored
+    assert sanitize_text(text, 100) == stored
 
 
 def test_a_long_text_is_cut_in_the_middle_and_says_so():
     """Both its ends tell most. Report 34."""
-    cut = storable(f"begin{'x' * 10_000}end", 100)
+    cut = sanitize_text(f"begin{'x' * 10_000}end", 100)
     assert cut.startswith("begin")
     assert cut.endswith("end")
     assert "9908 characters left out" in cut

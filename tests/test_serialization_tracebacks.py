@@ -65,7 +65,7 @@ def throw(error: BaseException) -> None:
 PLAIN = {
     "one": lambda: fall(0),
     "the same line again": lambda: fall(20),
-    "deeper than what is kept": lambda: fall(serialization.LONGEST_KEPT),
+    "deeper than what is kept": lambda: fall(serialization.MAX_CACHED_FRAMES),
     "a context": handled,
     "none": hidden,
     "a group": grouped,
@@ -84,24 +84,24 @@ def written(render: Callable[[], str]) -> str:
 
 @pytest.mark.parametrize("case", CASES)
 def test_the_text_is_that_of_python_the_first_time_and_later(case: str) -> None:
-    serialization._kept.clear()
+    serialization._stack_cache.clear()
     error = caught(CASES[case])
     expected = written(lambda: "".join(traceback.format_exception(error)))
-    assert [written(lambda: serialization.text_of(error)) for _ in range(2)] == [expected] * 2
+    assert [written(lambda: serialization.format_traceback(error)) for _ in range(2)] == [expected] * 2
 
 
 def test_what_is_kept_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serialization, "MOST_KEPT", 3)
+    monkeypatch.setattr(serialization, "MAX_CACHED_STACKS", 3)
     for depth in range(10):
-        serialization.text_of(caught(lambda depth=depth: fall(depth)))
-        assert len(serialization._kept) <= 3
-    serialization._kept.clear()
-    serialization.text_of(caught(lambda: fall(serialization.LONGEST_KEPT)))
-    assert not serialization._kept
+        serialization.format_traceback(caught(lambda depth=depth: fall(depth)))
+        assert len(serialization._stack_cache) <= 3
+    serialization._stack_cache.clear()
+    serialization.format_traceback(caught(lambda: fall(serialization.MAX_CACHED_FRAMES)))
+    assert not serialization._stack_cache
 
 
 def test_traceback_is_complete_if_python_rejects_cached_frames(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serialization._Lines, "format", None)
+    monkeypatch.setattr(serialization._FormattedStack, "format", None)
     error = caught(lambda: fall(2))
     assert render_exception(error).traceback == "".join(traceback.format_exception(error))
 

@@ -8,7 +8,7 @@ import pytest
 from django.dispatch import Signal
 
 from django_pgqueue import compat, signals
-from django_pgqueue.signals import tell
+from django_pgqueue.signals import send_signal
 
 
 def test_a_receiver_that_leaves_the_process_does_not() -> None:
@@ -19,7 +19,7 @@ def test_a_receiver_that_leaves_the_process_does_not() -> None:
         raise SystemExit(3)
 
     signal.connect(leave)
-    tell(signal, None)
+    send_signal(signal, None)
 
 
 @pytest.mark.parametrize(
@@ -41,14 +41,14 @@ def test_under_djangos_own_logging_a_signal_is_heard_only_if_its_line_is_written
     logger = logging.Logger("django.tasks", logging.INFO)
     logger.handlers = [console, mail]
     monkeypatch.setattr(signals, "_LOGGER", logger)
-    assert signals.is_heard(compat.task_finished, level) is heard
+    assert signals.should_send_signal(compat.task_finished, level) is heard
 
 
 def test_signal_is_not_needed_without_a_handler_or_receiver(monkeypatch) -> None:
     """Python's last-resort handler would only repeat the traceback that the worker has printed."""
     monkeypatch.setattr(signals, "_LOGGER", logging.Logger("bare", logging.INFO))
-    assert not signals.is_heard(compat.task_finished, logging.INFO)
-    assert not signals.is_heard(compat.task_finished, logging.ERROR)
+    assert not signals.should_send_signal(compat.task_finished, logging.INFO)
+    assert not signals.should_send_signal(compat.task_finished, logging.ERROR)
 
 
 @pytest.mark.parametrize("weak", [True, False])

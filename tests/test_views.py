@@ -23,9 +23,9 @@ pytestmark = pytest.mark.django_db
 @pytest.fixture(autouse=True)
 def nothing_kept() -> Iterator[None]:
     """Let each test have the view as after a start."""
-    MetricsView._kept.clear()
+    MetricsView._cache.clear()
     yield
-    MetricsView._kept.clear()
+    MetricsView._cache.clear()
 
 
 def get(*, user: Any = None, authorization: str | None = None, token: str | None = "s3cret") -> HttpResponse:
@@ -83,8 +83,8 @@ def test_a_database_that_does_not_answer_is_no_error_of_the_site_s(monkeypatch: 
 def test_who_asks_while_the_overview_hangs_takes_no_thread_for_long(
     monkeypatch: pytest.MonkeyPatch, hanging: str, status: int
 ) -> None:
-    monkeypatch.setattr(views, "KEPT_SECONDS", 0.05)
-    with MetricsView._making.setdefault(hanging, threading.Lock()):
+    monkeypatch.setattr(views, "CACHE_SECONDS", 0.05)
+    with MetricsView._locks.setdefault(hanging, threading.Lock()):
         assert get(authorization="Bearer s3cret").status_code == status
     assert get(authorization="Bearer s3cret").status_code == 200
 

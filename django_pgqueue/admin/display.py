@@ -27,7 +27,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..constants import WAITING_STATES, State
-from ..formatting import showable, spoken
+from ..formatting import clamp_for_display, format_duration
 from ..jobs.progress import progress_of
 from ..monitoring import history
 from ..monitoring.history import ObjectReference, SentencePart, Sentence
@@ -90,7 +90,7 @@ def format_timestamp(at: datetime) -> str:
     if timezone.is_naive(at):  # without USE_TZ
         at = at.replace(tzinfo=timezone.get_default_timezone())
     else:
-        at = timezone.localtime(showable(at))
+        at = timezone.localtime(clamp_for_display(at))
     return f"{at.replace(tzinfo=None).isoformat(sep=' ', timespec='milliseconds')} {at.tzname()}"
 
 
@@ -153,7 +153,7 @@ def job_link(row: Any) -> str:
 @admin.display(description=gettext_lazy("time"))
 def created_ago(row: Any) -> str:
     """Show how long ago the row was created, according to the database clock."""
-    return render_time(row.created_at, _("%(age)s ago") % {"age": spoken(row.clock - row.created_at)})
+    return render_time(row.created_at, _("%(age)s ago") % {"age": format_duration(row.clock - row.created_at)})
 
 
 @admin.display(description=gettext_lazy("task"))
@@ -211,7 +211,7 @@ def age(job: Any) -> str:
         since, phrase = job.finished_at, _("finished %(age)s ago")
     if since is None:
         return EMPTY_VALUE
-    return render_time(since, phrase % {"age": spoken(job.clock - since)})
+    return render_time(since, phrase % {"age": format_duration(job.clock - since)})
 
 
 @admin.display(description=gettext_lazy("attempts"))
@@ -230,9 +230,9 @@ def lease(job: Any) -> str:
         return EMPTY_VALUE
     remaining = job.lease_until - job.clock
     if remaining.total_seconds() >= 0:
-        return _("%(time)s left") % {"time": spoken(remaining)}
+        return _("%(time)s left") % {"time": format_duration(remaining)}
     return format_html(
-        '<span class="pgqueue-late">{}</span>', _("expired %(time)s ago") % {"time": spoken(remaining)}
+        '<span class="pgqueue-late">{}</span>', _("expired %(time)s ago") % {"time": format_duration(remaining)}
     )
 
 

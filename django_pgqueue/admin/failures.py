@@ -20,7 +20,7 @@ from django.utils.translation import gettext_lazy as _
 
 from ..constants import MAX_ID, FailureKind, parse_id
 from ..db.routing import queue_database
-from ..formatting import spoken
+from ..formatting import format_duration
 from ..models import Failure
 from ..monitoring.status import FailureGroup, fetch_failed_job_ids, fetch_failure_groups, format_failure_cause
 from . import actions, confirmation, display
@@ -279,7 +279,7 @@ def _build_group_row(request: HttpRequest, query_range: FailureQueryRange, group
     filters = {name: value for name, value in {**range_params, **group_params}.items() if value}
     return FailureGroupRow(
         group=group,
-        last_seen=display.render_time(group.at, gettext("%(age)s ago") % {"age": spoken(clock - group.at)}),
+        last_seen=display.render_time(group.at, gettext("%(age)s ago") % {"age": format_duration(clock - group.at)}),
         failed=failed,
         url=display.admin_url("failure_changelist", **filters),
         retry_url=display.admin_url("failure_retry", **range_params, **group_params, **{PRESERVED_FILTERS_PARAM: request.GET.urlencode()}),

@@ -23,7 +23,7 @@ from django.utils.translation import gettext_lazy, pgettext
 from ..constants import FINISHED_STATES, UNFINISHED_STATES, WAITING_STATES, State
 from ..db.routing import queue_database
 from ..db.sql import HOLDS_KEY
-from ..formatting import spoken
+from ..formatting import format_duration
 from ..models import Job
 from ..monitoring.explain import JobHistory, get_dependents, get_job_history
 from ..monitoring.history import MAX_HISTORY_ROWS, Attempt, AttemptStatus, fetch_annotated_job, format_timestamp
@@ -357,8 +357,8 @@ def _format_lane_label(attempt: Attempt, span: TimeSpan | None) -> str:
     params = {"generation": attempt.generation, "outcome": attempt.outcome.label}
     if span is None or attempt.claimed_at is None or span[0] == span[1]:
         return _("Generation %(generation)s: %(outcome)s") % params
-    params["time"] = spoken(span[1] - span[0])
+    params["time"] = format_duration(span[1] - span[0])
     if attempt.last_rejected_at and attempt.last_rejected_at > span[1]:
-        params["more"] = spoken(attempt.last_rejected_at - span[1])
+        params["more"] = format_duration(attempt.last_rejected_at - span[1])
         return _("Generation %(generation)s: %(outcome)s, %(time)s + %(more)s") % params
     return _("Generation %(generation)s: %(outcome)s, %(time)s") % params

@@ -14,7 +14,7 @@ from django.utils.translation import gettext_lazy
 
 from ..constants import BURST, LIMIT_CONCURRENCY, RATE_COUNT, RATE_PER, State
 from ..db.routing import queue_database
-from ..formatting import spoken
+from ..formatting import format_duration
 from ..models import LimitState
 from ..monitoring.status import MAX_COUNTED_PER_LIMIT, limit_status, format_limit_rule
 from ..operations.limits import change_limit
@@ -70,7 +70,7 @@ def set_by(limit: Any) -> str:
     """Show who last set or cleared the overrides, and when."""
     if limit.set_at is None:
         return display.EMPTY_VALUE
-    ago = _("%(age)s ago") % {"age": spoken(limit.clock - limit.set_at)}
+    ago = _("%(age)s ago") % {"age": format_duration(limit.clock - limit.set_at)}
     actor = limit.set_by if limit.has_overrides else _("cleared by %(name)s") % {"name": limit.set_by}
     return format_html("{} {}", actor, display.render_time(limit.set_at, ago))
 
@@ -79,7 +79,7 @@ def set_by(limit: Any) -> str:
 def next_token(limit: Any) -> str:
     """Show the time until the rate limit allows another job to start."""
     due = limit.status.next_token_in
-    return display.EMPTY_VALUE if due is None else _("in %(time)s") % {"time": spoken(due)}
+    return display.EMPTY_VALUE if due is None else _("in %(time)s") % {"time": format_duration(due)}
 
 
 class OverriddenFilter(ChoiceFilter):

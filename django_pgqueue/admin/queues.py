@@ -19,7 +19,7 @@ from django.utils.translation import gettext_lazy
 
 from ..constants import ALL_QUEUES, LIMIT_CONCURRENCY, State
 from ..db.routing import queue_database
-from ..formatting import showable, spoken
+from ..formatting import clamp_for_display, format_duration
 from ..models import Queue
 from ..models.querysets import IS_PAUSED
 from ..monitoring.status import MAX_COUNTED_BLOCKED_JOBS, MAX_COUNTED_JOBS, QueueStatus, format_capped_count, queue_status
@@ -49,9 +49,9 @@ def state(queue: Any) -> str:
         return format_html('{} <span class="pgqueue-quiet">{}</span>', badge, _("all queues are paused"))
     parts = [_("by %(name)s") % {"name": display.truncate(status.paused_by, 60)}] if status.paused_by else []
     if status.paused_at:
-        parts.append(_("%(age)s ago") % {"age": spoken(status.at - status.paused_at)})
+        parts.append(_("%(age)s ago") % {"age": format_duration(status.at - status.paused_at)})
     if status.resume_at:
-        parts.append(_("resumes in %(time)s") % {"time": spoken(status.resume_at - status.at)})
+        parts.append(_("resumes in %(time)s") % {"time": format_duration(status.resume_at - status.at)})
     return format_html('{} <span class="pgqueue-quiet">{}</span>', badge, ", ".join(parts))
 
 
@@ -92,7 +92,7 @@ def resume_queues(queue_admin: Any, request: HttpRequest, queryset: QuerySet[Any
 
 def queue_from_status(status: QueueStatus) -> Queue:
     """Build an unsaved `Queue` with `status` attached, because most queues have no database row."""
-    resume_at = status.resume_at and showable(status.resume_at)
+    resume_at = status.resume_at and clamp_for_display(status.resume_at)
     queue = Queue(name=status.name, resume_at=resume_at, concurrency=status.concurrency)
     queue.status = status  # type: ignore[attr-defined]
     return queue

@@ -11,7 +11,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..constants import Action, State, Verdict
-from ..formatting import spoken
+from ..formatting import format_duration
 from ..models import Rejection
 from . import display
 from .base import JobRecordAdmin
@@ -47,7 +47,7 @@ def fencing_token(rejection: Any) -> str:
 @admin.display(description=gettext_lazy("late by"))
 def late_by(rejection: Any) -> str:
     """Show how long after losing its lease the worker attempted the write."""
-    return display.EMPTY_VALUE if rejection.late_by is None else spoken(rejection.late_by)
+    return display.EMPTY_VALUE if rejection.late_by is None else format_duration(rejection.late_by)
 
 
 @admin.display(description=gettext_lazy("job state"))

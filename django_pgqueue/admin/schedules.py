@@ -22,8 +22,8 @@ from ..exceptions import InvalidPayload
 from ..models import Schedule
 from ..operations import disable_schedule, enable_schedule, run_schedule, schedule_status
 from ..operations.schedules import LISTED_OCCURRENCES, change_schedule, check_schedule, format_time
-from ..serialization import plain_arguments
-from ..tasks.schedules import parse
+from ..serialization import normalize_arguments
+from ..tasks.schedules import parse_schedule
 from . import confirmation, display
 from .base import ReadOnlyAdmin, HiddenInitialForm
 from .filters import ChoiceFilter
@@ -107,7 +107,7 @@ class ScheduleForm(HiddenInitialForm):
         ):
             raise ValidationError(_('Write the arguments as {"args": [], "kwargs": {"days": 30}}.'))
         try:
-            args, kwargs = plain_arguments(data.get("args", []), data.get("kwargs", {}))
+            args, kwargs = normalize_arguments(data.get("args", []), data.get("kwargs", {}))
         except InvalidPayload as error:
             raise ValidationError(str(error)) from None
         return {"args": args, "kwargs": kwargs}
@@ -346,7 +346,7 @@ def preview_rule(rule: str, time_zone: str) -> dict[str, Any]:
     The occurrences are based on the web server's clock.
     """
     try:
-        parsed_rule = parse(rule, time_zone.strip())
+        parsed_rule = parse_schedule(rule, time_zone.strip())
         occurrences = [
             format_time(occurrence, parsed_rule.zone)
             for occurrence in islice(parsed_rule.occurrences(datetime.now(UTC)), LISTED_OCCURRENCES)
@@ -359,7 +359,7 @@ def preview_rule(rule: str, time_zone: str) -> dict[str, Any]:
 def _normalize_rule(rule: str, time_zone: str) -> str:
     """Return the rule in its stored form, raising `ValidationError` if it cannot be parsed."""
     try:
-        return parse(rule, time_zone).text
+        return parse_schedule(rule, time_zone).text
     except ValueError as error:
         raise ValidationError(str(error)) from None
 

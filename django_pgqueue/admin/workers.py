@@ -18,7 +18,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from ..db.routing import queue_database
-from ..formatting import spoken
+from ..formatting import format_duration
 from ..models import Job, Worker
 from ..monitoring.history import LastArrayItem
 from ..monitoring.status import WorkerHealth, classify_worker_health
@@ -47,13 +47,13 @@ def _get_health(worker: Any) -> WorkerHealth:
 @admin.display(description=gettext_lazy("last seen"))
 def last_seen(worker: Any) -> str:
     """Show how long ago the worker last reported its status."""
-    return display.render_time(worker.seen_at, _("%(age)s ago") % {"age": spoken(worker.unseen_for)})
+    return display.render_time(worker.seen_at, _("%(age)s ago") % {"age": format_duration(worker.unseen_for)})
 
 
 @admin.display(description=gettext_lazy("uptime"))
 def uptime(worker: Any) -> str:
     """Show how long the worker had been running when it was last seen."""
-    return spoken(worker.seen_at - worker.started_at)
+    return format_duration(worker.seen_at - worker.started_at)
 
 
 @admin.display(description=gettext_lazy("queues"))

@@ -16,7 +16,7 @@ import psycopg
 from django.db import DatabaseError
 from django.db.utils import Error, InterfaceError, NotSupportedError, OperationalError
 
-from ..log import about, logger, one_line
+from ..log import log_extra, logger, escape_unprintable
 from .driver import is_outdated
 
 T = TypeVar("T")
@@ -53,7 +53,7 @@ MAX_LINE_CHARS = 300
 def first_line(error: BaseException) -> str:
     """Return the first line of an exception's message, escaped for the log. Never raises."""
     try:
-        return one_line(str(error).strip().partition("\n")[0][:MAX_LINE_CHARS])
+        return escape_unprintable(str(error).strip().partition("\n")[0][:MAX_LINE_CHARS])
     except BaseException:  # A job's exception can define any __str__().
         return "<could not be rendered>"
 
@@ -186,7 +186,7 @@ class Refusals(Generic[Mark]):
                 f"{self._what}: the database refuses it (%s). The others go on, and it is tried again now and then",
                 job_id,
                 first_line(error),
-                extra={**about("row_update_failed"), "job_id": job_id},
+                extra={**log_extra("row_update_failed"), "job_id": job_id},
             )
         pause = (
             max(min(known[1] * 2, LONGEST_PAUSE_SECONDS), self._first_pause) if known else self._first_pause

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from django.apps import apps
 from django.db import DatabaseError
 
-from ..conf import has_own_migrations
+from ..conf import uses_bundled_migrations
 from .connections import server_encoding
 from .errors import is_outage
 from .sql import fetch_all
@@ -127,7 +127,7 @@ APPLIED = "SELECT name FROM django_migrations WHERE app = 'django_pgqueue'"
 
 def _applied(using: str) -> set[str]:
     """Return the names of the applied migrations; none if nobody, or not this role, can tell."""
-    if not has_own_migrations():
+    if not uses_bundled_migrations():
         return set()
     try:
         return {row[0] for row in fetch_all(APPLIED, None, using)}

@@ -21,7 +21,7 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
-from ..log import about, logger
+from ..log import log_extra, logger
 from .driver import Raw, install_pool_check, make_new_in_pool, note_new, renew_outdated
 
 SHORTEST_SILENCE = timedelta(seconds=10)
@@ -293,7 +293,7 @@ def end_predecessor(connection: BaseDatabaseWrapper, pid: int, *, patience: floa
             ).fetchone()
     except psycopg.errors.InsufficientPrivilege as error:
         logger.info(
-            "The session before this one could not be ended: %s", error, extra=about("stale_connection")
+            "The session before this one could not be ended: %s", error, extra=log_extra("stale_connection")
         )
         return
     if row is not None and row[0] == "waits":
@@ -302,7 +302,7 @@ def end_predecessor(connection: BaseDatabaseWrapper, pid: int, *, patience: floa
         logger.warning(
             "The server process %s, of a session that was lost, does not end; it may still hold rows",
             pid,
-            extra=about("stale_connection"),
+            extra=log_extra("stale_connection"),
         )
 
 

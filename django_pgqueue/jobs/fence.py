@@ -41,7 +41,7 @@ from ..db.connections import (
 from ..db.errors import first_line, is_conflict, is_unavailable, retry_conflicts, sqlstate
 from ..db.sessions import end_predecessor
 from ..exceptions import CrossDatabaseWrite, JobCancelled, JobTimeout, LeaseLost, Snooze
-from ..log import about, logger
+from ..log import log_extra, logger
 from ..models import Event
 from ..serialization import encode_result
 from .lease import Holding, Key, Lease, uptime
@@ -491,7 +491,7 @@ def retry_while_unavailable(holding: Holding, operation: Callable[[], T]) -> T:
                 logger.warning(
                     "Job %s (%s) is waiting for the database: %s",
                     *(holding.lease.job_id, holding.lease.task, first_line(error)),
-                    extra=about("job_waiting_for_database", holding.lease),
+                    extra=log_extra("job_waiting_for_database", holding.lease),
                 )
             _wait_before_retry(holding, error)
 

@@ -20,7 +20,7 @@ from ..constants import WAITING_STATES, Action, EventKind, State, Verdict
 from ..db.connections import wait_for_no_lock
 from ..db.errors import first_line, is_locked, is_outage
 from ..db.sql import CLAIMS, claimed_at, rows_of
-from ..log import about, logger
+from ..log import log_extra, logger
 from ..models import Event, Job
 from ..serialization import ErrorText
 from .lease import Key, columns
@@ -232,7 +232,7 @@ def end_singly(
                 "Job %s (%s): something of its end could not be stored: %s",
                 *(item.lease.job_id, item.lease.task, first_line(first)),
                 exc_info=first,
-                extra=about("result_not_saved", item.lease),
+                extra=log_extra("result_not_saved", item.lease),
             )
     return accepted
 

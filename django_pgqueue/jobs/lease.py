@@ -21,7 +21,7 @@ from django.utils import timezone
 from ..constants import Fencing
 from ..db.connections import is_at_work
 from ..db.sessions import Sessions
-from ..log import about, logger
+from ..log import log_extra, logger
 from ..retry import RetryPolicy
 from ..serialization import decode_payload
 
@@ -370,7 +370,7 @@ class Holding:
         logger.warning(
             "Job %s (%s): the reply to its own commit has not come for %.0f s; cutting its session",
             *(lease.job_id, lease.task, STUCK_SECONDS),
-            extra=about("commit_stuck", lease),
+            extra=log_extra("commit_stuck", lease),
         )
         self.cut_sessions()
 

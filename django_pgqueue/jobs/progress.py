@@ -13,7 +13,7 @@ from django.db import connections
 
 from ..db.sql import CLAIMS, claimed_at, rows_of
 from ..models import Job
-from ..serialization import storable
+from ..serialization import sanitize_text
 from .claim import OWNED
 from .lease import Key, Lease, columns
 
@@ -89,5 +89,5 @@ def column(lease: Lease, progress: Progress) -> dict[str, Any]:
     return {
         "generation": lease.generation,
         "fraction": progress.fraction,
-        "note": storable(progress.note, MAX_NOTE),
+        "note": sanitize_text(progress.note, MAX_NOTE),
     }

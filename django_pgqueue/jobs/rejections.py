@@ -18,10 +18,10 @@ from ..constants import WAITING_STATES, Action, FailureKind, State, Verdict
 from ..db.connections import apart, patience
 from ..db.errors import first_line, is_outage
 from ..db.sql import CLAIMED, claimed_at
-from ..log import about, logger
+from ..log import log_extra, logger
 from ..models import Rejection
 from ..models.querysets import FromEpochMicroseconds
-from ..signals import completion_rejected, tell
+from ..signals import completion_rejected, send_signal
 from .lease import Key, Lease, columns
 
 
@@ -210,7 +210,7 @@ def record(refused: Sequence[RejectedWrite], *, using: str, wait: bool = True) -
             "Rejected writes could not be recorded (%s); the jobs are not affected",
             first_line(error),
             exc_info=True,
-            extra=about("rejection_not_saved"),
+            extra=log_extra("rejection_not_saved"),
         )
     RECORDED.add(Counter((str(item.action), str(item.verdict)) for item in refused))
     for item in refused:
@@ -223,9 +223,9 @@ def _tell(item: RejectedWrite) -> None:
     logger.warning(
         "Job %(job_id)s (%(task)s): %(action)s by generation %(generation)s was refused (%(verdict)s; %(why)s)",
         {**facts, "task": item.lease.task, "why": _why(item)},
-        extra=about("rejected", item.lease),
+        extra=log_extra("rejected", item.lease),
     )
-    tell(completion_rejected, Rejection, **facts)
+    send_signal(completion_rejected, Rejection, **facts)
 
 
 def _why(item: RejectedWrite) -> str:

@@ -14,11 +14,11 @@ from typing import Any
 
 from ..compat import Task, TaskResult, TaskResultStatus, task_enqueued, task_finished, task_started
 from ..constants import EventKind, FailureKind, State
-from ..log import about, is_written, jobs_logger, logger
+from ..log import log_extra, would_be_logged, jobs_logger, logger
 from ..models import Job
 from ..serialization import get_loggable_exception
-from ..signals import has_receivers, is_heard, job_failed, tell
-from ..tasks.registry import imported_task_at, task_at
+from ..signals import has_receivers, should_send_signal, job_failed, send_signal
+from ..tasks.registry import find_imported_task, find_task_or_none
 from .lease import Lease
 from .outcomes import Ending, Settled, Spent
 from .results import JobError, result_of, result_of_lease, sender_of
@@ -26,9 +26,9 @@ from .results import JobError, result_of, result_of_lease, sender_of
 
 def tell_enqueued(sender: type, results: Iterable[TaskResult]) -> None:
     """Tell of new jobs; their results are read only if somebody hears it."""
-    if is_heard(task_enqueued, logging.DEBUG):
+    if should_send_signal(task_enqueued, logging.DEBUG):
         for result in results:
-            tell(task_enqueued, sender, task_result=result)
+            send_signal(task_enqueued, sender, task_result=result)
 
 
 def is_start_received() -> bool:
@@ -38,14 +38,14 @@ def is_start_received() -> bool:
 
 def is_start_heard() -> bool:
     """Return whether `task_started` would reach a receiver or a log handler."""
-    return is_heard(task_started, logging.INFO)
+    return should_send_signal(task_started, logging.INFO)
 
 
 def tell_started(lease: Lease, task: Task) -> None:
     """Send `task_started` for an attempt."""
     if is_start_heard():
         result = result_of_lease(lease, status=TaskResultStatus.RUNNING, task=task)
-        tell(task_started, sender_of(lease.backend), task_result=result)
+        send_signal(task_started, sender_of(lease.backend), task_result=result)
 
 
 def is_end_heard(state: str | None) -> bool:
@@ -55,9 +55,9 @@ def is_end_heard(state: str | None) -> bool:
 
 def _needs_task_finished(state: str | None) -> bool:
     if state == State.DONE:
-        return is_heard(task_finished, logging.INFO)
+        return should_send_signal(task_finished, logging.INFO)
     if state == State.FAILED:
-        return is_heard(task_finished, logging.ERROR)
+        return should_send_signal(task_finished, logging.ERROR)
     # Django has no cancelled status and would log an error, so only the project's receivers count.
     return state == State.CANCELLED and has_receivers(task_finished)
 
@@ -72,9 +72,9 @@ def tell_settled(settled: Settled) -> None:
             if error is not None:
                 raise error
         except BaseException:  # django.tasks sends its signal where sys.exc_info() is the job's exception
-            tell(task_finished, sender, task_result=result)
+            send_signal(task_finished, sender, task_result=result)
         else:
-            tell(task_finished, sender, task_result=result)
+            send_signal(task_finished, sender, task_result=result)
         if settled.state == State.FAILED:
             _tell_failed(lease, settled.ending.kind)
     except BaseException:  # whatever a task's module or its backend's settings do: the worker goes on
@@ -92,7 +92,7 @@ def tell_spent(spent: Spent, *, using: str) -> None:
         if job is not None:
             # Importing the task may be what killed its worker, and Django's log record needs only the path.
             result = result_of(job, job.failures.order_by("pk"), import_task=has_receivers(task_finished))
-            tell(task_finished, sender_of(spent.backend), task_result=result)
+            send_signal(task_finished, sender_of(spent.backend), task_result=result)
     except BaseException:  # a row that cannot be read, a module that raises: upkeep goes on
         _log_untold(spent)
 
@@ -109,7 +109,7 @@ def _result(settled: Settled) -> TaskResult:
         else [],
         finished_at=settled.finished_at,
         # One that has held up its thread or ended its process may do so by its import.
-        task=(imported_task_at if ending.kind in (FailureKind.TIMEOUT, FailureKind.CRASHED) else task_at)(
+        task=(find_imported_task if ending.kind in (FailureKind.TIMEOUT, FailureKind.CRASHED) else find_task_or_none)(
             ending.lease.task
         ),
     )
@@ -122,14 +122,14 @@ def _tell_failed(job: Lease | Spent, kind: FailureKind | None) -> None:
         "task": job.task,
         "queue": job.queue,
     }
-    tell(job_failed, Job, **named, kind=kind)
+    send_signal(job_failed, Job, **named, kind=kind)
 
 
 def _log_untold(job: Lease | Spent) -> None:
     logger.exception(
         "Job %s (%s): receivers of signals could not be told of its end",
         *(job.job_id, job.task),
-        extra=about("signal_send_failed", job),
+        extra=log_extra("signal_send_failed", job),
     )
 
 
@@ -142,7 +142,7 @@ def has_line(settled: Settled) -> bool:
 
 def is_done_written() -> bool:
     """Return whether anybody reads the lines of jobs that are done."""
-    return is_written(jobs_logger.logger, logging.INFO)
+    return would_be_logged(jobs_logger.logger, logging.INFO)
 
 
 def tell_end(settled: Settled) -> None:
@@ -208,7 +208,7 @@ def tell_expired(job: Lease | Spent) -> None:
     logger.info(
         "Job %s (%s): cancelled, for it had not begun before it expired",
         *(job.job_id, job.task),
-        extra=about("expired", job),
+        extra=log_extra("expired", job),
     )
 
 
@@ -217,7 +217,7 @@ def tell_doomed(job: Spent) -> None:
     logger.warning(
         "Job %s (%s): cancelled, for a job that it needs has failed, or was cancelled or deleted",
         *(job.job_id, job.task),
-        extra=about("prerequisite_failed", job),
+        extra=log_extra("prerequisite_failed", job),
     )
 
 
@@ -234,7 +234,7 @@ def _summarize_error(ending: Ending) -> str:
 
 def _facts(event: str, job: Lease | Spent, seconds: float, kind: FailureKind | None = None) -> dict[str, Any]:
     """Return the fields of a line: `duration` is the seconds for which the attempt ran."""
-    facts = about(event, job)
+    facts = log_extra(event, job)
     facts["attempt"] = job.attempt
     facts["duration"] = round(seconds, 6)
     if kind is not None:

@@ -39,10 +39,10 @@ from ..constants import FINISHED_STATES, State, parse_id
 from ..db.connections import in_test_transaction
 from ..db.routing import queue_database
 from ..models import Failure, Job
-from ..serialization import arguments_in, readable, shown, times_in
-from ..tasks.arguments import KeyRule, key_of
-from ..tasks.base import PgTask, carried_in
-from ..tasks.registry import import_named, imported_task_at, task_at
+from ..serialization import get_payload_arguments, load_json_lenient, freeze_headers, get_payload_timing
+from ..tasks.arguments import KeyRule, build_key
+from ..tasks.base import PgTask, decode_overrides
+from ..tasks.registry import import_allowed_path, find_imported_task, find_task_or_none
 from .lease import Lease
 from .progress import Progress, progress_of
 
@@ -89,7 +89,7 @@ class JobResult(TaskResult, Generic[R_co]):
     @property
     def headers(self) -> Mapping[str, Any]:
         """What `using(headers=…)` gave the job, read-only; empty if nothing."""
-        return shown(getattr(self.task, "headers", None))
+        return freeze_headers(getattr(self.task, "headers", None))
 
     @async_unsafe("In async code write `await result.acancel()`, not `result.cancel()`.")
     def cancel(self, *, force: bool = False, by: str = "") -> OperationResult:
@@ -173,7 +173,7 @@ class JobError(TaskError):
     @property
     def exception_class(self) -> type[BaseException]:
         """The class. Raises ImportError, naming TASK_MODULES, for one of a module that is not imported here."""
-        found = import_named(self.exception_class_path)
+        found = import_allowed_path(self.exception_class_path)
         if not (isinstance(found, type) and issubclass(found, BaseException)):
             raise ValueError(f"{self.exception_class_path!r} does not reference a valid exception.")
         return found
@@ -201,7 +201,7 @@ def result_of(
 
     A state that a newer version wrote counts as not finished. See `task_of()` for `import_task`.
     """
-    args, kwargs = arguments_in(job.payload)
+    args, kwargs = get_payload_arguments(job.payload)
     return make_result(
         task_of(job, import_task=import_task),
         job.pk,
@@ -227,15 +227,15 @@ def result_of(
 
 def result_of_lease(lease: Lease, *, task: Task | None = None, **more: Any) -> TaskResult:
     """Return a leased job as a TaskResult without asking the database; `more` is as for `make_result`."""
-    payload = readable(lease.payload)
-    args, kwargs = arguments_in(payload)
+    payload = load_json_lenient(lease.payload)
+    args, kwargs = get_payload_arguments(payload)
     changes = {
         "priority": lease.priority,
         "queue_name": lease.queue,
         "backend": lease.backend,
-        "headers": None if lease.headers is None else readable(lease.headers),
-        **(times_in(payload) or {}),
-        **carried_in(payload),
+        "headers": None if lease.headers is None else load_json_lenient(lease.headers),
+        **(get_payload_timing(payload) or {}),
+        **decode_overrides(payload),
     }
     return make_result(
         unchecked(task, **changes) if task else unchecked(None, func=_lost_function(lease.task), **changes),
@@ -256,7 +256,7 @@ def task_of(job: Job, *, import_task: bool = True) -> Task:
     The task has a placeholder function if it no longer exists, or if `import_task` is false and its module has
     not been imported.
     """
-    task = task_at(job.task) if import_task else imported_task_at(job.task)
+    task = find_task_or_none(job.task) if import_task else find_imported_task(job.task)
     # Without a time in its payload only plain SQL has scheduled a job; later the row's time is that of a retry.
     at = job.run_after if job.state == State.SCHEDULED and not job.generation else None
     changes: dict[str, Any] = {
@@ -266,8 +266,8 @@ def task_of(job: Job, *, import_task: bool = True) -> Task:
         "unique_key": _key_rule(job, task),
         "unique_until": "start" if job.unique_until_start else "end",
         "headers": job.headers,
-        **(times_in(job.payload) or {"run_after": at, "run_in": None}),
-        **carried_in(job.payload),
+        **(get_payload_timing(job.payload) or {"run_after": at, "run_in": None}),
+        **decode_overrides(job.payload),
     }
     if not isinstance(task, PgTask) or job.max_attempts != (task.max_attempts or _attempts(job.backend)):
         changes["max_attempts"] = job.max_attempts
@@ -281,7 +281,7 @@ def _key_rule(job: Job, task: Task | None) -> KeyRule | None:
     """
     if isinstance(task, PgTask) and isinstance(task.unique_key, str):
         with suppress(InvalidTask):
-            if key_of(task.unique_key, task, *arguments_in(job.payload)) == job.unique_key:
+            if build_key(task.unique_key, task, *get_payload_arguments(job.payload)) == job.unique_key:
                 return task.unique_key
     return job.unique_key
 

@@ -20,7 +20,7 @@ from ..conf import ALL_QUEUES, Options, backend_aliases, raw_options, read_optio
 from ..constants import FINISHED_STATES, State
 from ..db.connections import patience
 from ..db.errors import Refusals, first_line, in_parts, is_locked, is_outage
-from ..log import about, logger
+from ..log import log_extra, logger
 from ..models import Event, Job, Rejection
 
 PAGE = 2000
@@ -202,7 +202,7 @@ class Prune:
                 " db_constraint=False, or the database's own ON DELETE SET NULL",
                 name,
                 first_line(error),
-                extra=about("prune_blocked"),
+                extra=log_extra("prune_blocked"),
             )
         self.spared = found
 

@@ -33,8 +33,8 @@ from ..checks import check_queue
 from ..constants import MAX_QUEUE_NAME, Bound
 from ..db.errors import first_line, sqlstate
 from ..db.routing import queue_database
-from ..formatting import showable
-from ..serialization import storable
+from ..formatting import clamp_for_display
+from ..serialization import sanitize_text
 from ..worker.options import Address
 
 USAGE_EXIT_CODE = 2
@@ -184,7 +184,7 @@ def is_storable(text: str) -> bool:
 
     Command-line arguments that are not valid UTF-8 contain lone surrogates, which PostgreSQL rejects.
     """
-    return storable(text, len(text)) == text
+    return sanitize_text(text, len(text)) == text
 
 
 def parse_queue_names(option: str, text: str) -> list[str] | None:
@@ -321,5 +321,5 @@ def _encode_time(value: Any) -> Any:
 
 def format_datetime(value: datetime) -> str:
     """Format a datetime in the current time zone."""
-    clamped = showable(value)
+    clamped = clamp_for_display(value)
     return f"{timezone.localtime(clamped) if timezone.is_aware(clamped) else clamped:%Y-%m-%d %H:%M:%S}"

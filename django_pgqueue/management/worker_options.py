@@ -10,7 +10,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandParser
 
 from .. import constants
-from ..conf import Options, backend_aliases, queues_of, raw_options, read_options
+from ..conf import Options, backend_aliases, get_backend_queues, raw_options, read_options
 from ..db.routing import queue_database
 from ..worker.options import Address, PoolKind, WorkerSettings, generate_worker_id
 from ..worker.pools.spawn import memory
@@ -165,7 +165,7 @@ def get_unknown_queues(settings: WorkerSettings) -> list[str]:
 
     This is not an error, because a worker may be emptying a queue that was removed from the setting.
     """
-    configured = queues_of(settings.backend)
+    configured = get_backend_queues(settings.backend)
     return [name for name in settings.queues or () if configured and name not in configured]
 
 
@@ -268,8 +268,8 @@ def _get_other_backends_queues(backend: str, using: str) -> set[str]:
     other_queues: set[str] = set()
     for alias in backend_aliases():
         if alias != backend and queue_database(_read_backend_options(alias).database) == using:
-            other_queues |= queues_of(alias)
-    return other_queues - queues_of(backend)
+            other_queues |= get_backend_queues(alias)
+    return other_queues - get_backend_queues(backend)
 
 
 def _parse_worker_name(value: str | None) -> str | None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import models
 
-from ..serialization import readable
+from ..serialization import load_json_lenient
 
 if TYPE_CHECKING:  # Field is generic only in django-stubs.
     Field = models.Field[list[Any], list[Any]]
@@ -61,7 +61,7 @@ class ReadableJSONField(models.JSONField):
         """Decode the column's JSON text."""
         if isinstance(value, str):
             with suppress(JSONDecodeError):
-                return readable(value)
+                return load_json_lenient(value)
         return value
 
     def deconstruct(self) -> Any:

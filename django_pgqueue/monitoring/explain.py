@@ -16,7 +16,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from ..constants import ALL_QUEUES, UNFINISHED_STATES, WAITING_STATES, Action, EventKind, FailureKind, State
-from ..formatting import spoken
+from ..formatting import format_duration
 from ..models import Job, Prerequisite, Queue
 from ..models.querysets import IS_PAUSED
 from .history import (
@@ -131,7 +131,7 @@ def _describe_state(records: JobRecords, using: str) -> Iterator[Sentence]:
         case State.RUNNING:
             yield from _describe_running_job(records)
         case State.DONE if job.finished_at and job.last_attempted_at:
-            duration = spoken(job.finished_at - job.last_attempted_at)
+            duration = format_duration(job.finished_at - job.last_attempted_at)
             yield _make_sentence(_("Done at {at}, {time} after its claim."), at=job.finished_at, time=duration)
         case State.FAILED:
             yield _describe_failed_job(records)
@@ -152,7 +152,7 @@ def _describe_waiting_job(records: JobRecords, using: str) -> Iterator[Sentence]
         yield _make_sentence(
             _("Waits for its time: {at}, in {time}."),
             at=job.run_after,
-            time=spoken(job.run_after - job.clock),
+            time=format_duration(job.run_after - job.clock),
         )
     elif job.state == State.SCHEDULED:
         yield _make_sentence(_("Was due at {at}: any worker makes it ready."), at=job.run_after)
@@ -246,7 +246,7 @@ def _describe_blocking_limit(key: str, using: str) -> Sentence:
         return _make_sentence(template, active=active, concurrency=str(limit.concurrency), limit=reference)
     if limit.next_token_in is not None:
         template = _("blocked: the next token of limit {limit} in {time}")
-        return _make_sentence(template, limit=reference, time=spoken(limit.next_token_in))
+        return _make_sentence(template, limit=reference, time=format_duration(limit.next_token_in))
     return _make_sentence(_("blocked: limit {limit} has room, which goes to the best of its jobs"), limit=reference)
 
 
@@ -445,7 +445,7 @@ def _describe_rejection(rejection: AttemptRejection, attempt: Attempt) -> Senten
     if attempt.ended_at is None:
         later = Sentence(template=_("at {at}"), parts={"at": rejection.created_at})
     else:
-        later = _("%(time)s later") % {"time": spoken(rejection.created_at - attempt.ended_at)}
+        later = _("%(time)s later") % {"time": format_duration(rejection.created_at - attempt.ended_at)}
     return Sentence(template=template, parts={"worker": attempt.worker or _("its worker"), "later": later})
 
 

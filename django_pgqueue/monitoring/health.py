@@ -12,7 +12,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, gettext_noop, ngettext
 
 from ..constants import FailureKind
-from ..formatting import spoken
+from ..formatting import format_duration
 from .stats import RecentStats
 from .status import FailureGroup, WorkerHealth, QueueStatus, WorkerStatus, format_capped_count
 
@@ -77,9 +77,9 @@ def classify_queue_health(
     ):
         return QueueHealth.STUCK, _(
             "the oldest job has been due for %(time)s, and none was claimed lately"
-        ) % {"time": spoken(due_age)}
+        ) % {"time": format_duration(due_age)}
     if due and due_age > thresholds.behind_after:
-        return QueueHealth.BEHIND, _("the oldest job has been due for %(time)s") % {"time": spoken(due_age)}
+        return QueueHealth.BEHIND, _("the oldest job has been due for %(time)s") % {"time": format_duration(due_age)}
     if due or queue.running:
         return QueueHealth.BUSY, _("%(due)s due, %(running)s running") % {
             "due": format_capped_count(due),
@@ -110,9 +110,9 @@ def _describe_pause(queue: QueueStatus, wildcard_status: QueueStatus | None) -> 
         paused_queue, parts = wildcard_status or queue, [_("every queue is paused")]
     parts.append(_("by %(who)s") % {"who": paused_queue.paused_by} if paused_queue.paused_by else _("by an operator"))
     if paused_queue.paused_at is not None:
-        parts.append(_("%(time)s ago") % {"time": spoken(queue.at - paused_queue.paused_at)})
+        parts.append(_("%(time)s ago") % {"time": format_duration(queue.at - paused_queue.paused_at)})
     if paused_queue.resume_at is not None:
-        parts.append(_("for another %(time)s") % {"time": spoken(paused_queue.resume_at - queue.at)})
+        parts.append(_("for another %(time)s") % {"time": format_duration(paused_queue.resume_at - queue.at)})
     return ", ".join(parts)
 
 
@@ -128,7 +128,7 @@ def _describe_unserved_queue(due: int, due_age: timedelta, workers: Sequence[Wor
         "%(reason)s; %(count)s jobs are due, the oldest for %(time)s",
         due,
     )
-    return text % {"reason": reason, "count": format_capped_count(due), "time": spoken(due_age)}
+    return text % {"reason": reason, "count": format_capped_count(due), "time": format_duration(due_age)}
 
 
 def _describe_expired_leases(queue: QueueStatus) -> str:
@@ -137,7 +137,7 @@ def _describe_expired_leases(queue: QueueStatus) -> str:
         "the leases of %(count)s jobs have expired, the first %(time)s ago, and nobody has taken them over",
         queue.expired,
     )
-    return text % {"count": format_capped_count(queue.expired), "time": spoken(queue.expired_for or timedelta(0))}
+    return text % {"count": format_capped_count(queue.expired), "time": format_duration(queue.expired_for or timedelta(0))}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -185,7 +185,7 @@ class Rerun:
         return (
             reason
             if self.late_by is None
-            else _("%(what)s %(time)s later") % {"what": reason, "time": spoken(self.late_by)}
+            else _("%(what)s %(time)s later") % {"what": reason, "time": format_duration(self.late_by)}
         )
 
 
@@ -384,7 +384,7 @@ def find_worker_problems(workers: Sequence[WorkerStatus], at: datetime, *, has_o
             severity=Severity.WARNING,
             kind=DEAD_WORKER,
             subject=dead[0].id,
-            text=text % {"count": len(dead), "time": spoken(at - dead[0].seen_at), "names": names},
+            text=text % {"count": len(dead), "time": format_duration(at - dead[0].seen_at), "names": names},
             hint=hint,
         )
 
@@ -396,7 +396,7 @@ def find_snapshot_problems(snapshot: OldestSnapshot, at: datetime, thresholds: T
         age = _("%(count)s transactions") % {"count": snapshot.transactions}
     else:
         is_old = at - snapshot.since > thresholds.snapshot_after
-        age = spoken(at - snapshot.since)
+        age = format_duration(at - snapshot.since)
     if is_old:
         text = _(
             "The %(holder)s %(name)s has kept old rows from being removed for %(time)s: claims take longer"

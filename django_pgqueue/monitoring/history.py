@@ -25,7 +25,7 @@ from ..constants import (
     State,
     Verdict,
 )
-from ..formatting import showable, spoken
+from ..formatting import clamp_for_display, format_duration
 from ..models import Event, Failure, Job, Prerequisite, Queue, Rejection
 from ..models.fields import TextArrayField
 from ..models.querysets import IS_PAUSED
@@ -149,7 +149,7 @@ def format_sentence_part(part: SentencePart) -> str:
 
 def format_timestamp(at: datetime) -> str:
     """Format a datetime in the current time zone, including the zone's abbreviation."""
-    at = showable(at)
+    at = clamp_for_display(at)
     return f"{timezone.localtime(at) if timezone.is_aware(at) else at:%Y-%m-%d %H:%M:%S %Z}".rstrip()
 
 
@@ -425,7 +425,7 @@ def _build_enqueue_entry(job: Any) -> HistoryEntry:
         at=job.enqueued_at,
         category="plain",
         title=_("Enqueued"),
-        detail=_("to run %(delay)s later") % {"delay": spoken(delay)} if is_delayed else "",
+        detail=_("to run %(delay)s later") % {"delay": format_duration(delay)} if is_delayed else "",
     )
 
 
@@ -464,7 +464,7 @@ def _build_rejection_entry(rejection: Rejection) -> HistoryEntry:
     elif rejection.current_generation is not None:
         detail.append(_("the job was at generation %(current)s") % {"current": rejection.current_generation})
     if rejection.late_by is not None:
-        detail.append(_("%(time)s too late") % {"time": spoken(rejection.late_by)})
+        detail.append(_("%(time)s too late") % {"time": format_duration(rejection.late_by)})
     return HistoryEntry(
         at=rejection.created_at,
         category="rejected",

@@ -14,7 +14,7 @@ from ..compat import InvalidTask, Task
 from ..constants import FailureKind
 from ..db.errors import first_line
 from ..exceptions import INTERRUPTIONS, JobTimeout, LeaseLost
-from ..log import about, logger
+from ..log import log_extra, logger
 from ..serialization import decode_headers
 from ..tasks.base import PgTask
 from ..tasks.workflows import Workflow
@@ -160,7 +160,7 @@ class OpenTelemetryTracer:
                 logger.warning(
                     "Spans are missing, for OpenTelemetry raised %s: %s; jobs go on, and this is said once",
                     *(type(error).__name__, first_line(error)),
-                    extra=about("tracing_failed"),
+                    extra=log_extra("tracing_failed"),
                 )
 
 

@@ -21,7 +21,7 @@ from ..db.connections import patience
 from ..db.errors import first_line, is_locked, is_outage
 from ..jobs.lease import Lease
 from ..jobs.outcomes import Ending, Settled, Spent
-from ..log import about, logger
+from ..log import log_extra, logger
 
 # The number of (queue, task) pairs that a worker counts separately. Further pairs share OVERFLOW_KEY.
 MAX_COUNTER_KEYS = 1_000
@@ -338,7 +338,7 @@ class StatsFlusher:
             logger.warning(
                 "The worker's numbers cannot be written: %s",
                 first_line(error),
-                extra=about("stats_write_failed"),
+                extra=log_extra("stats_write_failed"),
             )
 
 

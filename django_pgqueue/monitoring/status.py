@@ -179,7 +179,7 @@ def queue_status(names: Sequence[str] | None = None, /, *, using: str | None = N
 
 def configured_queues() -> set[str]:
     """Return the names of the queues in TASKS."""
-    return {name for alias in conf.backend_aliases() for name in conf.queues_of(alias)}
+    return {name for alias in conf.backend_aliases() for name in conf.get_backend_queues(alias)}
 
 
 def format_capped_count(count: int, cap: int = MAX_COUNTED_JOBS) -> str:

@@ -24,7 +24,7 @@ from django.db.models import ProtectedError, QuerySet, RestrictedError
 
 from .. import conf
 from ..constants import ALL_QUEUES, PRIORITY, State
-from ..log import about, logger
+from ..log import log_extra, logger
 from ..models import Event, Job, Prerequisite, Rejection
 from ..policies.workflows import follow_after_commit
 from .base import (
@@ -201,7 +201,7 @@ def _deleted(ids: Sequence[int], by: str, using: str) -> Iterator[OperationResul
         count += sum(reply.accepted for reply in replies.values())
         yield from replies.values()
     if count:  # no event is left that could say so
-        logger.info("%s jobs deleted by %s", count, by or "?", extra=about("jobs_deleted"))
+        logger.info("%s jobs deleted by %s", count, by or "?", extra=log_extra("jobs_deleted"))
 
 
 def _in_batches(ids: Sequence[int], using: str) -> Iterator[Mapping[int, OperationResult]]:
@@ -289,7 +289,7 @@ def _check_queue(queue: str) -> None:
     check_name(queue)
     if queue == ALL_QUEUES:
         raise ValueError("* is every queue: name the one that the jobs shall wait in")
-    listed = [conf.queues_of(alias) for alias in conf.backend_aliases()]
+    listed = [conf.get_backend_queues(alias) for alias in conf.backend_aliases()]
     if listed and not any(not names or queue in names for names in listed):
         known = ", ".join(sorted(set().union(*listed)))
         raise ValueError(f"queue {queue!r} is not in QUEUES of TASKS, which has {known}: add it there")

@@ -14,7 +14,7 @@ from ..constants import BURST, LIMIT_CONCURRENCY, MAX_ACTOR, MAX_LIMIT_KEY, Stat
 from ..db.notify import hint_after_commit
 from ..db.routing import queue_database
 from ..models import LimitState
-from ..serialization import storable
+from ..serialization import sanitize_text
 from ..tasks.limits import Rate
 
 
@@ -68,7 +68,7 @@ def clear_limit(key: str, /, *, by: str = "", using: str | None = None) -> bool:
 def change_limit(key: str, changes: dict[str, Any], *, by: str, using: str | None = None) -> None:
     """Write an operator's columns, only these: workers write the others meanwhile. Then let workers look at the key."""
     using = queue_database(using)
-    who = storable(str(by)[:MAX_ACTOR], MAX_ACTOR)
+    who = sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
     LimitState.objects.using(using).update_or_create(
         key=key,
         defaults={**changes, "set_by": who, "set_at": Now()},
@@ -81,7 +81,7 @@ def change_limit(key: str, changes: dict[str, Any], *, by: str, using: str | Non
 def _check_key(key: object) -> None:
     if not isinstance(key, str) or not key:
         raise TypeError(f"a limit is named by its key, a non-empty str, not by {key!r:.100}")
-    if len(key) > MAX_LIMIT_KEY or storable(key, MAX_LIMIT_KEY) != key:
+    if len(key) > MAX_LIMIT_KEY or sanitize_text(key, MAX_LIMIT_KEY) != key:
         raise ValueError(
             f"a limit's key has at most {MAX_LIMIT_KEY} storable characters, unlike {key[:60]!r}…"
         )

@@ -17,7 +17,7 @@ from ..db.notify import hint_retold
 from ..db.routing import queue_database
 from ..models import Queue
 from ..monitoring.status import QueueStatus, queue_status
-from ..serialization import storable
+from ..serialization import sanitize_text
 from .base import time_given
 
 
@@ -41,7 +41,7 @@ def pause_queue(
     """
     end = None if until is None else time_given(until, name="until")
     resume_at = Now() + Value(end, DurationField()) if isinstance(end, timedelta) else end
-    who = storable(str(by)[:MAX_ACTOR], MAX_ACTOR)
+    who = sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
     return _tell(queue, using, paused_at=Now(), resume_at=resume_at, paused_by=who)
 
 
@@ -104,7 +104,7 @@ def check_name(queue: object) -> None:
         raise ValueError(
             f"{queue[:60]!r} is no queue's name: there are no wildcards, and * alone is every queue"
         )
-    if len(queue) > MAX_QUEUE_NAME or storable(queue, MAX_QUEUE_NAME) != queue:
+    if len(queue) > MAX_QUEUE_NAME or sanitize_text(queue, MAX_QUEUE_NAME) != queue:
         raise ValueError(
             f"a queue's name has at most {MAX_QUEUE_NAME} storable characters, unlike {queue[:60]!r}"
         )

@@ -27,9 +27,9 @@ from ..jobs.reporting import tell_enqueued
 from ..jobs.results import database_of, result_of, standing
 from ..models import Event, Failure, Job, Schedule
 from ..policies.schedules import EPOCH_MICROS, MICROSECOND, MISSED_AFTER, request_for
-from ..serialization import storable
-from ..tasks.registry import discover, find_task, is_elsewhere, task_at
-from ..tasks.schedules import Declaration, Rule, declared, last_occurrences, parse
+from ..serialization import sanitize_text
+from ..tasks.registry import discover_tasks, find_task, is_outside_project, find_task_or_none
+from ..tasks.schedules import ScheduleDeclaration, ScheduleRule, get_declared_schedules, last_occurrences, parse_schedule
 
 LISTED_OCCURRENCES = 5
 # Stored in Schedule.error when a schedule's declaration has been removed.
@@ -114,7 +114,7 @@ def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> Tas
         job = enqueue(request, using=using)
         rows.update(last_job_id=job.job_id)
         if not job.existing:
-            who = storable(str(by)[:MAX_ACTOR], MAX_ACTOR)
+            who = sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
             Event.objects.using(using).create(
                 job_id=job.job_id, generation=0, kind=EventKind.RUN_NOW, actor=who, note=f"schedule {name}"
             )
@@ -179,7 +179,7 @@ def _status_of(row: Schedule) -> ScheduleStatus:
 
 def _found(name: str, using: str) -> Schedule:
     row = None
-    if isinstance(name, str) and storable(name, len(name)) == name:
+    if isinstance(name, str) and sanitize_text(name, len(name)) == name:
         row = Schedule.objects.using(using).filter(name=name).first()
     if row is None:
         raise ValueError(f"there is no schedule {name!r:.210}: `manage.py pgqueue schedules list` lists them")
@@ -202,7 +202,7 @@ def _status(row: Any, count: int) -> ScheduleStatus:
     occurrences: tuple[datetime, ...] = ()
     zone = get_default_timezone()
     try:
-        rule = parse(row.rule, row.time_zone)
+        rule = parse_schedule(row.rule, row.time_zone)
         description, zone = rule.description, rule.zone
         if row.enabled:
             occurrences = tuple(islice(_next_occurrences(rule, row.next_at, now), count))
@@ -220,7 +220,7 @@ def _status(row: Any, count: int) -> ScheduleStatus:
     )
 
 
-def _next_occurrences(rule: Rule, next_at: int | None, now: datetime) -> Iterator[datetime]:
+def _next_occurrences(rule: ScheduleRule, next_at: int | None, now: datetime) -> Iterator[datetime]:
     """Give the occurrences that are to come; first the one that it waits for, though others may have passed since."""
     last = now
     if next_at is not None:
@@ -274,8 +274,8 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
     rows = Schedule.objects.using(using)
     known = {*rows.filter(declared__isnull=False).values_list("task", flat=True)}
     # Some may be declared in modules that nothing has imported here.
-    has_all = not discover(*{task.rpartition(".")[0] for task in known})
-    said = {each.name: _as_said(each) for each in declared().values() if _database(each) == using}
+    has_all = not discover_tasks(*{task.rpartition(".")[0] for task in known})
+    said = {each.name: _as_said(each) for each in get_declared_schedules().values() if _database(each) == using}
     if not (known or said):
         return SyncResult()
     names: dict[str, list[str]] = {"added": [], "changed": [], "disabled": [], "enabled": [], "kept": []}
@@ -289,7 +289,7 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
         for row in found.values():
             if row.declared is None:
                 taken.append(row)
-            elif row.declared and row.name not in said and is_elsewhere(row.task):
+            elif row.declared and row.name not in said and is_outside_project(row.task):
                 continue  # it may be in the code of another project, which shares the database
             elif row.declared and row.name not in said and not has_all:
                 names["kept"].append(row.name)
@@ -305,7 +305,7 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
     return SyncResult(**{what: tuple(sorted(each)) for what, each in names.items()})
 
 
-def _as_said(declaration: Declaration) -> dict[str, Any]:
+def _as_said(declaration: ScheduleDeclaration) -> dict[str, Any]:
     """Return the columns that the code decides."""
     return {
         "task": declaration.task,
@@ -317,9 +317,9 @@ def _as_said(declaration: Declaration) -> dict[str, Any]:
     }
 
 
-def _database(declaration: Declaration) -> str:
+def _database(declaration: ScheduleDeclaration) -> str:
     """Return the alias of the database in which the task has its jobs."""
-    task: Any = task_at(declaration.task)
+    task: Any = find_task_or_none(declaration.task)
     return queue_database() if task is None else database_of(task)
 
 

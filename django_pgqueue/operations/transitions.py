@@ -29,7 +29,7 @@ from ..db.notify import hint_after_commit, hint_cancellation
 from ..db.routing import queue_database
 from ..db.sql import HOLDS_KEY, enters
 from ..policies.workflows import AWAITS, DEPENDENTS, UNMET, follow_after_commit
-from ..serialization import storable
+from ..serialization import sanitize_text
 from .base import GONE, IN_USE, OperationResult, changed, refused, wrong_state
 
 if TYPE_CHECKING:
@@ -291,7 +291,7 @@ def operate(
     In a transaction. Without `wait`, rows that others have locked are skipped. A job without a reply is to be asked
     again: it was locked, or changed meanwhile.
     """
-    by = storable(by[:MAX_ACTOR], MAX_ACTOR)
+    by = sanitize_text(by[:MAX_ACTOR], MAX_ACTOR)
     given = {**operation.given, "by": by, "stand_ins": []}
     keys: set[str] = set()  # of limits: a place may be free, or a job may wait for one
     with connections[using].cursor() as cursor:

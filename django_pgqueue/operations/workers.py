@@ -12,7 +12,7 @@ from ..constants import MAX_ACTOR
 from ..db.routing import queue_database
 from ..models import Worker
 from ..monitoring.status import WorkerHealth, WorkerStatus, fetch_workers
-from ..serialization import storable
+from ..serialization import sanitize_text
 
 
 def worker_status(*, using: str | None = None) -> list[WorkerStatus]:
@@ -45,10 +45,10 @@ def drain_worker(worker_id: str, /, *, by: str = "", using: str | None = None) -
         ValueError: If the worker does not exist.
     """
     using = queue_database(using)
-    if not isinstance(worker_id, str) or storable(worker_id, len(worker_id)) != worker_id:
+    if not isinstance(worker_id, str) or sanitize_text(worker_id, len(worker_id)) != worker_id:
         raise _unknown(worker_id)
     asked = Worker.objects.using(using).filter(pk=worker_id, drain_requested_at=None)
-    asked.update(drain_requested_at=Now(), drain_requested_by=storable(str(by)[:MAX_ACTOR], MAX_ACTOR))
+    asked.update(drain_requested_at=Now(), drain_requested_by=sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR))
     for status in fetch_workers(worker_id, using=using):
         return status
     raise _unknown(worker_id)

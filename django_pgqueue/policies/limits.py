@@ -23,7 +23,7 @@ from ..db.errors import first_line, in_parts, is_locked
 from ..db.sql import fetch_all
 from ..jobs.lease import Position
 from ..jobs.outcomes import Ending
-from ..log import about, logger
+from ..log import log_extra, logger
 
 # Keys in one transaction, so that it stays short.
 MOST_KEYS = 100
@@ -452,7 +452,7 @@ class Admitting:
         logger.error(
             "Jobs with the limit %s cannot become ready: the database refuses it (%s). Trying again in %.0f s",
             *(key, first_line(error), REFUSED_SECONDS),
-            extra=about("unblock_failed"),
+            extra=log_extra("unblock_failed"),
         )
         self._refused.add(key)
         self._ask_in(REFUSED_SECONDS, key)

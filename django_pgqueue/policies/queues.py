@@ -18,7 +18,7 @@ from django.db import connections, transaction
 from ..constants import ALL_QUEUES
 from ..jobs.claim import READY_QUEUES, claim, claim_in_parts, ready_queues
 from ..jobs.lease import START, Lease, Position
-from ..log import about, logger
+from ..log import log_extra, logger
 
 
 class Told(NamedTuple):
@@ -249,9 +249,9 @@ class Selection:
         before, now = self._own(self.told.paused), self._own(paused)
         if now - before:
             self._has_pause = True
-            logger.info("Paused, jobs wait there: %s", _shown(now - before), extra=about("queues_paused"))
+            logger.info("Paused, jobs wait there: %s", _shown(now - before), extra=log_extra("queues_paused"))
         if before - now:
-            logger.info("Paused no more: %s", _shown(before - now), extra=about("queues_resumed"))
+            logger.info("Paused no more: %s", _shown(before - now), extra=log_extra("queues_resumed"))
 
     def _own(self, names: frozenset[str]) -> frozenset[str]:
         return names - self._excluded if self._names is None else names & {*self._names, ALL_QUEUES}

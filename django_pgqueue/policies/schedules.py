@@ -26,11 +26,11 @@ from ..jobs.bulk import enqueue_various
 from ..jobs.enqueue import Enqueued, Request
 from ..jobs.lease import EPOCH
 from ..jobs.reporting import tell_enqueued
-from ..log import about, logger
-from ..serialization import arguments_in, encode_headers, readable
+from ..log import log_extra, logger
+from ..serialization import get_payload_arguments, encode_headers, load_json_lenient
 from ..tasks.arguments import check_call
 from ..tasks.registry import find_task
-from ..tasks.schedules import last_occurrences, parse
+from ..tasks.schedules import last_occurrences, parse_schedule
 
 MOST_OCCURRENCES = 1000
 # An occurrence counts as missed only after this delay, so that a worker restart does not skip it.
@@ -225,7 +225,7 @@ class Fire:
         logger.error(
             "Schedule %s %s: %s",
             *(seen.name, "is disabled" if is_broken else "makes no job here, and is tried again", why),
-            extra=about("schedule_invalid") if is_broken else about("schedule_failed"),
+            extra=log_extra("schedule_invalid") if is_broken else log_extra("schedule_failed"),
         )
 
     def _tell(self, plan: Plan, jobs: Sequence[Enqueued]) -> None:
@@ -235,7 +235,7 @@ class Fire:
             logger.info(
                 "Schedule %s: no job for %s: %s",
                 *(plan.seen.name, plan.occurrences[-1].isoformat(), why),
-                extra=about("occurrence_skipped"),
+                extra=log_extra("occurrence_skipped"),
             )
         if plan.task is not None:
             backend: Any = plan.task.get_backend()
@@ -308,8 +308,8 @@ def request_for(schedule: Any, task: Task, occurrence: datetime | None) -> Reque
 
     `schedule` is a row, or what was read of it. Raises as `task.enqueue` does.
     """
-    given = readable(schedule.arguments) if isinstance(schedule.arguments, str) else schedule.arguments
-    args, kwargs = arguments_in(given)
+    given = load_json_lenient(schedule.arguments) if isinstance(schedule.arguments, str) else schedule.arguments
+    args, kwargs = get_payload_arguments(given)
     if schedule.queue:
         task = task.using(queue_name=schedule.queue)
     backend: Any = task.get_backend()
@@ -317,7 +317,7 @@ def request_for(schedule: Any, task: Task, occurrence: datetime | None) -> Reque
         raise InvalidTask(f"{type(backend).__name__}, the backend of {task.name}, has no workers")
     backend.validate_task(task)
     check_call(task, args, kwargs)
-    request: Request = backend.request_of(task, args, kwargs)
+    request: Request = backend.build_request(task, args, kwargs)
     return request._replace(headers=with_occurrence(request.headers, schedule.name, occurrence))
 
 
@@ -336,7 +336,7 @@ def planned(seen: Seen, now: datetime) -> Plan:
     Raises Broken, Unfit, and whatever the project's own code raises.
     """
     try:
-        rule = parse(seen.rule, seen.time_zone)
+        rule = parse_schedule(seen.rule, seen.time_zone)
         if seen.next_run_at is None:  # new, changed or enabled again: nothing fires early
             return Plan(seen, rule.after(now))
         occurrences = last_occurrences(rule, EPOCH + seen.next_run_at * MICROSECOND, now, _most(seen))

@@ -13,7 +13,7 @@ from typing import Any
 
 from ..compat import InvalidTask, Task, get_signature
 from ..constants import MAX_LIMIT_KEY, MAX_UNIQUE_KEY
-from ..serialization import storable
+from ..serialization import sanitize_text
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
@@ -21,15 +21,15 @@ _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 def check_call(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     """Raise TypeError, naming the task, if its function does not accept these arguments."""
     try:
-        _bind(task.func, task.takes_context, len(args), tuple(kwargs))
+        _bind_arguments(task.func, task.takes_context, len(args), tuple(kwargs))
     except TypeError as error:
         raise TypeError(f"{task.name}() {error}") from None
 
 
 @lru_cache(maxsize=4096)
-def _bind(func: Callable[..., Any], takes_context: bool, arg_count: int, keywords: tuple[str, ...]) -> None:
+def _bind_arguments(func: Callable[..., Any], takes_context: bool, arg_count: int, keywords: tuple[str, ...]) -> None:
     """Bind placeholder values, so that a bulk enqueue checks each shape of call only once."""
-    signature = signature_of(func, takes_context)
+    signature = get_task_signature(func, takes_context)
     if signature is None:
         return
     kinds = {name: parameter.kind for name, parameter in signature.parameters.items()}
@@ -43,7 +43,7 @@ def _bind(func: Callable[..., Any], takes_context: bool, arg_count: int, keyword
 
 
 @lru_cache(maxsize=4096)
-def signature_of(func: Callable[..., Any], takes_context: bool = False) -> Signature | None:
+def get_task_signature(func: Callable[..., Any], takes_context: bool = False) -> Signature | None:
     """Return the signature of `func` without its context parameter, or None if calls cannot be checked.
 
     A decorator may supply arguments itself, so the wrapper's signature is used instead of the wrapped function's.
@@ -59,7 +59,7 @@ def signature_of(func: Callable[..., Any], takes_context: bool = False) -> Signa
     return Signature(parameters)
 
 
-def checked(task: Task, calls: Iterable[Any]) -> Iterator[Any]:
+def iter_validated_calls(task: Task, calls: Iterable[Any]) -> Iterator[Any]:
     """Give on the calls of `enqueue_many` as they come. Raises TypeError as `check_call`, naming the call."""
     if isinstance(calls, str | bytes | Mapping):  # which are iterables too, of letters or keys
         raise TypeError(
@@ -67,13 +67,13 @@ def checked(task: Task, calls: Iterable[Any]) -> Iterator[Any]:
         )
     for index, call in enumerate(calls):
         try:
-            check_call(task, *spread(call))
+            check_call(task, *unpack_call(call))
         except TypeError as error:
             raise TypeError(f"calls[{index}]: {error}") from None
         yield call
 
 
-def spread(call: Any) -> tuple[Sequence[Any], Mapping[str, Any]]:
+def unpack_call(call: Any) -> tuple[Sequence[Any], Mapping[str, Any]]:
     """Return the arguments of one call: a tuple of positional ones, a dict of named ones, or a single one."""
     if isinstance(call, tuple):
         return call, {}
@@ -88,15 +88,15 @@ KeyRule = str | Callable[..., str | None]
 MAX_KEY = min(MAX_UNIQUE_KEY, MAX_LIMIT_KEY)
 _PLACEHOLDER = re.compile(r"\{(\w+)\}")
 _BRACES = re.compile(r"\{([^{}]*)\}")
-_UNNAMED = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+_VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
-def key_of(
+def build_key(
     rule: KeyRule, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], *, option: str = "unique_key"
 ) -> str | None:
     """Return the key of one call; None for none. Raises InvalidTask, naming the option, for what can be no key."""
     if isinstance(rule, str):
-        key: object = rule if "{" not in rule else _filled(rule, task, args, kwargs)
+        key: object = rule if "{" not in rule else _fill_template(rule, task, args, kwargs)
     else:
         try:
             key = rule(*args, **kwargs)
@@ -110,7 +110,7 @@ def key_of(
     return _validate_key(key, option, task)
 
 
-def check_template(option: str, rule: object, task: Task) -> None:
+def check_key_template(option: str, rule: object, task: Task) -> None:
     """Refuse a text of `@task` with braces around anything but a parameter. Raises InvalidTask, naming it."""
     if not isinstance(rule, str):
         return
@@ -118,35 +118,35 @@ def check_template(option: str, rule: object, task: Task) -> None:
         named = _named_parameters(task)
         if name in named:
             continue
-        cure = f"give a function of the job's arguments, as {option}=lambda order_id: f'order-{{order_id}}'"
-        has = f"it has {', '.join(named)}" if named else "it has none that can be told"
+        hint = f"give a function of the job's arguments, as {option}=lambda order_id: f'order-{{order_id}}'"
+        available = f"it has {', '.join(named)}" if named else "it has none that can be told"
         raise InvalidTask(
-            f"{option}={rule!r}: {{{name}}} is no parameter of {task.name} ({has}). For anything else {cure}."
+            f"{option}={rule!r}: {{{name}}} is no parameter of {task.name} ({available}). For anything else {hint}."
         )
 
 
 def _named_parameters(task: Task) -> list[str]:
     """Return the names of what callers give; none if they cannot be told, since a decorator wraps the function."""
-    signature = signature_of(task.func, task.takes_context)
+    signature = get_task_signature(task.func, task.takes_context)
     return (
-        [] if signature is None else [item.name for item in signature.parameters.values() if _is_named(item)]
+        [] if signature is None else [item.name for item in signature.parameters.values() if _is_named_parameter(item)]
     )
 
 
-def _is_named(item: Parameter) -> bool:
-    return item.kind not in _UNNAMED
+def _is_named_parameter(item: Parameter) -> bool:
+    return item.kind not in _VARIADIC
 
 
-def _filled(rule: str, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+def _fill_template(rule: str, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
     """Put the arguments in their places. What no parameter has named stays as it is: it may be anybody's text."""
-    signature = signature_of(task.func, task.takes_context)
+    signature = get_task_signature(task.func, task.takes_context)
     if signature is None:
         return rule
-    parameters = [item for item in signature.parameters.values() if _is_named(item)]
-    given = {item.name: item.default for item in parameters if item.default is not item.empty}
-    given |= zip((item.name for item in parameters), args, strict=False)
-    given |= {item.name: kwargs[item.name] for item in parameters if item.name in kwargs}
-    return _PLACEHOLDER.sub(lambda found: str(given.get(found[1], found[0])), rule)
+    parameters = [item for item in signature.parameters.values() if _is_named_parameter(item)]
+    values = {item.name: item.default for item in parameters if item.default is not item.empty}
+    values |= zip((item.name for item in parameters), args, strict=False)
+    values |= {item.name: kwargs[item.name] for item in parameters if item.name in kwargs}
+    return _PLACEHOLDER.sub(lambda match: str(values.get(match[1], match[0])), rule)
 
 
 def _validate_key(key: object, option: str, task: Task) -> str:
@@ -156,7 +156,7 @@ def _validate_key(key: object, option: str, task: Task) -> str:
         raise InvalidTask(
             f"{option} of {task.name} made an empty key: return None where there is to be none."
         )
-    if len(key) > MAX_KEY or storable(key, MAX_KEY) != key:
+    if len(key) > MAX_KEY or sanitize_text(key, MAX_KEY) != key:
         raise InvalidTask(
             f"{option} of {task.name} made a key of {len(key)} characters, {key[:60]!r}…: it must be at most {MAX_KEY}"
             " that PostgreSQL can store. Make it of an id, or of a hash."

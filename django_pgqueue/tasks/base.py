@@ -48,12 +48,12 @@ from ..constants import (
     Fencing,
 )
 from ..exceptions import InvalidPayload
-from ..retry import Backoff, RetryPolicy, problem_with
-from ..serialization import encode_headers, merged, readable, storable
-from .arguments import KeyRule, check_call, check_template, checked
-from .limits import Limit, Rate, check_numbers, note_shared
-from .registry import checked_aliases, note_aliases
-from .schedules import Cron, Every, as_schedules, note_declared
+from ..retry import Backoff, RetryPolicy, get_retry_policy_error
+from ..serialization import encode_headers, merge_headers, load_json_lenient, sanitize_text
+from .arguments import KeyRule, check_call, check_key_template, iter_validated_calls
+from .limits import Limit, Rate, check_concurrency_and_rate, register_shared_limit
+from .registry import validate_aliases, register_aliases
+from .schedules import Cron, Every, normalize_schedules, register_schedules
 from .workflows import Step
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 
 # What those who come from another queue call, and what does it here.
-_SPOKEN_ELSEWHERE = {"delay": "enqueue(…)", "apply_async": "using(run_after=…, queue_name=…).enqueue(…)"}
+_CELERY_EQUIVALENTS = {"delay": "enqueue(…)", "apply_async": "using(run_after=…, queue_name=…).enqueue(…)"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,7 +98,7 @@ class PgTask(Task, Generic[P, R_co]):
     run_in: timedelta | None = None
     aliases: tuple[str, ...] = ()
     schedule: tuple[Cron | Every, ...] = ()
-    carried: tuple[str, ...] = ()
+    overridden: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         Task.__post_init__(self)
@@ -113,18 +113,18 @@ class PgTask(Task, Generic[P, R_co]):
                 f"{self.module_path} is no task: only one that stands at its path can be pickled"
             )
         items = ((item.name, getattr(self, item.name)) for item in fields(self) if item.name != "func")
-        return _unpickled, (
+        return _unpickle_task, (
             self.module_path,
             {name: value for name, value in items if value != getattr(declared, name)},
         )
 
     @property
-    def is_plain(self) -> bool:
+    def has_no_policies_or_headers(self) -> bool:
         """Whether its jobs have only what every job has."""
-        return self.headers is None and self.is_plain_but_for_headers
+        return self.headers is None and self.has_no_policies
 
     @property
-    def is_plain_but_for_headers(self) -> bool:
+    def has_no_policies(self) -> bool:
         """Whether its jobs may have headers, which all that are enqueued together share, and nothing else."""
         return (
             self.unique_key is None
@@ -157,7 +157,7 @@ class PgTask(Task, Generic[P, R_co]):
         `timeout`, `lease` and `backoff` travel with the job. `headers` are added to those that the task has. Raises
         InvalidTask if a value is out of its domain.
         """
-        given = {
+        options = {
             "priority": priority,
             "queue_name": queue_name,
             "backend": backend,
@@ -167,17 +167,17 @@ class PgTask(Task, Generic[P, R_co]):
             "on_duplicate": on_duplicate,
             "limit": limit,
             "expires": expires,
-            "headers": merged(self.headers, headers),
+            "headers": merge_headers(self.headers, headers),
             "timeout": timeout,
             "lease": lease,
             "backoff": backoff,
         }
-        changes: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
+        changes: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
         if isinstance(run_after, timedelta):
             changes.update(run_in=run_after, run_after=None)
         elif run_after is not None:
             changes.update(run_after=run_after, run_in=None)
-        changes["carried"] = tuple(name for name in CARRIED if name in changes or name in self.carried)
+        changes["overridden"] = tuple(name for name in JOB_OVERRIDES if name in changes or name in self.overridden)
         return replace(self, **changes)
 
     def s(self, *args: P.args, **kwargs: P.kwargs) -> Step:
@@ -209,7 +209,7 @@ class PgTask(Task, Generic[P, R_co]):
         InvalidPayload as `enqueue` does, naming the call. Where a unique key is held stands the result of its holder.
         """
         backend: Any = self.get_backend()
-        results: EnqueuedMany[R_co] = backend.enqueue_many(self, checked(self, calls))
+        results: EnqueuedMany[R_co] = backend.enqueue_many(self, iter_validated_calls(self, calls))
         return results
 
     async def aenqueue_many(self, calls: Iterable[Any]) -> EnqueuedMany[R_co]:
@@ -226,20 +226,20 @@ class PgTask(Task, Generic[P, R_co]):
     else:  # unseen by type checkers, which would take every name for one of the task's
 
         def __getattr__(self, name):
-            if name in _SPOKEN_ELSEWHERE:
-                raise AttributeError(f"a task has no {name}(): call {self.name}.{_SPOKEN_ELSEWHERE[name]}")
+            if name in _CELERY_EQUIVALENTS:
+                raise AttributeError(f"a task has no {name}(): call {self.name}.{_CELERY_EQUIVALENTS[name]}")
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
 
-def _unpickled(path: str, changes: dict[str, Any]) -> PgTask[..., Any]:
+def _unpickle_task(path: str, changes: dict[str, Any]) -> PgTask[..., Any]:
     declared: PgTask[..., Any] = import_string(path)
     return replace(declared, **changes)
 
 
-_OWN_OPTIONS = (
+_PGQUEUE_OPTIONS = (
     frozenset(item.name for item in fields(PgTask))
     - {item.name for item in fields(Task)}
-    - {"carried", "headers"}
+    - {"overridden", "headers"}
 )
 
 
@@ -252,11 +252,11 @@ def task(function: Callable[P, R], /) -> PgTask[P, R]: ...
 
 
 @overload
-def task(*, takes_context: Literal[True], **options: Unpack[TaskOptions]) -> ContextDecorator: ...
+def task(*, takes_context: Literal[True], **options: Unpack[TaskOptions]) -> ContextTaskDecorator: ...
 
 
 @overload
-def task(*, takes_context: Literal[False] = ..., **options: Unpack[TaskOptions]) -> Decorator: ...
+def task(*, takes_context: Literal[False] = ..., **options: Unpack[TaskOptions]) -> TaskDecorator: ...
 
 
 def task(
@@ -275,50 +275,50 @@ def task(
     options are kept, so that the same code runs, and have no effect; one with another class gets none of them.
     Raises TypeError for an option that nobody knows and InvalidTask for a value out of its domain.
     """
-    unknown = sorted(options.keys() - _OWN_OPTIONS)
+    unknown = sorted(options.keys() - _PGQUEUE_OPTIONS)
     if unknown:
         known = ", ".join(sorted({*TaskOptions.__annotations__, "takes_context"}))
         raise TypeError(f"@task has no option {', '.join(unknown)}; it has {known}")
 
     if "aliases" in options:
-        options["aliases"] = checked_aliases(options["aliases"])
+        options["aliases"] = validate_aliases(options["aliases"])
     if "schedule" in options:
-        options["schedule"] = as_schedules(options["schedule"])
+        options["schedule"] = normalize_schedules(options["schedule"])
 
     def wrap(function: Callable[..., Any]) -> Any:
         task_class = task_backends[backend].task_class
         if task_class is Task:
             task_class = PgTask
-        own = options if issubclass(task_class, PgTask) else {}
-        made = task_class(
+        extra_options = options if issubclass(task_class, PgTask) else {}
+        new_task = task_class(
             func=function,
             priority=priority,
             queue_name=queue_name,
             backend=backend,
             takes_context=takes_context,
             run_after=None,  # has no default in Django 6.0
-            **own,
+            **extra_options,
         )
         if options.get("aliases"):
-            note_aliases(made.module_path, options["aliases"])
-        if isinstance(made, PgTask):
-            _check_declared(made)
-        return made
+            register_aliases(new_task.module_path, options["aliases"])
+        if isinstance(new_task, PgTask):
+            _validate_and_register(new_task)
+        return new_task
 
     return wrap(function) if function is not None else wrap
 
 
-def _check_declared(made: PgTask[..., Any]) -> None:
+def _validate_and_register(new_task: PgTask[..., Any]) -> None:
     """Check what holds for `@task` alone: a text given to `using` may be anybody's, with any braces."""
-    limit = made.limit
-    check_template("unique_key", made.unique_key, made)
-    check_template("limit", limit.key if isinstance(limit, Limit) else limit, made)
-    if isinstance(limit, Limit) and not (made.concurrency is None and made.rate is None):
+    limit = new_task.limit
+    check_key_template("unique_key", new_task.unique_key, new_task)
+    check_key_template("limit", limit.key if isinstance(limit, Limit) else limit, new_task)
+    if isinstance(limit, Limit) and not (new_task.concurrency is None and new_task.rate is None):
         raise InvalidTask(
-            f"{made.name} has a Limit, whose rule all its tasks share: give concurrency and rate there, not to @task."
+            f"{new_task.name} has a Limit, whose rule all its tasks share: give concurrency and rate there, not to @task."
         )
-    note_shared(made.module_path, limit)
-    note_declared(made, made.schedule)
+    register_shared_limit(new_task.module_path, limit)
+    register_schedules(new_task, new_task.schedule)
 
 
 class TaskOptions(TypedDict, total=False):
@@ -367,7 +367,7 @@ class TaskOptions(TypedDict, total=False):
     schedule: Cron | Every | Sequence[Cron | Every] | None
 
 
-class Decorator(Protocol):
+class TaskDecorator(Protocol):
     """Makes a task of a function."""
 
     @overload
@@ -376,7 +376,7 @@ class Decorator(Protocol):
     def __call__(self, function: Callable[P, R], /) -> PgTask[P, R]: ...
 
 
-class ContextDecorator(Protocol):
+class ContextTaskDecorator(Protocol):
     """Makes a task of a function whose first argument is the context."""
 
     @overload
@@ -389,32 +389,32 @@ class ContextDecorator(Protocol):
 
 # What its worker heeds. The others are in the row too, as they came out for this job: here they are as they were given,
 # for its result.
-HEEDED = ("lease", "backoff", "timeout")
-CARRIED = (*HEEDED, "expires", "limit", "on_duplicate")
+WORKER_OVERRIDES = ("lease", "backoff", "timeout")
+JOB_OVERRIDES = (*WORKER_OVERRIDES, "expires", "limit", "on_duplicate")
 _BOUNDS = {"lease": LEASE, "timeout": TIMEOUT, "expires": EXPIRES}
 
 
-def to_carry(task: Any) -> dict[str, Any] | None:
+def encode_overrides(task: Any) -> dict[str, Any] | None:
     """Return the options that the task's job carries, as JSON holds them; None if it has those of `@task`.
 
     A limit whose key is a function is left out.
     """
-    names: tuple[str, ...] = getattr(task, "carried", ())
-    written = {name: _written(getattr(task, name)) for name in names}
-    return {name: value for name, value in written.items() if value is not None} or None
+    names: tuple[str, ...] = getattr(task, "overridden", ())
+    encoded = {name: _encode_option(getattr(task, name)) for name in names}
+    return {name: value for name, value in encoded.items() if value is not None} or None
 
 
-def has_carried(payload: str) -> bool:
+def may_have_overrides(payload: str) -> bool:
     """Whether the JSON text of a payload may have such changes: not, for almost every job."""
     return '"using"' in payload
 
 
-def carried_by(payload: str) -> dict[str, Any]:
+def decode_worker_overrides(payload: str) -> dict[str, Any]:
     """Return the changes to a task that the JSON text of a payload has for its worker: none for almost every job."""
-    return carried_in(readable(payload), HEEDED) if has_carried(payload) else {}
+    return decode_overrides(load_json_lenient(payload), WORKER_OVERRIDES) if may_have_overrides(payload) else {}
 
 
-def carried_in(payload: object, names: Sequence[str] = CARRIED) -> dict[str, Any]:
+def decode_overrides(payload: object, names: Sequence[str] = JOB_OVERRIDES) -> dict[str, Any]:
     """Return the changes to a task that a decoded payload carries, of those named.
 
     What this version cannot read, because a newer one or plain SQL wrote it, is left out.
@@ -422,12 +422,12 @@ def carried_in(payload: object, names: Sequence[str] = CARRIED) -> dict[str, Any
     using = payload.get("using") if isinstance(payload, dict) else None
     if not isinstance(using, dict):
         return {}
-    read = {name: _read(name, using[name]) for name in names if name in using}
-    known = {name: value for name, value in read.items() if value is not None}
-    return {**known, "carried": tuple(known)} if known else {}
+    decoded = {name: _decode_option(name, using[name]) for name in names if name in using}
+    known = {name: value for name, value in decoded.items() if value is not None}
+    return {**known, "overridden": tuple(known)} if known else {}
 
 
-def _written(value: object) -> Any:
+def _encode_option(value: object) -> Any:
     match value:
         case str():
             return value
@@ -437,28 +437,28 @@ def _written(value: object) -> Any:
             times = {"base": value.base.total_seconds(), "cap": value.cap.total_seconds()}
             return {**times, "factor": value.factor, "jitter": value.jitter}
         case Limit(key=str(key), concurrency=concurrency, rate=rate):
-            spread = rate and [rate.count, rate.per.total_seconds(), rate.burst]
-            return {"key": key, "concurrency": concurrency, "rate": spread}
+            rate_values = rate and [rate.count, rate.per.total_seconds(), rate.burst]
+            return {"key": key, "concurrency": concurrency, "rate": rate_values}
     return None
 
 
-def _read(name: str, value: Any) -> Any:
+def _decode_option(name: str, value: Any) -> Any:
     """Return the option, None for what is none."""
     try:
         if name in _BOUNDS:
-            length = timedelta(seconds=value)
-            return length if _BOUNDS[name].contains(length) else None
+            duration = timedelta(seconds=value)
+            return duration if _BOUNDS[name].contains(duration) else None
         if name == "backoff":
             times = {key: timedelta(seconds=value[key]) for key in ("base", "cap")}
             return Backoff(**times, factor=value["factor"], jitter=value["jitter"])
         if name == "on_duplicate":
             return value if value in ("existing", "replace") else None
-        return value if isinstance(value, str) else _read_limit(**value)
+        return value if isinstance(value, str) else _decode_limit(**value)
     except (KeyError, TypeError, ValueError, OverflowError):
         return None
 
 
-def _read_limit(key: str, concurrency: int | None, rate: list[Any] | None) -> Limit:
+def _decode_limit(key: str, concurrency: int | None, rate: list[Any] | None) -> Limit:
     if rate is None:
         return Limit(key, concurrency)
     count, seconds, burst = rate
@@ -471,12 +471,12 @@ def check_task(task: Task) -> None:
     _check_run_after(task.run_after)
     _check_length("queue_name", task.queue_name, MAX_QUEUE_NAME)
     if isinstance(task, PgTask):
-        _check_own_options(task)
+        _check_pgqueue_options(task)
 
 
 # Where functions say they are from that no other process can import: the program that was started, also as
 # multiprocessing spawns it, and what is typed into a shell.
-_HERE_ONLY = (
+_UNIMPORTABLE_MODULES = (
     "__main__",
     "__mp_main__",
     "__console__",
@@ -486,9 +486,9 @@ _HERE_ONLY = (
 )
 
 
-def check_path(task: Task) -> None:
+def check_import_path(task: Task) -> None:
     """Refuse a task that no worker could import, or whose path does not fit its column. Raises InvalidTask."""
-    if task.func.__module__ in _HERE_ONLY:
+    if task.func.__module__ in _UNIMPORTABLE_MODULES:
         raise InvalidTask(
             f"The task {task.name} is defined in the program that was started, or in a shell ({task.func.__module__}),"
             " where no worker can import it. Move it to a module, such as the tasks.py of an app, and import it."
@@ -508,20 +508,20 @@ def _check_run_after(value: object) -> None:
     if value is None:
         return
     if not isinstance(value, datetime):
-        cure = (
+        hint = (
             " (a day is not an instant: give the time and the time zone)" if isinstance(value, date) else ""
         )
-        raise InvalidTask(f"run_after must be an aware datetime or a timedelta, not {value!r}{cure}.")
+        raise InvalidTask(f"run_after must be an aware datetime or a timedelta, not {value!r}{hint}.")
 
 
 def _check_length(name: str, value: object, limit: int) -> None:
     if not isinstance(value, str) or not value:
         raise InvalidTask(f"{name} must be a non-empty string, not {value!r}.")
-    if len(value) > limit or storable(value, limit) != value:
+    if len(value) > limit or sanitize_text(value, limit) != value:
         raise InvalidTask(f"{name} must be at most {limit} storable characters, not {value[:60]!r}….")
 
 
-def _check_own_options(task: PgTask[..., Any]) -> None:
+def _check_pgqueue_options(task: PgTask[..., Any]) -> None:
     attempts = task.max_attempts
     if attempts is not None and (
         isinstance(attempts, bool) or not isinstance(attempts, int) or not MAX_ATTEMPTS.contains(attempts)
@@ -539,14 +539,14 @@ def _check_own_options(task: PgTask[..., Any]) -> None:
         raise InvalidTask(f"unique_until must be end or start, not {task.unique_until!r:.100}.")
     if task.on_duplicate not in ("existing", "replace"):
         raise InvalidTask(f"on_duplicate must be existing or replace, not {task.on_duplicate!r:.100}.")
-    if not task.is_plain:
+    if not task.has_no_policies_or_headers:
         _check_policies(task)
-    if "backoff" in task.carried and type(task.backoff) is not Backoff:
+    if "backoff" in task.overridden and type(task.backoff) is not Backoff:
         raise InvalidTask(
             f"using(backoff=…) takes a Backoff, which a job can carry, not {task.backoff!r}:"
             " give anything else to @task(backoff=…)."
         )
-    if task.backoff is not None and (problem := problem_with(task.backoff)) is not None:
+    if task.backoff is not None and (problem := get_retry_policy_error(task.backoff)) is not None:
         raise InvalidTask(f"backoff {problem}.")
 
 
@@ -589,7 +589,7 @@ def _check_policies(task: PgTask[..., Any]) -> None:
 def _check_limit(task: PgTask[..., Any]) -> None:
     """Check what is not in a Limit, which has checked itself."""
     try:
-        check_numbers(task.concurrency, task.rate)
+        check_concurrency_and_rate(task.concurrency, task.rate)
     except (TypeError, ValueError) as error:
         raise InvalidTask(f"{error}.") from None
     if task.limit is None or isinstance(task.limit, Limit):

@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 
 from ..compat import InvalidTask
 from ..constants import BURST, LIMIT_CONCURRENCY, MAX_LIMIT_KEY, RATE_COUNT, RATE_PER, Bound
-from .arguments import KeyRule, key_of
+from .arguments import KeyRule, build_key
 
 # The limits that tasks share, by the path of each task that was given one.
-_SHARED: dict[str, Limit] = {}
+_SHARED_LIMITS: dict[str, Limit] = {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,8 +27,8 @@ class Rate:
     burst: int = 1
 
     def __post_init__(self) -> None:
-        _check_whole("Rate count", self.count, RATE_COUNT)
-        _check_whole("Rate burst", self.burst, BURST)
+        _check_integer("Rate count", self.count, RATE_COUNT)
+        _check_integer("Rate burst", self.burst, BURST)
         if not isinstance(self.per, timedelta):
             raise TypeError(
                 f"Rate per must be a datetime.timedelta, not {self.per!r}: write timedelta(minutes=1)"
@@ -62,10 +62,10 @@ class Limit:
             )
         if self.concurrency is None and self.rate is None:
             raise ValueError(f"Limit({self.key!r}) limits nothing: give it concurrency=… or rate=Rate(…)")
-        check_numbers(self.concurrency, self.rate)
+        check_concurrency_and_rate(self.concurrency, self.rate)
 
 
-class Rule(NamedTuple):
+class LimitRule(NamedTuple):
     """What a job carries of its limit: the key, and the numbers that hold for it."""
 
     key: str
@@ -74,7 +74,7 @@ class Rule(NamedTuple):
     burst: float | None = None
 
 
-def rule_of(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Rule | None:
+def get_limit_rule(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> LimitRule | None:
     """Return the limit of one call of a PgTask; None for none.
 
     A key is the task's own, unless it is that of a `Limit`; without one the task as a whole is limited. Raises
@@ -82,11 +82,11 @@ def rule_of(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Rule |
     """
     limit, concurrency, rate = task.limit, task.concurrency, task.rate
     if isinstance(limit, Limit):
-        key = key_of(limit.key, task, args, kwargs, option="limit")
+        key = build_key(limit.key, task, args, kwargs, option="limit")
         concurrency, rate = limit.concurrency, limit.rate
     elif limit is not None:
-        own = key_of(limit, task, args, kwargs, option="limit")
-        key = None if own is None else f"{task.module_path}:{own}"
+        suffix = build_key(limit, task, args, kwargs, option="limit")
+        key = None if suffix is None else f"{task.module_path}:{suffix}"
     else:
         key = task.module_path if concurrency is not None or rate is not None else None
     if key is None:
@@ -96,35 +96,35 @@ def rule_of(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Rule |
             f"The limit of {task.name} has the key {key[:60]!r}… of {len(key)} characters with the task's path, and at"
             f" most {MAX_LIMIT_KEY} fit: make it shorter, or give limit=Limit(…), whose key has no path."
         )
-    return Rule(key, concurrency, rate and rate.per_second, rate and float(rate.burst))
+    return LimitRule(key, concurrency, rate and rate.per_second, rate and float(rate.burst))
 
 
-def check_numbers(concurrency: object, rate: object) -> None:
+def check_concurrency_and_rate(concurrency: object, rate: object) -> None:
     """Refuse what can be no rule. Raises TypeError or ValueError, naming the value."""
     if concurrency is not None:
-        _check_whole("concurrency", concurrency, LIMIT_CONCURRENCY)
+        _check_integer("concurrency", concurrency, LIMIT_CONCURRENCY)
     if rate is not None and not isinstance(rate, Rate):
         raise TypeError(f"rate must be a Rate, not {rate!r:.100}: write Rate(100, per=timedelta(minutes=1))")
 
 
-def note_shared(path: str, limit: object) -> None:
+def register_shared_limit(path: str, limit: object) -> None:
     """Remember that the task at `path` was declared with this limit, if it is one to share."""
     if isinstance(limit, Limit):
-        _SHARED[path] = limit
+        _SHARED_LIMITS[path] = limit
     else:
-        _SHARED.pop(path, None)
+        _SHARED_LIMITS.pop(path, None)
 
 
-def disagreeing() -> Iterator[tuple[str, str, Limit, Limit]]:
+def find_conflicting_limits() -> Iterator[tuple[str, str, Limit, Limit]]:
     """Give the tasks whose limits have one key and two rules, in pairs: both paths, and both limits."""
-    first: dict[KeyRule, str] = {}
-    for path, limit in sorted(_SHARED.items(), key=lambda item: item[0]):
-        other = first.setdefault(limit.key, path)
-        if _SHARED[other] != limit:
-            yield other, path, _SHARED[other], limit
+    first_paths: dict[KeyRule, str] = {}
+    for path, limit in sorted(_SHARED_LIMITS.items(), key=lambda item: item[0]):
+        other = first_paths.setdefault(limit.key, path)
+        if _SHARED_LIMITS[other] != limit:
+            yield other, path, _SHARED_LIMITS[other], limit
 
 
-def _check_whole(name: str, value: object, bound: Bound) -> None:
+def _check_integer(name: str, value: object, bound: Bound) -> None:
     if isinstance(value, bool) or not isinstance(value, int):
         raise TypeError(f"{name} must be a whole number, not {value!r:.100}")
     if not bound.contains(value):

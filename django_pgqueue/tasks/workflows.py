@@ -58,7 +58,7 @@ class Workflow:
         If one of those fails, or is cancelled or deleted, what follows is cancelled; with `on_failure="run"` it runs
         all the same. Raises TypeError or ValueError, naming the value, for what is no such thing.
         """
-        _check(on_failure)
+        _check_on_failure(on_failure)
         stages = [*self.stages]
         for part in parts:
             first, *rest = chain(part).stages
@@ -87,7 +87,7 @@ class Workflow:
         return await sync_to_async(self.enqueue, thread_sensitive=True)()
 
 
-def _check(on_failure: object) -> None:
+def _check_on_failure(on_failure: object) -> None:
     if on_failure not in ("cancel", "run"):
         raise ValueError(f'on_failure is "cancel" or "run", not {on_failure!r:.100}')
 
@@ -105,14 +105,14 @@ def step(task: Task, /, *args: Any, **kwargs: Any) -> Step:
 
 def chain(*parts: Part, on_failure: OnFailure = "cancel") -> Workflow:
     """Return a flow of steps and groups, each to run once the one before is done: see `Workflow.then`."""
-    _check(on_failure)
+    _check_on_failure(on_failure)
     if len(parts) == 1:
         (part,) = parts
         if isinstance(part, Step):
             return Workflow((WorkflowStage((part,)),))
         if isinstance(part, Workflow):
             return part
-        raise TypeError(f"a chain is made of steps, as task.s(1), and of groups, not of {_shown(part)}")
+        raise TypeError(f"a chain is made of steps, as task.s(1), and of groups, not of {_describe_invalid_step(part)}")
     if not parts:
         raise ValueError("a chain needs at least one step")
     return chain(parts[0]).then(*parts[1:], on_failure=on_failure)
@@ -123,21 +123,21 @@ def group(*steps: Step | Iterable[Step]) -> Workflow:
 
     A group holds steps only: let what belongs together be one task, or a chain hold the group.
     """
-    given = steps[0] if len(steps) == 1 and not isinstance(steps[0], Step | Workflow) else steps
-    if not isinstance(given, Iterable):
-        raise TypeError(f"a group is made of steps, as task.s(1), not of {_shown(given)}")
+    items = steps[0] if len(steps) == 1 and not isinstance(steps[0], Step | Workflow) else steps
+    if not isinstance(items, Iterable):
+        raise TypeError(f"a group is made of steps, as task.s(1), not of {_describe_invalid_step(items)}")
     members = []
-    for member in given:
+    for member in items:
         if isinstance(member, Workflow):
             raise TypeError(
                 "a group holds steps only, no chain and no other group: a chain may hold the group"
             )
         if not isinstance(member, Step):
-            raise TypeError(f"a group is made of steps, as task.s(1), not of {_shown(member)}")
+            raise TypeError(f"a group is made of steps, as task.s(1), not of {_describe_invalid_step(member)}")
         members.append(member)
     return Workflow((WorkflowStage(tuple(members)),))
 
 
-def _shown(part: object) -> str:
+def _describe_invalid_step(part: object) -> str:
     """Name what is no step: a task lacks only its arguments."""
     return f"the task {part.name}: write {part.name}.s()" if is_task(part) else f"{part!r:.100}"

@@ -9,7 +9,7 @@ from django.http import HttpRequest
 
 from ..admin import overview
 from ..admin.display import render_sentence
-from ..formatting import spoken
+from ..formatting import format_duration
 
 register = template.Library()
 register.filter("render_sentence", render_sentence)
@@ -24,10 +24,10 @@ def queue_overview(request: HttpRequest) -> dict[str, Any]:
 @register.filter
 def duration(value: Any) -> str:
     """Format a timedelta for display, or return an empty string for None."""
-    return "" if value is None else spoken(value)
+    return "" if value is None else format_duration(value)
 
 
 @register.filter
 def since(at: Any, now: Any) -> str:
     """Format the time elapsed between `at` and `now`, or return an empty string if `at` is None."""
-    return "" if at is None else spoken(now - at)
+    return "" if at is None else format_duration(now - at)

@@ -13,11 +13,11 @@ from ..db.routing import queue_database
 from ..jobs.results import result_of
 from ..models import Job
 from ..models.querysets import JobQuerySet
-from ..serialization import arguments_in, plain, times_in
-from ..tasks.arguments import key_of
-from ..tasks.base import CARRIED, PgTask, carried_in
-from ..tasks.limits import rule_of
-from ..tasks.registry import task_at
+from ..serialization import get_payload_arguments, normalize_json, get_payload_timing
+from ..tasks.arguments import build_key
+from ..tasks.base import JOB_OVERRIDES, PgTask, decode_overrides
+from ..tasks.limits import get_limit_rule
+from ..tasks.registry import find_task_or_none
 from .clock import unrun_callbacks
 from .runner import call
 from .worker import options_of_all
@@ -79,12 +79,12 @@ def _matching(task: Task, args: tuple[Any, ...], kwargs: dict[str, Any], using: 
         task, [_plain(value) for value in args], {name: _plain(value) for name, value in kwargs.items()}
     )
     for job in _waiting(task, None, using, {}):
-        if not (args or kwargs) or _bound(task, *arguments_in(job.payload)) == wanted:
+        if not (args or kwargs) or _bound(task, *get_payload_arguments(job.payload)) == wanted:
             yield job
 
 
 def _plain(value: Any) -> Any:
-    return value if value is ANY else plain(value, "an argument")
+    return value if value is ANY else normalize_json(value, "an argument")
 
 
 def _bound(task: Task, args: list[Any], kwargs: dict[str, Any]) -> Any:
@@ -102,7 +102,7 @@ def _given(task: Task | None) -> dict[str, Any]:
     """Return what `using()` has set: in what the task is not as it was defined."""
     if task is None:
         return {}
-    defined = task_at(task.module_path)
+    defined = find_task_or_none(task.module_path)
     names = (
         "queue_name",
         "priority",
@@ -111,7 +111,7 @@ def _given(task: Task | None) -> dict[str, Any]:
         "max_attempts",
         "backend",
         *_KEYS_AND_MORE,
-        *CARRIED,
+        *JOB_OVERRIDES,
     )
     values = {name: getattr(task, name, None) for name in names}
     return {name: value for name, value in values.items() if value != getattr(defined, name, None)}
@@ -125,8 +125,8 @@ def _holds(job: Job, task: Any, given: dict[str, Any]) -> bool:
         elif name in _KEYS_AND_MORE:
             if not _KEYS_AND_MORE[name](job, task):
                 return False
-        elif name in CARRIED:
-            if carried_in(job.payload).get(name) != value:
+        elif name in JOB_OVERRIDES:
+            if decode_overrides(job.payload).get(name) != value:
                 return False
         elif getattr(job, "queue" if name == "queue_name" else name) != value:
             return False
@@ -135,16 +135,16 @@ def _holds(job: Job, task: Any, given: dict[str, Any]) -> bool:
 
 def _has_unique_key(job: Job, task: PgTask[..., Any]) -> bool:
     assert task.unique_key is not None, "using() takes no None"
-    return job.unique_key == key_of(task.unique_key, task, *arguments_in(job.payload))
+    return job.unique_key == build_key(task.unique_key, task, *get_payload_arguments(job.payload))
 
 
 def _has_limit(job: Job, task: PgTask[..., Any]) -> bool:
-    rule = rule_of(task, *arguments_in(job.payload))
+    rule = get_limit_rule(task, *get_payload_arguments(job.payload))
     return job.limit_key == (rule and rule.key)
 
 
 def _has_headers(job: Job, task: PgTask[..., Any]) -> bool:
-    wanted = plain(task.headers, "headers")
+    wanted = normalize_json(task.headers, "headers")
     return bool({**(job.headers or {}), **wanted} == job.headers)
 
 
@@ -160,7 +160,7 @@ _KEYS_AND_MORE: dict[str, Callable[[Job, PgTask[..., Any]], bool]] = {
 
 
 def _is_time(job: Job, wanted: datetime | timedelta) -> bool:
-    times = times_in(job.payload) or {}
+    times = get_payload_timing(job.payload) or {}
     if wanted in times.values():
         return True
     at = job.enqueued_at + wanted if isinstance(wanted, timedelta) else wanted
@@ -188,7 +188,7 @@ def _lines(jobs: Iterable[Job]) -> str:
     shown = list(jobs)
     lines = []
     for job in shown[:MOST_SHOWN]:
-        args, kwargs = arguments_in(job.payload)
+        args, kwargs = get_payload_arguments(job.payload)
         line = (
             f"  {job.state:<9} {call(job.task, args, kwargs)}, queue {job.queue!r}, priority {job.priority}"
         )

@@ -85,7 +85,7 @@ class ImmediateBackend(PgQueueBackend):
         jobs = [self._insert(request) for request in [*requests]]
         return Many(array("q", [job.job_id for job in jobs]), bytearray(job.existing for job in jobs))
 
-    def _insert_flow(self, links: Sequence[Link]) -> Many:
+    def _insert_workflow(self, stages: Sequence[Link]) -> Many:
         from ..policies.workflows import (
             check_links,  # imports models
             joints,  # imports models
@@ -95,9 +95,9 @@ class ImmediateBackend(PgQueueBackend):
             Needs,
         )
 
-        check_links(links)
-        many = self._insert_each(request for link in links for request in link.requests)
-        for joint in joints(links):
+        check_links(stages)
+        many = self._insert_each(request for link in stages for request in link.requests)
+        for joint in joints(stages):
             needed = [job for place in joint.needs if (job := JOBS.get(many.ids[place]))]
             needs = Needs(needed, joint.allow_failure, joint.has_results)
             for place in joint.places:
@@ -105,7 +105,7 @@ class ImmediateBackend(PgQueueBackend):
                     job.needs = needs
         return many
 
-    def _find(self, job_id: int) -> tuple[Any, ...] | None:
+    def _find_job(self, job_id: int) -> tuple[Any, ...] | None:
         from .memory import (
             JOBS,  # imports models
             MemoryResult,  # imports models

@@ -16,7 +16,7 @@ from django.db.models import F, Max, QuerySet
 from django.db.models.functions import Now
 from django.utils import timezone
 
-from ..conf import backend_aliases, queues_of
+from ..conf import backend_aliases, get_backend_queues
 from ..constants import ALL_QUEUES, WAITING_STATES, State
 from ..db import notify
 from ..maintenance.expire import expire
@@ -204,7 +204,7 @@ def time_until(at: timedelta | datetime | None, *, using: str) -> timedelta | No
 
 def check_queue(name: Any) -> None:
     """Raise ValueError for a queue that no backend lists: nothing can be enqueued to it."""
-    known = [queues_of(alias) for alias in backend_aliases()]
+    known = [get_backend_queues(alias) for alias in backend_aliases()]
     if name is not None and all(known) and name not in set().union(*known):
         raise ValueError(
             f"no backend in TASKS lists the queue {name!r}; they list {sorted(set().union(*known))}"

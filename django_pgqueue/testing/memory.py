@@ -34,7 +34,7 @@ from ..jobs.outcomes import Ending, Settled, Spent
 from ..jobs.progress import column
 from ..jobs.results import JobResult, Watch, result_of, sender_of
 from ..jobs.store import RowLock, Rows, get_transaction_id
-from ..log import about, logger
+from ..log import log_extra, logger
 from ..operations.base import GONE, OperationResult, changed, wrong_state
 from ..serialization import ErrorText
 from ..worker.executor import JobExecutor
@@ -107,7 +107,7 @@ class Line:
         logger.warning(
             "Job %s (%s): left waiting, as %s; a worker runs it when it is due",
             *(job.job_id, job.task, why),
-            extra=about("job_left_waiting", job),
+            extra=log_extra("job_left_waiting", job),
         )
 
     def _forget_uncommitted(self) -> None:
@@ -164,7 +164,7 @@ def _tell_doomed(job: MemoryJob) -> None:
     if signals.has_receivers(task_finished):
         row: Any = job
         result = result_of(row, row.failures, MemoryResult)
-        signals.tell(task_finished, sender_of(job.backend), task_result=result)
+        signals.send_signal(task_finished, sender_of(job.backend), task_result=result)
 
 
 @contextmanager

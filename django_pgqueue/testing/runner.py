@@ -21,7 +21,7 @@ from ..constants import FINISHED_STATES, EventKind, State
 from ..db.routing import queue_database
 from ..jobs.lease import Holding
 from ..jobs.outcomes import Settled
-from ..serialization import arguments_in, readable, render_exception
+from ..serialization import get_payload_arguments, load_json_lenient, render_exception
 from .clock import Due, Turn, check_queue, goes_on, pauses, time_until, unrun_callbacks
 from .worker import Turns, uncounted
 
@@ -190,7 +190,7 @@ class Attempt:
     def of(cls, holding: Holding, settled: Settled | None) -> Attempt:
         """Return what a turn came to; `settled` is None if a write of the job's own was rejected."""
         lease = holding.lease
-        args, kwargs = arguments_in(readable(lease.payload))
+        args, kwargs = get_payload_arguments(load_json_lenient(lease.payload))
         ending = settled.ending if settled is not None else None
         outcome = _outcome(settled)
         waits = outcome in (Outcome.RETRIED, Outcome.SNOOZED, Outcome.RELEASED)

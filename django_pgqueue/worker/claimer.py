@@ -23,7 +23,7 @@ from ..db.notify import hint_after_commit
 from ..jobs.claim import AFTER_LOCK_SECONDS, RECLAIMABLE, Grace, orphans, reclaim
 from ..jobs.lease import Key, Lease, Position, left_alone
 from ..jobs.outcomes import Ending
-from ..log import about, logger
+from ..log import log_extra, logger
 from ..policies.queues import ClaimCursor, Selection, claim_as_told, claim_in_parts_as_told, full
 from .executor import UnknownTasks
 from .leases import LeaseRegistry
@@ -184,7 +184,7 @@ class Claimer:
         logger.warning(
             "Job %s (%s): %s; released to run again" if has_run else "Job %s (%s): %s; released to the queue",
             *(lease.job_id, lease.task, reason),
-            extra=about("claim_recovered", lease),
+            extra=log_extra("claim_recovered", lease),
         )
         return Ending.released(lease, started=has_run, note=reason if has_run else "")
 
@@ -386,7 +386,7 @@ class Reclaimer:
                 lease.task,
                 lease.generation,
                 lease.worker_ids[-2] if len(lease.worker_ids) > 1 else "?",
-                extra=about("reclaimed", lease),
+                extra=log_extra("reclaimed", lease),
             )
 
 

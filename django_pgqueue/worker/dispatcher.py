@@ -18,7 +18,7 @@ from ..db.notify import hint_after_commit
 from ..jobs.finish import Accepted, end, end_singly, settle
 from ..jobs.lease import Key, Lease
 from ..jobs.outcomes import Ending, Settled
-from ..log import about, logger
+from ..log import log_extra, logger
 from ..policies.limits import Admission, Admitting, admit
 from ..policies.workflows import Asked, Following, Released, release
 from .claimer import Claimer, ClaimSize
@@ -177,7 +177,7 @@ class Dispatcher:
             logger.warning(
                 "The failure or event table is locked (%s). Saving failures and reclaiming jobs are delayed.",
                 first_line(error),
-                extra=about("records_locked"),
+                extra=log_extra("records_locked"),
             )
 
 
@@ -237,5 +237,5 @@ class UnsavedOutcomes:
         logger.warning(
             "Could not save the outcome of job %s. Its lease will no longer be renewed.",
             outcome.lease.job_id,
-            extra=about("outcome_not_saved", outcome.lease),
+            extra=log_extra("outcome_not_saved", outcome.lease),
         )

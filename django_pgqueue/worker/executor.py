@@ -44,7 +44,7 @@ from ..exceptions import (
     LeaseLost,
     Retry,
     Snooze,
-    word_in,
+    unwrap_control_exception,
 )
 from ..jobs.context import JobContext
 from ..jobs.fence import Block, completing
@@ -52,7 +52,7 @@ from ..jobs.lease import Holding, Lease
 from ..jobs.outcomes import Ending
 from ..jobs.reporting import is_start_received, tell_failed, tell_started
 from ..jobs.results import result_of_lease, unchecked
-from ..log import about, logger, one_line
+from ..log import log_extra, logger, escape_unprintable
 from ..models import Event, Failure, Job
 from ..models.querysets import ClockTimestamp
 from ..monitoring import tracing
@@ -65,8 +65,8 @@ from ..serialization import (
     render_exception,
 )
 from ..tasks import registry
-from ..tasks.base import PgTask, carried_by, has_carried
-from ..tasks.registry import find_task, is_path
+from ..tasks.base import PgTask, decode_worker_overrides, may_have_overrides
+from ..tasks.registry import find_task, is_dotted_path
 from .cleanup import clear_traceback_locals
 
 # Import failures are cached, so that a broken module is not executed again for every job.
@@ -148,7 +148,7 @@ class JobExecutor:
         lease = job.lease
         try:
             function = None if self.should_report_start is not False else self._functions.get(lease.task)
-            if function is not None and not has_carried(lease.payload):
+            if function is not None and not may_have_overrides(lease.payload):
                 OPENED_BY.set(job.sessions)
                 run = job.run
                 run.started = time.monotonic()
@@ -228,11 +228,11 @@ class JobExecutor:
                 "Job %s (%s): committed its completion and then raised %s: %s",
                 *(lease.job_id, lease.task, text.exception_class.rpartition(".")[2], first_line(error)),
                 exc_info=get_loggable_exception(error, text),
-                extra=about("raised_after_completion", lease),
+                extra=log_extra("raised_after_completion", lease),
             )
             return Ending.of_itself(job)
         try:
-            outcome = self._classify_exception(word_in(error), job)
+            outcome = self._classify_exception(unwrap_control_exception(error), job)
         # Any attribute access on the exception, even isinstance(), can run the job's code.
         except BaseException:
             outcome = (
@@ -268,7 +268,7 @@ class JobExecutor:
             logger.warning(
                 "Job %s (%s): abandoned because it kept running after completion and exceeded its timeout of %g s",
                 *(job.lease.job_id, job.lease.task, job.run.timeout),
-                extra=about("timed_out_after_completion", job.lease),
+                extra=log_extra("timed_out_after_completion", job.lease),
             )
             return Ending.of_itself(job)
         error = JobTimeout(f"the job ran for longer than its timeout of {job.run.timeout:g} s")
@@ -285,7 +285,7 @@ class JobExecutor:
         lease, run = job.lease, job.run
         duration, fencing, timeout = lease.duration, self._options.fencing, self._options.timeout
         if isinstance(task, PgTask):
-            overrides = carried_by(lease.payload)  # Empty for almost every job.
+            overrides = decode_worker_overrides(lease.payload)  # Empty for almost every job.
             options: Any = unchecked(task, **overrides) if overrides else task
             duration = options.lease or duration
             if options.fencing is not None and options.fencing in Fencing.values:
@@ -423,7 +423,7 @@ class TaskLoader:
 
     def _import_task(self, path: str, job: Holding) -> Task:
         """Import a task. The TIMEOUT setting applies, because the task's own timeout is not known yet."""
-        if not is_path(path):  # The column can contain any text, and no worker can import an invalid path.
+        if not is_dotted_path(path):  # The column can contain any text, and no worker can import an invalid path.
             raise ImportError(f"{path!r} is not a valid task path")
         error, failed_at = self._import_failures.get(path, (None, 0.0))
         if error is not None and time.monotonic() < failed_at + IMPORT_RETRY_SECONDS:
@@ -483,7 +483,7 @@ class UnknownTasks:
             logger.warning(
                 "The task %s is unknown to this worker, which leaves its jobs to other workers: %s",
                 *(task, reason),
-                extra={**about("unknown_task"), "task": one_line(task)},
+                extra={**log_extra("unknown_task"), "task": escape_unprintable(task)},
             )
 
     def get_skipped_tasks(self) -> list[str]:
@@ -551,7 +551,7 @@ def postpone_after_conflict(lease: Lease, error: BaseException) -> Ending:
     logger.info(
         "Job %s (%s): rolled back in a conflict with another transaction (%s); retrying shortly",
         *(lease.job_id, lease.task, reason),
-        extra=about("conflict", lease),
+        extra=log_extra("conflict", lease),
     )
     delay = timedelta(seconds=random.uniform(*CONFLICT_DELAY_SECONDS))
     return Ending.put_off(lease, delay, reason, EventKind.CONFLICT)
@@ -578,7 +578,7 @@ def postpone_without_connection(error: BaseException, lease: Lease) -> Ending:
     logger.warning(
         "Job %s (%s): %s; released to run again in %.1f s",
         *(lease.job_id, lease.task, reason, delay.total_seconds()),
-        extra=about("connection_unavailable", lease),
+        extra=log_extra("connection_unavailable", lease),
     )
     return Ending.put_off(lease, delay, reason)
 

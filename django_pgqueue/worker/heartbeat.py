@@ -24,10 +24,10 @@ from ..jobs.claim import push
 from ..jobs.lease import Holding, Key, uptime
 from ..jobs.progress import Report, write
 from ..jobs.rejections import RejectedWrite, record
-from ..log import about, logger, one_line
+from ..log import log_extra, logger, escape_unprintable
 from ..models import Job, Worker
 from ..monitoring.stats import Histogram
-from ..signals import lease_lost, tell
+from ..signals import lease_lost, send_signal
 from .service import ServiceThread
 
 MAX_RETRY_SECONDS = 2.0
@@ -136,8 +136,8 @@ class Heartbeat:
             self._on_drain()  # Before logging, which blocks if the log's pipe is full.
             logger.info(
                 "Stopping at the request of %s. Waiting for running jobs until the shutdown timeout.",
-                one_line(row[0]) or "an unknown user",
-                extra=about("stopping"),
+                escape_unprintable(row[0]) or "an unknown user",
+                extra=log_extra("stopping"),
             )
 
     def _log_register_error(self, error: DatabaseError) -> None:
@@ -149,7 +149,7 @@ class Heartbeat:
             logger.warning(
                 "The worker's row cannot be written: %s",
                 first_line(error),
-                extra=about("worker_register_failed"),
+                extra=log_extra("worker_register_failed"),
             )
 
     def _wait_for_next_heartbeat(self) -> None:
@@ -228,9 +228,9 @@ class Heartbeat:
         logger.warning(
             "Job %s (%s): generation %s has lost its lease; the job keeps running, but its fenced writes will be rejected",
             *(lease.job_id, lease.task, lease.generation),
-            extra=about("lease_lost", lease),
+            extra=log_extra("lease_lost", lease),
         )
-        tell(lease_lost, Job, job_id=lease.job_id, generation=lease.generation, worker=lease.worker)
+        send_signal(lease_lost, Job, job_id=lease.job_id, generation=lease.generation, worker=lease.worker)
 
     def _deregister_worker(self) -> None:
         try:
@@ -241,7 +241,7 @@ class Heartbeat:
             logger.info(
                 "The worker's row could not be deleted: %s",
                 first_line(error),
-                extra=about("worker_deregister_failed"),
+                extra=log_extra("worker_deregister_failed"),
             )
 
     @property

@@ -21,7 +21,7 @@ from ..db.sql import CLAIMED
 from ..exceptions import JobCancelled
 from ..jobs.lease import Holding, columns
 from ..jobs.outcomes import Ending
-from ..log import about, logger
+from ..log import log_extra, logger
 from ..policies.limits import Admitting
 from ..serialization import render_exception
 from .claimer import Claimer
@@ -149,7 +149,7 @@ class NotificationListener:
         self._notifications.clear()
         if not self._service.is_direct:
             if not self._has_logged_pooler:
-                logger.info("Connection pooler detected. LISTEN is disabled, so the worker uses polling only.", extra=about("not_listening"))
+                logger.info("Connection pooler detected. LISTEN is disabled, so the worker uses polling only.", extra=log_extra("not_listening"))
             self._has_logged_pooler = True
             return
         raw_connection.add_notify_handler(self._notifications.append)  # For notifications that arrive during a query.
@@ -161,7 +161,7 @@ class NotificationListener:
             if is_outage(error):
                 raise
             logger.warning(
-                "LISTEN failed (%s). Falling back to polling.", first_line(error), extra=about("listen_failed")
+                "LISTEN failed (%s). Falling back to polling.", first_line(error), extra=log_extra("listen_failed")
             )
             return
         self._is_listening = True
@@ -258,7 +258,7 @@ class CancellationHandler:
         logger.info(
             "Job %s (%s) is being cancelled: %s",
             *(lease.job_id, lease.task, status.value),
-            extra=about("cancelling", lease),
+            extra=log_extra("cancelling", lease),
         )
         if status == Reach.TAKEN_BACK:
             # The row has a cancellation request, so releasing the job cancels it instead of making it ready.

@@ -22,7 +22,7 @@ from ..jobs.claim import AFTER_LOCK_SECONDS
 from ..jobs.lease import Holding, Lease, uptime
 from ..jobs.outcomes import Ending
 from ..jobs.reporting import is_start_heard
-from ..log import about, logger
+from ..log import log_extra, logger
 from ..maintenance.expire import Exhaust
 from ..maintenance.promote import Promote
 from ..policies.limits import Admitting
@@ -476,7 +476,7 @@ class GracefulShutdown:
                     lease.job_id,
                     lease.task,
                     STILL_RUNNING,
-                    extra=about("job_released", lease),
+                    extra=log_extra("job_released", lease),
                 )
         if self._exit_at is None:
             self._exit_at = time.monotonic() + SHUTDOWN_RELEASE_SECONDS
@@ -553,7 +553,7 @@ class BatchExitCheck:
         logger.warning(
             "Exiting with due jobs left: another transaction has kept them locked for %g seconds.",
             LOCKED_JOBS_WAIT_SECONDS,
-            extra=about("locked_jobs_skipped"),
+            extra=log_extra("locked_jobs_skipped"),
         )
         return True
 

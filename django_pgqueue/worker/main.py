@@ -19,8 +19,8 @@ from django.db import connections
 
 from ..db.sessions import guarding
 from ..jobs.lease import Holding
-from ..log import about, logger, shown
-from ..signals import SENT_BY
+from ..log import log_extra, logger, get_console_log_levels
+from ..signals import SIGNAL_DISPATCHER
 from .cleanup import IDLE_CONNECTIONS
 from .executor import JobExecutor
 from .heartbeat import Heartbeat
@@ -191,7 +191,7 @@ class Worker:
                 name=settings.get_application_name("job"),
                 lease=settings.lease,
                 names={alias: str(connections.settings[alias]["NAME"]) for alias in connections},
-                shown=shown(),
+                shown=get_console_log_levels(),
             ),
             execution=self._executor,
             ended=self._registry.submit_outcome,
@@ -203,7 +203,7 @@ class Worker:
         return children, Reporter(name=name, delegate=children.announce)
 
     def _run_loop(self, loop_finished: threading.Event, os_signals: ShutdownSignalHandler) -> None:
-        SENT_BY.set(self._reporter.send)
+        SIGNAL_DISPATCHER.set(self._reporter.send)
         try:
             self._run_or_stop_worker("loop", self._loop.run)
         finally:
@@ -215,7 +215,7 @@ class Worker:
         """Return a thread target that calls `run` after the loop's first iteration, unless startup failed."""
 
         def target() -> None:
-            SENT_BY.set(None if role == "reporter" else self._reporter.send)
+            SIGNAL_DISPATCHER.set(None if role == "reporter" else self._reporter.send)
             self._loop.first_iteration_done.wait()
             if not self.startup_error:
                 self._run_or_stop_worker(role, run)
@@ -230,7 +230,7 @@ class Worker:
                 "The worker's %s thread crashed. Stopping with exit code 1.",
                 role,
                 exc_info=True,
-                extra=about("worker_crashed"),
+                extra=log_extra("worker_crashed"),
             )
             self._has_failed = True
             self.stop()
@@ -247,7 +247,7 @@ class Worker:
                 logger.info(
                     "Stopping: waiting up to %s for running jobs. Send a second signal to exit immediately.",
                     self.settings.shutdown_timeout,
-                    extra=about("stopping"),
+                    extra=log_extra("stopping"),
                 )
             self._exit_on_second_signal(os_signals)
             self._enforce_abandoned_thread_limit()
@@ -272,7 +272,7 @@ class Worker:
                 "%s threads are stuck in abandoned jobs (%s). "
                 "Stopping with exit code %s so that a supervisor can restart the worker.",
                 *(len(abandoned), ", ".join(sorted(set(abandoned))), EXIT_ERROR),
-                extra=about("threads_lost"),
+                extra=log_extra("threads_lost"),
             )
             self._has_failed = True
             self.stop()
@@ -290,7 +290,7 @@ class Worker:
             logger.warning(
                 "Received a second signal. Exiting immediately. Jobs to be reclaimed after their leases expire: %s",
                 len(self._registry),
-                extra=about("worker_force_quit"),
+                extra=log_extra("worker_force_quit"),
             )
             logging.shutdown()
             os._exit(128 + os_signals.last)
@@ -338,6 +338,6 @@ class MemoryMonitor:
         (logger.warning if is_early else logger.info)(
             "Exiting with code 0 after the running jobs finish, so that a supervisor can restart the worker: %s%s",
             *(reason, f"; the limit was reached after only {age:.0f} s, so consider raising it" if is_early else ""),
-            extra=about("recycled"),
+            extra=log_extra("recycled"),
         )
         return True

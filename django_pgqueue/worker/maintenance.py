@@ -21,7 +21,7 @@ from ..constants import State
 from ..db.errors import is_locked, retry_conflicts
 from ..jobs.claim import AFTER_LOCK_SECONDS
 from ..jobs.lease import Key
-from ..log import about, logger
+from ..log import log_extra, logger
 from ..maintenance.expire import Exhaust, Expire
 from ..maintenance.promote import Promote
 from ..maintenance.prune import Prune, PruneRecords, all_rules, records_kept
@@ -117,7 +117,7 @@ class MaintenanceRunner:
             if not is_locked(error):
                 raise
             timer.is_locked = True
-            logger.info("Maintenance is waiting for a lock", extra=about("maintenance_waits"))
+            logger.info("Maintenance is waiting for a lock", extra=log_extra("maintenance_waits"))
             return
         if processed and timer.repeat:
             now = time.monotonic()

@@ -72,7 +72,7 @@ class WorkerSettings:
     @property
     def heartbeat_interval(self) -> timedelta:
         """Time between renewals: HEARTBEAT_INTERVAL, but never more than a third of this worker's lease."""
-        return min(self.options.beat, self.lease / 3)
+        return min(self.options.effective_heartbeat_interval, self.lease / 3)
 
     @property
     def reclaim_seconds(self) -> float:

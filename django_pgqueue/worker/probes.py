@@ -20,7 +20,7 @@ from socketserver import ThreadingTCPServer
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
-from ..log import about, logger
+from ..log import log_extra, logger
 from ..monitoring.stats import StatsCollector
 from .options import Address, WorkerSettings
 from .service import ServiceThread
@@ -182,7 +182,7 @@ class HealthFile:
                 logger.warning(
                     "The health file %s cannot be written (%s). Liveness probes may report this worker as dead.",
                     *(path, error.strerror),
-                    extra=about("health_file_write_failed"),
+                    extra=log_extra("health_file_write_failed"),
                 )
 
 
@@ -265,7 +265,7 @@ class ProbeRequestHandler(BaseHTTPRequestHandler):
         try:
             return endpoint(self.headers.get("Accept", ""))
         except Exception:
-            logger.exception("The endpoint %s raised an exception", self.path, extra=about("endpoint_failed"))
+            logger.exception("The endpoint %s raised an exception", self.path, extra=log_extra("endpoint_failed"))
             return ProbeResponse(500, b"Internal server error. See the worker's log for details.\n")
 
     def log_message(self, format: str, *args: Any) -> None:

@@ -25,7 +25,7 @@ from .. import constants
 from ..db.connections import adopt, close_all, discard, keep_statements, server_process
 from ..db.errors import first_line, is_outage
 from ..db.sessions import cut, end_predecessor, guard, guard_transactions, guards
-from ..log import about, logger
+from ..log import log_extra, logger
 
 # A statement that takes longer than this is considered stuck. The worker's statements are normally far
 # faster.
@@ -162,7 +162,7 @@ class ServiceThread:
         if self.failures == 1 and self._unlogged_failures > 1:
             detail += f"; {self._unlogged_failures} times since the last warning"
         self._warned_at, self._unlogged_failures = now, 0
-        logger.warning(text, detail, extra=about(event))
+        logger.warning(text, detail, extra=log_extra(event))
 
     def get_retry_delay(self, max_seconds: float, step: float = RETRY_SECONDS) -> float:
         """Return the seconds to wait before a retry: `step` per consecutive failure, up to `max_seconds`."""
@@ -181,7 +181,7 @@ class ServiceThread:
             logger.warning(
                 "A statement of the %s thread has not returned for %.0f s; closing its connection and retrying",
                 *(self.role, max_seconds),
-                extra=about("statement_stuck"),
+                extra=log_extra("statement_stuck"),
             )
             cut(connection)
 
@@ -274,7 +274,7 @@ class OutageTracker:
                 "is unavailable" if is_outage(error) else "is rejecting the worker's queries",
                 type(error).__name__,
                 first_line(error),
-                extra=about("outage"),
+                extra=log_extra("outage"),
             )
         return self._pause
 
@@ -284,4 +284,4 @@ class OutageTracker:
             seconds = time.monotonic() - self._since
             self._since = None
             if self._is_logged:
-                logger.warning("The database is back after %.1f s", seconds, extra=about("outage_over"))
+                logger.warning("The database is back after %.1f s", seconds, extra=log_extra("outage_over"))

@@ -20,7 +20,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from ..jobs.lease import Holding
-from ..log import about, logger
+from ..log import log_extra, logger
 from .service import ServiceThread
 
 PING_INTERVAL_SECONDS = 0.5
@@ -49,7 +49,7 @@ class WatchdogClient:
             logger.warning(
                 "The watchdog is unavailable (%s). A job that holds the GIL can freeze this worker.",
                 problem,
-                extra=about("watchdog_unavailable"),
+                extra=log_extra("watchdog_unavailable"),
             )
             return
         enable_stack_dump_on_abort(is_pid_1=os.getpid() == 1)
@@ -85,7 +85,7 @@ class WatchdogClient:
             return True  # A full pipe means that the watchdog is suspended and is not measuring.
         except OSError:
             logger.warning(
-                "The watchdog process has exited. Continuing without it.", extra=about("watchdog_unavailable")
+                "The watchdog process has exited. Continuing without it.", extra=log_extra("watchdog_unavailable")
             )
             return False
         return True

@@ -19,7 +19,7 @@ from django.utils import translation
 from django.utils.translation import trans_real
 
 from django_pgqueue import operations, task
-from django_pgqueue.checks import Deployed, _check_settings, check_deployment, check_queue
+from django_pgqueue.checks import ServerConfig, _check_server_settings, check_deployment, check_queue
 from django_pgqueue.management.subcommands import SUBCOMMANDS
 from django_pgqueue.models import Failure, Job, Rejection, Schedule, Worker
 from django_pgqueue.monitoring import overview
@@ -193,15 +193,15 @@ def test_checks_are_english(settings: Any) -> None:
     options = {"LEASE": timedelta(seconds=1), "KEEP_DONE": {"2": timedelta(0)}}
     settings.TASKS = {"default": {**backend, "OPTIONS": options}, "other": backend}
     settings.DEBUG = True
-    server = Deployed(
+    server = ServerConfig(
         settings={"fsync": "off", "statement_timeout": "1"},
         role="1",
         is_superuser=True,
         is_remote=False,
         is_read_only=True,
-        unvacuumed=["1"],
+        tables_without_autovacuum=["1"],
     )
-    messages = [*check_queue(), *check_deployment(), *_check_settings("1", server)]
+    messages = [*check_queue(), *check_deployment(), *_check_server_settings("1", server)]
     ids = sorted(message.id.partition(".")[2] for message in messages)
     assert ids == ["E003", "W011", "W012", "W015", "W016", "W017", "W018", "W019", "W020"]
     for message in messages:

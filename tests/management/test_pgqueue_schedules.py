@@ -29,7 +29,7 @@ def unique_task() -> None: ...
 def declared_schedule(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make "weekly" the only schedule declared in code."""
     monkeypatch.setattr(schedules, "_DECLARED", {})
-    schedules.note_declared(clean, (Cron("0 4 * * SUN", name="weekly"),))
+    schedules.register_schedules(clean, (Cron("0 4 * * SUN", name="weekly"),))
 
 
 def run_command(*args: str) -> str:

@@ -31,7 +31,7 @@ def clean(what: str = "all") -> str:
 def declare(monkeypatch: pytest.MonkeyPatch) -> Declare:
     """Return a function that lets the code have these schedules and no others."""
     monkeypatch.setattr(tasks_schedules, "_DECLARED", {})
-    return lambda *schedules: tasks_schedules.note_declared(clean, schedules)
+    return lambda *schedules: tasks_schedules.register_schedules(clean, schedules)
 
 
 def nightly(rule: str = "0 3 * * *", **options: Any) -> Cron:
@@ -126,7 +126,7 @@ def test_nothing_is_disabled_while_a_module_of_tasks_cannot_be_imported(
     declare(nightly())
     sync_schedules()
     declare()
-    monkeypatch.setitem(registry._LOOKED_AT, "shop.tasks", "ImportError: no such name")
+    monkeypatch.setitem(registry._IMPORT_RESULTS, "shop.tasks", "ImportError: no such name")
     synced = sync_schedules()
     assert synced == SyncResult(kept=("nightly",))
     assert "a module of tasks cannot be imported: nightly" in str(synced)

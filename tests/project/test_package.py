@@ -79,7 +79,7 @@ def test_every_public_name_can_be_imported_and_says_what_it_is() -> None:
     for name in django_pgqueue.__all__:
         value = getattr(django_pgqueue, name)
         assert inspect.getdoc(value), name
-    assert set(django_pgqueue._HOMES) == set(django_pgqueue.__all__)
+    assert set(django_pgqueue._EXPORT_MODULES) == set(django_pgqueue.__all__)
     with pytest.raises(AttributeError, match="no attribute 'nothing'"):
         django_pgqueue.nothing  # noqa: B018
 

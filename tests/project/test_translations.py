@@ -21,7 +21,7 @@ from django_pgqueue import operations
 from django_pgqueue.admin import JobAdmin
 from django_pgqueue.constants import Action, EventKind, FailureKind, Verdict
 from django_pgqueue.models import Event, Failure, Job, LimitState, Queue, Rejection, Schedule, Worker
-from django_pgqueue.tasks.schedules import parse
+from django_pgqueue.tasks.schedules import parse_schedule
 from testproject.shop.tasks import summarize_orders
 from tests.browser.pages import APP, MODELS, pages_of
 from tests.support import incident
@@ -121,7 +121,7 @@ def english_messages() -> list[str]:
     messages = ["* is every queue: name the one that the jobs shall wait in"]
     for rule, time_zone in Schedule.objects.values_list("rule", "time_zone"):
         try:
-            messages.append(parse(rule, time_zone).description)
+            messages.append(parse_schedule(rule, time_zone).description)
         except ValueError as error:
             messages.append(str(error))
     return sorted(messages, key=len, reverse=True)

@@ -11,7 +11,7 @@ from asgiref.sync import async_to_sync
 
 from django_pgqueue import task
 from django_pgqueue.models import Job
-from django_pgqueue.tasks.arguments import check_call, signature_of
+from django_pgqueue.tasks.arguments import check_call, get_task_signature
 
 
 def plain(order_id, copy=False): ...
@@ -93,11 +93,11 @@ def decorated(tenant, order_id): ...
 
 
 def test_a_decorator_may_give_arguments_that_callers_do_not() -> None:
-    assert signature_of(decorated) is None
+    assert get_task_signature(decorated) is None
 
 
 def test_a_function_without_a_readable_signature_takes_anything() -> None:
-    assert signature_of(dict.fromkeys) is None or signature_of(type) is None
+    assert get_task_signature(dict.fromkeys) is None or get_task_signature(type) is None
 
 
 send_receipt = task(plain)

@@ -8,7 +8,7 @@ import pytest
 
 from django_pgqueue import task
 from django_pgqueue.compat import InvalidTask
-from django_pgqueue.tasks.arguments import key_of
+from django_pgqueue.tasks.arguments import build_key
 
 
 @task
@@ -32,19 +32,19 @@ def wrapped(*args: Any, **kwargs: Any) -> None: ...
     ],
 )
 def test_names_in_braces_stand_for_the_arguments(args: tuple[Any, ...], kwargs: Any, key: str) -> None:
-    assert key_of("{order}-{tenant}-{copy}", send, args, kwargs) == key
+    assert build_key("{order}-{tenant}-{copy}", send, args, kwargs) == key
 
 
 def test_only_the_tasks_own_parameters_are_replaced() -> None:
     """What `using` is given may hold anybody's text."""
     for text in ("{ {} {0} {nobody} {order.real} {order!r} {order:>9} %s }", "{rest}{extra}{args}"):
-        assert key_of(text, send, (1,), {}) == text
-    assert key_of("{first}{rest}{extra}{more}", gather, (1, 2, 3), {"more": 4}) == "1{rest}{extra}{more}"
+        assert build_key(text, send, (1,), {}) == text
+    assert build_key("{first}{rest}{extra}{more}", gather, (1, 2, 3), {"more": 4}) == "1{rest}{extra}{more}"
 
 
 def test_a_function_gets_the_arguments_and_may_say_that_there_is_no_key() -> None:
-    assert key_of(lambda order, tenant: f"{order}/{tenant}", send, (1,), {"tenant": "acme"}) == "1/acme"
-    assert key_of(lambda order: None, send, (1,), {}) is None
+    assert build_key(lambda order, tenant: f"{order}/{tenant}", send, (1,), {"tenant": "acme"}) == "1/acme"
+    assert build_key(lambda order: None, send, (1,), {}) is None
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_a_function_gets_the_arguments_and_may_say_that_there_is_no_key() -> Non
 )
 def test_what_can_be_no_key_is_refused_with_the_option_and_the_cure(rule: Any, message: str) -> None:
     with pytest.raises(InvalidTask, match=message):
-        key_of(rule, send, (1,), {}, option="limit")
+        build_key(rule, send, (1,), {}, option="limit")
 
 
 @pytest.mark.parametrize("option", ["unique_key", "limit"])

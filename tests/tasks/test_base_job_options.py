@@ -14,7 +14,7 @@ from django_pgqueue.compat import InvalidTask
 from django_pgqueue.conf import Options
 from django_pgqueue.models import Job
 from django_pgqueue.operations import transitions
-from django_pgqueue.tasks.base import carried_by
+from django_pgqueue.tasks.base import decode_worker_overrides
 from django_pgqueue.worker.executor import JobExecutor
 from tests.support.tools import claim_one
 from tests.worker.held import hold
@@ -74,7 +74,7 @@ def test_it_also_names_what_held_the_job_back(changes: dict[str, Any]) -> None:
     """As it was given, not as it came out for these arguments: the result's task can be enqueued with others."""
     changed = bill.using(**changes)
     result = changed.enqueue(42)
-    assert carried_by(json.dumps(payload())) == {}  # its worker has no use for them
+    assert decode_worker_overrides(json.dumps(payload())) == {}  # its worker has no use for them
     Job.objects.update(expires_at=None)  # it has begun once
     assert bill.get_result(result.id).task == result.task == changed
 
@@ -141,7 +141,7 @@ def test_what_a_job_cannot_carry_is_refused(changes: dict[str, Any], said: str) 
 def test_what_cannot_be_read_is_left_out(using: object) -> None:
     """A newer version, or plain SQL, may have written it."""
     text = json.dumps({"args": [], "kwargs": {}, "using": using})
-    assert carried_by(text) == {}
+    assert decode_worker_overrides(text) == {}
 
 
 @pytest.mark.django_db
@@ -150,4 +150,4 @@ def test_the_text_that_a_claim_returns_tells_of_them() -> None:
     with connection.cursor() as cursor:
         cursor.execute("SELECT payload::text FROM django_pgqueue_job")
         (text,) = cursor.fetchone()
-    assert carried_by(text) == {"backoff": SLOWLY, "carried": ("backoff",)}
+    assert decode_worker_overrides(text) == {"backoff": SLOWLY, "overridden": ("backoff",)}

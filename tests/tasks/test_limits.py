@@ -14,7 +14,7 @@ from django_pgqueue.checks import check_queue
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Job
 from django_pgqueue.tasks import limits
-from django_pgqueue.tasks.limits import Rule, rule_of
+from django_pgqueue.tasks.limits import LimitRule, get_limit_rule
 
 MINUTE = timedelta(minutes=1)
 HERE = "tests.tasks.test_limits"
@@ -52,26 +52,26 @@ def plain(tenant_id: int) -> None: ...
 @pytest.mark.parametrize(
     ("declared", "rule"),
     [
-        (send, Rule(f"{HERE}.send:tenant-42", 2, pytest.approx(100 / 60), 1)),
+        (send, LimitRule(f"{HERE}.send:tenant-42", 2, pytest.approx(100 / 60), 1)),
         (
             send.using(limit="anna {x} {tenant_id}"),
             (f"{HERE}.send:anna {{x}} 42", 2, pytest.approx(100 / 60), 1),
         ),
-        (send.using(limit=Limit("one", concurrency=9)), Rule("one", 9)),
-        (plain.using(limit=Limit("one", concurrency=9)), Rule("one", 9)),
-        (spread, Rule(f"{HERE}.spread:t2", 1)),
-        (alone, Rule(f"{HERE}.alone", 3)),
-        (pay, Rule("bank-42", 2, 0.5, 3)),
-        (refund, Rule("bank-42", 2, 0.5, 3)),
+        (send.using(limit=Limit("one", concurrency=9)), LimitRule("one", 9)),
+        (plain.using(limit=Limit("one", concurrency=9)), LimitRule("one", 9)),
+        (spread, LimitRule(f"{HERE}.spread:t2", 1)),
+        (alone, LimitRule(f"{HERE}.alone", 3)),
+        (pay, LimitRule("bank-42", 2, 0.5, 3)),
+        (refund, LimitRule("bank-42", 2, 0.5, 3)),
         (plain, None),
     ],
 )
-def test_a_job_carries_its_key_and_its_rule(declared: Any, rule: Rule | None) -> None:
-    assert rule_of(declared, (42,), {}) == rule
+def test_a_job_carries_its_key_and_its_rule(declared: Any, rule: LimitRule | None) -> None:
+    assert get_limit_rule(declared, (42,), {}) == rule
 
 
 def test_a_job_whose_function_gives_no_key_has_no_limit() -> None:
-    assert rule_of(spread, (0,), {}) is None
+    assert get_limit_rule(spread, (0,), {}) is None
 
 
 @pytest.mark.django_db
@@ -129,7 +129,7 @@ def test_using_cannot_give_a_key_where_there_is_no_rule() -> None:
 
 def test_a_key_that_does_not_fit_beside_the_tasks_path_is_refused() -> None:
     with pytest.raises(InvalidTask, match=r"of 279 characters with the task's path, and at most 255 fit"):
-        rule_of(send.using(limit="x" * 250), (1,), {})
+        get_limit_rule(send.using(limit="x" * 250), (1,), {})
 
 
 def test_a_task_with_any_option_can_be_hashed_and_pickled() -> None:
@@ -149,7 +149,7 @@ def test_what_becomes_of_a_dict_that_was_given_is_nothing_to_the_task() -> None:
 
 
 def test_one_shared_key_with_two_rules_is_an_error_of_the_system_check(monkeypatch: Any) -> None:
-    monkeypatch.setattr(limits, "_SHARED", dict(limits._SHARED))
+    monkeypatch.setattr(limits, "_SHARED_LIMITS", dict(limits._SHARED_LIMITS))
     assert [message.id for message in check_queue()] == []
     task(limit=Limit("bank-{tenant_id}", concurrency=5))(plain.func)
     (message,) = check_queue()

@@ -38,7 +38,7 @@ def allow(settings, *modules: str) -> None:
 def test_a_row_cannot_have_a_module_imported_that_is_not_the_projects(foreign: Path, settings) -> None:
     with pytest.raises(ImportError, match="foreign_jobs belongs to no installed app.*TASK_MODULES"):
         registry.find_task("foreign_jobs.send")
-    assert registry.task_at("foreign_jobs.send") is None
+    assert registry.find_task_or_none("foreign_jobs.send") is None
     with pytest.raises(ImportError, match="TASK_MODULES"):
         JobError(exception_class_path="foreign_jobs.Broken", traceback="").exception_class  # noqa: B018
     assert not foreign.exists()
@@ -115,12 +115,12 @@ def test_a_broken_tasks_module_is_one_line_of_the_log(tmp_path: Path, monkeypatc
         (tmp_path / name / "tasks.py").write_text(text)
     (tmp_path / "taskless_app.py").touch()
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(registry, "_LOOKED_AT", {})
+    monkeypatch.setattr(registry, "_IMPORT_RESULTS", {})
     names = ("broken_app", "taskless_app", "sound_app")
     configs = [type("Config", (), {"name": name}) for name in names]
     monkeypatch.setattr(registry.apps, "get_app_configs", lambda: configs)
     for _ in range(2):
-        assert list(registry.discover()) == ["broken_app.tasks"]
+        assert list(registry.discover_tasks()) == ["broken_app.tasks"]
     (line,) = [record for record in caplog.records if record.name == "django_pgqueue"]
     assert "broken_app.tasks" in line.getMessage() and "not_installed" in line.getMessage()
     assert (tmp_path / "sound_app" / "tasks.imported").exists()

@@ -31,7 +31,7 @@ def second() -> None: ...
 
 @pytest.fixture
 def no_aliases(monkeypatch) -> None:
-    monkeypatch.setattr(registry, "_NEW_PATHS", {})
+    monkeypatch.setattr(registry, "_ALIASES", {})
 
 
 @pytest.mark.django_db(transaction=True)

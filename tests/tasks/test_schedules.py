@@ -13,7 +13,7 @@ from django_pgqueue import Cron, Every, task
 from django_pgqueue.checks import check_queue
 from django_pgqueue.compat import InvalidTask, Task
 from django_pgqueue.tasks import schedules
-from django_pgqueue.tasks.schedules import Declaration, declared, parse
+from django_pgqueue.tasks.schedules import ScheduleDeclaration, get_declared_schedules, parse_schedule
 from tests.test_checks import IMMEDIATE
 
 HERE = "tests.tasks.test_schedules"
@@ -53,11 +53,11 @@ def test_a_schedule_has_the_name_of_its_task_unless_it_is_given_one() -> None:
     task(schedule=NIGHTLY)(clean)
     often = Every(MINUTES, name="often", catch_up="none", overlap="skip", kwargs={"day": "today"})
     task(schedule=[often], takes_context=True)(report)
-    assert declared() == {
-        f"{HERE}.clean": Declaration(
+    assert get_declared_schedules() == {
+        f"{HERE}.clean": ScheduleDeclaration(
             f"{HERE}.clean", f"{HERE}.clean", "0 3 * * *", "Europe/Berlin", {}, "one", "allow"
         ),
-        "often": Declaration(
+        "often": ScheduleDeclaration(
             "often", f"{HERE}.report", "every 15 minutes", "", {"day": "today"}, "none", "skip"
         ),
     }
@@ -75,25 +75,25 @@ def test_a_schedule_has_the_name_of_its_task_unless_it_is_given_one() -> None:
 )
 def test_the_text_of_an_interval_means_that_interval(interval: timedelta, rule: str) -> None:
     task(schedule=Every(interval))(clean)
-    (declaration,) = declared().values()
+    (declaration,) = get_declared_schedules().values()
     assert declaration.rule == rule
     start = datetime(2026, 1, 1, tzinfo=UTC)
-    assert parse(rule).after(start) == start + interval
+    assert parse_schedule(rule).after(start) == start + interval
 
 
 def test_arguments_are_kept_as_the_job_will_get_them() -> None:
     given = {"days": 30, "folder": ("a", "b")}
     task(schedule=Cron("0 3 * * *", kwargs=given))(clean)
     given["days"] = 1
-    assert [each.kwargs for each in declared().values()] == [{"days": 30, "folder": ["a", "b"]}]
+    assert [each.kwargs for each in get_declared_schedules().values()] == [{"days": 30, "folder": ["a", "b"]}]
 
 
 def test_a_task_that_is_declared_again_has_only_its_new_schedules() -> None:
     task(schedule=[NIGHTLY, Every(MINUTES, name="often")])(clean)
     task(schedule=Every(MINUTES, name="seldom"))(clean)
-    assert list(declared()) == ["seldom"]
+    assert list(get_declared_schedules()) == ["seldom"]
     task(clean)
-    assert declared() == {}
+    assert get_declared_schedules() == {}
 
 
 @pytest.mark.parametrize(
@@ -137,7 +137,7 @@ def test_a_schedule_that_cannot_be_is_refused_where_the_task_is_defined(schedule
     """Report 88."""
     with pytest.raises(InvalidTask, match=message):
         task(schedule=schedule)(clean)
-    assert declared() == {}
+    assert get_declared_schedules() == {}
 
 
 def test_a_task_that_needs_arguments_is_refused_without_them() -> None:
@@ -147,7 +147,7 @@ def test_a_task_that_needs_arguments_is_refused_without_them() -> None:
 
 def test_a_schedule_is_nothing_to_the_jobs_that_are_enqueued() -> None:
     declaring = task(schedule=Cron("0 3 * * *", kwargs={"folder": "kept-quiet"}))(clean)
-    assert declaring.is_plain
+    assert declaring.has_no_policies_or_headers
     assert isinstance(hash(declaring), int)
     assert "kept-quiet" not in repr(declaring)
     with pytest.raises(TypeError, match="schedule"):
@@ -167,10 +167,10 @@ def test_one_name_for_schedules_of_two_tasks_is_an_error_of_the_system_check() -
     (message,) = check_queue()
     assert message.id == "django_pgqueue.E014"
     assert f"{HERE}.clean and {HERE}.other both have a schedule with the name 'often'" in message.msg
-    assert declared()["often"].task == f"{HERE}.clean"
+    assert get_declared_schedules()["often"].task == f"{HERE}.clean"
 
 
 def test_under_a_backend_with_another_task_class_nothing_is_scheduled(settings: Any) -> None:
     settings.TASKS = {"default": {"BACKEND": f"{HERE}.ForeignBackend"}}
     assert type(task(schedule=NIGHTLY)(other)) is ForeignTask
-    assert declared() == {}
+    assert get_declared_schedules() == {}

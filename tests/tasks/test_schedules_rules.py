@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from django_pgqueue.tasks.schedules import parse
+from django_pgqueue.tasks.schedules import parse_schedule
 
 HOUR = timedelta(hours=1)
 DAY = timedelta(days=1)
@@ -25,7 +25,7 @@ def at(text: str) -> datetime:
 def occurrences(rule: str, zone: str, start: str, end: str) -> list[str]:
     """Return the occurrences after `start` and up to `end` as local times with their UTC offset."""
     found = []
-    for occurrence in parse(rule, zone).occurrences(at(start)):
+    for occurrence in parse_schedule(rule, zone).occurrences(at(start)):
         assert occurrence.tzinfo is UTC
         if occurrence > at(end):
             return found
@@ -114,10 +114,10 @@ def test_an_occurrence_is_later_than_the_moment_also_from_inside_the_repeated_ho
     berlin = ZoneInfo("Europe/Berlin")
     early, late = (datetime(2026, 10, 25, 2, minute, tzinfo=berlin, fold=fold) for minute in (10, 50))
     today, tomorrow = at("2026-10-25T02:30+02:00"), at("2026-10-26T02:30+01:00")
-    daily = parse("30 2 * * *", "Europe/Berlin")
+    daily = parse_schedule("30 2 * * *", "Europe/Berlin")
     assert daily.after(early) == (tomorrow if fold else today)
     assert daily.after(late) == tomorrow
-    quarterly = parse("*/15 * * * *", "Europe/Berlin")
+    quarterly = parse_schedule("*/15 * * * *", "Europe/Berlin")
     for moment in (early, late):
         exact = moment.astimezone(UTC)
         assert quarterly.after(moment) == exact.replace(minute=exact.minute // 15 * 15) + HOUR / 4
@@ -143,7 +143,7 @@ def test_wildcards_and_intervals_keep_their_cadence_while_clocks_are_shifted(zon
     assert (start + DAY - HOUR / 60).astimezone(local).utcoffset() != at(change).astimezone(local).utcoffset()
     quarters = [start + number * HOUR / 4 for number in range(1, 200)]
     for rule in ("*/15 * * * *", "every 15 minutes"):
-        assert list(islice(parse(rule, zone).occurrences(start), 199)) == quarters, rule
+        assert list(islice(parse_schedule(rule, zone).occurrences(start), 199)) == quarters, rule
     # With hours given, whenever the clocks show one of them: all that can be asked is the clocks themselves.
     minutes = [start + number * HOUR / 60 for number in range(1, 2 * 24 * 60)]
     for hours, shown in (("0-3", range(4)), ("2", [2]), ("*/2", range(0, 24, 2)), ("8-17", range(8, 18))):
@@ -152,7 +152,7 @@ def test_wildcards_and_intervals_keep_their_cadence_while_clocks_are_shifted(zon
             for minute in minutes
             if minute.astimezone(local).minute % 10 == 0 and minute.astimezone(local).hour in shown
         ]
-        found = parse(f"*/10 {hours} * * *", zone).occurrences(start)
+        found = parse_schedule(f"*/10 {hours} * * *", zone).occurrences(start)
         assert list(islice(found, len(expected))) == expected, hours
 
 
@@ -166,7 +166,7 @@ def test_a_year_of_daily_occurrences_has_one_on_each_local_day(zone: str, time: 
     start = datetime(2025, 12, 31, 23, 59, 30, tzinfo=local)
     days = [
         occurrence.astimezone(local).date()
-        for occurrence in islice(parse(f"{time} * * *", zone).occurrences(start), 365)
+        for occurrence in islice(parse_schedule(f"{time} * * *", zone).occurrences(start), 365)
     ]
     assert days == [date(2026, 1, 1) + number * DAY for number in range(365)]
 
@@ -174,7 +174,7 @@ def test_a_year_of_daily_occurrences_has_one_on_each_local_day(zone: str, time: 
 def test_ten_thousand_occurrences_of_an_interval_have_not_drifted() -> None:
     """Report 92."""
     start = at("2026-03-28T12:00:07.5+01:00")
-    *_, last = islice(parse("every 7 seconds").occurrences(start), 10_000)
+    *_, last = islice(parse_schedule("every 7 seconds").occurrences(start), 10_000)
     assert last == start + timedelta(seconds=70_000)
 
 
@@ -188,7 +188,7 @@ def test_without_a_time_zone_the_projects_own_holds(
 ) -> None:
     """Report 89."""
     settings.USE_TZ, settings.TIME_ZONE = use_tz, zone
-    rule = parse("0 3 * * *")
+    rule = parse_schedule("0 3 * * *")
     assert rule.description == f"at 03:00 every day, {zone} time"
     start = at(f"2026-01-10T{hours}") - HOUR
     due = [occurrence for occurrence in islice(rule.occurrences(start), 3) if occurrence <= start + 2 * DAY]
@@ -196,7 +196,7 @@ def test_without_a_time_zone_the_projects_own_holds(
 
 
 def test_a_29_february_comes_in_leap_years_only() -> None:
-    days = islice(parse("0 12 29 2 *", "Europe/Berlin").occurrences(at("2095-01-01T00:00Z")), 3)
+    days = islice(parse_schedule("0 12 29 2 *", "Europe/Berlin").occurrences(at("2095-01-01T00:00Z")), 3)
     assert [str(day) for day in days] == [f"{year}-02-29 11:00:00+00:00" for year in (2096, 2104, 2108)]
 
 
@@ -235,7 +235,7 @@ def test_a_text_that_is_never_due_is_refused_at_once_and_says_what_would_be_righ
     """Reports 82 and 88."""
     started = monotonic()
     with pytest.raises(ValueError) as refused:
-        parse(rule, "Europe/Berlin")
+        parse_schedule(rule, "Europe/Berlin")
     assert message in str(refused.value)
     assert monotonic() - started < 1
 
@@ -244,14 +244,14 @@ def test_a_text_that_is_never_due_is_refused_at_once_and_says_what_would_be_righ
 def test_a_time_zone_that_nobody_knows_is_named(zone: Any) -> None:
     for rule in ("0 3 * * *", "every 15 minutes"):
         with pytest.raises(ValueError, match="is no time zone that is known here") as refused:
-            parse(rule, zone)
+            parse_schedule(rule, zone)
         assert repr(zone) in str(refused.value)
 
 
 @pytest.mark.parametrize("rule", ["0 3 * * *", "*/5 * * * *", "0 0 29 2 *", "*/5 0 29 2 *", "every day"])
 @pytest.mark.parametrize("zone", ["Europe/Berlin", "America/New_York", "UTC"])
 def test_the_years_that_datetime_can_hold_end_in_words(rule: str, zone: str) -> None:
-    parsed = parse(rule, zone)
+    parsed = parse_schedule(rule, zone)
 
     def until_the_end() -> Iterator[datetime]:
         yield from islice(parsed.occurrences(at("9999-12-30T00:00Z")), 1000)
@@ -264,7 +264,7 @@ def test_the_years_that_datetime_can_hold_end_in_words(rule: str, zone: str) -> 
 
 def test_a_naive_moment_is_refused() -> None:
     with pytest.raises(ValueError, match="aware datetime"):
-        parse("every day").after(datetime(2026, 1, 1))
+        parse_schedule("every day").after(datetime(2026, 1, 1))
 
 
 @pytest.mark.parametrize(
@@ -279,4 +279,4 @@ def test_a_naive_moment_is_refused() -> None:
     ],
 )
 def test_a_rule_tells_people_when_it_is_due(rule: str, words: str) -> None:
-    assert parse(rule, "Europe/Berlin").description == words
+    assert parse_schedule(rule, "Europe/Berlin").description == words

@@ -13,9 +13,9 @@ from django.db import connections
 
 from ...conf import is_debug
 from ...db.sessions import small_pools
-from ...log import Levels, about, logger, show
+from ...log import LogLevels, log_extra, logger, enable_console_logging
 from ...monitoring import tracing
-from ...tasks.registry import discover
+from ...tasks.registry import discover_tasks
 from ...worker.executor import are_threads_greenlets
 from ...worker.main import Worker
 from ...worker.options import PoolKind
@@ -56,7 +56,7 @@ class Command(QueueCommand):
             sys.exit(Reloader().run())
         worker = self.make_worker(options)
         if worker.settings.pool == PoolKind.THREADS:  # Child processes import tasks themselves.
-            discover()
+            discover_tasks()
         owns_process = getattr(self, "_called_from_command_line", False)
         if owns_process:
             gc.freeze()  # Exclude objects created at startup from future garbage collections.
@@ -84,12 +84,12 @@ class Command(QueueCommand):
                 f"A worker cannot see the jobs in the open transaction on {settings.using!r}. In tests, use "
                 "django_pgqueue.testing.run_jobs(). Otherwise, call runworker after the commit."
             )
-        show(get_log_levels(options["verbosity"]))
+        enable_console_logging(get_log_levels(options["verbosity"]))
         for name in get_unknown_queues(settings):
             logger.warning(
                 "Queue %r is not in TASKS[%r]['QUEUES'], so that backend cannot enqueue jobs to it.",
                 *(name, settings.backend),
-                extra=about("unknown_queue"),
+                extra=log_extra("unknown_queue"),
             )
         if are_threads_greenlets():
             if settings.pool == PoolKind.PROCESSES:
@@ -100,14 +100,14 @@ class Command(QueueCommand):
             logger.warning(
                 "gevent has patched threading, so async tasks fail in this worker. "
                 "To run them, start the worker without monkey.patch_all().",
-                extra=about("gevent_detected"),
+                extra=log_extra("gevent_detected"),
             )
         for alias, size in small_pools(settings.concurrency if settings.pool == PoolKind.THREADS else 1):
             logger.warning(
                 "The pool of DATABASES[%r] allows %s connections, but the concurrency is %s. "
                 "Jobs may have to wait for a connection.",
                 *(alias, size, settings.concurrency),
-                extra=about("small_pool"),
+                extra=log_extra("small_pool"),
             )
         return Worker(settings)
 
@@ -125,10 +125,10 @@ class Command(QueueCommand):
         self.stdout.flush()
 
 
-def get_log_levels(verbosity: int) -> Levels:
+def get_log_levels(verbosity: int) -> LogLevels:
     """Return the console log levels for the worker and for jobs.
 
     Successful jobs are logged only if DEBUG is on or the verbosity is at least 2.
     """
     level = LOG_LEVELS.get(verbosity, logging.DEBUG)
-    return Levels(level, level if verbosity > 1 or is_debug() else max(level, logging.WARNING))
+    return LogLevels(level, level if verbosity > 1 or is_debug() else max(level, logging.WARNING))

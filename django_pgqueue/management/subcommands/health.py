@@ -12,7 +12,7 @@ from django.utils import translation
 
 from ... import conf
 from ...constants import STATUS_TIMEOUT
-from ...log import one_line
+from ...log import escape_unprintable
 from ...monitoring.health import NO_WORKER, REJECTIONS, Problem, QueueHealth, Severity
 from ...monitoring.overview import Overview
 from ...monitoring.status import WorkerHealth, format_capped_count
@@ -81,7 +81,7 @@ class Command(QueueCommand):
             code, text = ExitCode.UNKNOWN, str(error)
         except (DatabaseError, InterfaceError) as error:
             code, text = ExitCode.UNKNOWN, format_database_error(error)
-        self.stdout.write(f"{code.name}: {one_line(' '.join(text.split()))}")
+        self.stdout.write(f"{code.name}: {escape_unprintable(' '.join(text.split()))}")
         if code and not (code == ExitCode.WARNING and options["critical_only"]):
             raise SystemExit(int(code))
 
@@ -108,7 +108,7 @@ def _check_health(options: dict[str, Any]) -> tuple[ExitCode, str]:
 
 def _find_unknown_queue(overview: Overview) -> str | None:
     """Return a probably misspelled queue name: one that has no jobs and that no backend accepts."""
-    if not all(conf.queues_of(alias) for alias in conf.backend_aliases()):
+    if not all(conf.get_backend_queues(alias) for alias in conf.backend_aliases()):
         return None
     return next((queue.name for queue in overview.queues if not queue.status.is_known), None)
 

@@ -18,8 +18,8 @@ from ...db.connections import commit_by_itself
 from ...db.errors import first_line
 from ...jobs.bulk import enqueue_various
 from ...jobs.enqueue import Request
-from ...log import one_line
-from ...serialization import decode_headers, encode_headers, plain_arguments
+from ...log import escape_unprintable
+from ...serialization import decode_headers, encode_headers, normalize_arguments
 from ...tasks.arguments import check_call
 from ...tasks.registry import find_task
 from ..base import (
@@ -93,7 +93,7 @@ class Command(QueueCommand):
             return
         reason_header = "SKIPPED BECAUSE" if any(group.reason for group in counts) else ""
         rows: list[tuple[str, ...]] = [("JOBS", "QUEUE", "TASK", reason_header)]
-        rows += [(str(count), *map(one_line, group)) for group, count in sorted(counts.items())]
+        rows += [(str(count), *map(escape_unprintable, group)) for group, count in sorted(counts.items())]
         for line in format_table(rows):
             self.stdout.write(line)
 
@@ -219,6 +219,6 @@ def _prepare_job(row: dict[str, Any]) -> PreparedJob:
             raise ValueError("args_kwargs must contain an 'args' list and a 'kwargs' dictionary.")
     check_call(task, args, kwargs)
     backend = cast(PgQueueBackend, task.get_backend())
-    request = backend.request_of(task, *plain_arguments(args, kwargs))
+    request = backend.build_request(task, *normalize_arguments(args, kwargs))
     headers = {**decode_headers(request.headers), SOURCE_ID_HEADER: str(row["pk"])}
     return PreparedJob(backend, request._replace(headers=encode_headers(headers)))

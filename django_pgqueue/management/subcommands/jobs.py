@@ -14,7 +14,7 @@ from django.utils.text import capfirst
 from ... import operations
 from ...constants import UNFINISHED_STATES, WAITING_STATES, State
 from ...db.connections import commit_by_itself
-from ...log import one_line
+from ...log import escape_unprintable
 from ...monitoring.explain import JobHistory, get_job_history
 from ...monitoring.history import Attempt, HistoryEntry, fetch_annotated_job, format_timestamp
 from .. import filters
@@ -218,7 +218,7 @@ class Command(QueueCommand):
             and not operations.queue_has_worker(kwargs["queue"], using=using)
         ):
             self.stdout.write(
-                f"No worker is serving queue {one_line(kwargs['queue'])}. The jobs will wait until one starts."
+                f"No worker is serving queue {escape_unprintable(kwargs['queue'])}. The jobs will wait until one starts."
             )
         if missing > 0:
             self.stdout.write(f"Skipped {format_count(missing, 'ID')}: not found, or excluded by a filter.")
@@ -239,8 +239,8 @@ class Command(QueueCommand):
                     f"{job['attempts']}/{job['max_attempts']}",
                     format_datetime(job["enqueued_at"]),
                     format_datetime(job["run_after"]) if job["state"] == State.SCHEDULED else "",
-                    one_line(job["queue"]),
-                    one_line(job["task"]),
+                    escape_unprintable(job["queue"]),
+                    escape_unprintable(job["task"]),
                 )
             )
             values = [job["payload"], *([job["headers"]] if job["headers"] else [])] if payload else []
@@ -261,13 +261,13 @@ def _no_selection_error(action: BulkAction) -> CommandError:
 
 def format_history(history: JobHistory, *, tracebacks: bool) -> Iterator[str]:
     """Yield the lines of a job's summary, followed by its timeline."""
-    yield f"Job {history.job_id}: {one_line(history.task)}, {history.state}"
+    yield f"Job {history.job_id}: {escape_unprintable(history.task)}, {history.state}"
     for sentence in history.summary:
-        yield one_line(str(capfirst(str(sentence))))
+        yield escape_unprintable(str(capfirst(str(sentence))))
     yield ""
     for entry in history.entries:
         timestamp = format_timestamp(entry.at) if entry.at else UNKNOWN_TIME
-        yield "  ".join(filter(None, (timestamp, entry.title, one_line(entry.worker))))
+        yield "  ".join(filter(None, (timestamp, entry.title, escape_unprintable(entry.worker))))
         yield from (f"    {line}" for line in _format_details(entry, tracebacks))
     if history.has_more:
         records = " and ".join(sorted(history.has_more))
@@ -298,7 +298,7 @@ def format_history_json(history: JobHistory) -> str:
 
 def _format_details(entry: HistoryEntry, tracebacks: bool) -> Iterator[str]:
     for text in (entry.detail, entry.traceback if tracebacks else ""):
-        yield from map(one_line, text.splitlines())
+        yield from map(escape_unprintable, text.splitlines())
 
 
 def _serialize_attempt(attempt: Attempt) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from django.utils import translation
 from ... import operations
 from ...constants import BURST, LIMIT_CONCURRENCY, MAX_TASKS, Bound
 from ...db.connections import commit_by_itself
-from ...log import one_line
+from ...log import escape_unprintable
 from ...models import LimitState
 from ...monitoring.status import MAX_COUNTED_PER_LIMIT, LimitStatus
 from ...policies.limits import blocked_keys
@@ -126,7 +126,7 @@ class Command(QueueCommand):
                     _format_capped_count(limit.active),
                     _format_capped_count(limit.blocked),
                     rule,
-                    one_line(limit.key),
+                    escape_unprintable(limit.key),
                 )
             )
         for line in format_table(rows):

@@ -10,7 +10,7 @@ from django.core.management.base import CommandParser
 from ... import operations
 from ...constants import ALL_QUEUES, LIMIT_CONCURRENCY
 from ...db.connections import commit_by_itself
-from ...log import one_line
+from ...log import escape_unprintable
 from ...monitoring.status import MAX_COUNTED_BLOCKED_JOBS, QueueStatus, format_capped_count
 from ..base import (
     ActionParsers,
@@ -115,7 +115,7 @@ class Command(QueueCommand):
             counts = [format_capped_count(count) for count in (queue.ready, queue.running, queue.scheduled)]
             counts.append(format_capped_count(queue.blocked, MAX_COUNTED_BLOCKED_JOBS))
             cells = ["" if queue.name == ALL_QUEUES else count for count in counts]
-            rows.append((*cells, str(queue.concurrency or ""), one_line(queue.name), _describe_pause(queue)))
+            rows.append((*cells, str(queue.concurrency or ""), escape_unprintable(queue.name), _describe_pause(queue)))
         for line in format_table(rows):
             self.stdout.write(line)
 
@@ -129,7 +129,7 @@ def _describe_pause(queue: QueueStatus) -> str:
         return "paused (all queues)" if queue.are_all_paused else ""
     parts = ["paused"]
     if queue.paused_by:
-        parts.append(f"by {one_line(queue.paused_by)}")
+        parts.append(f"by {escape_unprintable(queue.paused_by)}")
     if queue.paused_at:
         parts.append(f"since {format_datetime(queue.paused_at)}")
     if queue.resume_at:

@@ -9,7 +9,7 @@ from django.core.management.base import CommandError, CommandParser
 
 from ... import operations
 from ...db.connections import commit_by_itself
-from ...log import one_line
+from ...log import escape_unprintable
 from ...models import Schedule
 from ...operations import ScheduleStatus
 from ..base import (
@@ -88,11 +88,11 @@ class Command(QueueCommand):
             try:
                 self._apply_action(options["action"], using, options)
             except ValueError as error:
-                raise CommandError(one_line(str(error)), returncode=1) from None
+                raise CommandError(escape_unprintable(str(error)), returncode=1) from None
 
     def _apply_action(self, action: str, using: str, options: dict[str, Any]) -> None:
         if action == "sync":
-            self.stdout.write(one_line(str(operations.sync_schedules(using=using))))
+            self.stdout.write(escape_unprintable(str(operations.sync_schedules(using=using))))
             return
         name = _get_statuses([options["name"]], using)[0].schedule.name
         if action == "enable":
@@ -110,9 +110,9 @@ class Command(QueueCommand):
     def _print_text(self, statuses: Sequence[ScheduleStatus]) -> None:
         for status in statuses:
             self.stdout.write(
-                f"{one_line(status.schedule.name)}: enabled"
+                f"{escape_unprintable(status.schedule.name)}: enabled"
                 if status.schedule.enabled
-                else f"{one_line(status.schedule.name)}: disabled"
+                else f"{escape_unprintable(status.schedule.name)}: disabled"
             )
             for line in _format_details(status):
                 self.stdout.write(f"    {line}")
@@ -160,7 +160,7 @@ def _get_statuses(names: list[str], using: str) -> list[ScheduleStatus]:
 
 def _format_details(status: ScheduleStatus) -> Iterator[str]:
     """Yield the lines that describe a schedule, with times in the schedule's time zone."""
-    yield status.description or f"invalid rule: {one_line(status.problem)}"
+    yield status.description or f"invalid rule: {escape_unprintable(status.problem)}"
     if status.last_run_at is not None:
         yield f"last run: {status.format_time(status.last_run_at)}"
     if status.last_job_state is not None:
@@ -172,4 +172,4 @@ def _format_details(status: ScheduleStatus) -> Iterator[str]:
     if status.is_removed_from_code:
         yield "no longer declared in code"
     if status.schedule.error:
-        yield f"error: {one_line(status.schedule.error)}"
+        yield f"error: {escape_unprintable(status.schedule.error)}"

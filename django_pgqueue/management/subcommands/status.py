@@ -18,8 +18,8 @@ from django.utils import translation
 from django.utils.formats import number_format
 
 from ...constants import STATUS_TIMEOUT, WATCH_INTERVAL
-from ...formatting import spoken
-from ...log import one_line
+from ...formatting import format_duration
+from ...log import escape_unprintable
 from ...monitoring.health import QueueHealth, QueueOverview, Severity, OldestSnapshot
 from ...monitoring.overview import Overview
 from ...monitoring.status import MAX_COUNTED_BLOCKED_JOBS, MAX_FAILURE_GROUPS, FailureGroup, WorkerHealth, WorkerStatus, format_capped_count
@@ -170,7 +170,7 @@ def _format_heading(title: str, summary: str) -> str:
 
 def _build_problem_section(overview: Overview) -> Section:
     rows = [
-        (str(problem.severity.label), one_line(f"{problem.text} -> {problem.hint}"))
+        (str(problem.severity.label), escape_unprintable(f"{problem.text} -> {problem.hint}"))
         for problem in overview.problems
     ]
     count = format_count(len(rows), "problem")
@@ -178,7 +178,7 @@ def _build_problem_section(overview: Overview) -> Section:
     for queue in overview.queues:
         if queue.health == QueueHealth.PAUSED:
             text = f"Queue {queue.name}: {queue.reason}"
-            rows.append((str(queue.health.label), one_line(text)))
+            rows.append((str(queue.health.label), escape_unprintable(text)))
     return Section(heading=heading, rows=_truncate_rows(rows, MAX_ROWS))
 
 
@@ -201,7 +201,7 @@ def _build_queue_sections(overview: Overview) -> Iterator[Section]:
         rows = _truncate_rows([_build_queue_row(queue) for queue in active], MAX_ROWS)
         yield Section(heading=_format_heading("QUEUES", periods), header=header, rows=rows)
     if inactive:
-        names = [one_line(queue.name) for queue in inactive]
+        names = [escape_unprintable(queue.name) for queue in inactive]
         yield Section(heading=_format_heading("INACTIVE QUEUES", _truncate_names(names, MAX_ROWS)))
 
 
@@ -215,19 +215,19 @@ def _is_inactive(queue: QueueOverview) -> bool:
 def _build_queue_row(queue: QueueOverview) -> tuple[str, ...]:
     status, hour = queue.status, queue.hour
     return (
-        one_line(queue.name),
+        escape_unprintable(queue.name),
         str(queue.health.label),
         format_capped_count(status.ready + status.overdue),
         format_capped_count(status.running),
         format_capped_count(status.blocked, MAX_COUNTED_BLOCKED_JOBS),
         format_capped_count(status.scheduled - status.overdue),
         format_capped_count(status.expired),
-        "" if status.oldest_due_age is None else spoken(status.oldest_due_age),
+        "" if status.oldest_due_age is None else format_duration(status.oldest_due_age),
         number_format(queue.five_minutes.per_minute, 1, use_l10n=True),
         "" if hour.failure_rate is None else _format_percent(hour.failure_rate),
         _format_durations(hour.wait_p50, hour.wait_p95),
         _format_durations(hour.run_p50, hour.run_p95),
-        _truncate_names([one_line(name) for name in queue.served_by], 1) or "none",
+        _truncate_names([escape_unprintable(name) for name in queue.served_by], 1) or "none",
     )
 
 
@@ -238,7 +238,7 @@ def _format_percent(fraction: float) -> str:
 
 
 def _format_durations(*durations: timedelta | None) -> str:
-    return ", ".join(spoken(duration) for duration in durations if duration is not None)
+    return ", ".join(format_duration(duration) for duration in durations if duration is not None)
 
 
 def _build_worker_section(workers: Sequence[WorkerStatus], now: datetime) -> Section:
@@ -247,12 +247,12 @@ def _build_worker_section(workers: Sequence[WorkerStatus], now: datetime) -> Sec
     header = ("WORKER", "STATE", "SLOTS", "LAST SEEN", "AGE", "QUEUES")
     rows = [
         (
-            one_line(worker.id),
+            escape_unprintable(worker.id),
             str(worker.health.label),
             f"{worker.running}/{worker.concurrency}",
             _format_age(now - worker.seen_at),
-            spoken(now - worker.started_at),
-            one_line(format_queues(worker.queues, worker.excluded)),
+            format_duration(now - worker.started_at),
+            escape_unprintable(format_queues(worker.queues, worker.excluded)),
         )
         for worker in workers
     ]
@@ -261,14 +261,14 @@ def _build_worker_section(workers: Sequence[WorkerStatus], now: datetime) -> Sec
 
 
 def _format_age(duration: timedelta) -> str:
-    return f"{spoken(duration)} ago"
+    return f"{format_duration(duration)} ago"
 
 
 def _build_failure_section(overview: Overview) -> Section:
     header = ("TASK", "COUNT", "LATEST", "ERROR")
     rows = [
         (
-            one_line(group.task),
+            escape_unprintable(group.task),
             str(group.count),
             _format_age(overview.at - group.at),
             _describe_failure(group),
@@ -284,7 +284,7 @@ def _build_failure_section(overview: Overview) -> Section:
 
 def _describe_failure(group: FailureGroup) -> str:
     name = group.cause.removeprefix("builtins.")
-    return one_line(f"{name}: {group.message}" if group.message else name)
+    return escape_unprintable(f"{name}: {group.message}" if group.message else name)
 
 
 def _build_rerun_section(overview: Overview) -> Section:
@@ -293,8 +293,8 @@ def _build_rerun_section(overview: Overview) -> Section:
         (
             str(rerun.job_id),
             _format_age(overview.at - rerun.at),
-            one_line(rerun.task or "(deleted)"),
-            one_line(f"{rerun.worker}: {rerun.reason}"),
+            escape_unprintable(rerun.task or "(deleted)"),
+            escape_unprintable(f"{rerun.worker}: {rerun.reason}"),
         )
         for rerun in overview.reruns
     ]
@@ -308,9 +308,9 @@ def _describe_snapshot(snapshot: OldestSnapshot, now: datetime) -> str:
     count = snapshot.transactions
     details = [f"{snapshot.kind} {snapshot.name}"]
     if snapshot.since is not None:
-        details.append(f"for {spoken(now - snapshot.since)}")
+        details.append(f"for {format_duration(now - snapshot.since)}")
     details.append(format_count(count, "transaction"))
-    summary = one_line(", ".join(details))
+    summary = escape_unprintable(", ".join(details))
     return summary if snapshot.all_sessions_visible else f"{summary}; other roles: {unknown}"
 
 

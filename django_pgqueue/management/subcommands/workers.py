@@ -10,7 +10,7 @@ from django.utils import translation
 
 from ... import operations
 from ...db.connections import commit_by_itself
-from ...log import one_line
+from ...log import escape_unprintable
 from ...monitoring.status import WorkerStatus
 from ...operations.workers import answer_of
 from ..base import (
@@ -73,7 +73,7 @@ class Command(QueueCommand):
             except ValueError as error:
                 errors.append(str(error))
             else:
-                self.stdout.write(f"{one_line(worker.id)}: {answer_of(worker)}")
+                self.stdout.write(f"{escape_unprintable(worker.id)}: {answer_of(worker)}")
         if errors:
             raise CommandError("; ".join(errors), returncode=1)
 
@@ -86,7 +86,7 @@ class Command(QueueCommand):
             queues = format_queues(worker.queues, worker.excluded)
             running = f"{worker.running} of {worker.concurrency}"
             rows.append(
-                (state, running, format_datetime(worker.seen_at), one_line(queues), one_line(worker.id))
+                (state, running, format_datetime(worker.seen_at), escape_unprintable(queues), escape_unprintable(worker.id))
             )
         for line in format_table(rows):
             self.stdout.write(line)

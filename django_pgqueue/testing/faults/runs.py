@@ -20,8 +20,8 @@ from ...jobs.lease import Holding, uptime
 from ...log import jobs_logger, logger
 from ...models import Failure, Job
 from ...operations.transitions import run_now
-from ...serialization import encode_headers, plain_arguments, write_payload
-from ...tasks.arguments import key_of
+from ...serialization import encode_headers, normalize_arguments, encode_normalized_payload
+from ...tasks.arguments import build_key
 from ...tasks.base import PgTask
 from ..worker import Turns
 from .injection import Crash, InjectionPoint, Watch, checks_watched
@@ -63,7 +63,7 @@ class Scene:
         self.afterwards = afterwards
         self.state = ""
         self.using = queue_database()
-        self._args, self._kwargs = plain_arguments(args, kwargs)
+        self._args, self._kwargs = normalize_arguments(args, kwargs)
         self._session: Any = None
         self.job_id = 0
         self._mails = len(getattr(mail, "outbox", ()))
@@ -87,7 +87,7 @@ class Scene:
         """Insert one job, with its idempotency key, for all runs. It is alone: its limit would hold back no run."""
         request = Request(
             task=self.task.module_path,
-            payload=write_payload(self._args, self._kwargs),
+            payload=encode_normalized_payload(self._args, self._kwargs),
             queue=self.task.queue_name,
             priority=0,
             max_attempts=MAX_ATTEMPTS,  # a crash is never its last attempt
@@ -110,7 +110,7 @@ class Scene:
             return {}
         own: dict[str, Any] = {"headers": encode_headers(task.headers) if task.headers else None}
         if task.unique_key is not None:
-            own["unique_key"] = key_of(task.unique_key, task, self._args, self._kwargs)
+            own["unique_key"] = build_key(task.unique_key, task, self._args, self._kwargs)
             own["unique_until_start"] = task.unique_until == "start" or None
         return own
 

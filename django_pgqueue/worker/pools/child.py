@@ -28,7 +28,7 @@ from ...jobs.outcomes import Ending, Settled
 from ...jobs.progress import Progress
 from ...jobs.rejections import RECORDED
 from ...jobs.reporting import is_start_heard, tell_settled
-from ...retry import without_calls
+from ...retry import strip_policy_callables
 from ..cleanup import IDLE_CONNECTIONS
 from ..executor import JobExecutor
 from ..os_signals import ignore_signal, get_handled_signals
@@ -196,7 +196,7 @@ class Child:
                 duration=lease.duration,
                 fencing=lease.fencing,
                 timeout=holding.run.timeout,
-                backoff=without_calls(holding.run.backoff, DEATHS),
+                backoff=strip_policy_callables(holding.run.backoff, DEATHS),
                 no_retry_on=tuple(kind for kind in DEATHS if issubclass(kind, holding.run.no_retry_on)),
             )
         )

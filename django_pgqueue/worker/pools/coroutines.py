@@ -29,7 +29,7 @@ from ...db.connections import close_all, leave_none
 from ...db.sessions import OPENED_BY, Sessions
 from ...jobs.lease import Holding
 from ...jobs.outcomes import Ending
-from ...log import about, logger
+from ...log import log_extra, logger
 from ..cleanup import IDLE_CONNECTIONS, enable_reuse, close_leaked_atomic_blocks, release_connections, clear_traceback_locals
 from ..executor import JobExecutor
 from .base import LOST_AFTER_SECONDS, Reach, tend
@@ -193,7 +193,7 @@ class Coroutines:
         logger.warning(
             "Job %s (%s): there can be no event loop now (%s); again in %g s",
             *(lease.job_id, lease.task, error, NO_LOOP_DELAY.total_seconds()),
-            extra=about("job_postponed", lease),
+            extra=log_extra("job_postponed", lease),
         )
         self._unbegun(holding, Ending.snoozed(lease, NO_LOOP_DELAY))
 
@@ -340,7 +340,7 @@ class EventLoop:
                 logger.warning(
                     "A coroutine raised %s on the event loop, which goes on",
                     type(error).__name__,
-                    extra=about("event_loop_error"),
+                    extra=log_extra("event_loop_error"),
                 )
         self._loop.close()
         self._ended_at = time.monotonic()

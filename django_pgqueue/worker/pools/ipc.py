@@ -29,7 +29,7 @@ from ...jobs.lease import Holding, Key, Lease
 from ...jobs.outcomes import Ending, Settled
 from ...jobs.progress import Progress
 from ...jobs.rejections import RECORDED, ByVerdict
-from ...log import about, logger
+from ...log import log_extra, logger
 from ...retry import Backoff
 from .spawn import Line, Tally, Wear
 
@@ -207,7 +207,7 @@ class ChildProcess:
                 logging.DEBUG if wear.tasks == self._ended else logging.INFO,
                 "A child process is replaced: %s",
                 self.retired,
-                extra=about("child_replaced"),
+                extra=log_extra("child_replaced"),
             )
 
     def look(self) -> None:
@@ -221,7 +221,7 @@ class ChildProcess:
             logger.error(
                 "A child process has not answered for %.0f s; killing it",
                 limit,
-                extra=about("child_unresponsive"),
+                extra=log_extra("child_unresponsive"),
             )
             self.process.kill()
 
@@ -245,13 +245,13 @@ class ChildProcess:
             logger.info(
                 "A child process was killed for job %s (%s), which %s; another one starts",
                 *(lease.job_id, lease.task, why),
-                extra=about("child_killed", lease),
+                extra=log_extra("child_killed", lease),
             )
         elif self.flaw is None and self.retired is None:
             logger.warning(
                 "A child process ended with exit code %s; another one starts",
                 code,
-                extra=about("child_exited"),
+                extra=log_extra("child_exited"),
             )
         if self.flaw is None:
             return f"the process that ran the job ended with exit code {code}"
@@ -259,7 +259,7 @@ class ChildProcess:
         logger.error(
             "A child process was killed: what was said on its line is no message; another one starts",
             exc_info=self.flaw,
-            extra=about("child_protocol_error"),
+            extra=log_extra("child_protocol_error"),
         )
         return f"what was said between the process that ran the job and its worker could not be understood ({what})"
 

@@ -22,7 +22,7 @@ from typing import Any
 
 from ...jobs.lease import Holding, uptime
 from ...jobs.outcomes import Ending, Settled
-from ...log import about, logger
+from ...log import log_extra, logger
 from ..executor import JobExecutor
 from .base import Guard, Reach, unguarded
 from .ipc import (
@@ -218,7 +218,7 @@ class ProcessPool:
                 self._members.append(ChildProcess(*spawn(self._child)))
                 staying += 1
             except (OSError, RuntimeError, MemoryError) as error:  # no more of something for now
-                logger.error("No child process can start now (%s)", error, extra=about("child_start_failed"))
+                logger.error("No child process can start now (%s)", error, extra=log_extra("child_start_failed"))
                 self._births.put_off(SHORTEST_LIFE_SECONDS)
 
     def _take_late(self) -> None:

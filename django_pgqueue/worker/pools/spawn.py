@@ -29,7 +29,7 @@ from typing import Any
 
 import django
 
-from ...log import Levels, show
+from ...log import LogLevels, enable_console_logging
 
 PR_SET_PDEATHSIG = 1  # prctl(2)
 
@@ -77,7 +77,7 @@ def _first_step(parent: int, end: socket.socket, tally: Tally, given: dict[str, 
     multiprocessing.set_start_method(None, force=True)
     django.setup()
     if given["shown"] is not None:
-        show(Levels(*given["shown"]))
+        enable_console_logging(LogLevels(*given["shown"]))
     child = import_module("django_pgqueue.worker.pools.child")  # late: it imports models
     child.main(Line(end), tally, ChildSettings(**given))
 
@@ -94,7 +94,7 @@ class ChildSettings:
     name: str
     lease: timedelta
     names: dict[str, str]
-    shown: Levels | None = None
+    shown: LogLevels | None = None
 
 
 class Tally:

@@ -22,7 +22,7 @@ from queue import SimpleQueue
 from ...exceptions import INTERRUPTIONS, JobCancelled, JobTimeout
 from ...jobs.lease import Holding, uptime
 from ...jobs.outcomes import Ending
-from ...log import about, logger
+from ...log import log_extra, logger
 from ..executor import JobExecutor
 from .base import Bench, Guard, Reach, tend, unguarded
 from .coroutines import Coroutines
@@ -169,7 +169,7 @@ class ThreadPool:
         self._posts = [each for each in self._posts if each is not post]
         if refusal := self._replace_missing():
             logger.warning(
-                "No thread for the next jobs (%s); trying again", refusal, extra=about("thread_start_failed")
+                "No thread for the next jobs (%s); trying again", refusal, extra=log_extra("thread_start_failed")
             )
         return True
 

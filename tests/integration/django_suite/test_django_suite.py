@@ -103,11 +103,11 @@ def run_on_this_backend(folder: Path) -> tuple[list[str], dict[str, str]]:
 @contextmanager
 def whose_backends_are_asked_anew() -> Iterator[None]:
     """Forget which paths name this package's backend: other tests have asked for Django's own."""
-    conf._is_ours.cache_clear()
+    conf._is_pgqueue_backend.cache_clear()
     try:
         yield
     finally:
-        conf._is_ours.cache_clear()
+        conf._is_pgqueue_backend.cache_clear()
 
 
 def each_test(suite: unittest.TestSuite) -> Iterator[unittest.TestCase]:

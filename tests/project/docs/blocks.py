@@ -36,8 +36,8 @@ from sybil.parsers.markdown import CodeBlockParser, SkipParser
 
 import testproject.shop
 import testproject.shop.models
-from django_pgqueue.tasks.limits import _SHARED
-from django_pgqueue.tasks.registry import _NEW_PATHS
+from django_pgqueue.tasks.limits import _SHARED_LIMITS
+from django_pgqueue.tasks.registry import _ALIASES
 from django_pgqueue.tasks.schedules import _DECLARED
 from testproject import MANAGE
 from tests.support.databases import address_of
@@ -75,7 +75,7 @@ class Page:
         modules = {"shop": testproject.shop, "shop.models": testproject.shop.models, MODULE: self.module}
         for name, module in modules.items():
             monkeypatch.setitem(sys.modules, name, module)
-        for registry in (_DECLARED, _SHARED, _NEW_PATHS):
+        for registry in (_DECLARED, _SHARED_LIMITS, _ALIASES):
             self._cleanup.enter_context(patch.dict(registry))
         return self
 

@@ -17,7 +17,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from django_pgqueue import JobResult, PgQueueInstrumentor, consumer, operations, task
 from django_pgqueue.admin.redaction import REDACTED
-from django_pgqueue.checks import _GUARDS, _GUARDS_OF_TCP, _ISOLATION
+from django_pgqueue.checks import _ROLE_TIMEOUTS, _ROLE_TCP_TIMEOUTS, _ISOLATION
 from django_pgqueue.models import Job
 from django_pgqueue.signals import completion_rejected, job_failed
 from django_pgqueue.testing import assert_enqueued, run_jobs
@@ -58,7 +58,7 @@ def test_pgbouncer_role_has_settings_that_check_requires(open_page) -> None:
         page.run(through="ALTER ROLE")
         cursor.execute("SELECT unnest(rolconfig) FROM pg_roles WHERE rolname = 'shop_worker'")
         names = {setting.partition("=")[0] for (setting,) in cursor.fetchall()}
-        assert names == {*_GUARDS, *_GUARDS_OF_TCP, _ISOLATION}
+        assert names == {*_ROLE_TIMEOUTS, *_ROLE_TCP_TIMEOUTS, _ISOLATION}
         transaction.set_rollback(True)
 
 
@@ -75,7 +75,7 @@ def test_scaling_examples(open_page, rf) -> None:
 
 def test_monitoring_examples_export_metrics_and_spans(open_page, rf, monkeypatch, request) -> None:
     monkeypatch.setenv("METRICS_TOKEN", "secret")
-    monkeypatch.setattr(MetricsView, "_kept", {})
+    monkeypatch.setattr(MetricsView, "_cache", {})
     with open_page("docs/howto/monitoring.md") as page:
         examples = page.run()
         request.addfinalizer(examples.provider.shutdown)
