@@ -1,4 +1,4 @@
-"""A PostgreSQL job queue for Django with leases, fencing and a kept record of every refused write.
+"""A PostgreSQL job queue for Django with leases, fencing tokens and a record of rejected writes.
 
 The public names below are loaded on first use, so that settings files and `models.py` modules can
 import this package before Django's app registry is ready.

@@ -1,4 +1,4 @@
-"""The app's configuration."""
+"""The Django application configuration, which registers the system checks and the `post_migrate` receiver."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ class DjangoPgQueueConfig(AppConfig):
         """Register the system checks, and synchronize schedules after each `migrate`."""
         from . import checks
 
-        # Where tasks come from nowhere the check says what to install, and a traceback would hide it.
+        # Without the Tasks framework the receiver would raise, hiding the system check that explains what to
+        # install.
         if checks.get_tasks_framework_error() is None:
             post_migrate.connect(sync_schedules_after_migrate, sender=self)
 
@@ -30,11 +31,12 @@ class DjangoPgQueueConfig(AppConfig):
 def sync_schedules_after_migrate(
     *, using: str, apps: Any = None, plan: Any = (), verbosity: int = 0, stdout: Any = None, **kwargs: Any
 ) -> None:
-    """Write the code's schedules to their rows after `migrate` has done the queue's database, and after a flush.
+    """Save the schedules declared in code to the queue's database after `migrate` or `flush`.
 
-    Never raises: the receivers after this one make content types and permissions.
+    Database and validation errors are logged instead of raised, so that later `post_migrate` receivers can
+    still create content types and permissions.
     """
-    from .db.routing import queue_databases  # imports what needs apps that are loaded, as the others here do
+    from .db.routing import queue_databases  # The imports in this function need a ready app registry.
 
     is_backwards = any(backwards for _migration, backwards in plan)
     if is_backwards or using not in queue_databases() or connections[using].vendor != "postgresql":
@@ -43,15 +45,15 @@ def sync_schedules_after_migrate(
     from .operations import sync_schedules
 
     if apps is not None and "schedule" not in apps.all_models["django_pgqueue"]:
-        return  # `migrate` was told to stop before there is a table
+        return  # The migration target precedes the creation of the schedule table.
     try:
         sync_result = sync_schedules(using=using)
     except (DatabaseError, ValueError) as error:
         logger.error(
-            "The schedules that tasks declare were not written, or not all: %s",
+            "Could not save some or all of the schedules declared in code: %s",
             *(error,),
             extra=log_extra("schedules_not_written"),
         )
         return
     if verbosity and stdout is not None and sync_result:
-        stdout.write(f"  Schedules of the code: {escape_unprintable(str(sync_result))}")
+        stdout.write(f"  Schedules declared in code: {escape_unprintable(str(sync_result))}")

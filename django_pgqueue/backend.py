@@ -1,7 +1,7 @@
 """The `django.tasks` backend, which Django calls to enqueue jobs and fetch their results.
 
 The backend validates each call and turns it into a request, which `jobs.enqueue`, `jobs.bulk` or
-`policies.workflows` inserts. `testing.backend` overrides the `_insert*()` and `_find()` methods to keep jobs in memory.
+`policies.workflows` inserts. `testing.backend` overrides `_insert*()` and `_find_job()` to keep jobs in memory.
 
 Modules that import models are imported inside methods, so that `@task` works in any `models.py`.
 """
@@ -42,28 +42,28 @@ T = TypeVar("T")
 
 
 class PgQueueBackend(BaseTaskBackend):
-    """Enqueues jobs as rows of the queue's table, in the caller's transaction."""
+    """A `django.tasks` backend that stores jobs in PostgreSQL, as part of the caller's transaction."""
 
     task_class = PgTask
     supports_defer = True
     supports_async_task = True
     supports_get_result = True
     supports_priority = True
-    # Whether its jobs are in the queue's tables, and wait there for a worker.
+    # False in subclasses that run jobs themselves instead of storing them for workers.
     has_workers = True
 
     @cached_property
     def conf(self) -> Options:
-        """The backend's options. Raises ImproperlyConfigured, naming the option that is wrong."""
+        """The backend's validated OPTIONS. Raises ImproperlyConfigured if an option is invalid."""
         return read_options(self.alias, self.options)
 
     @property
     def database(self) -> str:
-        """Alias of the queue's database: DATABASE, or what the routers say."""
+        """The alias of the queue's database, from the DATABASE option or the database routers."""
         return self.conf.database or routed_database()
 
     def validate_task(self, task: Task) -> None:
-        """Refuse a task that this backend cannot run. Raises InvalidTask, naming the option and its value."""
+        """Raise InvalidTask if the task's options, queue name or import path are invalid for this backend."""
         require_app(self.alias)
         check_task(task)
         if self.queues and task.queue_name not in self.queues:
@@ -74,15 +74,24 @@ class PgQueueBackend(BaseTaskBackend):
         super().validate_task(task)
         check_import_path(task)
 
-    @async_unsafe("In async code write `await task.aenqueue(...)`, not `task.enqueue(...)`.")
+    @async_unsafe("In async code, use `await task.aenqueue(...)`, not `task.enqueue(...)`.")
     @traced
-    def enqueue(  # type: ignore[override]  # of any task
+    def enqueue(  # type: ignore[override]  # Accepts a task with any signature.
         self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> TaskResult:
-        """Insert a job and return its result, or that of the live job with the same unique key.
+        """Insert a job on behalf of `Task.enqueue()`.
 
-        Arguments are normalised as `django.tasks` does. Raises InvalidPayload before any SQL for what JSON or
-        PostgreSQL cannot hold.
+        Args:
+            task: The task to run.
+            args: The positional arguments, which are normalized as in `django.tasks`.
+            kwargs: The keyword arguments, normalized in the same way.
+
+        Returns:
+            The result of the new job, or of the existing job that holds the same unique key.
+
+        Raises:
+            InvalidTask: If the task's options are invalid.
+            InvalidPayload: If an argument cannot be stored as JSON. No query has run at that point.
         """
         from .jobs.reporting import tell_enqueued
         from .jobs.results import make_result, result_of, standing, unchecked
@@ -95,7 +104,7 @@ class PgQueueBackend(BaseTaskBackend):
             job_and_failures = self._find_job(enqueued.job_id)
             if job_and_failures is not None:
                 return standing(result_of(*job_and_failures))
-            enqueued = self._insert(request)  # it has ended, and was pruned already
+            enqueued = self._insert(request)  # The duplicate finished and was pruned in the meantime.
         result = make_result(
             task if task.backend == self.alias else unchecked(task, backend=self.alias),
             enqueued.job_id,
@@ -107,15 +116,23 @@ class PgQueueBackend(BaseTaskBackend):
         tell_enqueued(type(self), [result])
         return result
 
-    @async_unsafe("In async code write `await task.aenqueue_many(...)`, not `task.enqueue_many(...)`.")
+    @async_unsafe("In async code, use `await task.aenqueue_many(...)`, not `task.enqueue_many(...)`.")
     @traced
     def enqueue_many(self, task: Task, calls: Iterable[Any]) -> Sequence[TaskResult]:
-        """Insert a job for each call, a few thousand per round trip, all or nothing; return results in order.
+        """Atomically insert one job per call on behalf of `PgTask.enqueue_many()`.
 
-        A call is a tuple of positional arguments, a dict of keyword arguments, or a single argument. `calls`
-        may be a generator. It is read in batches, unless the task has a unique key, a limit or an expiry time, in
-        which case all calls are held in memory. Results are fetched on access. A call whose unique key is already
-        held gets the result of the existing job.
+        Args:
+            task: The task to run.
+            calls: The arguments of each job, as described in `PgTask.enqueue_many()`. The iterable is read in
+                batches. If the task has a unique key, a limit or an expiry time, all calls are held in memory
+                instead.
+
+        Returns:
+            The results in the order of `calls`, fetched on access.
+
+        Raises:
+            InvalidTask: If the task's options or a call's key are invalid.
+            InvalidPayload: If an argument cannot be stored as JSON.
         """
         from .jobs.reporting import tell_enqueued
         from .jobs.results import EnqueuedMany
@@ -138,7 +155,7 @@ class PgQueueBackend(BaseTaskBackend):
         tell_enqueued(type(self), results.new())
         return results
 
-    @async_unsafe("In async code write `await workflow.aenqueue()`, not `workflow.enqueue()`.")
+    @async_unsafe("In async code, use `await workflow.aenqueue()`, not `workflow.enqueue()`.")
     @traced
     def enqueue_workflow(self, workflow: Workflow) -> WorkflowResults:
         """Insert a workflow's jobs on behalf of `Workflow.enqueue()`."""
@@ -150,11 +167,11 @@ class PgQueueBackend(BaseTaskBackend):
         return results
 
     @async_unsafe(
-        "In async code write `await task.aget_result(id)` and `await result.arefresh()`, and read the results of "
-        "`aenqueue_many` by `async for`."
+        "In async code, use `await task.aget_result(id)` and `await result.arefresh()`, and read the results of "
+        "`aenqueue_many` with `async for`."
     )
     def get_result(self, result_id: str) -> TaskResult:
-        """Return the job as a result. Raises TaskResultDoesNotExist for an id that no job has."""
+        """Return the result of the job with this ID, or raise TaskResultDoesNotExist."""
         from .jobs.results import result_of
 
         job_id = parse_id(result_id)
@@ -179,7 +196,7 @@ class PgQueueBackend(BaseTaskBackend):
         return cancel(result, force=force, by=by)
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
-        """Return the problems of the settings, unless the app's own check does: it must be installed for that."""
+        """Run the system checks for this backend, unless the app's `check_queue()` already covers it."""
         is_covered = apps.is_installed("django_pgqueue") and self.alias in backend_aliases()
         return [] if is_covered else check_backend(self.alias)
 
@@ -198,7 +215,7 @@ class PgQueueBackend(BaseTaskBackend):
             task=task.module_path,
             payload=payload,
             queue=task.queue_name,
-            priority=int(task.priority),  # 3.0 is as good as 3
+            priority=int(task.priority),  # Django also accepts integral floats such as 3.0.
             max_attempts=(pg_task and pg_task.max_attempts) or self.conf.max_attempts,
             backend=self.alias,
             run_after=run_after_to_utc(task.run_after),
@@ -225,9 +242,8 @@ class PgQueueBackend(BaseTaskBackend):
         backend = task.get_backend()
         if type(backend) is not type(self) or backend.database != self.database:
             raise InvalidTask(
-                f"{task.name} cannot be in a workflow with tasks of {self.alias!r}:"
-                f" its backend {task.backend!r} keeps its"
-                " jobs elsewhere"
+                f"{task.name} cannot be in a workflow with tasks of the backend {self.alias!r}, because"
+                f" its backend {task.backend!r} has a different class or database."
             )
         backend.validate_task(task)
         return backend
@@ -253,7 +269,7 @@ class PgQueueBackend(BaseTaskBackend):
         return enqueue_workflow(stages, hint=self.conf.listen, using=self.database)
 
     def _find_job(self, job_id: int) -> tuple[Any, ...] | None:
-        """Return the arguments of `result_of`: a job and its failures."""
+        """Return the job and its failures, or None if the job does not exist."""
         from .models import Failure, Job
 
         job = Job.objects.using(self.database).filter(pk=job_id).first()
@@ -265,7 +281,7 @@ class PgQueueBackend(BaseTaskBackend):
 def _map_calls(
     calls: Iterable[Any], convert: Callable[[Sequence[Any], Mapping[str, Any]], T]
 ) -> Iterator[T]:
-    """Give what is made of the arguments of each call. Errors name the call by its index."""
+    """Yield `convert(args, kwargs)` for each call, adding the call's index to any validation error."""
     for index, call in enumerate(calls):
         try:
             yield convert(*unpack_call(call))
@@ -274,7 +290,7 @@ def _map_calls(
 
 
 def get_policy_fields(task: PgTask[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what only some jobs have: keys, a limit, a time to expire."""
+    """Return the enqueue request fields for a call's unique key, limit and expiry time."""
     key = None if task.unique_key is None else build_key(task.unique_key, task, args, kwargs)
     limit = get_limit_rule(task, args, kwargs)
     return {
@@ -290,9 +306,9 @@ def get_policy_fields(task: PgTask[..., Any], args: Sequence[Any], kwargs: Mappi
 
 
 def run_after_to_utc(value: datetime | None) -> datetime | None:
-    """Return the instant in UTC; a naive datetime (only possible without USE_TZ) is in the current time zone.
+    """Convert `run_after` to UTC. A naive datetime, only possible without USE_TZ, uses the current time zone.
 
-    Raises InvalidTask for an instant outside the years 1 to 9999 of UTC, which no worker could read back.
+    Raise InvalidTask if the result is outside the years 1 to 9999, because workers could not load it.
     """
     if value is None:
         return None
@@ -300,11 +316,13 @@ def run_after_to_utc(value: datetime | None) -> datetime | None:
         instant = value if timezone.is_aware(value) else timezone.make_aware(value)
         return instant.astimezone(UTC)
     except OverflowError:
-        raise InvalidTask(f"run_after is outside the years 1 to 9999 of UTC: {value!r}.") from None
+        raise InvalidTask(f"run_after must be within the years 1 to 9999 in UTC, not {value!r}.") from None
 
 
 def get_payload_options(task: Task) -> dict[str, Any]:
-    """Return what a payload tells beside the arguments: the time as it was given, and options of this job alone."""
+    """Return the options stored in a job's payload: the requested start time and the overrides from
+    `using()`.
+    """
     if not isinstance(task, PgTask):
         return {"run_after": task.run_after}
     return {

@@ -29,21 +29,23 @@ from .db.sessions import small_pools
 
 APP = "django_pgqueue"
 
-_APP_MISSING_MESSAGE = "TASKS[%(alias)r] keeps its jobs in the tables of %(app)s, which is not in INSTALLED_APPS."
+_APP_MISSING_MESSAGE = "TASKS[%(alias)r] stores its jobs in the tables of %(app)s, which is not in INSTALLED_APPS."
 _APP_MISSING_HINT = "Add %(app)r to INSTALLED_APPS, and run manage.py migrate."
 
-# Then this was imported by a view's module, say, and Django has gathered the checks that it runs.
+# If this module is first imported after setup, for example by a view, Django may already have collected its
+# checks.
 _IMPORTED_AFTER_SETUP = apps.ready
 
-# Below it any pause does it: a failover, a new connection, a host that swaps.
+# A shorter lease can expire during an ordinary pause, such as a failover, a reconnection or swapping.
 MIN_SAFE_LEASE = timedelta(seconds=5)
-# The worker's own statements last for milliseconds, and on a busy server for hundreds of them.
+# A worker's statements usually take a few milliseconds, but can take hundreds on a busy server.
 MIN_SAFE_TIMEOUT = timedelta(seconds=1)
 
 _TIMEOUTS = ("statement_timeout", "transaction_timeout", "idle_in_transaction_session_timeout")
 _DURABILITY = ("fsync", "full_page_writes", "synchronous_commit")
 _AUTOVACUUM = ("autovacuum", "track_counts")
-# What a worker sets on sessions of its own, and docs/howto/pgbouncer.md asks of the role behind a pooler.
+# Workers set these on direct connections. Behind a pooler they must be set on the role
+# (docs/howto/pgbouncer.md).
 _ROLE_TIMEOUTS = {
     "idle_in_transaction_session_timeout": "'30s'",
     "client_connection_check_interval": "'2s'",
@@ -59,12 +61,12 @@ _ISOLATION = "default_transaction_isolation"
 
 @register
 def check_queue(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
-    """Check the backends in TASKS and what stands around them. Makes no query."""
+    """Check the backends in TASKS, related settings and the imported tasks, without querying the database."""
     if problem := get_tasks_framework_error():
-        return [Error(problem, hint="pip install django-tasks, or Django 6.", id="django_pgqueue.E007")]
+        return [Error(problem, hint="Run pip install django-tasks, or upgrade to Django 6.", id="django_pgqueue.E007")]
     is_installed = apps.is_installed(APP)
     if not is_installed and (django.VERSION >= (6, 0) or apps.is_installed("django_tasks")):
-        return []  # their own check asks the backend, which says so
+        return []  # The Tasks framework calls PgQueueBackend.check(), which reports the missing app.
     messages: list[CheckMessage] = []
     for alias in backend_aliases():
         messages += check_backend(alias)
@@ -97,7 +99,7 @@ def check_encoding(
 
 @register(deploy=True)
 def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
-    """Check the settings of a deployment. Makes no query."""
+    """Warn if DEBUG is enabled or a lease is too short for production, without querying the database."""
     messages: list[CheckMessage] = []
     aliases = backend_aliases() if apps.is_installed(APP) else []
     if aliases and is_debug():
@@ -105,9 +107,9 @@ def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessag
             Warning(
                 (
                     "DEBUG is on: a worker keeps the text of up to 9,000 queries of each running job in memory, and"
-                    " logs each job that is done."
+                    " logs every completed job."
                 ),
-                hint="Set DEBUG = False where workers run for long.",
+                hint="Set DEBUG = False for long-running workers.",
                 id="django_pgqueue.W011",
             )
         )
@@ -115,13 +117,13 @@ def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessag
         try:
             lease = read_options(alias, raw_options(alias)).lease
         except ImproperlyConfigured:
-            continue  # another check says so
+            continue  # Reported as E001.
         if lease < MIN_SAFE_LEASE:
             text = (
-                "LEASE of TASKS[%(alias)r] is %(seconds)s s: a failover or a new connection may take longer than its"
-                " heartbeats can wait, and then running jobs are started again elsewhere."
+                "LEASE of TASKS[%(alias)r] is %(seconds)s s. Such a short lease can expire during a failover or"
+                " a reconnection, causing running jobs to run again on another worker."
             )
-            hint = "Let it be at least %(seconds)s s; 30 s is the default."
+            hint = "Set LEASE to at least %(seconds)s s. The default is 30 s."
             messages.append(
                 Warning(
                     text % {"alias": alias, "seconds": f"{lease.total_seconds():g}"},
@@ -147,23 +149,25 @@ def _databases_to_check(databases: Sequence[str] | None) -> list[str]:
 
 
 def get_tasks_framework_error() -> str | None:
-    """Say what to install if there is nothing that tasks could come from."""
+    """Return an error message if neither `django.tasks` nor its backport is available, otherwise None."""
     try:
-        from . import compat  # noqa: F401  # raises then
+        from . import compat  # noqa: F401  # The import raises if the framework is missing.
     except ImproperlyConfigured as error:
         return str(error)
     return None
 
 
 def require_app(alias: str) -> None:
-    """Raise ImproperlyConfigured if the app is not installed and no system check can say so any more."""
+    """Raise ImproperlyConfigured if the app is not installed and it is too late for a system check to report
+    that.
+    """
     if _IMPORTED_AFTER_SETUP and not apps.is_installed(APP) and not apps.is_installed("django_tasks"):
         params = {"alias": alias, "app": APP}
         raise ImproperlyConfigured(f"{_APP_MISSING_MESSAGE % params} {_APP_MISSING_HINT % params}")
 
 
 def check_backend(alias: str) -> list[CheckMessage]:
-    """Check the options and the database of one backend, and that the app is installed at all."""
+    """Check one backend's settings and database configuration, and that the app is installed."""
     if messages := check_settings(alias):
         return messages
     options = read_options(alias, raw_options(alias))
@@ -171,7 +175,7 @@ def check_backend(alias: str) -> list[CheckMessage]:
 
 
 def check_settings(alias: str) -> list[CheckMessage]:
-    """Check the options and the queues of one backend, whatever its database, and that the app is installed at all."""
+    """Check one backend's OPTIONS and QUEUES, and that the app is installed."""
     messages: list[CheckMessage] = []
     if not apps.is_installed(APP):
         params = {"alias": alias, "app": APP}
@@ -182,7 +186,7 @@ def check_settings(alias: str) -> list[CheckMessage]:
         hint = "See docs/reference/settings.md for the available options."
         return [*messages, Error(str(error), hint=hint, id="django_pgqueue.E001")]
     if problem := get_queues_setting_error(alias):
-        hint = "Write a list, such as ['default', 'emails']; an empty one allows any name."
+        hint = "Use a list, such as ['default', 'emails']. An empty list allows any queue name."
         messages.append(Error(problem, hint=hint, id="django_pgqueue.E004"))
     return messages
 
@@ -190,10 +194,10 @@ def check_settings(alias: str) -> list[CheckMessage]:
 def _check_retention_queues(alias: str, options: Options) -> Iterator[CheckMessage]:
     known = get_backend_queues(alias)
     if known and (unknown := sorted(options.retention_queue_names - known)):
-        text = "TASKS[%(alias)r] says for how long jobs of %(queues)s are kept, which is not in its QUEUES."
+        text = "TASKS[%(alias)r] sets a retention period for queues that are not in its QUEUES: %(queues)s."
         yield Warning(
             text % {"alias": alias, "queues": ", ".join(unknown)},
-            hint="Write the queue as QUEUES has it; '*' is for all that are not named.",
+            hint="Use names from QUEUES in the KEEP_* options, or '*' for all other queues.",
             id="django_pgqueue.W020",
         )
 
@@ -201,7 +205,7 @@ def _check_retention_queues(alias: str, options: Options) -> Iterator[CheckMessa
 def _check_database(alias: str, database: str) -> Iterator[CheckMessage]:
     if connections[database].vendor != "postgresql":
         yield Error(
-            f"TASKS[{alias!r}] keeps its jobs in DATABASES[{database!r}], which is not PostgreSQL.",
+            f"TASKS[{alias!r}] stores its jobs in DATABASES[{database!r}], which is not PostgreSQL.",
             hint="Set the DATABASE option to an alias of a PostgreSQL database.",
             id="django_pgqueue.E002",
         )
@@ -210,7 +214,7 @@ def _check_database(alias: str, database: str) -> Iterator[CheckMessage]:
         yield Warning(
             f"DATABASES[{database!r}], which holds the jobs of TASKS[{alias!r}], turns AUTOCOMMIT off.",
             hint=(
-                "Workers commit all the same; what this project enqueues is there once it calls"
+                "Workers still commit their writes, but cannot see an enqueued job until your code calls"
                 " transaction.commit(). Leave AUTOCOMMIT on, and use transaction.atomic()."
             ),
             id="django_pgqueue.W002",
@@ -223,13 +227,13 @@ def _check_routers(alias: str, database: str) -> Iterator[CheckMessage]:
     for model in apps.get_app_config(APP).get_models():
         if not router.allow_migrate_model(database, model):
             text = (
-                "%(router)s in DATABASE_ROUTERS keeps the table of %(model)s out of"
+                "%(router)s in DATABASE_ROUTERS prevents the table of %(model)s from being created in"
                 " DATABASES[%(database)r], which holds the jobs of TASKS[%(alias)r]."
             )
             hint = (
-                "Let its allow_migrate() return True for the app label %(app)r on %(database)r, then run"
-                " manage.py migrate --database=%(database)s. If that was run before, its migrations are recorded"
-                " without their tables: first run manage.py migrate %(app)s zero --fake --database=%(database)s."
+                "Make the router's allow_migrate() return True for the app label %(app)r on %(database)r, then run"
+                " manage.py migrate --database=%(database)s. If you already ran it, the migrations were recorded"
+                " without creating tables, so first run manage.py migrate %(app)s zero --fake --database=%(database)s."
             )
             yield Error(
                 text % {**params, "router": _get_denying_router(database, model), "model": model._meta.label},
@@ -241,8 +245,8 @@ def _check_routers(alias: str, database: str) -> Iterator[CheckMessage]:
     if write_database != database and not (job._meta.can_migrate(write_database) and router.allow_migrate_model(write_database, job)):
         text = (
             "No router in DATABASE_ROUTERS sends the models of %(app)s to DATABASES[%(database)r], which holds the"
-            " jobs of TASKS[%(alias)r]: dumpdata, and queries without using(), look for them in"
-            " DATABASES[%(asked)r], where they have no tables."
+            " jobs of TASKS[%(alias)r]. As a result, dumpdata and queries without using() go to"
+            " DATABASES[%(asked)r], where the tables do not exist."
         )
         hint = (
             "Add a router that for the app label %(app)r returns %(database)r from db_for_read() and"
@@ -252,7 +256,7 @@ def _check_routers(alias: str, database: str) -> Iterator[CheckMessage]:
 
 
 def _get_denying_router(database: str, model: type[models.Model]) -> str:
-    """Return the path of the router that decides about the model's table."""
+    """Return the import path of the first router whose `allow_migrate()` decides on this model."""
     for candidate in router.routers:
         allow = getattr(candidate, "allow_migrate", None)
         name = model._meta.model_name
@@ -262,7 +266,7 @@ def _get_denying_router(database: str, model: type[models.Model]) -> str:
 
 
 def _check_foreign_keys_to_jobs() -> Iterator[CheckMessage]:
-    """Warn of foreign keys that keep jobs from being pruned: the database knows nothing of Django's `on_delete`."""
+    """Warn about foreign key constraints that block pruning, which uses raw SQL and bypasses `on_delete`."""
     job = apps.get_model(APP, "Job")
     for model in apps.get_models(include_auto_created=True):
         if model._meta.app_label == APP or not model._meta.managed:
@@ -270,11 +274,11 @@ def _check_foreign_keys_to_jobs() -> Iterator[CheckMessage]:
         for key in model._meta.local_fields:
             if not isinstance(key, models.ForeignKey) or key.remote_field.model is not job:
                 continue
-            has_constraint: bool = key.db_constraint  # type: ignore[attr-defined]  # the stubs forget it
+            has_constraint: bool = key.db_constraint  # type: ignore[attr-defined]  # Missing from the stubs.
             if has_constraint and not hasattr(key.remote_field.on_delete, "on_delete_sql"):
-                text = "%(field)s refers to jobs by a constraint: those with such rows are not pruned, however old."
+                text = "%(field)s has a foreign key constraint to Job, so the jobs it references cannot be pruned."
                 hint = (
-                    "Set db_constraint=False on it (and expect ids of jobs that are gone), or from Django 6.1 on"
+                    "Set db_constraint=False on the field and handle IDs of deleted jobs. On Django 6.1+, you can use"
                     " on_delete=models.DB_SET_NULL with null=True."
                 )
                 text %= {"field": f"{model._meta.label}.{key.name}"}
@@ -293,7 +297,7 @@ def _check_shared_queues() -> Iterable[CheckMessage]:
             if other != alias:
                 yield Error(
                     f"The backends {other!r} and {alias!r} in TASKS share the queue {queue!r} in one database.",
-                    hint="Give each backend queues of its own, or it is open whose options hold for a job.",
+                    hint="Give each backend distinct QUEUES, so that only one backend's options apply to each job.",
                     id="django_pgqueue.E003",
                 )
 
@@ -302,7 +306,7 @@ def _check_runworker_conflict() -> Iterable[CheckMessage]:
     for config in apps.get_app_configs():
         if config.name != APP and "runworker" in find_commands(f"{config.path}/management"):
             yield Warning(
-                f"{config.label} has a command runworker too, and only one of them can be found.",
+                f"{config.label} also provides a runworker command, and Django can use only one of them.",
                 hint="Run this queue's workers with manage.py pgqueue runworker.",
                 id="django_pgqueue.W001",
                 obj=config.label,
@@ -310,9 +314,9 @@ def _check_runworker_conflict() -> Iterable[CheckMessage]:
 
 
 def _check_task_aliases() -> Iterable[CheckMessage]:
-    """Refuse an alias at which a task of its own still stands, as far as the modules are imported."""
+    """Report aliases that are still the import path of another task. Only imported modules are checked."""
     from .tasks.registry import (
-        all_aliases,  # imports tasks, which may come from nowhere
+        all_aliases,  # Imported here because the Tasks framework may be missing.
         find_imported_task,
     )
 
@@ -320,10 +324,10 @@ def _check_task_aliases() -> Iterable[CheckMessage]:
         existing_task = find_imported_task(alias)
         if existing_task is not None and existing_task.module_path == alias:
             text = (
-                "%(task)s has the alias %(alias)r, where another task still stands:"
-                " jobs of that path run the old one."
+                "%(task)s has the alias %(alias)r, which is still the path of another task."
+                " Jobs with that path will run the old task."
             )
-            hint = "Remove the task %(task)s, or leave its path out of the aliases."
+            hint = "Remove the task %(task)s, or remove its path from aliases."
             yield Error(
                 text % {"task": path, "alias": alias},
                 hint=hint % {"task": alias},
@@ -332,26 +336,27 @@ def _check_task_aliases() -> Iterable[CheckMessage]:
 
 
 def _check_shared_limits() -> Iterable[CheckMessage]:
-    """Refuse two rules for one shared key, as far as the tasks' modules are imported."""
-    from .tasks.limits import find_conflicting_limits  # imports tasks, which may come from nowhere
+    """Report imported tasks that use the same `Limit` key with a different concurrency or rate."""
+    from .tasks.limits import find_conflicting_limits  # Needs the Tasks framework, which may be missing.
 
     for path, other, limit, other_limit in find_conflicting_limits():
-        text = "%(one)s and %(other)s share the limit %(key)r with two rules: %(limit)s and %(different)s."
+        text = "%(one)s and %(other)s share the limit %(key)r but configure it differently: %(limit)s and %(different)s."
         params = {"one": path, "other": other, "key": limit.key, "limit": limit, "different": other_limit}
         yield Error(
             text % params,
-            hint="Give both the same Limit, from one place; or keys of their own.",
+            hint="Use the same Limit instance for both tasks, or use different keys.",
             id="django_pgqueue.E013",
         )
 
 
 def _check_schedule_names() -> Iterable[CheckMessage]:
-    """Refuse one name for the schedules of two tasks, as far as the tasks' modules are imported."""
-    from .tasks.schedules import find_duplicate_schedule_names  # imports tasks, which may come from nowhere
+    """Report imported tasks whose schedules have the same name."""
+    # Needs the Tasks framework, which may be missing.
+    from .tasks.schedules import find_duplicate_schedule_names
 
     for path, other, name in find_duplicate_schedule_names():
-        text = "%(one)s and %(other)s both have a schedule with the name %(name)r: only the first would ever be due."
-        hint = "Give each schedule a name of its own, as %(example)s."
+        text = "%(one)s and %(other)s both have a schedule with the name %(name)r. Only the first will run."
+        hint = "Give each schedule a unique name, for example %(example)s."
         yield Error(
             text % {"one": path, "other": other, "name": name},
             hint=hint % {"example": "Cron('0 3 * * *', name='nightly')"},
@@ -363,12 +368,12 @@ def _check_pool_sizes() -> Iterable[CheckMessage]:
     slots = constants.CONCURRENCY.default
     for alias, size in small_pools(slots):
         text = (
-            "The pool of DATABASES[%(alias)r] has at most %(size)s sessions, but a worker runs %(slots)s jobs at a time"
-            " unless told otherwise: %(waiting)s of them may wait for one."
+            "The pool of DATABASES[%(alias)r] has at most %(size)s connections, but a worker runs %(slots)s jobs"
+            " at a time by default, so %(waiting)s of them may wait for a connection."
         )
         yield Warning(
             text % {"alias": alias, "size": size, "slots": slots, "waiting": slots - size},
-            hint="Let max_size be at least the workers' --concurrency; or leave it out, and they make room.",
+            hint="Set max_size to at least the workers' --concurrency, or omit it so that workers size the pool.",
             id="django_pgqueue.W010",
         )
 
@@ -378,7 +383,7 @@ def _check_server(using: str) -> Iterator[CheckMessage]:
     if problem := obstacle(using):
         yield Warning(
             f"No worker can start on {database_label}: {problem}",
-            hint="Do that before workers are started.",
+            hint="Fix this problem before starting workers.",
             id="django_pgqueue.W014",
         )
     server = _fetch_server_config(using)
@@ -387,10 +392,10 @@ def _check_server(using: str) -> Iterator[CheckMessage]:
             f"ALTER ROLE {server.role} SET {name} = {value};" for name, value in missing.items()
         )
         text = (
-            "%(where)s is behind a pooler, where workers set nothing on their sessions, and the role %(role)s has"
-            " no guard of its own against a host that is gone: %(settings)s."
+            "%(where)s is behind a pooler, so workers cannot configure their connections, and the role %(role)s"
+            " lacks settings that they rely on: %(settings)s."
         )
-        hint = "Run %(statements)s Then let the pooler reconnect. See docs/howto/pgbouncer.md."
+        hint = "Run %(statements)s Then make the pooler reconnect. See docs/howto/pgbouncer.md."
         yield Warning(
             text % {"where": database_label, "role": server.role, "settings": ", ".join(missing)},
             hint=hint % {"statements": alter},
@@ -403,7 +408,7 @@ def _check_server_settings(database_label: str, server: ServerConfig) -> Iterato
     role, settings = server.role, server.settings
     params = {"where": database_label, "role": role}
     if server.is_read_only:
-        hint = "Name the primary server, not a standby; on it, run %(statement)s."
+        hint = "Connect to the primary server, not a standby. If this is the primary, run %(statement)s."
         yield Warning(
             f"{database_label} is read-only for the role {role}: no job can be enqueued or run there.",
             hint=hint % {"statement": f"ALTER ROLE {role} RESET default_transaction_read_only"},
@@ -411,23 +416,23 @@ def _check_server_settings(database_label: str, server: ServerConfig) -> Iterato
         )
     if disabled := [name for name in _DURABILITY if settings.get(name) == "off"]:
         text = (
-            "%(where)s may lose what it has committed when its server crashes (%(off)s): jobs that were enqueued are"
-            " gone, and jobs that were done run again."
+            "%(where)s may lose committed transactions if the server crashes (%(off)s). Enqueued jobs can be"
+            " lost, and completed jobs can run again."
         )
         yield Warning(
             text % {**params, "off": _format_disabled_settings(disabled)},
-            hint="Turn it on, for the role of the workers and for that of the website.",
+            hint="Enable these settings for both the workers and the processes that enqueue jobs.",
             id="django_pgqueue.W015",
         )
     disabled = [name for name in _AUTOVACUUM if settings.get(name) == "off"]
     if disabled := disabled or [f"autovacuum_enabled of {table}" for table in server.tables_without_autovacuum]:
         text = (
-            "Autovacuum leaves the queue's tables in %(where)s alone (%(off)s): each job leaves dead rows, and"
-            " claims get slower and slower."
+            "Autovacuum is disabled for queue tables in %(where)s (%(off)s). Dead rows will accumulate and"
+            " make claiming jobs progressively slower."
         )
         yield Warning(
             text % {**params, "off": _format_disabled_settings(disabled)},
-            hint="Turn it on; ALTER TABLE … RESET (autovacuum_enabled) does so for a table.",
+            hint="Enable these settings. For a single table, run ALTER TABLE … RESET (autovacuum_enabled).",
             id="django_pgqueue.W016",
         )
     short_timeouts = [
@@ -436,9 +441,9 @@ def _check_server_settings(database_label: str, server: ServerConfig) -> Iterato
     if short_timeouts:
         limits = ", ".join(f"{name} = {settings[name]} ms" for name in short_timeouts)
         text = (
-            "The role %(role)s in %(where)s has limits that also end what a worker does itself: %(limits)s."
+            "The role %(role)s in %(where)s has timeouts short enough to interrupt a worker's own queries: %(limits)s."
         )
-        hint = "Give workers a role of their own, or run %(statement)s."
+        hint = "Use a separate role for workers, or run %(statement)s."
         yield Warning(
             text % {**params, "limits": limits},
             hint=hint % {"statement": f"ALTER ROLE {role} SET {short_timeouts[0]} = '30s'"},
@@ -446,8 +451,8 @@ def _check_server_settings(database_label: str, server: ServerConfig) -> Iterato
         )
     if server.is_superuser:
         text = (
-            "The role %(role)s in %(where)s is a superuser: whoever can make a job run SQL of theirs"
-            " has the whole server."
+            "The role %(role)s in %(where)s is a superuser, so an SQL injection in any task"
+            " would compromise the whole server."
         )
         yield Warning(
             text % params,
@@ -469,7 +474,7 @@ def _get_missing_role_settings(server: ServerConfig) -> dict[str, str]:
 
 
 class ServerConfig(NamedTuple):
-    """The columns of DEPLOYED."""
+    """The PostgreSQL settings and role properties that the deployment checks inspect."""
 
     settings: dict[str, str]
     role: str
@@ -479,9 +484,8 @@ class ServerConfig(NamedTuple):
     tables_without_autovacuum: list[str]
 
 
-# What the role's next session starts with (each of `names`, in the server's own units), who it is and whether it may do
-# everything, whether it comes over TCP, whether it can write nothing (on a standby, say), and which of `tables`
-# autovacuum leaves alone.
+# The columns match ServerConfig. `reset_val` is the value that a new connection starts with, in the setting's
+# base unit. The client address is NULL on a Unix socket, where TCP settings do not apply.
 SERVER_CONFIG_SQL = """
     SELECT (SELECT jsonb_object_agg(name, reset_val) FROM pg_settings WHERE name = ANY (%(names)s))::text,
            quote_ident(current_user), rolsuper, inet_client_addr() IS NOT NULL,

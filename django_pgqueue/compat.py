@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TypeGuard, cast
 import django
 from django.core.exceptions import ImproperlyConfigured
 
-if TYPE_CHECKING:  # the stubs' generics, for any task and what it returns
+if TYPE_CHECKING:  # The stubs are generic, so define aliases that accept any task.
     from typing import Any
 
     from django.tasks import DEFAULT_TASK_BACKEND_ALIAS, TaskResultStatus, base, task_backends
@@ -31,8 +31,8 @@ elif django.VERSION >= (6, 0):
     from django.tasks.signals import task_enqueued, task_finished, task_started
 elif find_spec("django_tasks") is None:
     raise ImproperlyConfigured(
-        "Django 5.2 has no django.tasks of its own: install the backport with the extra `backport` of"
-        " django-pgqueue-leases, or `pip install django-tasks`."
+        "Django 5.2 does not include django.tasks. Install the `backport` extra of"
+        " django-pgqueue-leases, or run `pip install django-tasks`."
     )
 else:  # Django 5.2: the `django-tasks` backport
     from django_tasks import DEFAULT_TASK_BACKEND_ALIAS, TaskResult, TaskResultStatus, task_backends

@@ -1,4 +1,4 @@
-"""The settings of this app: the only module that reads them."""
+"""Read and validate the queue's Django settings. Other modules access settings only through this module."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _DURATIONS = {
     "unknown_task_grace": constants.UNKNOWN_TASK_GRACE,
 }
 _OPTIONAL = ("heartbeat_interval", "timeout")
-# One time for all queues, or times by the names of queues; ALL_QUEUES is for all others, and need not be there.
+# Each of these accepts one duration, or a dictionary by queue name with an optional ALL_QUEUES fallback.
 _RETENTION_OPTIONS = {
     "keep_done": constants.KEEP_DONE,
     "keep_failed": constants.KEEP_FAILED,
@@ -38,9 +38,9 @@ RetentionOption = timedelta | None | Mapping[str, timedelta | None]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """`TASKS[alias]["OPTIONS"]`, upper case there. Times are `timedelta`.
+    """The validated contents of `TASKS[alias]["OPTIONS"]`, with lowercase names.
 
-    Raises ImproperlyConfigured, naming the option, its value and the cure, for anything out of its domain.
+    An invalid value raises ImproperlyConfigured.
     """
 
     #: The alias of the database that stores the jobs. By default, the database routers choose it.
@@ -83,7 +83,7 @@ class Options:
     def __post_init__(self) -> None:
         for problem in self._iter_errors():
             raise ImproperlyConfigured(problem)
-        object.__setattr__(self, "fencing", Fencing(self.fencing))  # as settings have it, it is a str
+        object.__setattr__(self, "fencing", Fencing(self.fencing))  # Settings contain a plain string.
         for name, bound in _RETENTION_OPTIONS.items():
             if isinstance(by_queue := getattr(self, name), Mapping):
                 object.__setattr__(self, name, {ALL_QUEUES: bound.default, **by_queue})
@@ -95,7 +95,7 @@ class Options:
 
     @property
     def retention_queue_names(self) -> set[str]:
-        """The queues that have a time of their own in a KEEP_ option."""
+        """The names of the queues that have their own retention period in a KEEP_* option."""
         values = [getattr(self, name) for name in _RETENTION_OPTIONS]
         return {queue for retention in values if isinstance(retention, Mapping) for queue in retention} - {ALL_QUEUES}
 
@@ -113,10 +113,10 @@ class Options:
         if self.heartbeat_interval is not None and self.heartbeat_interval * 2 > self.lease:
             yield (
                 f"HEARTBEAT_INTERVAL ({self.heartbeat_interval}) must be at most half of LEASE ({self.lease}), "
-                "or a healthy job would lose its lease; a third is the default"
+                "or a healthy job would lose its lease. The default is one third of LEASE."
             )
         if not isinstance(self.max_attempts, int) or isinstance(self.max_attempts, bool):
-            yield f"MAX_ATTEMPTS must be a whole number, not {self.max_attempts!r}"
+            yield f"MAX_ATTEMPTS must be an integer, not {self.max_attempts!r}"
         elif not constants.MAX_ATTEMPTS.contains(self.max_attempts):
             yield f"MAX_ATTEMPTS must be between 1 and {constants.MAX_ATTEMPTS.maximum}, not {self.max_attempts}"
         if self.fencing not in Fencing.values:
@@ -127,7 +127,7 @@ class Options:
         if (problem := get_retry_policy_error(self.backoff)) is not None:
             yield f"BACKOFF {problem}"
         if not _is_module_list(self.task_modules):
-            yield f"TASK_MODULES must be a tuple of names, such as ('company.jobs',), not {self.task_modules!r}"
+            yield f"TASK_MODULES must be a tuple of module names, such as ('company.jobs',), not {self.task_modules!r}"
         if self.database is not None and self.database not in list(settings.DATABASES):
             yield f"DATABASE must be one of DATABASES ({', '.join(settings.DATABASES)}), not {self.database!r}"
 
@@ -144,14 +144,14 @@ def _iter_retention_errors(name: str, value: object, bound: constants.Bound) -> 
     for queue, retention in by_queue.items():
         if not (isinstance(queue, str) and 0 < len(queue) <= MAX_QUEUE_NAME):
             yield (
-                f"{name} must have names of queues as its keys, and {ALL_QUEUES!r} for all others, not {queue!r}"
+                f"{name} must have queue names as keys, or {ALL_QUEUES!r} for all other queues, not {queue!r}"
             )
-        elif retention is not None:  # for ever
+        elif retention is not None:  # None keeps jobs indefinitely.
             yield from _iter_duration_errors(f"{name}[{queue!r}]" if by_queue is value else name, retention, bound)
 
 
 def read_options(alias: str, raw: Mapping[str, Any]) -> Options:
-    """Return the options of the backend `alias`. Raises ImproperlyConfigured, naming the option."""
+    """Validate and return the OPTIONS of the backend `alias`. Raise ImproperlyConfigured if any is invalid."""
     field_names = {item.name.upper(): item.name for item in fields(Options)}
     if not isinstance(raw, Mapping):
         raise ImproperlyConfigured(f"TASKS[{alias!r}]['OPTIONS'] must be a dict, not {raw!r}")
@@ -167,9 +167,9 @@ def read_options(alias: str, raw: Mapping[str, Any]) -> Options:
 
 
 def backend_aliases() -> list[str]:
-    """Return the aliases in TASKS whose jobs are in the queue's tables, for workers. Raises ImproperlyConfigured.
+    """Return the aliases in TASKS that use PgQueueBackend, or a subclass whose jobs are run by workers.
 
-    Their backend is this package's, or a subclass of it.
+    Raise ImproperlyConfigured if TASKS is malformed.
     """
     tasks = getattr(settings, "TASKS", None) or {}
     if not isinstance(tasks, Mapping) or not all(isinstance(params, Mapping) for params in tasks.values()):
@@ -184,7 +184,7 @@ def _is_pgqueue_backend(path: str | None) -> bool:
     try:
         backend = import_string(path)
     except ImportError:
-        return False  # Django says so when the backend is used
+        return False  # Django reports the import error when the backend is used.
     is_subclass = any(f"{base.__module__}.{base.__qualname__}" == BACKEND_PATH for base in backend.__mro__)
     return is_subclass and bool(backend.has_workers)
 
@@ -195,7 +195,10 @@ def get_backend_queues(alias: str) -> set[str]:
 
 
 def get_queues_setting_error(alias: str) -> str | None:
-    """Say what is wrong with the QUEUES of one backend; a str would be taken as one queue per letter."""
+    """Return an error message if a backend's QUEUES setting is invalid, otherwise None.
+
+    A string is invalid because Django would treat each character as a queue name.
+    """
     queues = _raw_queues(alias)
     is_list = isinstance(queues, list | tuple | set | frozenset)
     if is_list and all(isinstance(name, str) and 0 < len(name) <= MAX_QUEUE_NAME for name in queues):
@@ -215,9 +218,12 @@ def raw_options(alias: str) -> Mapping[str, Any]:
 
 
 def project_modules() -> set[str]:
-    """Return the packages of the settings and of ROOT_URLCONF, and what the backends have in TASK_MODULES."""
+    """Return the modules that may contain tasks, apart from installed apps.
+
+    These are the top-level packages of the settings module and ROOT_URLCONF, and each backend's TASK_MODULES.
+    """
     module_paths = [getattr(settings, name, None) for name in ("SETTINGS_MODULE", "ROOT_URLCONF")]
-    module_paths.append(os.environ.get(ENVIRONMENT_VARIABLE))  # where tests change settings, these hide the first
+    module_paths.append(os.environ.get(ENVIRONMENT_VARIABLE))  # override_settings() hides SETTINGS_MODULE.
     packages = {name.partition(".")[0] for name in module_paths if isinstance(name, str) and name}
     for alias in backend_aliases():
         options = raw_options(alias)
@@ -236,12 +242,12 @@ def is_debug() -> bool:
 
 
 def configured_database() -> str | None:
-    """Return the DATABASE option, if all of this queue's backends have the same; else None."""
+    """Return the DATABASE option if it is the same for every queue backend, otherwise None."""
     options = [raw_options(alias) for alias in backend_aliases()]
     databases = [item.get("DATABASE") if isinstance(item, Mapping) else None for item in options]
     return databases[0] if databases and all(item == databases[0] for item in databases) else None
 
 
 def uses_bundled_migrations() -> bool:
-    """Return whether this app's migrations are its own, and no others in MIGRATION_MODULES."""
+    """Return whether the app uses its bundled migrations, without an override in MIGRATION_MODULES."""
     return "django_pgqueue" not in settings.MIGRATION_MODULES

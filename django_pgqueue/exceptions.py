@@ -1,4 +1,4 @@
-"""What this package raises."""
+"""Exceptions that the queue raises or records, and exceptions that tasks raise to control retries."""
 
 from __future__ import annotations
 
@@ -6,7 +6,13 @@ from datetime import timedelta
 
 
 class LeaseLost(Exception):
-    """Raised when the worker no longer owns the job."""
+    """Raised when the worker no longer owns the job.
+
+    Args:
+        job_id: The job's ID.
+        generation: The fencing token of the claim that was lost.
+        verdict: The reason that the fencing check failed, if known.
+    """
 
     def __init__(self, job_id: int, generation: int, verdict: str = "") -> None:
         self.job_id = job_id
@@ -19,7 +25,9 @@ class LeaseLost(Exception):
 class JobCancelled(Exception):
     """Raised inside a running job after its cancellation was requested.
 
-    Where a job is interrupted by force, the interpreter raises it, and knows no `job_id`.
+    Args:
+        job_id: The job's ID. It is `None` after a forced cancellation, because the interpreter then creates
+            the exception without arguments.
     """
 
     def __init__(self, job_id: int | None = None) -> None:
@@ -41,11 +49,18 @@ class DoNotRetry(Exception):
 
 
 class Snooze(Exception):
-    """Raise this in a task to run the job again after `delay`, without using an attempt."""
+    """Raise this in a task to run the job again after `delay`, without using an attempt.
+
+    Args:
+        delay: How long to wait, as a `timedelta`.
+
+    Raises:
+        TypeError: If `delay` is not a `timedelta`.
+    """
 
     def __init__(self, delay: timedelta) -> None:
         if not isinstance(delay, timedelta):
-            raise TypeError(f"Snooze takes a datetime.timedelta, not {delay!r}: write timedelta(seconds=…)")
+            raise TypeError(f"Snooze takes a datetime.timedelta, not {delay!r}. Use timedelta(seconds=…).")
         self.delay = delay
         super().__init__(f"run again in {delay}")
 
@@ -53,12 +68,19 @@ class Snooze(Exception):
 class Retry(Exception):
     """Raise this in a task to fail the attempt and retry. The `after` argument overrides the backoff.
 
-    The attempt is used up: on the last one the job has failed. Raised `from` another exception, that one is recorded.
+    The attempt counts toward `max_attempts`, so raising this in the last attempt fails the job. With `raise
+    Retry() from error`, `error` is recorded as the failure.
+
+    Args:
+        after: The delay before the next attempt, as a `timedelta`. Defaults to the task's backoff.
+
+    Raises:
+        TypeError: If `after` is neither a `timedelta` nor `None`.
     """
 
     def __init__(self, after: timedelta | None = None) -> None:
         if after is not None and not isinstance(after, timedelta):
-            raise TypeError(f"Retry takes a datetime.timedelta, not {after!r}: write timedelta(seconds=…)")
+            raise TypeError(f"Retry takes a datetime.timedelta, not {after!r}. Use timedelta(seconds=…).")
         self.after = after
         super().__init__("try again" if after is None else f"try again in {after}")
 
@@ -79,14 +101,18 @@ class CrossDatabaseWrite(RuntimeError):
     """Raised when a fenced block writes to a database other than the queue's."""
 
 
-# Raised in the thread of a job that is given up, wherever that is: they say nothing of the code that they come from.
+# The worker injects these into a job's thread at an arbitrary point, so they do not indicate an error in the
+# code that was interrupted.
 INTERRUPTIONS = (JobTimeout, JobCancelled)
-# What a job tells the queue by raising it.
+# Exceptions that determine the outcome of an attempt instead of being handled as ordinary errors.
 CONTROL_EXCEPTIONS = (LeaseLost, JobCancelled, Snooze, Retry, DoNotRetry)
 
 
 def unwrap_control_exception(error: BaseException) -> BaseException:
-    """Return what a job has told the queue out of an `asyncio.TaskGroup`, which wraps it; else the error itself."""
+    """Return a control exception, such as Snooze, if it is the only member of an exception group.
+
+    `asyncio.TaskGroup` wraps exceptions in this way. Any other error is returned unchanged.
+    """
     inner = error
     while isinstance(inner, BaseExceptionGroup) and len(inner.exceptions) == 1:
         (inner,) = inner.exceptions

@@ -35,9 +35,9 @@ def format_duration(duration: timedelta) -> str:
 
 
 def clamp_for_display(moment: datetime) -> datetime:
-    """Return a moment that the current time zone can have: the last and the first of UTC's are a day beside them.
+    """Return a datetime that can be converted to the current time zone without overflowing.
 
-    People write `datetime.max` for "never".
+    Values such as `datetime.max`, often used to mean "never", are moved by one day if necessary.
     """
     try:
         if timezone.is_aware(moment):

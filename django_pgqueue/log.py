@@ -1,4 +1,7 @@
-"""The queue's loggers. Logs are for people: a handler of theirs that raises ends no job, thread or worker."""
+"""The package's loggers and logging helpers.
+
+The loggers suppress exceptions from handlers, so that a logging error cannot stop a job or a worker.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from django.utils.log import RequireDebugFalse, RequireDebugTrue
 
 
 class _SafeLogger(logging.LoggerAdapter[logging.Logger]):
-    def log(  # type: ignore[override]  # it has what the queue uses
+    def log(  # type: ignore[override]  # Accepts only the arguments that this package uses.
         self,
         level: int,
         msg: object,
@@ -28,7 +31,7 @@ class _SafeLogger(logging.LoggerAdapter[logging.Logger]):
         with contextlib.suppress(Exception if exc_info is None else BaseException):
             if not target.isEnabledFor(level):
                 return
-            path, number, function, _ = target.findCaller(False, stacklevel + 1)  # not this line
+            path, number, function, _ = target.findCaller(False, stacklevel + 1)  # Skip this frame.
             if isinstance(exc_info, BaseException):
                 exc_info = type(exc_info), exc_info, exc_info.__traceback__
             elif exc_info:
@@ -38,19 +41,19 @@ class _SafeLogger(logging.LoggerAdapter[logging.Logger]):
                 target.name, level, path, number, msg, escaped_args, exc_info or None, function, extra
             )
             if exc_text is not None and _uses_default_traceback_format(target):
-                record.exc_text = exc_text.removesuffix("\n")  # as `logging` has it
+                record.exc_text = exc_text.removesuffix("\n")  # As Formatter.formatException() does.
             target.handle(record)
 
 
 logger = _SafeLogger(logging.getLogger("django_pgqueue"))
-# A line for each job that is done: of its own, so that it can be turned off where there are many.
+# Logs each completed job. It is a separate logger so that busy projects can silence it.
 jobs_logger = _SafeLogger(logging.getLogger("django_pgqueue.jobs"))
 
 
 def escape_unprintable(text: str) -> str:
-    """Return the text with whatever could end its line, or rewrite it on a terminal, as its escape sequence.
+    """Replace newlines, terminal control codes and other unprintable characters with escape sequences.
 
-    A row written in SQL may hold anything, and would forge lines.
+    This prevents log injection through values that were read from the database.
     """
     if text.isprintable():
         return text
@@ -62,17 +65,21 @@ def _escape_log_argument(value: object) -> object:
         return value
     if isinstance(value, str | BaseException):
         return escape_unprintable(str(value))
-    if isinstance(value, Mapping):  # of names in the text
+    if isinstance(value, Mapping):  # Arguments for %(name)s placeholders.
         return {name: _escape_log_argument(item) for name, item in value.items()}
     return value
 
 
-_NUMBERS = (int, float)  # asked first: most values are, and a look whether one is a Mapping takes long
+_NUMBERS = (int, float)  # Checked first, because numbers are common and the Mapping check is slow.
 _FIELDS = ("job_id", "generation", "task", "queue", "worker")
 
 
 def log_extra(event: str, job: object = None) -> dict[str, Any]:
-    """Return the `extra` of a line: its event, and whose job it is about (a lease, say); never a payload."""
+    """Return the `extra` dictionary for a log record: the event name and the fields that identify a job.
+
+    `job` can be any object with some of those fields, such as a lease. The job's arguments are never
+    included.
+    """
     extra: dict[str, Any] = {"event": event}
     for name in _FIELDS:
         value = getattr(job, name, None)
@@ -82,7 +89,7 @@ def log_extra(event: str, job: object = None) -> dict[str, Any]:
 
 
 def _iter_handlers(target: logging.Logger) -> Iterator[logging.Handler]:
-    """Give the handlers that a line of this logger reaches."""
+    """Yield the handlers that receive this logger's records, including through propagation."""
     current: logging.Logger | None = target
     while current is not None:
         yield from current.handlers
@@ -90,7 +97,7 @@ def _iter_handlers(target: logging.Logger) -> Iterator[logging.Handler]:
 
 
 def _uses_default_traceback_format(target: logging.Logger) -> bool:
-    """Return whether every handler writes tracebacks as Python does: a project's own formatter may hide something."""
+    """Return whether all handlers use Python's default traceback format. A custom formatter may redact data."""
     return all(
         handler.formatter is None
         or type(handler.formatter).formatException is logging.Formatter.formatException
@@ -99,10 +106,10 @@ def _uses_default_traceback_format(target: logging.Logger) -> bool:
 
 
 def would_be_logged(target: logging.Logger, level: int) -> bool:
-    """Return whether a line at `level` would reach a handler that lets it through.
+    """Return whether any handler might emit a record at `level`.
 
-    Django's default handlers are filtered by DEBUG: without this look at them, each job of a production worker
-    would pay for log records that nobody ever sees.
+    Django's default handlers filter on DEBUG. Checking those filters saves a production worker from building
+    records for every job only to discard them.
     """
     if not target.isEnabledFor(level):
         return False
@@ -110,30 +117,32 @@ def would_be_logged(target: logging.Logger, level: int) -> bool:
     for handler in _iter_handlers(target):
         if level >= handler.level and all(map(_filter_may_accept, handler.filters)):
             return True
-    return handler is None and level >= logging.WARNING  # the handler of last resort
+    return handler is None and level >= logging.WARNING  # logging.lastResort applies.
 
 
-_DUMMY_RECORD = logging.makeLogRecord({})  # the filters by DEBUG do not look at it
+_DUMMY_RECORD = logging.makeLogRecord({})  # The DEBUG filters ignore the record.
 
 
 def _filter_may_accept(item: object) -> bool:
-    """Return whether a handler's filter may let a record through; only the filters by DEBUG say so beforehand."""
+    """Return whether a log filter might accept a record. Only Django's DEBUG filters can be evaluated in
+    advance.
+    """
     return not isinstance(item, RequireDebugTrue | RequireDebugFalse) or bool(item.filter(_DUMMY_RECORD))
 
 
 class LogLevels(NamedTuple):
-    """From which level on the lines of a worker are shown, and those of `jobs_logger`."""
+    """The log levels of the `django_pgqueue` and `django_pgqueue.jobs` loggers."""
 
     worker: int
     jobs: int
 
 
 class _ConsoleHandler(logging.StreamHandler[Any]):
-    """Shows the lines of a worker whose project has configured no handler for them."""
+    """The stderr log handler that a worker installs if the project has not configured a handler."""
 
 
 def enable_console_logging(levels: LogLevels) -> None:
-    """Write the queue's lines to stderr if the project has configured no handler for them."""
+    """Send the queue's logs to stderr, unless the project has configured a handler for them."""
     if logger.logger.hasHandlers():
         return
     console = _ConsoleHandler()
@@ -144,7 +153,7 @@ def enable_console_logging(levels: LogLevels) -> None:
 
 
 def get_console_log_levels() -> LogLevels | None:
-    """Return what `show` was told, for a child process; None if the project's own handlers are used."""
+    """Return the console log levels to pass to a child process, or None if console logging is not enabled."""
     if any(isinstance(handler, _ConsoleHandler) for handler in logger.logger.handlers):
         return LogLevels(logger.logger.level, jobs_logger.logger.level)
     return None

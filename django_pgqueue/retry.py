@@ -1,4 +1,4 @@
-"""Retry policy: pure decisions from an attempt and its exception, never a look at the database."""
+"""Retry policies, which decide whether and when a failed job runs again. This module makes no queries."""
 
 from __future__ import annotations
 
@@ -16,10 +16,23 @@ from .exceptions import CrossDatabaseWrite, DoNotRetry, InvalidPayload, Retry
 class Backoff:
     """Exponential backoff with jitter.
 
-    After attempt n the delay is `base * factor ** (n - 1)`, at most `cap`, less a random share of up
-    to `jitter` (0 to 1), so that jobs that failed together do not return together.
-    Raises ValueError for a policy that could give a negative, infinite or undefined delay, TypeError for a number where
-    a timedelta belongs, or the other way round.
+    After attempt n, the delay is `base * factor ** (n - 1)`, limited to `cap` and then reduced by a random
+    fraction. The jitter keeps jobs that failed together from retrying together.
+
+    Args:
+        base: The delay after the first attempt, as a `timedelta`.
+        cap: The maximum delay, as a `timedelta` between `base` and 3,650 days.
+        factor: The multiplier for each further attempt. Must be at least 1.
+        jitter: The largest fraction by which a delay is reduced, from 0 to 1.
+
+    Raises:
+        TypeError: If an argument has the wrong type.
+        ValueError: If an argument is out of range.
+
+    Example::
+
+        @task(backoff=Backoff(base=timedelta(seconds=10), cap=timedelta(minutes=5)))
+        def fetch_feed(url): ...
     """
 
     base: timedelta = timedelta(seconds=2)
@@ -32,7 +45,7 @@ class Backoff:
             value = getattr(self, name)
             if not isinstance(value, timedelta):
                 raise TypeError(
-                    f"Backoff {name} must be a datetime.timedelta, not {value!r}: write timedelta(seconds=…)"
+                    f"Backoff {name} must be a datetime.timedelta, not {value!r}. Use timedelta(seconds=…)."
                 )
         for name in ("factor", "jitter"):
             value = getattr(self, name)
@@ -48,10 +61,18 @@ class Backoff:
             raise ValueError(f"Backoff jitter must be between 0 and 1, not {self.jitter}")
 
     def delay(self, attempt: int, *, chance: Callable[[], float] = random.random) -> timedelta:
-        """Return the wait after `attempt` (1 for the first); never negative, never above `cap`."""
+        """Calculate the delay before the next attempt.
+
+        Args:
+            attempt: The number of the attempt that failed, starting at 1.
+            chance: A function that returns a random number from 0 to 1, used for the jitter.
+
+        Returns:
+            A `timedelta` between zero and `cap`.
+        """
         if not self.base:
             return timedelta(0)
-        try:  # in floats: a whole factor's power would be a number of millions of digits
+        try:  # Use floats, because an integer power could have millions of digits.
             seconds = self.base.total_seconds() * float(self.factor) ** max(attempt - 1, 0)
         except OverflowError:
             seconds = math.inf
@@ -62,7 +83,7 @@ class Backoff:
 # About 5 s, 40 s, 5 min and 43 min, so that the default five attempts outlast an outage of half an hour.
 DEFAULT_BACKOFF = Backoff(base=timedelta(seconds=5), factor=8.0)
 
-# What decides for one kind of exception; None: its job is not tried again.
+# The rule for one exception class. None means that the job is not retried.
 RetryRule = Backoff | Callable[[int, BaseException], timedelta | None] | None
 RetryPolicy = (
     Backoff | Callable[[int, BaseException], timedelta | None] | Mapping[type[BaseException], RetryRule]
@@ -108,14 +129,17 @@ def next_delay(
         if delay is None:
             return DEFAULT_BACKOFF.delay(attempt) if is_explicit_retry else None
         return _clamp_delay(delay)
-    except BaseException:  # the user's policy may raise anything
+    except BaseException:  # A user-defined policy can raise anything.
         return DEFAULT_BACKOFF.delay(attempt)
 
 
 def strip_policy_callables(
     policy: RetryPolicy | None, exception_classes: Sequence[type[BaseException]]
 ) -> Backoff | dict[type[BaseException], Backoff | None] | None:
-    """Return what a policy says of these exceptions without a function of the user's: so much can be sent."""
+    """Return the policy for the given exception classes, omitting user-defined functions.
+
+    A child process sends the result to its parent, and functions cannot be sent.
+    """
     if not isinstance(policy, Mapping):
         return policy if isinstance(policy, Backoff) else None
     return {
@@ -127,7 +151,7 @@ def strip_policy_callables(
 
 
 def get_retry_policy_error(policy: object) -> str | None:
-    """Say what is wrong with a retry policy; None if it is one."""
+    """Return an error message if `policy` is not a valid retry policy, otherwise None."""
     if isinstance(policy, Mapping):
         for exception_class, item in policy.items():
             if not (isinstance(exception_class, type) and issubclass(exception_class, BaseException)):
@@ -146,7 +170,9 @@ def _is_backoff_or_function(value: object) -> bool:
 
 
 def _iter_matching_rules(exception_class: type[BaseException], policies: Sequence[RetryPolicy | None]) -> Iterator[RetryRule]:
-    """Give what each policy says of this kind of exception, if anything: the most specific class decides."""
+    """Yield each policy's rule for an exception class, if it has one. In a dictionary, the closest base class
+    wins.
+    """
     for policy in policies:
         if isinstance(policy, Mapping):
             yield from [policy[base] for base in exception_class.__mro__ if base in policy][:1]

@@ -21,7 +21,7 @@ from .exceptions import InvalidPayload, UnsupportedType
 
 MAX_PAYLOAD_BYTES = 1024 * 1024
 
-# Made once: json.dumps makes one for every call with arguments like these.
+# Reused because json.dumps() creates a new encoder on every call with non-default options.
 _ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
 
@@ -29,19 +29,19 @@ SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 def encode_payload(args: Sequence[Any], kwargs: Mapping[str, Any], **options: Any) -> str:
-    """Return the JSON text of a job's arguments, and of its `run_after`, `run_in` or `using` if there is one.
+    """Normalize a job's arguments and encode them as JSON, with any `run_after`, `run_in` or `using` option.
 
-    Raises InvalidPayload as `plain_arguments` does, and for more than MAX_PAYLOAD_BYTES bytes of JSON. PostgreSQL
-    does not keep the order of the keys of a dict, nor the sign of -0.0.
+    Raise InvalidPayload if an argument is invalid or the JSON exceeds MAX_PAYLOAD_BYTES. PostgreSQL preserves
+    neither the order of dictionary keys nor the sign of -0.0.
     """
     return encode_normalized_payload(*normalize_arguments(args, kwargs), **options)
 
 
 def normalize_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
-    """Return the arguments as the task will get them: normalised as `django.tasks` does, in the types of JSON.
+    """Convert a call's arguments to JSON types, as `django.tasks` does.
 
-    Raises InvalidPayload, naming the argument, for what JSON or PostgreSQL cannot hold: NUL, lone surrogates, NaN and
-    Infinity; for another type UnsupportedType, which is a TypeError too.
+    Raise InvalidPayload for NUL characters, lone surrogates, NaN and infinity, and UnsupportedType for other
+    types.
     """
     try:
         keywords = dict(**kwargs)
@@ -63,9 +63,10 @@ def encode_normalized_payload(
     run_in: timedelta | None = None,
     using: dict[str, Any] | None = None,
 ) -> str:
-    """Do as `encode_payload` with arguments that are plain already."""
+    """Encode a job's payload as JSON from arguments that are already normalized."""
     payload: dict[str, Any] = {"args": args, "kwargs": kwargs}
-    # For results, which name the task as it was enqueued: the row's own time moves with each retry.
+    # Results report the start time that was requested, but the job's run_after column changes with each
+    # retry.
     if run_after is not None:
         payload["run_after"] = run_after.isoformat()
     if run_in is not None:
@@ -106,7 +107,7 @@ _JSON_NAMES = {
 
 
 def _describe_payload_types(payload: object) -> str:
-    """Say of which types a payload is."""
+    """Describe the JSON types in a malformed payload for an error message, without revealing any values."""
     if not isinstance(payload, dict):
         return _JSON_NAMES[type(payload)]
     parts = [
@@ -115,14 +116,14 @@ def _describe_payload_types(payload: object) -> str:
     return f"{{{', '.join(parts)}}}"
 
 
-# Python refuses to read more than 4300.
+# By default, Python cannot parse integers of more than 4,300 digits.
 MAX_INT_DIGITS = 4000
 
 
 def load_json_lenient(text: str) -> Any:
-    """Return the value of a JSON text, for showing: the text itself where that has more levels than Python reads.
+    """Parse JSON for display, tolerating values that raw SQL can store but Python cannot load.
 
-    A number with more digits than Python reads is the text of them. Plain SQL may have written either.
+    JSON that is nested too deeply is returned as text. Integers with too many digits become strings.
     """
     try:
         return json.loads(text)
@@ -135,7 +136,7 @@ def load_json_lenient(text: str) -> Any:
 
 
 def get_payload_timing(payload: object) -> dict[str, datetime | timedelta | None] | None:
-    """Return `run_after` and `run_in` as a task was enqueued with them; None if the payload tells of neither."""
+    """Return the `run_after` and `run_in` options stored in a decoded payload, or None if it has neither."""
     parts = payload if isinstance(payload, dict) else {}
     run_after, delay = parts.get("run_after"), parts.get("delay")
     try:
@@ -149,22 +150,24 @@ def get_payload_timing(payload: object) -> dict[str, datetime | timedelta | None
 
 
 def get_payload_arguments(payload: object) -> tuple[list[Any], dict[str, Any]]:
-    """Return the arguments in a decoded payload, for showing: empty ones where it has another shape."""
+    """Return the args and kwargs of a decoded payload, substituting empty values if they are malformed."""
     parts = payload if isinstance(payload, dict) else {}
     args, kwargs = parts.get("args"), parts.get("kwargs")
     return args if isinstance(args, list) else [], kwargs if isinstance(kwargs, dict) else {}
 
 
 def encode_result(value: Any) -> str | None:
-    """Return the JSON text of a task's return value, None for None; normalised as arguments are.
+    """Encode a task's return value as JSON, or return None if the value is None.
 
-    Raises InvalidPayload as `encode_payload` does.
+    Raise InvalidPayload if the value cannot be stored.
     """
     return None if value is None else encode(value, "the return value")
 
 
 def encode(value: Any, label: str) -> str:
-    """Return the JSON text of any value; `what` names it in errors. Raises InvalidPayload as `encode_payload` does."""
+    """Normalize a value and encode it as JSON, or raise InvalidPayload. `label` identifies the value in
+    errors.
+    """
     return _dump_json(normalize_json(value, label), label)
 
 
@@ -178,11 +181,11 @@ def _dump_json(value: Any, label: str) -> str:
         if "e+" in text:
             text = _MARKED_FLOAT.sub(r"\1", _to_json(_mark_large_floats(value)))
     except (TypeError, ValueError, RecursionError) as error:
-        raise InvalidPayload(f"{label} cannot be written as JSON: {error}") from error
+        raise InvalidPayload(f"{label} cannot be encoded as JSON: {error}") from error
     size = len(text.encode())
     if size > MAX_PAYLOAD_BYTES:
         raise InvalidPayload(
-            f"{label}: {size} bytes as JSON are more than {MAX_PAYLOAD_BYTES}; pass a reference instead"
+            f"{label}: {size} bytes of JSON exceed the limit of {MAX_PAYLOAD_BYTES}; pass a reference instead"
         )
     return text
 
@@ -192,9 +195,10 @@ def _to_json(value: Any) -> str:
 
 
 def _mark_large_floats(value: Any) -> Any:
-    """Mark the large floats: jsonb keeps 1e+23 as a whole number, but 100000000000000000000000.0 as it is.
+    """Replace large floats with marked strings, which `_dump_json()` writes in decimal notation.
 
-    The mark is a NUL, which no text that got this far contains.
+    jsonb turns 1e+23 into an integer, but preserves 100000000000000000000000.0. The marker is a NUL
+    character, which cannot occur in validated text.
     """
     if isinstance(value, float) and abs(value) >= _LARGE_FLOAT:
         return f"\x00{Decimal(float.__repr__(value)):f}.0"
@@ -206,7 +210,10 @@ def _mark_large_floats(value: Any) -> Any:
 
 
 def sanitize_text(text: str, limit: int) -> str:
-    """Return `text` as PostgreSQL can hold it: NUL shown as U+2400, lone surrogates as U+FFFD, the middle cut."""
+    """Make text safe to store in PostgreSQL, and truncate its middle if it exceeds `limit` characters.
+
+    NUL characters become U+2400 and lone surrogates become U+FFFD.
+    """
     if len(text) > limit:
         half = limit // 2
         text = f"{text[:half]}\n… {len(text) - 2 * half} characters left out …\n{text[-half:]}"
@@ -214,22 +221,22 @@ def sanitize_text(text: str, limit: int) -> str:
 
 
 MAX_DEPTH = 100
-MAX_ITEMS = 1024 * 1024  # each takes a byte of JSON at least
+MAX_ITEMS = 1024 * 1024  # Each item takes at least one byte of JSON.
 MAX_ERROR_PATH_CHARS = 200
-_SUPPORTED_TYPES_HINT = "JSON holds str, int, float, bool, None, list and dict. Pass a reference (a primary key) or convert it first"
+_SUPPORTED_TYPES_HINT = "JSON supports str, int, float, bool, None, list and dict. Pass a reference (a primary key) or convert it first"
 
 
 class _NormalizationError(Exception):
-    """What is wrong somewhere in a value; `inside` gathers the way to it from the innermost step outwards."""
+    """An invalid item in a nested value. `path_segments` collects its location as the exception propagates."""
 
     def __init__(self, text: str, kind: type[InvalidPayload] = InvalidPayload) -> None:
         super().__init__(text)
-        self.text = text  # {} stands for the place
+        self.text = text  # Contains {} as a placeholder for the item's path.
         self.kind = kind
         self.path_segments: list[str] = []
 
     def to_payload_error(self, path: str) -> InvalidPayload:
-        """Return the error for people, now that the whole way is known."""
+        """Return the public exception, with the full path of the invalid item in its message."""
         full_path = path + "".join(reversed(self.path_segments))
         return self.kind(
             self.text.replace(
@@ -239,11 +246,11 @@ class _NormalizationError(Exception):
 
 
 def normalize_json(value: Any, path: str, *, depth: int = 0) -> Any:
-    """Return `value` as str, int, float, bool, None, lists and dicts with str keys: as a reader of its JSON gets it.
+    """Convert a value to the types that it would have after a JSON round trip.
 
-    Mappings become dicts, sequences lists, and bytes the text that they are in UTF-8. `path` names the value in
-    errors. Raises UnsupportedType for any other type, and InvalidPayload for NUL, lone surrogates, NaN, Infinity,
-    too many levels, and keys that are one in JSON.
+    Mappings become dictionaries, sequences become lists, and bytes are decoded as UTF-8. `path` identifies
+    the value in errors. Raise UnsupportedType for other non-JSON types, and InvalidPayload for NUL
+    characters, lone surrogates, NaN, infinity, excessive nesting and colliding keys.
     """
     try:
         return _normalize_value(value, depth)
@@ -261,7 +268,7 @@ def _normalize_value(value: Any, depth: int) -> Any:
         return _normalize_dict(value, depth)
     if kind is list or kind is tuple:
         return _normalize_list(value, depth)
-    match value:  # in the order of `django.tasks`
+    match value:  # The cases are in the same order as in `django.tasks`.
         case Mapping():
             return _normalize_dict(value, depth)
         case bytes():
@@ -303,12 +310,12 @@ def _normalize_dict(value: Mapping[Any, Any], depth: int) -> dict[str, Any]:
             error.path_segments.append(f"[{key!r}]")
             raise
     if len(normalized) != len(value):
-        raise _NormalizationError("{} has two keys that are the same text in JSON, such as 1 and '1'")
+        raise _NormalizationError("{} has two keys that become the same string in JSON, such as 1 and '1'")
     return normalized
 
 
 def _normalize_key(key: Any) -> str:
-    """Return a key as JSON writes it: numbers, booleans and None are text there."""
+    """Convert a dictionary key to a string, as JSON does for numbers, booleans and None."""
     match key:
         case bytes():
             key = _decode_utf8(key)
@@ -316,7 +323,7 @@ def _normalize_key(key: Any) -> str:
             try:
                 return json.dumps(key, allow_nan=False)
             except ValueError as error:
-                raise _NormalizationError(f"{{}} has a key that JSON cannot hold: {error}") from None
+                raise _NormalizationError(f"{{}} has a key that JSON cannot represent: {error}") from None
         case Mapping() | Sequence() if not isinstance(key, str):
             # Django normalizes such a key to a dict or list and then fails with Python's own error,
             # whose text depends on the Python version.
@@ -349,7 +356,7 @@ def _decode_utf8(value: bytes) -> str:
 
 def _validate_float(value: float) -> float:
     if not math.isfinite(value):
-        raise _NormalizationError(f"{{}} is {value}, which JSON cannot hold")
+        raise _NormalizationError(f"{{}} is {value}, which JSON cannot represent")
     return value
 
 
@@ -371,36 +378,41 @@ NO_HEADERS: Mapping[str, Any] = MappingProxyType({})
 
 
 def merge_headers(first: Mapping[str, Any] | None, second: Mapping[str, Any] | None) -> Any:
-    """Return the headers of both; of two with one name the second's. What is no mapping is left to `encode_headers`."""
+    """Merge two header mappings, with `second` taking precedence.
+
+    If `second` is not a mapping, return it unchanged for the caller to validate.
+    """
     if second is None or not isinstance(second, Mapping):
         return second
     return {**(first or {}), **second}
 
 
 def encode_headers(headers: object) -> str:
-    """Return the JSON text of headers.
+    """Encode a job's headers as JSON.
 
-    Raises InvalidPayload, which never tells a value, for what is no mapping, what JSON cannot hold, and for more than
-    MAX_HEADERS_BYTES bytes of it.
+    Raise InvalidPayload if they are not a mapping, cannot be encoded or exceed MAX_HEADERS_BYTES. The message
+    does not reveal header values.
     """
     if not isinstance(headers, Mapping):
-        raise InvalidPayload(f"headers must be a dict, as {{'tenant': 42}}, not a {get_class_path(headers)}")
+        raise InvalidPayload(f"headers must be a dict, such as {{'tenant': 42}}, not a {get_class_path(headers)}")
     text = encode(headers, "headers")
     size = len(text.encode())
     if size > MAX_HEADERS_BYTES:
         raise InvalidPayload(
-            f"headers take {size} bytes as JSON, more than {MAX_HEADERS_BYTES}: give what is large as an argument"
+            f"headers take {size} bytes as JSON, more than {MAX_HEADERS_BYTES}. Pass large values as task arguments."
         )
     return text
 
 
 def decode_headers(text: str | None) -> Mapping[str, Any]:
-    """Return the headers in a row's JSON text; none for a row without, or where plain SQL wrote another shape."""
+    """Decode a job's headers into a read-only mapping, which is empty if they are missing or not a JSON
+    object.
+    """
     return NO_HEADERS if text is None else freeze_headers(load_json_lenient(text))
 
 
 def freeze_headers(headers: object) -> Mapping[str, Any]:
-    """Return headers as a mapping that cannot be changed."""
+    """Return a read-only view of the headers, or an empty mapping if they are not a dictionary."""
     return MappingProxyType(headers) if isinstance(headers, dict) else NO_HEADERS
 
 
@@ -438,7 +450,7 @@ def render_exception(error: BaseException) -> ErrorText:
 def _render_safely(render: Any, limit: int) -> str:
     try:
         return sanitize_text(str.__str__(render()), limit)
-    except BaseException:  # a __str__ of the user's may raise anything; the outcome must still be stored
+    except BaseException:  # A custom __str__() can raise anything, but the outcome must still be saved.
         return UNRENDERABLE
 
 
@@ -496,15 +508,15 @@ def format_plain_stack(error: BaseException) -> str:
     )
 
 
-# Jobs that fail do so in few places, again and again. To look up the source of each frame, and to mark what in its line
-# has failed, takes Python 3.13 a millisecond.
+# Formatted stacks are cached because jobs tend to fail repeatedly in the same few places. Reading the source
+# and marking the error positions takes about a millisecond on Python 3.13.
 MAX_CACHED_STACKS = 500
-MAX_CACHED_FRAMES = 50  # frames
+MAX_CACHED_FRAMES = 50  # Deeper stacks are not cached.
 _stack_cache: dict[tuple[int, ...], tuple[list[CodeType], _FormattedStack]] = {}
 
 
 class _FormattedStack(traceback.StackSummary):
-    """The frames of one traceback, as the text that they have: one item."""
+    """A StackSummary whose only item is the already formatted text of all frames."""
 
     def format(self, **kwargs: Any) -> list[str]:
         return list(self)  # type: ignore[arg-type]
@@ -526,5 +538,5 @@ def _get_formatted_stack(first: TracebackType) -> _FormattedStack:
     if len(codes) <= MAX_CACHED_FRAMES:
         if len(_stack_cache) >= MAX_CACHED_STACKS:
             _stack_cache.clear()
-        _stack_cache[key] = codes, lines  # with the code, or its id may be that of another one later
+        _stack_cache[key] = codes, lines  # Keep the code objects alive so that their IDs are not reused.
     return lines

@@ -1,4 +1,7 @@
-"""Signals of the queue, beside the three of `django.tasks`. Receivers that raise are logged and change nothing."""
+"""Signals that the queue sends in addition to those of `django.tasks`.
+
+An exception in a receiver is logged and does not affect the job.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,8 @@ lease_lost = Signal()
 job_failed = Signal()
 
 
-# Who sends for a thread that must not wait for receivers; None: the thread itself.
+# A thread that must not block on receivers sets this to a function that sends the signal from another thread.
+# With None, signals are sent in the current thread.
 SIGNAL_DISPATCHER: ContextVar[Callable[[Callable[[], None]], object] | None] = ContextVar(
     "django_pgqueue_sent_by", default=None
 )

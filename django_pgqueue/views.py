@@ -1,4 +1,4 @@
-"""The view for Prometheus: how the whole queue fares. A project gives it a URL of its own."""
+"""A view that exports queue metrics to Prometheus. Projects add it to their own URLconf."""
 
 from __future__ import annotations
 
@@ -23,28 +23,46 @@ from .operations import Overview, overview
 
 TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
 PERMISSION = "django_pgqueue.view_job"
-# The overview is made at most once in so many seconds and process, whoever asks.
+# How long each process caches the metrics. Also the timeout for querying them and for waiting on another
+# request.
 CACHE_SECONDS = 5.0
 
 
 class MetricsView(View):
-    """Serves the overview's numbers, to whoever brings the `token`, and to staff who may view jobs.
+    """Serve queue metrics in the Prometheus text format.
 
-    `path("metrics/", MetricsView.as_view(token=...))`. Raises ImproperlyConfigured for an empty token, as an
-    empty variable of the environment gives, and without `prometheus_client`.
+    A request needs either the bearer token or a staff user with permission to view jobs.
+
+    Attributes:
+        token: The token expected in the `Authorization: Bearer` header. By default, only staff have access.
+        using: The database alias. Defaults to the queue's database.
+
+    Example::
+
+        path("metrics/", MetricsView.as_view(token=os.environ["METRICS_TOKEN"]))
     """
 
     http_method_names = ["get", "head", "options"]
     token: str | None = None
     using: str | None = None
     _cache: ClassVar[dict[str, tuple[float, Overview]]] = {}
-    _locks: ClassVar[dict[str, threading.Lock]] = {}  # one for each database: one that hangs stops no other
+    _locks: ClassVar[dict[str, threading.Lock]] = {}  # Per database, so an outage does not block the others.
 
     @classonlymethod
     def as_view(cls, **initkwargs: Any) -> Callable[..., HttpResponseBase]:
-        """Return the view."""
+        """Validate the configuration and create the view.
+
+        Args:
+            **initkwargs: Values for `token` and `using`.
+
+        Returns:
+            The view function.
+
+        Raises:
+            ImproperlyConfigured: If `token` is an empty string or `prometheus_client` is not installed.
+        """
         if initkwargs.get("token", cls.token) == "":
-            raise ImproperlyConfigured("the token of MetricsView is empty; leave it out to let in only staff")
+            raise ImproperlyConfigured("The token of MetricsView is empty. Set a token, or omit it to allow only staff users.")
         if find_spec("prometheus_client") is None:
             raise ImproperlyConfigured(
                 "MetricsView needs prometheus_client: pip install 'django-pgqueue-leases[metrics]'"
@@ -53,21 +71,23 @@ class MetricsView(View):
 
     @method_decorator(login_not_required)
     def dispatch(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponseBase:
-        """Answer also where the site asks everybody to log in: who may read is judged here."""
+        """Exempt the view from LoginRequiredMiddleware, because `get()` does its own authorization."""
         return super().dispatch(request, *args, **kwargs)
 
     def get(self, request: HttpRequest) -> HttpResponse:
-        """Answer with the numbers in the text format that the client accepts."""
+        """Return the metrics, a 401 response if unauthorized, or a 503 response if the database is
+        unavailable.
+        """
         if not self._is_authorized(request):
-            text = "For who brings the view's token (Authorization: Bearer …), and for staff who may view jobs.\n"
+            text = "Send the token (Authorization: Bearer …), or log in as a staff user who can view jobs.\n"
             return HttpResponse(text, status=401, content_type=TEXT_CONTENT_TYPE, headers={"WWW-Authenticate": "Bearer"})
-        # Late: most processes of a web server are never asked, and it takes up to 100 ms.
+        # Imported here because it takes up to 100 ms, and most web processes never serve metrics.
         from .monitoring.prometheus import QueueMetrics, render_metrics
 
         try:
             snapshot = self._get_cached_overview()
         except (DatabaseError, InterfaceError, TimeoutError):
-            return HttpResponse("The database does not answer.\n", status=503, content_type=TEXT_CONTENT_TYPE)
+            return HttpResponse("The database is unavailable.\n", status=503, content_type=TEXT_CONTENT_TYPE)
         body, content_type = render_metrics(QueueMetrics(snapshot), accept=request.headers.get("Accept", ""))
         return HttpResponse(body, content_type=content_type, headers={"Cache-Control": "no-store"})
 
@@ -79,9 +99,10 @@ class MetricsView(View):
         return user is not None and user.is_active and user.is_staff and user.has_perm(PERMISSION)
 
     def _get_cached_overview(self) -> Overview:
-        """Return one that is new enough. Raises TimeoutError if somebody else's takes too long, as in an outage.
+        """Return the cached queue overview, refreshing it if it is stale.
 
-        Prometheus gives up and comes again: else such requests would take all threads of the site.
+        Raise TimeoutError if another request's refresh takes too long. Otherwise, repeated scrapes during a
+        database outage would occupy all of the web server's threads.
         """
         using = queue_database(self.using)
         lock = self._locks.setdefault(using, threading.Lock())

@@ -60,10 +60,12 @@ def get_task_signature(func: Callable[..., Any], takes_context: bool = False) ->
 
 
 def iter_validated_calls(task: Task, calls: Iterable[Any]) -> Iterator[Any]:
-    """Give on the calls of `enqueue_many` as they come. Raises TypeError as `check_call`, naming the call."""
-    if isinstance(calls, str | bytes | Mapping):  # which are iterables too, of letters or keys
+    """Yield each call passed to `enqueue_many()`, raising TypeError if it does not match the task's
+    signature.
+    """
+    if isinstance(calls, str | bytes | Mapping):  # Iterating over these would yield characters or keys.
         raise TypeError(
-            f"enqueue_many takes a list of calls, not one {type(calls).__name__}: put that in a list"
+            f"enqueue_many takes a list of calls, not a single {type(calls).__name__}. Wrap it in a list."
         )
     for index, call in enumerate(calls):
         try:
@@ -74,7 +76,7 @@ def iter_validated_calls(task: Task, calls: Iterable[Any]) -> Iterator[Any]:
 
 
 def unpack_call(call: Any) -> tuple[Sequence[Any], Mapping[str, Any]]:
-    """Return the arguments of one call: a tuple of positional ones, a dict of named ones, or a single one."""
+    """Convert an `enqueue_many()` item (a tuple, a dictionary or a single argument) to `(args, kwargs)`."""
     if isinstance(call, tuple):
         return call, {}
     if isinstance(call, dict):
@@ -82,8 +84,8 @@ def unpack_call(call: Any) -> tuple[Sequence[Any], Mapping[str, Any]]:
     return (call,), {}
 
 
-# A text in which `{name}` stands for the argument of that name; or a function of the job's arguments, whose None means
-# that this job has no key.
+# A template in which `{name}` is replaced by that argument, or a function of the job's arguments. The
+# function can return None to give the job no key.
 KeyRule = str | Callable[..., str | None]
 MAX_KEY = min(MAX_UNIQUE_KEY, MAX_LIMIT_KEY)
 _PLACEHOLDER = re.compile(r"\{(\w+)\}")
@@ -94,7 +96,10 @@ _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 def build_key(
     rule: KeyRule, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], *, option: str = "unique_key"
 ) -> str | None:
-    """Return the key of one call; None for none. Raises InvalidTask, naming the option, for what can be no key."""
+    """Build a unique key or limit key from a call's arguments. Return None if the key function does.
+
+    Raise InvalidTask if the key is invalid or the key function raises an exception.
+    """
     if isinstance(rule, str):
         key: object = rule if "{" not in rule else _fill_template(rule, task, args, kwargs)
     else:
@@ -102,8 +107,8 @@ def build_key(
             key = rule(*args, **kwargs)
         except Exception as error:
             raise InvalidTask(
-                f"The function that is {option} of {task.name} raised {type(error).__name__}: {error}. It is called"
-                " with the job's arguments, and must return a text for any of them, or None for no key."
+                f"The {option} function of {task.name} raised {type(error).__name__}: {error}. It is called"
+                " with the job's arguments, and must return a string, or None for no key."
             ) from error
         if key is None:
             return None
@@ -111,22 +116,22 @@ def build_key(
 
 
 def check_key_template(option: str, rule: object, task: Task) -> None:
-    """Refuse a text of `@task` with braces around anything but a parameter. Raises InvalidTask, naming it."""
+    """Raise InvalidTask if a key template has a placeholder that is not one of the task's parameters."""
     if not isinstance(rule, str):
         return
     for name in _BRACES.findall(rule):
         named = _named_parameters(task)
         if name in named:
             continue
-        hint = f"give a function of the job's arguments, as {option}=lambda order_id: f'order-{{order_id}}'"
-        available = f"it has {', '.join(named)}" if named else "it has none that can be told"
+        hint = f"use a function of the job's arguments, such as {option}=lambda order_id: f'order-{{order_id}}'"
+        available = f"available: {', '.join(named)}" if named else "no named parameters were found"
         raise InvalidTask(
-            f"{option}={rule!r}: {{{name}}} is no parameter of {task.name} ({available}). For anything else {hint}."
+            f"{option}={rule!r}: {{{name}}} is not a parameter of {task.name} ({available}). For other keys, {hint}."
         )
 
 
 def _named_parameters(task: Task) -> list[str]:
-    """Return the names of what callers give; none if they cannot be told, since a decorator wraps the function."""
+    """Return the names of the task's parameters, or an empty list if a decorator hides its signature."""
     signature = get_task_signature(task.func, task.takes_context)
     return (
         [] if signature is None else [item.name for item in signature.parameters.values() if _is_named_parameter(item)]
@@ -138,7 +143,7 @@ def _is_named_parameter(item: Parameter) -> bool:
 
 
 def _fill_template(rule: str, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-    """Put the arguments in their places. What no parameter has named stays as it is: it may be anybody's text."""
+    """Substitute a call's arguments into a key template. Unknown placeholders may be user input and are kept."""
     signature = get_task_signature(task.func, task.takes_context)
     if signature is None:
         return rule
@@ -151,14 +156,14 @@ def _fill_template(rule: str, task: Task, args: Sequence[Any], kwargs: Mapping[s
 
 def _validate_key(key: object, option: str, task: Task) -> str:
     if not isinstance(key, str):
-        raise InvalidTask(f"{option} of {task.name} must make a str, or None for no key, not {key!r:.100}.")
+        raise InvalidTask(f"{option} of {task.name} must return a str, or None for no key, not {key!r:.100}.")
     if not key:
         raise InvalidTask(
-            f"{option} of {task.name} made an empty key: return None where there is to be none."
+            f"{option} of {task.name} produced an empty key. Return None if the job should have no key."
         )
     if len(key) > MAX_KEY or sanitize_text(key, MAX_KEY) != key:
         raise InvalidTask(
-            f"{option} of {task.name} made a key of {len(key)} characters, {key[:60]!r}…: it must be at most {MAX_KEY}"
-            " that PostgreSQL can store. Make it of an id, or of a hash."
+            f"{option} of {task.name} produced a key of {len(key)} characters, {key[:60]!r}…. A key must be"
+            f" at most {MAX_KEY} characters without NUL or surrogates. Use an ID or a hash."
         )
     return key

@@ -64,24 +64,25 @@ P = ParamSpec("P")
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 
-# What those who come from another queue call, and what does it here.
+# Celery's task methods and their equivalents, which the AttributeError suggests.
 _CELERY_EQUIVALENTS = {"delay": "enqueue(…)", "apply_async": "using(run_after=…, queue_name=…).enqueue(…)"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PgTask(Task, Generic[P, R_co]):
-    """A task of `django.tasks` with the options of this queue; None means the backend's option.
+    """A `django.tasks` task with this queue's additional options. Create one with the `@task` decorator.
 
-    `P` are the parameters that callers give, `R_co` is what the function returns. `max_attempts` counts all starts, the
-    first included. `no_retry_on` lists exceptions that are not retried. `lease`, `timeout` and `run_in` are durations;
-    `run_in` is what `using(run_after=timedelta)` sets and is added to the database's clock. While a job with the same
-    `unique_key` is scheduled, ready or running, enqueueing again returns that job. `carried` names the options that
-    `using` gave, which hold for the task's next jobs wherever they run. Jobs under one of the `aliases`, the former
-    paths of a renamed task, run it too.
+    Each option of :func:`task` is available as an attribute. Tasks are immutable, so call `using()` to get a
+    copy with different options. The type parameters are the function's parameters and its return type.
+
+    Attributes:
+        headers: The metadata set by `using(headers=...)`.
+        run_in: The delay set by `using(run_after=timedelta(...))`, measured with the database's clock.
+        overridden: The names of the options set by `using()` that are stored in each job's payload.
     """
 
     max_attempts: int | None = None
-    backoff: RetryPolicy | None = field(default=None, hash=False)  # it may be a dict
+    backoff: RetryPolicy | None = field(default=None, hash=False)  # May be a dict, which is unhashable.
     no_retry_on: tuple[type[BaseException], ...] = ()
     timeout: timedelta | None = None
     lease: timedelta | None = None
@@ -94,7 +95,7 @@ class PgTask(Task, Generic[P, R_co]):
     concurrency: int | None = None
     rate: Rate | None = None
     expires: timedelta | None = None
-    headers: Mapping[str, Any] | None = field(default=None, hash=False, repr=False)  # a log may show the task
+    headers: Mapping[str, Any] | None = field(default=None, hash=False, repr=False)  # Kept out of logs.
     run_in: timedelta | None = None
     aliases: tuple[str, ...] = ()
     schedule: tuple[Cron | Every, ...] = ()
@@ -106,11 +107,13 @@ class PgTask(Task, Generic[P, R_co]):
             raise InvalidTask("Backend does not support run_after.")
 
     def __reduce__(self) -> Any:
-        """Pickle what differs from the task at this path, whose own options may be functions without a name."""
+        """Pickle the import path and only the changed options, because the declared options may include
+        lambdas.
+        """
         declared = import_string(self.module_path)
         if not isinstance(declared, PgTask):
             raise PicklingError(
-                f"{self.module_path} is no task: only one that stands at its path can be pickled"
+                f"Cannot pickle the task, because the object at {self.module_path} is not a PgTask."
             )
         items = ((item.name, getattr(self, item.name)) for item in fields(self) if item.name != "func")
         return _unpickle_task, (
@@ -120,12 +123,18 @@ class PgTask(Task, Generic[P, R_co]):
 
     @property
     def has_no_policies_or_headers(self) -> bool:
-        """Whether its jobs have only what every job has."""
+        """Whether the task has no unique key, limit, expiry time or headers.
+
+        :meta private:
+        """
         return self.headers is None and self.has_no_policies
 
     @property
     def has_no_policies(self) -> bool:
-        """Whether its jobs may have headers, which all that are enqueued together share, and nothing else."""
+        """Whether the task has no unique key, limit or expiry time.
+
+        :meta private:
+        """
         return (
             self.unique_key is None
             and self.limit is None
@@ -152,10 +161,35 @@ class PgTask(Task, Generic[P, R_co]):
         lease: timedelta | None = None,
         backoff: Backoff | None = None,
     ) -> PgTask[P, R_co]:
-        """Return a copy with other defaults; `run_after` is an aware datetime or a timedelta from now.
+        """Create a copy of the task with different options. Omitted options keep their values.
 
-        `timeout`, `lease` and `backoff` travel with the job. `headers` are added to those that the task has. Raises
-        InvalidTask if a value is out of its domain.
+        Args:
+            priority: From -100 to 100. Higher priorities run first.
+            queue_name: The queue for the job.
+            run_after: The earliest start, as an aware `datetime` or a `timedelta` from the time of
+                enqueueing.
+            backend: The backend's alias in `TASKS`.
+            max_attempts: The maximum number of attempts, including the first.
+            unique_key: The key that identifies duplicate jobs, as a template or a function of the arguments.
+            unique_until: Whether the job holds its unique key until its `"end"` or its `"start"`.
+            on_duplicate: `"existing"` to leave the existing job unchanged, or `"replace"` to update it if it
+                is waiting.
+            limit: The key for the task's concurrency and rate limits, or a shared `Limit`.
+            expires: Cancel the job if it has not started within this `timedelta` after enqueueing.
+            headers: Metadata to store with the job, up to 4,096 bytes of JSON. Merged with existing headers.
+            timeout: The maximum duration of an attempt, as a `timedelta`.
+            lease: How long a claim lasts without a heartbeat, as a `timedelta`.
+            backoff: The delay before a retry. Must be a `Backoff`, because it is stored with the job.
+
+        Returns:
+            The new task.
+
+        Raises:
+            InvalidTask: If a value is invalid.
+
+        Example::
+
+            send_receipt.using(priority=10, run_after=timedelta(minutes=5)).enqueue(order.pk)
         """
         options = {
             "priority": priority,
@@ -181,14 +215,40 @@ class PgTask(Task, Generic[P, R_co]):
         return replace(self, **changes)
 
     def s(self, *args: P.args, **kwargs: P.kwargs) -> Step:
-        """Return this call as a step of a flow: see `chain` and `group`. Raises TypeError as `enqueue` does."""
+        """Create a workflow step that calls this task.
+
+        Args:
+            *args: The task's positional arguments.
+            **kwargs: The task's keyword arguments.
+
+        Returns:
+            A step to pass to `chain()` or `group()`.
+
+        Raises:
+            TypeError: If the arguments do not match the function's signature.
+        """
         return Step(self, args, kwargs)
 
     def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> JobResult[R_co]:
-        """Enqueue a job for this call in the caller's transaction.
+        """Enqueue a job. Inside a transaction, workers see the job only after the commit.
 
-        Raises TypeError, naming the parameter, for a call that the function cannot take, and InvalidPayload for an
-        argument that JSON cannot hold.
+        Args:
+            *args: The task's positional arguments, which must be JSON-serializable.
+            **kwargs: The task's keyword arguments, which must be JSON-serializable.
+
+        Returns:
+            The `JobResult` of the new job, or of the existing job that holds the same unique key.
+
+        Raises:
+            TypeError: If the arguments do not match the function's signature.
+            InvalidPayload: If the arguments cannot be stored as JSON or exceed 1 MiB.
+            InvalidTask: If the job's unique key or limit key is invalid.
+
+        Example::
+
+            with transaction.atomic():
+                order = Order.objects.create()
+                result = send_receipt.enqueue(order.pk)
         """
         check_call(self, args, kwargs)
         backend: Any = self.get_backend()
@@ -196,38 +256,71 @@ class PgTask(Task, Generic[P, R_co]):
         return result
 
     async def aenqueue(self, *args: P.args, **kwargs: P.kwargs) -> JobResult[R_co]:
-        """Do as `enqueue`, on the thread that holds the caller's transaction."""
+        """Enqueue a job from async code, using the thread that holds the caller's database connection.
+
+        Args:
+            *args: The task's positional arguments.
+            **kwargs: The task's keyword arguments.
+
+        Returns:
+            The job's `JobResult`.
+
+        Raises:
+            TypeError, InvalidPayload, InvalidTask: See `enqueue()`.
+        """
         check_call(self, args, kwargs)
         backend: Any = self.get_backend()
         result: JobResult[R_co] = await backend.aenqueue(self, args, kwargs)
         return result
 
     def enqueue_many(self, calls: Iterable[Any]) -> EnqueuedMany[R_co]:
-        """Enqueue a job for each call: a tuple of positional arguments, a dict of keyword ones, or one argument.
+        """Enqueue many jobs atomically in the caller's transaction, a few thousand per round trip.
 
-        One round trip per few thousand jobs, all or nothing, in the caller's transaction. Raises TypeError and
-        InvalidPayload as `enqueue` does, naming the call. Where a unique key is held stands the result of its holder.
+        Args:
+            calls: An iterable with one item per job. A tuple contains positional arguments, a dictionary
+                contains keyword arguments, and any other value is the only argument.
+
+        Returns:
+            The results in the order of `calls`, fetched on access. A call whose unique key is already held
+            gets the result of the existing job.
+
+        Raises:
+            TypeError, InvalidPayload, InvalidTask: See `enqueue()`. The message includes the call's index.
+
+        Example::
+
+            add.enqueue_many([(1, 2), {"a": 3, "b": 4}])
         """
         backend: Any = self.get_backend()
         results: EnqueuedMany[R_co] = backend.enqueue_many(self, iter_validated_calls(self, calls))
         return results
 
     async def aenqueue_many(self, calls: Iterable[Any]) -> EnqueuedMany[R_co]:
-        """Do as `enqueue_many`, on the thread that holds the caller's transaction."""
+        """Enqueue many jobs from async code, using the thread that holds the caller's database connection.
+
+        Args:
+            calls: A synchronous iterable with one item per job, as for `enqueue_many()`.
+
+        Returns:
+            The results in the order of `calls`. Read them with `async for`.
+
+        Raises:
+            TypeError, InvalidPayload, InvalidTask: See `enqueue_many()`.
+        """
         return await sync_to_async(self.enqueue_many, thread_sensitive=True)(calls)
 
-    if TYPE_CHECKING:  # Django's, with the types of the function
+    if TYPE_CHECKING:  # Inherited methods, redeclared with the function's return type.
 
         def call(self, *args: Any, **kwargs: Any) -> R_co: ...
         async def acall(self, *args: Any, **kwargs: Any) -> R_co: ...
         def get_result(self, result_id: str) -> JobResult[R_co]: ...
         async def aget_result(self, result_id: str) -> JobResult[R_co]: ...
 
-    else:  # unseen by type checkers, which would take every name for one of the task's
+    else:  # Hidden from type checkers, which would otherwise accept any attribute name.
 
         def __getattr__(self, name):
             if name in _CELERY_EQUIVALENTS:
-                raise AttributeError(f"a task has no {name}(): call {self.name}.{_CELERY_EQUIVALENTS[name]}")
+                raise AttributeError(f"Tasks have no {name}() method. Use {self.name}.{_CELERY_EQUIVALENTS[name]}")
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
 
@@ -269,16 +362,40 @@ def task(
     takes_context: bool = False,
     **options: Any,
 ) -> Any:
-    """Make a task of a module-level function, as `django.tasks.task` does, with this queue's options typed.
+    """Turn a module-level function into a task, like `django.tasks.task` but with additional options.
 
-    Under a backend that has no task class of its own (Django's ImmediateBackend or DummyBackend in tests) the
-    options are kept, so that the same code runs, and have no effect; one with another class gets none of them.
-    Raises TypeError for an option that nobody knows and InvalidTask for a value out of its domain.
+    Django's `ImmediateBackend` and `DummyBackend` accept the additional options and ignore them. Backends
+    with an unrelated task class do not receive them.
+
+    Args:
+        function: The function to decorate, which may be async.
+        priority: From -100 to 100. Higher priorities run first.
+        queue_name: The queue for the task's jobs.
+        backend: The backend's alias in `TASKS`.
+        takes_context: Whether to pass a `JobContext` as the first argument, which must be named `context`.
+        **options: Any of `max_attempts`, `backoff`, `no_retry_on`, `timeout`, `lease`, `fencing`,
+            `transactional`, `aliases`, `limit`, `concurrency`, `rate`, `unique_key`, `unique_until`,
+            `on_duplicate`, `expires` and `schedule`. Durations are `timedelta` objects. See
+            :doc:`/reference/settings` for each option.
+
+    Returns:
+        A `PgTask`, or a decorator that creates one if `function` is omitted.
+
+    Raises:
+        TypeError: If an option is unknown.
+        InvalidTask: If the function or the value of an option is invalid.
+
+    Example::
+
+        @task(max_attempts=3, timeout=timedelta(minutes=1))
+        def send_receipt(order_id): ...
+
+        send_receipt.enqueue(42)
     """
     unknown = sorted(options.keys() - _PGQUEUE_OPTIONS)
     if unknown:
         known = ", ".join(sorted({*TaskOptions.__annotations__, "takes_context"}))
-        raise TypeError(f"@task has no option {', '.join(unknown)}; it has {known}")
+        raise TypeError(f"@task has no option {', '.join(unknown)}; the options are {known}")
 
     if "aliases" in options:
         options["aliases"] = validate_aliases(options["aliases"])
@@ -296,7 +413,7 @@ def task(
             queue_name=queue_name,
             backend=backend,
             takes_context=takes_context,
-            run_after=None,  # has no default in Django 6.0
+            run_after=None,  # Required in Django 6.0.
             **extra_options,
         )
         if options.get("aliases"):
@@ -309,20 +426,23 @@ def task(
 
 
 def _validate_and_register(new_task: PgTask[..., Any]) -> None:
-    """Check what holds for `@task` alone: a text given to `using` may be anybody's, with any braces."""
+    """Run the checks that apply only to `@task`, and register the task's shared limit and schedules.
+
+    Key templates are not checked in `using()`, where a key may contain user input with arbitrary braces.
+    """
     limit = new_task.limit
     check_key_template("unique_key", new_task.unique_key, new_task)
     check_key_template("limit", limit.key if isinstance(limit, Limit) else limit, new_task)
     if isinstance(limit, Limit) and not (new_task.concurrency is None and new_task.rate is None):
         raise InvalidTask(
-            f"{new_task.name} has a Limit, whose rule all its tasks share: give concurrency and rate there, not to @task."
+            f"{new_task.name} uses a shared Limit. Set concurrency and rate on the Limit, not on @task."
         )
     register_shared_limit(new_task.module_path, limit)
     register_schedules(new_task, new_task.schedule)
 
 
 class TaskOptions(TypedDict, total=False):
-    """What `@task` takes, but for `takes_context`."""
+    """The keyword arguments of `@task`, except `takes_context`."""
 
     #: From -100 to 100. Higher priorities run first. Defaults to 0.
     priority: int
@@ -368,7 +488,7 @@ class TaskOptions(TypedDict, total=False):
 
 
 class TaskDecorator(Protocol):
-    """Makes a task of a function."""
+    """The type of the decorator that `task(...)` returns."""
 
     @overload
     def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> PgTask[P, R]: ...
@@ -377,7 +497,7 @@ class TaskDecorator(Protocol):
 
 
 class ContextTaskDecorator(Protocol):
-    """Makes a task of a function whose first argument is the context."""
+    """The type of the decorator that `task(takes_context=True)` returns."""
 
     @overload
     def __call__(
@@ -387,17 +507,17 @@ class ContextTaskDecorator(Protocol):
     def __call__(self, function: Callable[Concatenate[JobContext, P], R], /) -> PgTask[P, R]: ...
 
 
-# What its worker heeds. The others are in the row too, as they came out for this job: here they are as they were given,
-# for its result.
+# The `using()` options that are stored in the payload. Workers read only WORKER_OVERRIDES. The others take
+# effect at enqueue time, and are stored so that a result can reconstruct the task as it was enqueued.
 WORKER_OVERRIDES = ("lease", "backoff", "timeout")
 JOB_OVERRIDES = (*WORKER_OVERRIDES, "expires", "limit", "on_duplicate")
 _BOUNDS = {"lease": LEASE, "timeout": TIMEOUT, "expires": EXPIRES}
 
 
 def encode_overrides(task: Any) -> dict[str, Any] | None:
-    """Return the options that the task's job carries, as JSON holds them; None if it has those of `@task`.
+    """Return the task's `using()` overrides as JSON values for the payload, or None if there are none.
 
-    A limit whose key is a function is left out.
+    A limit whose key is a function cannot be serialized and is omitted.
     """
     names: tuple[str, ...] = getattr(task, "overridden", ())
     encoded = {name: _encode_option(getattr(task, name)) for name in names}
@@ -405,19 +525,19 @@ def encode_overrides(task: Any) -> dict[str, Any] | None:
 
 
 def may_have_overrides(payload: str) -> bool:
-    """Whether the JSON text of a payload may have such changes: not, for almost every job."""
+    """Return whether a payload might contain `using()` overrides, without the cost of parsing its JSON."""
     return '"using"' in payload
 
 
 def decode_worker_overrides(payload: str) -> dict[str, Any]:
-    """Return the changes to a task that the JSON text of a payload has for its worker: none for almost every job."""
+    """Return the lease, backoff and timeout overrides stored in a payload's JSON text."""
     return decode_overrides(load_json_lenient(payload), WORKER_OVERRIDES) if may_have_overrides(payload) else {}
 
 
 def decode_overrides(payload: object, names: Sequence[str] = JOB_OVERRIDES) -> dict[str, Any]:
-    """Return the changes to a task that a decoded payload carries, of those named.
+    """Return the `using()` overrides listed in `names` from a decoded payload, as PgTask field values.
 
-    What this version cannot read, because a newer one or plain SQL wrote it, is left out.
+    Invalid values, which a newer version or raw SQL may have written, are skipped.
     """
     using = payload.get("using") if isinstance(payload, dict) else None
     if not isinstance(using, dict):
@@ -443,7 +563,7 @@ def _encode_option(value: object) -> Any:
 
 
 def _decode_option(name: str, value: Any) -> Any:
-    """Return the option, None for what is none."""
+    """Convert a stored JSON value to a task option, or return None if it is invalid."""
     try:
         if name in _BOUNDS:
             duration = timedelta(seconds=value)
@@ -466,7 +586,7 @@ def _decode_limit(key: str, concurrency: int | None, rate: list[Any] | None) -> 
 
 
 def check_task(task: Task) -> None:
-    """Refuse a task that the queue cannot run. Raises InvalidTask, naming the option and its value."""
+    """Raise InvalidTask if any of the task's options is invalid."""
     _check_priority(task.priority)
     _check_run_after(task.run_after)
     _check_length("queue_name", task.queue_name, MAX_QUEUE_NAME)
@@ -474,8 +594,8 @@ def check_task(task: Task) -> None:
         _check_pgqueue_options(task)
 
 
-# Where functions say they are from that no other process can import: the program that was started, also as
-# multiprocessing spawns it, and what is typed into a shell.
+# The `__module__` values of functions defined in a shell or the main script, including under multiprocessing.
+# Other processes cannot import these functions.
 _UNIMPORTABLE_MODULES = (
     "__main__",
     "__mp_main__",
@@ -487,21 +607,21 @@ _UNIMPORTABLE_MODULES = (
 
 
 def check_import_path(task: Task) -> None:
-    """Refuse a task that no worker could import, or whose path does not fit its column. Raises InvalidTask."""
+    """Raise InvalidTask if workers could not import the task, or if its path is too long to store."""
     if task.func.__module__ in _UNIMPORTABLE_MODULES:
         raise InvalidTask(
-            f"The task {task.name} is defined in the program that was started, or in a shell ({task.func.__module__}),"
+            f"The task {task.name} is defined in the main script or in a shell ({task.func.__module__}),"
             " where no worker can import it. Move it to a module, such as the tasks.py of an app, and import it."
         )
     _check_length("the task's path", task.module_path, MAX_TASK_PATH)
 
 
 def _check_priority(value: object) -> None:
-    """Refuse what is no number: `django.tasks` compares it, and judges numbers itself."""
-    if type(value) is int:  # a protocol takes microseconds to ask for, and each enqueue comes this way
+    """Raise InvalidTask if the priority is not a number. `django.tasks` checks its range."""
+    if type(value) is int:  # Skip the slow protocol check, because this runs on every enqueue.
         return
     if isinstance(value, str) or not isinstance(value, SupportsInt) or value != value:
-        raise InvalidTask(f"priority must be a whole number, not {value!r}.")
+        raise InvalidTask(f"priority must be an integer, not {value!r}.")
 
 
 def _check_run_after(value: object) -> None:
@@ -509,7 +629,7 @@ def _check_run_after(value: object) -> None:
         return
     if not isinstance(value, datetime):
         hint = (
-            " (a day is not an instant: give the time and the time zone)" if isinstance(value, date) else ""
+            " (a date is not enough: include the time and the time zone)" if isinstance(value, date) else ""
         )
         raise InvalidTask(f"run_after must be an aware datetime or a timedelta, not {value!r}{hint}.")
 
@@ -518,7 +638,7 @@ def _check_length(name: str, value: object, limit: int) -> None:
     if not isinstance(value, str) or not value:
         raise InvalidTask(f"{name} must be a non-empty string, not {value!r}.")
     if len(value) > limit or sanitize_text(value, limit) != value:
-        raise InvalidTask(f"{name} must be at most {limit} storable characters, not {value[:60]!r}….")
+        raise InvalidTask(f"{name} must be at most {limit} characters without NUL or surrogates, not {value[:60]!r}….")
 
 
 def _check_pgqueue_options(task: PgTask[..., Any]) -> None:
@@ -536,15 +656,15 @@ def _check_pgqueue_options(task: PgTask[..., Any]) -> None:
     if task.fencing is not None and task.fencing not in Fencing.values:
         raise InvalidTask(f"fencing must be one of {', '.join(Fencing.values)}, not {task.fencing!r}.")
     if task.unique_until not in ("end", "start"):
-        raise InvalidTask(f"unique_until must be end or start, not {task.unique_until!r:.100}.")
+        raise InvalidTask(f"unique_until must be 'end' or 'start', not {task.unique_until!r:.100}.")
     if task.on_duplicate not in ("existing", "replace"):
-        raise InvalidTask(f"on_duplicate must be existing or replace, not {task.on_duplicate!r:.100}.")
+        raise InvalidTask(f"on_duplicate must be 'existing' or 'replace', not {task.on_duplicate!r:.100}.")
     if not task.has_no_policies_or_headers:
         _check_policies(task)
     if "backoff" in task.overridden and type(task.backoff) is not Backoff:
         raise InvalidTask(
-            f"using(backoff=…) takes a Backoff, which a job can carry, not {task.backoff!r}:"
-            " give anything else to @task(backoff=…)."
+            f"using(backoff=…) takes a Backoff, which can be stored with the job, not {task.backoff!r}."
+            " Pass other retry policies to @task(backoff=…)."
         )
     if task.backoff is not None and (problem := get_retry_policy_error(task.backoff)) is not None:
         raise InvalidTask(f"backoff {problem}.")
@@ -570,14 +690,14 @@ def _check_durations(task: PgTask[..., Any]) -> None:
 
 
 def _check_policies(task: PgTask[..., Any]) -> None:
-    """Check what only some tasks have: the others are not to pay for it at each enqueue."""
+    """Validate the unique key, limit, expiry time and headers. For speed, tasks without them skip this check."""
     if task.unique_key is not None and not callable(task.unique_key):
         _check_length("unique_key", task.unique_key, MAX_UNIQUE_KEY)
     _check_limit(task)
     if task.expires is not None and task.run_in is not None and task.run_in >= task.expires:
         raise InvalidTask(
-            f"expires ({task.expires}, from the enqueue on) must be longer than run_after ({task.run_in}): the job"
-            " could never begin."
+            f"expires ({task.expires}, measured from enqueueing) must be longer than run_after ({task.run_in}), or the job"
+            " could never start."
         )
     if task.headers is not None:
         try:
@@ -587,7 +707,7 @@ def _check_policies(task: PgTask[..., Any]) -> None:
 
 
 def _check_limit(task: PgTask[..., Any]) -> None:
-    """Check what is not in a Limit, which has checked itself."""
+    """Validate the task's `limit`, `concurrency` and `rate` options. A `Limit` instance validates itself."""
     try:
         check_concurrency_and_rate(task.concurrency, task.rate)
     except (TypeError, ValueError) as error:
@@ -597,14 +717,14 @@ def _check_limit(task: PgTask[..., Any]) -> None:
     if not callable(task.limit):
         if not isinstance(task.limit, str):
             raise InvalidTask(
-                f"limit must be a string, a function of the arguments or a Limit, not {task.limit!r}:"
-                " a task has one limit."
+                f"limit must be a string, a function of the arguments or a Limit, not {task.limit!r}."
+                " A task can have only one limit."
             )
         _check_length("limit", task.limit, MAX_LIMIT_KEY)
     if task.concurrency is None and task.rate is None:
         raise InvalidTask(
-            f"limit={task.limit!r:.100} limits nothing: give @task concurrency=… or rate=Rate(…) beside it, or a"
-            " Limit that has them."
+            f"limit={task.limit!r:.100} has no effect on its own. Also pass concurrency=… or rate=Rate(…)"
+            " to @task, or use a Limit."
         )
 
 

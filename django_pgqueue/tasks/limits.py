@@ -11,15 +11,27 @@ from ..compat import InvalidTask
 from ..constants import BURST, LIMIT_CONCURRENCY, MAX_LIMIT_KEY, RATE_COUNT, RATE_PER, Bound
 from .arguments import KeyRule, build_key
 
-# The limits that tasks share, by the path of each task that was given one.
+# The Limit of each task that declares one, by task path.
 _SHARED_LIMITS: dict[str, Limit] = {}
 
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """At most `count` starts `per` so long, spread evenly: of them `burst` may come at once.
+    """A rate limit that spreads job starts evenly over a period, across all workers.
 
-    Raises ValueError for a rate that lets nothing start, TypeError for a number where a timedelta belongs.
+    Args:
+        count: The number of jobs that can start per period. Must be at least 1.
+        per: The length of the period, as a `timedelta`.
+        burst: The number of jobs that can start together after an idle period.
+
+    Raises:
+        TypeError: If `count` or `burst` is not an integer, or `per` is not a `timedelta`.
+        ValueError: If an argument is out of range.
+
+    Example::
+
+        @task(rate=Rate(100, per=timedelta(minutes=1)))
+        def geocode(address): ...
     """
 
     count: int
@@ -31,7 +43,7 @@ class Rate:
         _check_integer("Rate burst", self.burst, BURST)
         if not isinstance(self.per, timedelta):
             raise TypeError(
-                f"Rate per must be a datetime.timedelta, not {self.per!r}: write timedelta(minutes=1)"
+                f"Rate per must be a datetime.timedelta, not {self.per!r}. For example, use timedelta(minutes=1)."
             )
         if not RATE_PER.contains(self.per):
             raise ValueError(
@@ -40,15 +52,30 @@ class Rate:
 
     @property
     def per_second(self) -> float:
-        """Starts per second."""
+        """The rate in job starts per second."""
         return self.count / self.per.total_seconds()
 
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """A limit that several tasks share: give the same one to each. `key` is as that of `@task(limit=…)`.
+    """A concurrency limit, a rate limit or both, which several tasks can share.
 
-    Raises ValueError or TypeError for a limit that could hold nothing back, or would hold back everything.
+    Args:
+        key: A template such as `"tenant-{tenant_id}"`, or a function of the job's arguments. Jobs with the
+            same key share the limit. A function can return `None` to exempt a job.
+        concurrency: The maximum number of ready or running jobs per key.
+        rate: The rate limit per key.
+
+    Raises:
+        TypeError: If `key` is empty or an argument has the wrong type.
+        ValueError: If neither `concurrency` nor `rate` is set, or `concurrency` is out of range.
+
+    Example::
+
+        payments = Limit("payments", concurrency=5)
+
+        @task(limit=payments)
+        def charge(order_id): ...
     """
 
     key: KeyRule
@@ -61,12 +88,12 @@ class Limit:
                 f"Limit key must be a non-empty str or a function of the arguments, not {self.key!r:.100}"
             )
         if self.concurrency is None and self.rate is None:
-            raise ValueError(f"Limit({self.key!r}) limits nothing: give it concurrency=… or rate=Rate(…)")
+            raise ValueError(f"Limit({self.key!r}) requires concurrency=… or rate=Rate(…)")
         check_concurrency_and_rate(self.concurrency, self.rate)
 
 
 class LimitRule(NamedTuple):
-    """What a job carries of its limit: the key, and the numbers that hold for it."""
+    """The limit stored with a job: its key, concurrency, rate in starts per second, and burst."""
 
     key: str
     concurrency: int | None = None
@@ -75,10 +102,10 @@ class LimitRule(NamedTuple):
 
 
 def get_limit_rule(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> LimitRule | None:
-    """Return the limit of one call of a PgTask; None for none.
+    """Return the limit that applies to one call of a task, or None if the call is not limited.
 
-    A key is the task's own, unless it is that of a `Limit`; without one the task as a whole is limited. Raises
-    InvalidTask for a key that does not fit.
+    Keys are prefixed with the task's path, unless they come from a shared `Limit`. Without a `limit` option,
+    the path itself is the key. Raise InvalidTask if the key is invalid or too long.
     """
     limit, concurrency, rate = task.limit, task.concurrency, task.rate
     if isinstance(limit, Limit):
@@ -93,22 +120,22 @@ def get_limit_rule(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) ->
         return None
     if len(key) > MAX_LIMIT_KEY:
         raise InvalidTask(
-            f"The limit of {task.name} has the key {key[:60]!r}… of {len(key)} characters with the task's path, and at"
-            f" most {MAX_LIMIT_KEY} fit: make it shorter, or give limit=Limit(…), whose key has no path."
+            f"The limit key of {task.name}, {key[:60]!r}…, has {len(key)} characters including the task's path."
+            f" The maximum is {MAX_LIMIT_KEY}. Shorten the key, or use limit=Limit(…), which does not add the path."
         )
     return LimitRule(key, concurrency, rate and rate.per_second, rate and float(rate.burst))
 
 
 def check_concurrency_and_rate(concurrency: object, rate: object) -> None:
-    """Refuse what can be no rule. Raises TypeError or ValueError, naming the value."""
+    """Raise TypeError or ValueError if `concurrency` or `rate` is invalid. Either may be None."""
     if concurrency is not None:
         _check_integer("concurrency", concurrency, LIMIT_CONCURRENCY)
     if rate is not None and not isinstance(rate, Rate):
-        raise TypeError(f"rate must be a Rate, not {rate!r:.100}: write Rate(100, per=timedelta(minutes=1))")
+        raise TypeError(f"rate must be a Rate, not {rate!r:.100}. For example, use Rate(100, per=timedelta(minutes=1)).")
 
 
 def register_shared_limit(path: str, limit: object) -> None:
-    """Remember that the task at `path` was declared with this limit, if it is one to share."""
+    """Record the shared `Limit` of the task at `path`, if any, so that a system check can detect conflicts."""
     if isinstance(limit, Limit):
         _SHARED_LIMITS[path] = limit
     else:
@@ -116,7 +143,7 @@ def register_shared_limit(path: str, limit: object) -> None:
 
 
 def find_conflicting_limits() -> Iterator[tuple[str, str, Limit, Limit]]:
-    """Give the tasks whose limits have one key and two rules, in pairs: both paths, and both limits."""
+    """Yield both paths and both limits for each pair of tasks that configure the same limit key differently."""
     first_paths: dict[KeyRule, str] = {}
     for path, limit in sorted(_SHARED_LIMITS.items(), key=lambda item: item[0]):
         other = first_paths.setdefault(limit.key, path)
@@ -126,6 +153,6 @@ def find_conflicting_limits() -> Iterator[tuple[str, str, Limit, Limit]]:
 
 def _check_integer(name: str, value: object, bound: Bound) -> None:
     if isinstance(value, bool) or not isinstance(value, int):
-        raise TypeError(f"{name} must be a whole number, not {value!r:.100}")
+        raise TypeError(f"{name} must be an integer, not {value!r:.100}")
     if not bound.contains(value):
         raise ValueError(f"{name} must be between {bound.minimum} and {bound.maximum}, not {value}")

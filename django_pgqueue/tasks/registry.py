@@ -24,9 +24,10 @@ _ALIASES: dict[str, str] = {}
 
 
 def find_task(path: str) -> Task:
-    """Return the task at a dotted path, or the one that has it among its `aliases`.
+    """Import and return the task with this dotted path or alias.
 
-    Raises ImportError if there is neither, TypeError for what is no task, and whatever the module raises.
+    Raise ImportError if it does not exist, or TypeError if the object is not a task. Errors raised while
+    importing its module propagate.
     """
     try:
         return _import_task(path)
@@ -49,23 +50,24 @@ def _import_task(path: str) -> Task:
 
 
 def import_allowed_path(path: str) -> Any:
-    """Return what stands at a path that has come from a row: it decides nothing about what is imported.
+    """Import the object at a dotted path that was read from the database.
 
-    Raises ImportError, naming the option, for a module that is neither imported yet nor of this project.
+    The path is untrusted, so raise ImportError unless its module is already imported or belongs to the
+    project.
     """
     if not is_dotted_path(path):
-        raise ImportError(f"{path!r} is no path of a task")
+        raise ImportError(f"{path!r} is not a valid task path")
     if is_outside_project(path):
         module = path.rpartition(".")[0]
         raise ImportError(
-            f"{path} is not imported: {module} belongs to no installed app, nor to the package of the settings or of"
-            " ROOT_URLCONF; if its code is yours, add it to TASK_MODULES in the OPTIONS of TASKS"
+            f"{path} was not imported, because {module} is outside the installed apps and the packages of the"
+            " settings and ROOT_URLCONF. If you trust the module, add it to TASK_MODULES in the OPTIONS of TASKS."
         )
     return import_string(path)
 
 
 def is_outside_project(path: str) -> bool:
-    """Whether a task's module is neither imported nor of this project: then nobody here can say what is in it."""
+    """Return whether a task's module is neither already imported nor part of the project."""
     module = path.rpartition(".")[0]
     return module not in sys.modules and not _is_project_module(module)
 
@@ -75,15 +77,15 @@ def _is_project_module(module: str) -> bool:
     return any(module == root or module.startswith(f"{root}.") for root in roots)
 
 
-# The modules that `discover` has tried, with what they raised.
+# The modules that discover_tasks() has tried to import, each with its error message or an empty string.
 _IMPORT_RESULTS: dict[str, str] = {}
 
 
 def discover_tasks(*extra_modules: str) -> dict[str, str]:
-    """Import the `tasks` module of each installed app, once: tasks have their aliases and schedules there.
+    """Import each installed app's `tasks` module once, which registers its aliases and schedules.
 
-    So are `more` modules that rows name, as far as they are the project's. Returns what raised, by the module's name:
-    it is a line in the log too, and its tasks are unknown.
+    Also import any `extra_modules` that belong to the project. Log import errors, and return their messages
+    by module name.
     """
     app_modules = [f"{config.name}.tasks" for config in apps.get_app_configs()]
     for name in (*app_modules, *filter(_is_project_module, extra_modules)):
@@ -93,7 +95,7 @@ def discover_tasks(*extra_modules: str) -> dict[str, str]:
 
 
 def _try_import(name: str) -> str:
-    """Import a module; say what it has raised, or nothing if all is well or there is no such module."""
+    """Import a module and return the error message, or an empty string if it was imported or does not exist."""
     try:
         import_module(name)
     except INTERRUPTIONS:
@@ -103,7 +105,7 @@ def _try_import(name: str) -> str:
             return ""
         problem = f"{type(error).__name__}: {first_line(error)}"
         logger.warning(
-            "%s cannot be imported, and its tasks are unknown here: %s",
+            "%s cannot be imported, so its tasks are unavailable in this process: %s",
             *(name, problem),
             extra=log_extra("tasks_not_imported"),
         )
@@ -112,15 +114,15 @@ def _try_import(name: str) -> str:
 
 
 def find_task_or_none(path: str) -> Task | None:
-    """Return the task at a dotted path, None if there is none any more."""
+    """Return the task with this dotted path or alias, or None if it cannot be imported."""
     try:
         return find_task(path)
-    except (Exception, SystemExit):  # the user's module may raise anything while it is imported
+    except (Exception, SystemExit):  # Importing a user's module can raise anything.
         return None
 
 
 def find_imported_task(path: str) -> Task | None:
-    """Do as `task_at`, but import nothing: None also for a module that nobody has imported yet, or not to its end."""
+    """Return the task with this path or alias if its module is already fully imported, otherwise None."""
     for task_path in (path, resolve_alias(path)):
         module_name, _, name = (task_path or "").rpartition(".")
         module = sys.modules.get(module_name)
@@ -132,7 +134,7 @@ def find_imported_task(path: str) -> Task | None:
 
 
 def validate_aliases(aliases: object) -> tuple[str, ...]:
-    """Return the aliases of one task. Raises InvalidTask for what can be no path."""
+    """Return the `aliases` option as a tuple. Raise InvalidTask unless it is a list or tuple of dotted paths."""
     if not isinstance(aliases, list | tuple) or not all(map(is_dotted_path, aliases)):
         raise InvalidTask(
             f"aliases must be a list of the task's former paths, such as ['shop.tasks.old_name'], not {aliases!r}."
@@ -141,28 +143,28 @@ def validate_aliases(aliases: object) -> tuple[str, ...]:
 
 
 def is_dotted_path(text: object) -> bool:
-    """Return whether a task could stand at this path: a module's name, a dot and a function's name."""
+    """Return whether the value is a dotted path of the form `module.function`."""
     return isinstance(text, str) and "." in text and all(part.isidentifier() for part in text.split("."))
 
 
 def register_aliases(path: str, aliases: tuple[str, ...]) -> None:
-    """Let jobs under these former paths run the task at `path`. Raises InvalidTask if another task has one of them."""
+    """Register the former paths of the task at `path`. Raise InvalidTask if an alias is already in use."""
     for alias in aliases:
         other = _ALIASES.get(alias, path)
         if other != path:
             raise InvalidTask(
-                f"Both {other} and {path} have the alias {alias!r}: let only one of them have it."
+                f"Both {other} and {path} have the alias {alias!r}. Remove it from one of the tasks."
             )
         if alias == path:
-            raise InvalidTask(f"{path} is no former path of this task but its own: leave it out of aliases.")
+            raise InvalidTask(f"{path} is the task's current path. Remove it from aliases.")
     _ALIASES.update(dict.fromkeys(aliases, path))
 
 
 def resolve_alias(path: str) -> str | None:
-    """Return the path of the task that has `path` as an alias, None if no imported one has it."""
+    """Return the current path of the imported task that has `path` as an alias, or None."""
     return _ALIASES.get(path)
 
 
 def all_aliases() -> Iterator[tuple[str, str]]:
-    """Give each alias with the path of its task."""
+    """Yield `(alias, current path)` for every registered task alias."""
     yield from sorted(_ALIASES.items())

@@ -1,7 +1,8 @@
 """`Cron` and `Every`, which declare periodic tasks, and the parsing of their rules.
 
-`@task(schedule=...)` validates and registers each schedule as a `Declaration`. `parse()` turns the text of a
-schedule into a `Rule`, which `policies.schedules` uses to find each occurrence and enqueue its job.
+`@task(schedule=...)` validates and registers each schedule as a `ScheduleDeclaration`. `parse_schedule()`
+turns the text of a schedule into a `ScheduleRule`, which `policies.schedules` uses to find each occurrence
+and enqueue its job.
 """
 
 from __future__ import annotations
@@ -28,28 +29,41 @@ _SECOND = timedelta(seconds=1)
 _UNITS = {"day": _DAY, "hour": 3600 * _SECOND, "minute": 60 * _SECOND, "second": _SECOND}
 _INTERVAL = re.compile(r"every (?:([0-9]{1,9}) )?(second|minute|hour|day)s?", re.IGNORECASE)
 _SYNTAX_HINT = (
-    "Write minute, hour, day, month and weekday, as '0 3 * * *'; or an interval, as 'every 15 minutes' or"
-    " 'every 10 seconds'."
+    "Use a cron expression (minute, hour, day, month and weekday), such as '0 3 * * *', or an interval,"
+    " such as 'every 15 minutes' or 'every 10 seconds'."
 )
-# What cronsim calls the fields, and what may stand there.
+# Error messages by cronsim's name for the invalid field.
 _FIELD_ERRORS = {
     "minute": "the minute must be 0 to 59",
     "hour": "the hour must be 0 to 23",
-    "day-of-month": "the day must be 1 to 31, and one that its month has",
+    "day-of-month": "the day must be 1 to 31, and exist in the given month",
     "month": "the month must be 1 to 12, or JAN to DEC",
     "day-of-week": "the weekday must be 0 to 7, or SUN to SAT",
 }
 # A valid rule has an occurrence after this time. It is fixed so that validation does not depend on the clock.
 _START = datetime(2026, 1, 1, tzinfo=UTC)
-_SEARCH_YEARS = 50  # as far as cronsim looks: even a 29 February on one weekday comes every 40 years
+_SEARCH_YEARS = 50  # The same as cronsim's limit. Even 29 February falls on a given weekday within 40 years.
 
 
 @dataclass(frozen=True, slots=True)
 class Cron:
-    """A schedule by cron's five fields, on the clocks of `tz`; empty is the project's TIME_ZONE.
+    """A schedule that runs a task according to a cron expression.
 
-    `catch_up` selects which missed occurrences get a job. `overlap` controls whether an occurrence gets a job
-    while the job before has not ended. `name` is by default the task's path; the jobs are called with `kwargs`.
+    `@task` validates the arguments and raises `InvalidTask` if any is invalid.
+
+    Args:
+        rule: A cron expression with five fields: minute, hour, day, month and weekday.
+        tz: A time zone name, such as `"Europe/Berlin"`. Defaults to `TIME_ZONE`.
+        catch_up: How many of the occurrences missed while no worker was running get a job: `"none"`, `"one"`
+            or `"all"`.
+        overlap: Whether to `"allow"` or `"skip"` an occurrence while the previous job is unfinished.
+        name: The schedule's unique name. Defaults to the task's import path.
+        kwargs: The keyword arguments for each job.
+
+    Example::
+
+        @task(schedule=Cron("0 3 * * *", tz="UTC"))
+        def delete_expired_carts(): ...
     """
 
     rule: str
@@ -63,7 +77,23 @@ class Cron:
 
 @dataclass(frozen=True, slots=True)
 class Every:
-    """A schedule by an interval of whole seconds, at least one; the rest is as `Cron` has it."""
+    """A schedule that runs a task at a fixed interval.
+
+    `@task` validates the arguments and raises `InvalidTask` if any is invalid.
+
+    Args:
+        interval: The time between occurrences, as a `timedelta` of one or more whole seconds.
+        catch_up: How many of the occurrences missed while no worker was running get a job: `"none"`, `"one"`
+            or `"all"`.
+        overlap: Whether to `"allow"` or `"skip"` an occurrence while the previous job is unfinished.
+        name: The schedule's unique name. Defaults to the task's import path.
+        kwargs: The keyword arguments for each job.
+
+    Example::
+
+        @task(schedule=Every(timedelta(minutes=15), overlap="skip"))
+        def sync_inventory(): ...
+    """
 
     interval: timedelta
     _: KW_ONLY
@@ -75,7 +105,7 @@ class Every:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleDeclaration:
-    """A schedule as the code has it: `task` is the path, `rule` and `time_zone` are what `parse` takes."""
+    """A validated schedule from `@task(schedule=...)`, ready to be saved to the Schedule table."""
 
     name: str
     task: str
@@ -86,30 +116,30 @@ class ScheduleDeclaration:
     overlap: str
 
 
-# The schedules of each task that has some, by its path.
+# The declared schedules by task path.
 _DECLARED: dict[str, tuple[ScheduleDeclaration, ...]] = {}
 
 
 def normalize_schedules(value: object) -> tuple[Cron | Every, ...]:
-    """Return what `@task(schedule=…)` was given as a tuple. Raises InvalidTask for what is neither Cron nor Every."""
+    """Return the `schedule` option as a tuple. Raise InvalidTask if an item is not a `Cron` or an `Every`."""
     schedules = tuple(value) if isinstance(value, list | tuple) else () if value is None else (value,)
     for schedule in schedules:
         if not isinstance(schedule, Cron | Every):
             raise InvalidTask(
-                f"schedule must be a Cron or an Every, or a list of them, not {schedule!r:.100}: write"
+                f"schedule must be a Cron or an Every, or a list of them, not {schedule!r:.100}. For example, use"
                 " Cron('0 3 * * *') or Every(timedelta(minutes=15))."
             )
     return schedules
 
 
 def register_schedules(task: Task, schedules: tuple[Cron | Every, ...]) -> None:
-    """Remember the schedules of a task, in place of those that it had. Raises InvalidTask for one that cannot be."""
+    """Register a task's schedules, replacing any registered earlier. Raise InvalidTask if one is invalid."""
     declarations: dict[str, ScheduleDeclaration] = {}
     for schedule in schedules:
         declaration = _build_declaration(task, schedule)
         if declaration.name in declarations:
             raise InvalidTask(
-                f"{task.name} has two schedules with the name {declaration.name!r}: give each a name of its own, as"
+                f"{task.name} has two schedules with the name {declaration.name!r}. Give each a unique name, such as"
                 " name='nightly'."
             )
         declarations[declaration.name] = declaration
@@ -128,7 +158,10 @@ def get_declared_schedules() -> dict[str, ScheduleDeclaration]:
 
 
 def find_duplicate_schedule_names() -> Iterator[tuple[str, str, str]]:
-    """Give each name that schedules of two tasks have, after both paths: first the one that `declared` keeps."""
+    """Yield `(first task path, second task path, name)` for each schedule name that two tasks use.
+
+    `get_declared_schedules()` keeps only the first task's schedule.
+    """
     by_name = get_declared_schedules()
     for path, declarations in sorted(_DECLARED.items()):
         for schedule in declarations:
@@ -140,8 +173,8 @@ def _build_declaration(task: Task, schedule: Cron | Every) -> ScheduleDeclaratio
     name = task.module_path if schedule.name == "" else schedule.name
     if not isinstance(name, str) or len(name) > MAX_SCHEDULE_NAME or sanitize_text(name, len(name)) != name:
         raise InvalidTask(
-            f"The name of a schedule of {task.name} must be at most {MAX_SCHEDULE_NAME} storable characters, not"
-            f" {name!r:.100}: give it a shorter one, as name='nightly'."
+            f"The name of a schedule of {task.name} must be at most {MAX_SCHEDULE_NAME} characters"
+            f" without NUL or surrogates, not {name!r:.100}. For example, use name='nightly'."
         )
     for option, value, choices in (
         ("catch_up", schedule.catch_up, CatchUp.values),
@@ -158,27 +191,27 @@ def _build_declaration(task: Task, schedule: Cron | Every) -> ScheduleDeclaratio
         check_call(task, (), schedule.kwargs)
         _args, kwargs = normalize_arguments((), schedule.kwargs)
     except (TypeError, ValueError) as error:
-        raise InvalidTask(f"The schedule {name} cannot be: {str(error).rstrip('.')}.") from None
+        raise InvalidTask(f"The schedule {name} is invalid: {str(error).rstrip('.')}.") from None
     return ScheduleDeclaration(name, task.module_path, rule, time_zone, kwargs, schedule.catch_up, schedule.overlap)
 
 
 def _get_rule_and_time_zone(schedule: Cron | Every) -> tuple[str, str]:
-    """Return the text and the time zone that `parse` takes. Raises ValueError as it does."""
+    """Return a schedule's normalized rule text and time zone name. Raise ValueError if either is invalid."""
     if isinstance(schedule, Cron):
         return parse_schedule(schedule.rule, schedule.tz).text, schedule.tz
     interval = schedule.interval
     if not isinstance(interval, timedelta) or interval % timedelta(seconds=1):
         raise ValueError(
-            f"Every takes a timedelta of whole seconds, as timedelta(minutes=15), not {interval!r}."
+            f"Every takes a timedelta of whole seconds, such as timedelta(minutes=15), not {interval!r}."
         )
     return parse_schedule(format_interval_rule(interval)).text, ""
 
 
 def parse_schedule(rule: str, time_zone: str = "") -> ScheduleRule:
-    """Return the rule that a text such as "0 3 * * *" or "every 15 minutes" means.
+    """Parse a cron expression such as "0 3 * * *", or an interval such as "every 15 minutes".
 
-    Raises ValueError, in a sentence for people, for a text that is no rule, a rule that never occurs, and a time zone
-    that nobody knows.
+    Raise ValueError with a user-facing message if the rule is invalid or never occurs, or if the time zone is
+    unknown.
     """
     zone = _get_time_zone(time_zone)
     text = " ".join(rule.split()) if isinstance(rule, str) else ""
@@ -190,7 +223,7 @@ def parse_schedule(rule: str, time_zone: str = "") -> ScheduleRule:
             )
         return ScheduleRule(format_interval_rule(interval), zone, interval)
     if len(text) > MAX_RULE or len(text.split()) != 5:
-        raise ValueError(f"{rule!r:.100} is no rule of a schedule. {_SYNTAX_HINT}")
+        raise ValueError(f"{rule!r:.100} is not a valid schedule. {_SYNTAX_HINT}")
     parsed = ScheduleRule(text, zone)
     try:
         CronSim(text, _START)
@@ -199,7 +232,7 @@ def parse_schedule(rule: str, time_zone: str = "") -> ScheduleRule:
     try:
         parsed.after(_START)
     except ValueError:
-        raise ValueError(f"{rule!r} never occurs: no day fits its day, month and weekday.") from None
+        raise ValueError(f"{rule!r} never occurs: no date matches its day, month and weekday.") from None
     return parsed
 
 
@@ -208,14 +241,14 @@ def _get_time_zone(name: str) -> ZoneInfo:
         return get_default_timezone()
     try:
         return ZoneInfo(name)
-    except (KeyError, ValueError, TypeError, OSError):  # OSError: of a folder, such as Europe
+    except (KeyError, ValueError, TypeError, OSError):  # A directory name such as "Europe" raises OSError.
         raise ValueError(
-            f"{name!r:.100} is no time zone that is known here. Write it as 'Europe/Berlin'."
+            f"{name!r:.100} is not a known time zone. Use a name such as 'Europe/Berlin'."
         ) from None
 
 
 def format_interval_rule(interval: timedelta) -> str:
-    """Return an interval of whole seconds as `parse` takes it, in the largest unit that it is a multiple of."""
+    """Format an interval as a rule such as "every 15 minutes", using the largest unit that divides it evenly."""
     unit = next(name for name, length in _UNITS.items() if not interval % length)
     count = interval // _UNITS[unit]
     return f"every {unit}" if count == 1 else f"every {count} {unit}s"
@@ -223,7 +256,7 @@ def format_interval_rule(interval: timedelta) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleRule:
-    """When a schedule is due: by cron's fields on the clocks of `zone`, or by an interval of real time."""
+    """A parsed schedule: either a cron expression in the time zone `zone`, or a fixed interval."""
 
     text: str
     zone: ZoneInfo
@@ -231,27 +264,28 @@ class ScheduleRule:
 
     @property
     def description(self) -> str:
-        """The rule for people, as "at 03:00 every day, Europe/Berlin time"."""
+        """A readable description of the rule, such as "at 03:00 every day, Europe/Berlin time"."""
         if self.interval is not None:
             return self.text
         explanation = CronSim(self.text, _START).explain()
         return f"{explanation[0].lower()}{explanation[1:]}, {self.zone} time"
 
     def after(self, moment: datetime) -> datetime:
-        """Return the first occurrence later than an aware `moment`, in UTC; of an interval, the moment that much later.
+        """Return the first occurrence after `moment`, in UTC. For an interval rule, this is `moment +
+        interval`.
 
-        Raises ValueError for a naive moment, and if there is no occurrence before the years of datetime end.
+        Raise ValueError if `moment` is naive or there is no later occurrence within the range of `datetime`.
         """
         if moment.utcoffset() is None:
             raise ValueError(
-                f"an occurrence is looked for after an aware datetime, not {moment!r}: give it a tzinfo"
+                f"Finding the next occurrence requires an aware datetime, not {moment!r}."
             )
         try:
             start = moment.astimezone(UTC)
             if self.interval is not None:
                 return start + self.interval
             occurrence = self._next_fixed_time(start) if self._has_fixed_times else self._next_wall_clock_match(start)
-        except (OverflowError, ValueError):  # of datetime, at either end of its years
+        except (OverflowError, ValueError):  # The result is outside the range of datetime.
             occurrence = None
         if occurrence is None:
             raise ValueError(f"{self.text!r} has no occurrence after {moment}")
@@ -272,14 +306,13 @@ class ScheduleRule:
         """Return the next occurrence. A time that DST skips runs after the gap, and a repeated time runs once."""
         for local in CronSim(self.text, start.astimezone(self.zone)):
             occurrence = local.astimezone(UTC)
-            if (
-                occurrence > start
-            ):  # asked from inside the second pass of an hour, cronsim begins with the first
+            # If `start` is in an hour that DST repeats, cronsim can return a time from the hour's first pass.
+            if occurrence > start:
                 return occurrence
         return None
 
     def _next_wall_clock_match(self, start: datetime) -> datetime | None:
-        """Return the next instant at which the clocks show what the rule says.
+        """Return the next instant at which the local time matches the cron expression.
 
         Pass cronsim one offset at a time: it steps by whole hours and misses occurrences when clocks shift by 30
         minutes.
@@ -290,14 +323,14 @@ class ScheduleRule:
             if local is None:
                 break
             occurrence = local.replace(tzinfo=UTC) - offset
-            if occurrence - since > 2 * _DAY:  # the clocks may have been shifted there and back
+            if occurrence - since > 2 * _DAY:  # The UTC offset may have changed twice in between.
                 since = occurrence - _DAY
                 offset = self._get_utc_offset(since)
             elif self._get_utc_offset(occurrence) == offset:
                 return occurrence
-            elif self._get_utc_offset(since) == offset:  # they are shifted before this occurrence
+            elif self._get_utc_offset(since) == offset:  # The offset changes before this occurrence.
                 offset = self._get_utc_offset(occurrence)
-            else:  # they are not yet shifted
+            else:  # The new offset does not apply yet.
                 since = occurrence
         return None
 
@@ -306,9 +339,10 @@ class ScheduleRule:
 
 
 def last_occurrences(rule: ScheduleRule, first: datetime, now: datetime, max_count: int) -> list[datetime]:
-    """Return the occurrences from `first`, which is one, to `now`, in UTC; of more than `most` the last.
+    """Return the latest `max_count` occurrences from `first` to `now`, inclusive, in UTC.
 
-    Its work is bounded however long ago the first one was.
+    `first` must itself be an occurrence. The search works back from `now`, so an old `first` does not slow it
+    down.
     """
     if rule.interval is not None:
         count = (now - first) // rule.interval + 1
@@ -319,5 +353,6 @@ def last_occurrences(rule: ScheduleRule, first: datetime, now: datetime, max_cou
         occurrences = deque(takewhile(lambda occurrence: occurrence <= now, rule.occurrences(start)), maxlen=max_count)
         if len(occurrences) == max_count or start < first:
             return [*occurrences]
-        # As long as those that were found say; the rule may be due more often there.
+        # Widen the window based on the frequency seen so far. Cap the growth, since earlier occurrences may
+        # be denser.
         window *= min(1.2 * max_count / len(occurrences), 32) if occurrences else 4

@@ -23,7 +23,7 @@ OnFailure = Literal["cancel", "run"]
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One call of a task, to be a job of a flow: `task.s(…)`, or `step(task, …)` for a task of Django's own."""
+    """A task and its arguments, which become one job in a workflow. Created by `task.s()` or `step()`."""
 
     task: Task
     args: tuple[Any, ...] = field(default=(), repr=False)
@@ -31,11 +31,11 @@ class Step:
 
     def __post_init__(self) -> None:
         if not is_task(self.task):
-            raise TypeError(f"a step is made of a task, not of {self.task!r:.100}: decorate it with @task")
+            raise TypeError(f"A step requires a task, not {self.task!r:.100}. Decorate the function with @task.")
         check_call(self.task, self.args, self.kwargs)
 
     def then(self, *parts: Part, on_failure: OnFailure = "cancel") -> Workflow:
-        """Return a flow that begins with this step: see `Workflow.then`."""
+        """Return a workflow that runs this step and then `parts`. See `Workflow.then()` for the arguments."""
         return chain(self).then(*parts, on_failure=on_failure)
 
 
@@ -53,10 +53,19 @@ class Workflow:
     stages: tuple[WorkflowStage, ...]
 
     def then(self, *parts: Part, on_failure: OnFailure = "cancel") -> Workflow:
-        """Return this flow with more steps or groups, each to run once all before it are done.
+        """Create a workflow that continues this one with more steps or groups.
 
-        If one of those fails, or is cancelled or deleted, what follows is cancelled; with `on_failure="run"` it runs
-        all the same. Raises TypeError or ValueError, naming the value, for what is no such thing.
+        Args:
+            *parts: The steps, groups or chains to run in order. Each waits for the previous part.
+            on_failure: What happens to a part if a job that it waits for fails, is cancelled or is deleted.
+                `"cancel"` cancels the part, and `"run"` runs it anyway.
+
+        Returns:
+            A new `Workflow`. The original is unchanged.
+
+        Raises:
+            TypeError: If a part is not a step or a workflow.
+            ValueError: If `on_failure` is invalid.
         """
         _check_on_failure(on_failure)
         stages = [*self.stages]
@@ -66,45 +75,85 @@ class Workflow:
         return Workflow(tuple(stages))
 
     def enqueue(self) -> WorkflowResults:
-        """Enqueue a job for each step in the caller's transaction; return their results in order, and `last`.
+        """Enqueue one job per step, atomically and in the caller's transaction.
 
-        Raises InvalidTask and InvalidPayload as `task.enqueue` does, before any job is enqueued.
+        Returns:
+            The jobs' results in step order. The `last` attribute is the result of the final step.
+
+        Raises:
+            ValueError: If the workflow has no steps.
+            InvalidTask: If a task is invalid, its backend does not support workflows, or the tasks use
+                different databases or backend classes.
+            InvalidPayload: If an argument cannot be stored as JSON.
         """
         first = next((step for stage in self.stages for step in stage.steps), None)
         if first is None:
-            raise ValueError("a flow without a single step cannot be enqueued")
+            raise ValueError("Cannot enqueue a workflow that has no steps.")
         backend: Any = first.task.get_backend()
         if not hasattr(backend, "enqueue_workflow"):
             raise InvalidTask(
-                f"{type(backend).__name__} knows no flows: the BACKEND of {first.task.backend!r} in TASKS must be "
+                f"{type(backend).__name__} does not support workflows. The BACKEND of {first.task.backend!r} in TASKS must be "
                 "django_pgqueue.backend.PgQueueBackend or, in tests, django_pgqueue.testing.ImmediateBackend"
             )
         results: WorkflowResults = backend.enqueue_workflow(self)
         return results
 
     async def aenqueue(self) -> WorkflowResults:
-        """Do as `enqueue`, on the thread that holds the caller's transaction."""
+        """Enqueue the workflow from async code, using the thread that holds the caller's database connection.
+
+        Returns:
+            The jobs' results in step order.
+
+        Raises:
+            ValueError, InvalidTask, InvalidPayload: See `enqueue()`.
+        """
         return await sync_to_async(self.enqueue, thread_sensitive=True)()
 
 
 def _check_on_failure(on_failure: object) -> None:
     if on_failure not in ("cancel", "run"):
-        raise ValueError(f'on_failure is "cancel" or "run", not {on_failure!r:.100}')
+        raise ValueError(f'on_failure must be "cancel" or "run", not {on_failure!r:.100}')
 
 
 Part = Step | Workflow
 
 
 def step(task: Task, /, *args: Any, **kwargs: Any) -> Step:
-    """Return a step of any task, also of one by `django.tasks.task`, which has no `s()`.
+    """Create a workflow step from any task, including a Django task that has no `s()` method.
 
-    Raises TypeError, naming the parameter, for a call that the function cannot take.
+    Args:
+        task: The task to call.
+        *args: The task's positional arguments.
+        **kwargs: The task's keyword arguments.
+
+    Returns:
+        A step to pass to `chain()` or `group()`.
+
+    Raises:
+        TypeError: If `task` is not a task, or the arguments do not match its signature.
     """
     return Step(task, args, kwargs)
 
 
 def chain(*parts: Part, on_failure: OnFailure = "cancel") -> Workflow:
-    """Return a flow of steps and groups, each to run once the one before is done: see `Workflow.then`."""
+    """Create a workflow whose parts run one after another.
+
+    Args:
+        *parts: The steps, groups or chains to run in order.
+        on_failure: What happens to a part if a job that it waits for fails, is cancelled or is deleted.
+            `"cancel"` cancels the part, and `"run"` runs it anyway.
+
+    Returns:
+        A `Workflow`. Call its `enqueue()` method to create the jobs.
+
+    Raises:
+        TypeError: If a part is not a step or a workflow.
+        ValueError: If there are no parts or `on_failure` is invalid.
+
+    Example::
+
+        chain(charge.s(order.pk), send_receipt.s(order.pk)).enqueue()
+    """
     _check_on_failure(on_failure)
     if len(parts) == 1:
         (part,) = parts
@@ -112,32 +161,43 @@ def chain(*parts: Part, on_failure: OnFailure = "cancel") -> Workflow:
             return Workflow((WorkflowStage((part,)),))
         if isinstance(part, Workflow):
             return part
-        raise TypeError(f"a chain is made of steps, as task.s(1), and of groups, not of {_describe_invalid_step(part)}")
+        raise TypeError(f"chain() accepts steps, such as task.s(1), and workflows, not {_describe_invalid_step(part)}")
     if not parts:
         raise ValueError("a chain needs at least one step")
     return chain(parts[0]).then(*parts[1:], on_failure=on_failure)
 
 
 def group(*steps: Step | Iterable[Step]) -> Workflow:
-    """Return a flow of steps that wait for none of each other: given one by one, or as one iterable, maybe empty.
+    """Create a workflow whose steps can run concurrently.
 
-    A group holds steps only: let what belongs together be one task, or a chain hold the group.
+    Args:
+        *steps: The steps, as separate arguments or as one iterable, which may be empty.
+
+    Returns:
+        A `Workflow`. Call its `enqueue()` method to create the jobs.
+
+    Raises:
+        TypeError: If a member is not a step. A group cannot contain chains or other groups.
+
+    Example::
+
+        group(resize.s(pk) for pk in photo_ids).then(publish.s(album.pk)).enqueue()
     """
     items = steps[0] if len(steps) == 1 and not isinstance(steps[0], Step | Workflow) else steps
     if not isinstance(items, Iterable):
-        raise TypeError(f"a group is made of steps, as task.s(1), not of {_describe_invalid_step(items)}")
+        raise TypeError(f"group() accepts steps, such as task.s(1), not {_describe_invalid_step(items)}")
     members = []
     for member in items:
         if isinstance(member, Workflow):
             raise TypeError(
-                "a group holds steps only, no chain and no other group: a chain may hold the group"
+                "A group cannot contain chains or other groups. Put the group inside a chain instead."
             )
         if not isinstance(member, Step):
-            raise TypeError(f"a group is made of steps, as task.s(1), not of {_describe_invalid_step(member)}")
+            raise TypeError(f"group() accepts steps, such as task.s(1), not {_describe_invalid_step(member)}")
         members.append(member)
     return Workflow((WorkflowStage(tuple(members)),))
 
 
 def _describe_invalid_step(part: object) -> str:
-    """Name what is no step: a task lacks only its arguments."""
-    return f"the task {part.name}: write {part.name}.s()" if is_task(part) else f"{part!r:.100}"
+    """Describe an invalid workflow step for an error message, suggesting `.s()` if it is a bare task."""
+    return f"the task {part.name}. Use {part.name}.s()." if is_task(part) else f"{part!r:.100}"
