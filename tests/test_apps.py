@@ -35,7 +35,7 @@ def test_migrate_writes_the_codes_schedules_to_the_queues_database_alone() -> No
     assert "Schedules" not in out.getvalue()
     assert not Schedule.objects.exists() and not Schedule.objects.using("other").exists()
     call_command("migrate", stdout=out)
-    assert "Schedules of the code: added: nightly" in out.getvalue()
+    assert "Schedules declared in code: added: nightly" in out.getvalue()
     assert Schedule.objects.get().enabled
 
 

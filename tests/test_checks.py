@@ -137,7 +137,7 @@ def test_another_app_with_a_runworker_command_is_a_warning(settings, tmp_path: P
     finally:
         sys.modules.pop("channels_like", None)
     assert (message.id, message.level) == ("django_pgqueue.W001", checks.WARNING)
-    assert "channels_like has a command runworker too" in message.msg
+    assert "channels_like also provides a runworker command" in message.msg
     assert "pgqueue runworker" in message.hint
 
 
@@ -181,7 +181,7 @@ def test_the_app_missing_from_installed_apps_is_an_error_and_the_options_are_che
 ) -> None:
     apps = ["django_tasks"] if with_backport and django.VERSION < (6, 0) else []
     said = check_alone(apps, after="import django_pgqueue.backend")
-    assert said.count("E005) TASKS['default'] keeps its jobs in the tables of django_pgqueue") == 1
+    assert said.count("E005) TASKS['default'] stores its jobs in the tables of django_pgqueue") == 1
     assert said.count("E001) TASKS['default']['OPTIONS']: unknown option LAESE") == 1
     assert "Add 'django_pgqueue' to INSTALLED_APPS" in said
 
@@ -195,14 +195,14 @@ def test_the_app_missing_is_an_error_too_where_only_a_view_imports_tasks(tmp_pat
         before=f"sys.path.append({str(tmp_path)!r})",
         after="settings.ROOT_URLCONF = 'late_urls'",
     )
-    assert "TASKS['default'] keeps its jobs in the tables of django_pgqueue, which is not in" in said
+    assert "TASKS['default'] stores its jobs in the tables of django_pgqueue, which is not in" in said
     assert "Add 'django_pgqueue' to INSTALLED_APPS" in said
 
 
 @pytest.mark.skipif(django.VERSION >= (6, 0), reason="Django has tasks of its own")
 def test_django_without_tasks_is_an_error_that_says_what_to_install() -> None:
     said = check_alone(["django_pgqueue"], before="sys.modules['django_tasks'] = None")
-    assert "E007) Django 5.2 has no django.tasks of its own" in said
+    assert "E007) Django 5.2 does not include django.tasks" in said
     assert "pip install django-tasks" in said
 
 
@@ -220,7 +220,7 @@ def test_a_router_that_denies_the_queues_tables_is_named_with_the_cure(settings)
     settings.DATABASE_ROUTERS = [f"{__name__}.Nowhere"]
     (message,) = ours()
     assert (message.id, message.level) == ("django_pgqueue.E006", checks.ERROR)
-    assert f"{__name__}.Nowhere in DATABASE_ROUTERS keeps the table" in message.msg
+    assert f"{__name__}.Nowhere in DATABASE_ROUTERS prevents the table" in message.msg
     assert "zero --fake --database=default" in message.hint
 
 
@@ -238,7 +238,7 @@ def test_a_missing_router_is_a_warning_where_queries_go_to_a_database_without_th
     (message,) = ours()
     assert (message.id, message.level) == ("django_pgqueue.W003", checks.WARNING)
     assert (
-        "to DATABASES['other']" in message.msg and "DATABASES['default'], where they have no" in message.msg
+        "to DATABASES['other']" in message.msg and "DATABASES['default'], where the tables do not" in message.msg
     )
     assert "db == 'other' from allow_migrate()" in message.hint
 
@@ -269,7 +269,7 @@ def test_a_constraint_on_jobs_is_a_warning_because_it_keeps_them_from_being_prun
 ) -> None:
     (message,) = keys_to_jobs(monkeypatch, on_delete=on_delete, null=True)
     assert (message.id, message.level) == ("django_pgqueue.W004", checks.WARNING)
-    assert "shop.Upload.job refers to jobs by a constraint" in message.msg
+    assert "shop.Upload.job has a foreign key constraint to Job" in message.msg
     assert "db_constraint=False" in message.hint and "DB_SET_NULL" in message.hint
 
 
@@ -296,7 +296,7 @@ def test_a_pool_that_is_kept_smaller_than_the_concurrency_is_a_warning_with_the_
     messages = ours()
     assert [message.id for message in messages] == ["django_pgqueue.W010"] * warns
     if warns:
-        assert "at most 3 sessions, but a worker runs 4 jobs" in messages[0].msg
+        assert "at most 3 connections, but a worker runs 4 jobs" in messages[0].msg
         assert "1 of them may wait" in messages[0].msg and messages[0].hint
 
 
@@ -305,6 +305,6 @@ def test_a_time_for_a_queue_that_there_is_not_is_named(settings: Any) -> None:
     settings.TASKS = {"default": {"BACKEND": OURS, "QUEUES": ["default", "emails"], "OPTIONS": options}}
     (message,) = ours()
     assert message.id == "django_pgqueue.W020"
-    assert "jobs of emials are kept, which is not in its QUEUES" in message.msg
+    assert "retention period for queues that are not in its QUEUES: emials." in message.msg
     settings.TASKS = {"default": {"BACKEND": OURS, "QUEUES": [], "OPTIONS": options}}
     assert ours() == []

@@ -80,7 +80,7 @@ def test_a_policy_that_could_give_a_negative_or_endless_wait_is_refused(wrong):
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [
-        ({"base": 2}, r"Backoff base must be a datetime.timedelta, not 2: write timedelta\(seconds="),
+        ({"base": 2}, r"Backoff base must be a datetime.timedelta, not 2\. Use timedelta\(seconds="),
         ({"cap": 60.5}, r"Backoff cap must be a datetime.timedelta, not 60.5"),
         ({"factor": "2"}, "Backoff factor must be a number, not '2'"),
         ({"jitter": timedelta(seconds=1)}, "Backoff jitter must be a number"),
@@ -219,7 +219,7 @@ def test_another_try_without_a_time_waits_as_its_cause_would():
 
 def test_a_number_is_no_time_to_try_again():
     with pytest.raises(
-        TypeError, match=r"Retry takes a datetime.timedelta, not 5: write timedelta\(seconds=…\)"
+        TypeError, match=r"Retry takes a datetime.timedelta, not 5\. Use timedelta\(seconds=…\)"
     ):
         Retry(after=5)
 

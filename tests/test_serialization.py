@@ -190,7 +190,7 @@ def test_a_keyword_that_is_no_text_is_refused():
 
 def test_two_keys_that_json_makes_one_are_refused():
     """One of the two values would be lost without a word."""
-    with pytest.raises(InvalidPayload, match=r"args\[0\]\['a'\] has two keys that are the same text in JSON"):
+    with pytest.raises(InvalidPayload, match=r"args\[0\]\['a'\] has two keys that become the same string in JSON"):
         encode_payload([{"a": {1: "one", "1": "another"}}], {})
 
 
@@ -207,7 +207,7 @@ def test_a_sequence_that_could_not_be_stored_is_refused_before_it_is_read():
 @pytest.mark.parametrize("number", [math.nan, math.inf, -math.inf])
 def test_numbers_that_json_does_not_have_are_refused(number):
     """Python writes them, PostgreSQL refuses them. Report 32."""
-    with pytest.raises(InvalidPayload, match=r"args\[0\]\['x'\] is (nan|inf|-inf), which JSON cannot hold"):
+    with pytest.raises(InvalidPayload, match=r"args\[0\]\['x'\] is (nan|inf|-inf), which JSON cannot represent"):
         encode_payload([{"x": number}], {})
     with pytest.raises(InvalidPayload, match="the return value"):
         encode_result({"x": number})
@@ -242,7 +242,7 @@ def test_numbers_come_back_with_value_and_type(number):
 
 
 def test_a_number_too_long_to_write_is_refused():
-    with pytest.raises(InvalidPayload, match="cannot be written as JSON"):
+    with pytest.raises(InvalidPayload, match="cannot be encoded as JSON"):
         encode_payload([10**5000], {})
 
 

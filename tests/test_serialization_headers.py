@@ -49,12 +49,12 @@ def test_jobs_that_are_enqueued_together_all_have_them_as_they_were_given() -> N
 @pytest.mark.parametrize(
     ("headers", "said"),
     [
-        ("tenant=42", r"headers must be a dict, as \{'tenant': 42\}, not a builtins.str"),
+        ("tenant=42", r"headers must be a dict, such as \{'tenant': 42\}, not a builtins.str"),
         (
             {"note": "x" * MAX_HEADERS_BYTES},
             f"headers take 4107 bytes as JSON, more than {MAX_HEADERS_BYTES}",
         ),
-        ({"at": object()}, r"headers\['at'\] is a builtins.object; JSON holds"),
+        ({"at": object()}, r"headers\['at'\] is a builtins.object; JSON supports"),
         ({"a": "\x00"}, r"headers\['a'\] contains a NUL character"),
     ],
 )

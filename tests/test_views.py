@@ -90,7 +90,7 @@ def test_who_asks_while_the_overview_hangs_takes_no_thread_for_long(
 
 
 def test_a_token_that_is_missing_in_the_environment_leaves_no_open_view() -> None:
-    with pytest.raises(ImproperlyConfigured, match="the token of MetricsView is empty"):
+    with pytest.raises(ImproperlyConfigured, match="The token of MetricsView is empty"):
         MetricsView.as_view(token="")
 
 

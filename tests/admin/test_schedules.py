@@ -108,8 +108,8 @@ def test_a_schedule_is_added_and_its_rule_written_as_it_is_stored(staff: Staff) 
     ("changes", "field", "message"),
     [
         ({"rule": "61 * * * *"}, "rule", "the minute must be 0 to 59"),
-        ({"rule": "0 0 31 2 *"}, "rule", "one that its month has"),
-        ({"time_zone": "Mars/Base"}, "time_zone", "no time zone that is known here"),
+        ({"rule": "0 0 31 2 *"}, "rule", "exist in the given month"),
+        ({"time_zone": "Mars/Base"}, "time_zone", "not a known time zone"),
         ({"name": "other"}, "name", "A schedule with this name already exists."),
         ({"arguments": '{"days": 7}'}, "arguments", "Write the arguments as"),
         ({"arguments": r'{"args": ["\u0000"]}'}, "arguments", "args[0] contains"),
@@ -227,7 +227,7 @@ def test_a_rule_is_previewed_for_whoever_may_write_one(staff: Staff, boss: Clien
     found = boss.get(address, {"rule": "0 3 * * *", "time_zone": "Europe/Berlin"}).json()
     assert found["description"] == "at 03:00 every day, Europe/Berlin time"
     assert [occurrence[10:19] for occurrence in found["occurrences"]] == [" 03:00:00"] * 5
-    assert "is no rule" in boss.get(address).json()["problem"]
+    assert "is not a valid schedule" in boss.get(address).json()["problem"]
     assert staff("view_schedule").get(address).status_code == 403
     text = boss.get(f"{SCHEDULES}add/").content.decode()
     assert f'data-pgqueue-preview="{address}"' in text

@@ -83,7 +83,7 @@ def test_nothing_to_enqueue_is_nothing(calls):
 
 @pytest.mark.parametrize("call", ["text", {"text": "a"}])
 def test_one_call_without_its_list_is_refused(call):
-    with pytest.raises(TypeError, match=r"a list of calls, not one (str|dict): put that in a list"):
+    with pytest.raises(TypeError, match=r"a list of calls, not a single (str|dict)[.] Wrap it in a list"):
         add.enqueue_many(call)
     assert not Job.objects.exists()
 

@@ -248,7 +248,7 @@ def test_without_time_zones_a_naive_time_is_in_the_current_zone(settings) -> Non
         cursor.execute("SELECT run_after AT TIME ZONE 'UTC' FROM django_pgqueue_job")
         assert cursor.fetchone()[0] == datetime(2999, 1, 1, 3, 0)
     assert keep.get_result(result.id).task.run_after == at
-    with pytest.raises(InvalidTask, match="a day is not an instant"):
+    with pytest.raises(InvalidTask, match="a date is not enough"):
         keep.using(run_after=date(2999, 1, 1))
 
 
@@ -272,10 +272,10 @@ NEVER_STORED = [
     pytest.param([{1}], {}, r"args\[0\] is a builtins.set", id="set"),
     pytest.param([b"\xff"], {}, r"args\[0\] is not UTF-8", id="bytes"),
     pytest.param(
-        [{1: "x", "1": "y"}], {}, r"args\[0\] has two keys that are the same text", id="two keys in one"
+        [{1: "x", "1": "y"}], {}, r"args\[0\] has two keys that become the same string", id="two keys in one"
     ),
     pytest.param([{uuid.UUID(int=0): 1}], {}, r"args\[0\] has the key UUID", id="UUID key"),
-    pytest.param([10**5000], {}, "cannot be written as JSON", id="a number of 5000 digits"),
+    pytest.param([10**5000], {}, "cannot be encoded as JSON", id="a number of 5000 digits"),
     pytest.param(["x" * MAX_PAYLOAD_BYTES], {}, f"more than {MAX_PAYLOAD_BYTES}", id="too large"),
     pytest.param(["é" * (MAX_PAYLOAD_BYTES // 2)], {}, f"more than {MAX_PAYLOAD_BYTES}", id="too many bytes"),
 ]

@@ -165,7 +165,7 @@ def test_a_row_that_somebody_holds_or_the_database_refuses_holds_up_no_other() -
 
 def test_a_time_that_no_job_could_keep_is_refused() -> None:
     with pytest.raises(
-        InvalidTask, match=r"expires \(1:00:00, from the enqueue on\) must be longer than run_after"
+        InvalidTask, match=r"expires \(1:00:00, measured from enqueueing\) must be longer than run_after"
     ):
         greet.using(run_after=HOUR)
     with pytest.raises(InvalidTask, match="expires must be a timedelta"):

@@ -220,8 +220,8 @@ def test_after_a_long_outage_a_turn_makes_so_many_jobs_and_leaves_the_rest_to_th
 @pytest.mark.parametrize(
     ("columns", "why"),
     [
-        ({"rule": "0 3 31 2 *"}, "one that its month has"),
-        ({"time_zone": "Europe/Nowhere"}, "no time zone"),
+        ({"rule": "0 3 31 2 *"}, "exist in the given month"),
+        ({"time_zone": "Europe/Nowhere"}, "not a known time zone"),
     ],
 )
 def test_a_broken_schedule_disables_itself_alone_and_says_why(

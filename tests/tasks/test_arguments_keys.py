@@ -50,14 +50,14 @@ def test_a_function_gets_the_arguments_and_may_say_that_there_is_no_key() -> Non
 @pytest.mark.parametrize(
     ("rule", "message"),
     [
-        (lambda order: 5, r"^limit of send must make a str, or None for no key, not 5\."),
-        (lambda order: "", r"^limit of send made an empty key: return None"),
+        (lambda order: 5, r"^limit of send must return a str, or None for no key, not 5\."),
+        (lambda order: "", r"^limit of send produced an empty key\. Return None"),
         (
             lambda order: {}["acme"],
-            r"function that is limit of send raised KeyError: 'acme'\. .* for any of them",
+            r"limit function of send raised KeyError: 'acme'\. .* must return a string",
         ),
-        (lambda order: "x" * 256, r"made a key of 256 characters, 'x+'…: it must be at most 255"),
-        (lambda order: "a\x00b", "that PostgreSQL can store"),
+        (lambda order: "x" * 256, r"produced a key of 256 characters, 'x+'…\. A key must be at most 255"),
+        (lambda order: "a\x00b", "without NUL or surrogates"),
     ],
 )
 def test_what_can_be_no_key_is_refused_with_the_option_and_the_cure(rule: Any, message: str) -> None:
@@ -71,10 +71,10 @@ def test_a_template_names_parameters_only(option: str, name: str) -> None:
     """No attribute is looked up: a template could reach anything from there."""
     with pytest.raises(InvalidTask) as caught:
         task(concurrency=1, **{option: f"a-{{{name}}}"})(send.func)
-    assert f"{{{name}}} is no parameter of send (it has order, tenant, copy)." in str(caught.value)
+    assert f"{{{name}}} is not a parameter of send (available: order, tenant, copy)." in str(caught.value)
     assert f"{option}=lambda order_id:" in str(caught.value)
 
 
 def test_a_function_that_a_decorator_wraps_needs_a_function_for_its_key() -> None:
-    with pytest.raises(InvalidTask, match=r"it has none that can be told"):
+    with pytest.raises(InvalidTask, match=r"no named parameters were found"):
         task(unique_key="{order}")(wrapped)

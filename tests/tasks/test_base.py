@@ -91,9 +91,9 @@ def test_every_option_in_its_domain_is_taken(options: dict[str, object]) -> None
         ({"priority": 10**30}, "priority"),
         ({"priority": 3.1}, "priority must be a whole number between -100 and 100."),
         ({"priority": float("inf")}, "priority must be a whole number between -100 and 100."),
-        ({"priority": None}, "priority must be a whole number, not None"),
-        ({"priority": "1"}, "priority must be a whole number, not '1'"),
-        ({"priority": float("nan")}, "priority must be a whole number, not nan"),
+        ({"priority": None}, "priority must be an integer, not None"),
+        ({"priority": "1"}, "priority must be an integer, not '1'"),
+        ({"priority": float("nan")}, "priority must be an integer, not nan"),
         ({"queue_name": "elsewhere"}, "elsewhere"),
         ({"queue_name": ""}, "queue_name must be a non-empty string"),
         ({"queue_name": ["default"]}, "queue_name must be a non-empty string"),
@@ -162,7 +162,7 @@ def test_a_task_of_the_program_itself_is_refused_with_the_cure(tmp_path: Path) -
     )
     said = run_python(f"import runpy; runpy.run_path({str(script)!r}, run_name='__main__')", tmp_path)
     assert said.startswith(
-        "The task mail is defined in the program that was started, or in a shell (__main__)"
+        "The task mail is defined in the main script or in a shell (__main__)"
     )
     assert "Move it to a module, such as the tasks.py of an app" in said
 
@@ -211,7 +211,7 @@ def test_using_takes_an_instant_or_a_timedelta_and_the_last_one_holds() -> None:
 @pytest.mark.parametrize(
     ("run_after", "message"),
     [
-        (date(2030, 1, 1), "a day is not an instant"),
+        (date(2030, 1, 1), "a date is not enough"),
         (datetime(2030, 1, 1), "must be an aware datetime"),
         ("2030-01-01", "must be an aware datetime or a timedelta, not '2030-01-01'"),
         (3600, "must be an aware datetime or a timedelta, not 3600"),

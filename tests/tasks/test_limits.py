@@ -85,18 +85,18 @@ def test_a_job_with_a_limit_enters_as_blocked_with_its_rule() -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"limit": "a"}, r"^limit='a' limits nothing: give @task concurrency=… or rate=Rate\(…\) beside it"),
+        ({"limit": "a"}, r"^limit='a' has no effect on its own\. Also pass concurrency=… or rate=Rate\(…\) to @task"),
         ({"limit": "", "concurrency": 1}, "^limit must be a non-empty string, not ''"),
         ({"limit": "x" * 256, "concurrency": 1}, "^limit must be at most 255 storable characters"),
         (
             {"limit": ["a"], "concurrency": 1},
-            r"^limit must be a string, .* or a Limit, not \['a'\]: a task has one",
+            r"^limit must be a string, .* or a Limit, not \['a'\]\. A task can have only one",
         ),
         ({"concurrency": 0}, "^concurrency must be between 1 and 2147483647, not 0"),
-        ({"concurrency": True}, "^concurrency must be a whole number, not True"),
-        ({"concurrency": "2"}, "^concurrency must be a whole number, not '2'"),
-        ({"rate": 5}, r"^rate must be a Rate, not 5: write Rate\(100, per=timedelta\(minutes=1\)\)"),
-        ({"limit": BANK, "concurrency": 1}, "has a Limit, whose rule all its tasks share"),
+        ({"concurrency": True}, "^concurrency must be an integer, not True"),
+        ({"concurrency": "2"}, "^concurrency must be an integer, not '2'"),
+        ({"rate": 5}, r"^rate must be a Rate, not 5\. For example, use Rate\(100, per=timedelta\(minutes=1\)\)"),
+        ({"limit": BANK, "concurrency": 1}, "uses a shared Limit[.] Set concurrency and rate on the Limit"),
     ],
 )
 def test_a_limit_out_of_its_domain_is_refused_where_the_task_is_defined(options: Any, message: str) -> None:
@@ -108,7 +108,7 @@ def test_a_limit_out_of_its_domain_is_refused_where_the_task_is_defined(options:
     ("make", "message"),
     [
         (lambda: Rate(0), "^Rate count must be between 1 and"),
-        (lambda: Rate(1.5), "^Rate count must be a whole number, not 1.5"),  # type: ignore[arg-type]
+        (lambda: Rate(1.5), "^Rate count must be an integer, not 1.5"),  # type: ignore[arg-type]
         (lambda: Rate(1, per=60), r"^Rate per must be a datetime.timedelta, not 60: write"),  # type: ignore[arg-type]
         (lambda: Rate(1, per=-MINUTE), "^Rate per must be between 0:00:00.001000 and"),
         (lambda: Rate(1, burst=0), "^Rate burst must be between 1 and"),
@@ -123,12 +123,12 @@ def test_a_rate_or_limit_that_lets_nothing_start_cannot_be_made(make: Any, messa
 
 
 def test_using_cannot_give_a_key_where_there_is_no_rule() -> None:
-    with pytest.raises(InvalidTask, match="limits nothing"):
+    with pytest.raises(InvalidTask, match="requires concurrency=… or rate="):
         plain.using(limit="tenant-42")
 
 
 def test_a_key_that_does_not_fit_beside_the_tasks_path_is_refused() -> None:
-    with pytest.raises(InvalidTask, match=r"of 279 characters with the task's path, and at most 255 fit"):
+    with pytest.raises(InvalidTask, match=r"has 279 characters including the task's path[.] The maximum is 255"):
         get_limit_rule(send.using(limit="x" * 250), (1,), {})
 
 
@@ -154,6 +154,6 @@ def test_one_shared_key_with_two_rules_is_an_error_of_the_system_check(monkeypat
     task(limit=Limit("bank-{tenant_id}", concurrency=5))(plain.func)
     (message,) = check_queue()
     assert message.id == "django_pgqueue.E013"
-    assert f"{HERE}.pay and {HERE}.plain share the limit 'bank-{{tenant_id}}' with two rules" in message.msg
+    assert f"{HERE}.pay and {HERE}.plain share the limit 'bank-{{tenant_id}}' but configure it differently" in message.msg
     task(plain.func)
     assert check_queue() == []

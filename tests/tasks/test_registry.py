@@ -36,7 +36,7 @@ def allow(settings, *modules: str) -> None:
 
 
 def test_a_row_cannot_have_a_module_imported_that_is_not_the_projects(foreign: Path, settings) -> None:
-    with pytest.raises(ImportError, match="foreign_jobs belongs to no installed app.*TASK_MODULES"):
+    with pytest.raises(ImportError, match="foreign_jobs is outside the installed apps.*TASK_MODULES"):
         registry.find_task("foreign_jobs.send")
     assert registry.find_task_or_none("foreign_jobs.send") is None
     with pytest.raises(ImportError, match="TASK_MODULES"):
@@ -71,7 +71,7 @@ def test_what_is_imported_and_no_task_is_none(path: str) -> None:
 
 @pytest.mark.parametrize("path", ["", "nodots", "a..b", ".a", "a.", "a b.c", "a.b\n", "a.<locals>.b"])
 def test_what_is_no_path_is_said_to_be_none(path: str) -> None:
-    with pytest.raises(ImportError, match="no path of a task"):
+    with pytest.raises(ImportError, match="not a valid task path"):
         registry.find_task(path)
 
 

@@ -61,7 +61,7 @@ def test_what_can_be_no_path_is_no_alias(given: object) -> None:
 
 
 def test_a_task_is_no_alias_of_itself(no_aliases: None) -> None:
-    with pytest.raises(InvalidTask, match="leave it out of aliases"):
+    with pytest.raises(InvalidTask, match="Remove it from aliases"):
         task(aliases=[f"{__name__}.first"])(first)
 
 

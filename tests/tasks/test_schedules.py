@@ -106,30 +106,30 @@ def test_a_task_that_is_declared_again_has_only_its_new_schedules() -> None:
         ([NIGHTLY, 5], "^schedule must be a Cron or an Every, or a list of them, not 5"),
         (
             [NIGHTLY, NIGHTLY],
-            f"^clean has two schedules with the name '{HERE}.clean': give each a name of its own",
+            f"^clean has two schedules with the name '{HERE}.clean'. Give each a unique name",
         ),
         (
             Cron("0 0 31 2 *"),
-            r"^The schedule \S+clean cannot be: '0 0 31 2 \*': the day must be 1 to 31, and one",
+            r"^The schedule \S+clean is invalid: '0 0 31 2 \*': the day must be 1 to 31, and exist",
         ),
-        (Cron("0 0 */10 2 MON#5", name="x"), r"^The schedule x cannot be: '0 0 \*/10 2 MON#5' never occurs"),
-        (Cron("0 3 * * *", tz="Mars"), "'Mars' is no time zone that is known here"),
-        (Cron("0 3 * * *", tz=None), "None is no time zone"),  # type: ignore[arg-type]
+        (Cron("0 0 */10 2 MON#5", name="x"), r"^The schedule x is invalid: '0 0 \*/10 2 MON#5' never occurs"),
+        (Cron("0 3 * * *", tz="Mars"), "'Mars' is not a known time zone"),
+        (Cron("0 3 * * *", tz=None), "None is not a known time zone"),  # type: ignore[arg-type]
         (Cron("0 3 * * *", catch_up="last"), "^catch_up of .* must be one of none, one, all, not 'last'"),  # type: ignore[arg-type]
         (Cron("0 3 * * *", overlap=True), "^overlap of .* must be one of allow, skip, not True"),  # type: ignore[arg-type]
         (Cron("0 3 * * *", name="x" * 201), "^The name of a schedule of clean must be at most 200 storable"),
-        (Cron("0 3 * * *", name="a\x00"), "must be at most 200 storable characters, not 'a"),
-        (Cron("0 3 * * *", name=None), "must be at most 200 storable characters, not None"),  # type: ignore[arg-type]
+        (Cron("0 3 * * *", name="a\x00"), "must be at most 200 characters without NUL or surrogates, not 'a"),
+        (Cron("0 3 * * *", name=None), "must be at most 200 characters without NUL or surrogates, not None"),  # type: ignore[arg-type]
         (
             Cron("0 3 * * *", kwargs={"day": 1}),
-            r"cannot be: clean\(\) got an unexpected keyword argument 'day'\.$",
+            r"is invalid: clean\(\) got an unexpected keyword argument 'day'\.$",
         ),
         (Cron("0 3 * * *", kwargs={"days": {1}}), r"kwargs\['days'\] is a builtins.set; JSON holds"),
         (Cron("0 3 * * *", kwargs=[1]), r"kwargs must be a dict, not \[1\]"),  # type: ignore[arg-type]
-        (Every(15), r"Every takes a timedelta of whole seconds, as timedelta\(minutes=15\), not 15"),  # type: ignore[arg-type]
+        (Every(15), r"Every takes a timedelta of whole seconds, such as timedelta\(minutes=15\), not 15"),  # type: ignore[arg-type]
         (Every(timedelta(milliseconds=1500)), "Every takes a timedelta of whole seconds"),
         (Every(timedelta()), "an interval must be 1 second to 3650 days"),
-        (Every(-MINUTES), "is no rule of a schedule"),
+        (Every(-MINUTES), "is not a valid schedule"),
         (Every(timedelta(days=3651)), "an interval must be 1 second to 3650 days"),
     ],
 )
@@ -141,7 +141,7 @@ def test_a_schedule_that_cannot_be_is_refused_where_the_task_is_defined(schedule
 
 
 def test_a_task_that_needs_arguments_is_refused_without_them() -> None:
-    with pytest.raises(InvalidTask, match=r"cannot be: report\(\) missing a required argument: 'day'\.$"):
+    with pytest.raises(InvalidTask, match=r"is invalid: report\(\) missing a required argument: 'day'\.$"):
         task(schedule=NIGHTLY, takes_context=True)(report)
 
 

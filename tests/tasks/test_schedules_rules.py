@@ -201,7 +201,7 @@ def test_a_29_february_comes_in_leap_years_only() -> None:
 
 
 NO_RULE = (
-    "is no rule of a schedule. Write minute, hour, day, month and weekday, as '0 3 * * *'; or an interval"
+    "is not a valid schedule. Use a cron expression (minute, hour, day, month and weekday)," " such as '0 3 * * *', or an interval"
 )
 
 
@@ -219,8 +219,8 @@ NO_RULE = (
         (None, NO_RULE),
         ("61 * * * *", "'61 * * * *': the minute must be 0 to 59."),
         ("0 24 * * *", "the hour must be 0 to 23."),
-        ("0 0 32 * *", "the day must be 1 to 31, and one that its month has."),
-        ("0 0 31 2 *", "the day must be 1 to 31, and one that its month has."),
+        ("0 0 32 * *", "the day must be 1 to 31, and exist in the given month."),
+        ("0 0 31 2 *", "the day must be 1 to 31, and exist in the given month."),
         ("0 0 1 13 *", "the month must be 1 to 12, or JAN to DEC."),
         ("0 0 * * 8", "the weekday must be 0 to 7, or SUN to SAT."),
         ("0 0 */10 2 MON#5", "'0 0 */10 2 MON#5' never occurs"),
@@ -243,7 +243,7 @@ def test_a_text_that_is_never_due_is_refused_at_once_and_says_what_would_be_righ
 @pytest.mark.parametrize("zone", ["Mars/Olympus", "Europe", "../UTC", "a\x00b", "CEST+25", 5, None])
 def test_a_time_zone_that_nobody_knows_is_named(zone: Any) -> None:
     for rule in ("0 3 * * *", "every 15 minutes"):
-        with pytest.raises(ValueError, match="is no time zone that is known here") as refused:
+        with pytest.raises(ValueError, match="is not a known time zone") as refused:
             parse_schedule(rule, zone)
         assert repr(zone) in str(refused.value)
 

@@ -59,19 +59,19 @@ def test_a_step_of_djangos_own_task_is_made_with_step() -> None:
     ("make", "error", "message"),
     [
         (lambda: chain(), ValueError, "at least one step"),
-        (lambda: chain(add), TypeError, r"steps, as task\.s\(1\)"),
-        (lambda: chain(add.s(1), 5), TypeError, "not of 5"),
-        (lambda: group(5), TypeError, "not of 5"),
+        (lambda: chain(add), TypeError, r"steps, such as task\.s\(1\)"),
+        (lambda: chain(add.s(1), 5), TypeError, "not 5"),
+        (lambda: group(5), TypeError, "not 5"),
         (lambda: group(add.s(1), add), TypeError, "not of the task add: write add.s"),
         (lambda: chain(add), TypeError, "not of the task add: write add.s"),
-        (lambda: chain(1), TypeError, "and of groups, not of 1"),
-        (lambda: group(chain(add.s(1))), TypeError, "a chain may hold the group"),
-        (lambda: group([group(add.s(1))]), TypeError, "a chain may hold the group"),
+        (lambda: chain(1), TypeError, "and workflows, not 1"),
+        (lambda: group(chain(add.s(1))), TypeError, "Put the group inside a chain"),
+        (lambda: group([group(add.s(1))]), TypeError, "Put the group inside a chain"),
         (lambda: add.s(1).then(add.s(2), on_failure="go"), ValueError, "not 'go'"),
         (lambda: chain(add.s(1), on_failure="go"), ValueError, "not 'go'"),
-        (lambda: step(len, []), TypeError, "decorate it with @task"),
+        (lambda: step(len, []), TypeError, "Decorate the function with @task"),
         (lambda: add.s(), TypeError, r"add\(\) missing a required argument: 'a'"),
-        (lambda: group().enqueue(), ValueError, "without a single step"),
+        (lambda: group().enqueue(), ValueError, "has no steps"),
     ],
 )
 def test_what_makes_no_flow_is_refused(make: Any, error: type[Exception], message: str) -> None:
@@ -84,7 +84,7 @@ def test_a_backend_that_knows_no_flows_is_refused_with_the_cure(name: str, setti
     path = f"{TASKS_PACKAGE}.backends.{name.removesuffix('Backend').lower()}.{name}"
     settings.TASKS = {**copy.deepcopy(settings.TASKS), "default": {"BACKEND": path}}
     with pytest.raises(
-        InvalidTask, match=rf"{name} knows no flows: .* must be django_pgqueue.backend.PgQueueBackend"
+        InvalidTask, match=rf"{name} does not support workflows. .* must be django_pgqueue.backend.PgQueueBackend"
     ):
         chain(step(plain, 1), step(plain, 2)).enqueue()
 
@@ -95,5 +95,5 @@ def test_the_tasks_of_a_flow_are_of_one_kind_of_backend(settings: Any) -> None:
         "BACKEND": "django_pgqueue.testing.ImmediateBackend",
     }
     settings.TASKS = {**copy.deepcopy(settings.TASKS), "other": immediate}
-    with pytest.raises(InvalidTask, match="add cannot be in a workflow with tasks of 'default'"):
+    with pytest.raises(InvalidTask, match="add cannot be in a workflow with tasks of the backend 'default'"):
         chain(add.s(1), add.using(backend="other").s(2)).enqueue()
