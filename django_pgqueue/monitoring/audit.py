@@ -139,12 +139,12 @@ DUPLICATE_OCCURRENCES = """
 INVARIANTS = (
     Invariant(
         name="running-has-lease",
-        text="A job has a lease exactly while it is running",
+        text="A job has a lease if and only if it is running",
         statement=f"{_SELECT_JOBS_WHERE} (j.state = 'running') <> (j.lease_until IS NOT NULL)",
     ),
     Invariant(
         name="generation-counts-claims",
-        text="The generation is the number of claims, of which the last 100 have their workers",
+        text="A job records one worker ID per claim, for up to 100 claims",
         statement=f"{_SELECT_JOBS_WHERE} LEAST(j.generation, {MAX_WORKER_IDS}) <> cardinality(j.worker_ids)",
     ),
     Invariant(
@@ -154,54 +154,54 @@ INVARIANTS = (
     ),
     Invariant(
         name="waiting-has-attempts-left",
-        text="No waiting job has spent its attempts",
+        text="Every waiting job has attempts remaining",
         statement=f"{_SELECT_JOBS_WHERE} j.state IN ('ready', 'blocked', 'scheduled') AND j.attempts >= j.max_attempts",
     ),
     Invariant(
         name="finished-was-claimed",
-        text="No job is done or failed that was never claimed",
+        text="Every done or failed job was claimed at least once",
         statement=f"{_SELECT_JOBS_WHERE} j.state IN ('done', 'failed') AND (j.generation = 0 OR j.started_at IS NULL)",
     ),
     Invariant(
         name="finished-has-timestamp",
-        text="A job has an end exactly when it is done, failed or cancelled",
+        text="A job has a finish time if and only if it is done, failed or cancelled",
         statement=f"{_SELECT_JOBS_WHERE} (j.state IN ('done', 'failed', 'cancelled')) <> (j.finished_at IS NOT NULL)",
     ),
     Invariant(
         name="expired-is-recovered",
-        text="No lease has been expired for more than an hour, but in paused queues",
+        text="No lease has been expired for more than an hour, except in paused queues",
         statement=f"""{_SELECT_JOBS_WHERE} j.state = 'running' AND j.lease_until < statement_timestamp() - interval '1 hour'
             AND {_NOT_PAUSED}""",
     ),
     Invariant(
         name="past-expiry-is-cancelled",
-        text="No job waits that should have begun more than an hour ago or not at all",
+        text="No unstarted job is still waiting more than an hour after its expiry time",
         statement=f"""{_SELECT_JOBS_WHERE} j.state IN ('ready', 'blocked', 'scheduled') AND j.attempts = 0
             AND j.expires_at < statement_timestamp() - interval '1 hour'""",
     ),
     Invariant(
         name="blocked-has-reason",
-        text="Every blocked job has a limit or other jobs that it waits for",
+        text="Every blocked job is waiting for a limit or a prerequisite",
         statement=f"{_SELECT_JOBS_WHERE} j.state = 'blocked' AND j.limit_key IS NULL AND j.awaits_prerequisites IS NULL",
     ),
     Invariant(
         name="within-limit",
-        text="No limit has more jobs in hand than it allows, but those from before it was lowered",
+        text="No concurrency limit is exceeded, except by jobs that were active before it was lowered",
         statement=OVER_LIMIT,
     ),
     Invariant(
         name="no-stalled-limit",
-        text="No limit has had blocked jobs and room for them for minutes, with a worker there",
+        text="While a worker is running, no limit with free capacity keeps jobs blocked for minutes",
         statement=STALLED_LIMITS,
     ),
     Invariant(
         name="no-stalled-workflow",
-        text="No job has waited for minutes that has all it needs, with a worker there",
+        text="While a worker is running, no job stays blocked for minutes after its prerequisites are met",
         statement=STALLED_DEPENDENTS,
     ),
     Invariant(
         name="no-orphaned-dependent",
-        text="No job has waited for minutes for jobs that have failed or are gone, with a worker there",
+        text="While a worker is running, no job stays blocked for minutes by failed or deleted prerequisites",
         statement=ORPHANED_DEPENDENTS,
     ),
     Invariant(
@@ -211,14 +211,14 @@ INVARIANTS = (
     ),
     Invariant(
         name="unique-keys",
-        text="No two live jobs of a task hold the same unique key",
+        text="No two unfinished jobs of a task hold the same unique key",
         statement=f"""SELECT unnest(array_agg(id)) AS id FROM django_pgqueue_job WHERE {HOLDS_KEY}
             GROUP BY task, unique_key HAVING count(*) > 1""",
     ),
     Invariant(
         name="one-outcome-per-generation",
         # A `prerequisite` failure cancels a job without a claim, so it is not an attempt's outcome.
-        text="No generation ended more than once",
+        text="No claim of a job has more than one outcome",
         statement="""
             SELECT f.job_id AS id FROM django_pgqueue_failure AS f
             JOIN django_pgqueue_job AS j ON j.id = f.job_id
@@ -229,7 +229,7 @@ INVARIANTS = (
     ),
     Invariant(
         name="failure-has-claim",
-        text="No failure belongs to a claim that was not made",
+        text="Every failure refers to a generation that its job has reached",
         statement="""
             SELECT f.job_id AS id FROM django_pgqueue_failure AS f
             LEFT JOIN django_pgqueue_job AS j ON j.id = f.job_id
@@ -238,7 +238,7 @@ INVARIANTS = (
     ),
     Invariant(
         name="effect-has-claim",
-        text="No saved effect belongs to a claim that was not made",
+        text="Every saved effect refers to a generation that its job has reached",
         statement="""
             SELECT e.job_id AS id FROM django_pgqueue_effect AS e
             LEFT JOIN django_pgqueue_job AS j ON j.id = e.job_id
@@ -246,7 +246,7 @@ INVARIANTS = (
     ),
     Invariant(
         name="event-has-claim",
-        text="No event of a job is of a claim that was not made",
+        text="Every event refers to a generation that its job has reached",
         statement="""
             SELECT e.job_id AS id FROM django_pgqueue_event AS e JOIN django_pgqueue_job AS j ON j.id = e.job_id
             WHERE e.created_at >= j.enqueued_at  -- ignore an earlier job with the same ID
@@ -255,7 +255,7 @@ INVARIANTS = (
     ),
     Invariant(
         name="superseded-by-newer",
-        text="Every superseded write met another claim, and none came from a claim that was not made",
+        text="Every write rejected as superseded had a stale fencing token from an actual claim",
         statement="""
             SELECT r.job_id AS id FROM django_pgqueue_rejection AS r
             LEFT JOIN django_pgqueue_job AS j ON j.id = r.job_id

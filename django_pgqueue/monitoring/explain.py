@@ -132,7 +132,7 @@ def _describe_state(records: JobRecords, using: str) -> Iterator[Sentence]:
             yield from _describe_running_job(records)
         case State.DONE if job.finished_at and job.last_attempted_at:
             duration = format_duration(job.finished_at - job.last_attempted_at)
-            yield _make_sentence(_("Done at {at}, {time} after its claim."), at=job.finished_at, time=duration)
+            yield _make_sentence(_("Done at {at}, {time} after it was claimed."), at=job.finished_at, time=duration)
         case State.FAILED:
             yield _describe_failed_job(records)
         case State.CANCELLED:
@@ -144,18 +144,18 @@ def _describe_waiting_job(records: JobRecords, using: str) -> Iterator[Sentence]
     last_event = next((event for event in reversed(records.events) if event.generation == job.generation), None)
     if last_event is not None and last_event.kind == EventKind.UNKNOWN_TASK:
         yield _make_sentence(
-            _("No worker that took it since {at} knew its task: {note}."),
+            _("No worker that claimed the job since {at} could find its task: {note}."),
             at=last_event.created_at,
             note=last_event.note_start,
         )
     if job.run_after > job.clock:
         yield _make_sentence(
-            _("Waits for its time: {at}, in {time}."),
+            _("Scheduled for {at}, in {time}."),
             at=job.run_after,
             time=format_duration(job.run_after - job.clock),
         )
     elif job.state == State.SCHEDULED:
-        yield _make_sentence(_("Was due at {at}: any worker makes it ready."), at=job.run_after)
+        yield _make_sentence(_("Was due at {at}; waiting for a worker to mark it as ready."), at=job.run_after)
     else:
         yield _describe_ready_job(job, using)
 
@@ -163,13 +163,13 @@ def _describe_waiting_job(records: JobRecords, using: str) -> Iterator[Sentence]
 def _describe_ready_job(job: Any, using: str) -> Sentence:
     queue = ObjectReference(model_name="queue", key=job.queue)
     if job.is_queue_paused or job.clock - job.run_after < EXPECTED_CLAIM_DELAY:
-        return _make_sentence(_("Ready: waits for a worker of queue {queue}."), queue=queue)
+        return _make_sentence(_("Ready: waiting for a worker that serves queue {queue}."), queue=queue)
     if any(worker.serves(job.queue) for worker in fetch_workers(using=using)):
         template = _(
-            "Ready, and due since {at}: all workers of queue {queue} are busy, or have others before it."
+            "Ready, and due since {at}: all workers of queue {queue} are busy, or other jobs are ahead of this job."
         )
     else:
-        template = _("Ready, and due since {at}: no worker that is alive serves queue {queue}.")
+        template = _("Ready, and due since {at}: no running worker serves queue {queue}.")
     return _make_sentence(template, at=job.run_after, queue=queue)
 
 
@@ -179,11 +179,11 @@ def _describe_running_job(records: JobRecords) -> Iterator[Sentence]:
     if job.lease_until < job.clock:
         template = _("Held by {worker}, whose lease expired at {until}; no worker has reclaimed the job yet.")
     else:
-        template = _("Runs on {worker}, whose lease ends at {until} unless it is renewed.")
+        template = _("Running on {worker}, whose lease expires at {until} unless it is renewed.")
     yield _make_sentence(template, worker=worker, until=job.lease_until)
     if job.cancel_requested_at:
         actor, _note = _get_last_actor_and_note(records, EventKind.CANCEL_REQUESTED)
-        template = _("{who} asked at {at} to cancel it: it is told at its next check.")
+        template = _("{who} requested cancellation at {at}. The task will see the request when it next checks.")
         yield _make_sentence(template, who=actor, at=job.cancel_requested_at)
 
 
@@ -196,7 +196,7 @@ def _describe_failed_job(records: JobRecords) -> Sentence:
     if job.attempts >= job.max_attempts:
         template = _("Failed at {at} in the last of {attempts} attempts ({why}).")
     else:
-        template = _("Failed at {at}, not to be tried again ({why}).")
+        template = _("Failed at {at} and will not be retried ({why}).")
     return _make_sentence(template, at=at, attempts=str(job.attempts), why=get_failure_name(failure))
 
 
@@ -206,7 +206,7 @@ def _describe_cancelled_job(records: JobRecords) -> Sentence:
     if job.cancel_requested_at:
         actor, _note = _get_last_actor_and_note(records, EventKind.CANCEL_REQUESTED)
         return _make_sentence(
-            _("Cancelled at {at}, as {who} had asked at {asked}."),
+            _("Cancelled at {at}, as requested by {who} at {asked}."),
             at=at,
             who=actor,
             asked=job.cancel_requested_at,
@@ -215,26 +215,26 @@ def _describe_cancelled_job(records: JobRecords) -> Sentence:
     if note:
         return _make_sentence(_("Cancelled at {at}: it had expired ({note})."), at=at, note=note)
     if any(failure.kind == FailureKind.PREREQUISITE for failure in records.failures):
-        return _make_sentence(_("Cancelled at {at}: a job that it needs was not done."), at=at)
+        return _make_sentence(_("Cancelled at {at}: a prerequisite did not succeed."), at=at)
     if not records.can_view_failures:
-        return _make_sentence(_("Cancelled at {at}; why is only shown to those who may see failures."), at=at)
+        return _make_sentence(_("Cancelled at {at}; showing the reason requires permission to view failures."), at=at)
     if not records.can_view_events:
-        return _make_sentence(_("Cancelled at {at}; why is only shown to those who may see events."), at=at)
-    return _make_sentence(_("Cancelled at {at}; why is not on record."), at=at)
+        return _make_sentence(_("Cancelled at {at}; showing the reason requires permission to view events."), at=at)
+    return _make_sentence(_("Cancelled at {at}; the reason was not recorded."), at=at)
 
 
 def _get_last_actor_and_note(records: JobRecords, kind: EventKind) -> tuple[str, str]:
     """Return the actor and note of the job's most recent event of the given kind."""
     for event in reversed(records.events):
         if event.kind == kind:
-            return event.actor or _("somebody"), event.note_start
-    return _("somebody"), ""
+            return event.actor or _("an unknown user"), event.note_start
+    return _("an unknown user"), ""
 
 
 def _describe_blocking_limit(key: str, using: str) -> Sentence:
     (limit,) = limit_status([key], using=using)
     if not limit.is_known:
-        return _make_sentence(_("blocked: no worker has met limit {limit} yet"), limit=limit.key)
+        return _make_sentence(_("blocked: no worker has processed limit {limit} yet"), limit=limit.key)
     reference = ObjectReference(model_name="limitstate", key=limit.key)
     if limit.concurrency is not None and limit.active >= limit.concurrency:
         active = (
@@ -242,12 +242,12 @@ def _describe_blocking_limit(key: str, using: str) -> Sentence:
             if limit.active <= MAX_COUNTED_PER_LIMIT
             else _("over %(count)s") % {"count": MAX_COUNTED_PER_LIMIT}
         )
-        template = _("blocked: {active} of {concurrency} jobs of limit {limit} are in hand")
+        template = _("blocked: {active} of {concurrency} jobs allowed by limit {limit} are active")
         return _make_sentence(template, active=active, concurrency=str(limit.concurrency), limit=reference)
     if limit.next_token_in is not None:
-        template = _("blocked: the next token of limit {limit} in {time}")
+        template = _("blocked: rate limit {limit} allows the next job in {time}")
         return _make_sentence(template, limit=reference, time=format_duration(limit.next_token_in))
-    return _make_sentence(_("blocked: limit {limit} has room, which goes to the best of its jobs"), limit=reference)
+    return _make_sentence(_("blocked: limit {limit} has free capacity and unblocks jobs in priority order"), limit=reference)
 
 
 def _describe_queue_pauses(job: Any, using: str) -> Iterator[Sentence]:
@@ -255,12 +255,12 @@ def _describe_queue_pauses(job: Any, using: str) -> Iterator[Sentence]:
     for queue in rows.order_by("-name")[:2]:
         name: SentencePart = ObjectReference(model_name="queue", key=queue.name)
         if queue.name == ALL_QUEUES:
-            template = _("Every queue is paused, by {who} since {at}.")
+            template = _("All queues were paused by {who} at {at}.")
         else:
-            template = _("Queue {queue} is paused, by {who} since {at}.")
-        yield _make_sentence(template, queue=name, who=queue.paused_by or _("somebody"), at=queue.paused_at or "?")
+            template = _("Queue {queue} was paused by {who} at {at}.")
+        yield _make_sentence(template, queue=name, who=queue.paused_by or _("an unknown user"), at=queue.paused_at or "?")
         if queue.resume_at:
-            yield _make_sentence(_("It goes on at {at}."), at=queue.resume_at)
+            yield _make_sentence(_("Processing resumes at {at}."), at=queue.resume_at)
 
 
 def _make_sentence(template: str, **parts: SentencePart) -> Sentence:
@@ -302,19 +302,19 @@ def explain_requeue(records: JobRecords, attempts: Sequence[Attempt]) -> tuple[S
         return ()
     if attempts:
         clauses = tuple(_explain_attempt(records, attempts[-1]))
-        return (Sentence(template=_("Waits again: {why}."), parts={"why": clauses}),)
+        return (Sentence(template=_("Waiting to run again: {why}."), parts={"why": clauses}),)
     clauses = tuple(_describe_job_changes(records, job.generation))
     return (Sentence(template="{why}.", parts={"why": clauses}),) if clauses else ()
 
 
 def _get_headline_template(all_started: bool, claims: int, earlier_count: int) -> str:
     if earlier_count > MAX_LISTED_REASONS and earlier_count < claims - 1:
-        return _("Claimed {count} times; after the newest {shown}: {reasons}. Last: {why}.")
+        return _("Claimed {count} times. Outcomes of the previous {shown} attempts: {reasons}. Last: {why}.")
     if earlier_count > MAX_LISTED_REASONS:
         return (
-            _("Ran {count} times, after: {reasons}. Last: {why}.")
+            _("Ran {count} times. Earlier outcomes: {reasons}. Last: {why}.")
             if all_started
-            else _("Claimed {count} times, after: {reasons}. Last: {why}.")
+            else _("Claimed {count} times. Earlier outcomes: {reasons}. Last: {why}.")
         )
     if claims == 2:
         return _("Ran twice: {why}.") if all_started else _("Claimed twice: {why}.")
@@ -371,7 +371,7 @@ def _describe_attempt_outcome(records: JobRecords, attempt: Attempt) -> Sentence
         # A manual retry resets the attempt count.
         is_automatic_retry = records.job.attempts > records.job.generation - attempt.generation
         template = (
-            _("generation {generation} failed at {at} ({why}) and was retried by its policy")
+            _("generation {generation} failed at {at} ({why}) and was retried automatically")
             if is_automatic_retry
             else _("generation {generation} failed at {at} ({why})")
         )
@@ -384,12 +384,12 @@ def _describe_attempt_outcome(records: JobRecords, attempt: Attempt) -> Sentence
         AttemptStatus.CANCELLED: _("generation {generation} was cancelled"),
     }
     if not records.can_view_failures:
-        unknown = _("how generation {generation} ended is only shown to those who may see failures")
+        unknown = _("showing the outcome of generation {generation} requires permission to view failures")
     elif not records.can_view_events:
-        unknown = _("how generation {generation} ended is only shown to those who may see events")
+        unknown = _("showing the outcome of generation {generation} requires permission to view events")
     else:
         unknown = _(
-            "how generation {generation} ended is not on record: given back unbegun, or the record was pruned"
+            "generation {generation} has no recorded outcome (released before starting, or the record was pruned)"
         )
     return Sentence(template=templates.get(attempt.outcome, unknown), parts={"generation": generation})
 
@@ -405,17 +405,17 @@ def _get_release_template(event: Any) -> str:
         EventKind.RELEASED: _("generation {generation} was released at {at} ({note})"),
         EventKind.SNOOZED: _("generation {generation} snoozed at {at} ({note})"),
         EventKind.CONFLICT: _("generation {generation} was rolled back in a conflict at {at}"),
-        EventKind.UNKNOWN_TASK: _("the worker of generation {generation} did not know the task at {at}"),
+        EventKind.UNKNOWN_TASK: _("the worker of generation {generation} could not find the task at {at}"),
         EventKind.LEASE_REVOKED: _("{who} revoked the lease of generation {generation} at {at}"),
     }
-    return templates.get(event.kind, _("generation {generation} was not begun in time"))
+    return templates.get(event.kind, _("generation {generation} did not start before the job expired"))
 
 
 def _describe_job_changes(records: JobRecords, generation: int) -> Iterator[Sentence]:
     """Yield a clause for each change by an operator or a duplicate enqueue before the job's next claim."""
     templates = {
         EventKind.RETRIED: _("{who} retried it at {at}"),
-        EventKind.RUN_NOW: _("{who} ran it now at {at}"),
+        EventKind.RUN_NOW: _("{who} requested an immediate run at {at}"),
         EventKind.RESCHEDULED: _("{who} rescheduled it at {at}"),
         EventKind.CHANGED: _("{who} moved it at {at} ({note})"),
         EventKind.REPLACED: _("a duplicate replaced it at {at}"),
@@ -426,7 +426,7 @@ def _describe_job_changes(records: JobRecords, generation: int) -> Iterator[Sent
 
 
 def _get_event_placeholders(event: Any) -> dict[str, str | datetime]:
-    return {"who": event.actor or _("somebody"), "at": event.created_at, "note": event.note_start or "-"}
+    return {"who": event.actor or _("an unknown user"), "at": event.created_at, "note": event.note_start or "-"}
 
 
 def _get_main_rejection(attempt: Attempt) -> AttemptRejection | None:
@@ -437,10 +437,10 @@ def _get_main_rejection(attempt: Attempt) -> AttemptRejection | None:
 
 def _describe_rejection(rejection: AttemptRejection, attempt: Attempt) -> Sentence:
     templates: dict[str, str] = {
-        Action.COMPLETE: _("its late completion, by {worker}, was refused {later}"),
-        Action.FAIL: _("its late failure, by {worker}, was refused {later}"),
+        Action.COMPLETE: _("its completion by {worker} was rejected {later}"),
+        Action.FAIL: _("its failure report by {worker} was rejected {later}"),
     }
-    template = templates.get(rejection.action, _("a late write of it, by {worker}, was refused {later}"))
+    template = templates.get(rejection.action, _("its write by {worker} was rejected {later}"))
     later: Sentence | str
     if attempt.ended_at is None:
         later = Sentence(template=_("at {at}"), parts={"at": rejection.created_at})
@@ -453,9 +453,9 @@ def _summarize_rejections(rejections: Sequence[tuple[AttemptRejection, Attempt]]
     rejection, attempt = max(rejections, key=lambda each: each[0].created_at)
     action = Action(rejection.action).label if rejection.action in Action.values else rejection.action
     template = (
-        _("A late write was refused: {action} by generation {generation} at {at}.")
+        _("A stale write was rejected: {action} by generation {generation} at {at}.")
         if len(rejections) == 1
-        else _("{count} late writes were refused, the last at {at}: {action} by generation {generation}.")
+        else _("{count} stale writes were rejected, the last at {at}: {action} by generation {generation}.")
     )
     parts: dict[str, SentencePart] = {
         "count": str(len(rejections)),
@@ -561,12 +561,12 @@ def describe_blocking_prerequisite(job: Any, prerequisites: RelatedJobList | Non
         return None
     if job.state == State.BLOCKED:
         if unfinished := [each for each in prerequisites.jobs if each.is_unfinished]:
-            return Sentence(template=_("blocked: waits for job {job}"), parts={"job": unfinished[0].reference})
+            return Sentence(template=_("blocked: waiting for job {job}"), parts={"job": unfinished[0].reference})
         if prerequisites.has_more:
-            return Sentence(template=_("blocked: waits for other jobs"))
-        return Sentence(template=_("blocked: soon to be looked at again"))
+            return Sentence(template=_("blocked: waiting for other jobs"))
+        return Sentence(template=_("blocked: waiting for a worker to recheck its prerequisites"))
     if job.state == State.CANCELLED and any(failure.kind == FailureKind.PREREQUISITE for failure in failures):
         if failed := [each for each in prerequisites.jobs if each.is_failed_prerequisite]:
-            return Sentence(template=_("cancelled: it needs job {job}"), parts={"job": failed[0].reference})
-        return Sentence(template=_("cancelled: a job that it needs was not done"))
+            return Sentence(template=_("cancelled: it depends on job {job}"), parts={"job": failed[0].reference})
+        return Sentence(template=_("cancelled: a prerequisite did not succeed"))
     return None

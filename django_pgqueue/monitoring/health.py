@@ -25,7 +25,7 @@ class QueueHealth(TextChoices):
     PAUSED = "paused", gettext_lazy("paused")
     BEHIND = "behind", gettext_lazy("behind")
     STUCK = "stuck", gettext_lazy("stuck")
-    UNSERVED = "unserved", gettext_lazy("nobody serves it")
+    UNSERVED = "unserved", gettext_lazy("unserved")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,7 +76,7 @@ def classify_queue_health(
         and _has_free_capacity(queue, workers)
     ):
         return QueueHealth.STUCK, _(
-            "the oldest job has been due for %(time)s, and none was claimed lately"
+            "the oldest job has been due for %(time)s, and no job was claimed recently"
         ) % {"time": format_duration(due_age)}
     if due and due_age > thresholds.behind_after:
         return QueueHealth.BEHIND, _("the oldest job has been due for %(time)s") % {"time": format_duration(due_age)}
@@ -118,7 +118,7 @@ def _describe_pause(queue: QueueStatus, wildcard_status: QueueStatus | None) -> 
 
 def _describe_unserved_queue(due: int, due_age: timedelta, workers: Sequence[WorkerStatus]) -> str:
     if any(worker.health == WorkerHealth.ALIVE for worker in workers):
-        reason = _("no worker that is alive has it among its queues")
+        reason = _("no running worker serves this queue")
     else:
         reason = _("no worker is alive")
     if not due:
@@ -133,8 +133,8 @@ def _describe_unserved_queue(due: int, due_age: timedelta, workers: Sequence[Wor
 
 def _describe_expired_leases(queue: QueueStatus) -> str:
     text = ngettext(
-        "the lease of %(count)s job has expired, %(time)s ago, and nobody has taken it over",
-        "the leases of %(count)s jobs have expired, the first %(time)s ago, and nobody has taken them over",
+        "the lease of %(count)s job expired %(time)s ago, and no worker has reclaimed it",
+        "the leases of %(count)s jobs have expired, the first %(time)s ago, and no worker has reclaimed them",
         queue.expired,
     )
     return text % {"count": format_capped_count(queue.expired), "time": format_duration(queue.expired_for or timedelta(0))}
@@ -178,9 +178,9 @@ class Rerun:
     def reason(self) -> str:
         """A translated explanation of why the job ran again."""
         if not self.is_rejected:
-            text = _("generation %(generation)s never came to an end, and its lease expired")
+            text = _("generation %(generation)s did not finish before its lease expired")
             return text % {"generation": self.generation}
-        text = _("generation %(generation)s lost it to generation %(current)s, and its late end was refused")
+        text = _("generation %(generation)s was superseded by generation %(current)s, and its completion was rejected")
         reason = text % {"generation": self.generation, "current": self.current_generation}
         return (
             reason
@@ -308,8 +308,8 @@ def find_queue_problems(
     for queue in queues:
         if rejected := queue.hour.rejected:
             text = ngettext(
-                "Queue %(queue)s: %(count)s attempt of the last hour had lost its job to another by its end",
-                "Queue %(queue)s: %(count)s attempts of the last hour had lost their jobs to others by their end",
+                "Queue %(queue)s: %(count)s rejected completion in the last hour",
+                "Queue %(queue)s: %(count)s rejected completions in the last hour",
                 rejected,
             )
             yield Problem(
@@ -318,7 +318,7 @@ def find_queue_problems(
                 subject=queue.name,
                 text=text % {"queue": queue.name, "count": rejected},
                 hint=_(
-                    "see on the job's page why: a lease too short, a worker that stood still, or an operator"
+                    "check the job's admin page for the cause: a short lease, a stalled worker or a revoked lease"
                 ),
             )
 
@@ -326,13 +326,13 @@ def find_queue_problems(
 def report_unchecked_queues(checked_count: int) -> Iterator[Problem]:
     """Yield a warning that only `checked_count` queues were checked. Pass 0 if all queues were checked."""
     if checked_count:
-        text = _("There are more queues than the %(count)s that were looked at, the first by name")
+        text = _("Only the first %(count)s queues, ordered by name, were checked")
         yield Problem(
             severity=Severity.WARNING,
             kind=TOO_MANY_QUEUES,
             subject="",
             text=text % {"count": checked_count},
-            hint=_("ask for the others by name: %(command)s")
+            hint=_("check the other queues by name: %(command)s")
             % {"command": "manage.py pgqueue health --queue-name …"},
         )
 
@@ -349,14 +349,14 @@ def find_failure_problems(groups: Sequence[FailureGroup], thresholds: Thresholds
     """
     for group in groups:
         if group.count >= thresholds.failures and group.is_open and group.kind not in CANCELLATION_KINDS:
-            text = _("%(task)s: %(count)s attempts of the last hour failed, all with %(what)s")
+            text = _("%(task)s: %(count)s attempts failed in the last hour with %(what)s")
             yield Problem(
                 severity=Severity.WARNING,
                 kind=FAILURES,
                 subject=group.task,
                 text=text
                 % {"task": group.task or _("Unknown task"), "count": group.count, "what": group.cause},
-                hint=_("mend the cause, then retry the group"),
+                hint=_("fix the cause, then retry the failed jobs"),
             )
 
 
@@ -370,15 +370,15 @@ def find_worker_problems(workers: Sequence[WorkerStatus], at: datetime, *, has_o
     dead = [worker for worker in workers if worker.health == WorkerHealth.DEAD and at - worker.seen_at <= report_period]
     if dead:
         text = ngettext(
-            "%(count)s worker has gone without a word, %(time)s ago: %(names)s",
-            "%(count)s workers have gone without a word, the last %(time)s ago: %(names)s",
+            "%(count)s worker stopped sending heartbeats %(time)s ago: %(names)s",
+            "%(count)s workers stopped sending heartbeats, most recently %(time)s ago: %(names)s",
             len(dead),
         )
         names = _format_name_list([worker.id for worker in dead])
         hint = (
-            _("others take over what it had once the leases expire; see its log and its host")
+            _("check the worker's log and host; its jobs will be reclaimed when their leases expire")
             if has_orphaned_jobs
-            else _("no job waits for it any more; see its log and its host")
+            else _("check the worker's log and host; it has no jobs left to reclaim")
         )
         yield Problem(
             severity=Severity.WARNING,
@@ -399,27 +399,27 @@ def find_snapshot_problems(snapshot: OldestSnapshot, at: datetime, thresholds: T
         age = format_duration(at - snapshot.since)
     if is_old:
         text = _(
-            "The %(holder)s %(name)s has kept old rows from being removed for %(time)s: claims take longer"
+            "The %(holder)s %(name)s has held back VACUUM for %(time)s, which slows down claims"
         )
         yield Problem(
             severity=Severity.WARNING,
             kind=SNAPSHOT,
             subject=snapshot.name,
             text=text % {"holder": snapshot.kind, "name": snapshot.name, "time": age},
-            hint=_("end it: %(how)s") % {"how": _get_snapshot_release_sql(snapshot)},
+            hint=_("release the snapshot: %(how)s") % {"how": _get_snapshot_release_sql(snapshot)},
         )
 
 
 def find_schedule_problems(invalid_schedules: Sequence[tuple[str, str]]) -> Iterator[Problem]:
     """Yield a warning for each `(name, error)` pair of a schedule that was disabled because it is invalid."""
     for name, error in invalid_schedules:
-        text = _("Schedule %(name)s makes no jobs: %(error)s")
+        text = _("Schedule %(name)s is not enqueueing jobs: %(error)s")
         yield Problem(
             severity=Severity.WARNING,
             kind=SCHEDULE,
             subject=name,
             text=text % {"name": name, "error": error},
-            hint=_("mend that, then enable the schedule"),
+            hint=_("fix the error, then enable the schedule"),
         )
 
 

@@ -94,7 +94,7 @@ class AttemptStatus(TextChoices):
     LOST = "lost", gettext_lazy("lease expired")
     RELEASED = "released", gettext_lazy("released")
     REVOKED = "revoked", gettext_lazy("lease revoked")
-    UNKNOWN = "unknown", gettext_lazy("not on record")
+    UNKNOWN = "unknown", gettext_lazy("not recorded")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -439,7 +439,7 @@ def _build_failure_entry(failure: Any) -> HistoryEntry:
         return HistoryEntry(
             at=failure.created_at,
             category="failed",
-            title=_("A prerequisite is not done"),
+            title=_("A prerequisite did not succeed"),
             detail=failure.message_start,
         )
     label = FailureKind(failure.kind).label if failure.kind in FailureKind.values else failure.kind
@@ -460,7 +460,7 @@ def _build_rejection_entry(rejection: Rejection) -> HistoryEntry:
     verdict = Verdict(rejection.verdict).label if rejection.verdict in Verdict.values else rejection.verdict
     detail = []
     if rejection.verdict == Verdict.SUPERSEDED and rejection.current_generation == rejection.generation:
-        detail.append(_("the number had been given to another claim"))
+        detail.append(_("the fencing token had been reissued to another claim"))
     elif rejection.current_generation is not None:
         detail.append(_("the job was at generation %(current)s") % {"current": rejection.current_generation})
     if rejection.late_by is not None:
@@ -509,4 +509,4 @@ def _build_finish_entry(job: Any) -> HistoryEntry:
     is_known_state = job.state in State.values
     label = State(job.state).label if is_known_state else job.state
     category = job.state if is_known_state else "plain"
-    return HistoryEntry(at=job.finished_at, category=category, title=_("Ended as %(state)s") % {"state": label})
+    return HistoryEntry(at=job.finished_at, category=category, title=_("Finished as %(state)s") % {"state": label})

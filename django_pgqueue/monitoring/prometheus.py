@@ -110,7 +110,7 @@ class QueueMetrics(Collector):
         )
         yield GaugeMetricFamily(
             "pgqueue_oldest_snapshot_transactions",
-            "How many transactions have begun since the oldest snapshot.",
+            "Age of the oldest snapshot, in transactions.",
             value=overview.snapshot.transactions,
         )
 

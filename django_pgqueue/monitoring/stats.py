@@ -336,7 +336,7 @@ class StatsFlusher:
         if not self._error_logged:
             self._error_logged = True
             logger.warning(
-                "The worker's numbers cannot be written: %s",
+                "Could not save the worker's statistics: %s",
                 first_line(error),
                 extra=log_extra("stats_write_failed"),
             )

@@ -441,7 +441,7 @@ class LimitStatus:
 
 def format_limit_rule(concurrency: int | None, rate: float | None, burst: float | None) -> str:
     """Format a limit's concurrency, rate and burst for display. Return an empty string if it is unlimited."""
-    parts = [] if concurrency is None else [_("%(count)s at once") % {"count": concurrency}]
+    parts = [] if concurrency is None else [_("concurrency %(count)s") % {"count": concurrency}]
     if rate is not None:
         parts.append(format_rate(rate))
         if burst is not None and burst != 1:

@@ -49,7 +49,7 @@ class PgQueueInstrumentor:
         """
         if find_spec("opentelemetry") is None:
             raise ModuleNotFoundError(
-                "tracing needs OpenTelemetry: pip install 'django-pgqueue-leases[otel]'", name="opentelemetry"
+                "Tracing requires OpenTelemetry: pip install 'django-pgqueue-leases[otel]'", name="opentelemetry"
             )
         from .spans import OpenTelemetryTracer  # imports OpenTelemetry
 

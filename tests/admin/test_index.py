@@ -43,9 +43,9 @@ def things():
 def test_the_page_says_what_is_wrong_and_leads_to_what_mends_it(client, things):
     client.force_login(User.objects.create_superuser("root"))
     page = client.get(ADDRESS).content.decode()
-    assert "Queue reports: nobody serves it" in page
+    assert "Queue reports: unserved" in page
     assert f'href="{reverse("admin:django_pgqueue_job_changelist")}?queue=reports"' in page
-    assert "10 attempts of the last hour failed" in page
+    assert "10 attempts failed in the last hour" in page
     assert "worker-one" in page
     assert f'href="{reverse("admin:django_pgqueue_job_change", args=[things.pk])}"' in page
 

@@ -29,7 +29,7 @@ def test_a_job_that_ran_twice_says_so_first_and_draws_its_late_worker(boss: Clie
     page = boss.get(f"{JOBS}{job_id}/change/")
     html = page.content.decode()
     assert "Ran twice: the lease of generation 1 expired at" in text_of(page)
-    assert "its late completion, by &lt;box&gt;, was refused" in text_of(page)
+    assert "its completion by &lt;box&gt; was rejected" in text_of(page)
     assert (
         html.index("Ran twice")
         < html.index("<figure")

@@ -73,7 +73,7 @@ def test_the_timeline_tells_the_story_of_a_late_worker(boss: Client, make_job: M
         "Claimed as generation 2",
         "Attempt of generation 2 failed: lease expired",
         "Claimed as generation 3",
-        "Ended as done",
+        "Finished as done",
         "Rejected: complete by generation 2, superseded",
     ]
     html = page.content.decode()
@@ -122,7 +122,7 @@ def test_events_say_why_a_job_was_claimed_again(boss: Client) -> None:
         "Retried, generation 4",
         "Claimed as generation 5",
         "Cancellation requested, generation 5",
-        "Ended as cancelled",
+        "Finished as cancelled",
     ]
     html = page.content.decode()
     for text in ("still running at the shutdown timeout", "for 1:00:00", "anna", "ben", "cleo", "dora"):
@@ -133,7 +133,7 @@ def test_a_waiting_job_that_is_cancelled_is_told_so_once_and_in_order(boss: Clie
     job_id = new_job()
     transitions.cancel(job_id, by="anna")
     page = boss.get(f"{JOBS}{job_id}/change/")
-    assert events(page) == ["Enqueued", "Cancellation requested, generation 0", "Ended as cancelled"]
+    assert events(page) == ["Enqueued", "Cancellation requested, generation 0", "Finished as cancelled"]
     assert "cancelled at once" in page.content.decode()
 
 

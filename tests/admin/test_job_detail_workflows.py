@@ -50,7 +50,7 @@ def test_the_page_lists_what_a_job_waits_for_and_what_waits_for_it(boss: Client)
         "Prerequisite of": [(int(last.id), "blocked")],
     }
     page = boss.get(address(second))
-    assert f"blocked: waits for job {first.id} ready" in text_of(page)
+    assert f"blocked: waiting for job {first.id} ready" in text_of(page)
     for other in (first, last):
         assert f'<a href="{address(other)}">{other.id}</a>' in page.content.decode()
     assert fetch.module_path in text_of(page)
@@ -83,9 +83,9 @@ def test_a_cancelled_job_names_the_one_that_it_needs(how: str, boss: Client) -> 
         (operations.cancel if how == "cancelled" else operations.delete)(first)
     page = boss.get(address(last))
     said = f"({how})" if how == "deleted" else how
-    assert f"cancelled: it needs job {first.id} {said}" in text_of(page)
+    assert f"cancelled: it depends on job {first.id} {said}" in text_of(page)
     assert (f'<a href="{address(first)}">' in page.content.decode()) == (how != "deleted")
-    assert "A prerequisite is not done" in text_of(page)
+    assert "A prerequisite did not succeed" in text_of(page)
 
 
 def test_a_step_that_a_person_has_cancelled_blames_nobody(boss: Client) -> None:
@@ -96,15 +96,15 @@ def test_a_step_that_a_person_has_cancelled_blames_nobody(boss: Client) -> None:
 
 def test_a_step_with_a_limit_waits_for_its_prerequisite_first_and_for_the_limit_then(boss: Client) -> None:
     first, last = chain(fetch.s(), limited.s()).enqueue()
-    assert f"blocked: waits for job {first.id}" in text_of(boss.get(address(last)))
+    assert f"blocked: waiting for job {first.id}" in text_of(boss.get(address(last)))
     consumer.complete(claim_one())
-    assert "blocked: no worker has met limit" in text_of(boss.get(address(last)))
+    assert "blocked: no worker has processed limit" in text_of(boss.get(address(last)))
 
 
 def test_a_step_that_a_crash_has_left_is_said_to_go_on_soon(boss: Client) -> None:
     first, last = chain(fetch.s(), report.s()).enqueue()
     Job.objects.filter(pk=int(first.id)).update(state="done")
-    assert "blocked: soon to be looked at again" in text_of(boss.get(address(last)))
+    assert "blocked: waiting for a worker to recheck its prerequisites" in text_of(boss.get(address(last)))
 
 
 def test_a_flow_costs_the_page_two_queries_for_each_side_and_a_job_outside_of_one_none(boss: Client) -> None:

@@ -43,7 +43,7 @@ def test_the_list_says_what_holds_and_how_many_jobs_are_in_hand_and_blocked(
 ) -> None:
     operations.set_limit(KEY, concurrency=3, by="anna")
     page = text_of(boss.get(LIMITS))
-    shown = "shop.tasks.send:tenant/42 &lt;b&gt; 2 3 3 at once, 100/m, burst 5 2 at once, 100/m, burst 5 anna"
+    shown = "shop.tasks.send:tenant/42 &lt;b&gt; 2 3 concurrency 3, 100/m, burst 5 concurrency 2, 100/m, burst 5 anna"
     assert re.search(re.escape(shown) + r" [\d.]+ m?s ago", page)
     assert KEY not in boss.get(PAGE).content.decode()
     assert "0 limits" in text_of(boss.get(f"{LIMITS}?q=tenant-43"))
@@ -58,17 +58,17 @@ def test_the_list_has_the_same_queries_for_any_number_of_limits(boss: Client, bl
 
 def test_a_blocked_jobs_page_says_what_it_waits_for(boss: Client, blocked: Job) -> None:
     page = boss.get(f"{JOBS}{blocked.pk}/change/")
-    assert "blocked: 2 of 2 jobs of limit shop.tasks.send:tenant/42 &lt;b&gt; are in hand" in text_of(page)
+    assert "blocked: 2 of 2 jobs allowed by limit shop.tasks.send:tenant/42 &lt;b&gt; are active" in text_of(page)
     assert f'href="{PAGE.replace(" ", "%20")}"' in page.content.decode()
     assert boss.get(PAGE).status_code == 200
     LimitState.objects.update(concurrency=9, rate=0.001, tokens=0, refilled_at=timezone.now())
-    assert "blocked: the next token of limit shop.tasks.send:tenant/42 &lt;b&gt; in 16 min" in told(
+    assert "blocked: rate limit shop.tasks.send:tenant/42 &lt;b&gt; allows the next job in 16 min" in told(
         boss, blocked
     )
     LimitState.objects.update(rate=None)
-    assert "has room, which goes to the best of its jobs" in told(boss, blocked)
+    assert "has free capacity and unblocks jobs in priority order" in told(boss, blocked)
     LimitState.objects.all().delete()
-    assert "blocked: no worker has met limit shop.tasks.send:tenant/42 &lt;b&gt; yet" in told(boss, blocked)
+    assert "blocked: no worker has processed limit shop.tasks.send:tenant/42 &lt;b&gt; yet" in told(boss, blocked)
     assert "blocked:" not in told(boss, Job.objects.filter(state="ready")[0])
 
 
@@ -132,7 +132,7 @@ def test_what_somebody_else_has_set_since_the_page_was_opened_stays(boss: Client
 
 def test_who_may_only_look_changes_nothing(staff: Any, blocked: Job) -> None:
     client = staff("view_limitstate")
-    assert "2 at once" in text_of(client.get(PAGE))
+    assert "concurrency 2" in text_of(client.get(PAGE))
     assert client.post(PAGE, {"concurrency_override": "7"}).status_code == 403
     assert client.get(f"{LIMITS}add/").status_code == 403
     assert client.post(f"{LIMITS}{quote(KEY)}/delete/", {"post": "yes"}).status_code == 403

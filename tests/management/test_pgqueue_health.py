@@ -59,7 +59,7 @@ def test_most_severe_problem_sets_message_and_exit_status() -> None:
     assert line.startswith("WARNING: Queue default: behind, the oldest job has been due for 2 min ")
     create_due_job("reports", minutes=3)
     code, line = run_health()
-    assert (code, line[:49]) == (2, "CRITICAL: Queue reports: nobody serves it, no wor")
+    assert (code, line[:52]) == (2, "CRITICAL: Queue reports: unserved, no running worker")
     assert line.endswith("(and 1 more: manage.py pgqueue status)")
 
 

@@ -28,14 +28,14 @@ def test_list_shows_blocked_keys_first_even_without_state_row() -> None:
     header, first, second = (line.split("  ") for line in run_command("list").splitlines())
     assert [cell.strip() for cell in header if cell] == ["ACTIVE", "BLOCKED", "RULE", "KEY"]
     assert [cell.strip() for cell in first if cell.strip()] == ["0", "1", "not yet seen by a worker", r"z\nz"]
-    assert [cell.strip() for cell in second if cell.strip()] == ["1", "0", "2 at once, 100/m", "a"]
+    assert [cell.strip() for cell in second if cell.strip()] == ["1", "0", "concurrency 2, 100/m", "a"]
     assert len(run_command("list", "--limit", "1").splitlines()) == 2
     (data,) = json.loads(run_command("list", "a", "--json"))
     assert (data["key"], data["concurrency"], data["active"], data["next_token_in"]) == ("a", 2, 1, None)
 
 
 def test_set_and_clear_update_overrides_and_record_actor() -> None:
-    assert "3 at once, 80/h, burst 4" in run_command(
+    assert "concurrency 3, 80/h, burst 4" in run_command(
         *("set", "a", "--concurrency", "3", "--rate", "20/15m", "--burst", "4", "--by", "anna")
     )
     assert LimitState.objects.get().set_by == "anna"

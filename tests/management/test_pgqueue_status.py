@@ -91,13 +91,13 @@ def test_report_shows_incident_within_terminal_width(
     assert max(map(len, text.splitlines())) <= columns
     first, worst, *_ = text.splitlines()
     assert first.endswith("3 problems")
-    assert worst.startswith("critical  Queue reports: nobody serves it, no worker that is alive has")
+    assert worst.startswith("critical  Queue reports: unserved, no running worker serves")
     assert get_cells(text, "paused", "Queue", "letters:")[:2] == ["by", "anna,"]
     assert get_cells(text, "WORKERS") == ["1", "alive,", "1", "dead"]
     assert get_cells(text, "alive-1")[:2] == ["alive", "0/4"]
     assert get_cells(text, "shop.tasks.send")[0] == "70"
     assert get_cells(text, "OLDEST", "SNAPSHOT")
-    assert "RECLAIMED JOBS" in text and "gone-1: generation 1 lost it to generation 2" in " ".join(
+    assert "RECLAIMED JOBS" in text and "gone-1: generation 1 was superseded by generation 2" in " ".join(
         text.split()
     )
     assert get_cells(text, "INACTIVE", "QUEUES") == ["default"]

@@ -396,7 +396,7 @@ def test_the_report_for_people_names_the_jobs():
     out = StringIO()
     with pytest.raises(CommandError, match=f"1 of {len(INVARIANTS)} invariants are violated"):
         call_command("pgqueue", "audit", stdout=out, no_color=True)
-    assert f"FAILED  A job has a lease exactly while it is running (jobs {job_id})" in out.getvalue()
+    assert f"FAILED  A job has a lease if and only if it is running (jobs {job_id})" in out.getvalue()
 
 
 def test_the_json_report_is_one_object_of_a_stable_shape():

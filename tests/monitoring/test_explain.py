@@ -24,26 +24,26 @@ def step() -> None:
 
 def test_a_waiting_job_says_for_what_it_waits() -> None:
     job_id = new_job(queue="emails")
-    assert said(job_id) == ["Ready: waits for a worker of queue emails."]
+    assert said(job_id) == ["Ready: waiting for a worker that serves queue emails."]
     operations.pause_queue("emails", by="anna", until=timedelta(hours=1))
     operations.pause_queue("*", by="ben")
     assert said(job_id)[1:] == [
-        "Queue emails is paused, by anna since T.",
-        "It goes on at T.",
-        "Every queue is paused, by ben since T.",
+        "Queue emails was paused by anna at T.",
+        "Processing resumes at T.",
+        "All queues were paused by ben at T.",
     ]
     operations.reschedule(job_id, timedelta(hours=3))
-    assert said(job_id)[0] == "Waits for its time: T, in N s."
+    assert said(job_id)[0] == "Scheduled for T, in N s."
     due = new_job(state="scheduled")
-    assert said(due)[0] == "Was due at T: any worker makes it ready."
+    assert said(due)[0] == "Was due at T; waiting for a worker to mark it as ready."
 
 
 def test_a_blocked_job_names_its_prerequisite_or_its_limit() -> None:
     first, second = chain(step.s(), step.s()).enqueue()
-    assert said(int(second.id)) == [f"blocked: waits for job {first.id} (ready)"]
+    assert said(int(second.id)) == [f"blocked: waiting for job {first.id} (ready)"]
     LimitState.objects.create(key="k", concurrency=1)
     new_job(limit_key="k")
-    assert said(new_job(state="blocked", limit_key="k")) == ["blocked: 1 of 1 jobs of limit k are in hand"]
+    assert said(new_job(state="blocked", limit_key="k")) == ["blocked: 1 of 1 jobs allowed by limit k are active"]
 
 
 def test_a_job_whose_task_no_worker_knows_says_so() -> None:
@@ -51,15 +51,15 @@ def test_a_job_whose_task_no_worker_knows_says_so() -> None:
     end_batch(
         [Ending.put_off(claim_one(), timedelta(hours=1), "No module named 'x'", EventKind.UNKNOWN_TASK)]
     )
-    assert said(job_id)[0] == "No worker that took it since T knew its task: No module named 'x'."
+    assert said(job_id)[0] == "No worker that claimed the job since T could find its task: No module named 'x'."
 
 
 def test_a_running_job_says_where_and_who_wants_it_to_stop() -> None:
     job_id = new_job()
     claim_one("box-1")
-    assert said(job_id) == ["Runs on box-1, whose lease ends at T unless it is renewed."]
+    assert said(job_id) == ["Running on box-1, whose lease expires at T unless it is renewed."]
     operations.cancel(job_id, by="anna")
-    assert said(job_id)[1] == "anna asked at T to cancel it: it is told at its next check."
+    assert said(job_id)[1] == "anna requested cancellation at T. The task will see the request when it next checks."
     expire(job_id)
     assert said(job_id)[0] == "Held by box-1, whose lease expired at T; no worker has reclaimed the job yet."
 
@@ -69,33 +69,33 @@ def test_an_ended_job_says_how() -> None:
     consumer.fail(claim_one(), ValueError("no"))
     consumer.fail(claim_one(), ValueError("no"))
     assert said(last) == ["Failed at T in the last of 1 attempts (ValueError)."]
-    assert said(given_up) == ["Failed at T, not to be tried again (ValueError)."]
+    assert said(given_up) == ["Failed at T and will not be retried (ValueError)."]
     assert said(given_up, failures=False) == ["Failed at T."]
     cancelled = new_job()
     operations.cancel(cancelled, by="anna")
-    assert said(cancelled) == ["Cancelled at T, as anna had asked at T."]
+    assert said(cancelled) == ["Cancelled at T, as requested by anna at T."]
     Event.objects.all().delete()
-    assert said(cancelled) == ["Cancelled at T, as somebody had asked at T."]
+    assert said(cancelled) == ["Cancelled at T, as requested by an unknown user at T."]
 
 
 def test_a_job_that_was_cancelled_by_nobody_says_why_where_that_is_on_record() -> None:
     job_id = new_job(state="cancelled", finished_at=timezone.now())
-    assert said(job_id) == ["Cancelled at T; why is not on record."]
+    assert said(job_id) == ["Cancelled at T; the reason was not recorded."]
     assert said(job_id, failures=False) == [
-        "Cancelled at T; why is only shown to those who may see failures."
+        "Cancelled at T; showing the reason requires permission to view failures."
     ]
     Failure.objects.create(job_id=job_id, generation=0, kind="prerequisite")
-    assert said(job_id) == ["Cancelled at T: a job that it needs was not done."]
+    assert said(job_id) == ["Cancelled at T: a prerequisite did not succeed."]
     Event.objects.create(job_id=job_id, generation=0, kind="expired", note="not begun by noon")
     assert said(job_id) == ["Cancelled at T: it had expired (not begun by noon)."]
 
 
 def test_a_job_that_is_ready_for_long_says_whether_anybody_serves_its_queue() -> None:
     job_id = new_job(queue="emails", run_after=timezone.now() - timedelta(minutes=5))
-    assert said(job_id) == ["Ready, and due since T: no worker that is alive serves queue emails."]
+    assert said(job_id) == ["Ready, and due since T: no running worker serves queue emails."]
     Worker.objects.create(id="w", host="h", pid=1, concurrency=1, queues=["emails"])
     assert said(job_id) == [
-        "Ready, and due since T: all workers of queue emails are busy, or have others before it."
+        "Ready, and due since T: all workers of queue emails are busy, or other jobs are ahead of this job."
     ]
 
 
@@ -106,6 +106,6 @@ def test_a_job_that_waits_again_says_what_its_last_attempt_came_to_and_who_has_c
     operations.run_now(job_id, by="ben")
     consumer.fail(claim_one(), ValueError("no"), delay=timedelta(hours=1))
     assert said(job_id) == [
-        "Waits for its time: T, in N s.",
-        "Waits again: generation 1 failed at T (ValueError) and was retried by its policy.",
+        "Scheduled for T, in N s.",
+        "Waiting to run again: generation 1 failed at T (ValueError) and was retried automatically.",
     ]

@@ -24,8 +24,8 @@ def test_a_job_that_ran_twice_says_whose_lease_expired_and_that_the_late_complet
     consumer.complete(late)
     consumer.complete(newer)
     assert said(job_id) == [
-        "Ran twice: the lease of generation 1 expired at T; its late completion, by box-1, was refused N s later.",
-        "Done at T, N s after its claim.",
+        "Ran twice: the lease of generation 1 expired at T; its completion by box-1 was rejected N s later.",
+        "Done at T, N s after it was claimed.",
     ]
 
 
@@ -50,8 +50,8 @@ def test_a_retry_by_the_policy_is_told_from_one_by_a_person() -> None:
     Event.objects.all().delete()
     Job.objects.update(attempts=3)  # as it is where nobody has begun the count anew
     assert said(job_id)[0] == (
-        "Claimed 3 times: generation 1 failed at T (ValueError) and was retried by its policy;"
-        " generation 2 failed at T (KeyError) and was retried by its policy."
+        "Claimed 3 times: generation 1 failed at T (ValueError) and was retried automatically;"
+        " generation 2 failed at T (KeyError) and was retried automatically."
     )
 
 
@@ -61,7 +61,7 @@ def test_a_retry_by_the_policy_is_told_from_one_by_a_person() -> None:
         (EventKind.RELEASED, "generation 1 was released at T (why)"),
         (EventKind.SNOOZED, "generation 1 snoozed at T (why)"),
         (EventKind.CONFLICT, "generation 1 was rolled back in a conflict at T"),
-        (EventKind.UNKNOWN_TASK, "the worker of generation 1 did not know the task at T"),
+        (EventKind.UNKNOWN_TASK, "the worker of generation 1 could not find the task at T"),
     ],
 )
 def test_a_job_that_was_given_back_says_why(event: EventKind, why: str) -> None:
@@ -70,7 +70,7 @@ def test_a_job_that_was_given_back_says_why(event: EventKind, why: str) -> None:
     operations.run_now(job_id, by="ben")
     claim_one()
     assert why in said(job_id)[0]
-    assert "; ben ran it now at T." in said(job_id)[0]
+    assert "; ben requested an immediate run at T." in said(job_id)[0]
 
 
 def test_a_job_that_was_revoked_says_by_whom_and_what_its_worker_still_tried() -> None:
@@ -80,7 +80,7 @@ def test_a_job_that_was_revoked_says_by_whom_and_what_its_worker_still_tried() -
     newer = claim_one("box-2")
     consumer.fail(lease, ValueError("late"))
     assert said(job_id)[0] == (
-        "Claimed twice: anna revoked the lease of generation 1 at T; its late failure, by box-1, was refused N s later."
+        "Claimed twice: anna revoked the lease of generation 1 at T; its failure report by box-1 was rejected N s later."
     )
     consumer.complete(newer)
     operations.retry(job_id, by="cleo")
@@ -92,7 +92,7 @@ def test_what_is_not_on_record_is_said_to_be_so() -> None:
     job_id = new_job()
     consumer.release(claim_one())  # unbegun, which leaves no row
     claim_one()
-    assert said(job_id)[0].startswith("Claimed twice: how generation 1 ended is not on record")
+    assert said(job_id)[0].startswith("Claimed twice: generation 1 has no recorded outcome")
 
 
 def test_many_reasons_are_counted_and_the_last_is_told() -> None:
@@ -103,14 +103,14 @@ def test_many_reasons_are_counted_and_the_last_is_told() -> None:
     newer = reclaimed(lost)
     consumer.complete(lost)
     assert said(job_id)[0] == (
-        "Claimed 6 times, after: 4 × error, 1 × lease expired. Last: the lease of generation 5 expired at T;"
-        " its late completion, by box-1, was refused N s later."
+        "Claimed 6 times. Earlier outcomes: 4 × error, 1 × lease expired. Last: the lease of generation 5 expired at T;"
+        " its completion by box-1 was rejected N s later."
     )
     consumer.fail(newer, ValueError("no"), delay=NOW)
     claim_one()
-    assert said(job_id)[1] == "A late write was refused: complete by generation 5 at T."
+    assert said(job_id)[1] == "A stale write was rejected: complete by generation 5 at T."
     Job.objects.update(generation=60)  # more than are kept
-    assert said(job_id)[0].startswith("Claimed 60 times; after the newest 6: ")
+    assert said(job_id)[0].startswith("Claimed 60 times. Outcomes of the previous 6 attempts: ")
 
 
 def test_who_may_not_see_failures_or_rejections_reads_nothing_of_them() -> None:
@@ -121,6 +121,6 @@ def test_who_may_not_see_failures_or_rejections_reads_nothing_of_them() -> None:
     claim_one()
     (first, _running) = said(job_id, failures=False, rejections=False)
     assert first == (
-        "Claimed 3 times: how generation 1 ended is only shown to those who may see failures;"
-        " how generation 2 ended is only shown to those who may see failures."
+        "Claimed 3 times: showing the outcome of generation 1 requires permission to view failures;"
+        " showing the outcome of generation 2 requires permission to view failures."
     )

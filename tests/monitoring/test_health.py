@@ -153,12 +153,12 @@ def test_a_dead_worker_is_a_problem_for_as_long_as_others_have_not_made_up_for_i
     ages = (MINUTE, 20 * MINUTE, 2 * HOUR)
     dead = [worker(id=str(ago), seen_at=NOW - ago, health=WorkerHealth.DEAD) for ago in ages]
     (problem,) = find_worker_problems(dead, NOW, has_orphaned_jobs=False)
-    assert problem.text == "1 worker has gone without a word, 1 min 0 s ago: 0:01:00"
-    assert problem.hint == "no job waits for it any more; see its log and its host"
+    assert problem.text == "1 worker stopped sending heartbeats 1 min 0 s ago: 0:01:00"
+    assert problem.hint == "check the worker's log and host; it has no jobs left to reclaim"
     assert not [*find_worker_problems(dead[1:], NOW, has_orphaned_jobs=False)]
     (problem,) = find_worker_problems(dead[1:], NOW, has_orphaned_jobs=True)
     assert problem.subject == "0:20:00"
-    assert problem.hint.startswith("others take over what it had once the leases expire")
+    assert problem.hint.startswith("check the worker's log and host; its jobs will be reclaimed when their leases expire")
 
 
 def test_a_job_that_waits_for_a_slot_is_behind_and_not_stuck() -> None:

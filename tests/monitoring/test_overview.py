@@ -73,10 +73,10 @@ def test_a_dead_worker_is_missed_while_a_job_waits_for_its_lease() -> None:
     held = {"state": "running", "generation": 2, "attempts": 2, "lease_until": Now() + MINUTE}
     job = add_job(worker_ids=["w", "gone"], **held)
     (problem,) = operations.overview().problems
-    assert problem.hint.startswith("others take over what it had once the leases expire")
+    assert problem.hint.startswith("check the worker's log and host; its jobs will be reclaimed when their leases expire")
     Job.objects.filter(pk=job.pk).update(worker_ids=["gone", "w"])
     (problem,) = operations.overview().problems
-    assert problem.hint.startswith("no job waits for it any more")
+    assert problem.hint.startswith("check the worker's log and host; it has no jobs left to reclaim")
 
 
 def test_each_kind_of_problem_is_told_with_its_cure() -> None:
@@ -160,7 +160,7 @@ def test_a_job_whose_worker_never_came_back_ran_twice_too() -> None:
         Failure.objects.create(job=job, generation=1, kind="lease_expired", task="t", worker="w")
     (rerun,) = operations.overview().reruns
     assert (rerun.job_id, rerun.is_rejected) == (again.pk, False)
-    assert rerun.reason == "generation 1 never came to an end, and its lease expired"
+    assert rerun.reason == "generation 1 did not finish before its lease expired"
 
 
 def test_failures_are_no_problem_once_their_jobs_are_done_nor_if_they_were_meant() -> None:

@@ -78,8 +78,8 @@ def test_a_snapshot_is_a_problem_once_it_is_old(
         holder="slot", name="left", since=since, transactions=transactions, all_sessions_visible=True
     )
     found = [(problem.text, problem.hint) for problem in find_snapshot_problems(snapshot, NOW, Thresholds())]
-    text = f"The slot left has kept old rows from being removed for {span}: claims take longer"
-    assert found == ([(text, "end it: SELECT pg_drop_replication_slot('left')")] if span else [])
+    text = f"The slot left has held back VACUUM for {span}, which slows down claims"
+    assert found == ([(text, "release the snapshot: SELECT pg_drop_replication_slot('left')")] if span else [])
 
 
 def test_nobody_s_snapshot_is_no_problem() -> None:

@@ -269,7 +269,7 @@ def test_a_broken_tracer_harms_no_job_and_is_one_line_in_the_log(
     run_jobs()
     assert set(Job.objects.values_list("state", flat=True)) == {"done", "scheduled"}
     (line,) = [record for record in caplog.records if getattr(record, "event", "") == "tracing_failed"]
-    assert line.getMessage().startswith("Spans are missing, for OpenTelemetry raised ")
+    assert line.getMessage().startswith("OpenTelemetry raised ")
 
 
 def test_nothing_of_opentelemetry_is_imported_before_it_is_switched_on() -> None:

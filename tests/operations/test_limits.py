@@ -27,20 +27,20 @@ def test_what_is_set_holds_at_the_next_admission_and_clearing_brings_the_jobs_ru
     run_worker()
     assert Job.objects.get().state == "blocked"
     (status,) = operations.limit_status([f"{HERE}:a"])
-    assert (status.rule, status.active, status.blocked) == ("0 at once", 0, 1)
+    assert (status.rule, status.active, status.blocked) == ("concurrency 0", 0, 1)
     assert operations.clear_limit(f"{HERE}:a", by="ben")
     assert LimitState.objects.get().set_by == "ben"
     assert not operations.clear_limit(f"{HERE}:a")
     run_worker()
     assert Job.objects.get().state == "done"
-    assert operations.limit_status([f"{HERE}:a"])[0].rule == "2 at once"
+    assert operations.limit_status([f"{HERE}:a"])[0].rule == "concurrency 2"
 
 
 def test_a_number_that_is_not_given_stays_as_it_is() -> None:
     operations.set_limit("a", concurrency=5)
     operations.set_limit("a", rate=Rate(20, per=timedelta(minutes=1), burst=3))
     (status,) = operations.limit_status(["a"])
-    assert status.rule == "5 at once, 20/m, burst 3"
+    assert status.rule == "concurrency 5, 20/m, burst 3"
     assert status.next_token_in is None  # as one that has been idle for long
 
 
