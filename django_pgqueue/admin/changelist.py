@@ -103,7 +103,7 @@ class BoundedChangeList(ChangeList):
         self.page_num = page.number
         self.result_list = self.model_admin.get_page_objects(request, list(page.object_list))
         self.result_count = len(ids)
-        # Django hides the count beside the search box if it equals the full count. Hide it for a truncated
+        # Django hides the count next to the search box if it equals the full count. Hide it for a truncated
         # list, because `truncation_notice` shows it instead.
         self.full_result_count = len(ids) if self.is_truncated else None
         self.show_full_result_count = False

@@ -246,7 +246,7 @@ def test_a_reschedule_asks_for_the_time_and_then_does_it(
     jobs = [make_job("ready"), make_job("scheduled"), make_job("running")]
     data = {"action": "reschedule_jobs", "_selected_action": [job.pk for job in jobs]}
     page = boss.post(JOBS, data).content.decode()
-    assert "When are 3 jobs to run?" in page
+    assert "When should 3 jobs run?" in page
     assert f'name="_selected_action" value="{jobs[0].pk}"' in page
     assert "Enter a valid date/time" in boss.post(JOBS, {**data, "run_after": "soon"}).content.decode()
     assert run_action(boss, "reschedule_jobs", *jobs, run_after="2200-01-01T08:00") == [
@@ -255,7 +255,7 @@ def test_a_reschedule_asks_for_the_time_and_then_does_it(
     ]
     assert Job.objects.get(pk=jobs[0].pk).run_after.year == 2200
     button = f"{JOBS}{jobs[0].pk}/reschedule/"
-    assert "When is 1 job to run?" in boss.post(button).content.decode()
+    assert "When should 1 job run?" in boss.post(button).content.decode()
     assert boss.post(button, {"run_after": "2300-01-01T08:00"}).status_code == 302
     assert Job.objects.get(pk=jobs[0].pk).run_after.year == 2300
 
@@ -312,13 +312,13 @@ def test_a_move_asks_where_to_and_says_if_no_worker_serves_the_queue(
 ) -> None:
     jobs = [make_job("ready"), make_job("running")]
     data = {"action": "move_jobs", "_selected_action": [job.pk for job in jobs]}
-    assert "To which queue or priority are 2 jobs to move?" in text_of(boss.post(JOBS, data))
+    assert "Choose a new queue or priority for 2 jobs." in text_of(boss.post(JOBS, data))
     assert "where to?" in text_of(boss.post(JOBS, {**data, "queue": "", "priority": ""}))
     assert "is not in QUEUES of TASKS" in text_of(boss.post(JOBS, {**data, "queue": "emials"}))
     assert run_action(boss, "move_jobs", *jobs, queue="reports", priority="7") == [
         "Move: 1 job changed: ready.",
         "Move: 1 job was not changed: the job is running.",
-        "No worker serves queue reports now: the jobs wait for one.",
+        "No worker is serving queue reports. The jobs will wait until a worker is available.",
     ]
     assert Event.objects.get().note == "queue default -> reports, priority 0 -> 7"
     assert LogEntry.objects.get().change_message == "Move"

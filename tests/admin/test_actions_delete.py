@@ -35,9 +35,9 @@ def test_one_job_is_deleted_with_its_failures_and_keeps_its_rejections(
 
 def test_deleting_a_running_job_is_allowed_and_says_what_it_means(boss: Client, make_job: MakeJob) -> None:
     job = make_job("running")
-    assert "1 job is running: its worker" in boss.get(f"{JOBS}{job.pk}/delete/").content.decode()
+    assert "1 job is running. It may keep running" in boss.get(f"{JOBS}{job.pk}/delete/").content.decode()
     data = {"action": "delete_selected", "index": "0", "_selected_action": str(job.pk)}
-    assert "1 job is running: its worker" in boss.post(JOBS, data).content.decode()
+    assert "1 job is running. It may keep running" in boss.post(JOBS, data).content.decode()
     assert Job.objects.count() == 1
     boss.post(f"{JOBS}{job.pk}/delete/", {"post": "yes"})
     assert Job.objects.count() == 0

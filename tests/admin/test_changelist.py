@@ -115,7 +115,7 @@ def test_a_list_that_leaves_rows_out_says_so_above_them(
     many_jobs(61)
     page = boss.get(f"{JOBS}?state=failed")
     text, markup = text_of(page), page.content.decode()
-    assert "60+ jobs: the newest 60 of them are listed." in text
+    assert "60+ jobs: only the newest 60 are listed." in text
     assert markup.index("60+ jobs: the newest 60") < markup.index('id="result_list"')
     assert text.count("60+ jobs") == 2  # once more beside the pages
     assert "60 results" not in text

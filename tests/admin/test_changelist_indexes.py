@@ -58,7 +58,7 @@ def test_a_long_list_of_waiting_jobs_ends_and_says_so(
     assert listed(boss, f"state={state}&queue=q")[:2] == [jobs[0].pk, jobs[2].pk]
     assert len(listed(boss, f"state={state}")) == 3
     page = boss.get(f"{JOBS}?state={state}")
-    assert "This list ends after 3 rows." in text_of(page)
+    assert "Only the first 3 are listed." in text_of(page)
     assert 'href="None"' not in page.content.decode()
 
 

@@ -102,7 +102,7 @@ def test_events_stay_when_their_job_is_deleted(
     page = boss.post(
         f"{BASE}job/", {"action": "delete_selected", "index": "0", "_selected_action": str(many.pk)}
     )
-    assert "Rejections and events are kept" in page.content.decode()
+    assert "Related rejections and events will not be deleted" in page.content.decode()
     run_action(boss, "delete_selected", many, post="yes")
     assert not Job.objects.exists()
     assert Event.objects.count() == 2

@@ -91,7 +91,7 @@ def test_numbers_that_cannot_be_read_leave_the_page_and_say_why(client):
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_jobstats RENAME TO elsewhere")
     page = client.get(ADDRESS).content.decode()
-    assert "numbers cannot be read" in page and "django_pgqueue_jobstats" in page
+    assert "Could not load the queue statistics" in page and "django_pgqueue_jobstats" in page
     assert reverse("admin:django_pgqueue_job_changelist") in page
 
 
@@ -102,7 +102,7 @@ def test_a_table_that_somebody_has_locked_holds_up_no_page_for_long(client, monk
         somebody.execute("SET idle_in_transaction_session_timeout = '5s'")  # a page without a limit fails
         somebody.execute("LOCK TABLE django_pgqueue_jobstats")
         page = client.get(ADDRESS).content.decode()
-        assert "numbers cannot be read" in page
+        assert "Could not load the queue statistics" in page
         somebody.rollback()
 
 
@@ -110,6 +110,6 @@ def test_the_limit_of_the_page_is_not_that_of_the_request_s_transaction(client):
     client.force_login(User.objects.create_superuser("root"))
     with connection.cursor() as cursor:
         cursor.execute("SET LOCAL statement_timeout = '1min'")
-        assert "numbers cannot be read" not in client.get(ADDRESS).content.decode()
+        assert "Could not load the queue statistics" not in client.get(ADDRESS).content.decode()
         cursor.execute("SHOW statement_timeout")
         assert cursor.fetchone() == ("1min",)

@@ -131,7 +131,7 @@ def test_large_arguments_are_cut_and_can_be_downloaded(boss: Client, make_job: M
     job = make_job("done", payload=payload, result={"mail": "sent"})
     page = boss.get(f"{JOBS}{job.pk}/change/").content.decode()
     assert len(page) < 100_000
-    assert "Only the beginning is shown" in page
+    assert "Showing the first" in page
     file = boss.get(f"{JOBS}{job.pk}/download/payload/")
     assert json.loads(file.content) == payload
     assert file["Content-Disposition"] == f'attachment; filename="job-{job.pk}-payload.json"'

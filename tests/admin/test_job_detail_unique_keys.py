@@ -35,7 +35,7 @@ def test_after_a_refused_retry_the_page_leads_to_the_holder(boss: Client, make_j
     page = boss.post(f"{JOBS}{old.pk}/retry/", follow=True).content.decode()
     assert "another live job holds its unique key" in page
     assert f'job <a href="{JOBS}{holder.pk}/change/">{holder.pk}</a> holds it now' in page
-    assert "holds it now" not in text_of(boss, holder.pk)
+    assert "currently held by" not in text_of(boss, holder.pk)
 
 
 def test_a_search_finds_jobs_by_their_unique_key(boss: Client, make_job: MakeJob) -> None:

@@ -58,7 +58,7 @@ def test_a_claim_of_the_same_number_is_told_apart_by_both_times(boss: Client, ma
         verdict="superseded",
         worker="lost",
     )
-    assert "1 against another claim of this number" in text_of(boss.get(f"{BASE}rejection/"))
+    assert "1 (reissued to another claim)" in text_of(boss.get(f"{BASE}rejection/"))
     page = text_of(boss.get(f"{BASE}rejection/{rejection.pk}/change/"))
     assert "Claimed at:" in page
     assert "Claim time at rejection:" in page

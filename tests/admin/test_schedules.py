@@ -84,7 +84,7 @@ def test_the_page_has_the_next_occurrences_the_error_and_the_last_job(
     assert f'href="/admin/django_pgqueue/job/{job.pk}/change/"' in text
     assert EVIL not in text and "alert(7)" in text
     Job.objects.all().delete()
-    assert f"{job.pk}, deleted since" in text_of(boss.get(page(schedule)))
+    assert f"{job.pk} (deleted)" in text_of(boss.get(page(schedule)))
 
 
 def test_a_schedule_is_added_and_its_rule_written_as_it_is_stored(staff: Staff) -> None:

@@ -20,7 +20,7 @@ def test_workers_are_alive_dead_or_draining(boss: Client, db: None) -> None:
     Worker.objects.create(id="gone", host="h", pid=1, concurrency=4, seen_at=old, started_at=old)
     Worker.objects.create(id="leaving", host="h", pid=1, concurrency=4, draining=True, queues=["mail"])
     page = text_of(boss.get(f"{BASE}worker/"))
-    assert re.search(r"fresh alive .*? h 12345 every queue 3 of 4", page)
+    assert re.search(r"fresh alive .*? h 12345 all queues 3 of 4", page)
     assert re.search(r"gone dead 10 min \d+ s ago", page)
     assert re.search(r"leaving draining .*? mail 0 of 4", page)
 
@@ -53,7 +53,7 @@ def test_workers_are_drained_by_those_who_may_and_the_whole_list_is_asked_about(
     drainer = staff("view_worker", "drain_worker")
     assert f'action="{page}drain/"' in drainer.get(f"{page}change/").content.decode()
     said = text_of(drainer.post(f"{page}drain/", follow=True))
-    assert "Worker box/1:7: asked to drain: no new jobs" in said and "box/1:7 asked to drain" in said
+    assert "Worker box/1:7: asked to drain: no new jobs" in said and "box/1:7 drain requested" in said
     assert LogEntry.objects.get().object_id == "box/1:7"
     asked = drainer.post(f"{BASE}worker/", {**chosen, "select_across": "1"})
     assert "Drain 2 workers?" in text_of(asked)
