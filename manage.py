@@ -15,5 +15,5 @@ if __name__ == "__main__":
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "testproject.settings")
     try:
         execute_from_command_line(sys.argv)
-    except ImproperlyConfigured as mistake:
-        sys.exit(f"{sys.argv[0]}: {mistake}")
+    except ImproperlyConfigured as error:
+        sys.exit(f"{sys.argv[0]}: {error}")

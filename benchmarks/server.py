@@ -31,7 +31,7 @@ def server_url() -> str:
     folder = WORK / "server"
     url = embedded.database_url(folder)
     if _configure(url):
-        server = embedded.server_in(folder)
+        server = embedded.get_server(folder)
         server.stop()
         server.start()
     return url

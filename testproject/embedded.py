@@ -35,10 +35,10 @@ PROGRAMS_MISSING = (
 )
 DATABASE = "shop"
 
-_held: dict[Path, IO[str]] = {}
+_lock_files: dict[Path, IO[str]] = {}
 
 
-def database_url(folder: Path, given: str = "") -> str:
+def database_url(folder: Path, configured_url: str = "") -> str:
     """Return the database URL to use, and start the embedded server if the URL refers to it.
 
     Args:
@@ -48,36 +48,36 @@ def database_url(folder: Path, given: str = "") -> str:
     Raises:
         ImproperlyConfigured: If the embedded server cannot be started.
     """
-    if given and quote(str(folder)) not in given and _get_external_prefix(folder) not in given:
-        return given
-    if _programs() is None:
+    if configured_url and quote(str(folder)) not in configured_url and _get_external_prefix(folder) not in configured_url:
+        return configured_url
+    if _find_postgres_bindir() is None:
         raise ImproperlyConfigured(PROGRAMS_MISSING)
-    if not given:
+    if not configured_url:
         pop_libpq_variables()
     folder.mkdir(exist_ok=True)
-    with _changing(folder):
+    with _start_stop_lock(folder):
         try:
-            server = server_in(folder)
+            server = get_server(folder)
             server.start()
         except NoServer as error:
             raise ImproperlyConfigured(
                 f"The embedded PostgreSQL cannot be used: {error}. "
                 f"Set PGQUEUE_DATABASE_URL, or remove {folder} to start again."
             ) from None
-        if folder not in _held:
-            _held[folder] = _hold(folder)
-            atexit.register(_leave, folder, os.getpid())
-    return given or server.url
+        if folder not in _lock_files:
+            _lock_files[folder] = _acquire_shared_lock(folder)
+            atexit.register(_stop_server_if_unused, folder, os.getpid())
+    return configured_url or server.url
 
 
-def server_in(folder: Path) -> Server:
+def get_server(folder: Path) -> Server:
     """Return the server that belongs to `folder`, without starting it.
 
     Root runs the server under an unprivileged account. If that account cannot reach `folder`, the server's files
     are kept in a shared temporary directory, and `folder/external` is a symbolic link to that directory.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    programs, user = _programs(), get_server_user()
+    programs, user = _find_postgres_bindir(), get_server_user()
     data = folder / str(major_version(programs))
     if external := _find_external_directory(folder):
         data = external / data.name
@@ -109,32 +109,32 @@ def _find_external_directory(folder: Path) -> Path | None:
 
 
 @cache
-def _programs() -> Path | None:
+def _find_postgres_bindir() -> Path | None:
     """Look once, and only if a server is wanted."""
     return programs_here()
 
 
-def _leave(folder: Path, pid: int) -> None:
+def _stop_server_if_unused(folder: Path, pid: int) -> None:
     """Stop the server if no other process holds it; a forked child leaves it alone."""
     if os.getpid() != pid or not folder.exists():
         return
-    with _changing(folder), _held.pop(folder) as holder:
+    with _start_stop_lock(folder), _lock_files.pop(folder) as lock_file:
         try:
-            fcntl.flock(holder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(lock_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             return
         with suppress(NoServer):  # this process is at its end: whoever comes next looks at what is left
-            server_in(folder).stop()
+            get_server(folder).stop()
 
 
-def _hold(folder: Path) -> IO[str]:
-    holder = (folder / "holders.lock").open("a")
-    fcntl.flock(holder, fcntl.LOCK_SH)
-    return holder
+def _acquire_shared_lock(folder: Path) -> IO[str]:
+    lock_file = (folder / "holders.lock").open("a")
+    fcntl.flock(lock_file, fcntl.LOCK_SH)
+    return lock_file
 
 
 @contextmanager
-def _changing(folder: Path) -> Iterator[None]:
+def _start_stop_lock(folder: Path) -> Iterator[None]:
     """Let one process at a time start or stop the server."""
     with (folder / "change.lock").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

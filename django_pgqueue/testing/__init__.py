@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from .faults import assert_idempotent, crash, lose_lease, run_twice
     from .runner import Attempt, Attempts, Outcome, arun_jobs, run_jobs
 
-_HOMES = {
+_EXPORT_MODULES = {
     "Attempt": ".runner",
     "Attempts": ".runner",
     "ImmediateBackend": ".backend",
@@ -48,9 +48,9 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
+    if name not in _EXPORT_MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = getattr(import_module(_HOMES[name], __name__), name)
+    value = getattr(import_module(_EXPORT_MODULES[name], __name__), name)
     globals()[name] = value
     return value
 

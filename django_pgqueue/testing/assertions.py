@@ -18,13 +18,13 @@ from ..tasks.arguments import build_key
 from ..tasks.base import JOB_OVERRIDES, PgTask, decode_overrides
 from ..tasks.limits import get_limit_rule
 from ..tasks.registry import find_task_or_none
-from .clock import unrun_callbacks
-from .runner import call
-from .worker import options_of_all
+from .clock import get_on_commit_warning
+from .runner import format_call
+from .worker import get_options_by_backend
 
-MOST_SHOWN = 20
+MAX_JOBS_SHOWN = 20
 # A time that a job was given as a datetime is compared with one from now on, or worked out anew by the test.
-MARGIN = timedelta(seconds=10)
+RUN_AFTER_TOLERANCE = timedelta(seconds=10)
 
 
 def enqueued(
@@ -35,7 +35,7 @@ def enqueued(
     What `task.using(…)` has set (queue, priority, time, keys, headers) must hold for them too. `filters` are those of a
     queryset of jobs, such as `priority__gt=0`. Jobs that have run do not wait: `run_jobs()` tells of them.
     """
-    return [result_of(job) for job in _waiting(task, queue, using, filters)]
+    return [result_of(job) for job in _iter_waiting_jobs(task, queue, using, filters)]
 
 
 def assert_enqueued(task: Task, *args: Any, using: str | None = None, **kwargs: Any) -> TaskResult:
@@ -46,63 +46,63 @@ def assert_enqueued(task: Task, *args: Any, using: str | None = None, **kwargs: 
     those that are given.
     """
     __tracebackhide__ = True
-    for job in _matching(task, args, kwargs, using):
+    for job in _iter_matching_jobs(task, args, kwargs, using):
         return result_of(job)
-    raise AssertionError(f"no job waits to run {_wanted(task, args, kwargs)}\n{_there(task, using)}")
+    raise AssertionError(f"no job waits to run {_format_expected_job(task, args, kwargs)}\n{_describe_existing_jobs(task, using)}")
 
 
 def assert_not_enqueued(task: Task, *args: Any, using: str | None = None, **kwargs: Any) -> None:
     """Raise AssertionError, which shows them, if jobs wait that `assert_enqueued` would return."""
     __tracebackhide__ = True
-    found = list(_matching(task, args, kwargs, using))
-    if found:
-        raise AssertionError(f"{len(found)} wait to run {_wanted(task, args, kwargs)}\n{_lines(found)}")
+    matches = list(_iter_matching_jobs(task, args, kwargs, using))
+    if matches:
+        raise AssertionError(f"{len(matches)} wait to run {_format_expected_job(task, args, kwargs)}\n{_format_jobs(matches)}")
 
 
-def _waiting(
+def _iter_waiting_jobs(
     task: Task | None, queue: str | None, using: str | None, filters: dict[str, Any]
 ) -> Iterator[Job]:
-    options_of_all()
+    get_options_by_backend()
     jobs: JobQuerySet = Job.objects.using(queue_database(using)).filter(state__in=WAITING_STATES, **filters)
     if queue is not None:
         jobs = jobs.filter(queue=queue)
-    given = _given(task)
+    overrides = _get_option_overrides(task)
     for job in jobs.order_by("pk"):
-        if task is None or (job.task == task.module_path and _holds(job, task, given)):
+        if task is None or (job.task == task.module_path and _matches_overrides(job, task, overrides)):
             yield job
 
 
-def _matching(task: Task, args: tuple[Any, ...], kwargs: dict[str, Any], using: str | None) -> Iterator[Job]:
+def _iter_matching_jobs(task: Task, args: tuple[Any, ...], kwargs: dict[str, Any], using: str | None) -> Iterator[Job]:
     if not is_task(task):
         raise TypeError(f"give the task itself, not {task!r}")
-    wanted = _bound(
-        task, [_plain(value) for value in args], {name: _plain(value) for name, value in kwargs.items()}
+    expected = _bind_arguments(
+        task, [_normalize_argument(value) for value in args], {name: _normalize_argument(value) for name, value in kwargs.items()}
     )
-    for job in _waiting(task, None, using, {}):
-        if not (args or kwargs) or _bound(task, *get_payload_arguments(job.payload)) == wanted:
+    for job in _iter_waiting_jobs(task, None, using, {}):
+        if not (args or kwargs) or _bind_arguments(task, *get_payload_arguments(job.payload)) == expected:
             yield job
 
 
-def _plain(value: Any) -> Any:
+def _normalize_argument(value: Any) -> Any:
     return value if value is ANY else normalize_json(value, "an argument")
 
 
-def _bound(task: Task, args: list[Any], kwargs: dict[str, Any]) -> Any:
+def _bind_arguments(task: Task, args: list[Any], kwargs: dict[str, Any]) -> Any:
     """Return arguments by name, so that it does not matter how they were given."""
-    own = [None, *args] if task.takes_context else args
+    call_args = [None, *args] if task.takes_context else args
     try:
-        bound = get_signature(task.func).bind(*own, **kwargs)
+        bound = get_signature(task.func).bind(*call_args, **kwargs)
     except TypeError:  # the task would not take them either
         return args, kwargs
     bound.apply_defaults()
     return bound.arguments
 
 
-def _given(task: Task | None) -> dict[str, Any]:
+def _get_option_overrides(task: Task | None) -> dict[str, Any]:
     """Return what `using()` has set: in what the task is not as it was defined."""
     if task is None:
         return {}
-    defined = find_task_or_none(task.module_path)
+    original_task = find_task_or_none(task.module_path)
     names = (
         "queue_name",
         "priority",
@@ -110,20 +110,20 @@ def _given(task: Task | None) -> dict[str, Any]:
         "run_in",
         "max_attempts",
         "backend",
-        *_KEYS_AND_MORE,
+        *_OPTION_MATCHERS,
         *JOB_OVERRIDES,
     )
     values = {name: getattr(task, name, None) for name in names}
-    return {name: value for name, value in values.items() if value != getattr(defined, name, None)}
+    return {name: value for name, value in values.items() if value != getattr(original_task, name, None)}
 
 
-def _holds(job: Job, task: Any, given: dict[str, Any]) -> bool:
-    for name, value in given.items():
+def _matches_overrides(job: Job, task: Any, overrides: dict[str, Any]) -> bool:
+    for name, value in overrides.items():
         if name in ("run_after", "run_in"):
-            if not _is_time(job, value):
+            if not _matches_run_time(job, value):
                 return False
-        elif name in _KEYS_AND_MORE:
-            if not _KEYS_AND_MORE[name](job, task):
+        elif name in _OPTION_MATCHERS:
+            if not _OPTION_MATCHERS[name](job, task):
                 return False
         elif name in JOB_OVERRIDES:
             if decode_overrides(job.payload).get(name) != value:
@@ -144,11 +144,11 @@ def _has_limit(job: Job, task: PgTask[..., Any]) -> bool:
 
 
 def _has_headers(job: Job, task: PgTask[..., Any]) -> bool:
-    wanted = normalize_json(task.headers, "headers")
-    return bool({**(job.headers or {}), **wanted} == job.headers)
+    expected = normalize_json(task.headers, "headers")
+    return bool({**(job.headers or {}), **expected} == job.headers)
 
 
-_KEYS_AND_MORE: dict[str, Callable[[Job, PgTask[..., Any]], bool]] = {
+_OPTION_MATCHERS: dict[str, Callable[[Job, PgTask[..., Any]], bool]] = {
     "unique_key": _has_unique_key,
     "unique_until": lambda job, task: bool(job.unique_until_start) == (task.unique_until == "start"),
     "limit": _has_limit,
@@ -159,52 +159,52 @@ _KEYS_AND_MORE: dict[str, Callable[[Job, PgTask[..., Any]], bool]] = {
 }
 
 
-def _is_time(job: Job, wanted: datetime | timedelta) -> bool:
+def _matches_run_time(job: Job, expected: datetime | timedelta) -> bool:
     times = get_payload_timing(job.payload) or {}
-    if wanted in times.values():
+    if expected in times.values():
         return True
-    at = job.enqueued_at + wanted if isinstance(wanted, timedelta) else wanted
-    return abs(job.run_after - at) < MARGIN and not (isinstance(wanted, timedelta) and times.get("run_in"))
+    timestamp = job.enqueued_at + expected if isinstance(expected, timedelta) else expected
+    return abs(job.run_after - timestamp) < RUN_AFTER_TOLERANCE and not (isinstance(expected, timedelta) and times.get("run_in"))
 
 
-def _wanted(task: Task, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
-    more = "".join(f", {name}={value!r}" for name, value in _given(task).items())
-    what = call(task.module_path, args, kwargs) if args or kwargs else task.module_path
-    return f"{what}{more}"
+def _format_expected_job(task: Task, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+    overrides = "".join(f", {name}={value!r}" for name, value in _get_option_overrides(task).items())
+    call_text = format_call(task.module_path, args, kwargs) if args or kwargs else task.module_path
+    return f"{call_text}{overrides}"
 
 
-def _there(task: Task, using: str | None) -> str:
+def _describe_existing_jobs(task: Task, using: str | None) -> str:
     """Return what there is instead, jobs of the same task first."""
     using = queue_database(using)
     jobs = sorted(
         Job.objects.using(using).order_by("pk")[:1000], key=lambda job: job.task != task.module_path
     )
     if jobs:
-        return f"There are:\n{_lines(jobs)}"
-    return f"There are no jobs. {unrun_callbacks(using)}".rstrip()
+        return f"There are:\n{_format_jobs(jobs)}"
+    return f"There are no jobs. {get_on_commit_warning(using)}".rstrip()
 
 
-def _lines(jobs: Iterable[Job]) -> str:
-    shown = list(jobs)
+def _format_jobs(jobs: Iterable[Job]) -> str:
+    job_list = list(jobs)
     lines = []
-    for job in shown[:MOST_SHOWN]:
+    for job in job_list[:MAX_JOBS_SHOWN]:
         args, kwargs = get_payload_arguments(job.payload)
         line = (
-            f"  {job.state:<9} {call(job.task, args, kwargs)}, queue {job.queue!r}, priority {job.priority}"
+            f"  {job.state:<9} {format_call(job.task, args, kwargs)}, queue {job.queue!r}, priority {job.priority}"
         )
         if job.state == State.SCHEDULED:
-            line += f", at {_shown(job.run_after)}"
-        lines.append(line + _more(job))
-    more = len(shown) - MOST_SHOWN
-    return "\n".join([*lines, *([f"  and {more} more"] if more > 0 else [])])
+            line += f", at {_format_datetime(job.run_after)}"
+        lines.append(line + _format_optional_fields(job))
+    omitted = len(job_list) - MAX_JOBS_SHOWN
+    return "\n".join([*lines, *([f"  and {omitted} more"] if omitted > 0 else [])])
 
 
-def _more(job: Job) -> str:
+def _format_optional_fields(job: Job) -> str:
     """Return what only some jobs have."""
-    more = {"unique key": job.unique_key, "limit": job.limit_key, "headers": job.headers}
-    text = "".join(f", {name} {value!r}" for name, value in more.items() if value is not None)
-    return text if job.expires_at is None else f"{text}, expires at {_shown(job.expires_at)}"
+    fields = {"unique key": job.unique_key, "limit": job.limit_key, "headers": job.headers}
+    text = "".join(f", {name} {value!r}" for name, value in fields.items() if value is not None)
+    return text if job.expires_at is None else f"{text}, expires at {_format_datetime(job.expires_at)}"
 
 
-def _shown(at: datetime) -> str:
-    return f"{at:%Y-%m-%d %H:%M:%S %Z}"
+def _format_datetime(timestamp: datetime) -> str:
+    return f"{timestamp:%Y-%m-%d %H:%M:%S %Z}"

@@ -49,32 +49,32 @@ class ImmediateBackend(PgQueueBackend):
         PgQueueBackend does.
         """
         from ..jobs.results import standing  # imports models
-        from .memory import line  # imports models
+        from .memory import collect_and_run_jobs  # imports models
 
-        with line():
+        with collect_and_run_jobs():
             result = super().enqueue(task, args, kwargs)
-        now = self.get_result(result.id)
-        return standing(now) if getattr(result, "existing", False) else now
+        latest = self.get_result(result.id)
+        return standing(latest) if getattr(result, "existing", False) else latest
 
     def enqueue_many(self, task: Task, calls: Iterable[Any]) -> Sequence[TaskResult]:
         """Run a job for each call, once all of them are known to be valid; return the results in order."""
-        from .memory import line  # imports models
+        from .memory import collect_and_run_jobs  # imports models
 
-        with line():
+        with collect_and_run_jobs():
             return super().enqueue_many(task, calls)
 
     def enqueue_workflow(self, workflow: Workflow) -> WorkflowResults:
         """Run the jobs of a flow in order, once all of them are known to be valid: see `Workflow.enqueue`."""
-        from .memory import line  # imports models
+        from .memory import collect_and_run_jobs  # imports models
 
-        with line():
+        with collect_and_run_jobs():
             return super().enqueue_workflow(workflow)
 
     def _insert(self, request: Request) -> Enqueued:
-        from .memory import line  # imports models
+        from .memory import collect_and_run_jobs  # imports models
 
-        with line() as mine:
-            return mine.insert(request, options=self._options, using=self.database)
+        with collect_and_run_jobs() as queue:
+            return queue.insert(request, options=self._options, using=self.database)
 
     def _insert_many(self, request: Request, payloads: Iterable[str]) -> Sequence[int]:
         return array("q", [self._insert(request._replace(payload=payload)).job_id for payload in [*payloads]])
@@ -92,18 +92,18 @@ class ImmediateBackend(PgQueueBackend):
         )
         from .memory import (
             JOBS,  # imports models
-            Needs,
+            MemoryPrerequisites,
         )
 
         check_links(stages)
-        many = self._insert_each(request for link in stages for request in link.requests)
-        for joint in joints(stages):
-            needed = [job for place in joint.needs if (job := JOBS.get(many.ids[place]))]
-            needs = Needs(needed, joint.allow_failure, joint.has_results)
-            for place in joint.places:
-                if not many.existing[place] and (job := JOBS.get(many.ids[place])):
-                    job.needs = needs
-        return many
+        inserted = self._insert_each(request for stage in stages for request in stage.requests)
+        for dependencies in joints(stages):
+            prerequisite_jobs = [job for index in dependencies.needs if (job := JOBS.get(inserted.ids[index]))]
+            prerequisites = MemoryPrerequisites(prerequisite_jobs, dependencies.allow_failure, dependencies.has_results)
+            for index in dependencies.places:
+                if not inserted.existing[index] and (job := JOBS.get(inserted.ids[index])):
+                    job.prerequisites = prerequisites
+        return inserted
 
     def _find_job(self, job_id: int) -> tuple[Any, ...] | None:
         from .memory import (

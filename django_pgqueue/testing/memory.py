@@ -38,23 +38,23 @@ from ..log import log_extra, logger
 from ..operations.base import GONE, OperationResult, changed, wrong_state
 from ..serialization import ErrorText
 from ..worker.executor import JobExecutor
-from .transactions import unready_rows
-from .worker import run, tell
+from .transactions import tolerate_constraint_violations
+from .worker import run_claimed_job, report_write_result
 
 # A job that waits for something else, by `Snooze`, would wait for ever: nothing happens between its attempts.
-MOST_GIVEN_BACK = 100
+MAX_POSTPONEMENTS = 100
 
-_here = threading.local()
+_thread_state = threading.local()
 
-WORKER = "immediate"
+WORKER_ID = "immediate"
 
 
-class Line:
+class MemoryQueue:
     """What comes of one `enqueue`: its job, whatever that one enqueues, and so on."""
 
     def __init__(self) -> None:
         self._waiting: deque[MemoryJob] = deque()
-        self._live: list[MemoryJob] = []
+        self._unfinished: list[MemoryJob] = []
         self._uncommitted: list[MemoryJob] = []
         self._running: MemoryJob | None = None
 
@@ -63,102 +63,102 @@ class Line:
 
         A live one with the same unique key stands for it: the running one, or another that waits here.
         """
-        is_inside = self._running is not None and connections[using].in_atomic_block
-        if not is_inside:
-            self._forget_uncommitted()
-        holder = self._holder(request)
-        if holder is not None:
-            if request.replaces and holder.state != State.RUNNING:
-                holder.become(request)
+        in_job_transaction = self._running is not None and connections[using].in_atomic_block
+        if not in_job_transaction:
+            self._discard_uncommitted()
+        duplicate = self._find_duplicate(request)
+        if duplicate is not None:
+            if request.replaces and duplicate.state != State.RUNNING:
+                duplicate.apply_request(request)
             return Enqueued(
-                job_id=holder.job_id, state=holder.state, enqueued_at=holder.enqueued_at, existing=True
+                job_id=duplicate.job_id, state=duplicate.state, enqueued_at=duplicate.enqueued_at, existing=True
             )
         job = JOBS.add(request, options=options, using=using, parent=self._running)
-        self._live.append(job)
-        if is_inside:
+        self._unfinished.append(job)
+        if in_job_transaction:
             self._uncommitted.append(job)
             transaction.on_commit(partial(self._commit, job), using=using)
         else:
-            self._admit(job)
+            self._schedule(job)
         return Enqueued(job_id=job.job_id, state=job.state, enqueued_at=job.enqueued_at)
 
-    def _holder(self, request: Request) -> MemoryJob | None:
+    def _find_duplicate(self, request: Request) -> MemoryJob | None:
         if request.unique_key is None:
             return None
         key = (request.task, request.unique_key)
-        return next((job for job in self._live if (job.task, job.unique_key) == key and job.holds_key), None)
+        return next((job for job in self._unfinished if (job.task, job.unique_key) == key and job.reserves_unique_key), None)
 
     def _commit(self, job: MemoryJob) -> None:
         self._uncommitted.remove(job)
-        self._admit(job)
+        self._schedule(job)
 
-    def _admit(self, job: MemoryJob) -> None:
-        if job.is_too_late:
+    def _schedule(self, job: MemoryJob) -> None:
+        if job.expires_before_due:
             job.cancel()
-            self._live.remove(job)
-        elif job.due_in and job.task in job.forebears:
-            self._leave(job, "it comes of a job of the same task, and would go on for ever")
+            self._unfinished.remove(job)
+        elif job.due_in and job.task in job.ancestor_tasks:
+            self._abandon(job, "it comes of a job of the same task, and would go on for ever")
         else:
             self._waiting.append(job)
 
-    def _leave(self, job: MemoryJob, why: str) -> None:
-        job.is_left = True
-        self._live.remove(job)
+    def _abandon(self, job: MemoryJob, reason: str) -> None:
+        job.is_abandoned = True
+        self._unfinished.remove(job)
         logger.warning(
             "Job %s (%s): left waiting, as %s; a worker runs it when it is due",
-            *(job.job_id, job.task, why),
+            *(job.job_id, job.task, reason),
             extra=log_extra("job_left_waiting", job),
         )
 
-    def _forget_uncommitted(self) -> None:
+    def _discard_uncommitted(self) -> None:
         """Forget the jobs whose block was rolled back."""
         for job in self._uncommitted:
-            self._live.remove(job)
+            self._unfinished.remove(job)
             job.cancel()  # nobody waits for it any more
-            JOBS.forget(job)
+            JOBS.discard(job)
         self._uncommitted.clear()
 
     def run(self) -> None:
         """Run the jobs in turn; one that has attempts left goes to the end of the line."""
         while self._waiting:
             job = self._running = self._waiting.popleft()
-            if job.is_live and (needed := job.needs.unended()):
-                if needed.is_left:
-                    self._leave(job, f"it needs job {needed.pk}, which is left waiting")
+            if job.is_unfinished and (prerequisite := job.prerequisites.first_unfinished()):
+                if prerequisite.is_abandoned:
+                    self._abandon(job, f"it needs job {prerequisite.pk}, which is left waiting")
                 else:
                     self._waiting.append(job)
                 continue
-            if job.is_live:  # else it was cancelled meanwhile
-                if lost := job.needs.lost():
-                    job.give_up(lost)
-                    _tell_doomed(job)
+            if job.is_unfinished:  # else it was cancelled meanwhile
+                if lost := job.prerequisites.first_unsuccessful():
+                    job.cancel_for_prerequisite(lost)
+                    _report_cancelled_dependent(job)
                 else:
-                    self._attempt(job)
-            self._forget_uncommitted()
-            if not job.is_live:
-                self._live.remove(job)
+                    self._run_attempt(job)
+            self._discard_uncommitted()
+            if not job.is_unfinished:
+                self._unfinished.remove(job)
             elif job.state == State.RUNNING:
-                self._leave(job, "it has raised LeaseLost by itself")
-            elif job.given_back >= MOST_GIVEN_BACK:
-                self._leave(job, f"it was put off {MOST_GIVEN_BACK} times")
+                self._abandon(job, "it has raised LeaseLost by itself")
+            elif job.postponements >= MAX_POSTPONEMENTS:
+                self._abandon(job, f"it was put off {MAX_POSTPONEMENTS} times")
             else:
                 self._waiting.append(job)
 
-    def _attempt(self, job: MemoryJob) -> None:
-        execution = JobExecutor(job.options, on_options=lambda holding: None)
-        holding = MemoryHolding(job.claim(), sent_at=math.inf, stopping=threading.Event(), using=job.using)
-        job.trust = holding.trust
-        ending = run(execution, holding)
-        if ending is not None:
-            tell(job.end(ending))
+    def _run_attempt(self, job: MemoryJob) -> None:
+        executor = JobExecutor(job.options, on_options=lambda claimed_job: None)
+        claimed_job = MemoryClaimedJob(job.claim(), sent_at=math.inf, stopping=threading.Event(), using=job.using)
+        job.lease_state = claimed_job.trust
+        outcome = run_claimed_job(executor, claimed_job)
+        if outcome is not None:
+            report_write_result(job.finish_attempt(outcome))
 
     def close(self) -> None:
         """Let go of the jobs that are left after an interrupt."""
-        for job in self._live:
-            job.is_left = True
+        for job in self._unfinished:
+            job.is_abandoned = True
 
 
-def _tell_doomed(job: MemoryJob) -> None:
+def _report_cancelled_dependent(job: MemoryJob) -> None:
     """Log and send `task_finished` for a job that was cancelled because a prerequisite failed."""
     reporting.tell_doomed(Spent(job.pk, job.generation, job.state, job.task, job.queue, job.backend))
     if signals.has_receivers(task_finished):
@@ -168,20 +168,20 @@ def _tell_doomed(job: MemoryJob) -> None:
 
 
 @contextmanager
-def line() -> Iterator[Line]:
+def collect_and_run_jobs() -> Iterator[MemoryQueue]:
     """Give the line that a block's new jobs stand in, and run them at its end; inside a job that one's, after it."""
-    inside: Line | None = getattr(_here, "line", None)
-    if inside is not None:
-        yield inside
+    outer_queue: MemoryQueue | None = getattr(_thread_state, "line", None)
+    if outer_queue is not None:
+        yield outer_queue
         return
-    mine = _here.line = Line()
+    queue = _thread_state.line = MemoryQueue()
     try:
-        yield mine
-        with unready_rows():
-            mine.run()
+        yield queue
+        with tolerate_constraint_violations():
+            queue.run()
     finally:
-        _here.line = None
-        mine.close()
+        _thread_state.line = None
+        queue.close()
 
 
 class MemoryJob:
@@ -199,17 +199,17 @@ class MemoryJob:
         self.finished_at: datetime | None = None
         self.result: Any = None
         self.failures: list[ErrorText] = []
-        self.trust: Trust | None = None  # of its running attempt
-        self.given_back = 0
-        self.is_left = False  # it waits, but will have no turn
-        self.needs = Needs()
+        self.lease_state: Trust | None = None  # of its running attempt
+        self.postponements = 0
+        self.is_abandoned = False  # it waits, but will have no turn
+        self.prerequisites = MemoryPrerequisites()
         self.options = options
         self.using = using
         # The tasks of the jobs that it comes of.
-        self.forebears: frozenset[str] = parent.forebears | {parent.task} if parent else frozenset()
-        self.become(request)
+        self.ancestor_tasks: frozenset[str] = parent.ancestor_tasks | {parent.task} if parent else frozenset()
+        self.apply_request(request)
 
-    def become(self, request: Request) -> None:
+    def apply_request(self, request: Request) -> None:
         """Let the job be what is asked for, whatever it was."""
         self.task = request.task
         self.payload = json.loads(request.payload)
@@ -223,24 +223,24 @@ class MemoryJob:
         self.headers = None if request.headers is None else json.loads(request.headers)
         self.expires_in = request.expires_in
         self.run_after = request.run_after
-        self.due_in = max(_time_until(request), timedelta(0))  # it runs at once all the same
+        self.due_in = max(_time_until_due(request), timedelta(0))  # it runs at once all the same
         self.enqueued_at = timezone.now()
         self.attempts = 0
         self.effects: dict[str, Any] = {}
         self.progress: Any = None
 
     @property
-    def is_live(self) -> bool:
+    def is_unfinished(self) -> bool:
         """Whether the job has not ended."""
         return self.state in UNFINISHED_STATES
 
     @property
-    def holds_key(self) -> bool:
+    def reserves_unique_key(self) -> bool:
         """Whether a duplicate would be this job."""
-        return self.is_live and not (self.unique_until_start and self.started_at)
+        return self.is_unfinished and not (self.unique_until_start and self.started_at)
 
     @property
-    def is_too_late(self) -> bool:
+    def expires_before_due(self) -> bool:
         """Whether it would have expired before its time had come."""
         return self.expires_in is not None and self.expires_in <= self.due_in
 
@@ -252,7 +252,7 @@ class MemoryJob:
         self.state = State.RUNNING
         self.generation += 1
         self.attempts += 1
-        self.worker_ids = [*self.worker_ids, WORKER][-MAX_WORKER_IDS:]
+        self.worker_ids = [*self.worker_ids, WORKER_ID][-MAX_WORKER_IDS:]
         return Lease(
             job_id=self.pk,
             generation=self.generation,
@@ -272,59 +272,59 @@ class MemoryJob:
             expires_in=None,
             has_dependents=None,
             waited=None,
-            worker=WORKER,
+            worker=WORKER_ID,
             duration=self.options.lease,
             fencing=self.options.fencing,
         )
 
     def cancel(self) -> OperationResult:
         """Cancel the job if it waits; ask it to stop if it is running."""
-        if not self.is_live:
+        if not self.is_unfinished:
             return wrong_state(self.state)
-        if self.state == State.RUNNING and self.trust is not None:
-            self.trust.cancel_requested = True
+        if self.state == State.RUNNING and self.lease_state is not None:
+            self.lease_state.cancel_requested = True
         else:
             self.state, self.finished_at = State.CANCELLED, timezone.now()
         return changed(self.state)
 
-    def give_up(self, needed: MemoryJob) -> None:
+    def cancel_for_prerequisite(self, prerequisite: MemoryJob) -> None:
         """Cancel the job, as one that it needs is not done."""
-        how = "has failed" if needed.state == State.FAILED else "was cancelled"
-        message = f"Job {needed.pk} ({needed.task}), which it needs, {how}."
+        status = "has failed" if prerequisite.state == State.FAILED else "was cancelled"
+        message = f"Job {prerequisite.pk} ({prerequisite.task}), which it needs, {status}."
         path = "django_pgqueue.exceptions.PrerequisiteFailed"
         self.failures.append(ErrorText(exception_class=path, message=message, traceback=""))
         self.cancel()
 
-    def end(self, ending: Ending) -> Settled:
+    def finish_attempt(self, outcome: Ending) -> Settled:
         """End the attempt; a job that was asked to stop does not run again."""
-        self.state = ending.state
-        if self.is_live and self.trust is not None and self.trust.cancel_requested:
+        self.state = outcome.state
+        if self.is_unfinished and self.lease_state is not None and self.lease_state.cancel_requested:
             self.state = State.CANCELLED
-        self.attempts -= ending.gives_back
-        self.given_back += ending.gives_back
-        self.result = None if ending.result is None else json.loads(ending.result)
-        self.finished_at = None if self.is_live else (ending.finished_at or timezone.now())
-        if ending.progress is not None:
-            self.progress = column(ending.lease, ending.progress)
-        if ending.error is not None:
-            self.failures.append(ending.error)
-        return Settled(ending, Verdict.ACCEPTED, str(self.state), self.finished_at)
+        self.attempts -= outcome.gives_back
+        self.postponements += outcome.gives_back
+        self.result = None if outcome.result is None else json.loads(outcome.result)
+        self.finished_at = None if self.is_unfinished else (outcome.finished_at or timezone.now())
+        if outcome.progress is not None:
+            self.progress = column(outcome.lease, outcome.progress)
+        if outcome.error is not None:
+            self.failures.append(outcome.error)
+        return Settled(outcome, Verdict.ACCEPTED, str(self.state), self.finished_at)
 
 
-_LONG = timedelta(days=36500)
+_UNLIMITED_LEASE = timedelta(days=36500)
 
 
-def _time_until(request: Request) -> timedelta:
+def _time_until_due(request: Request) -> timedelta:
     if request.run_after is not None:
         return request.run_after - datetime.now(UTC)
     return request.delay or timedelta(0)
 
 
 # Of a long run of tests the newest are kept, for `get_result`.
-MOST_KEPT = 10_000
+MAX_STORED_JOBS = 10_000
 
 
-class MemoryJobs:
+class MemoryJobRegistry:
     """The jobs of this process, on whatever thread they were enqueued."""
 
     def __init__(self) -> None:
@@ -339,14 +339,14 @@ class MemoryJobs:
         job = MemoryJob(next(self._ids), request, options=options, using=using, parent=parent)
         with self._lock:
             self._jobs[job.pk] = job
-            while len(self._jobs) > MOST_KEPT:
+            while len(self._jobs) > MAX_STORED_JOBS:
                 oldest = next(iter(self._jobs.values()))
-                if oldest.is_live and not oldest.is_left:
+                if oldest.is_unfinished and not oldest.is_abandoned:
                     break
                 del self._jobs[oldest.job_id]
         return job
 
-    def forget(self, job: MemoryJob) -> None:
+    def discard(self, job: MemoryJob) -> None:
         """Forget a job whose transaction was rolled back."""
         with self._lock:
             self._jobs.pop(job.pk, None)
@@ -356,29 +356,29 @@ class MemoryJobs:
         return self._jobs.get(job_id)
 
 
-class Needs(NamedTuple):
+class MemoryPrerequisites(NamedTuple):
     """The jobs that another one needs done; with `allow_failure` it is enough that they have ended."""
 
     jobs: Sequence[MemoryJob] = ()
     allow_failure: bool = False
     has_results: bool = True
 
-    def unended(self) -> MemoryJob | None:
+    def first_unfinished(self) -> MemoryJob | None:
         """Return the first that has not ended."""
-        return next((job for job in self.jobs if job.is_live), None)
+        return next((job for job in self.jobs if job.is_unfinished), None)
 
-    def lost(self) -> MemoryJob | None:
+    def first_unsuccessful(self) -> MemoryJob | None:
         """Return the first that has ended in a way that will not do."""
         if self.allow_failure:
             return None
-        return next((job for job in self.jobs if not job.is_live and job.state != State.DONE), None)
+        return next((job for job in self.jobs if not job.is_unfinished and job.state != State.DONE), None)
 
     def results(self) -> list[Any]:
         """Return the results of the jobs, None for one that is not done."""
         return [deepcopy(job.result) for job in self.jobs] if self.has_results else []
 
 
-JOBS = MemoryJobs()
+JOBS = MemoryJobRegistry()
 
 
 class MemoryResult(JobResult[Any]):
@@ -388,21 +388,21 @@ class MemoryResult(JobResult[Any]):
 
     def cancel(self, *, force: bool = False, by: str = "") -> OperationResult:
         """Cancel the job if it still waits for its turn, or ask it to stop if it is the running one."""
-        job = _job(self.id)
+        job = _find_job(self.id)
         return GONE if job is None else job.cancel()
 
     def _watch(self, timeout: timedelta | float | None) -> Watch:
-        return MemoryWatch(parse_id(self.id) or 0, timeout=timeout, using="")
+        return MemoryResultPoller(parse_id(self.id) or 0, timeout=timeout, using="")
 
 
-class MemoryWatch(Watch):
+class MemoryResultPoller(Watch):
     """Sees at the first look whether a job has ended: later ones would show the same."""
 
     def _ask(self) -> tuple[str, str]:
-        job = _job(self._job_id)
+        job = _find_job(self._job_id)
         if job is None:
             raise TaskResultDoesNotExist(str(self._job_id))
-        if job.is_live:
+        if job.is_unfinished:
             raise RuntimeError(
                 f"job {job.job_id} ({job.task}) is {job.state}, and would be so for ever: the ImmediateBackend runs it "
                 "after the job that has enqueued it, or has left it waiting, as the log says."
@@ -410,16 +410,16 @@ class MemoryWatch(Watch):
         return job.state, job.queue
 
 
-def _job(result_id: object) -> MemoryJob | None:
+def _find_job(result_id: object) -> MemoryJob | None:
     return JOBS.get(parse_id(result_id) or 0)
 
 
-class MemoryRows(Rows):
+class MemoryJobStore(Rows):
     """Stands for the tables. The transactions of the blocks are real ones."""
 
     def hold(self, holding: Holding, connection: BaseDatabaseWrapper) -> RowLock | None:
         """Return a lock whose lease never needs renewal, or None if the job is already completed."""
-        return None if holding.run.completed else RowLock(_LONG, get_transaction_id(connection))
+        return None if holding.run.completed else RowLock(_UNLIMITED_LEASE, get_transaction_id(connection))
 
     def end(self, ending: Ending, connection: BaseDatabaseWrapper, transaction_id: int) -> Accepted:
         """Accept the completion, provided that the connection is still in transaction `transaction_id`."""
@@ -437,7 +437,7 @@ class MemoryRows(Rows):
 
     def results(self, holding: Holding) -> list[Any]:
         """Return the results of the jobs that this one needed, in order."""
-        return _get_claimed_job(holding).needs.results()
+        return _get_claimed_job(holding).prerequisites.results()
 
     def effect(self, holding: Holding, key: str) -> tuple[bool, Any, bool]:
         """Return what is kept of an effect."""
@@ -449,14 +449,14 @@ class MemoryRows(Rows):
         _get_claimed_job(holding).effects[key] = result
 
 
-def _get_claimed_job(holding: Holding) -> MemoryJob:
-    job = JOBS.get(holding.lease.job_id)
+def _get_claimed_job(claimed_job: Holding) -> MemoryJob:
+    job = JOBS.get(claimed_job.lease.job_id)
     assert job is not None, "a job that runs is not forgotten"
     return job
 
 
-class MemoryHolding(Holding):
+class MemoryClaimedJob(Holding):
     """The lease of a job in memory."""
 
     __slots__ = ()
-    rows = MemoryRows()
+    rows = MemoryJobStore()

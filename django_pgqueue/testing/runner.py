@@ -22,10 +22,10 @@ from ..db.routing import queue_database
 from ..jobs.lease import Holding
 from ..jobs.outcomes import Settled
 from ..serialization import get_payload_arguments, load_json_lenient, render_exception
-from .clock import Due, Turn, check_queue, goes_on, pauses, time_until, unrun_callbacks
-from .worker import Turns, uncounted
+from .clock import DueJobSelector, DueJob, validate_queue_name, time_until_resume, get_queue_pauses, time_until, get_on_commit_warning
+from .worker import InlineWorker, exclude_from_query_count
 
-TIMEOUT = timedelta(seconds=60)
+DEFAULT_TIMEOUT = timedelta(seconds=60)
 
 
 def run_jobs(
@@ -34,7 +34,7 @@ def run_jobs(
     at: timedelta | datetime | None = None,
     until_idle: bool = False,
     raise_errors: bool = False,
-    timeout: timedelta = TIMEOUT,
+    timeout: timedelta = DEFAULT_TIMEOUT,
     using: str | None = None,
 ) -> Attempts:
     """Run each job that is due once, best priority first, and return what became of them.
@@ -46,23 +46,23 @@ def run_jobs(
 
     Raises TimeoutError if jobs are still due after `timeout`, which interrupts none. In async code await `arun_jobs`.
     """
-    _refuse_event_loop()
-    check_queue(queue)
+    _ensure_no_event_loop()
+    validate_queue_name(queue)
     using = queue_database(using)
     deadline = time.monotonic() + timeout.total_seconds()
-    turns = Turns(using=using)
+    worker = InlineWorker(using=using)
     attempts: list[Attempt] = []
-    with uncounted(using):
-        due = Due(using=using, queue=queue, until=time_until(at, using=using), again=until_idle)
-    with due:
-        for turn in due.turns():
+    with exclude_from_query_count(using):
+        selector = DueJobSelector(using=using, queue=queue, until=time_until(at, using=using), until_idle=until_idle)
+    with selector:
+        for due_job in selector.iter_due_jobs():
             if time.monotonic() > deadline:
-                raise TimeoutError(_still_due(attempts, timeout))
-            if (attempt := _run(turns, due, turn)) is not None:
+                raise TimeoutError(_format_timeout_message(attempts, timeout))
+            if (attempt := _run_due_job(worker, selector, due_job)) is not None:
                 attempts.append(attempt)
                 if raise_errors:
-                    _raise_error(attempt)
-    return Attempts(attempts, why="" if attempts else _why_none(due))
+                    _reraise_task_error(attempt)
+    return Attempts(attempts, why="" if attempts else _explain_no_attempts(selector))
 
 
 async def arun_jobs(
@@ -71,7 +71,7 @@ async def arun_jobs(
     at: timedelta | datetime | None = None,
     until_idle: bool = False,
     raise_errors: bool = False,
-    timeout: timedelta = TIMEOUT,
+    timeout: timedelta = DEFAULT_TIMEOUT,
     using: str | None = None,
 ) -> Attempts:
     """Do as `run_jobs` in an async test, on the thread that holds the test's transaction."""
@@ -80,7 +80,7 @@ async def arun_jobs(
     )
 
 
-def _refuse_event_loop() -> None:
+def _ensure_no_event_loop() -> None:
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -88,57 +88,57 @@ def _refuse_event_loop() -> None:
     raise RuntimeError("run_jobs() in async code: write `await arun_jobs()` there")
 
 
-def _run(turns: Turns, due: Due, turn: Turn) -> Attempt | None:
-    holding = turns.claim(turn.job_id, queues=[turn.queue])
-    if holding is None:  # another job has ended it, say
+def _run_due_job(worker: InlineWorker, selector: DueJobSelector, due_job: DueJob) -> Attempt | None:
+    claimed_job = worker.claim(due_job.job_id, queues=[due_job.queue])
+    if claimed_job is None:  # another job has ended it, say
         return None
-    ending = turns.run(holding)
-    settled = ending and turns.end(ending)
-    attempt = Attempt.of(holding, settled)
+    attempt_outcome = worker.run(claimed_job)
+    write_result = attempt_outcome and worker.save_outcome(attempt_outcome)
+    attempt = Attempt.of(claimed_job, write_result)
     if attempt.outcome == Outcome.RELEASED:
-        due.left_alone.add(turn.job_id)
-    with uncounted(due.using):
-        due.note(turn)
-        if holding.lease.has_dependents and settled is not None and settled.state in FINISHED_STATES:
-            due.follow(turn)
+        selector.released_ids.add(due_job.job_id)
+    with exclude_from_query_count(selector.using):
+        selector.record_attempt(due_job)
+        if claimed_job.lease.has_dependents and write_result is not None and write_result.state in FINISHED_STATES:
+            selector.unblock_dependents(due_job)
     return attempt
 
 
-def _raise_error(attempt: Attempt) -> None:
+def _reraise_task_error(attempt: Attempt) -> None:
     if attempt.error is not None and attempt.outcome in (Outcome.FAILED, Outcome.RETRIED):
         with suppress(Exception):  # A frozen dataclass, for example, rejects notes.
             attempt.error.add_note(f"Raised by job {attempt.job_id}: {attempt}")
         raise attempt.error
 
 
-def _still_due(attempts: list[Attempt], timeout: timedelta) -> str:
-    most = ", ".join(
-        f"{count} of {task}" for task, count in Counter(each.task for each in attempts).most_common(3)
+def _format_timeout_message(attempts: list[Attempt], timeout: timedelta) -> str:
+    top_tasks = ", ".join(
+        f"{count} of {task}" for task, count in Counter(attempt.task for attempt in attempts).most_common(3)
     )
     return (
-        f"jobs are still due after {timeout}; so far there were {len(attempts)} attempts: {most}. For a job that "
+        f"jobs are still due after {timeout}; so far there were {len(attempts)} attempts: {top_tasks}. For a job that "
         "always comes back say until when: run_jobs(until_idle=True, at=timedelta(hours=1))"
     )
 
 
-def _why_none(due: Due) -> str:
+def _explain_no_attempts(selector: DueJobSelector) -> str:
     """Return what waits instead."""
-    with uncounted(due.using):
-        waiting = due.waiting().annotate(left=F("run_after") - Now()).order_by("run_after")
+    with exclude_from_query_count(selector.using):
+        waiting = selector.get_waiting_jobs().annotate(left=F("run_after") - Now()).order_by("run_after")
         rows = list(waiting.filter(awaits_prerequisites=None).values_list("left", "limit_key", "queue"))
-        paused = pauses(using=due.using)
-        for_others = 0 if rows else due.waiting().count()
-    if for_others:
-        return f"{for_others} wait for other jobs, which have not ended"
+        paused = get_queue_pauses(using=selector.using)
+        dependent_count = 0 if rows else selector.get_waiting_jobs().count()
+    if dependent_count:
+        return f"{dependent_count} wait for other jobs, which have not ended"
     if not rows:
-        return f"none is due. {unrun_callbacks(due.using)}".rstrip()
-    held = [row for row in rows if goes_on(row[2], paused)]
-    if len(held) == len(rows):
-        names = ", ".join(sorted({repr(queue) for _, _, queue in held}))
-        return f"{len(held)} wait in paused queues: {names}"
-    left, limit_key, _ = next(row for row in rows if row not in held)
-    if left > timedelta(0) or limit_key is None:
-        return f"{len(rows)} wait, the next one for {left}; run_jobs(at=…) runs it as if that had passed"
+        return f"none is due. {get_on_commit_warning(selector.using)}".rstrip()
+    paused_rows = [row for row in rows if time_until_resume(row[2], paused)]
+    if len(paused_rows) == len(rows):
+        names = ", ".join(sorted({repr(queue) for _, _, queue in paused_rows}))
+        return f"{len(paused_rows)} wait in paused queues: {names}"
+    remaining, limit_key, _ = next(row for row in rows if row not in paused_rows)
+    if remaining > timedelta(0) or limit_key is None:
+        return f"{len(rows)} wait, the next one for {remaining}; run_jobs(at=…) runs it as if that had passed"
     return (
         f"{len(rows)} wait, the next one for room in its limit {limit_key!r}; if a rate holds it back, run_jobs(at=…) "
         "runs it as if that time had passed"
@@ -176,24 +176,24 @@ class Attempt:
     note: str = ""
 
     def __str__(self) -> str:
-        said = f"{self.outcome:<9} {call(self.task, self.args, self.kwargs)}"
+        text = f"{self.outcome:<9} {format_call(self.task, self.args, self.kwargs)}"
         if self.outcome == Outcome.DONE:
-            return said if self.value is None else f"{said} -> {short(self.value)}"
+            return text if self.value is None else f"{text} -> {truncated_repr(self.value)}"
         if self.number > 1:
-            said += f", attempt {self.number}"
+            text += f", attempt {self.number}"
         if self.error is not None and self.outcome != Outcome.SNOOZED:
-            said += f": {type(self.error).__name__}: {render_exception(self.error).message[:MOST_CHARS]}"
-        said += self.note and f": {self.note}"
-        return said if self.delay is None else f"{said}; again in {self.delay}"
+            text += f": {type(self.error).__name__}: {render_exception(self.error).message[:MAX_REPR_LENGTH]}"
+        text += self.note and f": {self.note}"
+        return text if self.delay is None else f"{text}; again in {self.delay}"
 
     @classmethod
-    def of(cls, holding: Holding, settled: Settled | None) -> Attempt:
+    def of(cls, claimed_job: Holding, write_result: Settled | None) -> Attempt:
         """Return what a turn came to; `settled` is None if a write of the job's own was rejected."""
-        lease = holding.lease
+        lease = claimed_job.lease
         args, kwargs = get_payload_arguments(load_json_lenient(lease.payload))
-        ending = settled.ending if settled is not None else None
-        outcome = _outcome(settled)
-        waits = outcome in (Outcome.RETRIED, Outcome.SNOOZED, Outcome.RELEASED)
+        attempt_outcome = write_result.ending if write_result is not None else None
+        outcome = _classify_outcome(write_result)
+        runs_again = outcome in (Outcome.RETRIED, Outcome.SNOOZED, Outcome.RELEASED)
         return cls(
             job_id=lease.job_id,
             task=lease.task,
@@ -201,10 +201,10 @@ class Attempt:
             kwargs=kwargs,
             number=lease.attempt,
             outcome=outcome,
-            value=json.loads(ending.result) if ending is not None and ending.result is not None else None,
-            error=ending.cause if ending is not None else None,
-            delay=(ending.delay or timedelta(0)) if ending is not None and waits else None,
-            note=ending.note if ending is not None and outcome == Outcome.RELEASED else "",
+            value=json.loads(attempt_outcome.result) if attempt_outcome is not None and attempt_outcome.result is not None else None,
+            error=attempt_outcome.cause if attempt_outcome is not None else None,
+            delay=(attempt_outcome.delay or timedelta(0)) if attempt_outcome is not None and runs_again else None,
+            note=attempt_outcome.note if attempt_outcome is not None and outcome == Outcome.RELEASED else "",
         )
 
 
@@ -213,7 +213,7 @@ class Attempts(Sequence[Attempt]):
 
     def __init__(self, attempts: Iterable[Attempt], *, why: str = "") -> None:
         self._attempts = tuple(attempts)
-        self._why = why
+        self._empty_reason = why
 
     def __len__(self) -> int:
         return len(self._attempts)
@@ -233,7 +233,7 @@ class Attempts(Sequence[Attempt]):
 
     def __str__(self) -> str:
         if not self._attempts:
-            return f"no job has run{self._why and f': {self._why}'}"
+            return f"no job has run{self._empty_reason and f': {self._empty_reason}'}"
         counts = Counter(attempt.outcome for attempt in self._attempts)
         head = ", ".join(f"{counts[outcome]} {outcome}" for outcome in Outcome if counts[outcome])
         return "\n  ".join([head, *map(str, self._attempts)])
@@ -273,26 +273,26 @@ class Attempts(Sequence[Attempt]):
         return self.with_outcome(Outcome.REJECTED)
 
 
-def call(task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> str:
+def format_call(task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> str:
     """Return a job as the call that it is."""
-    given = [short(value) for value in args] + [f"{name}={short(value)}" for name, value in kwargs.items()]
-    return f"{task}({', '.join(given)})"
+    arguments = [truncated_repr(value) for value in args] + [f"{name}={truncated_repr(value)}" for name, value in kwargs.items()]
+    return f"{task}({', '.join(arguments)})"
 
 
-MOST_CHARS = 200
+MAX_REPR_LENGTH = 200
 
 
-def short(value: Any) -> str:
+def truncated_repr(value: Any) -> str:
     """Return the value as Python writes it, at most MOST_CHARS characters of it."""
     text = repr(value)
-    return text if len(text) <= MOST_CHARS else f"{text[:MOST_CHARS]}…"
+    return text if len(text) <= MAX_REPR_LENGTH else f"{text[:MAX_REPR_LENGTH]}…"
 
 
-def _outcome(settled: Settled | None) -> Outcome:
-    if settled is None or settled.verdict is None or settled.verdict.is_rejection:
+def _classify_outcome(write_result: Settled | None) -> Outcome:
+    if write_result is None or write_result.verdict is None or write_result.verdict.is_rejection:
         return Outcome.REJECTED
-    if settled.state in (State.DONE, State.FAILED, State.CANCELLED):
-        return Outcome(settled.state)
-    if settled.ending.kind is not None:
+    if write_result.state in (State.DONE, State.FAILED, State.CANCELLED):
+        return Outcome(write_result.state)
+    if write_result.ending.kind is not None:
         return Outcome.RETRIED
-    return Outcome.SNOOZED if settled.ending.event == EventKind.SNOOZED else Outcome.RELEASED
+    return Outcome.SNOOZED if write_result.ending.event == EventKind.SNOOZED else Outcome.RELEASED

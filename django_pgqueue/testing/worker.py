@@ -28,20 +28,20 @@ from ..jobs.outcomes import Ending, Settled
 from ..jobs.reporting import has_line, is_end_heard, tell_end, tell_settled
 from ..worker.executor import JobExecutor
 from ..worker.options import generate_worker_id
-from .transactions import as_in_autocommit, check_rows
+from .transactions import emulate_autocommit, check_deferred_constraints
 
 # What a job's own end may be; any other that is no Exception is for the test: Ctrl-C, pytest.fail(), a time limit.
-_OF_JOBS = (Exception, SystemExit, GeneratorExit, asyncio.CancelledError)
+_TASK_EXCEPTIONS = (Exception, SystemExit, GeneratorExit, asyncio.CancelledError)
 
 
 @contextmanager
-def uncounted(using: str) -> Iterator[None]:
+def exclude_from_query_count(using: str) -> Iterator[None]:
     """Keep the queue's own statements from `assertNumQueries`, which then counts those of the jobs."""
     with patch.object(connections[using], "force_debug_cursor", False):
         yield
 
 
-class Turns:
+class InlineWorker:
     """Stands for a worker that does one thing at a time: `take` is a whole turn, and the other methods its steps.
 
     Each job has the options of its own backend. Nothing renews a lease between the steps.
@@ -51,93 +51,93 @@ class Turns:
         self.id = generate_worker_id("test")
         self.stopping = threading.Event()
         self._using = using
-        options = options_of_all()
-        with uncounted(using):
-            check_rows()
-        self._first = "default" if "default" in options else next(iter(options))
-        self._lease = options[self._first].lease
-        self._executions = {
-            alias: JobExecutor(own, on_options=lambda holding: None) for alias, own in options.items()
+        options = get_options_by_backend()
+        with exclude_from_query_count(using):
+            check_deferred_constraints()
+        self._default_alias = "default" if "default" in options else next(iter(options))
+        self._lease = options[self._default_alias].lease
+        self._executors = {
+            alias: JobExecutor(backend_options, on_options=lambda claimed_job: None) for alias, backend_options in options.items()
         }
 
-    def take(self, job_id: int) -> Settled | None:
+    def process_job(self, job_id: int) -> Settled | None:
         """Claim a job, run it and write its ending; None if it is not ready, or if a write of its own was refused."""
-        holding = self.claim(job_id)
-        if holding is None:
+        claimed_job = self.claim(job_id)
+        if claimed_job is None:
             return None
-        ending = self.run(holding)
-        return None if ending is None else self.end(ending)
+        outcome = self.run(claimed_job)
+        return None if outcome is None else self.save_outcome(outcome)
 
     def claim(self, job_id: int, *, queues: list[str] | None = None) -> Holding | None:
         """Claim the job, or return None if it is not ready. Naming its queue in `queues` saves a query."""
         sent_at = uptime()
-        with uncounted(self._using):
+        with exclude_from_query_count(self._using):
             claimed = claim(
                 only_ids=[job_id], queues=queues, worker=self.id, lease=self._lease, using=self._using
             )
         for lease in claimed:
-            holding = Holding(lease, sent_at=sent_at, stopping=self.stopping, using=self._using)
-            holding.trust = AskingTrust(holding)
-            return holding
+            claimed_job = Holding(lease, sent_at=sent_at, stopping=self.stopping, using=self._using)
+            claimed_job.trust = PollingLeaseState(claimed_job)
+            return claimed_job
         return None
 
-    def run(self, holding: Holding) -> Ending | None:
+    def run(self, claimed_job: Holding) -> Ending | None:
         """Run a claimed job, and return its ending; None if a fenced write of its own was refused."""
-        return run(self._executions.get(holding.lease.backend, self._executions[self._first]), holding)
+        return run_claimed_job(self._executors.get(claimed_job.lease.backend, self._executors[self._default_alias]), claimed_job)
 
-    def end(self, ending: Ending) -> Settled:
+    def save_outcome(self, outcome: Ending) -> Settled:
         """Write an ending, and tell receivers of signals what came of it."""
-        with uncounted(self._using):
-            (settled,) = settle([ending], self._write(ending), using=self._using)
-        tell(settled)
-        return settled
+        with exclude_from_query_count(self._using):
+            (write_result,) = settle([outcome], self._write_outcome(outcome), using=self._using)
+        report_write_result(write_result)
+        return write_result
 
-    def _write(self, ending: Ending) -> Accepted:
+    def _write_outcome(self, outcome: Ending) -> Accepted:
         # Then there is nothing that the database could refuse.
-        is_safe = ending.result is None and ending.progress is None and not ending.leaves_record
+        is_safe = outcome.result is None and outcome.progress is None and not outcome.leaves_record
         try:
             with transaction.atomic(using=self._using, savepoint=not is_safe):
-                return end([ending], using=self._using, wait=True)
+                return end([outcome], using=self._using, wait=True)
         except DatabaseError as error:
             if is_safe or is_outage(error):
                 raise
-            return end_singly([ending], using=self._using)
+            return end_singly([outcome], using=self._using)
 
 
-def run(execution: JobExecutor, holding: Holding) -> Ending | None:
+def run_claimed_job(executor: JobExecutor, claimed_job: Holding) -> Ending | None:
     """Run a job as a worker would, on this thread; return its ending, None if a fenced write of its own was refused.
 
     One that took longer than its timeout ends as a worker would have ended it, though nothing interrupts it.
     """
-    with as_in_autocommit():
-        if execution.is_async(holding):
-            ending = Context().run(async_to_sync(execution.arun), holding)
+    with emulate_autocommit():
+        if executor.is_async(claimed_job):
+            outcome = Context().run(async_to_sync(executor.arun), claimed_job)
         else:
-            ending = execution.run(holding)
-    if ending is None:
+            outcome = executor.run(claimed_job)
+    if outcome is None:
         return None
-    if ending.cause is not None and not issubclass(type(ending.cause), _OF_JOBS):
-        raise ending.cause
-    if holding.is_overdue and not holding.run.completed:
-        ending = execution.build_timeout_outcome(holding)
-    return ending._replace(progress=holding.untold_progress)
+    if outcome.cause is not None and not issubclass(type(outcome.cause), _TASK_EXCEPTIONS):
+        raise outcome.cause
+    if claimed_job.is_overdue and not claimed_job.run.completed:
+        outcome = executor.build_timeout_outcome(claimed_job)
+    return outcome._replace(progress=claimed_job.untold_progress)
 
 
-def tell(settled: Settled) -> None:
+def report_write_result(write_result: Settled) -> None:
     """Write the log's line of an end, and tell receivers of signals."""
-    with as_in_autocommit():
-        if settled.state is not None and has_line(settled):
-            tell_end(settled)
-        if is_end_heard(settled.state):
-            tell_settled(settled)
+    with emulate_autocommit():
+        if write_result.state is not None and has_line(write_result):
+            tell_end(write_result)
+        if is_end_heard(write_result.state):
+            tell_settled(write_result)
 
 
-_ASKED = """
+_CANCEL_REQUESTED_SQL = """
     SELECT FROM django_pgqueue_job WHERE id = %s AND generation = %s AND cancel_requested_at IS NOT NULL
 """
 
 
-class AskingTrust(Trust):
+class PollingLeaseState(Trust):
     """Knows of a cancellation as soon as the job looks, where a worker's is told within a heartbeat.
 
     It does not run out, as that of a worker does not whose heart beats: somebody may stand in a debugger.
@@ -145,9 +145,9 @@ class AskingTrust(Trust):
 
     __slots__ = ("_connection", "_job")
 
-    def __init__(self, holding: Holding) -> None:
-        self._connection = connections[holding.using]
-        self._job = holding.lease.key[:2]
+    def __init__(self, claimed_job: Holding) -> None:
+        self._connection = connections[claimed_job.using]
+        self._job = claimed_job.lease.key[:2]
         super().__init__(math.inf)
 
     @property
@@ -157,14 +157,14 @@ class AskingTrust(Trust):
         if raw is None or raw.closed or raw.info.transaction_status == TransactionStatus.INERROR:
             return False
         # Past Django: the statement is not the job's, and a coroutine may look too.
-        return bool(raw.cursor().execute(_ASKED, self._job).rowcount)
+        return bool(raw.cursor().execute(_CANCEL_REQUESTED_SQL, self._job).rowcount)
 
     @cancel_requested.setter
     def cancel_requested(self, value: bool) -> None:
         """Ignore what a worker would note here."""
 
 
-def options_of_all() -> dict[str, Options]:
+def get_options_by_backend() -> dict[str, Options]:
     """Return the options of the backends that keep their jobs in the queue's tables, by alias.
 
     Raises ImproperlyConfigured if there is none.

@@ -13,7 +13,7 @@ from django_pgqueue.models import Failure, Job, Rejection
 from testproject.shop.models import Order, Receipt, Rendering
 from testproject.shop.tasks import send_receipt
 
-from .mails import delivered, dropped, subject_of
+from .mails import get_delivered_subjects, get_dropped_subjects, get_receipt_subject
 
 DEMO_EMAIL = "demo@example.com"
 SLOW_SECONDS = 2.5
@@ -22,18 +22,18 @@ CUSTOMERS = ["Ada", "Barbara", "Clara", "Dorothy", "Edith", "Frances", "Grace", 
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
+class OrderOutcome:
     """What became of the slow order when its worker was frozen, replaced and thawed."""
 
     attempts: int
-    refused: int
+    rejected: int
     receipts: int
     mails: int
     dropped: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Cast:
+class OrderBatch:
     """One run: its order at the front is the slow one, and `job_ids` go with `orders`."""
 
     orders: list[Order]
@@ -50,34 +50,34 @@ class Cast:
     def slow_job(self) -> Job:
         return Job.objects.get(pk=self.slow_job_id)
 
-    def done(self) -> int:
+    def count_done_jobs(self) -> int:
         return self.jobs().filter(state="done").count()
 
-    def rendering(self, generation: int) -> bool:
+    def has_started_rendering(self, generation: int) -> bool:
         """Return whether the slow receipt's rendering was begun by this generation."""
         return Rendering.objects.filter(job_id=self.slow_job_id, generation=generation).exists()
 
     def rejections(self) -> QuerySet[Rejection]:
         return Rejection.objects.filter(job_id__in=self.job_ids).order_by("pk")
 
-    def refused_completions(self) -> QuerySet[Rejection]:
+    def rejected_completions(self) -> QuerySet[Rejection]:
         return self.rejections().filter(action="complete")
 
     def failures(self) -> QuerySet[Failure]:
         return Failure.objects.filter(job_id__in=self.job_ids).order_by("pk")
 
-    def outcome(self) -> Outcome:
+    def outcome(self) -> OrderOutcome:
         order = self.orders[0]
-        return Outcome(
+        return OrderOutcome(
             attempts=self.slow_job().attempts,
-            refused=self.refused_completions().filter(job_id=self.slow_job_id).count(),
+            rejected=self.rejected_completions().filter(job_id=self.slow_job_id).count(),
             receipts=Receipt.objects.filter(order=order).count(),
-            mails=delivered(self.folder).count(subject_of(order)),
-            dropped=dropped(self.folder).count(subject_of(order)),
+            mails=get_delivered_subjects(self.folder).count(get_receipt_subject(order)),
+            dropped=get_dropped_subjects(self.folder).count(get_receipt_subject(order)),
         )
 
 
-def place(count: int) -> list[Order]:
+def place_orders(count: int) -> list[Order]:
     """Place orders; the first is the one whose receipt takes long."""
     run = secrets.token_hex(3)
     with transaction.atomic():
@@ -93,11 +93,11 @@ def place(count: int) -> list[Order]:
         ]
 
 
-def enqueue(orders: list[Order], folder: Path) -> Cast:
+def enqueue_receipts(orders: list[Order], folder: Path) -> OrderBatch:
     """Enqueue the receipts of the orders, all in one transaction."""
     with transaction.atomic():
         job_ids = [_enqueue(order) for order in orders]
-    return Cast(orders=orders, job_ids=job_ids, folder=folder)
+    return OrderBatch(orders=orders, job_ids=job_ids, folder=folder)
 
 
 def _enqueue(order: Order) -> int:

@@ -3,51 +3,51 @@
 from testproject.shop.models import Order
 
 from . import unfenced
-from .cast import Outcome
-from .mails import delivered, dropped, subject_of
-from .screen import Screen
-from .stage import START_UP, UNFENCED, Stage
+from .cast import OrderOutcome
+from .mails import get_delivered_subjects, get_dropped_subjects, get_receipt_subject
+from .screen import DemoConsole
+from .stage import STARTUP_TIMEOUT, UNFENCED, WorkerCluster
 
 
-def tell(order: Order, stage: Stage, screen: Screen) -> Outcome:
+def run_unfenced_scenario(order: Order, cluster: WorkerCluster, screen: DemoConsole) -> OrderOutcome:
     """Freeze the worker in the middle of the order's job, and thaw it when the other one has done the job."""
     unfenced.enqueue(order)
-    screen.say(f"two workers have one receipt to send: to {order.customer}")
-    stage.wait(lambda: _at_work(stage), "a worker prepares the receipt", within=START_UP)
-    (frozen,) = _at_work(stage)
+    screen.print_step(f"two workers have one receipt to send: to {order.customer}")
+    cluster.wait(lambda: _get_busy_workers(cluster), "a worker prepares the receipt", within=STARTUP_TIMEOUT)
+    (frozen,) = _get_busy_workers(cluster)
     (other,) = UNFENCED - {frozen}
-    stage.workers[frozen].freeze()
-    screen.say(f"SIGSTOP: {frozen} is frozen while it prepares the receipt for {order.customer}")
+    cluster.workers[frozen].freeze()
+    screen.print_step(f"SIGSTOP: {frozen} is frozen while it prepares the receipt for {order.customer}")
 
-    stage.start_fenced()
-    stage.wait(
-        lambda: unfenced.progress(order).attempts == 2,
+    cluster.start_fenced()
+    cluster.wait(
+        lambda: unfenced.get_progress(order).attempts == 2,
         "the lease expires, and the job runs again",
-        within=START_UP,
+        within=STARTUP_TIMEOUT,
     )
-    screen.say(f"its lease has expired: {other} runs the job again")
-    stage.wait(lambda: unfenced.progress(order).state == "done", f"{other} finishes the job")
-    screen.say(f"{other} has mailed the receipt, and the job is done")
+    screen.print_step(f"its lease has expired: {other} runs the job again")
+    cluster.wait(lambda: unfenced.get_progress(order).state == "done", f"{other} finishes the job")
+    screen.print_step(f"{other} has mailed the receipt, and the job is done")
 
-    stage.workers[frozen].thaw()
-    screen.say(f"SIGCONT: {frozen} wakes up, mails its receipt, and reports the job done")
-    stage.wait(lambda: unfenced.progress(order).receipts > 1, f"{frozen} writes a second receipt")
-    outcome = _outcome(order, stage)
-    screen.say(f"accepted; receipts for {order.customer}: {outcome.receipts}")
+    cluster.workers[frozen].thaw()
+    screen.print_step(f"SIGCONT: {frozen} wakes up, mails its receipt, and reports the job done")
+    cluster.wait(lambda: unfenced.get_progress(order).receipts > 1, f"{frozen} writes a second receipt")
+    outcome = _get_order_outcome(order, cluster)
+    screen.print_step(f"accepted; receipts for {order.customer}: {outcome.receipts}")
     return outcome
 
 
-def _at_work(stage: Stage) -> set[str]:
+def _get_busy_workers(cluster: WorkerCluster) -> set[str]:
     """Return the workers that have begun a job."""
-    return {name for name in UNFENCED if unfenced.BEGUN in stage.workers[name].output}
+    return {name for name in UNFENCED if unfenced.JOB_STARTED_MESSAGE in cluster.workers[name].output}
 
 
-def _outcome(order: Order, stage: Stage) -> Outcome:
-    job, folder = unfenced.progress(order), stage.folder / "unfenced"
-    return Outcome(
+def _get_order_outcome(order: Order, cluster: WorkerCluster) -> OrderOutcome:
+    job, folder = unfenced.get_progress(order), cluster.folder / "unfenced"
+    return OrderOutcome(
         attempts=job.attempts,
-        refused=job.attempts - job.receipts,  # a receipt commits with a completion, or not at all
+        rejected=job.attempts - job.receipts,  # a receipt commits with a completion, or not at all
         receipts=job.receipts,
-        mails=delivered(folder).count(subject_of(order)),
-        dropped=dropped(folder).count(subject_of(order)),
+        mails=get_delivered_subjects(folder).count(get_receipt_subject(order)),
+        dropped=get_dropped_subjects(folder).count(get_receipt_subject(order)),
     )

@@ -15,49 +15,49 @@ class DemoFailed(Exception):
 
 
 @contextmanager
-def ending_within(limit: timedelta) -> Iterator[None]:
+def time_limit(limit: timedelta) -> Iterator[None]:
     """Raise DemoFailed in the block after `limit`, and SystemExit at SIGTERM or SIGHUP, to tidy up."""
 
-    def too_late(signum: int, frame: FrameType | None) -> None:
+    def on_timeout(signum: int, frame: FrameType | None) -> None:
         raise DemoFailed(f"the whole demo ends within {limit.total_seconds():.0f} s")
 
-    def leave(signum: int, frame: FrameType | None) -> None:
+    def on_terminate(signum: int, frame: FrameType | None) -> None:
         raise SystemExit(128 + signum)
 
-    handlers = {signal.SIGALRM: too_late, signal.SIGTERM: leave, signal.SIGHUP: leave}
-    before = {signum: signal.signal(signum, handler) for signum, handler in handlers.items()}
+    handlers = {signal.SIGALRM: on_timeout, signal.SIGTERM: on_terminate, signal.SIGHUP: on_terminate}
+    previous_handlers = {signum: signal.signal(signum, handler) for signum, handler in handlers.items()}
     signal.setitimer(signal.ITIMER_REAL, limit.total_seconds())
     try:
         yield
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
-        for signum, handler in before.items():
+        for signum, handler in previous_handlers.items():
             signal.signal(signum, handler)
 
 
 @contextmanager
-def undisturbed() -> Iterator[None]:
+def defer_signals() -> Iterator[None]:
     """Heed signals at the end of the block: what they raise would else lose a process that is being started.
 
     They are not blocked, which the process would inherit.
     """
-    late: list[int] = []
-    heeded = (signal.SIGALRM, signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
-    before = {signum: signal.signal(signum, lambda number, frame: late.append(number)) for signum in heeded}
+    pending: list[int] = []
+    deferred = (signal.SIGALRM, signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
+    previous_handlers = {signum: signal.signal(signum, lambda number, frame: pending.append(number)) for signum in deferred}
     try:
         yield
     finally:
-        for signum, handler in before.items():
+        for signum, handler in previous_handlers.items():
             signal.signal(signum, handler)
-        for signum in late:
+        for signum in pending:
             signal.raise_signal(signum)
 
 
 @contextmanager
-def alone() -> Iterator[None]:
+def exclusive_demo_lock() -> Iterator[None]:
     """Refuse to run beside another demo on this database: the workers of each would take the other's jobs."""
-    with closing(connection.copy()) as session:  # It holds the lock, also when the other one is closed.
-        with session.cursor() as cursor:
+    with closing(connection.copy()) as lock_connection:  # It holds the lock, also when the other one is closed.
+        with lock_connection.cursor() as cursor:
             cursor.execute("SELECT pg_try_advisory_lock(hashtext('django_pgqueue demo'))")
             if cursor.fetchone() != (True,):
                 raise CommandError(

@@ -6,18 +6,18 @@ from pathlib import Path
 from testproject.shop.models import Order
 
 
-def subject_of(order: Order) -> str:
+def get_receipt_subject(order: Order) -> str:
     """Return the subject of the mail that brings the order's receipt."""
     return f"Your receipt for order {order.number}"
 
 
-def delivered(folder: Path) -> list[str]:
+def get_delivered_subjects(folder: Path) -> list[str]:
     """Return the subject of each mail: one is in an .eml file, any number in a .log."""
     texts = [path.read_text() for path in (folder / "mails").glob("*.*") if path.suffix in (".eml", ".log")]
     return sorted(re.findall(r"^Subject: (.*)$", "\n".join(texts), re.MULTILINE))
 
 
-def dropped(folder: Path) -> list[str]:
+def get_dropped_subjects(folder: Path) -> list[str]:
     """Return the subject of each mail that the receiver dropped as a duplicate."""
-    notes = (folder / "mails").glob("*.dropped")
-    return sorted(subject for path in notes for subject in path.read_text().splitlines())
+    paths = (folder / "mails").glob("*.dropped")
+    return sorted(subject for path in paths for subject in path.read_text().splitlines())

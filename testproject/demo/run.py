@@ -13,57 +13,57 @@ from django.utils import timezone
 from testproject.shop.models import Order
 
 from . import contrast, unfenced
-from .cast import Cast, enqueue, place, reset_demo_user
-from .facts import verify_contrast
-from .limits import DemoFailed, alone, ending_within
-from .screen import Screen
-from .stage import Stage
-from .story import Story
+from .cast import OrderBatch, enqueue_receipts, place_orders, reset_demo_user
+from .facts import verify_unfenced_scenario
+from .limits import DemoFailed, exclusive_demo_lock, time_limit
+from .screen import DemoConsole
+from .stage import WorkerCluster
+from .story import FencedScenario
 
-LIMIT = timedelta(seconds=50)
+TIME_LIMIT = timedelta(seconds=50)
 
 
 def run(file: IO[str], *, orders: int) -> None:
     """Run the whole demo. Raises DemoFailed, saying what did not hold, and CommandError beside another demo."""
     folder = settings.SHOP_FILES / f"demo-{timezone.now():%Y%m%d-%H%M%S}"
-    with ending_within(LIMIT), alone(), Screen(file) as screen, unfenced.tables(), Stage(folder) as stage:
-        stage.start_unfenced()  # Starting takes seconds: here and later it is done beside something else.
-        screen.say("migrating the database")
+    with time_limit(TIME_LIMIT), exclusive_demo_lock(), DemoConsole(file) as screen, unfenced.create_queue_tables(), WorkerCluster(folder) as cluster:
+        cluster.start_unfenced()  # Starting takes seconds: here and later it is done beside something else.
+        screen.print_step("migrating the database")
         call_command("migrate", verbosity=0, interactive=False)
-        _tell_twice(place(orders), stage, screen)
+        _run_both_scenarios(place_orders(orders), cluster, screen)
 
 
-def _tell_twice(orders: list[Order], stage: Stage, screen: Screen) -> None:
+def _run_both_scenarios(orders: list[Order], cluster: WorkerCluster, screen: DemoConsole) -> None:
     """Tell the story without a fence, then with it, and set both ends side by side."""
-    screen.begin("1. Without a fence: hand-written, with SKIP LOCKED and a lease that expires")
-    without = contrast.tell(orders[0], stage, screen)
+    screen.print_heading("1. Without a fence: hand-written, with SKIP LOCKED and a lease that expires")
+    unfenced_outcome = contrast.run_unfenced_scenario(orders[0], cluster, screen)
 
-    screen.begin("2. With django_pgqueue: claims are numbered, and only the latest ends the job")
-    cast = enqueue(orders, stage.folder)
-    screen.say(f"the receipts of {len(orders)} orders enqueued, in one transaction")
+    screen.print_heading("2. With django_pgqueue: claims are numbered, and only the latest ends the job")
+    batch = enqueue_receipts(orders, cluster.folder)
+    screen.print_step(f"the receipts of {len(orders)} orders enqueued, in one transaction")
     try:
-        facts = [*verify_contrast(without), *Story(cast, stage, screen).tell()]
-        screen.conclude(facts)
-        if broken := [fact for fact, holds in facts if not holds]:
-            raise DemoFailed("; ".join(broken))
+        checks = [*verify_unfenced_scenario(unfenced_outcome), *FencedScenario(batch, cluster, screen).run()]
+        screen.print_checks(checks)
+        if failed := [description for description, passed in checks if not passed]:
+            raise DemoFailed("; ".join(failed))
     except DemoFailed:
-        screen.show(cast)
+        screen.print_job_tables(batch)
         raise
-    screen.compare(orders[0], without, cast.outcome())
-    _tell_where(screen, cast)
+    screen.print_comparison(orders[0], unfenced_outcome, batch.outcome())
+    _print_next_steps(screen, batch)
 
 
-def _tell_where(screen: Screen, cast: Cast) -> None:
-    folder, manage = _short(cast.folder), f"{_short(Path(sys.executable))} manage.py"
+def _print_next_steps(screen: DemoConsole, batch: OrderBatch) -> None:
+    folder, manage = _shorten_path(batch.folder), f"{_shorten_path(Path(sys.executable))} manage.py"
     print_line = screen.console.print
     print_line(f"\nPDFs   {folder}/receipts\nMails  {folder}/mails\nLogs   {folder}/*.log")
-    print_line(f"Why    {manage} pgqueue jobs explain {cast.slow_job_id}")
+    print_line(f"Why    {manage} pgqueue jobs explain {batch.slow_job_id}")
     if settings.DEBUG:
         print_line(f"Admin  {manage} runserver, then http://127.0.0.1:8000/admin/")
         if password := reset_demo_user():
             print_line(f"       user demo, password {password}")
 
 
-def _short(path: Path) -> str:
+def _shorten_path(path: Path) -> str:
     """Return the path as seen from here, if it lies below."""
     return os.path.relpath(path) if path.is_relative_to(Path.cwd()) else str(path)

@@ -12,19 +12,19 @@ from testproject import MANAGE
 from testproject.lab.processes import Process, WorkerProcess
 from testproject.lab.waiting import Unreached, until
 
-from .limits import DemoFailed, undisturbed
+from .limits import DemoFailed, defer_signals
 
 LEASE = timedelta(seconds=3)
-RECOVERY = LEASE + timedelta(seconds=5)
-START_UP = timedelta(seconds=20)
+RECOVERY_TIMEOUT = LEASE + timedelta(seconds=5)
+STARTUP_TIMEOUT = timedelta(seconds=20)
 UNFENCED = {"plain-a", "plain-b"}
 FENCED = ("demo-a", "demo-b")
 # Is told the workers' process ids, and kills them when its input ends before it: the demo was killed itself.
 # Only a worker that was being started at that moment is missed.
-LAST_WILL = 'while read -r worker; do workers="$workers $worker"; done; kill -KILL $workers'
+WATCHDOG_SCRIPT = 'while read -r worker; do workers="$workers $worker"; done; kill -KILL $workers'
 
 
-class Stage:
+class WorkerCluster:
     """Use it as a context manager: leaving ends all workers, frozen or not."""
 
     def __init__(self, folder: Path) -> None:
@@ -32,8 +32,8 @@ class Stage:
         self.workers: dict[str, Process] = {}
 
     def __enter__(self) -> Self:
-        self._will = subprocess.Popen(
-            ["sh", "-c", LAST_WILL],
+        self._watchdog = subprocess.Popen(
+            ["sh", "-c", WATCHDOG_SCRIPT],
             stdin=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             text=True,
@@ -45,40 +45,40 @@ class Stage:
     def __exit__(self, *exc_info: object) -> None:
         for worker in self.workers.values():
             worker.close()
-        with self._will:
-            self._will.kill()
+        with self._watchdog:
+            self._watchdog.kill()
 
     def start_unfenced(self) -> None:
         for name in UNFENCED:
-            self._start(_unfenced, name)
+            self._start(_start_unfenced_worker, name)
 
     def start_fenced(self) -> None:
         for name in FENCED:
-            self._start(_fenced, name)
+            self._start(_start_fenced_worker, name)
 
-    @undisturbed()
+    @defer_signals()
     def _start(self, start: Callable[[str, Path], Process], name: str) -> None:
         self.workers[name] = worker = start(name, self.folder)
-        print(worker.pid, file=self._will.stdin)
+        print(worker.pid, file=self._watchdog.stdin)
 
     def wait(
         self,
-        holds: Callable[[], object],
-        what: str,
+        condition: Callable[[], object],
+        description: str,
         *,
-        within: timedelta = RECOVERY,
-        meanwhile: Callable[[], object] = lambda: None,
+        within: timedelta = RECOVERY_TIMEOUT,
+        on_poll: Callable[[], object] = lambda: None,
     ) -> None:
         """Return once `holds()`. Raises DemoFailed, naming `what`, after `within`, or when a worker has failed."""
 
-        def look_around() -> None:
-            meanwhile()
+        def poll_workers() -> None:
+            on_poll()
             self._check_workers()
 
         try:
-            until(holds, what, within=within, meanwhile=look_around)
-        except Unreached as late:
-            raise DemoFailed(f"within {within.seconds} s: {what}") from late
+            until(condition, description, within=within, meanwhile=poll_workers)
+        except Unreached as error:
+            raise DemoFailed(f"within {within.seconds} s: {description}") from error
 
     def _check_workers(self) -> None:
         for name, worker in self.workers.items():
@@ -87,13 +87,13 @@ class Stage:
                 raise DemoFailed(f"worker {name} keeps running; it ended with {worker.returncode}: {last}")
 
 
-def _unfenced(name: str, folder: Path) -> Process:
+def _start_unfenced_worker(name: str, folder: Path) -> Process:
     command = [sys.executable, str(MANAGE), "unfenced_worker", f"--lease={LEASE.seconds}"]
     env = {**os.environ, "SHOP_FILES": str(folder / "unfenced")}
     return Process(name, command, log=folder / f"{name}.log", env=env)
 
 
-def _fenced(name: str, folder: Path) -> WorkerProcess:
+def _start_fenced_worker(name: str, folder: Path) -> WorkerProcess:
     flags = f"--queue-name receipts --concurrency 1 --lease {LEASE.seconds} --worker-id {name}"
     env = {**os.environ, "SHOP_FILES": str(folder)}
     return WorkerProcess(*flags.split(), log=folder / f"{name}.log", env=env, name=name, manage=MANAGE)

@@ -43,7 +43,7 @@ PROGRESS = """
 SELECT state, attempts, (SELECT count(*) FROM unfenced_receipt WHERE order_id = job.order_id)
 FROM unfenced_job job WHERE order_id = %s
 """
-BEGUN = "preparing a receipt"
+JOB_STARTED_MESSAGE = "preparing a receipt"
 
 
 class Progress(NamedTuple):
@@ -55,7 +55,7 @@ class Progress(NamedTuple):
 
 
 @contextmanager
-def tables() -> Iterator[None]:
+def create_queue_tables() -> Iterator[None]:
     """Have the queue's two tables for the length of the block, and nothing of them after it."""
     try:
         _query(DROP)  # A demo that was killed has left them.
@@ -70,18 +70,18 @@ def enqueue(order: Order) -> None:
     _query(ENQUEUE, order.pk)
 
 
-def progress(order: Order) -> Progress:
+def get_progress(order: Order) -> Progress:
     return Progress(*_query(PROGRESS, order.pk)[0])
 
 
-def work(lease: timedelta, say: Callable[[str], object]) -> None:
+def run_worker(lease: timedelta, log: Callable[[str], object]) -> None:
     """Run jobs until killed, or until whoever started this is gone."""
     parent = os.getppid()
     while os.getppid() == parent:
         claimed = _query(CLAIM, lease)
         for job_id, order_id in claimed:
             order = Order.objects.get(pk=order_id)
-            say(BEGUN)
+            log(JOB_STARTED_MESSAGE)
             _send_receipt(job_id, order)
         if not claimed:
             threading.Event().wait(0.1)

@@ -28,5 +28,5 @@ class OutboxBackend(EmailBackend):
     def _deliver(self, message: EmailMessage, key: str) -> None:
         outbox = Path(self.file_path)
         if not write_once(outbox / f"{key}.eml", message.message().as_bytes()):
-            with (outbox / f"{key}.dropped").open("a") as notes:
-                notes.write(f"{message.subject}\n")
+            with (outbox / f"{key}.dropped").open("a") as log_file:
+                log_file.write(f"{message.subject}\n")

@@ -19,7 +19,7 @@ def throwaway_server(*, tcp: bool = False) -> Iterator[Server]:
     Not below pytest's own folder: every start of another pytest closes that to other users, the server's among them.
     """
     folder = make_shared_directory(get_server_user())
-    server = embedded.server_in(folder / "data")
+    server = embedded.get_server(folder / "data")
     if tcp:
         with socket.create_server(("127.0.0.1", 0)) as free:
             server.tcp = free.getsockname()[1]

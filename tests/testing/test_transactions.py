@@ -12,7 +12,7 @@ from django.test import TestCase
 from django_pgqueue.db.connections import apart
 from django_pgqueue.models import Failure
 from django_pgqueue.testing import run_jobs
-from django_pgqueue.testing.transactions import as_in_autocommit
+from django_pgqueue.testing.transactions import emulate_autocommit
 from testproject.shop.models import Order
 from tests.support.tools import new_job
 
@@ -36,7 +36,7 @@ class InATestCase(TestCase):
 
     def test_the_block_is_in_no_transaction_and_the_test_is_in_its_own_again(self) -> None:
         before = vars(connection).copy()
-        with as_in_autocommit():
+        with emulate_autocommit():
             assert connection.get_autocommit() and not connection.in_atomic_block
             assert not connections["other"].in_atomic_block
             with transaction.atomic(durable=True):
@@ -57,7 +57,7 @@ class InATestCase(TestCase):
     def test_callbacks_run_at_the_outermost_commit_and_never_after_a_rollback(self) -> None:
         said: list[str] = []
         transaction.on_commit(lambda: said.append("the test's own"))
-        with as_in_autocommit():
+        with emulate_autocommit():
             transaction.on_commit(lambda: said.append("at once"))
             with transaction.atomic():
                 transaction.on_commit(lambda: said.append(f"in autocommit: {connection.get_autocommit()}"))
@@ -72,7 +72,7 @@ class InATestCase(TestCase):
 
     def test_an_error_leaves_the_next_statement_alone(self) -> None:
         job = new_job()
-        with as_in_autocommit():
+        with emulate_autocommit():
             with pytest.raises(DatabaseError), connection.cursor() as cursor:
                 cursor.execute("SELECT 1 / 0")
             with pytest.raises(IntegrityError):
@@ -93,14 +93,14 @@ class InATestCase(TestCase):
     def test_constraints_are_checked_when_they_are_in_production(self) -> None:
         with connection.cursor() as cursor:
             cursor.execute("CREATE TABLE seat (number int, UNIQUE (number) DEFERRABLE INITIALLY IMMEDIATE)")
-            with as_in_autocommit():
+            with emulate_autocommit():
                 cursor.execute("INSERT INTO seat VALUES (1)")
                 with pytest.raises(IntegrityError), transaction.atomic():
                     cursor.execute("INSERT INTO seat VALUES (1)")
                     pytest.fail("it waited for the commit")
 
     def test_a_transaction_by_hand_and_what_is_left_open(self) -> None:
-        with as_in_autocommit():
+        with emulate_autocommit():
             transaction.set_autocommit(False)
             place("rolled back")
             transaction.rollback()
@@ -108,13 +108,13 @@ class InATestCase(TestCase):
             transaction.commit()
             place("left open")
         assert orders() == ["before", "committed"]
-        with as_in_autocommit():
+        with emulate_autocommit():
             transaction.atomic().__enter__()
             place("left open")
         assert orders() == ["before", "committed"]
 
     def test_a_closed_connection_is_opened_again_and_sees_the_same_rows(self) -> None:
-        with as_in_autocommit():
+        with emulate_autocommit():
             connection.close()
             place("after")
             connections.close_all()
@@ -127,7 +127,7 @@ class InATestCase(TestCase):
 
     def test_what_is_written_apart_holds_whatever_becomes_of_the_block(self) -> None:
         for name, ending in {"kept": None, "undone": ZeroDivisionError()}.items():
-            with as_in_autocommit(), suppress(ZeroDivisionError), transaction.atomic():
+            with emulate_autocommit(), suppress(ZeroDivisionError), transaction.atomic():
                 place(name)
                 with apart("default"), apart("default"):
                     assert name in orders()
@@ -144,7 +144,7 @@ class InATestCase(TestCase):
             run_jobs()
 
     def test_rows_are_read_in_parts_outside_of_a_block(self) -> None:
-        with as_in_autocommit():
+        with emulate_autocommit():
             assert [order.number for order in Order.objects.iterator(chunk_size=1)] == ["before"]
 
 
@@ -157,7 +157,7 @@ def test_a_connection_in_no_transaction_is_the_next_ones_as_new() -> None:
     ]
     mine = connections["default"]
     for number, leave in enumerate(leavings):
-        with as_in_autocommit():
+        with emulate_autocommit():
             place(str(number))
             leave()
         assert (

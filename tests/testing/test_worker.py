@@ -10,7 +10,7 @@ from django.test import TestCase
 from django_pgqueue import consumer
 from django_pgqueue.constants import State, Verdict
 from django_pgqueue.models import Job, Rejection
-from django_pgqueue.testing.worker import Turns
+from django_pgqueue.testing.worker import InlineWorker
 from tests.testing import tasks
 from tests.testing.test_transactions import orders
 
@@ -25,16 +25,16 @@ class InATestCase(TestCase):
     """Claimed, run and ended by hand."""
 
     def setUp(self) -> None:
-        self.turns = Turns(using="default")
+        self.turns = InlineWorker(using="default")
 
     def test_a_job_ends_as_by_a_worker(self) -> None:
         for task in (tasks.order, tasks.order_async, tasks.in_one, tasks.by_itself):
             job = int(task.enqueue(task.name).id)
-            settled = self.turns.take(job)
+            settled = self.turns.process_job(job)
             assert settled is not None
             assert (settled.verdict, settled.state) == (Verdict.ACCEPTED, State.DONE)
             assert Job.objects.get(pk=job).worker_ids == [self.turns.id]
-            assert self.turns.take(job) is None  # it is not ready any more
+            assert self.turns.process_job(job) is None  # it is not ready any more
         assert orders() == ["order", "order_async", "in_one", "by_itself-1 kept", "by_itself-1 done"]
         assert tasks.said == ["order"]
 
@@ -46,10 +46,10 @@ class InATestCase(TestCase):
         assert consumer.release(holding.lease) == Verdict.ACCEPTED
         assert self.turns.run(holding) is None
         assert (orders(), Rejection.objects.get().verdict) == ([], Verdict.NOT_RUNNING)
-        assert self.turns.take(job) is not None
+        assert self.turns.process_job(job) is not None
         assert orders() == ["late"]
 
     def test_what_is_no_end_of_a_job_comes_out(self) -> None:
         job = int(tasks.interrupt.enqueue().id)
         with pytest.raises(KeyboardInterrupt):
-            self.turns.take(job)
+            self.turns.process_job(job)

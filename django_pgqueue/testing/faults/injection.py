@@ -25,16 +25,16 @@ from ...compat import Task
 from ...jobs.context import JobContext, save, saved
 from ...jobs.fence import Block, completing, fenced, is_read
 from ...jobs.lease import Holding
-from ..worker import Turns
+from ..worker import InlineWorker
 
-_BLOCK = "pgqueue_block"  # the savepoint that stands for a transaction, as `nested` names it
-_CONTROL = ("SAVEPOINT", "RELEASE", "ROLLBACK")
+_TRANSACTION_SAVEPOINT = "pgqueue_block"  # the savepoint that stands for a transaction, as `nested` names it
+_SAVEPOINT_COMMANDS = ("SAVEPOINT", "RELEASE", "ROLLBACK")
 _COMMIT = "the commit"
-_SHOWN = 90
+_MAX_SQL_LENGTH = 90
 # Of the runs that are under way, by their holdings: at most two.
-_watches: dict[int, Watch] = {}
+_active_injectors: dict[int, FaultInjector] = {}
 
-_LIBRARIES = (
+_LIBRARY_PATHS = (
     "<",  # code without a file
     str(Path(conf.__file__).parent),
     *{sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")},
@@ -42,14 +42,14 @@ _LIBRARIES = (
 
 _PACKAGE = Path(conf.__file__).parent
 # These call the task, and are called by none.
-_AROUND = (str(_PACKAGE / "testing"), str(_PACKAGE / "worker"))
+_RUNNER_PATHS = (str(_PACKAGE / "testing"), str(_PACKAGE / "worker"))
 
 
-class Crash(BaseException):
+class SimulatedCrash(BaseException):
     """Stands for the sudden end of a worker's process: no `except Exception` of the task may outlive it."""
 
 
-class Watch:
+class FaultInjector:
     """Watches one run on its connection, and calls `meet` at each point, which may raise Crash.
 
     `meet` returns whether another run has used the session meanwhile. `afterwards`: there are points also after what
@@ -57,152 +57,152 @@ class Watch:
     """
 
     def __init__(
-        self, task: Task, holding: Holding, meet: Callable[[InjectionPoint], bool], *, afterwards: bool
+        self, task: Task, claimed_job: Holding, on_point: Callable[[InjectionPoint], bool], *, inject_after_writes: bool
     ) -> None:
         self._task = task
-        self._afterwards = afterwards
-        self._holding = holding
-        self._meet = meet
-        self._connection: Any = connections[holding.using]
+        self._inject_after_writes = inject_after_writes
+        self._claimed_job = claimed_job
+        self._on_point = on_point
+        self._connection: Any = connections[claimed_job.using]
         self._has_written = False
-        self._held_in: object = None  # the outermost block in which something was locked or changed
+        self._locking_block: object = None  # the outermost block in which something was locked or changed
         self._is_committing = False
         self._session_locks = 0  # advisory ones, which outlast a transaction
         self.has_crashed = False
 
     @contextmanager
-    def watching(self) -> Iterator[None]:
+    def intercept_queries(self) -> Iterator[None]:
         """Watch what runs in the block."""
         commit = self._connection.commit
 
-        def watched_commit() -> None:
-            self._refuse_after_crash()
-            if self._held_in is None:
+        def intercepted_commit() -> None:
+            self._raise_if_crashed()
+            if self._locking_block is None:
                 commit()
                 return
             self._is_committing = True  # Django has left the block by now
-            self._at("before", _COMMIT, can_crash=True)
-            self._is_committing, self._held_in = False, None
+            self._visit_injection_point("before", _COMMIT, can_crash=True)
+            self._is_committing, self._locking_block = False, None
             commit()
-            self._has_done(_COMMIT)
+            self._after_write(_COMMIT)
 
         with ExitStack() as stack:
-            stack.enter_context(patch.object(self._connection, "commit", watched_commit))
+            stack.enter_context(patch.object(self._connection, "commit", intercepted_commit))
             stack.enter_context(self._connection.execute_wrapper(self._execute))
             for alias in connections:
-                if alias != self._holding.using:
-                    stack.enter_context(connections[alias].execute_wrapper(_refuse_elsewhere))
-            _watches[id(self._holding)] = self
-            stack.callback(_watches.pop, id(self._holding))
+                if alias != self._claimed_job.using:
+                    stack.enter_context(connections[alias].execute_wrapper(_forbid_other_database_writes))
+            _active_injectors[id(self._claimed_job)] = self
+            stack.callback(_active_injectors.pop, id(self._claimed_job))
             yield
 
-    def check(self) -> None:
+    def before_lease_check(self) -> None:
         """Meet the point before the task asks for its lease."""
-        self._refuse_after_crash()
-        if self._at("before", "context.check()", can_crash=not self._is_in_block):
-            self._holding.trust.lost = True  # as the heartbeat says sooner or later
+        self._raise_if_crashed()
+        if self._visit_injection_point("before", "context.check()", can_crash=not self._in_transaction):
+            self._claimed_job.trust.lost = True  # as the heartbeat says sooner or later
 
-    def end(self) -> None:
+    def before_outcome_saved(self) -> None:
         """Meet the last point: the task is through, and nothing says so yet."""
-        if not self._holding.run.completed:
-            last = last_line(self._task)
-            self._meet(
+        if not self._claimed_job.run.completed:
+            last = get_last_line_location(self._task)
+            self._on_point(
                 InjectionPoint(
                     location=last, when="before the job's record", can_reclaim=True, can_crash=True
                 )
             )
 
     @property
-    def _is_in_block(self) -> bool:
+    def _in_transaction(self) -> bool:
         return bool(self._connection.in_atomic_block) or self._is_committing
 
     @property
-    def _holds(self) -> bool:
+    def _holds_locks(self) -> bool:
         blocks = self._connection.atomic_blocks
-        is_held = bool(blocks) and blocks[0] is self._held_in
+        is_held = bool(blocks) and blocks[0] is self._locking_block
         return is_held or self._is_committing or self._session_locks > 0
 
-    def _refuse_after_crash(self) -> None:
+    def _raise_if_crashed(self) -> None:
         if self.has_crashed:
-            raise Crash
+            raise SimulatedCrash
 
     def _execute(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
-        self._refuse_after_crash()
-        text = _text(sql)
-        if text.startswith(_CONTROL):
+        self._raise_if_crashed()
+        text = _sql_to_string(sql)
+        if text.startswith(_SAVEPOINT_COMMANDS):
             return execute(sql, params, many, context)
-        changes = not is_read(text) or "advisory" in text
-        shown = " ".join(text.split())
-        shown = shown if len(shown) <= _SHOWN else f"{shown[:_SHOWN]}…"
-        if changes or self._has_written:  # what is read straight after a write may hang on it
-            self._at("before", shown, can_crash=not self._is_in_block)
-        self._has_written = changes
+        is_write = not is_read(text) or "advisory" in text
+        summary = " ".join(text.split())
+        summary = summary if len(summary) <= _MAX_SQL_LENGTH else f"{summary[:_MAX_SQL_LENGTH]}…"
+        if is_write or self._has_written:  # what is read straight after a write may hang on it
+            self._visit_injection_point("before", summary, can_crash=not self._in_transaction)
+        self._has_written = is_write
         result = execute(sql, params, many, context)
         if "advisory" in text and "xact" not in text:
             self._session_locks += -1 if "unlock" in text else 1
-        if changes and not self._is_in_block:
-            self._has_done(shown)
-        elif changes and context["cursor"].rowcount:
-            self._held_in = self._connection.atomic_blocks[0]
+        if is_write and not self._in_transaction:
+            self._after_write(summary)
+        elif is_write and context["cursor"].rowcount:
+            self._locking_block = self._connection.atomic_blocks[0]
         return result
 
-    def _has_done(self, what: str) -> None:
-        if self._afterwards:
-            self._at("after", what, can_crash=True, may_be_free=False)
+    def _after_write(self, operation: str) -> None:
+        if self._inject_after_writes:
+            self._visit_injection_point("after", operation, can_crash=True, allow_reclaim=False)
 
-    def _at(self, order: str, what: str, *, can_crash: bool, may_be_free: bool = True) -> bool:
-        can_reclaim = may_be_free and not self._holds and not self._holding.run.completed
+    def _visit_injection_point(self, order: str, operation: str, *, can_crash: bool, allow_reclaim: bool = True) -> bool:
+        can_reclaim = allow_reclaim and not self._holds_locks and not self._claimed_job.run.completed
         if not (can_reclaim or can_crash):
             return False
-        location, call = present(self._task)
-        when = f"{order} {what}"
+        location, call = get_task_location(self._task)
+        when = f"{order} {operation}"
         if call is not None:  # the queue's own statements say nothing to those who wrote the task
-            when = call.start if order == "before" and what != _COMMIT else f"{order} the end of {call.name}"
+            when = call.start if order == "before" and operation != _COMMIT else f"{order} the end of {call.name}"
         point = InjectionPoint(location=location, when=when, can_reclaim=can_reclaim, can_crash=can_crash)
         try:
-            others_moved = self._meet(point)
-        except Crash:
-            self._die()
+            competitor_ran = self._on_point(point)
+        except SimulatedCrash:
+            self._simulate_crash()
             raise
-        if others_moved:
-            self._reopen()
-        return others_moved
+        if competitor_ran:
+            self._recreate_savepoints()
+        return competitor_ran
 
-    def _send(self, *statements: str) -> None:
+    def _execute_raw(self, *statements: str) -> None:
         self._connection.connection.cursor().execute("; ".join(statements))
 
-    def _reopen(self) -> None:
+    def _recreate_savepoints(self) -> None:
         """Begin the open transaction anew, which has changed nothing: its end is not to undo what others have done."""
-        if self._is_in_block:
-            names = [_BLOCK, *filter(None, self._connection.savepoint_ids)]
-            self._send(*(f'SAVEPOINT "{name}"' for name in names))
+        if self._in_transaction:
+            names = [_TRANSACTION_SAVEPOINT, *filter(None, self._connection.savepoint_ids)]
+            self._execute_raw(*(f'SAVEPOINT "{name}"' for name in names))
 
-    def _die(self) -> None:
+    def _simulate_crash(self) -> None:
         """Leave the database as the end of a process leaves it; what still runs of the task can change nothing."""
         self.has_crashed = True
-        if self._is_in_block:
-            self._send(f'ROLLBACK TO SAVEPOINT "{_BLOCK}"')
+        if self._in_transaction:
+            self._execute_raw(f'ROLLBACK TO SAVEPOINT "{_TRANSACTION_SAVEPOINT}"')
         self._connection.run_on_commit = []
 
 
 @contextmanager
-def checks_watched() -> Iterator[None]:
+def intercept_lease_checks() -> Iterator[None]:
     """Let the watch of a run know when its task calls `context.check()`."""
     check = JobContext.check
 
-    def watched(context: JobContext) -> None:
-        if watch := _watches.get(id(context.holding)):
-            watch.check()
+    def intercepted_check(context: JobContext) -> None:
+        if injector := _active_injectors.get(id(context.holding)):
+            injector.before_lease_check()
         check(context)
 
-    with patch.object(JobContext, "check", watched):
+    with patch.object(JobContext, "check", intercepted_check):
         yield
 
 
-def _refuse_elsewhere(
+def _forbid_other_database_writes(
     execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]
 ) -> Any:
-    if not (is_read(text := _text(sql)) or text.startswith(_CONTROL)):
+    if not (is_read(text := _sql_to_string(sql)) or text.startswith(_SAVEPOINT_COMMANDS)):
         raise RuntimeError(
             f"the task writes to the database {context['connection'].alias!r}, and what faults do to that cannot be "
             "shown: only the queue's database is set back between the runs. Replace that call in the test."
@@ -210,7 +210,7 @@ def _refuse_elsewhere(
     return execute(sql, params, many, context)
 
 
-def _text(sql: Any) -> str:
+def _sql_to_string(sql: Any) -> str:
     return sql.as_string(None) if isinstance(sql, Composable) else str(sql)
 
 
@@ -235,66 +235,66 @@ class InjectionPoint:
         return f"{self.location}, {self.when}"
 
 
-def present(task: Task) -> tuple[str, Call | None]:
+def get_task_location(task: Task) -> tuple[str, QueueApiCall | None]:
     """Return file and line of the innermost code that is the project's own, and what that calls of the queue.
 
     The line is the task's first one if none can be seen. That is so for async tasks, whose calls of the database run
     on another thread.
     """
     frame = sys._getframe(1)
-    inside: list[CodeType] = []
-    while frame.f_back is not None and frame.f_code is not Turns.run.__code__:
-        if not frame.f_code.co_filename.startswith(_LIBRARIES):
-            return _line(frame.f_code.co_filename, frame.f_lineno), call_of(inside)
-        inside.append(frame.f_code)
+    stack: list[CodeType] = []
+    while frame.f_back is not None and frame.f_code is not InlineWorker.run.__code__:
+        if not frame.f_code.co_filename.startswith(_LIBRARY_PATHS):
+            return _format_location(frame.f_code.co_filename, frame.f_lineno), find_queue_api_call(stack)
+        stack.append(frame.f_code)
         frame = frame.f_back
-    return _line(task.func.__code__.co_filename, task.func.__code__.co_firstlineno), call_of(inside)
+    return _format_location(task.func.__code__.co_filename, task.func.__code__.co_firstlineno), find_queue_api_call(stack)
 
 
-def last_line(task: Task) -> str:
+def get_last_line_location(task: Task) -> str:
     """Return file and line of the task's end."""
     code = task.func.__code__
-    return _line(code.co_filename, max(line for *_, line in code.co_lines() if line))
+    return _format_location(code.co_filename, max(line for *_, line in code.co_lines() if line))
 
 
-def _line(path: str, number: int) -> str:
+def _format_location(path: str, number: int) -> str:
     return f"{'/'.join(Path(path).parts[-2:])}:{number}"
 
 
-class Call(NamedTuple):
+class QueueApiCall(NamedTuple):
     """A call of the queue: when its first statement comes, and its name."""
 
     start: str
     name: str
 
 
-def _code(function: Any) -> CodeType:
+def _get_code_object(function: Any) -> CodeType:
     code: CodeType = unwrap(function).__code__
     return code
 
 
-_TRANSACTIONAL = Call("when the transactional task begins", "the transactional task")
-_CALLS = {
-    _code(saved): Call("before `context.once()` looks for a saved result", "`context.once()`"),
-    _code(save): Call("when `context.once()` saves the result", "`context.once()`"),
-    _code(completing): Call("when `context.complete()` begins", "`with context.complete()`"),
-    _code(fenced): Call("when `context.fence()` begins", "`with context.fence()`"),
+_TRANSACTIONAL = QueueApiCall("when the transactional task begins", "the transactional task")
+_API_CALLS = {
+    _get_code_object(saved): QueueApiCall("before `context.once()` looks for a saved result", "`context.once()`"),
+    _get_code_object(save): QueueApiCall("when `context.once()` saves the result", "`context.once()`"),
+    _get_code_object(completing): QueueApiCall("when `context.complete()` begins", "`with context.complete()`"),
+    _get_code_object(fenced): QueueApiCall("when `context.fence()` begins", "`with context.fence()`"),
 }
-_BLOCKS = {_code(Block.__enter__), _code(Block.__exit__)}
+_BLOCKS = {_get_code_object(Block.__enter__), _get_code_object(Block.__exit__)}
 
 
-def call_of(inside: Sequence[CodeType]) -> Call | None:
+def find_queue_api_call(stack: Sequence[CodeType]) -> QueueApiCall | None:
     """Return the call that all this code runs for, innermost first; None if the task calls nothing of the queue."""
-    own = [
+    package_frames = [
         code
-        for code in reversed(inside)
-        if code.co_filename.startswith(str(_PACKAGE)) and not code.co_filename.startswith(_AROUND)
+        for code in reversed(stack)
+        if code.co_filename.startswith(str(_PACKAGE)) and not code.co_filename.startswith(_RUNNER_PATHS)
     ]
-    for code in own:
-        if code in _CALLS:
-            is_block = code is not _code(completing) or not _BLOCKS.isdisjoint(own)
-            return _CALLS[code] if is_block else _TRANSACTIONAL
-    if own and not own[0].co_name.startswith("_"):
-        name = f"`{own[0].co_name}()`"
-        return Call(f"before {name}", name)
+    for code in package_frames:
+        if code in _API_CALLS:
+            is_block = code is not _get_code_object(completing) or not _BLOCKS.isdisjoint(package_frames)
+            return _API_CALLS[code] if is_block else _TRANSACTIONAL
+    if package_frames and not package_frames[0].co_name.startswith("_"):
+        name = f"`{package_frames[0].co_name}()`"
+        return QueueApiCall(f"before {name}", name)
     return None

@@ -18,8 +18,8 @@ from django.contrib.auth.hashers import check_password
 
 from testproject import MANAGE
 from testproject.demo.cast import reset_demo_user
-from testproject.demo.limits import ending_within
-from testproject.demo.stage import Stage
+from testproject.demo.limits import time_limit
+from testproject.demo.stage import WorkerCluster
 from testproject.lab.waiting import until
 
 WITHIN_SECONDS = 60
@@ -191,7 +191,7 @@ def test_a_signal_waits_until_the_worker_that_is_being_started_is_known(tmp_path
                 signal.raise_signal(signal.SIGTERM)
 
     monkeypatch.setattr(subprocess, "Popen", Interrupted)
-    with pytest.raises(SystemExit), ending_within(timedelta(minutes=1)), Stage(tmp_path) as stage:
+    with pytest.raises(SystemExit), time_limit(timedelta(minutes=1)), WorkerCluster(tmp_path) as stage:
         stage.start_fenced()
     assert [process.returncode for process in started] == [-signal.SIGKILL] * 2
 

@@ -58,7 +58,7 @@ def folder() -> Iterator[Path]:
     parent = servers.make_shared_directory(servers.get_server_user(), "embedded ")
     yield parent / ".pgdata"
     if (parent / ".pgdata").exists():
-        embedded.server_in(parent / ".pgdata").stop()
+        embedded.get_server(parent / ".pgdata").stop()
     for link in parent.rglob("external"):
         shutil.rmtree(link.readlink(), ignore_errors=True)
     shutil.rmtree(parent)
@@ -89,7 +89,7 @@ def started_at(url: str) -> object:
 
 
 def pid_file(folder: Path) -> Path:
-    return embedded.server_in(folder).data / "postmaster.pid"
+    return embedded.get_server(folder).data / "postmaster.pid"
 
 
 def is_running(folder: Path) -> bool:
@@ -170,7 +170,7 @@ def test_a_given_address_elsewhere_is_used_as_it_is(folder):
 
 
 def test_missing_programs_are_said_with_the_cure(folder, monkeypatch):
-    monkeypatch.setattr(embedded, "_programs", lambda: None)
+    monkeypatch.setattr(embedded, "_find_postgres_bindir", lambda: None)
     with pytest.raises(
         ImproperlyConfigured, match=r"PGQUEUE_DATABASE_URL is not set.* pip install -e '\.\[dev\]'"
     ):
@@ -265,12 +265,12 @@ def test_private_checkout_stays_private_and_keeps_its_data(folder, holder):
 @pytest.mark.parametrize("change", ["removed", "owned by another user"])
 def test_invalid_external_directory_is_replaced(folder, change):
     folder.parent.chmod(0o700)
-    external = embedded.server_in(folder).data.parent
+    external = embedded.get_server(folder).data.parent
     if change == "removed":
         shutil.rmtree(external)
     else:
         shutil.chown(external, servers.get_server_user())
-    replacement = embedded.server_in(folder).data.parent
+    replacement = embedded.get_server(folder).data.parent
     shutil.rmtree(external, ignore_errors=True)
     assert replacement != external
     assert replacement.owner() == "root"
@@ -296,8 +296,8 @@ def test_private_wheel_runs_without_changing_its_permissions(folder, monkeypatch
             monkeypatch.setenv("PGSERVICE", "production")
             server = cleanup.enter_context(servers.embedded(Path(tempfile.mkdtemp()), str(binaries)))
         else:
-            monkeypatch.setattr(embedded, "_programs", lambda: binaries)
-            server = embedded.server_in(folder)
+            monkeypatch.setattr(embedded, "_find_postgres_bindir", lambda: binaries)
+            server = embedded.get_server(folder)
             cleanup.callback(server.close)
             server.start()
         assert started_at(server.url)

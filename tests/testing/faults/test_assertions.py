@@ -180,6 +180,6 @@ class InATransactionTestCase(TransactionTestCase):
 
 
 def test_a_lock_of_the_process_is_named(order: Order, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runs, "PATIENCE_SECONDS", 0.5)
+    monkeypatch.setattr(runs, "STALL_TIMEOUT_SECONDS", 0.5)
     with pytest.raises(RuntimeError, match="a lock in this process that the first one holds"):
         lose_lease(careless.creates_under_a_lock, order.pk)

@@ -162,7 +162,7 @@ def test_receivers_of_signals_are_told() -> None:
 
 
 def test_the_oldest_results_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(memory, "MOST_KEPT", 3)
+    monkeypatch.setattr(memory, "MAX_STORED_JOBS", 3)
     results = run.enqueue_many(range(5))
     assert [result.return_value for result in results] == [0, 1, 2, 3, 4]
     old = results[0]

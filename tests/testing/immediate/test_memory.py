@@ -9,7 +9,7 @@ from django.db import connection, transaction
 
 from django_pgqueue import Backoff, JobContext, LeaseLost, Snooze, task
 from django_pgqueue.compat import TaskResultStatus, task_backends
-from django_pgqueue.testing.memory import MOST_GIVEN_BACK
+from django_pgqueue.testing.memory import MAX_POSTPONEMENTS
 
 RUNS: list[object] = []
 
@@ -79,8 +79,8 @@ def test_what_a_job_enqueues_for_later_runs_after_it() -> None:
 
 def test_a_job_that_only_snoozes_is_left_waiting(caplog: pytest.LogCaptureFixture) -> None:
     result = wait_for_ever.enqueue()
-    assert (result.status, result.attempts) == (TaskResultStatus.READY, MOST_GIVEN_BACK)
-    assert f"put off {MOST_GIVEN_BACK} times" in caplog.text
+    assert (result.status, result.attempts) == (TaskResultStatus.READY, MAX_POSTPONEMENTS)
+    assert f"put off {MAX_POSTPONEMENTS} times" in caplog.text
 
 
 @pytest.mark.django_db

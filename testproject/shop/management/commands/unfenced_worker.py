@@ -3,7 +3,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser
 
-from testproject.demo.unfenced import work
+from testproject.demo.unfenced import run_worker
 
 
 class Command(BaseCommand):
@@ -14,4 +14,4 @@ class Command(BaseCommand):
         parser.add_argument("--lease", type=int, default=30, help="How many seconds it has for a job (30).")
 
     def handle(self, *args: Any, lease: int, **options: Any) -> None:
-        work(timedelta(seconds=lease), self.stdout.write)
+        run_worker(timedelta(seconds=lease), self.stdout.write)
