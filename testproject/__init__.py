@@ -1,4 +1,4 @@
-"""A small shop: the project that the demo and the tests of django_pgqueue run on."""
+"""An example shop project, used by the demo and the test suite."""
 
 from pathlib import Path
 

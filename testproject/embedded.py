@@ -1,7 +1,7 @@
-"""Share one embedded PostgreSQL among all processes of this checkout.
+"""Share one embedded PostgreSQL server among all processes of this checkout.
 
-Each process holds a shared flock while it lives; the kernel drops it even at kill -9, so nothing stale can
-block. The last holder to leave in good order stops the server; whoever comes next starts it.
+Each process takes a shared flock. The kernel releases it even after SIGKILL, so locks never go stale. The
+last process to exit normally stops the server, and the next process that needs it starts it again.
 """
 
 import atexit
@@ -43,7 +43,7 @@ def database_url(folder: Path, configured_url: str = "") -> str:
 
     Args:
         folder: The embedded server's directory.
-        given: The configured URL, if any. A parent process may have exported the embedded server's own URL.
+        configured_url: The configured URL, if any. A parent process may have exported the embedded URL.
 
     Raises:
         ImproperlyConfigured: If the embedded server cannot be started.
@@ -110,12 +110,12 @@ def _find_external_directory(folder: Path) -> Path | None:
 
 @cache
 def _find_postgres_bindir() -> Path | None:
-    """Look once, and only if a server is wanted."""
+    """Return the directory of the PostgreSQL binaries, or None if PostgreSQL is not installed."""
     return programs_here()
 
 
 def _stop_server_if_unused(folder: Path, pid: int) -> None:
-    """Stop the server if no other process holds it; a forked child leaves it alone."""
+    """Stop the server unless another process is using it. Do nothing in a forked child."""
     if os.getpid() != pid or not folder.exists():
         return
     with _start_stop_lock(folder), _lock_files.pop(folder) as lock_file:
@@ -123,7 +123,7 @@ def _stop_server_if_unused(folder: Path, pid: int) -> None:
             fcntl.flock(lock_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             return
-        with suppress(NoServer):  # this process is at its end: whoever comes next looks at what is left
+        with suppress(NoServer):  # The next process to start the server handles any leftover state.
             get_server(folder).stop()
 
 

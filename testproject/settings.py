@@ -1,4 +1,4 @@
-"""Settings of the test project, on the database of PGQUEUE_DATABASE_URL; without it, on an embedded PostgreSQL."""
+"""Test project settings. The database is PGQUEUE_DATABASE_URL, or an embedded PostgreSQL if that is unset."""
 
 import os
 from datetime import timedelta
@@ -21,7 +21,7 @@ DEBUG = env.bool("DEBUG", default=True)
 SECRET_KEY = env("SECRET_KEY", default="only-for-the-test-project")
 ALLOWED_HOSTS = env.list("ALLOWED_HOSTS", default=["localhost", "127.0.0.1", "[::1]", "testserver"])
 
-# Child processes read the address from here, so that all of them use one database.
+# Export the URL so that child processes use the same database.
 os.environ["PGQUEUE_DATABASE_URL"] = embedded.database_url(
     BASE_DIR / ".pgdata", env("PGQUEUE_DATABASE_URL", default="")
 )
@@ -31,7 +31,7 @@ def database(name: str | None = None) -> dict[str, object]:
     """Return the settings of a database on the server of PGQUEUE_DATABASE_URL."""
     config = env.db_url("PGQUEUE_DATABASE_URL")
     options = config.setdefault("OPTIONS", {})
-    # A socket's folder stands in the query of the address; dbshell and others look for it in HOST.
+    # The URL has the socket directory in its query string, but dbshell and other tools expect it in HOST.
     config["HOST"] = options.pop("host", config["HOST"])
     config["PORT"] = options.pop("port", config["PORT"])
     return {**config, "NAME": name or config["NAME"]}

@@ -1,6 +1,6 @@
-"""What a project's own tests need of the queue: jobs run on the test's own connection, and what was enqueued.
+"""Helpers for testing tasks: inspect enqueued jobs, run them without a worker, and check idempotency.
 
-The names below are loaded on first use: the plugin for pytest stands here too, and is loaded before any settings.
+The exports are imported lazily, because pytest loads this package's plugin before Django is configured.
 """
 
 from __future__ import annotations

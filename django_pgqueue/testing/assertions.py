@@ -1,4 +1,4 @@
-"""Helpers with which a project's tests list enqueued jobs and make assertions about them."""
+"""Test helpers that list enqueued jobs and make assertions about them."""
 
 from __future__ import annotations
 
@@ -23,40 +23,81 @@ from .runner import format_call
 from .worker import get_options_by_backend
 
 MAX_JOBS_SHOWN = 20
-# A time that a job was given as a datetime is compared with one from now on, or worked out anew by the test.
+# The test and the code under test compute `run_after` at slightly different moments.
 RUN_AFTER_TOLERANCE = timedelta(seconds=10)
 
 
 def enqueued(
     task: Task | None = None, *, queue: str | None = None, using: str | None = None, **filters: Any
 ) -> list[TaskResult]:
-    """Return the jobs that wait to run, as results in the order of their enqueueing; of `task` only, if one is given.
+    """List the jobs that are waiting to run: ready, scheduled or blocked.
 
-    What `task.using(…)` has set (queue, priority, time, keys, headers) must hold for them too. `filters` are those of a
-    queryset of jobs, such as `priority__gt=0`. Jobs that have run do not wait: `run_jobs()` tells of them.
+    Args:
+        task: Return only jobs of this task. Options changed with `task.using()` must also match.
+        queue: Return only jobs in this queue.
+        using: The database alias. Defaults to the queue's database.
+        **filters: Field lookups on the `Job` model, such as `priority__gt=0`.
+
+    Returns:
+        A result for each job, in the order in which the jobs were enqueued.
+
+    Raises:
+        ImproperlyConfigured: If `TASKS` has no `PgQueueBackend`.
     """
     return [result_of(job) for job in _iter_waiting_jobs(task, queue, using, filters)]
 
 
 def assert_enqueued(task: Task, *args: Any, using: str | None = None, **kwargs: Any) -> TaskResult:
-    """Return the first job that waits to run `task` with these arguments. Raises AssertionError, which shows others.
+    """Assert that a job for `task` with the given arguments is waiting to run.
 
-    Without arguments any will do. They are compared as JSON has them, by name or not; `unittest.mock.ANY` is any value.
-    As in `task.using(queue_name="emails", run_after=timedelta(hours=1))`, what is set there must hold too; of headers,
-    those that are given.
+    Arguments are compared after conversion to JSON types, whether they were passed by position or by keyword.
+    `unittest.mock.ANY` matches any value. If no arguments are given, the job's arguments are not checked.
+
+    Args:
+        task: The expected task. Options changed with `task.using()` must also match, although the job may
+            have additional headers.
+        *args: The expected positional arguments.
+        using: The database alias. Defaults to the queue's database.
+        **kwargs: The expected keyword arguments.
+
+    Returns:
+        The result of the first matching job.
+
+    Raises:
+        AssertionError: If no job matches. The message lists the existing jobs.
+        TypeError: If `task` is not a task.
+        ImproperlyConfigured: If `TASKS` has no `PgQueueBackend`.
+
+    Example::
+
+        assert_enqueued(send_receipt.using(queue_name="emails"), order.pk)
     """
     __tracebackhide__ = True
     for job in _iter_matching_jobs(task, args, kwargs, using):
         return result_of(job)
-    raise AssertionError(f"no job waits to run {_format_expected_job(task, args, kwargs)}\n{_describe_existing_jobs(task, using)}")
+    raise AssertionError(f"No waiting job matches {_format_expected_job(task, args, kwargs)}\n{_describe_existing_jobs(task, using)}")
 
 
 def assert_not_enqueued(task: Task, *args: Any, using: str | None = None, **kwargs: Any) -> None:
-    """Raise AssertionError, which shows them, if jobs wait that `assert_enqueued` would return."""
+    """Assert that no job for `task` with the given arguments is waiting to run.
+
+    Jobs are matched in the same way as in `assert_enqueued()`.
+
+    Args:
+        task: The task to match, including any options changed with `task.using()`.
+        *args: The positional arguments to match.
+        using: The database alias. Defaults to the queue's database.
+        **kwargs: The keyword arguments to match.
+
+    Raises:
+        AssertionError: If any job matches. The message lists the matching jobs.
+        TypeError: If `task` is not a task.
+        ImproperlyConfigured: If `TASKS` has no `PgQueueBackend`.
+    """
     __tracebackhide__ = True
     matches = list(_iter_matching_jobs(task, args, kwargs, using))
     if matches:
-        raise AssertionError(f"{len(matches)} wait to run {_format_expected_job(task, args, kwargs)}\n{_format_jobs(matches)}")
+        raise AssertionError(f"Found {len(matches)} unexpected job(s) matching {_format_expected_job(task, args, kwargs)}\n{_format_jobs(matches)}")
 
 
 def _iter_waiting_jobs(
@@ -74,7 +115,7 @@ def _iter_waiting_jobs(
 
 def _iter_matching_jobs(task: Task, args: tuple[Any, ...], kwargs: dict[str, Any], using: str | None) -> Iterator[Job]:
     if not is_task(task):
-        raise TypeError(f"give the task itself, not {task!r}")
+        raise TypeError(f"Expected a function decorated with @task, got {task!r}.")
     expected = _bind_arguments(
         task, [_normalize_argument(value) for value in args], {name: _normalize_argument(value) for name, value in kwargs.items()}
     )
@@ -88,18 +129,18 @@ def _normalize_argument(value: Any) -> Any:
 
 
 def _bind_arguments(task: Task, args: list[Any], kwargs: dict[str, Any]) -> Any:
-    """Return arguments by name, so that it does not matter how they were given."""
+    """Map arguments to parameter names, so that positional and keyword calls compare equal."""
     call_args = [None, *args] if task.takes_context else args
     try:
         bound = get_signature(task.func).bind(*call_args, **kwargs)
-    except TypeError:  # the task would not take them either
+    except TypeError:  # The arguments do not fit the signature, so compare them as passed.
         return args, kwargs
     bound.apply_defaults()
     return bound.arguments
 
 
 def _get_option_overrides(task: Task | None) -> dict[str, Any]:
-    """Return what `using()` has set: in what the task is not as it was defined."""
+    """Return the options that `task.using()` changed from the task's definition."""
     if task is None:
         return {}
     original_task = find_task_or_none(task.module_path)
@@ -134,7 +175,7 @@ def _matches_overrides(job: Job, task: Any, overrides: dict[str, Any]) -> bool:
 
 
 def _has_unique_key(job: Job, task: PgTask[..., Any]) -> bool:
-    assert task.unique_key is not None, "using() takes no None"
+    assert task.unique_key is not None, "using() cannot set unique_key to None."
     return job.unique_key == build_key(task.unique_key, task, *get_payload_arguments(job.payload))
 
 
@@ -174,13 +215,13 @@ def _format_expected_job(task: Task, args: tuple[Any, ...], kwargs: dict[str, An
 
 
 def _describe_existing_jobs(task: Task, using: str | None) -> str:
-    """Return what there is instead, jobs of the same task first."""
+    """List the existing jobs for an assertion message, starting with the jobs of `task`."""
     using = queue_database(using)
     jobs = sorted(
         Job.objects.using(using).order_by("pk")[:1000], key=lambda job: job.task != task.module_path
     )
     if jobs:
-        return f"There are:\n{_format_jobs(jobs)}"
+        return f"Existing jobs:\n{_format_jobs(jobs)}"
     return f"There are no jobs. {get_on_commit_warning(using)}".rstrip()
 
 
@@ -200,7 +241,7 @@ def _format_jobs(jobs: Iterable[Job]) -> str:
 
 
 def _format_optional_fields(job: Job) -> str:
-    """Return what only some jobs have."""
+    """Format the job's unique key, limit key, headers and expiry time, omitting unset values."""
     fields = {"unique key": job.unique_key, "limit": job.limit_key, "headers": job.headers}
     text = "".join(f", {name} {value!r}" for name, value in fields.items() if value is not None)
     return text if job.expires_at is None else f"{text}, expires at {_format_datetime(job.expires_at)}"

@@ -28,25 +28,46 @@ if TYPE_CHECKING:
 
 
 class ImmediateBackend(PgQueueBackend):
-    """Runs a job in `enqueue` itself, with all its attempts, on the caller's thread and connections.
+    """A task backend for tests that runs each job, including its retries, inside `enqueue()`.
 
-    Takes the OPTIONS of PgQueueBackend, and refuses what that one refuses. Needs no worker, no table and no PostgreSQL.
+    Jobs are kept in memory and run on the caller's thread and database connections, so neither a worker nor
+    PostgreSQL is required. The `OPTIONS` and the validation are the same as for `PgQueueBackend`.
+
+    Args:
+        alias: The backend's key in the `TASKS` setting.
+        params: The backend's entry in the `TASKS` setting.
+
+    Example::
+
+        TASKS = {"default": {"BACKEND": "django_pgqueue.testing.ImmediateBackend"}}
     """
 
     has_workers = False
 
     @cached_property
     def _options(self) -> Options:
-        """The options, without the time for which a worker leaves an unknown task to others: there are none."""
+        """The backend options, with no grace period for unknown tasks, because no other worker could run
+        them.
+        """
         return replace(self.conf, unknown_task_grace=timedelta(0))
 
-    def enqueue(  # type: ignore[override]  # of any task
+    def enqueue(  # type: ignore[override]  # Accepts any task type.
         self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> TaskResult:
-        """Run a job and return its result, as it is after the last attempt. Whatever the task raises is in there.
+        """Run a job immediately. Exceptions from the task are stored in the result instead of being raised.
 
-        Inside a running job it has its turn after that one, and the result is one that waits. Raises as
-        PgQueueBackend does.
+        When called from a running job, the new job runs afterwards, so the returned result is unfinished.
+
+        Args:
+            task: The task to run.
+            args: The task's positional arguments.
+            kwargs: The task's keyword arguments.
+
+        Returns:
+            The job's result after its last attempt.
+
+        Raises:
+            InvalidPayload: If `PgQueueBackend` could not store the arguments.
         """
         from ..jobs.results import standing  # imports models
         from .memory import collect_and_run_jobs  # imports models
@@ -57,14 +78,36 @@ class ImmediateBackend(PgQueueBackend):
         return standing(latest) if getattr(result, "existing", False) else latest
 
     def enqueue_many(self, task: Task, calls: Iterable[Any]) -> Sequence[TaskResult]:
-        """Run a job for each call, once all of them are known to be valid; return the results in order."""
+        """Validate all calls, then run one job for each call.
+
+        Args:
+            task: The task to run.
+            calls: For each job, a tuple of positional arguments, a dict of keyword arguments, or a single
+                argument.
+
+        Returns:
+            The results, in the order of `calls`.
+
+        Raises:
+            InvalidPayload: If `PgQueueBackend` could not store the arguments of a call.
+        """
         from .memory import collect_and_run_jobs  # imports models
 
         with collect_and_run_jobs():
             return super().enqueue_many(task, calls)
 
     def enqueue_workflow(self, workflow: Workflow) -> WorkflowResults:
-        """Run the jobs of a flow in order, once all of them are known to be valid: see `Workflow.enqueue`."""
+        """Validate all jobs of a workflow, then run them in dependency order.
+
+        Args:
+            workflow: The workflow to run.
+
+        Returns:
+            The results of the workflow's jobs, as for `Workflow.enqueue()`.
+
+        Raises:
+            InvalidPayload: If `PgQueueBackend` could not store the arguments of a job.
+        """
         from .memory import collect_and_run_jobs  # imports models
 
         with collect_and_run_jobs():
@@ -115,5 +158,12 @@ class ImmediateBackend(PgQueueBackend):
         return None if job is None else (job, job.failures, MemoryResult)
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
-        """Return the problems of the settings, but for those of tables and their database."""
+        """Run the system checks for the backend's settings, skipping the database checks.
+
+        Args:
+            **kwargs: Options from Django's check framework, which are ignored.
+
+        Returns:
+            The errors and warnings found.
+        """
         return check_settings(self.alias)

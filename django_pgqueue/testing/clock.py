@@ -30,15 +30,15 @@ from .worker import exclude_from_query_count
 
 NOW = timedelta(0)
 
-# By queue, in how long it goes on: never, if nobody has said when.
+# Maps each paused queue to the time until it resumes, or to NEVER if it is paused indefinitely.
 QueuePauses = Mapping[str, timedelta]
 NEVER = timedelta.max
 
 
 class DueJob(NamedTuple):
-    """When a job is due, from now. Sorted, turns are in the order in which a worker claims.
+    """A job and the time until it is due. Instances sort in the order in which a worker would claim them.
 
-    The `limit_key` is that of a job that has to be admitted.
+    `rank` is the negated priority. `limit_key` is set only if the job's limit has yet to unblock it.
     """
 
     at: timedelta
@@ -50,26 +50,29 @@ class DueJob(NamedTuple):
 
 @dataclass(slots=True, kw_only=True)
 class DueJobSelector:
-    """Finds jobs that are due within `until` from now; None is now.
+    """Select the jobs that become due within the duration `until`, or that are due now if `until` is None.
 
-    With `again` also those that have run and wait to run again, and those that a rate holds back: for however long, if
-    `until` is None. What a job leaves behind that ran for a later time counts from that time, so that one that snoozes
-    for ten minutes is due six times in an hour.
+    With `until_idle`, selection repeats to include new jobs, retries and rate-limited jobs. If `until` is
+    None, retries and rate-limited jobs are included however long their delay is.
+
+    Delays count from the simulated time of the attempt that caused them. For example, a job that snoozes for
+    ten minutes is due six times in an hour.
     """
 
     using: str
     queue: str | None
     until: timedelta | None
     until_idle: bool
-    # For when the job ran that left this one behind.
+    # By job ID, the simulated time of the attempt that enqueued or rescheduled the job.
     _time_offsets: dict[int, timedelta] = field(default_factory=dict)
     _last_job_id: int = 0
-    # Released jobs: the reason does not pass with a moved time.
+    # Released jobs are skipped, because advancing the clock does not remove the reason for the release.
     released_ids: set[int] = field(default_factory=set)
     _expiry_times: dict[int, timedelta] = field(default_factory=dict)
     _has_run: bool = False
     _due_heap: list[DueJob] = field(default_factory=list)
-    # Those that wait for other jobs, and whether a delay counts from the end of these: not if they have a time already.
+    # Jobs that await prerequisites. The value is True if the job's delay starts when its prerequisites
+    # finish, and False if the job already has a fixed run time.
     _dependents: dict[int, bool] = field(default_factory=dict)
     _limits: LimitSimulator = field(init=False)
 
@@ -80,12 +83,12 @@ class DueJobSelector:
         return self
 
     def __exit__(self, *exc_info: object) -> None:
-        """Let time go on as ever."""
+        """Restart the rate limit clocks that were frozen during the simulation."""
         with exclude_from_query_count(self.using):
             self._limits.close()
 
     def iter_due_jobs(self) -> Iterator[DueJob]:
-        """Give the turns of jobs that are ready by then; with `again` until a round has run none."""
+        """Make each due job ready and yield it. With `until_idle`, repeat until a pass runs no job."""
         self._has_run = True
         while self._has_run:
             with exclude_from_query_count(self.using):
@@ -106,7 +109,7 @@ class DueJobSelector:
             force_expire_jobs(expired_ids, using=self.using)
 
     def _load_due_jobs(self) -> None:
-        """Find the turns of due jobs, as a heap."""
+        """Promote scheduled jobs, resolve dependencies and rebuild the heap of due jobs."""
         while promote(using=self.using):
             pass
         dependents = (
@@ -120,7 +123,9 @@ class DueJobSelector:
         self._due_heap = sorted(self._filter_due_jobs(self.get_waiting_jobs().filter(awaits_prerequisites=None)))
 
     def _filter_due_jobs(self, jobs: JobQuerySet, after: timedelta = NOW) -> Iterator[DueJob]:
-        """Give the turns of those of these jobs that are due, none before `after`."""
+        """Yield a `DueJob` for each job that is due in the time window, with `after` as the earliest due
+        time.
+        """
         paused = get_queue_pauses(using=self.using)
         rows = jobs.annotate(left=F("run_after") - Now())
         names = ("pk", "priority", "queue", "state", "limit_key", "generation", "left")
@@ -130,20 +135,24 @@ class DueJobSelector:
                 yield DueJob(at, -priority, job_id, queue, None if state == State.READY else limit_key)
 
     def _is_in_time_window(self, at: timedelta, *, is_postponed: bool) -> bool:
-        """Whether a time is within `until`; if that is open, any time is for a job that is only held back."""
+        """Return whether `at` is inside the simulated time window.
+
+        With `until_idle` and no `until`, the window is unlimited for retried, snoozed and rate-limited jobs.
+        """
         if self.until is None and self.until_idle and is_postponed:
             return at < NEVER
         return at <= (self.until or NOW)
 
     def get_waiting_jobs(self) -> JobQuerySet:
-        """Return the jobs that have not ended and do not run."""
+        """Return the ready, scheduled and blocked jobs in the selected queues."""
         waiting: JobQuerySet = Job.objects.using(self.using).filter(state__in=WAITING_STATES)
         return waiting if self.queue is None else waiting.filter(queue=self.queue)
 
     def _make_ready(self, due_job: DueJob) -> DueJob | None:
-        """Let a job become ready as if its time had come; return its turn, a later one if it waits for its limit.
+        """Make a job ready as if its due time had been reached.
 
-        None if it has no turn.
+        Return `due_job` if the job is ready, a copy with a later time if a rate limit delays it, or None if
+        it has expired or cannot run in the time window.
         """
         if self._expiry_times.get(due_job.job_id, NEVER) <= due_job.at:
             force_expire_jobs([due_job.job_id], using=self.using)
@@ -164,7 +173,9 @@ class DueJobSelector:
         }
 
     def record_attempt(self, due_job: DueJob) -> None:
-        """Note that a job has run as if its time had come."""
+        """Record an attempt's simulated time as the base for the delays of its retry and the jobs it
+        enqueued.
+        """
         self._has_run = True
         if self.until is None or not self.until_idle:
             return
@@ -173,7 +184,7 @@ class DueJobSelector:
         self._last_job_id = newest
 
     def unblock_dependents(self, due_job: DueJob) -> None:
-        """Let the jobs go on that wait for one that has ended, in this round if they were there at its beginning."""
+        """Unblock a finished job's dependents. Dependents that existed when this pass began join the pass."""
         unblocked = resolve_job_dependents([due_job.job_id], using=self.using)
         unblocked_ids = self._dependents.keys() & unblocked.values_list("pk", flat=True)
         if not unblocked_ids:
@@ -188,7 +199,7 @@ class DueJobSelector:
 
 
 def time_until(at: timedelta | datetime | None, *, using: str) -> timedelta | None:
-    """Return how far off a time is by the database's clock. Raises TypeError or ValueError for what is no such time."""
+    """Validate the `at` argument of `run_jobs()` and convert it to a duration, using the database clock."""
     if isinstance(at, datetime):
         aware = at if timezone.is_aware(at) else timezone.make_aware(at)
         with connections[using].cursor() as cursor:
@@ -196,40 +207,43 @@ def time_until(at: timedelta | datetime | None, *, using: str) -> timedelta | No
             remaining: timedelta = cursor.fetchone()[0]
         return max(remaining, NOW)
     if at is not None and not isinstance(at, timedelta):
-        raise TypeError(f"at must be a timedelta from now or a datetime, not {at!r}")
+        raise TypeError(f"at must be a timedelta from now or a datetime, got {at!r}.")
     if at is not None and at < NOW:
         raise ValueError(f"at must not be in the past: {at}")
     return at
 
 
 def validate_queue_name(name: Any) -> None:
-    """Raise ValueError for a queue that no backend lists: nothing can be enqueued to it."""
+    """Raise ValueError if no backend accepts the queue name, which usually indicates a typo."""
     backend_queues = [get_backend_queues(alias) for alias in backend_aliases()]
     if name is not None and all(backend_queues) and name not in set().union(*backend_queues):
         raise ValueError(
-            f"no backend in TASKS lists the queue {name!r}; they list {sorted(set().union(*backend_queues))}"
+            f"No backend in TASKS lists the queue {name!r}. Available queues: {sorted(set().union(*backend_queues))}"
         )
 
 
 def get_on_commit_warning(using: str) -> str:
-    """Say so if callbacks of on_commit wait that may enqueue: in a test's own transaction they never run."""
+    """Return a warning if `on_commit()` callbacks are pending, otherwise an empty string.
+
+    A test's transaction never commits, so the jobs that such callbacks would enqueue are missing.
+    """
     callbacks = [callback[1] for callback in connections[using].run_on_commit]
     if all(getattr(callback, "__module__", "") == notify.__name__ for callback in callbacks):
         return ""
     return (
-        "Callbacks of on_commit wait for the end of the test's transaction: if one of them enqueues, run what "
-        "registers it within captureOnCommitCallbacks(execute=True)."
+        "Pending on_commit() callbacks do not run inside the test's transaction. If they enqueue jobs, "
+        "wrap the code that registers them in captureOnCommitCallbacks(execute=True)."
     )
 
 
 def get_time_to_expiry(waiting: JobQuerySet) -> dict[int, timedelta]:
-    """Return by job how long it has left to begin; less than nothing if that is over."""
+    """Return the time until each unstarted job expires, by job ID. The time is negative for expired jobs."""
     unstarted = waiting.filter(expires_at__isnull=False, attempts=0).annotate(left=F("expires_at") - Now())
     return dict(unstarted.values_list("pk", "left"))
 
 
 def force_expire_jobs(ids: Collection[int], *, using: str) -> None:
-    """End these jobs as a worker does once their time is over."""
+    """Expire the given jobs now, even if their expiry time is in the future."""
     if not ids:
         return
     unexpired = Job.objects.using(using).filter(pk__in=ids, expires_at__gt=Now())
@@ -240,7 +254,7 @@ def force_expire_jobs(ids: Collection[int], *, using: str) -> None:
 
 
 def resolve_job_dependents(finished_ids: Iterable[int], *, using: str) -> JobQuerySet:
-    """Do as a worker after the ends of these jobs; return those that waited for them, and wait for no job any more."""
+    """Unblock or cancel the dependents of finished jobs. Return the dependents with no prerequisites left."""
     job_ids = list(finished_ids)
     with emulate_autocommit():
         cancelled = follow(job_ids, using=using)
@@ -254,9 +268,10 @@ def resolve_job_dependents(finished_ids: Iterable[int], *, using: str) -> JobQue
 
 
 def resolve_all_dependents(using: str) -> bool:
-    """Do so for jobs that ended otherwise, as in the test's own transaction, whose commit nobody will see.
+    """Resolve the dependents of all finished jobs, and return whether any job was awaiting prerequisites.
 
-    Return whether any job waited for others.
+    This covers jobs that finished outside `run_jobs()`, for example in the test's transaction, which never
+    commits.
     """
     waiting = Job.objects.using(using).unfinished().filter(awaits_prerequisites=True)
     prerequisite_query: QuerySet[Prerequisite, int] = (
@@ -272,8 +287,8 @@ def resolve_all_dependents(using: str) -> bool:
     return bool(prerequisite_ids)
 
 
-# Between two looks the clock of a key stands still, or the speed of the machine would say how many jobs a rate lets
-# through: a time to come counts for none.
+# Add tokens for the simulated time, and freeze the token bucket by moving `refilled_at` into the future.
+# Otherwise, the number of jobs that a rate limit allows would depend on the speed of the machine.
 _ADVANCE_RATE_CLOCK_SQL = """
     UPDATE django_pgqueue_limitstate
     SET refilled_at = statement_timestamp() + interval '1 year', tokens = tokens + COALESCE(rate_override, rate) * (
@@ -285,7 +300,7 @@ _MIN_TOKEN_DELAY = timedelta(microseconds=1)
 
 
 class LimitSimulator:
-    """Asks the keys of blocked jobs. Times are from now, and pass only for whoever asks."""
+    """Apply concurrency and rate limits on a simulated clock. All times are offsets from the present."""
 
     def __init__(self, *, using: str) -> None:
         self._using = using
@@ -294,9 +309,10 @@ class LimitSimulator:
         self._next_token: dict[str, timedelta] = {}
 
     def try_unblock(self, job_id: int, key: str, at: timedelta) -> timedelta | None:
-        """Return `at` if a blocked job is ready then, or the later time at which there may be a token for it.
+        """Try to unblock a job at the simulated time `at`.
 
-        None if other jobs of the key must end first.
+        Return `at` on success, the time of the next token if the job is rate-limited, or None if other jobs
+        with the same limit key must finish first.
         """
         if job_id not in self._unblocked_ids and self._next_token.get(key, at) <= at:
             self._advance_and_unblock(key, at)
@@ -322,18 +338,18 @@ class LimitSimulator:
             self._next_token[key] = at + max(timedelta(seconds=remaining), _MIN_TOKEN_DELAY)
 
     def close(self) -> None:
-        """Let the clocks go on."""
+        """Let the frozen token buckets refill in real time again."""
         stopped = LimitState.objects.using(self._using).filter(key__in=self._checked_at, refilled_at__gt=Now())
         stopped.update(refilled_at=Now())
 
 
 def get_queue_pauses(*, using: str) -> QueuePauses:
-    """Return the queues that are paused; `*` stands for all of them."""
+    """Return the time until each paused queue resumes. The key `*` applies to all queues."""
     paused = Queue.objects.using(using).filter(paused_at__isnull=False).annotate(left=F("resume_at") - Now())
     resume_times = {name: NEVER if remaining is None else remaining for name, remaining in paused.values_list("name", "left")}
     return {name: remaining for name, remaining in resume_times.items() if remaining > timedelta(0)}
 
 
 def time_until_resume(queue: str, pauses: QueuePauses) -> timedelta:
-    """Return in how long the jobs of a queue run again: at once, if it is not paused."""
+    """Return the time until a queue resumes, or zero if it is not paused."""
     return max(pauses.get(name, timedelta(0)) for name in (queue, ALL_QUEUES))

@@ -41,7 +41,8 @@ from ..worker.executor import JobExecutor
 from .transactions import tolerate_constraint_violations
 from .worker import run_claimed_job, report_write_result
 
-# A job that waits for something else, by `Snooze`, would wait for ever: nothing happens between its attempts.
+# A job that snoozes until some condition is met would loop forever, because nothing changes between its
+# attempts.
 MAX_POSTPONEMENTS = 100
 
 _thread_state = threading.local()
@@ -50,7 +51,7 @@ WORKER_ID = "immediate"
 
 
 class MemoryQueue:
-    """What comes of one `enqueue`: its job, whatever that one enqueues, and so on."""
+    """The jobs of one top-level `enqueue()` call, including the jobs that they enqueue in turn."""
 
     def __init__(self) -> None:
         self._waiting: deque[MemoryJob] = deque()
@@ -59,9 +60,10 @@ class MemoryQueue:
         self._running: MemoryJob | None = None
 
     def insert(self, request: Request, *, options: Options, using: str) -> Enqueued:
-        """Let a new job have its turn, once the block of the running job that enqueues it is committed.
+        """Add a job, unless an unfinished job in this queue has the same unique key.
 
-        A live one with the same unique key stands for it: the running one, or another that waits here.
+        A job that is enqueued inside a running job's transaction is scheduled only when that transaction
+        commits.
         """
         in_job_transaction = self._running is not None and connections[using].in_atomic_block
         if not in_job_transaction:
@@ -97,7 +99,7 @@ class MemoryQueue:
             job.cancel()
             self._unfinished.remove(job)
         elif job.due_in and job.task in job.ancestor_tasks:
-            self._abandon(job, "it comes of a job of the same task, and would go on for ever")
+            self._abandon(job, "its task re-enqueues itself with a delay, which could loop forever")
         else:
             self._waiting.append(job)
 
@@ -105,30 +107,30 @@ class MemoryQueue:
         job.is_abandoned = True
         self._unfinished.remove(job)
         logger.warning(
-            "Job %s (%s): left waiting, as %s; a worker runs it when it is due",
+            "Job %s (%s) was left waiting by ImmediateBackend because %s. A real worker would run it later.",
             *(job.job_id, job.task, reason),
             extra=log_extra("job_left_waiting", job),
         )
 
     def _discard_uncommitted(self) -> None:
-        """Forget the jobs whose block was rolled back."""
+        """Discard the jobs that were enqueued in a transaction that was rolled back."""
         for job in self._uncommitted:
             self._unfinished.remove(job)
-            job.cancel()  # nobody waits for it any more
+            job.cancel()  # Dependent jobs must not wait for a discarded job.
             JOBS.discard(job)
         self._uncommitted.clear()
 
     def run(self) -> None:
-        """Run the jobs in turn; one that has attempts left goes to the end of the line."""
+        """Run the jobs in order. A job that needs another attempt moves to the back of the queue."""
         while self._waiting:
             job = self._running = self._waiting.popleft()
             if job.is_unfinished and (prerequisite := job.prerequisites.first_unfinished()):
                 if prerequisite.is_abandoned:
-                    self._abandon(job, f"it needs job {prerequisite.pk}, which is left waiting")
+                    self._abandon(job, f"it depends on job {prerequisite.pk}, which was left waiting")
                 else:
                     self._waiting.append(job)
                 continue
-            if job.is_unfinished:  # else it was cancelled meanwhile
+            if job.is_unfinished:  # The job may have been cancelled while it was waiting.
                 if lost := job.prerequisites.first_unsuccessful():
                     job.cancel_for_prerequisite(lost)
                     _report_cancelled_dependent(job)
@@ -138,9 +140,9 @@ class MemoryQueue:
             if not job.is_unfinished:
                 self._unfinished.remove(job)
             elif job.state == State.RUNNING:
-                self._abandon(job, "it has raised LeaseLost by itself")
+                self._abandon(job, "its task raised LeaseLost")
             elif job.postponements >= MAX_POSTPONEMENTS:
-                self._abandon(job, f"it was put off {MAX_POSTPONEMENTS} times")
+                self._abandon(job, f"it was postponed {MAX_POSTPONEMENTS} times")
             else:
                 self._waiting.append(job)
 
@@ -153,7 +155,7 @@ class MemoryQueue:
             report_write_result(job.finish_attempt(outcome))
 
     def close(self) -> None:
-        """Let go of the jobs that are left after an interrupt."""
+        """Mark any remaining jobs as abandoned, for example after a KeyboardInterrupt."""
         for job in self._unfinished:
             job.is_abandoned = True
 
@@ -169,23 +171,26 @@ def _report_cancelled_dependent(job: MemoryJob) -> None:
 
 @contextmanager
 def collect_and_run_jobs() -> Iterator[MemoryQueue]:
-    """Give the line that a block's new jobs stand in, and run them at its end; inside a job that one's, after it."""
-    outer_queue: MemoryQueue | None = getattr(_thread_state, "line", None)
+    """Yield a queue that collects the jobs enqueued in the `with` block, and run them on exit.
+
+    Nested calls share the outermost queue, so a job that is enqueued by another job runs after that job.
+    """
+    outer_queue: MemoryQueue | None = getattr(_thread_state, "queue", None)
     if outer_queue is not None:
         yield outer_queue
         return
-    queue = _thread_state.line = MemoryQueue()
+    queue = _thread_state.queue = MemoryQueue()
     try:
         yield queue
         with tolerate_constraint_violations():
             queue.run()
     finally:
-        _thread_state.line = None
+        _thread_state.queue = None
         queue.close()
 
 
 class MemoryJob:
-    """What the row of a job would say."""
+    """The in-memory equivalent of a row in the job table."""
 
     def __init__(
         self, job_id: int, request: Request, *, options: Options, using: str, parent: MemoryJob | None
@@ -199,18 +204,18 @@ class MemoryJob:
         self.finished_at: datetime | None = None
         self.result: Any = None
         self.failures: list[ErrorText] = []
-        self.lease_state: Trust | None = None  # of its running attempt
+        self.lease_state: Trust | None = None  # Set when an attempt starts.
         self.postponements = 0
-        self.is_abandoned = False  # it waits, but will have no turn
+        self.is_abandoned = False  # True if the job is unfinished but will never run.
         self.prerequisites = MemoryPrerequisites()
         self.options = options
         self.using = using
-        # The tasks of the jobs that it comes of.
+        # The tasks that directly or indirectly enqueued this job, used to detect loops.
         self.ancestor_tasks: frozenset[str] = parent.ancestor_tasks | {parent.task} if parent else frozenset()
         self.apply_request(request)
 
     def apply_request(self, request: Request) -> None:
-        """Let the job be what is asked for, whatever it was."""
+        """Set the job's fields from an enqueue request, and reset its attempts, saved effects and progress."""
         self.task = request.task
         self.payload = json.loads(request.payload)
         self.queue = request.queue
@@ -223,7 +228,7 @@ class MemoryJob:
         self.headers = None if request.headers is None else json.loads(request.headers)
         self.expires_in = request.expires_in
         self.run_after = request.run_after
-        self.due_in = max(_time_until_due(request), timedelta(0))  # it runs at once all the same
+        self.due_in = max(_time_until_due(request), timedelta(0))  # The job does not wait for this delay.
         self.enqueued_at = timezone.now()
         self.attempts = 0
         self.effects: dict[str, Any] = {}
@@ -231,21 +236,21 @@ class MemoryJob:
 
     @property
     def is_unfinished(self) -> bool:
-        """Whether the job has not ended."""
+        """Whether the job is waiting or running."""
         return self.state in UNFINISHED_STATES
 
     @property
     def reserves_unique_key(self) -> bool:
-        """Whether a duplicate would be this job."""
+        """Whether the job's unique key currently prevents duplicates."""
         return self.is_unfinished and not (self.unique_until_start and self.started_at)
 
     @property
     def expires_before_due(self) -> bool:
-        """Whether it would have expired before its time had come."""
+        """Whether the job would expire before it becomes due."""
         return self.expires_in is not None and self.expires_in <= self.due_in
 
     def claim(self) -> Lease:
-        """Begin an attempt."""
+        """Mark the job as running and return a lease for the new attempt."""
         now = datetime.now(UTC)
         self.last_attempted_at = timezone.now()
         self.started_at = self.started_at or self.last_attempted_at
@@ -278,7 +283,7 @@ class MemoryJob:
         )
 
     def cancel(self) -> OperationResult:
-        """Cancel the job if it waits; ask it to stop if it is running."""
+        """Cancel a waiting job, or request cancellation of a running job."""
         if not self.is_unfinished:
             return wrong_state(self.state)
         if self.state == State.RUNNING and self.lease_state is not None:
@@ -288,7 +293,7 @@ class MemoryJob:
         return changed(self.state)
 
     def cancel_for_prerequisite(self, prerequisite: MemoryJob) -> None:
-        """Cancel the job, as one that it needs is not done."""
+        """Cancel the job with a `PrerequisiteFailed` error, because a prerequisite failed or was cancelled."""
         status = "has failed" if prerequisite.state == State.FAILED else "was cancelled"
         message = f"Job {prerequisite.pk} ({prerequisite.task}), which it needs, {status}."
         path = "django_pgqueue.exceptions.PrerequisiteFailed"
@@ -296,7 +301,7 @@ class MemoryJob:
         self.cancel()
 
     def finish_attempt(self, outcome: Ending) -> Settled:
-        """End the attempt; a job that was asked to stop does not run again."""
+        """Store an attempt's outcome. If cancellation was requested, cancel the job instead of retrying it."""
         self.state = outcome.state
         if self.is_unfinished and self.lease_state is not None and self.lease_state.cancel_requested:
             self.state = State.CANCELLED
@@ -320,12 +325,12 @@ def _time_until_due(request: Request) -> timedelta:
     return request.delay or timedelta(0)
 
 
-# Of a long run of tests the newest are kept, for `get_result`.
+# Bounds memory use in long test runs. The newest jobs stay available to `get_result()`.
 MAX_STORED_JOBS = 10_000
 
 
 class MemoryJobRegistry:
-    """The jobs of this process, on whatever thread they were enqueued."""
+    """A thread-safe registry of this process's in-memory jobs, by ID."""
 
     def __init__(self) -> None:
         self._ids = count(1)
@@ -335,7 +340,7 @@ class MemoryJobRegistry:
     def add(
         self, request: Request, *, options: Options, using: str, parent: MemoryJob | None = None
     ) -> MemoryJob:
-        """Keep a new job; the oldest that have ended are forgotten, once there are very many."""
+        """Create and store a job. Above `MAX_STORED_JOBS`, evict the oldest finished or abandoned jobs."""
         job = MemoryJob(next(self._ids), request, options=options, using=using, parent=parent)
         with self._lock:
             self._jobs[job.pk] = job
@@ -347,34 +352,34 @@ class MemoryJobRegistry:
         return job
 
     def discard(self, job: MemoryJob) -> None:
-        """Forget a job whose transaction was rolled back."""
+        """Remove a job whose transaction was rolled back."""
         with self._lock:
             self._jobs.pop(job.pk, None)
 
     def get(self, job_id: int) -> MemoryJob | None:
-        """Return the job with this id."""
+        """Return the job with this ID, or None if it is not stored."""
         return self._jobs.get(job_id)
 
 
 class MemoryPrerequisites(NamedTuple):
-    """The jobs that another one needs done; with `allow_failure` it is enough that they have ended."""
+    """The prerequisites of an in-memory job. They must all succeed, or only finish if `allow_failure` is set."""
 
     jobs: Sequence[MemoryJob] = ()
     allow_failure: bool = False
     has_results: bool = True
 
     def first_unfinished(self) -> MemoryJob | None:
-        """Return the first that has not ended."""
+        """Return the first unfinished prerequisite, or None."""
         return next((job for job in self.jobs if job.is_unfinished), None)
 
     def first_unsuccessful(self) -> MemoryJob | None:
-        """Return the first that has ended in a way that will not do."""
+        """Return the first failed or cancelled prerequisite. Always return None if `allow_failure` is set."""
         if self.allow_failure:
             return None
         return next((job for job in self.jobs if not job.is_unfinished and job.state != State.DONE), None)
 
     def results(self) -> list[Any]:
-        """Return the results of the jobs, None for one that is not done."""
+        """Return copies of the prerequisites' return values, with None for each job that did not succeed."""
         return [deepcopy(job.result) for job in self.jobs] if self.has_results else []
 
 
@@ -382,12 +387,12 @@ JOBS = MemoryJobRegistry()
 
 
 class MemoryResult(JobResult[Any]):
-    """The result of a job in memory."""
+    """The result of a job that was enqueued with `ImmediateBackend`."""
 
     __slots__ = ()
 
     def cancel(self, *, force: bool = False, by: str = "") -> OperationResult:
-        """Cancel the job if it still waits for its turn, or ask it to stop if it is the running one."""
+        """Cancel a waiting job, or request cancellation of a running job. `force` and `by` are ignored."""
         job = _find_job(self.id)
         return GONE if job is None else job.cancel()
 
@@ -396,7 +401,7 @@ class MemoryResult(JobResult[Any]):
 
 
 class MemoryResultPoller(Watch):
-    """Sees at the first look whether a job has ended: later ones would show the same."""
+    """A result poller that raises an error for an unfinished in-memory job, because waiting would never end."""
 
     def _ask(self) -> tuple[str, str]:
         job = _find_job(self._job_id)
@@ -404,8 +409,9 @@ class MemoryResultPoller(Watch):
             raise TaskResultDoesNotExist(str(self._job_id))
         if job.is_unfinished:
             raise RuntimeError(
-                f"job {job.job_id} ({job.task}) is {job.state}, and would be so for ever: the ImmediateBackend runs it "
-                "after the job that has enqueued it, or has left it waiting, as the log says."
+                f"Job {job.job_id} ({job.task}) is {job.state}, and waiting for it would block forever. "
+                "ImmediateBackend either runs it after the job that enqueued it, or has skipped it and "
+                "logged the reason."
             )
         return job.state, job.queue
 
@@ -415,7 +421,7 @@ def _find_job(result_id: object) -> MemoryJob | None:
 
 
 class MemoryJobStore(Rows):
-    """Stands for the tables. The transactions of the blocks are real ones."""
+    """In-memory storage for `JobContext` operations. Fenced blocks still use real database transactions."""
 
     def hold(self, holding: Holding, connection: BaseDatabaseWrapper) -> RowLock | None:
         """Return a lock whose lease never needs renewal, or None if the job is already completed."""
@@ -428,35 +434,37 @@ class MemoryJobStore(Rows):
         return {ending.lease.key: (str(ending.state), timezone.now())}
 
     def refused(self, holding: Holding, action: Action) -> Verdict | None:
-        """Refuse what a job writes that has completed itself."""
+        """Return `NOT_RUNNING` to reject a write if the job is already completed, otherwise None."""
         return Verdict.NOT_RUNNING if holding.run.completed else None
 
     def committer(self, holding: Holding) -> int:
-        """Return 0: there is no row that could tell of a lost reply."""
+        """Return 0, because an in-memory job has no row that identifies the transaction that completed it."""
         return 0
 
     def results(self, holding: Holding) -> list[Any]:
-        """Return the results of the jobs that this one needed, in order."""
+        """Return the results of the job's prerequisites, in order."""
         return _get_claimed_job(holding).prerequisites.results()
 
     def effect(self, holding: Holding, key: str) -> tuple[bool, Any, bool]:
-        """Return what is kept of an effect."""
+        """Look up a `context.once()` key. Return whether it exists, its value, and whether the job is
+        running.
+        """
         effects = _get_claimed_job(holding).effects
         return key in effects, effects.get(key), not holding.run.completed
 
     def keep_effect(self, holding: Holding, key: str, result: Any) -> None:
-        """Keep the result of an effect."""
+        """Save the result of a `context.once()` call under its key."""
         _get_claimed_job(holding).effects[key] = result
 
 
 def _get_claimed_job(claimed_job: Holding) -> MemoryJob:
     job = JOBS.get(claimed_job.lease.job_id)
-    assert job is not None, "a job that runs is not forgotten"
+    assert job is not None, "A running job must stay in the registry."
     return job
 
 
 class MemoryClaimedJob(Holding):
-    """The lease of a job in memory."""
+    """A claimed job that uses in-memory storage instead of the job table."""
 
     __slots__ = ()
     rows = MemoryJobStore()

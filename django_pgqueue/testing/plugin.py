@@ -1,6 +1,7 @@
-"""The plugin for pytest: the functions of `django_pgqueue.testing` as fixtures.
+"""A pytest plugin that provides the `django_pgqueue.testing` helpers as fixtures.
 
-Loaded in every project that has this package installed, with Django's settings or without: it imports them when used.
+pytest loads the plugin wherever this package is installed, even without Django settings, so the fixtures
+import the helpers lazily.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import pytest
 
 @pytest.fixture(name="run_jobs")
 def _run_jobs() -> Callable[..., Any]:
-    """Runs the jobs that are due on the test's own connection, and returns what became of them."""
+    """Provide `run_jobs()`, which runs due jobs on the test's connection and returns their attempts."""
     from . import run_jobs
 
     return run_jobs
@@ -21,7 +22,7 @@ def _run_jobs() -> Callable[..., Any]:
 
 @pytest.fixture(name="arun_jobs")
 def _arun_jobs() -> Callable[..., Any]:
-    """Does as run_jobs in an async test."""
+    """Provide `arun_jobs()`, the asynchronous version of `run_jobs()`."""
     from . import arun_jobs
 
     return arun_jobs
@@ -29,7 +30,7 @@ def _arun_jobs() -> Callable[..., Any]:
 
 @pytest.fixture(name="enqueued")
 def _enqueued() -> Callable[..., Any]:
-    """Returns the jobs that wait to run, of one task or all."""
+    """Provide `enqueued()`, which lists the jobs that are waiting to run."""
     from . import enqueued
 
     return enqueued
@@ -37,7 +38,7 @@ def _enqueued() -> Callable[..., Any]:
 
 @pytest.fixture(name="assert_enqueued")
 def _assert_enqueued() -> Callable[..., Any]:
-    """Fails unless a job waits to run a task with these arguments; returns it."""
+    """Provide `assert_enqueued()`, which fails unless a matching job is waiting to run."""
     from . import assert_enqueued
 
     return assert_enqueued
@@ -45,7 +46,7 @@ def _assert_enqueued() -> Callable[..., Any]:
 
 @pytest.fixture(name="assert_not_enqueued")
 def _assert_not_enqueued() -> Callable[..., Any]:
-    """Fails if a job waits to run a task with these arguments."""
+    """Provide `assert_not_enqueued()`, which fails if a matching job is waiting to run."""
     from . import assert_not_enqueued
 
     return assert_not_enqueued
@@ -53,7 +54,7 @@ def _assert_not_enqueued() -> Callable[..., Any]:
 
 @pytest.fixture(name="assert_idempotent")
 def _assert_idempotent() -> Callable[..., Any]:
-    """Fails if a crash, a lost lease or a second run at once changes what a task leaves in the database."""
+    """Provide `assert_idempotent()`, which fails if a crash or a duplicate run changes a task's effect."""
     from . import assert_idempotent
 
     return assert_idempotent

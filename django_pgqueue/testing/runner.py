@@ -37,14 +37,37 @@ def run_jobs(
     timeout: timedelta = DEFAULT_TIMEOUT,
     using: str | None = None,
 ) -> Attempts:
-    """Run each job that is due once, best priority first, and return what became of them.
+    """Run each due job once, highest priority first, on the test's database connection.
 
-    In the test's transaction, if there is one, and yet as in a worker: with the real claim, context, endings, retries
-    and signals. `queue` leaves the other queues alone. `at` runs what is due by then, a time from now or a datetime, as
-    if that time had passed. `until_idle` goes on with what the jobs enqueue, and with those that wait to run again: for
-    however long, or until `at`. `raise_errors` raises what a job has raised, once that is on record.
+    Jobs run inside the test's transaction, if there is one. Claims, job contexts, retries and signals behave
+    as they do in a worker.
 
-    Raises TimeoutError if jobs are still due after `timeout`, which interrupts none. In async code await `arun_jobs`.
+    Args:
+        queue: Run only jobs in this queue. Defaults to all queues.
+        at: Run the jobs that are due by this time, without waiting. Either a datetime or a timedelta from
+            now. Defaults to now.
+        until_idle: Also run jobs that other jobs enqueue, and jobs that are retried, snoozed or rate-limited.
+            Such delays are skipped up to `at`, or without a limit if `at` is None.
+        raise_errors: Re-raise the first exception from a task, after the failure has been recorded.
+        timeout: The maximum real time to spend, as a timedelta. It is checked between jobs and does not
+            interrupt a job. Defaults to 60 seconds.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The attempts, in the order in which they ran.
+
+    Raises:
+        TimeoutError: If jobs are still due after `timeout`.
+        TypeError: If `at` is neither a datetime nor a timedelta.
+        ValueError: If `queue` is unknown or `at` is a negative timedelta.
+        RuntimeError: If called from asynchronous code. Use `arun_jobs()` there.
+        ImproperlyConfigured: If `TASKS` has no `PgQueueBackend`.
+
+    Example::
+
+        send_receipt.enqueue(order.pk)
+        attempts = run_jobs(raise_errors=True)
+        assert len(attempts.done) == 1
     """
     _ensure_no_event_loop()
     validate_queue_name(queue)
@@ -74,7 +97,25 @@ async def arun_jobs(
     timeout: timedelta = DEFAULT_TIMEOUT,
     using: str | None = None,
 ) -> Attempts:
-    """Do as `run_jobs` in an async test, on the thread that holds the test's transaction."""
+    """The asynchronous version of `run_jobs()`. It uses the thread that owns the test's transaction.
+
+    Args:
+        queue: Run only jobs in this queue. Defaults to all queues.
+        at: Run the jobs that are due by this datetime, or within this timedelta. Defaults to now.
+        until_idle: Also run newly enqueued, retried, snoozed and rate-limited jobs.
+        raise_errors: Re-raise the first exception from a task.
+        timeout: The maximum real time to spend, as a timedelta. Defaults to 60 seconds.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The attempts, in the order in which they ran.
+
+    Raises:
+        TimeoutError: If jobs are still due after `timeout`.
+        TypeError: If `at` is neither a datetime nor a timedelta.
+        ValueError: If `queue` is unknown or `at` is a negative timedelta.
+        ImproperlyConfigured: If `TASKS` has no `PgQueueBackend`.
+    """
     return await sync_to_async(run_jobs, thread_sensitive=True)(
         queue=queue, at=at, until_idle=until_idle, raise_errors=raise_errors, timeout=timeout, using=using
     )
@@ -85,12 +126,12 @@ def _ensure_no_event_loop() -> None:
         asyncio.get_running_loop()
     except RuntimeError:
         return
-    raise RuntimeError("run_jobs() in async code: write `await arun_jobs()` there")
+    raise RuntimeError("run_jobs() cannot be called from async code. Use `await arun_jobs()` instead.")
 
 
 def _run_due_job(worker: InlineWorker, selector: DueJobSelector, due_job: DueJob) -> Attempt | None:
     claimed_job = worker.claim(due_job.job_id, queues=[due_job.queue])
-    if claimed_job is None:  # another job has ended it, say
+    if claimed_job is None:  # For example, an earlier job cancelled this job.
         return None
     attempt_outcome = worker.run(claimed_job)
     write_result = attempt_outcome and worker.save_outcome(attempt_outcome)
@@ -116,37 +157,41 @@ def _format_timeout_message(attempts: list[Attempt], timeout: timedelta) -> str:
         f"{count} of {task}" for task, count in Counter(attempt.task for attempt in attempts).most_common(3)
     )
     return (
-        f"jobs are still due after {timeout}; so far there were {len(attempts)} attempts: {top_tasks}. For a job that "
-        "always comes back say until when: run_jobs(until_idle=True, at=timedelta(hours=1))"
+        f"Jobs are still due after {timeout} and {len(attempts)} attempts: {top_tasks}. If a job repeats "
+        "indefinitely, limit the simulated time: run_jobs(until_idle=True, at=timedelta(hours=1))."
     )
 
 
 def _explain_no_attempts(selector: DueJobSelector) -> str:
-    """Return what waits instead."""
+    """Return a message that explains why `run_jobs()` found no job to run."""
     with exclude_from_query_count(selector.using):
         waiting = selector.get_waiting_jobs().annotate(left=F("run_after") - Now()).order_by("run_after")
         rows = list(waiting.filter(awaits_prerequisites=None).values_list("left", "limit_key", "queue"))
         paused = get_queue_pauses(using=selector.using)
         dependent_count = 0 if rows else selector.get_waiting_jobs().count()
     if dependent_count:
-        return f"{dependent_count} wait for other jobs, which have not ended"
+        return f"{dependent_count} job(s) waiting for unfinished prerequisites"
     if not rows:
-        return f"none is due. {get_on_commit_warning(selector.using)}".rstrip()
+        return f"no jobs are due. {get_on_commit_warning(selector.using)}".rstrip()
     paused_rows = [row for row in rows if time_until_resume(row[2], paused)]
     if len(paused_rows) == len(rows):
         names = ", ".join(sorted({repr(queue) for _, _, queue in paused_rows}))
-        return f"{len(paused_rows)} wait in paused queues: {names}"
+        return f"{len(paused_rows)} job(s) waiting in paused queues: {names}"
     remaining, limit_key, _ = next(row for row in rows if row not in paused_rows)
     if remaining > timedelta(0) or limit_key is None:
-        return f"{len(rows)} wait, the next one for {remaining}; run_jobs(at=…) runs it as if that had passed"
+        return f"{len(rows)} job(s) waiting. The next is due in {remaining}. Use run_jobs(at=…) to skip ahead."
     return (
-        f"{len(rows)} wait, the next one for room in its limit {limit_key!r}; if a rate holds it back, run_jobs(at=…) "
-        "runs it as if that time had passed"
+        f"{len(rows)} job(s) waiting. The next is blocked by the limit {limit_key!r}. For a rate limit, "
+        "use run_jobs(at=…) to skip ahead."
     )
 
 
 class Outcome(StrEnum):
-    """How an attempt ended. A `retried` or `released` job runs again; one that has `failed` does not."""
+    """The outcome of an attempt.
+
+    The job runs again after `RETRIED`, `SNOOZED` and `RELEASED`. It is finished after `DONE`, `FAILED` and
+    `CANCELLED`. `REJECTED` means that the attempt no longer owned the job, so its outcome was not saved.
+    """
 
     DONE = "done"
     FAILED = "failed"
@@ -159,9 +204,19 @@ class Outcome(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Attempt:
-    """One run of a job. `value` is what its task returned, `error` what it raised, `delay` the time to its next run.
+    """One execution of a job by `run_jobs()`.
 
-    `outcome` is `rejected` if the job had moved on before it ended; `note` says why a job was released.
+    Attributes:
+        job_id: The job's ID.
+        task: The task's dotted path.
+        args: The task's positional arguments.
+        kwargs: The task's keyword arguments.
+        number: The attempt number, starting at 1.
+        outcome: How the attempt ended.
+        value: The task's return value.
+        error: The exception that the task raised, if any.
+        delay: The time until the next attempt, if the job will run again.
+        note: The reason for the release, if the job was released.
     """
 
     job_id: int
@@ -184,11 +239,20 @@ class Attempt:
         if self.error is not None and self.outcome != Outcome.SNOOZED:
             text += f": {type(self.error).__name__}: {render_exception(self.error).message[:MAX_REPR_LENGTH]}"
         text += self.note and f": {self.note}"
-        return text if self.delay is None else f"{text}; again in {self.delay}"
+        return text if self.delay is None else f"{text}; next attempt in {self.delay}"
 
     @classmethod
     def of(cls, claimed_job: Holding, write_result: Settled | None) -> Attempt:
-        """Return what a turn came to; `settled` is None if a write of the job's own was rejected."""
+        """Build an `Attempt` from the worker's internal records.
+
+        Args:
+            claimed_job: The job that ran.
+            write_result: The result of saving the outcome, or None if a fenced write in the task was
+                rejected.
+
+        Returns:
+            The new `Attempt`.
+        """
         lease = claimed_job.lease
         args, kwargs = get_payload_arguments(load_json_lenient(lease.payload))
         attempt_outcome = write_result.ending if write_result is not None else None
@@ -209,7 +273,12 @@ class Attempt:
 
 
 class Attempts(Sequence[Attempt]):
-    """The attempts of one `run_jobs()`, in order; `str()` has a line for each. `why` says why there are none."""
+    """The sequence of attempts that `run_jobs()` returns. `str()` gives a summary with one line per attempt.
+
+    Args:
+        attempts: The attempts, in the order in which they ran.
+        why: The explanation to display if no job ran.
+    """
 
     def __init__(self, attempts: Iterable[Attempt], *, why: str = "") -> None:
         self._attempts = tuple(attempts)
@@ -228,7 +297,7 @@ class Attempts(Sequence[Attempt]):
         return Attempts(self._attempts[index]) if isinstance(index, slice) else self._attempts[index]
 
     def __repr__(self) -> str:
-        """Say all: a failed assertion shows this."""
+        """Include the full summary, so that it appears in failed assertions."""
         return f"<{self}>"
 
     def __str__(self) -> str:
@@ -239,32 +308,39 @@ class Attempts(Sequence[Attempt]):
         return "\n  ".join([head, *map(str, self._attempts)])
 
     def with_outcome(self, outcome: str) -> list[Attempt]:
-        """Return the attempts that had the given outcome."""
+        """Filter the attempts by outcome.
+
+        Args:
+            outcome: An `Outcome` member or its string value.
+
+        Returns:
+            The matching attempts, in order.
+        """
         return [attempt for attempt in self._attempts if attempt.outcome == outcome]
 
     @property
     def done(self) -> list[Attempt]:
-        """Those whose jobs are done."""
+        """The attempts that succeeded."""
         return self.with_outcome(Outcome.DONE)
 
     @property
     def failed(self) -> list[Attempt]:
-        """Those whose jobs have failed for good."""
+        """The attempts that failed their job permanently."""
         return self.with_outcome(Outcome.FAILED)
 
     @property
     def retried(self) -> list[Attempt]:
-        """Those that failed, and whose jobs run again."""
+        """The attempts that failed and scheduled a retry."""
         return self.with_outcome(Outcome.RETRIED)
 
     @property
     def snoozed(self) -> list[Attempt]:
-        """Those whose jobs asked to run again later."""
+        """The attempts that snoozed their job to run again later."""
         return self.with_outcome(Outcome.SNOOZED)
 
     @property
     def cancelled(self) -> list[Attempt]:
-        """Those whose jobs were cancelled meanwhile."""
+        """The attempts that ended with the job's cancellation."""
         return self.with_outcome(Outcome.CANCELLED)
 
     @property
@@ -274,7 +350,7 @@ class Attempts(Sequence[Attempt]):
 
 
 def format_call(task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> str:
-    """Return a job as the call that it is."""
+    """Format a task and its arguments as a Python call, such as `shop.tasks.send(42)`."""
     arguments = [truncated_repr(value) for value in args] + [f"{name}={truncated_repr(value)}" for name, value in kwargs.items()]
     return f"{task}({', '.join(arguments)})"
 
@@ -283,7 +359,7 @@ MAX_REPR_LENGTH = 200
 
 
 def truncated_repr(value: Any) -> str:
-    """Return the value as Python writes it, at most MOST_CHARS characters of it."""
+    """Return `repr(value)`, truncated to `MAX_REPR_LENGTH` characters."""
     text = repr(value)
     return text if len(text) <= MAX_REPR_LENGTH else f"{text[:MAX_REPR_LENGTH]}…"
 

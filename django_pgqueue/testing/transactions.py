@@ -21,13 +21,13 @@ from ..db.connections import APART, end_session, is_spoilt
 from ..jobs.fence import is_read
 from ..worker.cleanup import close_leaked_atomic_blocks
 
-# The attribute of a connection whose caller has rows that no commit would let through yet.
-_SKIP_CONSTRAINTS_ATTR = "pgqueue_unready"
+# Set on a connection whose transaction already violated a deferred constraint before the job started.
+_SKIP_CONSTRAINTS_ATTR = "pgqueue_skip_constraints"
 _BEGIN = "SAVEPOINT pgqueue_block"
 _COMMIT = "RELEASE SAVEPOINT pgqueue_block"
 _ROLLBACK = ("ROLLBACK TO SAVEPOINT pgqueue_block", _COMMIT)
-# A commit checks what was deferred until then, as foreign keys of Django are; later rows shall be deferred again, but
-# for constraints that are not so by themselves.
+# Check deferred constraints, such as Django's foreign keys, as a commit would. Then restore each deferrable
+# constraint to its initial mode.
 _CHECK_CONSTRAINTS_SQL = """
     DO $check$ BEGIN
         SET CONSTRAINTS ALL IMMEDIATE;
@@ -42,11 +42,13 @@ _CHECK_CONSTRAINTS_SQL = """
 
 @contextmanager
 def emulate_autocommit() -> Iterator[None]:
-    """Run a block as if the thread's connections were in no transaction, though a test case has begun one.
+    """Make this thread's connections behave as in autocommit mode, even inside a test's transaction.
 
-    Each outermost `atomic` of the block is a savepoint: at its end deferred constraints are checked and its callbacks
-    of `on_commit` run. A statement outside of `atomic` is one of its own. What the block leaves open is rolled back.
-    A connection that is in no transaction commits as always, and is as new after the block.
+    Each outermost `atomic()` block becomes a savepoint. When the block exits, deferred constraints are
+    checked and `on_commit()` callbacks run. A statement outside `atomic()` gets its own savepoint.
+    Transactions that are left open are rolled back.
+
+    A connection that is not in a transaction commits normally and is reset on exit.
     """
     with ExitStack() as stack:
         for connection in connections.all(initialized_only=True):
@@ -59,16 +61,21 @@ def emulate_autocommit() -> Iterator[None]:
 
 
 def check_deferred_constraints() -> None:
-    """Raise IntegrityError for rows that no commit would let through: the test's fault, not that of the next job."""
+    """Raise IntegrityError if the test's data violates a deferred constraint, so that no job is blamed for
+    it.
+    """
     for connection in connections.all(initialized_only=True):
         if connection.in_atomic_block and connection.vendor == "postgresql":
-            connection.validate_no_broken_transaction()  # says it as Django does
+            connection.validate_no_broken_transaction()  # Raise Django's usual error.
             _AutocommitEmulator(connection).check_constraints()
 
 
 @contextmanager
 def tolerate_constraint_violations() -> Iterator[None]:
-    """Check no deferred constraints in a block before which rows break one: what mends them may come after it."""
+    """Skip deferred constraint checks on connections that already violate a constraint.
+
+    The caller may still fix the violation before its transaction commits.
+    """
     with ExitStack() as stack:
         for connection in connections.all(initialized_only=True):
             if connection.in_atomic_block and not _AutocommitEmulator(connection).constraints_satisfied:
@@ -78,7 +85,7 @@ def tolerate_constraint_violations() -> Iterator[None]:
 
 @contextmanager
 def _reset_connection_on_exit(connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """Give a connection another session after the block, if that has left something in this one."""
+    """Reset the connection on exit if the block changed session settings or created temporary tables."""
     session_changed = False
 
     def detect_session_changes(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
@@ -92,18 +99,18 @@ def _reset_connection_on_exit(connection: BaseDatabaseWrapper) -> Iterator[None]
     finally:
         _reset_dirty_connection(connection.alias)
         if session_changed and connection.vendor == "postgresql":
-            end_session(connections[connection.alias])  # the connection stays that of the test runner
+            end_session(connections[connection.alias])  # Keep the wrapper, which the test runner owns.
 
 
 def _reset_dirty_connection(alias: str) -> None:
-    """Make a spoilt connection as new; it stays the same one, which the test runner closes at last."""
+    """Reset a connection that a job left unusable. Keep the wrapper object, which the test runner closes."""
     connection: Any = connections[alias]
     if not is_spoilt(connection):
         return
     if connection.vendor == "postgresql":
         end_session(connection)
         connection.connection = None
-    is_open = connection.connection is not None  # with its last connection a database in memory would end
+    is_open = connection.connection is not None  # Closing would destroy an in-memory database.
     if is_open:
         connection.connection.rollback()
     for name, value in _initial_transaction_state().items():
@@ -113,7 +120,7 @@ def _reset_dirty_connection(alias: str) -> None:
 
 
 class _AutocommitEmulator:
-    """One connection whose transactions are savepoints. Its methods stand in for those of Django's wrapper."""
+    """Replace the transaction methods of a Django connection with versions that use savepoints."""
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self._connection = connection
@@ -126,7 +133,7 @@ class _AutocommitEmulator:
 
     @contextmanager
     def patch_connection(self) -> Iterator[None]:
-        """Behave so while the block runs."""
+        """Patch the connection for the duration of the `with` block, then undo the job's session changes."""
         connection = self._connection
         patches: dict[str, Any] = {
             "connect": self._connect,
@@ -150,10 +157,10 @@ class _AutocommitEmulator:
             finally:
                 self._rollback()
                 self._undo(self._cleanup.pop_job_undo_sql())
-        connections[connection.alias] = connection  # whatever the block has put in its place
+        connections[connection.alias] = connection  # The job may have replaced the connection.
 
     def _execute_raw(self, *statements: str) -> None:
-        """Send statements past Django, which counts queries."""
+        """Execute statements on the driver's connection, so that `assertNumQueries()` does not count them."""
         batches = ["; ".join(statements)] if self._is_postgresql else statements
         with self._connection.wrap_database_errors:
             for statement in batches:
@@ -164,13 +171,13 @@ class _AutocommitEmulator:
             self._execute_raw(*statements)
 
     def check_constraints(self) -> None:
-        """Raise IntegrityError if a commit would."""
+        """Raise IntegrityError if a deferred constraint is violated."""
         if self._is_postgresql:
             self._execute_raw(_CHECK_CONSTRAINTS_SQL)
 
     @property
     def constraints_satisfied(self) -> bool:
-        """Whether a commit would let through what there is; the constraints stay as deferred as they were."""
+        """Whether all deferred constraints are satisfied. The check leaves the constraint modes unchanged."""
         if not self._is_postgresql or self._raw.info.transaction_status == TransactionStatus.INERROR:
             return True
         self._execute_raw("SAVEPOINT pgqueue_ready")
@@ -183,7 +190,7 @@ class _AutocommitEmulator:
         return True
 
     def _with_query_logging(self, name: str, end: Callable[[], None]) -> Callable[[], None]:
-        """Let Django count the end of a transaction, as it does that of a real one."""
+        """Wrap an emulated commit or rollback so that it appears in Django's query log."""
 
         def logged_call() -> None:
             with debug_transaction(self._connection, name):
@@ -197,7 +204,7 @@ class _AutocommitEmulator:
 
     def _commit(self) -> None:
         if self._is_postgresql and self._raw.info.transaction_status == TransactionStatus.INERROR:
-            self._rollback()  # as the server does then, and says nothing
+            self._rollback()  # PostgreSQL also silently rolls back on COMMIT in a failed transaction.
         elif self._is_open:
             if not getattr(self._connection, _SKIP_CONSTRAINTS_ATTR, False):
                 self.check_constraints()
@@ -209,7 +216,7 @@ class _AutocommitEmulator:
     def _rollback(self) -> None:
         if self._is_open:
             self._execute_raw(*_ROLLBACK)
-            self._cleanup.pop_transaction_undo_sql()  # they are undone with it
+            self._cleanup.pop_transaction_undo_sql()  # The rollback has already undone these changes.
             self._is_open = False
             self._replay_deferred_writes()
 
@@ -220,14 +227,14 @@ class _AutocommitEmulator:
             self._begin()
 
     def _execute(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
-        """Send a statement: outside of a transaction it is one itself."""
+        """Execute a statement. Outside a transaction, wrap it in a savepoint to emulate autocommit."""
         if self._is_postgresql and (self._is_open or self._connection.autocommit):
             self._cleanup.record_statement(sql, params)
         if self._is_open or (self._connection.autocommit and not self._is_postgresql):
-            # SQLite by itself takes back a statement that fails, and only that one.
+            # SQLite needs no savepoint, because an error rolls back only the failed statement.
             return execute(sql, params, many, context)
         self._begin()
-        if not self._connection.autocommit:  # after a commit by hand
+        if not self._connection.autocommit:  # A manual commit() ended the previous transaction.
             return execute(sql, params, many, context)
         try:
             result = execute(sql, params, many, context)
@@ -249,14 +256,17 @@ class _AutocommitEmulator:
             connection.connection = None
 
     def _connect(self) -> None:
-        """Give the same session again: another one would not see the test's rows."""
+        """Reuse the existing connection, because a new connection could not see the test's uncommitted rows."""
         for name, value in _initial_transaction_state().items():
             setattr(self._connection, name, value)
         self._connection.connection = self._raw
 
     @contextmanager
     def _emulate_independent_transaction(self) -> Iterator[None]:
-        """Run a block whose writes hold whatever becomes of the transaction around it: they are sent after its end."""
+        """Emulate writes on a second connection, which persist even if the enclosing transaction rolls back.
+
+        The writes are recorded and rolled back, then replayed when the enclosing transaction ends.
+        """
         if not self._is_open or self._in_independent_block:
             yield
             return
@@ -284,7 +294,7 @@ class _AutocommitEmulator:
 
 
 def _initial_transaction_state() -> dict[str, Any]:
-    """Return what Django's wrapper knows of its transaction, as after a connect."""
+    """Return the transaction-related attributes of a newly opened Django connection."""
     return {
         "autocommit": True,
         "in_atomic_block": False,
@@ -314,7 +324,7 @@ _CREATE_TEMP_TABLE = re.compile(
 
 
 def may_change_session_state(sql: Any) -> bool:
-    """Return whether something may outlive this statement's transaction in its session."""
+    """Return whether a statement may change a setting or create a temporary table beyond its transaction."""
     text = sql.as_string(None) if isinstance(sql, Composable) else sql
     if not isinstance(text, str) or not (_CREATE_TEMP_TABLE.match(text) or _SET.match(text) or _SET_CONFIG.search(text)):
         return False
@@ -322,7 +332,7 @@ def may_change_session_state(sql: Any) -> bool:
 
 
 class SessionCleanup:
-    """Notes before each statement how to undo what would outlive a job, or its transaction, on the test's session."""
+    """Collect the SQL that undoes a job's setting changes and temporary tables on the test's connection."""
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
@@ -330,7 +340,7 @@ class SessionCleanup:
         self._job_undo: list[str] = []
 
     def record_statement(self, sql: Any, params: Any) -> None:
-        """Look at a statement that is about to be sent."""
+        """Record how to undo the session changes of a statement that is about to be executed."""
         text = sql.as_string(self._connection) if isinstance(sql, Composable) else sql
         if not isinstance(text, str) or self._connection.info.transaction_status == TransactionStatus.INERROR:
             return
@@ -342,17 +352,20 @@ class SessionCleanup:
             undo_log += undo
 
     def pop_transaction_undo_sql(self) -> list[str]:
-        """Return the statements that undo what ends with a transaction, last things first."""
+        """Return and clear the statements that undo transaction-local changes, newest first."""
         statements, self._transaction_undo = self._transaction_undo[::-1], []
         return statements
 
     def pop_job_undo_sql(self) -> list[str]:
-        """Return the statements that undo all the rest."""
+        """Return and clear the statements that undo session-level changes, newest first."""
         statements, self._job_undo = self._job_undo[::-1], []
         return statements
 
     def _get_restore_setting_sql(self, name: str) -> list[str]:
-        """Return what sets it to its present value; nothing if that is no setting, as in SET TIME ZONE."""
+        """Return SQL that restores a setting's current value.
+
+        The list is empty if `name` is not a setting, such as `TIME` in `SET TIME ZONE`.
+        """
         cursor = self._connection.cursor().execute(
             "SELECT format('SELECT set_config(%%L, %%L, true)', %s::text, current_setting(%s, true))"
             " WHERE current_setting(%s, true) IS NOT NULL OR strpos(%s, '.') > 0",

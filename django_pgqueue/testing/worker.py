@@ -30,21 +30,23 @@ from ..worker.executor import JobExecutor
 from ..worker.options import generate_worker_id
 from .transactions import emulate_autocommit, check_deferred_constraints
 
-# What a job's own end may be; any other that is no Exception is for the test: Ctrl-C, pytest.fail(), a time limit.
+# These exceptions end only the attempt. Others, such as KeyboardInterrupt, pytest.fail() and test timeouts,
+# propagate to the test.
 _TASK_EXCEPTIONS = (Exception, SystemExit, GeneratorExit, asyncio.CancelledError)
 
 
 @contextmanager
 def exclude_from_query_count(using: str) -> Iterator[None]:
-    """Keep the queue's own statements from `assertNumQueries`, which then counts those of the jobs."""
+    """Hide the queue's internal queries from `assertNumQueries()`, so that it counts only the tasks' queries."""
     with patch.object(connections[using], "force_debug_cursor", False):
         yield
 
 
 class InlineWorker:
-    """Stands for a worker that does one thing at a time: `take` is a whole turn, and the other methods its steps.
+    """A worker for tests that runs one job at a time on the calling thread.
 
-    Each job has the options of its own backend. Nothing renews a lease between the steps.
+    `process_job()` combines the steps `claim()`, `run()` and `save_outcome()`. Each job uses the options of
+    its own backend. Leases are not renewed.
     """
 
     def __init__(self, *, using: str) -> None:
@@ -61,7 +63,10 @@ class InlineWorker:
         }
 
     def process_job(self, job_id: int) -> Settled | None:
-        """Claim a job, run it and write its ending; None if it is not ready, or if a write of its own was refused."""
+        """Claim and run a job, then save its outcome.
+
+        Return None if the job is not ready, or if a fenced write in the task was rejected.
+        """
         claimed_job = self.claim(job_id)
         if claimed_job is None:
             return None
@@ -82,18 +87,19 @@ class InlineWorker:
         return None
 
     def run(self, claimed_job: Holding) -> Ending | None:
-        """Run a claimed job, and return its ending; None if a fenced write of its own was refused."""
+        """Run a claimed job and return its outcome, or None if a fenced write in the task was rejected."""
         return run_claimed_job(self._executors.get(claimed_job.lease.backend, self._executors[self._default_alias]), claimed_job)
 
     def save_outcome(self, outcome: Ending) -> Settled:
-        """Write an ending, and tell receivers of signals what came of it."""
+        """Save an attempt's outcome, log it and send the corresponding signals."""
         with exclude_from_query_count(self._using):
             (write_result,) = settle([outcome], self._write_outcome(outcome), using=self._using)
         report_write_result(write_result)
         return write_result
 
     def _write_outcome(self, outcome: Ending) -> Accepted:
-        # Then there is nothing that the database could refuse.
+        # Without a result, progress or history row, the database has no data to reject, so skip the
+        # savepoint.
         is_safe = outcome.result is None and outcome.progress is None and not outcome.leaves_record
         try:
             with transaction.atomic(using=self._using, savepoint=not is_safe):
@@ -105,9 +111,9 @@ class InlineWorker:
 
 
 def run_claimed_job(executor: JobExecutor, claimed_job: Holding) -> Ending | None:
-    """Run a job as a worker would, on this thread; return its ending, None if a fenced write of its own was refused.
+    """Run a job on this thread and return its outcome, or None if a fenced write in the task was rejected.
 
-    One that took longer than its timeout ends as a worker would have ended it, though nothing interrupts it.
+    A job that exceeds its timeout is not interrupted, but its outcome is a timeout, as in a worker.
     """
     with emulate_autocommit():
         if executor.is_async(claimed_job):
@@ -124,7 +130,7 @@ def run_claimed_job(executor: JobExecutor, claimed_job: Holding) -> Ending | Non
 
 
 def report_write_result(write_result: Settled) -> None:
-    """Write the log's line of an end, and tell receivers of signals."""
+    """Log the result of saving an attempt's outcome, and send the corresponding signals."""
     with emulate_autocommit():
         if write_result.state is not None and has_line(write_result):
             tell_end(write_result)
@@ -138,9 +144,9 @@ _CANCEL_REQUESTED_SQL = """
 
 
 class PollingLeaseState(Trust):
-    """Knows of a cancellation as soon as the job looks, where a worker's is told within a heartbeat.
+    """Lease state for tests, which detects cancellation by querying the job's row instead of by heartbeat.
 
-    It does not run out, as that of a worker does not whose heart beats: somebody may stand in a debugger.
+    The lease never expires locally, so a developer can pause the job in a debugger.
     """
 
     __slots__ = ("_connection", "_job")
@@ -152,27 +158,24 @@ class PollingLeaseState(Trust):
 
     @property
     def cancel_requested(self) -> bool:
-        """Whether somebody has asked for the job to be cancelled."""
+        """Whether cancellation of the job has been requested."""
         raw: Any = self._connection.connection
         if raw is None or raw.closed or raw.info.transaction_status == TransactionStatus.INERROR:
             return False
-        # Past Django: the statement is not the job's, and a coroutine may look too.
+        # Bypass Django, so that the query is not counted as the job's and also works in async tasks.
         return bool(raw.cursor().execute(_CANCEL_REQUESTED_SQL, self._job).rowcount)
 
     @cancel_requested.setter
     def cancel_requested(self, value: bool) -> None:
-        """Ignore what a worker would note here."""
+        """Ignore assignments, because the value is always read from the database."""
 
 
 def get_options_by_backend() -> dict[str, Options]:
-    """Return the options of the backends that keep their jobs in the queue's tables, by alias.
-
-    Raises ImproperlyConfigured if there is none.
-    """
+    """Return the options of each `PgQueueBackend` by alias. Raise ImproperlyConfigured if there are none."""
     options = {alias: read_options(alias, raw_options(alias)) for alias in backend_aliases()}
     if not options:
         raise ImproperlyConfigured(
-            "no backend in TASKS is django_pgqueue.backend.PgQueueBackend: there are no jobs to find or to run. The "
-            "ImmediateBackend has run each where it was enqueued. Does the test override TASKS?"
+            "This test helper requires django_pgqueue.backend.PgQueueBackend in TASKS. ImmediateBackend "
+            "runs jobs as they are enqueued, so it has none to list or run. Does the test override TASKS?"
         )
     return options

@@ -1,1 +1,1 @@
-"""A worker is frozen in the middle of a job, replaced, and thawed: told without a fence, then with it."""
+"""A demo that freezes a worker mid-job and resumes it after its lease expires, without and with fencing."""

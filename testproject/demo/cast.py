@@ -1,4 +1,4 @@
-"""Who plays: the orders of one run, their jobs, and what is left of them in tables and folders."""
+"""Create the demo's orders, jobs and admin user, and query the results."""
 
 import secrets
 from dataclasses import dataclass
@@ -23,7 +23,9 @@ CUSTOMERS = ["Ada", "Barbara", "Clara", "Dorothy", "Edith", "Frances", "Grace", 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OrderOutcome:
-    """What became of the slow order when its worker was frozen, replaced and thawed."""
+    """The number of attempts, rejected completions, receipts and emails for the order whose worker was
+    frozen.
+    """
 
     attempts: int
     rejected: int
@@ -34,7 +36,7 @@ class OrderOutcome:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OrderBatch:
-    """One run: its order at the front is the slow one, and `job_ids` go with `orders`."""
+    """The orders of one demo run and their job IDs, in matching order. The first order is slow to render."""
 
     orders: list[Order]
     job_ids: list[int]
@@ -54,7 +56,7 @@ class OrderBatch:
         return self.jobs().filter(state="done").count()
 
     def has_started_rendering(self, generation: int) -> bool:
-        """Return whether the slow receipt's rendering was begun by this generation."""
+        """Return whether the given generation of the slow job has started rendering its receipt."""
         return Rendering.objects.filter(job_id=self.slow_job_id, generation=generation).exists()
 
     def rejections(self) -> QuerySet[Rejection]:
@@ -78,7 +80,7 @@ class OrderBatch:
 
 
 def place_orders(count: int) -> list[Order]:
-    """Place orders; the first is the one whose receipt takes long."""
+    """Create `count` orders. The first renders slowly, which leaves time to freeze its worker."""
     run = secrets.token_hex(3)
     with transaction.atomic():
         return [
@@ -101,7 +103,7 @@ def enqueue_receipts(orders: list[Order], folder: Path) -> OrderBatch:
 
 
 def _enqueue(order: Order) -> int:
-    """Enqueue one receipt, before all other work, and return the job's id; there is one live job for an order."""
+    """Enqueue an order's receipt job at the highest priority with a unique key, and return the job ID."""
     receipt = send_receipt.using(priority=100, unique_key=f"receipt-{order.number}")
     return int(receipt.enqueue(order.pk).id)
 

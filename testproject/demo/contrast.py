@@ -1,4 +1,4 @@
-"""The story without a fence: the frozen worker ends a job that is done, and the customer gets two receipts."""
+"""Part 1 of the demo: without fencing, a stale worker completes the job again and sends a second receipt."""
 
 from testproject.shop.models import Order
 
@@ -10,9 +10,9 @@ from .stage import STARTUP_TIMEOUT, UNFENCED, WorkerCluster
 
 
 def run_unfenced_scenario(order: Order, cluster: WorkerCluster, screen: DemoConsole) -> OrderOutcome:
-    """Freeze the worker in the middle of the order's job, and thaw it when the other one has done the job."""
+    """Freeze a worker mid-job, and resume it after the other worker has completed the same job."""
     unfenced.enqueue(order)
-    screen.print_step(f"two workers have one receipt to send: to {order.customer}")
+    screen.print_step(f"enqueued one job for two workers: send a receipt to {order.customer}")
     cluster.wait(lambda: _get_busy_workers(cluster), "a worker prepares the receipt", within=STARTUP_TIMEOUT)
     (frozen,) = _get_busy_workers(cluster)
     (other,) = UNFENCED - {frozen}
@@ -27,18 +27,18 @@ def run_unfenced_scenario(order: Order, cluster: WorkerCluster, screen: DemoCons
     )
     screen.print_step(f"its lease has expired: {other} runs the job again")
     cluster.wait(lambda: unfenced.get_progress(order).state == "done", f"{other} finishes the job")
-    screen.print_step(f"{other} has mailed the receipt, and the job is done")
+    screen.print_step(f"{other} has emailed the receipt, and the job is done")
 
     cluster.workers[frozen].thaw()
-    screen.print_step(f"SIGCONT: {frozen} wakes up, mails its receipt, and reports the job done")
+    screen.print_step(f"SIGCONT: {frozen} resumes, emails its receipt, and reports the job done")
     cluster.wait(lambda: unfenced.get_progress(order).receipts > 1, f"{frozen} writes a second receipt")
     outcome = _get_order_outcome(order, cluster)
-    screen.print_step(f"accepted; receipts for {order.customer}: {outcome.receipts}")
+    screen.print_step(f"stale completion accepted; receipts for {order.customer}: {outcome.receipts}")
     return outcome
 
 
 def _get_busy_workers(cluster: WorkerCluster) -> set[str]:
-    """Return the workers that have begun a job."""
+    """Return the names of the workers that have started a job."""
     return {name for name in UNFENCED if unfenced.JOB_STARTED_MESSAGE in cluster.workers[name].output}
 
 
@@ -46,7 +46,7 @@ def _get_order_outcome(order: Order, cluster: WorkerCluster) -> OrderOutcome:
     job, folder = unfenced.get_progress(order), cluster.folder / "unfenced"
     return OrderOutcome(
         attempts=job.attempts,
-        rejected=job.attempts - job.receipts,  # a receipt commits with a completion, or not at all
+        rejected=job.attempts - job.receipts,  # Each accepted completion commits one receipt.
         receipts=job.receipts,
         mails=get_delivered_subjects(folder).count(get_receipt_subject(order)),
         dropped=get_dropped_subjects(folder).count(get_receipt_subject(order)),

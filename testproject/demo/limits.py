@@ -1,4 +1,4 @@
-"""The demo runs alone, and ends by itself, in good order."""
+"""The demo's time limit, signal handling and lock against concurrent runs."""
 
 import signal
 from collections.abc import Iterator
@@ -11,15 +11,15 @@ from django.db import connection
 
 
 class DemoFailed(Exception):
-    """Something that the demo shows did not hold; the message says what."""
+    """Raised when a demo check fails or a step times out."""
 
 
 @contextmanager
 def time_limit(limit: timedelta) -> Iterator[None]:
-    """Raise DemoFailed in the block after `limit`, and SystemExit at SIGTERM or SIGHUP, to tidy up."""
+    """Raise DemoFailed after `limit`, and SystemExit on SIGTERM or SIGHUP, so that cleanup code runs."""
 
     def on_timeout(signum: int, frame: FrameType | None) -> None:
-        raise DemoFailed(f"the whole demo ends within {limit.total_seconds():.0f} s")
+        raise DemoFailed(f"exceeded the time limit of {limit.total_seconds():.0f} s")
 
     def on_terminate(signum: int, frame: FrameType | None) -> None:
         raise SystemExit(128 + signum)
@@ -37,9 +37,9 @@ def time_limit(limit: timedelta) -> Iterator[None]:
 
 @contextmanager
 def defer_signals() -> Iterator[None]:
-    """Heed signals at the end of the block: what they raise would else lose a process that is being started.
+    """Defer signal handling until the block exits, so that an exception cannot orphan a starting subprocess.
 
-    They are not blocked, which the process would inherit.
+    A signal mask is not used, because the subprocess would inherit it.
     """
     pending: list[int] = []
     deferred = (signal.SIGALRM, signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
@@ -55,12 +55,12 @@ def defer_signals() -> Iterator[None]:
 
 @contextmanager
 def exclusive_demo_lock() -> Iterator[None]:
-    """Refuse to run beside another demo on this database: the workers of each would take the other's jobs."""
-    with closing(connection.copy()) as lock_connection:  # It holds the lock, also when the other one is closed.
+    """Raise CommandError if another demo is using this database, because its workers would claim our jobs."""
+    with closing(connection.copy()) as lock_connection:  # The lock must survive connection.close().
         with lock_connection.cursor() as cursor:
             cursor.execute("SELECT pg_try_advisory_lock(hashtext('django_pgqueue demo'))")
             if cursor.fetchone() != (True,):
                 raise CommandError(
-                    "Another demo is running on this database. Start this one when it has ended."
+                    "Another demo is running on this database. Wait for it to finish."
                 )
         yield

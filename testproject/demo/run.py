@@ -1,4 +1,4 @@
-"""Set the stage, tell the story, and say what came of it."""
+"""The demo's entry point: start the workers, run both scenarios and print the results."""
 
 import os
 import sys
@@ -24,28 +24,28 @@ TIME_LIMIT = timedelta(seconds=50)
 
 
 def run(file: IO[str], *, orders: int) -> None:
-    """Run the whole demo. Raises DemoFailed, saying what did not hold, and CommandError beside another demo."""
+    """Run the demo. Raise DemoFailed if a check fails, or CommandError if another demo is running."""
     folder = settings.SHOP_FILES / f"demo-{timezone.now():%Y%m%d-%H%M%S}"
     with time_limit(TIME_LIMIT), exclusive_demo_lock(), DemoConsole(file) as screen, unfenced.create_queue_tables(), WorkerCluster(folder) as cluster:
-        cluster.start_unfenced()  # Starting takes seconds: here and later it is done beside something else.
+        cluster.start_unfenced()  # Workers take seconds to start, so overlap that with the migration.
         screen.print_step("migrating the database")
         call_command("migrate", verbosity=0, interactive=False)
         _run_both_scenarios(place_orders(orders), cluster, screen)
 
 
 def _run_both_scenarios(orders: list[Order], cluster: WorkerCluster, screen: DemoConsole) -> None:
-    """Tell the story without a fence, then with it, and set both ends side by side."""
-    screen.print_heading("1. Without a fence: hand-written, with SKIP LOCKED and a lease that expires")
+    """Run the scenario without fencing, then with fencing, and print a comparison."""
+    screen.print_heading("1. Without fencing: a hand-written queue with SKIP LOCKED and expiring leases")
     unfenced_outcome = contrast.run_unfenced_scenario(orders[0], cluster, screen)
 
-    screen.print_heading("2. With django_pgqueue: claims are numbered, and only the latest ends the job")
+    screen.print_heading("2. With django_pgqueue: a fencing token lets only the latest claim complete the job")
     batch = enqueue_receipts(orders, cluster.folder)
-    screen.print_step(f"the receipts of {len(orders)} orders enqueued, in one transaction")
+    screen.print_step(f"enqueued {len(orders)} receipt jobs in one transaction")
     try:
         checks = [*verify_unfenced_scenario(unfenced_outcome), *FencedScenario(batch, cluster, screen).run()]
         screen.print_checks(checks)
         if failed := [description for description, passed in checks if not passed]:
-            raise DemoFailed("; ".join(failed))
+            raise DemoFailed("these checks did not pass: " + "; ".join(failed))
     except DemoFailed:
         screen.print_job_tables(batch)
         raise
@@ -56,8 +56,8 @@ def _run_both_scenarios(orders: list[Order], cluster: WorkerCluster, screen: Dem
 def _print_next_steps(screen: DemoConsole, batch: OrderBatch) -> None:
     folder, manage = _shorten_path(batch.folder), f"{_shorten_path(Path(sys.executable))} manage.py"
     print_line = screen.console.print
-    print_line(f"\nPDFs   {folder}/receipts\nMails  {folder}/mails\nLogs   {folder}/*.log")
-    print_line(f"Why    {manage} pgqueue jobs explain {batch.slow_job_id}")
+    print_line(f"\nPDFs   {folder}/receipts\nEmails {folder}/mails\nLogs   {folder}/*.log")
+    print_line(f"Job    {manage} pgqueue jobs explain {batch.slow_job_id}")
     if settings.DEBUG:
         print_line(f"Admin  {manage} runserver, then http://127.0.0.1:8000/admin/")
         if password := reset_demo_user():
@@ -65,5 +65,5 @@ def _print_next_steps(screen: DemoConsole, batch: OrderBatch) -> None:
 
 
 def _shorten_path(path: Path) -> str:
-    """Return the path as seen from here, if it lies below."""
+    """Return a relative path if `path` is inside the working directory."""
     return os.path.relpath(path) if path.is_relative_to(Path.cwd()) else str(path)

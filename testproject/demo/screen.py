@@ -1,4 +1,4 @@
-"""What the demo shows: live progress on a terminal, plain lines elsewhere, tables at the end."""
+"""The demo's output: a line for each step, result tables, and a progress bar on terminals."""
 
 import time
 from typing import IO
@@ -23,7 +23,7 @@ PLAIN_WIDTH = 110
 
 
 class DemoConsole:
-    """Use it as a context manager: leaving takes the progress bar away."""
+    """Print the demo's output. As a context manager, show a progress bar and remove it on exit."""
 
     def __init__(self, file: IO[str]) -> None:
         self.console = Console(file=file, highlight=False)
@@ -51,34 +51,34 @@ class DemoConsole:
         self._progress.stop()
 
     def print_heading(self, title: str) -> None:
-        """Print the title of what follows."""
+        """Print a section heading in bold."""
         self.console.print(f"\n[bold]{title}[/]")
 
     def print_step(self, text: str) -> None:
-        """Print one line of the story, with the seconds since it began."""
+        """Print a step of the demo, prefixed with the elapsed seconds."""
         self.console.print(f"[dim]{time.monotonic() - self._started_at:5.1f} s[/]  {text}")
         self._progress.update(self._bar, description=text.split(":")[0])
 
     def update_progress(self, done: int, total: int) -> None:
-        """Move the bar."""
+        """Update the progress bar with the number of completed jobs."""
         self._progress.update(self._bar, completed=done, total=total)
 
     def print_job_tables(self, batch: OrderBatch) -> None:
-        """Print the tables of jobs and of refused writes."""
+        """Print the tables of jobs and rejected writes."""
         self.console.print(_build_jobs_table(batch), _build_rejections_table(batch))
 
     def print_comparison(self, order: Order, unfenced: OrderOutcome, fenced: OrderOutcome) -> None:
-        """Print what became of one order without a fence and with it, side by side."""
+        """Print an order's results without and with fencing, side by side."""
         self.console.print("", _build_comparison_table(order, unfenced, fenced))
         self.console.print(
-            f"[bold]without the fence {unfenced.receipts} receipts · with it {fenced.receipts}[/]"
+            f"[bold]Receipts without fencing: {unfenced.receipts} · with fencing: {fenced.receipts}[/]"
         )
 
     def print_checks(self, checks: list[tuple[str, bool]]) -> None:
-        """Print what held and what did not."""
+        """Print each check with PASS or FAIL."""
         for description, passed in checks:
             self.console.print(
-                f"  [green]held[/]  {description}" if passed else f"  [bold red]DID NOT HOLD  {description}[/]"
+                f"  [green]PASS[/]  {description}" if passed else f"  [bold red]FAIL  {description}[/]"
             )
 
 
@@ -90,9 +90,9 @@ def _build_jobs_table(batch: OrderBatch) -> Table:
         "generation",
         "attempts",
         "workers",
-        "refused",
+        "rejected",
         "receipts",
-        "mails",
+        "emails",
     )
     table = Table(*columns, title="Jobs")
     inboxes, duplicates = get_delivered_subjects(batch.folder), get_dropped_subjects(batch.folder)
@@ -114,21 +114,21 @@ def _build_jobs_table(batch: OrderBatch) -> Table:
 
 
 def _build_comparison_table(order: Order, *outcomes: OrderOutcome) -> Table:
-    table = Table(f"order {order.number}", "without a fence", "with django_pgqueue")
+    table = Table(f"order {order.number}", "without fencing", "with django_pgqueue")
     table.add_row("attempts", *(str(outcome.attempts) for outcome in outcomes))
-    table.add_row("refused completions", *(str(outcome.rejected) for outcome in outcomes))
+    table.add_row("rejected completions", *(str(outcome.rejected) for outcome in outcomes))
     table.add_row("receipts", *(str(outcome.receipts) for outcome in outcomes))
-    table.add_row("mails", *(_format_email_count(outcome.mails, outcome.dropped) for outcome in outcomes))
+    table.add_row("emails", *(_format_email_count(outcome.mails, outcome.dropped) for outcome in outcomes))
     return table
 
 
 def _format_email_count(received: int, duplicates: int) -> str:
-    return f"{received} ({duplicates} dropped by its key)" if duplicates else str(received)
+    return f"{received} ({duplicates} duplicate dropped)" if duplicates else str(received)
 
 
 def _build_rejections_table(batch: OrderBatch) -> Table:
     table = Table(
-        "job", "action", "verdict", "generation", "current", "worker", "late by", title="Refused writes"
+        "job", "action", "verdict", "generation", "current", "worker", "late by", title="Rejected writes"
     )
     for rejection in batch.rejections():
         table.add_row(

@@ -1,4 +1,4 @@
-"""The workers of the demo: two of a queue without a fence, two of django_pgqueue, all of them real processes."""
+"""Manage the demo's worker processes: two for the queue without fencing and two for django_pgqueue."""
 
 import os
 import subprocess
@@ -19,13 +19,13 @@ RECOVERY_TIMEOUT = LEASE + timedelta(seconds=5)
 STARTUP_TIMEOUT = timedelta(seconds=20)
 UNFENCED = {"plain-a", "plain-b"}
 FENCED = ("demo-a", "demo-b")
-# Is told the workers' process ids, and kills them when its input ends before it: the demo was killed itself.
-# Only a worker that was being started at that moment is missed.
+# The watchdog reads worker PIDs from stdin and kills the workers at EOF, which means that the demo was
+# killed. It misses only a worker that was starting at that moment.
 WATCHDOG_SCRIPT = 'while read -r worker; do workers="$workers $worker"; done; kill -KILL $workers'
 
 
 class WorkerCluster:
-    """Use it as a context manager: leaving ends all workers, frozen or not."""
+    """The demo's worker processes. As a context manager, kill them all on exit, including frozen workers."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -69,7 +69,9 @@ class WorkerCluster:
         within: timedelta = RECOVERY_TIMEOUT,
         on_poll: Callable[[], object] = lambda: None,
     ) -> None:
-        """Return once `holds()`. Raises DemoFailed, naming `what`, after `within`, or when a worker has failed."""
+        """Wait until `condition()` is true. Raise DemoFailed after the timeout `within`, or if a worker
+        fails.
+        """
 
         def poll_workers() -> None:
             on_poll()
@@ -78,13 +80,13 @@ class WorkerCluster:
         try:
             until(condition, description, within=within, meanwhile=poll_workers)
         except Unreached as error:
-            raise DemoFailed(f"within {within.seconds} s: {description}") from error
+            raise DemoFailed(f"timed out after {within.seconds} s waiting until {description}") from error
 
     def _check_workers(self) -> None:
         for name, worker in self.workers.items():
             if worker.returncode not in (None, 0):
                 last = " / ".join(worker.output.splitlines()[-3:])
-                raise DemoFailed(f"worker {name} keeps running; it ended with {worker.returncode}: {last}")
+                raise DemoFailed(f"worker {name} exited with status {worker.returncode}: {last}")
 
 
 def _start_unfenced_worker(name: str, folder: Path) -> Process:

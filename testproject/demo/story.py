@@ -1,4 +1,4 @@
-"""Freeze a worker in the middle of a job, let another finish it, thaw the first, see its result refused."""
+"""Part 2 of the demo: django_pgqueue rejects the completion of a worker that resumes after losing its lease."""
 
 from collections.abc import Callable
 from datetime import timedelta
@@ -15,7 +15,10 @@ from .stage import FENCED, LEASE, RECOVERY_TIMEOUT, STARTUP_TIMEOUT, WorkerClust
 
 
 class FencedScenario:
-    """One telling. `tell` returns each fact and whether it holds; it raises DemoFailed where stuck."""
+    """Freeze a worker mid-job, let a second worker finish the job, then resume the first worker.
+
+    `run()` returns `(description, passed)` for each check, and raises DemoFailed if a step times out.
+    """
 
     def __init__(self, batch: OrderBatch, cluster: WorkerCluster, screen: DemoConsole) -> None:
         self.batch = batch
@@ -30,10 +33,12 @@ class FencedScenario:
         return verify_fenced_scenario(self.batch, frozen=frozen, exit_codes=self._stop_workers())
 
     def _freeze_job_owner(self) -> str:
-        """Stop the worker that is in the middle of the slow job, holding no row lock; return its id."""
+        """Freeze the slow job's worker at a moment when the job's row is unlocked, and return the worker's
+        ID.
+        """
         self._wait(
             lambda: self.batch.has_started_rendering(generation=1),
-            "the slow receipt's rendering has begun",
+            "a worker starts rendering the slow receipt",
             within=STARTUP_TIMEOUT,
         )
         owner = self.batch.slow_job().worker_ids[-1]
@@ -41,14 +46,14 @@ class FencedScenario:
         worker = self.cluster.workers[name]
         worker.freeze()
         while not self._is_unlocked():
-            # Frozen inside one of its short transactions it would keep the row's lock: that is another story.
+            # A worker that is frozen inside a transaction keeps its row lock, which would delay the reclaim.
             worker.thaw()
             self._wait(self._is_unlocked, "the worker's transaction ends", within=LEASE)
             worker.freeze()
         job = self.batch.slow_job()
         if (job.state, job.generation) != ("running", 1):
             raise DemoFailed(
-                f"job {job.pk} is frozen while running as generation 1, not {job.state} {job.generation}"
+                f"expected job {job.pk} to be running as generation 1, got {job.state} as generation {job.generation}"
             )
         customer = self.batch.orders[0].customer
         self.screen.print_step(f"SIGSTOP: {name} is frozen while it prepares the receipt for {customer}")
@@ -63,16 +68,16 @@ class FencedScenario:
         )
         other = self._get_worker_name(self.batch.slow_job().worker_ids[-1])
         self.screen.print_step(f"its lease has expired: {other} runs the job again, as generation 2")
-        self._wait(lambda: self.batch.slow_job().state == "done", f"the replacement finishes job {job_id}")
-        self.screen.print_step(f"{other} has mailed the receipt, and the job is done")
+        self._wait(lambda: self.batch.slow_job().state == "done", f"the second worker finishes job {job_id}")
+        self.screen.print_step(f"{other} has emailed the receipt, and the job is done")
 
     def _resume_worker(self, owner: str) -> None:
         name = self._get_worker_name(owner)
         self.cluster.workers[name].thaw()
-        self.screen.print_step(f"SIGCONT: {name} wakes up, mails its receipt, and reports the job done")
-        self._wait(self.batch.rejected_completions().exists, "the late completion is refused and recorded")
+        self.screen.print_step(f"SIGCONT: {name} resumes, emails its receipt, and reports the job done")
+        self._wait(self.batch.rejected_completions().exists, "the stale completion is rejected and recorded")
         customer, receipts = self.batch.orders[0].customer, self.batch.outcome().receipts
-        self.screen.print_step(f"refused: the job is at generation 2 by now; receipts for {customer}: {receipts}")
+        self.screen.print_step(f"stale completion rejected: the fencing token is now 2; receipts for {customer}: {receipts}")
 
     def _stop_workers(self) -> dict[str, int]:
         workers = {name: self.cluster.workers[name] for name in FENCED}
@@ -80,17 +85,17 @@ class FencedScenario:
             worker.stop()
         self._wait(
             lambda: all(worker.returncode is not None for worker in workers.values()),
-            "both workers stop at SIGTERM",
+            "both workers exit after SIGTERM",
         )
         return {name: worker.wait() for name, worker in workers.items()}
 
     def _get_worker_name(self, worker_id: str) -> str:
-        """Return the name that a worker was given; its id has a suffix too."""
+        """Return the demo worker's name, which is its worker ID without the generated suffix."""
         for name in FENCED:
             if worker_id.startswith(name):
                 return name
         raise DemoFailed(
-            f"the jobs are claimed by the demo's own workers, not by {worker_id}: stop that one first"
+            f"unrelated worker {worker_id} claimed a demo job. Stop that worker and try again."
         )
 
     def _is_unlocked(self) -> bool:

@@ -1,10 +1,12 @@
-"""A queue as many projects write it by hand: careful, but without a fence.
+"""A typical hand-written job queue without fencing, which the demo uses for comparison.
 
-SKIP LOCKED keeps two workers from taking a job at once, a lease that expires brings back the job of a worker that has
-died, and what a job writes commits together with its end. What is missing: DONE says which job has ended, and not
-which claim of it. A heartbeat, or one more look before the mail, only narrows the gap: a worker can be frozen right
-after either. A unique constraint closes it for rows that can have one, as receipts could; a counter cannot. Nor does
-a fence stop a mail: that takes a key by which the receiver drops the second one, and there is none here.
+SKIP LOCKED prevents concurrent claims, lease expiry recovers the jobs of dead workers, and a job's writes
+commit with its completion. The flaw is that the DONE statement identifies the job but not the claim, so a
+stale worker can complete the job again.
+
+A heartbeat or an extra lease check only narrows the race, because a worker can freeze directly after either.
+A unique constraint could protect rows such as receipts, but not a counter. Even fencing cannot prevent a
+duplicate email: that requires an idempotency key, which this queue also lacks.
 """
 
 import os
@@ -47,7 +49,7 @@ JOB_STARTED_MESSAGE = "preparing a receipt"
 
 
 class Progress(NamedTuple):
-    """How far the job of an order is."""
+    """The state, attempt count and receipt count of an order's job."""
 
     state: str
     attempts: int
@@ -56,13 +58,13 @@ class Progress(NamedTuple):
 
 @contextmanager
 def create_queue_tables() -> Iterator[None]:
-    """Have the queue's two tables for the length of the block, and nothing of them after it."""
+    """Create the queue's two tables, and drop them on exit."""
     try:
-        _query(DROP)  # A demo that was killed has left them.
+        _query(DROP)  # A killed demo may have left the tables behind.
         _query(CREATE)
         yield
     finally:
-        connection.close()  # A session that a signal cut off in the middle of a statement takes no other.
+        connection.close()  # The connection is unusable if a signal interrupted a query.
         _query(DROP)
 
 
@@ -75,7 +77,7 @@ def get_progress(order: Order) -> Progress:
 
 
 def run_worker(lease: timedelta, log: Callable[[str], object]) -> None:
-    """Run jobs until killed, or until whoever started this is gone."""
+    """Run jobs until this process is killed or its parent exits."""
     parent = os.getppid()
     while os.getppid() == parent:
         claimed = _query(CLAIM, lease)

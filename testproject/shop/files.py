@@ -1,4 +1,4 @@
-"""Files that are written once."""
+"""Atomic file creation for receipts and emails."""
 
 import os
 import tempfile
@@ -6,7 +6,7 @@ from pathlib import Path
 
 
 def write_once(path: Path, content: bytes) -> bool:
-    """Write the file whole, or return False if it is there already; of two writers one wins."""
+    """Create a file atomically, or return False if it exists. Only one concurrent writer succeeds."""
     path.parent.mkdir(parents=True, exist_ok=True)
     descriptor, temp_path = tempfile.mkstemp(dir=path.parent, prefix=".")
     try:

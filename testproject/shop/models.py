@@ -1,4 +1,4 @@
-"""What the shop sells, and what its tasks leave behind."""
+"""The shop's orders, and the rendering and receipt records that its tasks create."""
 
 from django.core.validators import MinValueValidator
 from django.db import models
@@ -22,7 +22,7 @@ class Order(models.Model):
 
 
 class Rendering(models.Model):
-    """A receipt that was begun: one row for each attempt that got so far, also when it came to nothing."""
+    """A record of each attempt that started rendering a receipt, whether or not the attempt succeeded."""
 
     order = models.ForeignKey(Order, models.CASCADE, related_name="renderings")
     job_id = models.BigIntegerField()
@@ -37,7 +37,7 @@ class Rendering(models.Model):
 
 
 class Receipt(models.Model):
-    """The receipt of an order; the constraint allows one, however often its task runs."""
+    """An order's receipt. The one-to-one field prevents duplicates if the task runs more than once."""
 
     order = models.OneToOneField(Order, models.CASCADE, related_name="receipt")
     job_id = models.BigIntegerField()

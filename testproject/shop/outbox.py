@@ -1,4 +1,4 @@
-"""Django's file-based mail backend as a receiver that knows idempotency keys, as mail providers do."""
+"""A file-based email backend that simulates an email provider with support for idempotency keys."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,10 +12,11 @@ KEY_HEADER = "Idempotency-Key"
 
 
 class OutboxBackend(EmailBackend):
-    """Deliver a mail to the file KEY.eml; a second mail with that key is dropped and noted in KEY.dropped.
+    """Write each email to KEY.eml. Drop later emails with the same idempotency key and log them in
+    KEY.dropped.
 
-    The sender gets the same answer for both, so that a retry looks like a success. Mails without a key go the
-    usual way of the file-based backend.
+    A dropped email counts as sent, so that a retry succeeds. Emails without a key are handled by Django's
+    file-based backend.
     """
 
     def send_messages(self, email_messages: Sequence[EmailMessage]) -> int:

@@ -33,7 +33,7 @@ def render(order: Order) -> bytes:
 
 
 def mail(order: Order, pdf: bytes, *, key: str = "") -> None:
-    """Mail the receipt; the receiver drops a second mail with the same key, if there is one."""
+    """Email the receipt. If an idempotency key is given, the email backend drops duplicates."""
     message = EmailMessage(
         subject=f"Your receipt for order {order.number}",
         body=f"Hello {order.customer},\n\nthank you for your order. The receipt is attached.\n",
@@ -46,5 +46,5 @@ def mail(order: Order, pdf: bytes, *, key: str = "") -> None:
 
 
 def _printable(text: str) -> str:
-    """Replace what the PDF's built-in fonts cannot show."""
+    """Replace the characters that the built-in PDF fonts do not support."""
     return text.encode("latin-1", "replace").decode("latin-1")

@@ -12,11 +12,11 @@ from .models import Order, Receipt, Rendering
 
 @task(queue_name="receipts", takes_context=True)
 def send_receipt(context: JobContext, order_id: int) -> dict[str, str]:
-    """Render the receipt of an order, mail it, and note it: once for each order, however often this runs.
+    """Render, email and record an order's receipt. The task is idempotent.
 
-    The mail carries a key that is the same on every attempt, so that the receiver drops a second one; the
-    note commits together with the job's completion, or not at all. There is no `context.check()` before the
-    mail: it can pass in the moment before a worker is frozen. It saves work, and protects nothing.
+    The email has an idempotency key, so the provider drops duplicates. The `Receipt` row commits atomically
+    with the job's completion. Calling `context.check()` before sending would not prevent duplicates, because
+    the worker could freeze directly after the check.
     """
     order = Order.objects.get(pk=order_id)
     if Receipt.objects.filter(order=order).exists():
@@ -37,18 +37,18 @@ def send_receipt(context: JobContext, order_id: int) -> dict[str, str]:
 
 @task(queue_name="reports")
 def summarize_orders() -> dict[str, str]:
-    """Return how many orders and receipts there are, and what they come to."""
+    """Return the number of orders, the number of receipts and the total order amount."""
     totals = Order.objects.aggregate(orders=Count("id"), receipts=Count("receipt"), amount=Sum("amount"))
     return {name: str(total or 0) for name, total in totals.items()}
 
 
 @task()
 async def echo(text: str) -> str:
-    """Return the text: the smallest task that is async."""
+    """Return the text unchanged. This is a minimal async task."""
     return text
 
 
 @task(max_attempts=3)
 def fail_on_purpose(message: str) -> None:
-    """Raise: for looking at failures and retries in the admin."""
+    """Raise RuntimeError, to demonstrate failures and retries in the admin."""
     raise RuntimeError(message)

@@ -65,21 +65,21 @@ def test_the_steps_of_a_flow_are_found_as_other_jobs_are_whatever_they_wait_for(
 
 def test_a_failure_shows_what_there_is_instead() -> None:
     transaction.on_commit(lambda: order.enqueue("never"))
-    with pytest.raises(AssertionError, match="There are no jobs. Callbacks of on_commit wait"):
+    with pytest.raises(AssertionError, match=r"There are no jobs. Pending on_commit\(\) callbacks"):
         assert_enqueued(order, "a")
     follow.enqueue("x")
     order.using(priority=3).enqueue("b")
     with pytest.raises(AssertionError) as caught:
         assert_enqueued(order.using(queue_name="receipts"), "a")
     assert str(caught.value).splitlines() == [
-        "no job waits to run tests.testing.tasks.order('a'), queue_name='receipts'",
-        "There are:",
+        "No waiting job matches tests.testing.tasks.order('a'), queue_name='receipts'",
+        "Existing jobs:",
         "  ready     tests.testing.tasks.order('b'), queue 'default', priority 3",
         "  ready     tests.testing.tasks.follow('x'), queue 'default', priority 0",
     ]
-    with pytest.raises(AssertionError, match=r"1 wait to run tests.testing.tasks.order\n  ready .*'b'"):
+    with pytest.raises(AssertionError, match=r"1 unexpected job\(s\) matching tests.testing.tasks.order\n  ready .*'b'"):
         assert_not_enqueued(order)
-    with pytest.raises(TypeError, match="give the task itself, not 'order'"):
+    with pytest.raises(TypeError, match="decorated with @task, got 'order'"):
         assert_enqueued("order")  # type: ignore[arg-type]
 
 
@@ -102,7 +102,7 @@ def test_a_failure_shows_keys_and_headers() -> None:
     with pytest.raises(AssertionError) as caught:
         assert_enqueued(order.using(headers={"tenant": 43}))
     asked, _, line = str(caught.value).splitlines()
-    assert asked == "no job waits to run tests.testing.tasks.order, headers={'tenant': 43}"
+    assert asked == "No waiting job matches tests.testing.tasks.order, headers={'tenant': 43}"
     assert line.startswith(
         "  blocked   tests.testing.tasks.order('a'), queue 'default', priority 0, unique key 'order-a', "
         "limit 'shop', headers {'tenant': 42}, expires at "

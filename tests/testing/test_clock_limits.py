@@ -66,7 +66,7 @@ def test_a_rate_lets_jobs_through_as_time_is_moved() -> None:
     enqueue(twice_a_minute, 6)
     assert len(run_jobs()) == 1
     assert (
-        "5 wait, the next one for room in its limit 'tests.testing.test_clock_limits.twice_a_minute'"
+        "5 job(s) waiting. The next is blocked by the limit 'tests.testing.test_clock_limits.twice_a_minute'"
         in str(run_jobs())
     )
     assert len(run_jobs(at=MINUTE)) == 2
@@ -100,7 +100,7 @@ def test_a_job_in_hand_elsewhere_holds_others_back() -> None:
     held = Job.objects.get(pk=stumble.enqueue(0).id)
     stumble.enqueue(3)
     Job.objects.filter(pk=held.pk).update(state=State.READY, queue="receipts")
-    assert "1 wait, the next one for room in its limit 'tests.testing.test_clock_limits.stumble:one'" in str(
+    assert "1 job(s) waiting. The next is blocked by the limit 'tests.testing.test_clock_limits.stumble:one'" in str(
         run_jobs(queue="default", until_idle=True, at=MINUTE)
     )
     assert [attempt.args for attempt in run_jobs()] == [[0], [3]]

@@ -18,7 +18,7 @@ HOUR = timedelta(hours=1)
 def test_a_paused_queue_is_left_alone_and_named() -> None:
     Queue.objects.create(name="receipts", paused_at=timezone.now())
     nothing.using(queue_name="receipts").enqueue()
-    assert str(run_jobs(until_idle=True, at=HOUR)) == "no job has run: 1 wait in paused queues: 'receipts'"
+    assert str(run_jobs(until_idle=True, at=HOUR)) == "no job has run: 1 job(s) waiting in paused queues: 'receipts'"
     nothing.enqueue()
     assert len(run_jobs().done) == 1
     Queue.objects.update(paused_at=None)
@@ -29,5 +29,5 @@ def test_all_queues_may_be_paused_until_a_time() -> None:
     Queue.objects.create(name="*", paused_at=timezone.now(), resume_at=timezone.now() + HOUR)
     nothing.enqueue()
     nothing.using(run_after=2 * HOUR).enqueue()
-    assert "wait in paused queues: 'default'" in str(run_jobs(until_idle=True))
+    assert "waiting in paused queues: 'default'" in str(run_jobs(until_idle=True))
     assert len(run_jobs(at=HOUR).done) == 1

@@ -111,6 +111,6 @@ class FlowTests(TestCase):
 
     def test_whoever_runs_none_is_told_that_they_wait_for_others(self) -> None:
         results = chain(tell.using(queue_name="reports").s("a"), tell.s("b")).enqueue()
-        assert "1 wait for other jobs" in str(run_jobs(queue="default"))
+        assert "1 job(s) waiting for unfinished prerequisites" in str(run_jobs(queue="default"))
         results[0].cancel()
-        assert "none is due" in str(run_jobs())
+        assert "no jobs are due" in str(run_jobs())

@@ -44,7 +44,7 @@ class Common:
         result = tasks.stumble.enqueue(2)
         (attempt,) = run_jobs().retried
         assert (attempt.delay, str(attempt.error)) == (timedelta(minutes=10), "attempt 1")
-        assert "1 wait, the next one for 0:09:5" in str(run_jobs())
+        assert "1 job(s) waiting. The next is due in 0:09:5" in str(run_jobs())
         assert len(run_jobs(at=timedelta(minutes=9))) == 0
         assert len(run_jobs(at=timedelta(minutes=10)).retried) == 1
         assert len(run_jobs(at=timezone.now() + HOUR).done) == 1
@@ -208,9 +208,9 @@ def test_a_job_whose_task_is_unknown_is_released_once_and_says_why() -> None:
 
 @pytest.mark.django_db
 def test_wrong_words_are_named() -> None:
-    with pytest.raises(ValueError, match="lists the queue 'reciepts'; they list .*'receipts'"):
+    with pytest.raises(ValueError, match="lists the queue 'reciepts'. Available queues: .*'receipts'"):
         run_jobs(queue="reciepts")
-    with pytest.raises(TypeError, match="timedelta from now or a datetime, not 5"):
+    with pytest.raises(TypeError, match="timedelta from now or a datetime, got 5"):
         run_jobs(at=5)  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="past"):
         run_jobs(at=-HOUR)

@@ -1,4 +1,4 @@
-"""Faults that a project's own test can let strike its own task, to see that the task has one effect."""
+"""Test helpers that inject crashes, lost leases and concurrent runs to check that a task is idempotent."""
 
 from .assertions import FaultReport, assert_idempotent, crash, lose_lease, run_twice
 

@@ -18,14 +18,15 @@ from .injection import SimulatedCrash, InjectionPoint
 from .runs import ATTEMPTS_PER_RUN, CompetingWorker, FaultFixture
 from .snapshots import EffectDifference, EffectTracker, EffectSnapshot
 
-# How often each fault strikes: a task with hundreds of statements, whose runs take longer, at fewer of its points.
+# Bounds for the default `max_points`. Tasks with many statements are slower, so they are tested at fewer
+# points.
 MAX_DEFAULT_POINTS, MIN_DEFAULT_POINTS = 20, 5
 _POINT_BUDGET = 500
 
 FAULTS = {
-    "lose_lease": "another worker took the job there and ran it whole; then the first one went on, without its lease",
-    "run_twice": "another worker took the job there and came as far; the first one went on to its end, then the other",
-    "crash": "the worker died there; what was committed stayed, and another one ran the job again",
+    "lose_lease": "a second worker reclaimed and finished the job, then the first continued without its lease",
+    "run_twice": "a second worker reclaimed the job and ran to the same point, then both workers finished in turn",
+    "crash": "the worker crashed, its committed writes remained, and a second worker ran the job again",
 }
 
 
@@ -44,8 +45,8 @@ class FaultReport:
     faults_injected: int
 
     def __str__(self) -> str:
-        """Say it in one line."""
-        return f"one effect after {self.faults_injected} faults at {self.points_tested} of {len(self.points)} points"
+        """Return a one-line summary."""
+        return f"Effect unchanged after {self.faults_injected} faults at {self.points_tested} of {len(self.points)} points"
 
 
 def assert_idempotent(
@@ -83,6 +84,11 @@ def assert_idempotent(
         AssertionError: If the effect differs between runs, or the task has no observable effect.
         TypeError: If `task` is not a task, or has a parameter named like an option that was passed.
         ValueError: If an option is invalid, or no injection point matches `at`.
+
+    Example::
+
+        def test_discount_is_applied_once(order):
+            assert_idempotent(apply_discount, order.pk)
     """
     _validate_arguments(
         task, faults, {"observe": observe, "rows": rows is not True, "at": at, "max_points": max_points}
@@ -97,7 +103,8 @@ def assert_idempotent(
         if not any(points_by_fault.values()):
             available = "\n".join(map(str, points))
             raise ValueError(
-                f"{' or '.join(faults)} can strike {task.name} at no point with {at!r} in it:\n{available}"
+                f"Cannot inject {' or '.join(faults)} into {task.name}: no suitable point matches at={at!r}. "
+                f"Injection points:\n{available}"
             )
         for fault, numbers in points_by_fault.items():
             for number in numbers:
@@ -107,17 +114,63 @@ def assert_idempotent(
 
 
 def lose_lease(task: Task, /, *args: Any, **kwargs: Any) -> FaultReport:
-    """Like `assert_idempotent()`, with one fault: another worker completes the job before the first resumes."""
+    """Assert that a task's effect is unchanged if its worker loses the lease.
+
+    A second worker reclaims and finishes the job, then the first worker resumes.
+
+    Args:
+        task: The task to test.
+        *args: The task's positional arguments.
+        **kwargs: The task's keyword arguments, and any option of `assert_idempotent()` except `faults`.
+
+    Returns:
+        A summary of the injected faults.
+
+    Raises:
+        AssertionError: If the effect differs between runs, or the task has no observable effect.
+        TypeError: If `task` is not a task, or has a parameter named like an option that was passed.
+        ValueError: If an option is invalid, or no injection point matches `at`.
+    """
     return assert_idempotent(task, *args, faults=("lose_lease",), **kwargs)
 
 
 def run_twice(task: Task, /, *args: Any, **kwargs: Any) -> FaultReport:
-    """Like `assert_idempotent()`, with one fault: a second run starts during the first, and both finish."""
+    """Assert that a task's effect is unchanged if two workers run the job concurrently.
+
+    A second worker reclaims the job and reaches the same point as the first, then both finish.
+
+    Args:
+        task: The task to test.
+        *args: The task's positional arguments.
+        **kwargs: The task's keyword arguments, and any option of `assert_idempotent()` except `faults`.
+
+    Returns:
+        A summary of the injected faults.
+
+    Raises:
+        AssertionError: If the effect differs between runs, or the task has no observable effect.
+        TypeError: If `task` is not a task, or has a parameter named like an option that was passed.
+        ValueError: If an option is invalid, or no injection point matches `at`.
+    """
     return assert_idempotent(task, *args, faults=("run_twice",), **kwargs)
 
 
 def crash(task: Task, /, *args: Any, **kwargs: Any) -> FaultReport:
-    """Like `assert_idempotent()`, with one fault: the worker crashes and the job runs again."""
+    """Assert that a task's effect is unchanged if its worker crashes and the job runs again.
+
+    Args:
+        task: The task to test.
+        *args: The task's positional arguments.
+        **kwargs: The task's keyword arguments, and any option of `assert_idempotent()` except `faults`.
+
+    Returns:
+        A summary of the injected faults.
+
+    Raises:
+        AssertionError: If the effect differs between runs, or the task has no observable effect.
+        TypeError: If `task` is not a task, or has a parameter named like an option that was passed.
+        ValueError: If an option is invalid, or no injection point matches `at`.
+    """
     return assert_idempotent(task, *args, faults=("crash",), **kwargs)
 
 
@@ -136,22 +189,25 @@ def _select_points(points: Sequence[InjectionPoint], fault: str, at: str, max_po
 def _validate_arguments(task: object, faults: Collection[str], options: dict[str, Any]) -> None:
     if not is_task(task):
         raise TypeError(
-            f"give a task and the arguments that its enqueue() takes, not {task!r}; is @task missing?"
+            f"Expected a task as the first argument, got {task!r}. Is @task missing?"
         )
     get_options_by_backend()
     if isinstance(faults, str) or not faults or not set(faults) <= FAULTS.keys():
-        raise ValueError(f"faults={faults!r}: give a list of some of {', '.join(map(repr, FAULTS))}")
+        raise ValueError(f"faults must list one or more of {', '.join(map(repr, FAULTS))}, got {faults!r}.")
     for name in get_signature(task.func).parameters:
         if options.get(name):
-            raise TypeError(f"{task.name} has an argument {name!r} of its own: give that one by its position")
+            raise TypeError(
+                f"The parameter {name!r} of {task.name} conflicts with an option of assert_idempotent(). "
+                "Pass the task's argument by position."
+            )
     if options["rows"] and options["observe"] is None:
-        raise ValueError("rows=False: give observe=, which returns what counts instead")
+        raise ValueError("rows=False requires observe=, a function that returns the effect to compare.")
     if options["max_points"] is not None and options["max_points"] < 1:
-        raise ValueError(f"max_points={options['max_points']}: give 1 or more")
+        raise ValueError(f"max_points={options['max_points']} is invalid. It must be at least 1.")
 
 
 class IdempotencyChecker:
-    """What the runs of a scene show: first the undisturbed one, then struck ones against it."""
+    """Run a job without faults as a baseline, then compare the effect of each run with a fault against it."""
 
     def __init__(self, fixture: FaultFixture, *, observe: Callable[[], Any] | None, rows: bool) -> None:
         self._fixture = fixture
@@ -162,23 +218,26 @@ class IdempotencyChecker:
         self._expected = self._tracker.initial
 
     def run_baseline(self) -> list[InjectionPoint]:
-        """Note what a run shows that nothing disturbs; return its points. Raises AssertionError if it shows nothing."""
+        """Record the effect of a run without faults, and return the task's injection points.
+
+        Raise AssertionError if the task fails, has no effect, or has a different effect on each run.
+        """
         points: list[InjectionPoint] = []
         self._expected = self._run_without_faults(points)
         self._assert_has_effect()
         if variation := self._rerun_baseline():
             raise AssertionError(
-                f"{self._path} shows another effect on each run, though nothing disturbs it:\n{variation}\n"
-                "Say by observe= what must stay the same, without generated ids and times, and by rows=False that only "
-                "that counts. What has an effect elsewhere passes on context.idempotency_key, and no key that each run "
-                "makes anew."
+                f"{self._path} has a different effect on each run, even without faults:\n{variation}\n"
+                "Pass observe= to return only stable values, without generated IDs or timestamps, and "
+                "rows=False to compare only those values. For external calls, use context.idempotency_key "
+                "instead of generating a new key on each run."
             )
         return points
 
     def inject_fault(self, fault: str, number: int, point: InjectionPoint) -> None:
-        """Let a fault strike a run at its point of that number, and the job then come to its end.
+        """Inject a fault at the point with the 1-based index `number`, then run the job until it finishes.
 
-        Raises AssertionError if it leaves another effect than the undisturbed run.
+        Raise AssertionError if the job does not succeed or its effect differs from the baseline.
         """
         competitor = CompetingWorker(self._fixture, self._second_worker, pause_at=number if fault == "run_twice" else None)
         points_remaining = number
@@ -210,7 +269,7 @@ class IdempotencyChecker:
         snapshot = self._tracker.capture_and_rollback(self._fixture.rollback)
         difference = self._tracker.difference(snapshot, self._expected)
         if difference:
-            self._rerun_baseline()  # what the clock has changed since is no fault's
+            self._rerun_baseline()  # Exclude columns that differ only because time has passed.
             difference = self._tracker.difference(snapshot, self._expected)
         if difference or state != State.DONE:
             raise AssertionError(format_fault_failure(self._path, fault, point, difference, failure))
@@ -219,18 +278,19 @@ class IdempotencyChecker:
         effect = self._tracker.difference(self._expected, self._tracker.initial)
         if self._has_observer and not effect.value:
             raise AssertionError(
-                f"{self._path} was run undisturbed, and `observe` returned {self._expected.value!r} "
-                "after it as before. "
-                "Let it return what the task has done, or leave it out if only rows count."
+                f"`observe` returned {self._expected.value!r} both before and after {self._path} ran "
+                "without faults. Make it return the task's effect, or omit it to compare only database rows."
             )
         if not effect:
             raise AssertionError(
-                f"{self._path} was run undisturbed, and the database shows nothing of it. Give it arguments with which "
-                "it has something to do, or say by observe= where its effect can be seen."
+                f"{self._path} made no database changes in a run without faults. Pass arguments that cause "
+                "a change, or pass observe= to check an effect outside the database."
             )
 
     def _rerun_baseline(self) -> EffectDifference:
-        """Run it undisturbed as a second attempt, and learn what may vary; return what varies all the same."""
+        """Repeat the baseline as a second attempt, ignore the columns that vary, and return any other
+        difference.
+        """
         self._fixture.force_claim(self._worker)
         snapshot = self._run_without_faults([])
         self._tracker.ignore_varying_columns(self._expected, snapshot)
@@ -244,7 +304,7 @@ class IdempotencyChecker:
         self._fixture.run_until_finished(self._worker, record_point)
         if self._fixture.state != State.DONE:
             raise AssertionError(
-                f"{self._path} does not end done, though nothing disturbs it: "
+                f"{self._path} does not succeed, even without faults: "
                 f"{self._fixture.last_failure or self._fixture.state}"
             )
         return self._tracker.capture_and_rollback(self._fixture.rollback)
@@ -255,42 +315,44 @@ def _ignore_point(_: InjectionPoint) -> bool:
 
 
 _DUPLICATE_WRITE_HINT = (
-    "Write all of it inside one `with context.complete():`, which commits it with the job's end or not at all; or so "
-    "that a second time changes nothing: get_or_create() on a unique constraint, update() to a fixed value."
+    "Put all writes in one `with context.complete():` block, which commits them atomically with the job's "
+    "completion. Alternatively, make them repeatable: use get_or_create() with a unique constraint, or "
+    "update() with a fixed value."
 )
 _MISSING_WRITE_HINT = (
-    "What was not done was to be done after something had been committed that ends the job, or that tells the next "
-    "run that all is done. Write both in one `with context.complete():`."
+    "The missing write comes after a commit that completes the job or makes the next attempt skip the work. "
+    "Put both writes in one `with context.complete():` block."
 )
 _FAILING_RETRY_HINT = (
-    "Each later attempt stumbles over what an earlier one has left. Let it find that (get_or_create(), a look before), "
-    "or write all of it inside `with context.complete():`."
+    "Retries fail on data that an earlier attempt committed. Handle existing data, for example with "
+    "get_or_create(), or put all writes in one `with context.complete():` block."
 )
 _DUPLICATE_EXTERNAL_HINT = (
-    "What is outside the database (a mail, a payment) can happen twice, in whatever block it stands: a worker may die "
-    "between the call and the commit. Give `context.idempotency_key` to the receiver, which drops the second call, and "
-    "let `observe` count distinct keys. `context.once()` saves repeated calls, but not after a crash before the save."
+    "An effect outside the database, such as an email or a payment, can happen twice, because a worker may "
+    "crash between the call and the commit. Pass `context.idempotency_key` to the service so that it drops "
+    "duplicates, and make `observe` count distinct keys. `context.once()` avoids repeated calls only after "
+    "it has saved the result."
 )
 _MISSING_EXTERNAL_HINT = (
-    "What is outside the database (a mail, a payment) never happens if the worker dies after the commit that ends the "
-    "job, or that tells the next run that all is done. Do it before that, with `context.idempotency_key`, or let a job "
-    "of its own do it, enqueued in the same block."
+    "An effect outside the database, such as an email or a payment, is lost if the worker crashes after a "
+    "commit that completes the job or makes the next attempt skip the work. Make the call before that commit, "
+    "with `context.idempotency_key`, or enqueue a separate job for it in the same transaction."
 )
 
 
 def format_fault_failure(path: str, fault: str, point: InjectionPoint, difference: EffectDifference, failure: str) -> str:
-    """Return the message: `difference` is what there is too much or lacks, `failure` why the job fails."""
+    """Build the assertion message from the fault, its location, the changed effect and any job failure."""
     lines = [f"{path} {_FAILURE_SUMMARIES[bool(difference)]} after the fault {fault!r}.", f"At {point}: {FAULTS[fault]}."]
     if difference.rows:
-        lines.append(f"The database shows, against a run that nothing disturbs:\n{difference.rows}")
+        lines.append(f"Database differences from a run without faults:\n{difference.rows}")
     if difference.value:
-        lines.append(f"Against a run that nothing disturbs, {difference.value}.")
+        lines.append(f"Compared with a run without faults, {difference.value}.")
     if failure:
         lines.append(f"Each later attempt fails: {failure}")
-    return "\n".join([*lines, *(f"Cure: {hint}" for hint in _suggest_fixes(difference, failure))])
+    return "\n".join([*lines, *(f"Hint: {hint}" for hint in _suggest_fixes(difference, failure))])
 
 
-_FAILURE_SUMMARIES = {True: "has not one effect", False: "does not end any more"}
+_FAILURE_SUMMARIES = {True: "has a different effect", False: "no longer succeeds"}
 
 
 def _suggest_fixes(difference: EffectDifference, failure: str) -> list[str]:
@@ -307,6 +369,6 @@ def _suggest_fixes(difference: EffectDifference, failure: str) -> list[str]:
 def _is_effect_missing(difference: EffectDifference) -> bool:
     if not difference.rows:
         return difference.is_smaller
-    has_missing = any(word in difference.rows for word in (", missing:", ", still there:"))
-    has_extra = any(word in difference.rows for word in (", too much:", " instead of "))
+    has_missing = any(word in difference.rows for word in (", missing:", ", not deleted:"))
+    has_extra = any(word in difference.rows for word in (", unexpected:", " instead of "))
     return has_missing and not has_extra

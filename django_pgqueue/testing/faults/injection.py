@@ -27,11 +27,11 @@ from ...jobs.fence import Block, completing, fenced, is_read
 from ...jobs.lease import Holding
 from ..worker import InlineWorker
 
-_TRANSACTION_SAVEPOINT = "pgqueue_block"  # the savepoint that stands for a transaction, as `nested` names it
+_TRANSACTION_SAVEPOINT = "pgqueue_block"  # Must match the savepoint name in `testing.transactions`.
 _SAVEPOINT_COMMANDS = ("SAVEPOINT", "RELEASE", "ROLLBACK")
 _COMMIT = "the commit"
 _MAX_SQL_LENGTH = 90
-# Of the runs that are under way, by their holdings: at most two.
+# The injectors of the running attempts (at most two), keyed by `id(claimed_job)`.
 _active_injectors: dict[int, FaultInjector] = {}
 
 _LIBRARY_PATHS = (
@@ -41,19 +41,22 @@ _LIBRARY_PATHS = (
 )
 
 _PACKAGE = Path(conf.__file__).parent
-# These call the task, and are called by none.
+# Code in these packages calls the task, so its frames are never queue API calls made by the task.
 _RUNNER_PATHS = (str(_PACKAGE / "testing"), str(_PACKAGE / "worker"))
 
 
 class SimulatedCrash(BaseException):
-    """Stands for the sudden end of a worker's process: no `except Exception` of the task may outlive it."""
+    """Simulates the death of a worker process. It is a BaseException so that `except Exception` misses it."""
 
 
 class FaultInjector:
-    """Watches one run on its connection, and calls `meet` at each point, which may raise Crash.
+    """Intercept the queries of one attempt and call `on_point` at each injection point.
 
-    `meet` returns whether another run has used the session meanwhile. `afterwards`: there are points also after what
-    was written. For the database they are those before what comes next, but an effect elsewhere may lie in between.
+    `on_point` may raise `SimulatedCrash`. It returns whether a competing worker used the connection during
+    the call.
+
+    `inject_after_writes` adds a point after each committed write. For the database, this is equivalent to the
+    point before the next statement, but an external effect may occur between the two.
     """
 
     def __init__(
@@ -65,14 +68,14 @@ class FaultInjector:
         self._on_point = on_point
         self._connection: Any = connections[claimed_job.using]
         self._has_written = False
-        self._locking_block: object = None  # the outermost block in which something was locked or changed
+        self._locking_block: object = None  # The outermost atomic block, once it locks or changes a row.
         self._is_committing = False
-        self._session_locks = 0  # advisory ones, which outlast a transaction
+        self._session_locks = 0  # The number of session-level advisory locks, which outlive transactions.
         self.has_crashed = False
 
     @contextmanager
     def intercept_queries(self) -> Iterator[None]:
-        """Watch what runs in the block."""
+        """Intercept queries and commits for the duration of the `with` block."""
         commit = self._connection.commit
 
         def intercepted_commit() -> None:
@@ -80,7 +83,7 @@ class FaultInjector:
             if self._locking_block is None:
                 commit()
                 return
-            self._is_committing = True  # Django has left the block by now
+            self._is_committing = True  # Django has already cleared `in_atomic_block`.
             self._visit_injection_point("before", _COMMIT, can_crash=True)
             self._is_committing, self._locking_block = False, None
             commit()
@@ -97,18 +100,18 @@ class FaultInjector:
             yield
 
     def before_lease_check(self) -> None:
-        """Meet the point before the task asks for its lease."""
+        """Visit the injection point before a `context.check()` call."""
         self._raise_if_crashed()
         if self._visit_injection_point("before", "context.check()", can_crash=not self._in_transaction):
-            self._claimed_job.trust.lost = True  # as the heartbeat says sooner or later
+            self._claimed_job.trust.lost = True  # A real heartbeat would eventually detect this.
 
     def before_outcome_saved(self) -> None:
-        """Meet the last point: the task is through, and nothing says so yet."""
+        """Visit the final injection point, after the task returns and before its outcome is saved."""
         if not self._claimed_job.run.completed:
             last = get_last_line_location(self._task)
             self._on_point(
                 InjectionPoint(
-                    location=last, when="before the job's record", can_reclaim=True, can_crash=True
+                    location=last, when="before the outcome is saved", can_reclaim=True, can_crash=True
                 )
             )
 
@@ -134,7 +137,7 @@ class FaultInjector:
         is_write = not is_read(text) or "advisory" in text
         summary = " ".join(text.split())
         summary = summary if len(summary) <= _MAX_SQL_LENGTH else f"{summary[:_MAX_SQL_LENGTH]}…"
-        if is_write or self._has_written:  # what is read straight after a write may hang on it
+        if is_write or self._has_written:  # A read directly after a write may depend on that write.
             self._visit_injection_point("before", summary, can_crash=not self._in_transaction)
         self._has_written = is_write
         result = execute(sql, params, many, context)
@@ -156,7 +159,7 @@ class FaultInjector:
             return False
         location, call = get_task_location(self._task)
         when = f"{order} {operation}"
-        if call is not None:  # the queue's own statements say nothing to those who wrote the task
+        if call is not None:  # Name the API call, because its internal SQL is unfamiliar to the user.
             when = call.start if order == "before" and operation != _COMMIT else f"{order} the end of {call.name}"
         point = InjectionPoint(location=location, when=when, can_reclaim=can_reclaim, can_crash=can_crash)
         try:
@@ -172,13 +175,16 @@ class FaultInjector:
         self._connection.connection.cursor().execute("; ".join(statements))
 
     def _recreate_savepoints(self) -> None:
-        """Begin the open transaction anew, which has changed nothing: its end is not to undo what others have done."""
+        """Recreate the open transaction's savepoints, so that a rollback keeps the competing worker's writes.
+
+        This is safe because the transaction has not changed any rows yet.
+        """
         if self._in_transaction:
             names = [_TRANSACTION_SAVEPOINT, *filter(None, self._connection.savepoint_ids)]
             self._execute_raw(*(f'SAVEPOINT "{name}"' for name in names))
 
     def _simulate_crash(self) -> None:
-        """Leave the database as the end of a process leaves it; what still runs of the task can change nothing."""
+        """Roll back the open transaction as a crash would, and make all further queries from the task fail."""
         self.has_crashed = True
         if self._in_transaction:
             self._execute_raw(f'ROLLBACK TO SAVEPOINT "{_TRANSACTION_SAVEPOINT}"')
@@ -187,7 +193,7 @@ class FaultInjector:
 
 @contextmanager
 def intercept_lease_checks() -> Iterator[None]:
-    """Let the watch of a run know when its task calls `context.check()`."""
+    """Patch `JobContext.check()` so that each call is an injection point."""
     check = JobContext.check
 
     def intercepted_check(context: JobContext) -> None:
@@ -204,8 +210,8 @@ def _forbid_other_database_writes(
 ) -> Any:
     if not (is_read(text := _sql_to_string(sql)) or text.startswith(_SAVEPOINT_COMMANDS)):
         raise RuntimeError(
-            f"the task writes to the database {context['connection'].alias!r}, and what faults do to that cannot be "
-            "shown: only the queue's database is set back between the runs. Replace that call in the test."
+            f"The task writes to the database {context['connection'].alias!r}, but fault injection can roll "
+            "back only the queue's database between runs. Mock that write in the test."
         )
     return execute(sql, params, many, context)
 
@@ -231,15 +237,15 @@ class InjectionPoint:
     can_crash: bool
 
     def __str__(self) -> str:
-        """Say where it is, for people."""
+        """Return the source location and the adjacent operation."""
         return f"{self.location}, {self.when}"
 
 
 def get_task_location(task: Task) -> tuple[str, QueueApiCall | None]:
-    """Return file and line of the innermost code that is the project's own, and what that calls of the queue.
+    """Return the `file:line` of the innermost project frame, and the queue API call that it is making.
 
-    The line is the task's first one if none can be seen. That is so for async tasks, whose calls of the database run
-    on another thread.
+    Fall back to the task's first line if the stack has no project frame. This happens for async tasks, whose
+    queries run on another thread.
     """
     frame = sys._getframe(1)
     stack: list[CodeType] = []
@@ -252,7 +258,7 @@ def get_task_location(task: Task) -> tuple[str, QueueApiCall | None]:
 
 
 def get_last_line_location(task: Task) -> str:
-    """Return file and line of the task's end."""
+    """Return the `file:line` of the task function's last line."""
     code = task.func.__code__
     return _format_location(code.co_filename, max(line for *_, line in code.co_lines() if line))
 
@@ -262,7 +268,7 @@ def _format_location(path: str, number: int) -> str:
 
 
 class QueueApiCall(NamedTuple):
-    """A call of the queue: when its first statement comes, and its name."""
+    """Labels for a task's call to the queue API: `start` describes its first query, and `name` the call."""
 
     start: str
     name: str
@@ -284,7 +290,7 @@ _BLOCKS = {_get_code_object(Block.__enter__), _get_code_object(Block.__exit__)}
 
 
 def find_queue_api_call(stack: Sequence[CodeType]) -> QueueApiCall | None:
-    """Return the call that all this code runs for, innermost first; None if the task calls nothing of the queue."""
+    """Return the queue API call in progress on `stack` (innermost frame first), or None."""
     package_frames = [
         code
         for code in reversed(stack)

@@ -26,16 +26,17 @@ from ...tasks.base import PgTask
 from ..worker import InlineWorker
 from .injection import SimulatedCrash, InjectionPoint, FaultInjector, intercept_lease_checks
 
-# For a run that waits for what the other one holds in this process, such as a threading.Lock.
+# Detects a run that is blocked on an in-process lock, such as a threading.Lock, that the other run holds.
 STALL_TIMEOUT_SECONDS = 300.0
-# Nobody else may use the session before it has ended.
+# The competing worker's thread must exit before the test uses the shared connection again.
 JOIN_TIMEOUT_SECONDS = 60.0
 
 InjectionCallback = Callable[[InjectionPoint], bool]
-# Of a job that fails again and again: a worker would give it more.
+# Stop retrying a failing job after this many attempts, although a real worker might continue.
 ATTEMPTS_PER_RUN = 3
 MAX_ATTEMPTS = 10
-# Raw, as are those of `shown`, because a proof sends them hundreds of times and a test must not count them as its own.
+# These statements bypass Django, because they run hundreds of times and must not add to the test's query
+# count.
 _START_SAVEPOINT = "pgqueue_start"
 _JOB_STATE_SQL = "SELECT state FROM django_pgqueue_job WHERE id = %s"
 _EXPIRE_LEASE_SQL = (
@@ -45,15 +46,16 @@ _EXPIRE_LEASE_SQL = (
 
 @contextmanager
 def _disable_logging() -> Iterator[None]:
-    """Keep the log for what the test itself does: dozens of failures on purpose would hide it."""
+    """Disable the queue's loggers, so that injected failures do not flood the test's log."""
     with patch.object(logger.logger, "disabled", True), patch.object(jobs_logger.logger, "disabled", True):
         yield
 
 
 class FaultFixture:
-    """One job of a task, whose database can be set back to where it was before any run.
+    """A job that can be run repeatedly, with the database rolled back between runs.
 
-    `afterwards` is as a Watch has it, `state` that of the job when it was last looked for.
+    `inject_after_writes` is passed to `FaultInjector`. `state` is the job state that `force_claim()` last
+    read.
     """
 
     def __init__(
@@ -70,9 +72,9 @@ class FaultFixture:
 
     @contextmanager
     def activate(self) -> Iterator[None]:
-        """Enqueue the job; at the block's end nothing is left of it, nor of its runs."""
+        """Enqueue the job, and roll back the job and all of its effects on exit."""
         block: Any = transaction.atomic(using=self.using)
-        block._from_testcase = True  # it stands for no transaction of the task's
+        block._from_testcase = True  # Like TestCase's transaction, this must not count as the task's.
         with block, intercept_lease_checks(), _disable_logging():
             try:
                 self.job_id = self._enqueue()
@@ -84,17 +86,17 @@ class FaultFixture:
                 transaction.set_rollback(True, using=self.using)
 
     def _enqueue(self) -> int:
-        """Insert one job, with its idempotency key, for all runs. It is alone: its limit would hold back no run."""
+        """Insert the job once, so that all runs share an idempotency key. Limits are irrelevant for one job."""
         request = Request(
             task=self.task.module_path,
             payload=encode_normalized_payload(self._args, self._kwargs),
             queue=self.task.queue_name,
             priority=0,
-            max_attempts=MAX_ATTEMPTS,  # a crash is never its last attempt
+            max_attempts=MAX_ATTEMPTS,  # An injected crash must never use up the last attempt.
             backend=self.task.backend,
             **self._get_request_options(),
         )
-        if request.unique_key is not None:  # which a job of the test's own may hold
+        if request.unique_key is not None:  # A job that the test enqueued may have the same key.
             duplicates = (
                 Job.objects.using(self.using)
                 .unfinished()
@@ -104,7 +106,7 @@ class FaultFixture:
         return enqueue(request, hint=False, using=self.using).job_id
 
     def _get_request_options(self) -> dict[str, Any]:
-        """Return what the task may meet again while it runs: its unique key, if it enqueues itself, and its headers."""
+        """Return the options that affect the running task: headers, and the unique key if it enqueues itself."""
         task = self.task
         if not isinstance(task, PgTask):
             return {}
@@ -115,7 +117,7 @@ class FaultFixture:
         return options
 
     def rollback(self) -> None:
-        """Undo all that was done since the job was enqueued, and forget the mails that Django's test runner keeps."""
+        """Undo all database changes since the job was enqueued, and remove new messages from `mail.outbox`."""
         self._raw_connection.execute(f"ROLLBACK TO SAVEPOINT {_START_SAVEPOINT}")
         self._reset_outbox()
 
@@ -124,7 +126,7 @@ class FaultFixture:
 
     @property
     def last_failure(self) -> str:
-        """What the job's last failed attempt has raised, if any has."""
+        """The class and message of the job's latest exception, or an empty string."""
         failures = Failure.objects.using(self.using).filter(job_id=self.job_id).exclude(exception_class="")
         failure = failures.order_by("-id").first()
         if failure is None:
@@ -132,7 +134,9 @@ class FaultFixture:
         return f"{failure.exception_class.rpartition('.')[2]}: {failure.message.partition(chr(10))[0]}"
 
     def force_claim(self, worker: InlineWorker) -> Holding | None:
-        """Claim the job, whoever has it: a lease runs out at once. None if it has ended; `state` says how."""
+        """Claim the job now, skipping any delay and expiring any current lease. Return None if it is
+        finished.
+        """
         ((self.state,),) = self._raw_connection.execute(_JOB_STATE_SQL, [self.job_id])
         if self.state == State.SCHEDULED:
             run_now(self.job_id, using=self.using)
@@ -144,7 +148,7 @@ class FaultFixture:
         return Holding(lease, sent_at=sent_at, stopping=worker.stopping, using=self.using)
 
     def run_attempt(self, worker: InlineWorker, on_point: InjectionCallback) -> bool:
-        """Run the job once, and write its ending unless it crashes; return whether there was anything to run."""
+        """Run one attempt and save its outcome, unless it crashes. Return False if the job was not claimable."""
         claimed_job = self.force_claim(worker)
         if claimed_job is None:
             return False
@@ -152,14 +156,14 @@ class FaultFixture:
         with suppress(SimulatedCrash):
             with injector.intercept_queries():
                 outcome = worker.run(claimed_job)
-            if not injector.has_crashed:  # the task may have caught it
+            if not injector.has_crashed:  # The task may have caught SimulatedCrash.
                 injector.before_outcome_saved()
                 if outcome is not None:
                     worker.save_outcome(outcome)
         return True
 
     def run_until_finished(self, worker: InlineWorker, on_point: InjectionCallback) -> None:
-        """Run the job until it has ended, as other workers would, or fails again and again."""
+        """Run the job until it finishes, for at most `ATTEMPTS_PER_RUN` attempts."""
         for _ in range(ATTEMPTS_PER_RUN):
             if not self.run_attempt(worker, on_point):
                 return
@@ -167,9 +171,10 @@ class FaultFixture:
 
 
 class CompetingWorker:
-    """A worker on a thread of its own and on the test's session: of the two runs only one moves at a time.
+    """A second worker that runs the job on its own thread, sharing the test's database connection.
 
-    With `pause_at` it stops once, at the first free point from that one on, counted from 1.
+    The two threads hand over control with events, so only one runs at a time. If `pause_at` is set, this
+    worker pauses once, at the first injection point from that 1-based index onwards at which it has no locks.
     """
 
     def __init__(self, fixture: FaultFixture, worker: InlineWorker, *, pause_at: int | None = None) -> None:
@@ -178,14 +183,17 @@ class CompetingWorker:
         self._points_reached = 0
         self._raw_connection: Any = connections[fixture.using].connection
         self._worker = worker
-        self._thread = threading.Thread(target=self._run_thread, name="pgqueue-rival", daemon=True)
+        self._thread = threading.Thread(target=self._run_thread, name="pgqueue-competing-worker", daemon=True)
         self._may_run = threading.Event()
         self._has_stopped = threading.Event()
         self._is_aborted = self._is_finished = False
-        self.error: BaseException | None = None  # what went wrong outside the task
+        self.error: BaseException | None = None  # An error raised outside the task.
 
     def run_until_paused(self) -> None:
-        """Let it run until it pauses or has ended the job. Raises Crash, in the first run, if there is an `error`."""
+        """Run the competing worker until it pauses or finishes the job.
+
+        If it fails or stalls, set `error` and raise `SimulatedCrash` to abort the first worker's attempt.
+        """
         if self._is_finished:
             return
         self._has_stopped.clear()
@@ -194,14 +202,14 @@ class CompetingWorker:
             self._thread.start()
         if not self._has_stopped.wait(STALL_TIMEOUT_SECONDS):
             self.error = RuntimeError(
-                f"a second run of the job has not moved for {STALL_TIMEOUT_SECONDS:.0f} s. It may wait for a lock in this "
-                "process that the first one holds: replace that lock in the test."
+                f"The second run of the job made no progress for {STALL_TIMEOUT_SECONDS:.0f} seconds. It may "
+                "be waiting for an in-process lock held by the first run. Mock that lock in the test."
             )
         if self.error is not None:
             raise SimulatedCrash
 
     def abort(self) -> None:
-        """End it where it is, if it has not ended."""
+        """Abort the competing worker if it is paused, and wait for its thread to exit."""
         self._is_aborted = True
         self._may_run.set()
         if self._thread.ident is not None:
@@ -209,17 +217,17 @@ class CompetingWorker:
 
     def _run_thread(self) -> None:
         using = self._fixture.using
-        connection: Any = connections[using]  # this thread's own
+        connection: Any = connections[using]  # Each thread has its own wrapper.
         block: Any = transaction.atomic(using=using)
         block._from_testcase = True
         connection.connection, connection.autocommit = self._raw_connection, False
         connection.in_atomic_block, connection.atomic_blocks = True, [block]
         try:
             self._fixture.run_until_finished(self._worker, self._on_point)
-        except BaseException as error:  # for the test's own thread
+        except BaseException as error:  # Re-raised on the test's thread.
             self.error = self.error or error
         finally:
-            connection.connection = None  # it stays the test's
+            connection.connection = None  # Detach the test's connection so that it stays open.
             del connections[using]
             connections.close_all()
             self._is_finished = True
@@ -233,7 +241,7 @@ class CompetingWorker:
         self._may_run.clear()
         self._has_stopped.set()
         while not self._may_run.wait(STALL_TIMEOUT_SECONDS):
-            pass  # the first run takes long; never must both move
+            pass  # Keep waiting: the two threads must never use the connection concurrently.
         if self._is_aborted:
             raise SimulatedCrash
         return True

@@ -21,7 +21,7 @@ from ...models import Job
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EffectSnapshot:
-    """What a run has left: in the tables, if rows count, and as `observe` has it, if there is one."""
+    """The effect of one run: the changed rows and the value that `observe` returned."""
 
     rows: TableChanges
     value: Any
@@ -29,9 +29,13 @@ class EffectSnapshot:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EffectDifference:
-    """What is not as after an undisturbed run: lines about `rows`, and one about the `value` of `observe`.
+    """The difference between a run's effect and the baseline.
 
-    `is_less`: the value lacks something. `is_outside`: it differs though the rows do not.
+    Attributes:
+        rows: A description of the differing rows, or an empty string.
+        value: A description of the differing `observe` value, or an empty string.
+        is_smaller: Whether the observed value is shorter or less than expected.
+        is_external: Whether the observed value differs although the rows match.
     """
 
     rows: str
@@ -40,25 +44,25 @@ class EffectDifference:
     is_external: bool
 
     def __bool__(self) -> bool:
-        """Return whether there is any."""
+        """Return whether the effects differ."""
         return bool(self.rows or self.value)
 
     def __str__(self) -> str:
-        """List it."""
+        """Describe the differences, one per line."""
         return "\n".join(filter(None, [self.rows, self.value]))
 
 
 class EffectTracker:
-    """Looks at what each run has left, and compares it."""
+    """Capture and compare the effects of a job's runs."""
 
     def __init__(self, using: str, *, job_id: int, observe: Callable[[], Any] | None, rows: bool) -> None:
         self._observe = observe
         self._tables = TableChangeTracker(using, job_id=job_id) if rows else None
-        self._get_observed_value()  # it may return and forget what the test has done before
+        self._get_observed_value()  # Let `observe` clear anything that it recorded during test setup.
         self.initial = EffectSnapshot(rows={}, value=self._get_observed_value())
 
     def capture_and_rollback(self, rollback: Callable[[], object]) -> EffectSnapshot:
-        """Return what is there now, and call `set_back`. Raises AssertionError if `observe` does not forget."""
+        """Capture the current effect, then call `rollback`. Raise AssertionError if `observe` does not reset."""
         value = self._get_observed_value()
         if self._tables is None:
             rows: TableChanges = {}
@@ -67,19 +71,19 @@ class EffectTracker:
             rows = self._tables.capture_and_rollback(rollback)
         if (leftover := self._get_observed_value()) != self.initial.value:
             raise AssertionError(
-                f"`observe` returns {truncate(repr(leftover))} before the next run has begun, and returned "
-                f"{truncate(repr(self.initial.value))} before the first: let it forget what it has returned, such as by "
-                "clear() on the list where the test notes the calls."
+                f"`observe` returned {truncate(repr(leftover))} between runs, but "
+                f"{truncate(repr(self.initial.value))} before the first run. It must reset its state on each "
+                "call, for example by clearing the list of recorded calls."
             )
         return EffectSnapshot(rows=rows, value=value)
 
     def ignore_varying_columns(self, first: EffectSnapshot, other: EffectSnapshot) -> None:
-        """Leave out from now on which columns differ between two undisturbed runs."""
+        """Exclude the columns that differ between two baseline runs from later comparisons."""
         if self._tables is not None:
             self._tables.ignore_varying_columns(first.rows, other.rows)
 
     def difference(self, actual: EffectSnapshot, expected: EffectSnapshot) -> EffectDifference:
-        """Say what is too much, and what is missing."""
+        """Compare the rows and observed values of two snapshots."""
         rows = "" if self._tables is None else self._tables.difference(actual.rows, expected.rows)
         value = ""
         if actual.value != expected.value:
@@ -96,7 +100,7 @@ class EffectTracker:
 
 
 def _snapshot_value(value: Any) -> Any:
-    """Return a value as it is now: a query is sent, and a list copied that the next run will change."""
+    """Evaluate querysets and copy containers, so that later runs cannot change the value."""
     if isinstance(value, QuerySet | list):
         return [_snapshot_value(item) for item in value]
     if type(value) is tuple:
@@ -113,12 +117,12 @@ def _is_smaller(value: Any, expected: Any) -> bool:
     return False
 
 
-# What the queue notes of its own work is no effect of a task; a job that the task has enqueued is one.
+# The queue's bookkeeping is not an effect of the task. The job table is compared, because enqueued jobs are.
 _IGNORED_TABLES = tuple(
     model._meta.db_table
     for model in (models.Effect, models.Event, models.Failure, models.Rejection, models.Worker)
 )
-# Also of tables that a trigger, a cascade or a COPY has written to: the server counts what this transaction does.
+# PostgreSQL's per-transaction statistics also cover writes made by triggers, cascades and COPY.
 _WRITE_COUNTS_SQL = """
     SELECT relid::regclass::text, n_tup_ins + n_tup_upd + n_tup_del FROM pg_stat_xact_user_tables
     WHERE n_tup_ins + n_tup_upd + n_tup_del > 0 AND NOT relname = ANY (%s) AND NOT starts_with(schemaname, 'pg_temp')
@@ -132,7 +136,7 @@ _EMPTY: tuple[Any, ...] = (None, "", [], {})
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TableChange:
-    """What a run has done to one table, as rows in JSON: those that are new or changed, and those that are gone."""
+    """A run's changes to one table, as JSON rows. An updated row appears in both `new` and `removed`."""
 
     new: Rows
     removed: Rows
@@ -142,7 +146,7 @@ TableChanges = dict[str, TableChange]
 
 
 class TableChangeTracker:
-    """Shows what a run has changed in the queue's database, against what stood there at the start."""
+    """Find the rows that a run inserted, updated or deleted in the queue's database."""
 
     def __init__(self, using: str, *, job_id: int) -> None:
         self._raw_connection: Any = connections[using].connection
@@ -152,8 +156,9 @@ class TableChangeTracker:
         self._write_counts = self._get_write_counts()
 
     def capture_and_rollback(self, rollback: Callable[[], object]) -> TableChanges:
-        """Return what has become of each table that was written to, and call `set_back` for the start."""
-        before, self._write_counts = self._write_counts, self._get_write_counts()  # what was rolled back stays counted
+        """Return the changes to each table, calling `rollback` to restore and read the initial rows."""
+        # Rollbacks do not reset the counts.
+        before, self._write_counts = self._write_counts, self._get_write_counts()
         written = [name for name, count in self._write_counts.items() if count != before[name]]
         current_rows = {name: self._fetch_rows(name) for name in written}
         rollback()
@@ -167,21 +172,21 @@ class TableChangeTracker:
         return {name: change for name, change in changes.items() if change.new or change.removed}
 
     def ignore_varying_columns(self, first: TableChanges, other: TableChanges) -> None:
-        """Leave out from now on what differs between two undisturbed runs: generated ids, times, the attempt."""
+        """Ignore columns that differ between two baseline runs, such as generated IDs and timestamps."""
         for table in first.keys() & other.keys():
             first_columns, second_columns = _count_column_values(first[table].new), _count_column_values(other[table].new)
             varying = {name for name in first_columns.keys() | second_columns.keys() if first_columns.get(name) != second_columns.get(name)}
             self._varying_columns.setdefault(table, set()).update(varying)
 
     def difference(self, actual: TableChanges, expected: TableChanges) -> str:
-        """Say what the database shows too much, and what it lacks; nothing if it shows one effect."""
+        """Describe the unexpected, missing and changed rows. Return an empty string if the changes match."""
         lines: list[str] = []
         for table in sorted(actual.keys() | expected.keys()):
             actual_change, expected_change = (self._drop_varying_columns(table, changes.get(table)) for changes in (actual, expected))
             table_lines = _describe_row_differences(table, actual_change.new - expected_change.new, expected_change.new - actual_change.new)
-            if not table_lines:  # what was changed is told by what it has become
+            if not table_lines:  # Do not report an updated row again as a removed row.
                 table_lines += _format_rows(f"{table}, missing", actual_change.removed - expected_change.removed)
-                table_lines += _format_rows(f"{table}, still there", expected_change.removed - actual_change.removed)
+                table_lines += _format_rows(f"{table}, not deleted", expected_change.removed - actual_change.removed)
             lines += table_lines
         return "\n".join(lines)
 
@@ -220,7 +225,7 @@ def _count_column_values(rows: Rows) -> dict[str, Counter[str]]:
 
 
 def _describe_row_differences(table: str, extra: Rows, missing: Rows) -> list[str]:
-    """Say what is too much and what is missing; of a row that is there in both, which columns differ."""
+    """Describe unexpected and missing rows. For an ID that is in both sets, list the differing columns."""
     lines = []
     missing_by_id = {row["id"]: (text, row) for text in missing if "id" in (row := _parse_row(text))}
     for text in list(extra):
@@ -234,11 +239,11 @@ def _describe_row_differences(table: str, extra: Rows, missing: Rows) -> list[st
             ]
             lines.append(f"{table} {row['id']}: {truncate(', '.join(differing))}")
             extra, missing = extra - Counter([text]), missing - Counter([other])
-    return [*lines, *_format_rows(f"{table}, too much", extra), *_format_rows(f"{table}, missing", missing)]
+    return [*lines, *_format_rows(f"{table}, unexpected", extra), *_format_rows(f"{table}, missing", missing)]
 
 
 def _format_rows(label: str, rows: Rows) -> list[str]:
-    """Return a line with the first rows, without columns that hold nothing; none if there are no rows."""
+    """Format the first few rows on one line, omitting empty columns. Return no line if there are no rows."""
     if not rows:
         return []
     texts = [
@@ -250,5 +255,5 @@ def _format_rows(label: str, rows: Rows) -> list[str]:
 
 
 def truncate(text: str) -> str:
-    """Return the text, cut where it is too long for a message."""
+    """Truncate text for use in an assertion message."""
     return text if len(text) <= _MAX_TEXT_LENGTH else f"{text[:_MAX_TEXT_LENGTH]}…"

@@ -98,19 +98,19 @@ def test_the_demo_holds_also_when_it_is_run_again(scratch, manage):
         code, output = finish(manage("demo", "--orders", "4"))
         assert code == 0, output
         assert "accepted; receipts for Ada: 2" in output
-        assert "refused: the job is at generation 2 by now; receipts for Ada: 1" in output
-        assert "held  without a fence, its customer got two mails" in output
-        assert "held  every customer got exactly one mail" in output
-        assert "held  the late completion of generation 1 was refused once, as superseded" in output
-        assert "DID NOT HOLD" not in output
+        assert "rejected: the fencing token is now 2; receipts for Ada: 1" in output
+        assert "PASS  without fencing, the customer received two emails" in output
+        assert "PASS  every customer received exactly one email" in output
+        assert "PASS  only the stale completion of generation 1 was rejected, as superseded" in output
+        assert "FAIL" not in output
         assert "\x1b" not in output
         assert closing_table(output) == {
             "attempts": ["2", "2"],
-            "refused completions": ["0", "1"],
+            "rejected completions": ["0", "1"],
             "receipts": ["2", "1"],
-            "mails": ["2", "1 (1 dropped by its key)"],
+            "emails": ["2", "1 (1 duplicate dropped)"],
         }
-        assert "without the fence 2 receipts · with it 1\n" in output
+        assert "Receipts without fencing: 2 · with fencing: 1\n" in output
         with psycopg.connect(scratch) as session:
             (encoded,) = session.execute("SELECT password FROM auth_user WHERE username = 'demo'").fetchone()
         assert check_password(re.search(r"user demo, password (\w{16})", output)[1], encoded)
@@ -131,7 +131,7 @@ def test_the_demo_fails_and_says_what_when_refused_writes_are_not_kept(scratch, 
         )
     code, output = finish(manage("demo", "--orders", "2"))
     assert code == 1
-    assert "This did not hold: within 8 s: the late completion is refused and recorded" in output
+    assert "The demo failed: timed out after 8 s waiting until the stale completion is rejected and recorded" in output
     assert_that_nothing_is_left(scratch)
 
 
@@ -150,7 +150,7 @@ def test_the_demo_fails_and_says_what_when_there_is_no_contrast(scratch, manage)
         )
     code, output = finish(manage("demo", "--orders", "2"))
     assert code == 1
-    assert "This did not hold: worker plain-" in output
+    assert "The demo failed: worker plain-" in output
     assert 'duplicate key value violates unique constraint "one_receipt"' in output
     assert_that_nothing_is_left(scratch)
 
@@ -203,7 +203,7 @@ def test_a_second_demo_is_refused_in_one_line_and_the_first_goes_on(scratch, man
     first.send_signal(signal.SIGSTOP)  # however long the second one takes to start
     assert finish(manage("demo")) == (
         1,
-        "CommandError: Another demo is running on this database. Start this one when it has ended.\n",
+        "CommandError: Another demo is running on this database. Wait for it to finish.\n",
     )
     first.send_signal(signal.SIGCONT)
     assert any("SIGSTOP" in line for line in first.stdout)

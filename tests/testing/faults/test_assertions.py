@@ -58,7 +58,7 @@ def test_a_careless_task_is_found_out(task: Task, order: Order) -> None:
     said = str(found.value)
     assert said.startswith(f"{task.module_path} ")
     assert "\nAt faults/careless.py:" in said
-    assert "\nCure: " in said
+    assert "\nHint: " in said
 
 
 @pytest.mark.parametrize(
@@ -84,15 +84,15 @@ def test_the_message_names_fault_line_statement_and_difference(order: Order) -> 
         crash(careless.counts, order.pk)
     line = careless.counts.func.__code__.co_firstlineno + 2
     title, where, _, shown, cure = str(found.value).splitlines()
-    assert title == f"{careless.__name__}.counts has not one effect after the fault 'crash'."
-    assert where.startswith(f"At faults/careless.py:{line}, before the job's record: the worker died there")
+    assert title == f"{careless.__name__}.counts has a different effect after the fault 'crash'."
+    assert where.startswith(f"At faults/careless.py:{line}, before the outcome is saved: the worker crashed")
     assert shown == f"shop_order {order.pk}: amount 12.0 instead of 11.0"
     assert "context.complete()" in cure
 
 
 def test_a_job_that_can_never_end_is_no_success(order: Order) -> None:
     with pytest.raises(
-        AssertionError, match="(?s)does not end any more.*Each later attempt fails: IntegrityError"
+        AssertionError, match="(?s)no longer succeeds.*Each later attempt fails: IntegrityError"
     ):
         crash(careless.stumbles_over_its_own_row, order.pk)
 
@@ -100,14 +100,14 @@ def test_a_job_that_can_never_end_is_no_success(order: Order) -> None:
 def test_a_part_of_a_points_name_chooses_where_to_strike(order: Order) -> None:
     report = assert_idempotent(careful.updates_or_creates, order.pk, at="INSERT INTO")
     assert report.points_tested == 1 < len(report.points)
-    with pytest.raises(ValueError, match="at no point with 'shop_invoice' in it:\nfaults/careful.py"):
+    with pytest.raises(ValueError, match="no suitable point matches at='shop_invoice'. Injection points:\nfaults/careful.py"):
         assert_idempotent(careful.updates_or_creates, order.pk, at="shop_invoice")
 
 
 def test_a_long_task_is_struck_at_points_evenly_spread(order: Order) -> None:
     report = crash(careful.writes_the_same_many_times, order.pk, max_points=3)
     assert len(report.points) == 6
-    assert str(report) == "one effect after 3 faults at 3 of 6 points"
+    assert str(report) == "Effect unchanged after 3 faults at 3 of 6 points"
 
 
 def test_nothing_is_left_of_a_proof(order: Order) -> None:
@@ -120,7 +120,7 @@ def test_nothing_is_left_of_a_proof(order: Order) -> None:
 
 def test_the_tests_own_function_says_what_counts(order: Order, settings: Any, tmp_path: Path) -> None:
     settings.SHOP_FILES = tmp_path
-    with pytest.raises(AssertionError, match="shop_rendering, too much"):  # one for each attempt, on purpose
+    with pytest.raises(AssertionError, match="shop_rendering, unexpected"):  # one for each attempt, on purpose
         assert_idempotent(send_receipt, order.pk)
     crash(send_receipt, order.pk, observe=lambda: Receipt.objects.values_list("order", "pdf"), rows=False)
 
@@ -128,7 +128,7 @@ def test_the_tests_own_function_says_what_counts(order: Order, settings: Any, tm
 def test_an_effect_elsewhere_is_shown_by_its_keys(order: Order) -> None:
     observe = elsewhere.newly_received
     assert_idempotent(elsewhere.sends_with_the_key, order.pk, observe=observe)
-    with pytest.raises(AssertionError, match="another effect on each run.*(?s:.*)context.idempotency_key"):
+    with pytest.raises(AssertionError, match="a different effect on each run.*(?s:.*)context.idempotency_key"):
         assert_idempotent(elsewhere.sends_with_a_new_key, order.pk, observe=observe)
     with pytest.raises(
         AssertionError,
@@ -138,15 +138,15 @@ def test_an_effect_elsewhere_is_shown_by_its_keys(order: Order) -> None:
 
 
 def test_misuse_is_named(order: Order) -> None:
-    with pytest.raises(TypeError, match="is @task missing"):
+    with pytest.raises(TypeError, match="Is @task missing"):
         assert_idempotent(careless.note, order.pk)  # type: ignore[arg-type]
-    with pytest.raises(ValueError, match="give a list of some of 'lose_lease', 'run_twice', 'crash'"):
+    with pytest.raises(ValueError, match="must list one or more of 'lose_lease', 'run_twice', 'crash'"):
         assert_idempotent(careful.completes, order.pk, faults="crash")
     with pytest.raises(ValueError, match="max_points=0"):
         assert_idempotent(careful.completes, order.pk, max_points=0)
-    with pytest.raises(AssertionError, match="does not end done, though nothing disturbs it: TypeError"):
+    with pytest.raises(AssertionError, match="does not succeed, even without faults: TypeError"):
         assert_idempotent(careful.completes)
-    with pytest.raises(AssertionError, match="the database shows nothing of it"):
+    with pytest.raises(AssertionError, match="made no database changes"):
         assert_idempotent(careless.does_nothing, order.pk)
 
 
@@ -181,5 +181,5 @@ class InATransactionTestCase(TransactionTestCase):
 
 def test_a_lock_of_the_process_is_named(order: Order, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runs, "STALL_TIMEOUT_SECONDS", 0.5)
-    with pytest.raises(RuntimeError, match="a lock in this process that the first one holds"):
+    with pytest.raises(RuntimeError, match="an in-process lock held by the first run"):
         lose_lease(careless.creates_under_a_lock, order.pk)

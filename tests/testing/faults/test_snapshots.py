@@ -14,7 +14,7 @@ from . import careful, elsewhere
 
 def test_rows_count_also_with_a_function_of_the_tests_own(order: Order) -> None:
     task, observe = elsewhere.sends_with_the_key_and_writes_two_rows, elsewhere.newly_received
-    with pytest.raises(AssertionError, match="shop_rendering, too much") as found:
+    with pytest.raises(AssertionError, match="shop_rendering, unexpected") as found:
         crash(task, order.pk, observe=observe)
     assert "outside the database" not in str(found.value)
     crash(task, order.pk, observe=observe, rows=False)
@@ -25,8 +25,8 @@ def test_a_second_mail_is_told_another_cure_than_a_block(task: Task, order: Orde
     with pytest.raises(AssertionError) as found:
         assert_idempotent(task, order.pk, observe=lambda: len(mail.outbox))
     *_, shown, cure = str(found.value).splitlines()
-    assert shown == "Against a run that nothing disturbs, `observe` returned 2 instead of 1."
-    assert cure.startswith("Cure: What is outside the database")
+    assert shown == "Compared with a run without faults, `observe` returned 2 instead of 1."
+    assert cure.startswith("Hint: An effect outside the database")
     assert "context.idempotency_key" in cure
     assert "context.complete()" not in cure
 
@@ -43,7 +43,7 @@ def test_mails_with_the_key_are_one_and_none_is_left(order: Order) -> None:
 
 def test_rows_of_a_function_have_the_cure_of_rows(order: Order) -> None:
     with pytest.raises(
-        AssertionError, match=r"Cure: Write all of it inside one `with context.complete\(\):`"
+        AssertionError, match=r"Hint: Put all writes in one `with context.complete\(\):`"
     ):
         crash(
             elsewhere.sends_with_the_key_and_writes_two_rows,
@@ -54,12 +54,12 @@ def test_rows_of_a_function_have_the_cure_of_rows(order: Order) -> None:
 
 
 def test_a_function_that_shows_nothing_or_forgets_nothing_is_refused(order: Order) -> None:
-    with pytest.raises(AssertionError, match=r"`observe` returned 1 after it as before"):
+    with pytest.raises(AssertionError, match=r"`observe` returned 1 both before and after"):
         assert_idempotent(careful.completes, order.pk, observe=Order.objects.count)
-    with pytest.raises(AssertionError, match="let it forget what it has returned"):
+    with pytest.raises(AssertionError, match="must reset its state on each call"):
         assert_idempotent(elsewhere.sends_with_the_key, order.pk, observe=lambda: elsewhere.received)
     elsewhere.received.clear()
-    with pytest.raises(ValueError, match="rows=False: give observe="):
+    with pytest.raises(ValueError, match="rows=False requires observe="):
         assert_idempotent(careful.completes, order.pk, rows=False)
 
 

@@ -188,5 +188,5 @@ def test_there_is_nothing_for_a_worker() -> None:
 
 def test_whoever_looks_for_its_jobs_hears_that_they_have_run() -> None:
     for look in (run_jobs, enqueued, partial(assert_enqueued, run), partial(assert_idempotent, run)):
-        with pytest.raises(ImproperlyConfigured, match="ImmediateBackend has run each"):
+        with pytest.raises(ImproperlyConfigured, match="ImmediateBackend runs jobs as they are enqueued"):
             look()

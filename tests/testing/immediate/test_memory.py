@@ -80,7 +80,7 @@ def test_what_a_job_enqueues_for_later_runs_after_it() -> None:
 def test_a_job_that_only_snoozes_is_left_waiting(caplog: pytest.LogCaptureFixture) -> None:
     result = wait_for_ever.enqueue()
     assert (result.status, result.attempts) == (TaskResultStatus.READY, MAX_POSTPONEMENTS)
-    assert f"put off {MAX_POSTPONEMENTS} times" in caplog.text
+    assert f"postponed {MAX_POSTPONEMENTS} times" in caplog.text
 
 
 @pytest.mark.django_db

@@ -39,7 +39,7 @@ def cancel_itself(context: JobContext, how: str) -> None:
 @task
 def enqueue_then_wait() -> None:
     child = heard.enqueue("child")
-    with pytest.raises(RuntimeError, match="after the job that has enqueued it"):
+    with pytest.raises(RuntimeError, match="after the job that enqueued it"):
         child.wait(1)
 
 
@@ -50,7 +50,7 @@ def enqueue_then_cancel() -> None:
 
 def test_a_job_that_was_left_waiting_is_not_waited_for() -> None:
     result = snooze.enqueue()
-    with pytest.raises(RuntimeError, match=r"snooze\) is scheduled, and would be so for ever"):
+    with pytest.raises(RuntimeError, match=r"snooze\) is scheduled, and waiting for it would block forever"):
         result.wait()
     assert str(result.cancel()) == "cancelled"
     assert result.wait().status == TaskResultStatus.FAILED

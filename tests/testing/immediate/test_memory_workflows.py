@@ -58,7 +58,7 @@ def no_runs() -> None:
 def test_what_needs_a_job_that_is_left_waiting_is_left_too(caplog: pytest.LogCaptureFixture) -> None:
     results = chain(put_off.s(), run.s("next"), run.s("last")).enqueue()
     assert [result.status for result in results] == [TaskResultStatus.READY] * 3
-    assert f"as it needs job {results[1].id}, which is left waiting" in caplog.text
+    assert f"because it depends on job {results[1].id}, which was left waiting" in caplog.text
     assert RUNS == []
 
 

@@ -7,15 +7,15 @@ from testproject.demo.run import run
 
 
 class Command(BaseCommand):
-    help = "Freeze a worker in the middle of a job, and thaw it when it was replaced: without a fence, then with it."
+    help = "Show what happens when a frozen worker resumes after losing its lease, without and with fencing."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--orders", type=int, default=12, help="How many orders to place (12).")
+        parser.add_argument("--orders", type=int, default=12, help="Number of orders to create (default: 12).")
 
     def handle(self, *args: Any, orders: int, **options: Any) -> None:
         try:
             run(self.stdout._out, orders=max(orders, 2))
         except DemoFailed as failure:
-            raise CommandError(f"This did not hold: {failure}") from failure
+            raise CommandError(f"The demo failed: {failure}") from failure
         except KeyboardInterrupt:
-            raise CommandError("Interrupted; the workers are stopped.", returncode=130) from None
+            raise CommandError("Interrupted. The demo's workers were stopped.", returncode=130) from None

@@ -7,11 +7,11 @@ from testproject.demo.unfenced import run_worker
 
 
 class Command(BaseCommand):
-    help = "Run a worker of the queue without a fence, which the demo starts for its first part."
+    help = "Run a worker for the example queue without fencing. Used by the first part of the demo."
     requires_system_checks = []
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--lease", type=int, default=30, help="How many seconds it has for a job (30).")
+        parser.add_argument("--lease", type=int, default=30, help="Lease duration in seconds (default: 30).")
 
     def handle(self, *args: Any, lease: int, **options: Any) -> None:
         run_worker(timedelta(seconds=lease), self.stdout.write)
