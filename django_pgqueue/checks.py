@@ -22,10 +22,10 @@ from django.db import connections, models, router
 
 from . import constants
 from .conf import Options, backend_aliases, is_debug, get_backend_queues, get_queues_setting_error, raw_options, read_options
-from .db.connections import is_direct, server_encoding
-from .db.readiness import obstacle
+from .db.connections import is_direct_connection, server_encoding
+from .db.readiness import find_database_problem
 from .db.routing import queue_database, queue_databases
-from .db.sessions import small_pools
+from .db.sessions import find_undersized_pools
 
 APP = "django_pgqueue"
 
@@ -366,7 +366,7 @@ def _check_schedule_names() -> Iterable[CheckMessage]:
 
 def _check_pool_sizes() -> Iterable[CheckMessage]:
     slots = constants.CONCURRENCY.default
-    for alias, size in small_pools(slots):
+    for alias, size in find_undersized_pools(slots):
         text = (
             "The pool of DATABASES[%(alias)r] has at most %(size)s connections, but a worker runs %(slots)s jobs"
             " at a time by default, so %(waiting)s of them may wait for a connection."
@@ -380,14 +380,14 @@ def _check_pool_sizes() -> Iterable[CheckMessage]:
 
 def _check_server(using: str) -> Iterator[CheckMessage]:
     database_label = f"DATABASES[{using!r}]"
-    if problem := obstacle(using):
+    if problem := find_database_problem(using):
         yield Warning(
             f"No worker can start on {database_label}: {problem}",
             hint="Fix this problem before starting workers.",
             id="django_pgqueue.W014",
         )
     server = _fetch_server_config(using)
-    if not is_direct(using) and (missing := _get_missing_role_settings(server)):
+    if not is_direct_connection(using) and (missing := _get_missing_role_settings(server)):
         alter = " ".join(
             f"ALTER ROLE {server.role} SET {name} = {value};" for name, value in missing.items()
         )

@@ -14,7 +14,7 @@ from typing import Any
 from django.db import transaction
 
 from .constants import ALL_QUEUES, LEASE, State, Verdict
-from .db.notify import hint_after_commit
+from .db.notify import notify_after_commit
 from .db.routing import queue_database
 from .jobs.claim import Renewal, renew
 from .jobs.claim import reclaim as reclaim_expired
@@ -130,7 +130,7 @@ def _end_one(ending: Ending, using: str | None) -> Verdict:
         with transaction.atomic(using=using):
             accepted = end([ending], using=using, wait=True)
             if ending.lease.limit_key is not None:
-                hint_after_commit(State.BLOCKED, using=using, key=ending.lease.limit_key)
+                notify_after_commit(State.BLOCKED, using=using, key=ending.lease.limit_key)
             if ending.lease.has_dependents:
                 follow_after_commit([ending.lease.job_id], using=using)
         (reply,) = settle([ending], accepted, using=using)

@@ -17,7 +17,7 @@ from django.http import HttpRequest, HttpResponse, HttpResponseBase
 from django.utils.decorators import classonlymethod, method_decorator
 from django.views import View
 
-from .db.connections import limited
+from .db.connections import atomic_with_statement_timeout
 from .db.routing import queue_database
 from .operations import Overview, overview
 
@@ -111,7 +111,7 @@ class MetricsView(View):
         try:
             cached_at, snapshot = self._cache.get(using, (None, None))
             if cached_at is None or snapshot is None or time.monotonic() - cached_at > CACHE_SECONDS:
-                with limited(using, timedelta(seconds=CACHE_SECONDS)):
+                with atomic_with_statement_timeout(using, timedelta(seconds=CACHE_SECONDS)):
                     snapshot = overview(using=using)
                 self._cache[using] = time.monotonic(), snapshot
             return snapshot

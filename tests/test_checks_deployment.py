@@ -85,7 +85,7 @@ def test_missing_guards_are_named_behind_a_pooler_only(
         default_transaction_isolation="serializable",
     )
     assert found() == []
-    monkeypatch.setattr(pgqueue_checks, "is_direct", lambda using: False)
+    monkeypatch.setattr(pgqueue_checks, "is_direct_connection", lambda using: False)
     (message,) = found()
     assert ids([message]) == ["W013"]
     assert f"ALTER ROLE {ROLE} SET idle_in_transaction_session_timeout = '30s';" in message.hint

@@ -22,7 +22,7 @@ from django.utils.translation import gettext_lazy, pgettext
 
 from ..constants import FINISHED_STATES, UNFINISHED_STATES, WAITING_STATES, State
 from ..db.routing import queue_database
-from ..db.sql import HOLDS_KEY
+from ..db.sql import HOLDS_UNIQUE_KEY
 from ..formatting import format_duration
 from ..models import Job
 from ..monitoring.explain import JobHistory, get_dependents, get_job_history
@@ -188,15 +188,15 @@ def _find_unique_key_holder(job: Any) -> int | None:
 # locks.
 UNIQUE_KEY_HOLDERS_SQL = f"""
     WITH RECURSIVE tasks AS (
-        (SELECT task FROM django_pgqueue_job WHERE {HOLDS_KEY} ORDER BY task LIMIT 1)
+        (SELECT task FROM django_pgqueue_job WHERE {HOLDS_UNIQUE_KEY} ORDER BY task LIMIT 1)
         UNION ALL
-        SELECT (SELECT j.task FROM django_pgqueue_job AS j WHERE {HOLDS_KEY} AND j.task > tasks.task
+        SELECT (SELECT j.task FROM django_pgqueue_job AS j WHERE {HOLDS_UNIQUE_KEY} AND j.task > tasks.task
                 ORDER BY j.task LIMIT 1)
         FROM tasks WHERE tasks.task IS NOT NULL
     )
     SELECT held.id FROM tasks CROSS JOIN LATERAL (
         SELECT j.id FROM django_pgqueue_job AS j
-        WHERE j.task = tasks.task AND j.unique_key = %(key)s AND {HOLDS_KEY} LIMIT 1
+        WHERE j.task = tasks.task AND j.unique_key = %(key)s AND {HOLDS_UNIQUE_KEY} LIMIT 1
     ) AS held
     ORDER BY held.id DESC LIMIT %(limit)s
 """

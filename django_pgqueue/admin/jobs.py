@@ -18,7 +18,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..constants import Action, State, parse_id
-from ..db.errors import is_locked
+from ..db.errors import is_lock_timeout
 from ..db.routing import queue_database
 from ..formatting import clamp_for_display
 from ..models import Job, Rejection, Worker
@@ -288,7 +288,7 @@ class JobAdmin(ReadOnlyAdmin):
                 self.with_preserved_filters(request, display.admin_url("job_change", object_id))
             )
         except OperationalError as error:
-            if not is_locked(error):
+            if not is_lock_timeout(error):
                 raise
             self.message_user(request, _("The job is locked by another transaction. Try again."), messages.WARNING)
             return HttpResponseRedirect(

@@ -14,7 +14,7 @@ from django.db import DatabaseError
 from django.http import HttpRequest
 from django.utils.translation import gettext as _
 
-from ..db.connections import limited
+from ..db.connections import atomic_with_statement_timeout
 from ..db.errors import first_line
 from ..db.routing import queue_database
 from ..monitoring import health
@@ -50,7 +50,7 @@ def get_context(request: HttpRequest) -> dict[str, Any]:
     using = queue_database()
     try:
         # This is an atomic block, so a failed query does not break the request's transaction.
-        with limited(using, STATEMENT_TIMEOUT):
+        with atomic_with_statement_timeout(using, STATEMENT_TIMEOUT):
             data = overview(using=using)
             hour = _build_charts(HOUR, timedelta(minutes=1), data, using)
             day = [] if REFRESH_PARAM in request.GET else _build_charts(DAY, timedelta(minutes=15), data, using)

@@ -17,11 +17,11 @@ from psycopg import IsolationLevel
 from psycopg.adapt import Loader
 from psycopg.pq import Format
 
-from .driver import RenewingCursor
-from .sessions import PREDECESSOR, end_predecessor, lost_process
+from .driver import StaleStatementRetryCursor
+from .sessions import STALE_PID_KEY, terminate_stale_backend, get_stale_backend_pid
 
 
-def adopt(alias: str, *, name: str, opens_within: int | None = None) -> BaseDatabaseWrapper:
+def use_dedicated_connection(alias: str, *, name: str, connect_timeout: int | None = None) -> BaseDatabaseWrapper:
     """Give the current thread a direct connection of its own to `alias`, and return it.
 
     The connection is not taken from a pool, so that a heartbeat never waits behind a job; it is in
@@ -35,9 +35,9 @@ def adopt(alias: str, *, name: str, opens_within: int | None = None) -> BaseData
         "isolation_level": IsolationLevel.READ_COMMITTED,
         "application_name": name[:63],
     }
-    if opens_within is not None:
-        limit = int(options.get("connect_timeout") or opens_within)
-        wrapper.settings_dict["OPTIONS"]["connect_timeout"] = min(limit, opens_within)
+    if connect_timeout is not None:
+        limit = int(options.get("connect_timeout") or connect_timeout)
+        wrapper.settings_dict["OPTIONS"]["connect_timeout"] = min(limit, connect_timeout)
     wrapper.settings_dict["CONN_MAX_AGE"] = None
     wrapper.settings_dict["AUTOCOMMIT"] = True
     connections[alias].close()
@@ -45,7 +45,7 @@ def adopt(alias: str, *, name: str, opens_within: int | None = None) -> BaseData
     return wrapper
 
 
-def is_direct(alias: str) -> bool:
+def is_direct_connection(alias: str) -> bool:
     """Return whether the current thread's session is the server's own, and not a pooler's. Opens it if need be.
 
     A pooler sends one transaction to one server session and the next to another. It greets in its own name: the
@@ -58,25 +58,25 @@ def is_direct(alias: str) -> bool:
         return bool(cursor.fetchone() == (connection.connection.info.backend_pid,))
 
 
-def is_at_work(alias: str, processes: list[int], names: list[str]) -> bool:
+def has_active_query(alias: str, pids: list[int], names: list[str]) -> bool:
     """Return whether the server is busy for one of these sessions, asked on a session of its own.
 
     For a thread that ends then. Raises what connecting raises.
     """
-    adopt(alias, name="pgqueue look")
+    use_dedicated_connection(alias, name="pgqueue look")
     try:
         with connections[alias].cursor() as cursor:
             cursor.execute(
                 "SELECT EXISTS (SELECT FROM pg_stat_activity"
                 " WHERE state = 'active' AND (pid = ANY (%s) OR application_name = ANY (%s)))",
-                [processes, names],
+                [pids, names],
             )
             return bool(cursor.fetchone()[0])
     finally:
-        close_all()
+        close_all_connections()
 
 
-class BinaryCursor(RenewingCursor):
+class BinaryCursor(StaleStatementRetryCursor):
     """Gets its rows in PostgreSQL's binary format: as text, a time costs more than all else in a claimed job's row."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -94,13 +94,13 @@ class JsonbAsText(Loader):
         return bytes(data)[1:].decode()
 
 
-def keep_statements(alias: str) -> bool:
+def enable_prepared_statements(alias: str) -> bool:
     """Let the server keep the statements of the current thread's session, with their plans; not behind a pooler.
 
     Each is then parsed and planned once, for any number of rows; so its plan must not depend on how full the table
     was at that moment, which `enable_seqscan` sees to. Returns whether they are kept.
     """
-    if not is_direct(alias):
+    if not is_direct_connection(alias):
         return False
     connection = connections[alias]
     with connection.cursor() as cursor:
@@ -110,13 +110,13 @@ def keep_statements(alias: str) -> bool:
         )
     raw = connection.connection
     # Binary rows hold aware times only.
-    raw.cursor_factory = RenewingCursor if connection.timezone is None else BinaryCursor
+    raw.cursor_factory = StaleStatementRetryCursor if connection.timezone is None else BinaryCursor
     raw.adapters.register_loader("jsonb", JsonbAsText)
     raw.prepare_threshold = 0
     return True
 
 
-def name_connections(name: str) -> None:
+def configure_thread_connections(name: str) -> None:
     """Make the connections that the current thread opens from now on say `name`, and commit by themselves."""
     for alias in connections:
         if connections[alias].vendor == "postgresql":
@@ -127,35 +127,35 @@ def name_connections(name: str) -> None:
                 wrapper.settings_dict["OPTIONS"] = {**options, "application_name": name[:63]}
 
 
-def close_all() -> None:
+def close_all_connections() -> None:
     """Close the current thread's connections; for the end of a thread."""
     for connection in connections.all(initialized_only=True):
         with suppress(Exception):  # of a connection that is already broken: anything the driver has
             connection.close()
 
 
-def leave_none() -> None:
+def discard_all_connections() -> None:
     """Close the current thread's connections, in whatever state they are; whoever is next on it has new ones."""
     for connection in connections.all(initialized_only=True):
-        if is_spoilt(connection):
-            end_session(connection)
+        if is_dirty_or_broken(connection):
+            force_close_connection(connection)
         else:
             with suppress(Exception):
                 connection.close()
         del connections[connection.alias]
 
 
-def end_session(connection: BaseDatabaseWrapper) -> int | None:
+def force_close_connection(connection: BaseDatabaseWrapper) -> int | None:
     """Close a connection in whatever state it is; return the server process for its successor to end, if any."""
-    lost = lost_process(connection) or connection.settings_dict.get(PREDECESSOR)
+    lost_pid = get_stale_backend_pid(connection) or connection.settings_dict.get(STALE_PID_KEY)
     with suppress(Exception):
         connection.connection.close()  # first: a pool would give it to the next one as it is
     with suppress(Exception):
         connection.close()
-    return lost
+    return lost_pid
 
 
-def is_spoilt(connection: BaseDatabaseWrapper) -> bool:
+def is_dirty_or_broken(connection: BaseDatabaseWrapper) -> bool:
     """Return whether whoever used the connection has left it inside a transaction, or useless."""
     return bool(
         connection.in_atomic_block
@@ -199,52 +199,52 @@ def _is_test_block(block: transaction.Atomic) -> bool:
     return getattr(block, "_from_testcase", False)
 
 
-def discard(alias: str) -> None:
+def discard_connection(alias: str) -> None:
     """Drop the current thread's connection, in whatever state it is, for a fresh one that opens on first use.
 
     If it was lost, the fresh one ends what the server still has of it.
     """
-    spoilt = connections[alias]
-    lost = end_session(spoilt)
-    fresh = connections[alias] = spoilt.copy()
-    if lost is not None:
-        fresh.settings_dict[PREDECESSOR] = lost
-    fresh.execute_wrappers = spoilt.execute_wrappers
+    old = connections[alias]
+    lost_pid = force_close_connection(old)
+    fresh = connections[alias] = old.copy()
+    if lost_pid is not None:
+        fresh.settings_dict[STALE_PID_KEY] = lost_pid
+    fresh.execute_wrappers = old.execute_wrappers
 
 
-def commit_by_itself(alias: str) -> None:
+def enable_autocommit(alias: str) -> None:
     """Let the current thread's statements commit on their own, whatever DATABASES says; not inside a transaction."""
     connection = connections[alias]
     if not connection.in_atomic_block and not connection.get_autocommit():
         connection.set_autocommit(True)
 
 
-def replace(alias: str, pid: int) -> None:
+def replace_connection(alias: str, pid: int) -> None:
     """Open a fresh connection in the place of one that failed, whose server process was `pid`, and end that process.
 
     What the rows say then is certain: nothing that was sent before can still be committed. Raises what opening raises.
     """
-    discard(alias)
+    discard_connection(alias)
     connection = connections[alias]
     connection.ensure_connection()
     with connection.wrap_database_errors:
-        end_predecessor(connection, pid)
+        terminate_stale_backend(connection, pid)
 
 
-def server_process(alias: str) -> int:
+def get_backend_pid(alias: str) -> int:
     """Return the id of the server process behind the current thread's session, as it greeted."""
     raw: Any = connections[alias].connection
     return int(raw.info.backend_pid)
 
 
 # Long enough for those of the server itself, which last for microseconds.
-LONGEST_LOCK_MILLISECONDS = "50"
+LOCK_TIMEOUT_MILLISECONDS = "50"
 
 
-def wait_for_no_lock(alias: str) -> None:
+def set_short_lock_timeout(alias: str) -> None:
     """Let later statements of the current transaction fail instead of waiting for a lock: see `db.errors.is_locked`."""
     with connections[alias].cursor() as cursor:
-        cursor.execute("SELECT set_config('lock_timeout', %s, true)", [LONGEST_LOCK_MILLISECONDS])
+        cursor.execute("SELECT set_config('lock_timeout', %s, true)", [LOCK_TIMEOUT_MILLISECONDS])
 
 
 # Without JIT, which PostgreSQL may take for a large statement, and which then takes longer than all of that.
@@ -252,7 +252,7 @@ _SET_STATEMENT_TIMEOUT = "SELECT set_config('statement_timeout', %s, true), set_
 
 
 @contextmanager
-def limited(alias: str, limit: timedelta) -> Iterator[None]:
+def atomic_with_statement_timeout(alias: str, limit: timedelta) -> Iterator[None]:
     """Run a transaction whose statements the server ends after `limit`, also in a wait for a lock.
 
     A stricter limit stays. Within a transaction of the caller's the caller's later statements have theirs again.
@@ -278,28 +278,28 @@ def without_jit(alias: str) -> Iterator[None]:
 
 
 @contextmanager
-def patience(alias: str, *, wait: bool = False) -> Iterator[None]:
+def atomic_with_lock_timeout(alias: str, *, wait: bool = False) -> Iterator[None]:
     """Run a transaction that waits for no lock, unless told to `wait`; for what the worker can do another time."""
     with transaction.atomic(using=alias):
         if not wait:
-            wait_for_no_lock(alias)
+            set_short_lock_timeout(alias)
         yield
 
 
 # The attribute of a connection that does by itself what `apart` does: one that stands for a worker's in a test.
-APART = "pgqueue_apart"
+OUTSIDE_TRANSACTION_HOOK = "pgqueue_apart"
 
 
 @contextmanager
-def apart(alias: str) -> Iterator[None]:
+def outside_transaction(alias: str) -> Iterator[None]:
     """Run a block whose statements on `alias` commit on their own, whatever transaction the caller is in.
 
     Inside a transaction the thread's connection is set aside for another one, and put back afterwards. Not inside a
     test case's own: another session would not see its rows, and what it writes would outlive the test.
     """
     outer = connections[alias]
-    if (own := getattr(outer, APART, None)) is not None:
-        with own():
+    if (hook := getattr(outer, OUTSIDE_TRANSACTION_HOOK, None)) is not None:
+        with hook():
             yield
         return
     if (not outer.in_atomic_block and outer.get_autocommit()) or in_test_transaction(outer):

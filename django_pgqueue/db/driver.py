@@ -24,17 +24,17 @@ from psycopg.sql import SQL, Composable, Identifier, Literal
 if TYPE_CHECKING:
     from psycopg.pq.abc import PGresult
 
-Raw = psycopg.Connection[Any]
+RawConnection = psycopg.Connection[Any]
 
 # Where the server says "cached plan must not change result type", in whatever language.
 _REVALIDATION = "RevalidateCachedQuery"
 _CACHED_PLAN = "0A000"
 _NO_SUCH_STATEMENT = "26000"
-_NAMED_BY_DRIVER = "_pg3_"
-OWN_NAMES = "pgqueue_"  # with which those begin that are sent past the driver's cursors
+_PSYCOPG_STATEMENT_PREFIX = "_pg3_"
+STATEMENT_PREFIX = "pgqueue_"  # with which those begin that are sent past the driver's cursors
 
 
-def is_outdated(error: BaseException) -> bool:
+def is_stale_statement_error(error: BaseException) -> bool:
     """Whether the server refused a statement that it had kept, and did nothing of it: it has to be prepared anew.
 
     After ALTER TABLE its rows have other columns or types; or somebody has made the server forget it.
@@ -45,7 +45,7 @@ def is_outdated(error: BaseException) -> bool:
     if cause.sqlstate == _CACHED_PLAN:
         return cause.diag.source_function == _REVALIDATION
     return cause.sqlstate == _NO_SUCH_STATEMENT and any(
-        name in str(cause) for name in (_NAMED_BY_DRIVER, OWN_NAMES)
+        name in str(cause) for name in (_PSYCOPG_STATEMENT_PREFIX, STATEMENT_PREFIX)
     )
 
 
@@ -56,33 +56,33 @@ else:
     ServerBindingCursor = getattr(django_backend, "ServerBindingCursor", psycopg.Cursor)
 
 
-class RenewingCursor(ServerBindingCursor):
+class StaleStatementRetryCursor(ServerBindingCursor):
     """Sends a statement once more whose kept form is outdated, if no transaction is lost by that.
 
     That is so for one outside a transaction, and for the first one in it. Any other is as after a conflict: the
     transaction has to be run again, by whoever knows all of it; its rollback has made the driver forget them.
     """
 
-    def execute(self, query: Any, params: Any = None, **given: Any) -> Any:
+    def execute(self, query: Any, params: Any = None, **kwargs: Any) -> Any:
         """Do as psycopg does."""
         raw = self.connection
         was_idle = raw.pgconn.transaction_status == TransactionStatus.IDLE
         try:
-            return super().execute(query, params, **given)
+            return super().execute(query, params, **kwargs)
         except psycopg.Error as error:
-            if not was_idle or raw.info.pipeline_status or not is_outdated(error):
+            if not was_idle or raw.info.pipeline_status or not is_stale_statement_error(error):
                 raise
-        _forget(raw)
-        return super().execute(query, params, **given)
+        _clear_prepared_statements(raw)
+        return super().execute(query, params, **kwargs)
 
 
-def renew_outdated(raw: Raw) -> None:
+def enable_stale_statement_retry(raw: RawConnection) -> None:
     """Let a session whose statements the server may keep survive a change of their tables."""
     if raw.prepare_threshold is not None and issubclass(ServerBindingCursor, raw.cursor_factory):
-        raw.cursor_factory = RenewingCursor
+        raw.cursor_factory = StaleStatementRetryCursor
 
 
-def _forget(raw: Raw) -> None:
+def _clear_prepared_statements(raw: RawConnection) -> None:
     """Make driver and server forget all statements of an idle session, or of one whose first has just failed."""
     if raw.info.transaction_status == TransactionStatus.INERROR:
         raw.rollback()
@@ -117,7 +117,7 @@ if psycopg.__version__ not in ("3.2.0", "3.2.1", "3.2.2", "3.2.3"):
     _PRIVATE_ATTRIBUTES.add("_notifies_backlog")
 
 
-class _New(NamedTuple):
+class _InitialSessionState(NamedTuple):
     """What a session was like before its first job, and the statements that make it so again.
 
     `kept` are the names of the queue's own that the server keeps; None where somebody else may make it forget them.
@@ -126,38 +126,38 @@ class _New(NamedTuple):
     attributes: tuple[object, ...]
     adapters: AdaptersMap
     statements: bytes
-    kept: set[str] | None
+    prepared_names: set[str] | None
     settings: Mapping[str, str]
     role: str | None
 
 
-_KNOWN: WeakKeyDictionary[Raw, _New] = WeakKeyDictionary()
+_INITIAL_STATES: WeakKeyDictionary[RawConnection, _InitialSessionState] = WeakKeyDictionary()
 
 
-def note_new(raw: Raw, settings: Mapping[str, str], *, role: str | None, is_direct: bool) -> None:
+def record_initial_state(raw: RawConnection, settings: Mapping[str, str], *, role: str | None, is_direct: bool) -> None:
     """Record the state of an unused connection, and the settings and role that each reset must restore."""
-    is_alone = is_direct and raw.prepare_threshold is None
-    statements = _build_reset(raw, settings, role, is_alone=is_alone)
-    _KNOWN[raw] = _New(
-        _attributes(raw), AdaptersMap(raw.adapters), statements, set() if is_alone else None, settings, role
+    can_prepare = is_direct and raw.prepare_threshold is None
+    statements = _build_reset_sql(raw, settings, role, can_prepare=can_prepare)
+    _INITIAL_STATES[raw] = _InitialSessionState(
+        _get_attributes(raw), AdaptersMap(raw.adapters), statements, set() if can_prepare else None, settings, role
     )
-    keep(raw, _RESET_PREPARED)
+    ensure_prepared(raw, _RESET_PREPARED)
 
 
-def _attributes(raw: Raw) -> tuple[object, ...]:
+def _get_attributes(raw: RawConnection) -> tuple[object, ...]:
     return tuple(getattr(raw, name) for name in _ATTRIBUTES)
 
 
-def _build_reset(raw: Raw, settings: Mapping[str, str], role: str | None, *, is_alone: bool) -> bytes:
+def _build_reset_sql(raw: RawConnection, settings: Mapping[str, str], role: str | None, *, can_prepare: bool) -> bytes:
     parts: list[Composable] = [_RESET_SESSION]
     parts += [SQL("SET {} = {}").format(Identifier(name), Literal(value)) for name, value in settings.items()]
     if role:
         parts.append(SQL("SET ROLE {}").format(Identifier(role)))
-    parts += [SQL("EXECUTE pgqueue_left")] if is_alone else [SQL(_UNLOCK), _DEALLOCATE]
+    parts += [SQL("EXECUTE pgqueue_left")] if can_prepare else [SQL(_UNLOCK), _DEALLOCATE]
     return SQL("; ").join(parts).as_bytes(raw)
 
 
-def ping_and_rename(raw: Raw, name: str, *, timeout: float) -> bool:
+def ping_and_rename(raw: RawConnection, name: str, *, timeout: float) -> bool:
     """Check a reset connection with one round trip, which also sets its `application_name`.
 
     Returns:
@@ -175,18 +175,18 @@ def ping_and_rename(raw: Raw, name: str, *, timeout: float) -> bool:
                 pgconn.consume_input()
             if (reply := pgconn.get_result()) is None:
                 break
-            check([reply])
+            raise_on_error([reply])
     except psycopg.Error:
         return False
-    state = _KNOWN[raw]
+    state = _INITIAL_STATES[raw]
     if state.settings["application_name"] != name:
         settings = {**state.settings, "application_name": name}
-        statements = _build_reset(raw, settings, state.role, is_alone=state.kept is not None)
-        _KNOWN[raw] = state._replace(settings=settings, statements=statements)
+        statements = _build_reset_sql(raw, settings, state.role, can_prepare=state.prepared_names is not None)
+        _INITIAL_STATES[raw] = state._replace(settings=settings, statements=statements)
     return True
 
 
-def make_new(raw: Raw) -> bool:
+def reset_session(raw: RawConnection) -> bool:
     """Reset an idle connection in autocommit mode. This takes one round trip, or two if a job ran `PREPARE`.
 
     Returns:
@@ -198,20 +198,20 @@ def make_new(raw: Raw) -> bool:
     """
     if not vars(raw).keys() >= _PRIVATE_ATTRIBUTES:
         return False
-    new = _KNOWN.get(raw)
-    if new is None or new.attributes != _attributes(raw) or raw.info.pipeline_status:
+    state = _INITIAL_STATES.get(raw)
+    if state is None or state.attributes != _get_attributes(raw) or raw.info.pipeline_status:
         return False
-    vars(raw)["_adapters"] = AdaptersMap(new.adapters)
+    vars(raw)["_adapters"] = AdaptersMap(state.adapters)
     # Receivers of `connection_created` add theirs again.
     for handlers in ("_notice_handlers", "_notify_handlers"):
         vars(raw)[handlers].clear()
     try:
-        answer = ask(raw, new.statements)
+        result = execute_raw(raw, state.statements)
     except psycopg.errors.InvalidSqlStatementName:
-        keep(raw, _RESET_PREPARED)
-        answer = ask(raw, new.statements)
-    if new.kept is not None and answer.get_value(0, 1) == b"t":
-        ask(raw, _DEALLOCATE.as_bytes(raw))
+        ensure_prepared(raw, _RESET_PREPARED)
+        result = execute_raw(raw, state.statements)
+    if state.prepared_names is not None and result.get_value(0, 1) == b"t":
+        execute_raw(raw, _DEALLOCATE.as_bytes(raw))
     while raw.pgconn.notifies():  # the job has listened: nobody is left to read them
         pass
     if backlog := vars(raw).get("_notifies_backlog"):
@@ -219,12 +219,12 @@ def make_new(raw: Raw) -> bool:
     return True
 
 
-def make_new_in_pool(raw: Raw) -> None:
+def reset_pooled_session(raw: RawConnection) -> None:
     """Reset a connection that is returned to its pool. The pool discards the connection if this raises."""
-    if raw not in _KNOWN:
+    if raw not in _INITIAL_STATES:
         return  # no job has had it
     raw.autocommit = True
-    if not make_new(raw):
+    if not reset_session(raw):
         raise psycopg.OperationalError("the session was changed in a way that cannot be undone")
 
 
@@ -232,64 +232,64 @@ def make_new_in_pool(raw: Raw) -> None:
 _USE_GENERIC_PLANS = "SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL enable_seqscan = off"
 
 
-def keep(raw: Raw, statements: Mapping[str, str], *, planned: str = "") -> bool:
+def ensure_prepared(raw: RawConnection, statements: Mapping[str, str], *, warmup_sql: str = "") -> bool:
     """Let the server keep these statements, by their names, for as long as the session lives.
 
     `planned` are calls that change nothing, by which it makes their plans, for a table of any size. False where it
     cannot keep any: behind a pooler, for a session that ends with its job, and where the driver prepares statements
     too, for it makes the server forget all at times; and inside a transaction, unless it keeps them already.
     """
-    new = _KNOWN.get(raw)
-    if new is None or new.kept is None:
+    state = _INITIAL_STATES.get(raw)
+    if state is None or state.prepared_names is None:
         return False
-    if statements.keys() <= new.kept:
+    if statements.keys() <= state.prepared_names:
         return True
     if raw.info.transaction_status != TransactionStatus.IDLE:
         return False
     for name, text in statements.items():
         with suppress(psycopg.errors.DuplicatePreparedStatement):
             prepare(raw, name, text)
-    if planned:
-        ask(raw, f"{_USE_GENERIC_PLANS}; {planned}".encode())
-    new.kept.update(statements)
+    if warmup_sql:
+        execute_raw(raw, f"{_USE_GENERIC_PLANS}; {warmup_sql}".encode())
+    state.prepared_names.update(statements)
     return True
 
 
-def prepare(raw: Raw, name: str, text: str) -> None:
+def prepare(raw: RawConnection, name: str, text: str) -> None:
     """Create a named prepared statement, bypassing psycopg's statement cache. Raise psycopg.Error on failure."""
     with raw.lock:
         raw.pgconn.send_prepare(name.encode(), text.encode())
-        check(_wait_for_results(raw))
+        raise_on_error(_wait_for_results(raw))
 
 
-def ask(raw: Raw, statements: bytes) -> PGresult:
+def execute_raw(raw: RawConnection, statements: bytes) -> PGresult:
     """Send statements past the driver's cursors, which take longer than the server; return the last one's reply.
 
     In one call of libpq, which lets other threads run. Raises psycopg.Error; no later statement was done then.
     """
     with raw.lock:
         reply = raw.pgconn.exec_(statements)
-    _check(raw, [reply])
+    _check_results(raw, [reply])
     return reply
 
 
-def ask_each(raw: Raw, statements: bytes) -> list[PGresult]:
+def execute_raw_all(raw: RawConnection, statements: bytes) -> list[PGresult]:
     """Execute statements like `ask()`, but return the result of each one."""
     with raw.lock:
         raw.pgconn.send_query(statements)
         replies = _wait_for_results(raw)
-    _check(raw, replies)
+    _check_results(raw, replies)
     return replies
 
 
-def _wait_for_results(raw: Raw) -> list[PGresult]:
+def _wait_for_results(raw: RawConnection) -> list[PGresult]:
     from psycopg.generators import execute  # Private, so it is imported only when a worker needs it.
 
     results: list[PGresult] = raw.wait(execute(raw.pgconn))
     return results
 
 
-def check(results: Sequence[PGresult]) -> None:
+def raise_on_error(results: Sequence[PGresult]) -> None:
     """Raise the psycopg.Error that is among these, if one is; OperationalError for a session that was lost."""
     for result in results:
         if result.status == ExecStatus.FATAL_ERROR:
@@ -298,17 +298,17 @@ def check(results: Sequence[PGresult]) -> None:
             raise psycopg.errors.error_from_result(result)
 
 
-def _check(raw: Raw, replies: Sequence[PGresult]) -> None:
+def _check_results(raw: RawConnection, replies: Sequence[PGresult]) -> None:
     try:
-        check(replies)
+        raise_on_error(replies)
     except psycopg.errors.InvalidSqlStatementName:
-        known = _KNOWN.get(raw)
-        if known and known.kept:
-            known.kept.clear()  # the job has made the server forget all
+        state = _INITIAL_STATES.get(raw)
+        if state and state.prepared_names:
+            state.prepared_names.clear()  # the job has made the server forget all
         raise
 
 
-def has_news(raw: Raw) -> bool:
+def is_closed_or_readable(raw: RawConnection) -> bool:
     """Whether an idle session has something to read, which is the server's good-bye (or news nobody waits for)."""
     if raw.closed:
         return True
@@ -323,11 +323,11 @@ def install_pool_check(pool: Any) -> None:
     Django has no option for this. If psycopg-pool drops the private attribute, the pool is left unchanged.
     """
     if hasattr(pool, "_check") and pool._check is None:
-        pool._check = refuse_ended
+        pool._check = check_pooled_connection
 
 
-def refuse_ended(raw: Raw) -> None:
+def check_pooled_connection(raw: RawConnection) -> None:
     """Close a session from a pool if the server has ended it; raise psycopg.OperationalError then, for another one."""
-    if has_news(raw):
+    if is_closed_or_readable(raw):
         raw.close()
         raise psycopg.OperationalError("the server has ended this session")

@@ -17,7 +17,7 @@ from django.db import DatabaseError
 from django.db.utils import Error, InterfaceError, NotSupportedError, OperationalError
 
 from ..log import log_extra, logger, escape_unprintable
-from .driver import is_outdated
+from .driver import is_stale_statement_error
 
 T = TypeVar("T")
 
@@ -44,7 +44,7 @@ def is_conflict(error: BaseException) -> bool:
     # Reading attributes of a job's exception may raise.
     if not issubclass(type(error), Error | psycopg.Error):
         return False
-    return (sqlstate(error) or getattr(error, "sqlstate", None)) in _CONFLICTS or is_outdated(error)
+    return (sqlstate(error) or getattr(error, "sqlstate", None)) in _CONFLICTS or is_stale_statement_error(error)
 
 
 MAX_LINE_CHARS = 300
@@ -58,7 +58,7 @@ def first_line(error: BaseException) -> str:
         return "<could not be rendered>"
 
 
-def has_no_session(error: BaseException) -> bool:
+def is_connect_failure(error: BaseException) -> bool:
     """Return whether a connection could not be opened: the pool or server is full, or the server is unavailable.
 
     This checks the driver's message, because a refused connection has no SQLSTATE and server messages are translated.
@@ -98,12 +98,12 @@ def is_unavailable(error: BaseException) -> bool:
     return state.startswith(("08", "57P", "25006"))
 
 
-def is_locked(error: BaseException) -> bool:
+def is_lock_timeout(error: BaseException) -> bool:
     """Whether a statement gave up on a lock of somebody else's instead of waiting for it."""
     return sqlstate(error) == LOCK_NOT_AVAILABLE
 
 
-CONFLICT_TRIES = 6
+MAX_CONFLICT_ATTEMPTS = 6
 
 
 def retry_conflicts(work: Callable[[], T]) -> T:
@@ -111,20 +111,20 @@ def retry_conflicts(work: Callable[[], T]) -> T:
 
     At most CONFLICT_TRIES runs, with jitter between. Only for work without effects outside the database.
     """
-    for run in range(CONFLICT_TRIES):
+    for attempt in range(MAX_CONFLICT_ATTEMPTS):
         try:
             return work()
         except (OperationalError, NotSupportedError) as error:
-            if not is_conflict(error) or run == CONFLICT_TRIES - 1:
+            if not is_conflict(error) or attempt == MAX_CONFLICT_ATTEMPTS - 1:
                 raise
-            threading.Event().wait(random.uniform(0.005, 0.02) * 2**run)
+            threading.Event().wait(random.uniform(0.005, 0.02) * 2**attempt)
     raise AssertionError("unreachable")
 
 
-def in_parts(
+def bisect_on_error(
     work: Callable[[Sequence[T]], object],
     items: Sequence[T],
-    refused: Callable[[T, DatabaseError], object],
+    on_error: Callable[[T, DatabaseError], object],
     *,
     split_on: Callable[[DatabaseError], bool] = lambda error: not is_outage(error),
 ) -> None:
@@ -148,56 +148,56 @@ def in_parts(
         if not split_on(error):
             raise
         if len(items) == 1:
-            refused(items[0], error)
+            on_error(items[0], error)
             return
         middle = len(items) // 2
-        in_parts(work, items[:middle], refused, split_on=split_on)
-        in_parts(work, items[middle:], refused, split_on=split_on)
+        bisect_on_error(work, items[:middle], on_error, split_on=split_on)
+        bisect_on_error(work, items[middle:], on_error, split_on=split_on)
 
 
 # A row's id, or the key of a lease, which begins with it.
-Mark = TypeVar("Mark", int, tuple[int, int, int])
-FIRST_PAUSE_SECONDS = 5.0
-LONGEST_PAUSE_SECONDS = 600.0
-MOST_REFUSED = 1000
+RowKey = TypeVar("RowKey", int, tuple[int, int, int])
+INITIAL_BACKOFF_SECONDS = 5.0
+MAX_BACKOFF_SECONDS = 600.0
+MAX_TRACKED_ROWS = 1000
 
 
-class Refusals(Generic[Mark]):
+class RowErrorBackoff(Generic[RowKey]):
     """Rows that the database has refused to change: each is logged once, and passed over for a while, ever longer.
 
     `what` is what could not be done, with a place for the row's id; `pause` the first while, in seconds. Used by one
     thread.
     """
 
-    def __init__(self, what: str, *, pause: float = FIRST_PAUSE_SECONDS) -> None:
-        self._what = what
-        self._first_pause = pause
-        self._pauses: dict[Mark, tuple[float, float]] = {}  # until when, and how long that is; oldest first
+    def __init__(self, message: str, *, delay: float = INITIAL_BACKOFF_SECONDS) -> None:
+        self._message = message
+        self._initial_delay = delay
+        self._delays: dict[RowKey, tuple[float, float]] = {}  # until when, and how long that is; oldest first
 
     def __len__(self) -> int:
-        return len(self._pauses)
+        return len(self._delays)
 
-    def note(self, mark: Mark, error: BaseException) -> None:
+    def record_error(self, key: RowKey, error: BaseException) -> None:
         """Pass this one over from now on."""
-        known = self._pauses.pop(mark, None)
-        if known is None:
-            job_id = mark if isinstance(mark, int) else mark[0]
+        previous = self._delays.pop(key, None)
+        if previous is None:
+            job_id = key if isinstance(key, int) else key[0]
             logger.error(
-                f"{self._what}: the database refuses it (%s). The others go on, and it is tried again now and then",
+                f"{self._message}: the database refuses it (%s). The others go on, and it is tried again now and then",
                 job_id,
                 first_line(error),
                 extra={**log_extra("row_update_failed"), "job_id": job_id},
             )
-        pause = (
-            max(min(known[1] * 2, LONGEST_PAUSE_SECONDS), self._first_pause) if known else self._first_pause
+        delay = (
+            max(min(previous[1] * 2, MAX_BACKOFF_SECONDS), self._initial_delay) if previous else self._initial_delay
         )
-        self._pauses[mark] = (time.monotonic() + pause, pause)
-        if len(self._pauses) > MOST_REFUSED:
-            del self._pauses[next(iter(self._pauses))]
+        self._delays[key] = (time.monotonic() + delay, delay)
+        if len(self._delays) > MAX_TRACKED_ROWS:
+            del self._delays[next(iter(self._delays))]
 
-    def passed_over(self) -> list[Mark]:
+    def get_skipped_rows(self) -> list[RowKey]:
         """Return those whose time has not come."""
-        if not self._pauses:
+        if not self._delays:
             return []
         now = time.monotonic()
-        return [mark for mark, (until, _) in self._pauses.items() if until > now]
+        return [key for key, (until, _) in self._delays.items() if until > now]

@@ -23,14 +23,14 @@ CHANNELS: dict[str, str] = {
     State.SCHEDULED: "django_pgqueue_scheduled",
 }
 CANCELLED = "django_pgqueue_cancelled"
-RETOLD = "django_pgqueue_retold"
-QUIET_SECONDS = 0.05
+QUEUE_CHANGED = "django_pgqueue_retold"
+THROTTLE_SECONDS = 0.05
 
 _lock = threading.Lock()
 _sent_at: dict[tuple[str, str], float] = {}
 
 
-def hint_after_commit(state: str, *, using: str, key: str | None = None) -> None:
+def notify_after_commit(state: str, *, using: str, key: str | None = None) -> None:
     """Tell listening workers, once the caller's transaction has committed, that a job is ready, blocked or scheduled.
 
     `key` is the limit key of a blocked one, or of one that has freed its place: they ask that one.
@@ -41,12 +41,12 @@ def hint_after_commit(state: str, *, using: str, key: str | None = None) -> None
     if channel is None:
         return
     connection = connections[using]
-    if not connection.in_atomic_block and (_is_quiet(using, channel) or not connection.get_autocommit()):
+    if not connection.in_atomic_block and (_is_throttled(using, channel) or not connection.get_autocommit()):
         return  # without autocommit Django knows of no commit: polling finds the job
-    connection.on_commit(_callback(channel, using, key if state == State.BLOCKED else None), robust=True)
+    connection.on_commit(_get_commit_callback(channel, using, key if state == State.BLOCKED else None), robust=True)
 
 
-def hint_cancellation(*, using: str) -> None:
+def notify_cancellation(*, using: str) -> None:
     """Tell listening workers, once the caller's transaction has committed, that running jobs are to be cancelled.
 
     Each time: none of them polls for that, and a hint left out would cost a heartbeat. One does for many jobs.
@@ -56,30 +56,30 @@ def hint_cancellation(*, using: str) -> None:
         transaction.on_commit(lambda: _send(CANCELLED, connections[using]), using=using, robust=True)
 
 
-def hint_retold(*, using: str) -> None:
+def notify_queue_changed(*, using: str) -> None:
     """Tell listening workers, once the caller's transaction has committed, that a queue was told something."""
     connection = connections[using]
     if connection.in_atomic_block or connection.get_autocommit():
-        transaction.on_commit(lambda: _send(RETOLD, connections[using]), using=using, robust=True)
+        transaction.on_commit(lambda: _send(QUEUE_CHANGED, connections[using]), using=using, robust=True)
 
 
 @lru_cache(maxsize=32)
-def _callback(channel: str, using: str, key: str | None) -> Callable[[], None]:
+def _get_commit_callback(channel: str, using: str, key: str | None) -> Callable[[], None]:
     """Return what a commit calls: one object for all jobs of a large transaction."""
     # No partial: Django 5.2 cannot log one that raises, and raises in turn, into the enqueuing code.
     return lambda: _notify(channel, using, key)
 
 
-def _is_quiet(using: str, channel: str) -> bool:
+def _is_throttled(using: str, channel: str) -> bool:
     """Whether a hint went out so lately that workers are still polling fast."""
-    return time.monotonic() - _sent_at.get((using, channel), -QUIET_SECONDS) < QUIET_SECONDS
+    return time.monotonic() - _sent_at.get((using, channel), -THROTTLE_SECONDS) < THROTTLE_SECONDS
 
 
 def _notify(channel: str, using: str, key: str | None) -> None:
-    if _is_quiet(using, channel):
+    if _is_throttled(using, channel):
         return
     with _lock:
-        if _is_quiet(using, channel):
+        if _is_throttled(using, channel):
             return
         _sent_at[using, channel] = time.monotonic()
     _send(channel if key is None else f"{channel}, {Literal(key).as_string()}", connections[using])

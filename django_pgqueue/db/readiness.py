@@ -21,22 +21,22 @@ from .sql import fetch_all
 APP = "django_pgqueue"
 
 
-def obstacle(using: str) -> str | None:
+def find_database_problem(using: str) -> str | None:
     """Return a one-line explanation of why a worker cannot use the database, or None if it can.
 
     A schema that is newer than this code is accepted. Raise DatabaseError during an outage.
     """
     if (encoding := server_encoding(using)) != "UTF8":
         return f"Database {using!r} has the encoding {encoding}. The queue requires a UTF8 database."
-    tables = _tables(using)
+    tables = _inspect_tables(using)
     hidden = next((table for table in tables if table.schema), None)
     if hidden:
-        return _without_rights(
+        return _format_privilege_error(
             hidden.role, using, [f"GRANT USAGE ON SCHEMA {hidden.schema} TO {hidden.role}"]
         )
-    applied = _applied(using)
+    applied = _get_applied_migrations(using)
     migrate = f"run manage.py migrate --database={using}"
-    if all(table.seen is None for table in tables):
+    if all(table.sql_name is None for table in tables):
         text = f"The queue's tables are missing in database {using!r}"
         if applied:  # a router had denied them
             return (
@@ -44,44 +44,44 @@ def obstacle(using: str) -> str | None:
                 f" --database={using}, then manage.py migrate --database={using}"
             )
         return f"{text}: {migrate}"
-    missing = sorted(_on_disk() - applied) if applied else []
-    missing = missing or [f"{table.name}.{column}" for table in tables for column in table.columns]
+    missing = sorted(_get_disk_migrations() - applied) if applied else []
+    missing = missing or [f"{table.name}.{column}" for table in tables for column in table.missing_columns]
     if missing:
         return (
             f"The queue's tables in database {using!r} are older than this code"
             f" (missing: {', '.join(missing)}): {migrate}"
         )
-    grants = _grants(tables)
-    return _without_rights(tables[0].role, using, grants) if grants else None
+    grants = _build_grants(tables)
+    return _format_privilege_error(tables[0].role, using, grants) if grants else None
 
 
-def _without_rights(role: str, using: str, grants: list[str]) -> str:
+def _format_privilege_error(role: str, using: str, grants: list[str]) -> str:
     return (
         f"The role {role} lacks rights in database {using!r}. Let the tables' owner run: {'; '.join(grants)};"
     )
 
 
-def _grants(tables: list[Table]) -> list[str]:
+def _build_grants(tables: list[TableStatus]) -> list[str]:
     """Return the statements that give the missing rights, one for all tables that lack the same."""
-    lacking: dict[str, list[str]] = defaultdict(list)
+    tables_by_privileges: dict[str, list[str]] = defaultdict(list)
     for table in tables:
-        if table.rights and table.seen:
-            lacking[", ".join(table.rights)].append(table.seen)
+        if table.missing_privileges and table.sql_name:
+            tables_by_privileges[", ".join(table.missing_privileges)].append(table.sql_name)
     grants = [
-        f"GRANT {rights} ON {', '.join(names)} TO {tables[0].role}" for rights, names in lacking.items()
+        f"GRANT {missing_privileges} ON {', '.join(names)} TO {tables[0].role}" for missing_privileges, names in tables_by_privileges.items()
     ]
     return grants + [
         f"GRANT USAGE ON SEQUENCE {table.sequence} TO {table.role}" for table in tables if table.sequence
     ]
 
 
-class Table(NamedTuple):
+class TableStatus(NamedTuple):
     """One of the queue's tables as this role sees it: the columns of LACKING."""
 
     name: str
-    seen: str | None
-    columns: list[str]
-    rights: list[str]
+    sql_name: str | None
+    missing_columns: list[str]
+    missing_privileges: list[str]
     sequence: str | None
     schema: str | None
     role: str
@@ -90,7 +90,7 @@ class Table(NamedTuple):
 # For each of the tables (`name`, and `columns`): how SQL writes it, NULL if the role does not see it; which columns it
 # lacks; which rights the role lacks; the sequence of the jobs' ids, if the role may not use it; a schema of the
 # search_path that has the table, if the role may not look into it; and the role.
-LACKING = """
+INSPECT_TABLES = """
     SELECT wanted.name, seen.id::text,
            ARRAY(SELECT c FROM jsonb_array_elements_text(wanted.columns) AS c
                  WHERE NOT EXISTS (SELECT FROM pg_attribute
@@ -110,33 +110,33 @@ LACKING = """
 """
 
 
-def _tables(using: str) -> list[Table]:
-    wanted = [
+def _inspect_tables(using: str) -> list[TableStatus]:
+    expected = [
         {
             "name": model._meta.db_table,
             "columns": [field.column for field in model._meta.local_concrete_fields],
         }
         for model in apps.get_app_config(APP).get_models()
     ]
-    return [Table(*row) for row in fetch_all(LACKING, {"tables": json.dumps(wanted)}, using)]
+    return [TableStatus(*row) for row in fetch_all(INSPECT_TABLES, {"tables": json.dumps(expected)}, using)]
 
 
 # Which migrations have been applied, by Django's own records.
-APPLIED = "SELECT name FROM django_migrations WHERE app = 'django_pgqueue'"
+APPLIED_MIGRATIONS = "SELECT name FROM django_migrations WHERE app = 'django_pgqueue'"
 
 
-def _applied(using: str) -> set[str]:
+def _get_applied_migrations(using: str) -> set[str]:
     """Return the names of the applied migrations; none if nobody, or not this role, can tell."""
     if not uses_bundled_migrations():
         return set()
     try:
-        return {row[0] for row in fetch_all(APPLIED, None, using)}
+        return {row[0] for row in fetch_all(APPLIED_MIGRATIONS, None, using)}
     except DatabaseError as error:
         if is_outage(error):
             raise
         return set()
 
 
-def _on_disk() -> set[str]:
+def _get_disk_migrations() -> set[str]:
     folder = f"{apps.get_app_config(APP).path}/migrations"
     return {module.name for module in iter_modules([folder]) if module.name[0] not in "_~"}

@@ -28,26 +28,26 @@ def fetch_all(sql: str, params: Mapping[str, Any] | None, using: str) -> list[An
 
 
 # A job's claim time in microseconds since the epoch, as in `Lease.claimed`. It is -1 for a NULL or infinite time.
-CLAIMED = """CASE WHEN isfinite(j.last_attempted_at) THEN (extract(epoch FROM j.last_attempted_at) * 1000000)::bigint
+CLAIM_TIME = """CASE WHEN isfinite(j.last_attempted_at) THEN (extract(epoch FROM j.last_attempted_at) * 1000000)::bigint
                    ELSE -1 END"""
 # The parallel arrays that pass claims to a statement.
-CLAIMS = "%(ids)s::bigint[]", "%(generations)s::bigint[]", "%(claims)s::bigint[]"
+CLAIM_ARRAYS = "%(ids)s::bigint[]", "%(generations)s::bigint[]", "%(claims)s::bigint[]"
 
 
-def claimed_at(row: str) -> str:
+def claimed_at_sql(row: str) -> str:
     """Return the instant of the microseconds in `row.claimed`; exact until the year 2255."""
     return f"'epoch'::timestamptz + {row}.claimed * interval '1 microsecond'"
 
 
-def rows_of(*lists: str) -> str:
+def unnest_sql(*arrays: str) -> str:
     """Return these lists side by side as rows, for a join, which the planner then makes by a hash.
 
     Of `unnest` alone it expects ten rows, and may compare each with each: for 300 endings that takes 100 ms.
     """
-    return f"ROWS FROM (unnest({', '.join(lists)}), generate_series(1, cardinality({lists[0]})))"
+    return f"ROWS FROM (unnest({', '.join(arrays)}), generate_series(1, cardinality({arrays[0]})))"
 
 
-def enters(row: str, awaits_prerequisites: str = "") -> str:
+def due_state_sql(row: str, awaits_prerequisites: str = "") -> str:
     """Return the state of a job that is due: one with a limit, or that waits for others, is blocked until admitted.
 
     `awaits_prerequisites` says whether it does, where that is not what its row says.
@@ -57,5 +57,5 @@ def enters(row: str, awaits_prerequisites: str = "") -> str:
 
 
 # The condition of the index pgqueue_job_unique_key, for a row whose columns stand by themselves.
-HOLDS_KEY = """unique_key IS NOT NULL AND state IN ('scheduled', 'blocked', 'ready', 'running')
+HOLDS_UNIQUE_KEY = """unique_key IS NOT NULL AND state IN ('scheduled', 'blocked', 'ready', 'running')
                AND (unique_until_start IS NULL OR started_at IS NULL)"""

@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeVar
 
 from django.db import connections, transaction
 
-from ..db.notify import hint_after_commit
+from ..db.notify import notify_after_commit
 from ..db.routing import queue_database
 from .enqueue import (
     COLUMNS,
@@ -81,7 +81,7 @@ def enqueue_many(
                     copy.write(_format_copy_rows(request, new, batch, state, run_after))
             ids.extend(new)
         if ids and hint:
-            hint_after_commit(state, using=using)
+            notify_after_commit(state, using=using)
     return ids
 
 
@@ -154,7 +154,7 @@ def _enqueue(ordered: list[Placed], *, alone: bool, hint: bool, using: str) -> M
         for batch in batches(ordered, lambda placed: len(placed.request.payload)):
             states |= _place(batch, many, run_after, alone=alone, hint=hint, using=using)
         for state in sorted(states) if hint else ():
-            hint_after_commit(state, using=using)
+            notify_after_commit(state, using=using)
     return many
 
 
@@ -277,7 +277,7 @@ def enqueue_various(requests: Sequence[Request], *, hint: bool = True, using: st
         for place, (job_id, state, enqueued_at) in zip(batch, new, strict=True):
             jobs[place] = Enqueued(job_id=job_id, state=state, enqueued_at=enqueued_at)
             if hint and not requests[place].awaits_prerequisites:
-                hint_after_commit(state, using=using, key=requests[place].limit_key)
+                notify_after_commit(state, using=using, key=requests[place].limit_key)
     return [jobs[place] for place in range(len(requests))]
 
 

@@ -19,10 +19,10 @@ from django.db.models.expressions import RawSQL
 from psycopg.sql import Literal
 
 from ..constants import LEASE, MAX_GENERATION, MAX_WORKER_IDS, Action, Verdict
-from ..db.connections import patience
-from ..db.errors import Refusals, in_parts, is_locked
+from ..db.connections import atomic_with_lock_timeout
+from ..db.errors import RowErrorBackoff, bisect_on_error, is_lock_timeout
 from ..db.routing import queue_database
-from ..db.sql import CLAIMED, CLAIMS, claimed_at, fetch_all, rows_of
+from ..db.sql import CLAIM_TIME, CLAIM_ARRAYS, claimed_at_sql, fetch_all, unnest_sql
 from ..models import Job
 from .lease import NOWHERE, START, Key, Lease, Position, best_first, columns, leases_of, left_alone
 from .rejections import RejectedWrite, record, sort_out
@@ -54,7 +54,7 @@ _TIMES = ", ".join(
     for column in ("j.enqueued_at", "j.started_at")
 )
 # The fields of a Lease, in their order. Only a job that was claimed before has other workers than this one.
-LEASE_COLUMNS = f"""j.id, j.generation, {CLAIMED}, j.attempts, j.max_attempts, j.task, j.queue, j.priority, j.backend,
+LEASE_COLUMNS = f"""j.id, j.generation, {CLAIM_TIME}, j.attempts, j.max_attempts, j.task, j.queue, j.priority, j.backend,
               j.payload::text, CASE WHEN cardinality(j.worker_ids) > 1 THEN j.worker_ids END, {_TIMES},
               j.limit_key, j.headers::text,
               date_part('epoch', j.expires_at - statement_timestamp()), j.has_dependents"""
@@ -205,7 +205,7 @@ def claim_in_parts(
     queue: str,
     limit: int,
     lease: timedelta,
-    refused: Refusals[int],
+    refused: RowErrorBackoff[int],
     skip_tasks: Sequence[str] = (),
     get_capacity: Callable[[], int] | None = None,
     using: str,
@@ -219,7 +219,7 @@ def claim_in_parts(
     if limit < 1:
         return []
     jobs = Job.objects.using(using).claimable().filter(queue=queue)
-    jobs = jobs.exclude(pk__in=refused.passed_over()).exclude(task__in=skip_tasks)
+    jobs = jobs.exclude(pk__in=refused.get_skipped_rows()).exclude(task__in=skip_tasks)
     with transaction.atomic(using=using):
         unlocked_ids = jobs.select_for_update(skip_locked=True).values_list("pk", flat=True)
         job_ids = list(unlocked_ids[: max(limit, MIN_JOBS_TO_TRY)])
@@ -231,7 +231,7 @@ def claim_in_parts(
             batch = claim(worker=worker, queues=[queue], limit=count, lease=lease, only_ids=ids, using=using)
         leases.extend(batch)
 
-    in_parts(claim_batch, job_ids, refused.note)
+    bisect_on_error(claim_batch, job_ids, refused.record_error)
     return leases
 
 
@@ -260,7 +260,7 @@ AMONG = "AND (%(among)s::bigint[] IS NULL OR j.id = ANY (%(among)s::bigint[]))"
 
 # Excludes the caller's own leases.
 NOT_HELD = f"""
-          AND (j.id, j.generation, {CLAIMED}) NOT IN (
+          AND (j.id, j.generation, {CLAIM_TIME}) NOT IN (
               SELECT * FROM unnest(%(held_ids)s::bigint[], %(held_generations)s::bigint[], %(held_claims)s::bigint[]))
 """
 
@@ -328,7 +328,7 @@ def reclaim(
 
 # What RECLAIM would take now. SHARE, which a lock of any writer excludes, SKIP LOCKED: what is locked is not free.
 RECLAIMABLE = f"""
-    SELECT j.id, j.generation, {CLAIMED} {_RECLAIMABLE} ORDER BY j.id FOR SHARE OF j SKIP LOCKED
+    SELECT j.id, j.generation, {CLAIM_TIME} {_RECLAIMABLE} ORDER BY j.id FOR SHARE OF j SKIP LOCKED
 """
 
 # An owner that meets a locked row asks again every 50 ms; one whose database was away, after 2 s at most.
@@ -366,12 +366,12 @@ class Grace:
         Raises OperationalError if a table lock prevents renewals. That counts as an outage.
         """
         try:
-            with patience(self._using), connections[self._using].cursor() as cursor:
+            with atomic_with_lock_timeout(self._using), connections[self._using].cursor() as cursor:
                 cursor.execute("LOCK TABLE django_pgqueue_job IN ROW EXCLUSIVE MODE")  # as a renewal does
                 cursor.execute(self._statement, given)
                 keys = cursor.fetchall()
         except OperationalError as error:
-            if is_locked(error):
+            if is_lock_timeout(error):
                 self.note_outage()
             raise
         now = time.monotonic()
@@ -441,7 +441,7 @@ def push(leases: Sequence[Lease], *, using: str) -> Renewal:
     if connections[using].in_atomic_block:  # what the database refuses there spoils the caller's transaction
         push_part(asked)
     else:
-        in_parts(push_part, asked, lambda lease, error: errors.update({lease.key: error}))
+        bisect_on_error(push_part, asked, lambda lease, error: errors.update({lease.key: error}))
     renewed = frozenset((row[0], row[1], row[2]) for row in rows)
     missing = [lease for lease in asked if lease.key not in renewed and lease.key not in errors]
     judged = _let_locked_be(sort_out(missing, Action.RENEW, using=using), using)
@@ -458,8 +458,8 @@ def push(leases: Sequence[Lease], *, using: str) -> Renewal:
 # Index: pgqueue_job_running or the primary key.
 OWNED = f"""held AS MATERIALIZED (
         SELECT j.id FROM django_pgqueue_job AS j
-        JOIN {rows_of(*CLAIMS, "%(stricts)s::bool[]")} AS w (id, generation, claimed, strict)
-            ON w.id = j.id AND w.generation = j.generation AND j.last_attempted_at = {claimed_at("w")}
+        JOIN {unnest_sql(*CLAIM_ARRAYS, "%(stricts)s::bool[]")} AS w (id, generation, claimed, strict)
+            ON w.id = j.id AND w.generation = j.generation AND j.last_attempted_at = {claimed_at_sql("w")}
         WHERE j.id = ANY (%(ids)s::bigint[]) AND j.state = 'running'
           AND (NOT w.strict OR j.lease_until > clock_timestamp())
         ORDER BY j.id FOR NO KEY UPDATE OF j SKIP LOCKED
@@ -470,9 +470,9 @@ OWNED = f"""held AS MATERIALIZED (
 RENEW = f"""
     WITH {OWNED}
     UPDATE django_pgqueue_job AS j SET lease_until = clock_timestamp() + w.lease
-    FROM {rows_of(*CLAIMS, "%(leases)s::interval[]")} AS w (id, generation, claimed, lease)
+    FROM {unnest_sql(*CLAIM_ARRAYS, "%(leases)s::interval[]")} AS w (id, generation, claimed, lease)
     WHERE j.id = ANY (ARRAY(SELECT id FROM held)) AND j.state = 'running' AND w.id = j.id
-      AND w.generation = j.generation AND j.last_attempted_at = {claimed_at("w")}
+      AND w.generation = j.generation AND j.last_attempted_at = {claimed_at_sql("w")}
     RETURNING w.id, w.generation, w.claimed, j.cancel_requested_at IS NOT NULL
 """
 

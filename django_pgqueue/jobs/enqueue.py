@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 
 from django.db import connections
 
-from ..db.notify import hint_after_commit
+from ..db.notify import notify_after_commit
 from ..db.routing import queue_database
-from ..db.sql import HOLDS_KEY
+from ..db.sql import HOLDS_UNIQUE_KEY
 
 # A key's holder may end between the refused insert and the look for it; then the key is free again.
 TRIES = 100
@@ -55,7 +55,7 @@ ENQUEUE = f"""
     INSERT INTO django_pgqueue_job ({COLUMNS}) SELECT {insert_values("%({})s")} FROM {DUE_TIME} {RETURNING_NEW}
 """
 
-UNLESS_HELD = f"ON CONFLICT (task, unique_key) WHERE {HOLDS_KEY} DO NOTHING"
+UNLESS_HELD = f"ON CONFLICT (task, unique_key) WHERE {HOLDS_UNIQUE_KEY} DO NOTHING"
 
 # The same for a job with a unique key: no row if a live job of its task holds the key. Waits for a transaction that has
 # inserted the key and not yet ended. Index: pgqueue_job_unique_key.
@@ -76,7 +76,7 @@ def enqueue(request: Request, *, hint: bool = True, using: str | None = None) ->
             row = cursor.fetchone()
         if row is not None:
             if hint:
-                hint_after_commit(row[1], using=using, key=request.limit_key)
+                notify_after_commit(row[1], using=using, key=request.limit_key)
             return Enqueued(job_id=row[0], state=row[1], enqueued_at=row[2])
         for holder in holders_of([request], hint=hint, using=using).values():
             return holder
@@ -149,7 +149,7 @@ HOLDERS = f"""
     SELECT own.unique_key, held.*
     FROM unnest(%(unique_key)s::text[]) AS own (unique_key) CROSS JOIN LATERAL (
         SELECT id, state, enqueued_at, COALESCE({_IS_LATE}, false) FROM django_pgqueue_job
-        WHERE task = %(task)s AND unique_key = own.unique_key AND {HOLDS_KEY}
+        WHERE task = %(task)s AND unique_key = own.unique_key AND {HOLDS_UNIQUE_KEY}
           AND (state = 'running' OR %(replaces)s IS NOT TRUE)
         LIMIT 1) AS held
 """
@@ -206,7 +206,7 @@ REPLACE = f"""
         FROM unnest({OWN_ARRAYS}) WITH ORDINALITY AS own ({OWN_COLUMNS}, place) CROSS JOIN LATERAL (
             SELECT id, generation, started_at, has_dependents, awaits_prerequisites FROM django_pgqueue_job
             WHERE task = %(task)s AND unique_key = own.unique_key AND state IN ('scheduled', 'blocked', 'ready')
-              AND {HOLDS_KEY} AND (%(replaces)s::boolean OR {_IS_LATE})
+              AND {HOLDS_UNIQUE_KEY} AND (%(replaces)s::boolean OR {_IS_LATE})
             FOR UPDATE) AS held
         ORDER BY own.place
     ), changed AS (
@@ -234,7 +234,7 @@ def _replace(requests: Sequence[Request], *, hint: bool, using: str) -> dict[str
         cursor.execute(REPLACE, together(requests))
         found = _holders_from_rows(cursor.fetchall())
     for state in {holder.state for holder in found.values()} if hint else ():
-        hint_after_commit(state, using=using)
+        notify_after_commit(state, using=using)
     return found
 
 

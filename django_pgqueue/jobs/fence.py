@@ -32,14 +32,14 @@ from psycopg.sql import Composable
 
 from ..constants import Action, EventKind, Fencing, Verdict
 from ..db.connections import (
-    end_session,
+    force_close_connection,
     get_atomic_blocks,
     in_application_transaction,
-    replace,
-    server_process,
+    replace_connection,
+    get_backend_pid,
 )
 from ..db.errors import first_line, is_conflict, is_unavailable, retry_conflicts, sqlstate
-from ..db.sessions import end_predecessor
+from ..db.sessions import terminate_stale_backend
 from ..exceptions import CrossDatabaseWrite, JobCancelled, JobTimeout, LeaseLost, Snooze
 from ..log import log_extra, logger
 from ..models import Event
@@ -232,7 +232,7 @@ def _was_committed(holding: Holding, pid: int) -> bool:
     while not holding.fate.ended:
         holding.run.committing_since = time.monotonic()
         try:
-            replace(holding.using, pid)
+            replace_connection(holding.using, pid)
             (reply,) = sort_out([holding.lease], Action.COMPLETE, using=holding.using)
         except (OperationalError, InterfaceError):
             threading.Event().wait(ASK_AGAIN_SECONDS)
@@ -472,9 +472,9 @@ def retry_while_unavailable(holding: Holding, operation: Callable[[], T]) -> T:
             with connection.wrap_database_errors:
                 if lost_pid is not None:
                     # If only the reply was lost, the previous server process still holds the lock on the job's row.
-                    end_predecessor(connection, lost_pid)
+                    terminate_stale_backend(connection, lost_pid)
                     lost_pid = None
-                pid = server_process(holding.using)
+                pid = get_backend_pid(holding.using)
             return operation()
         except (DatabaseError, InterfaceError) as error:
             if not is_unavailable(error) or holding.fate.abandoned:
@@ -482,7 +482,7 @@ def retry_while_unavailable(holding: Holding, operation: Callable[[], T]) -> T:
             if pid is not None and sqlstate(error) is None:  # The server did not reply.
                 lost_pid = pid
             # Close a read-only connection too, because a new connection may reach the new primary.
-            lost_pid = end_session(connection) or lost_pid
+            lost_pid = force_close_connection(connection) or lost_pid
             if not is_retry:  # The database may be back already, so the first retry is immediate.
                 is_retry = True
                 continue

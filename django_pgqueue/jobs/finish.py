@@ -17,9 +17,9 @@ from typing import Any
 from django.db import DatabaseError, OperationalError, connections, transaction
 
 from ..constants import WAITING_STATES, Action, EventKind, State, Verdict
-from ..db.connections import wait_for_no_lock
-from ..db.errors import first_line, is_locked, is_outage
-from ..db.sql import CLAIMS, claimed_at, rows_of
+from ..db.connections import set_short_lock_timeout
+from ..db.errors import first_line, is_lock_timeout, is_outage
+from ..db.sql import CLAIM_ARRAYS, claimed_at_sql, unnest_sql
 from ..log import log_extra, logger
 from ..models import Event, Job
 from ..serialization import ErrorText
@@ -53,7 +53,7 @@ END = f"""
     held AS MATERIALIZED (
         SELECT j.id
         FROM django_pgqueue_job AS j JOIN ending AS e
-            ON e.id = j.id AND e.generation = j.generation AND j.last_attempted_at = {claimed_at("e")}
+            ON e.id = j.id AND e.generation = j.generation AND j.last_attempted_at = {claimed_at_sql("e")}
         WHERE j.id = ANY (%(ids)s::bigint[]) AND j.state = 'running'
           AND (NOT e.strict OR j.lease_until > clock_timestamp())
         ORDER BY j.id FOR UPDATE OF j {{wait}}
@@ -68,7 +68,7 @@ END = f"""
         result = e.result::jsonb
     FROM ending AS e
     WHERE j.id = ANY (ARRAY(SELECT id FROM held)) AND j.state = 'running' AND e.id = j.id
-      AND e.generation = j.generation AND j.last_attempted_at = {claimed_at("e")}
+      AND e.generation = j.generation AND j.last_attempted_at = {claimed_at_sql("e")}
       AND (NOT e.strict OR j.lease_until > clock_timestamp())
     RETURNING e.id, e.generation, e.claimed, j.state, j.finished_at
 """
@@ -78,10 +78,10 @@ _OUTCOME_ARRAYS = (
     "%(gives_back)s::bool[]",
     "%(delays)s::interval[]",
 )
-ENDINGS = f"MATERIALIZED (SELECT * FROM {rows_of(*CLAIMS, *_OUTCOME_ARRAYS, '%(results)s::text[]')})"
+ENDINGS = f"MATERIALIZED (SELECT * FROM {unnest_sql(*CLAIM_ARRAYS, *_OUTCOME_ARRAYS, '%(results)s::text[]')})"
 ENDINGS_DONE = f"""NOT MATERIALIZED (
         SELECT id, generation, claimed, 'done'::text, false, false, NULL::interval, result
-        FROM {rows_of(*CLAIMS, "%(results)s::text[]")} AS e (id, generation, claimed, result)
+        FROM {unnest_sql(*CLAIM_ARRAYS, "%(results)s::text[]")} AS e (id, generation, claimed, result)
         )"""
 _END_STATEMENTS = {
     (plain, wait): END.format(endings=ENDINGS_DONE if plain else ENDINGS, wait="" if wait else "SKIP LOCKED")
@@ -126,7 +126,7 @@ def end(endings: Sequence[Ending], *, using: str, wait: bool = False) -> Accepte
     if plain:
         return accepted
     if not wait and any(item.leaves_record for item in ordered):
-        wait_for_no_lock(using)
+        set_short_lock_timeout(using)
     keep_records([item for item in ordered if item.lease.key in accepted], using=using)
     _spare_begun(ordered, accepted, using)
     return accepted
@@ -191,7 +191,7 @@ def settle(
     try:
         record(list(refused.values()), using=using, wait=not of_jobs)
     except OperationalError as error:
-        if not is_locked(error):
+        if not is_lock_timeout(error):
             raise
         return [
             Settled(ending=reply.ending) if reply.ending.lease.key in refused else reply for reply in replies
@@ -216,7 +216,7 @@ def end_singly(
                 accepted |= _end_alone(ending, using)
                 break
             except DatabaseError as error:
-                if is_locked(error):
+                if is_lock_timeout(error):
                     break  # another time
                 if is_outage(error):
                     raise
@@ -268,7 +268,7 @@ def _end_alone(ending: Ending, using: str) -> Accepted:
 RECORD_FAILURES = f"""
     INSERT INTO django_pgqueue_failure
         (job_id, generation, claimed_at, kind, task, worker, exception_class, message, traceback)
-    SELECT job_id, generation, {claimed_at("f")}, kind, task, worker, exception_class, message, traceback
+    SELECT job_id, generation, {claimed_at_sql("f")}, kind, task, worker, exception_class, message, traceback
     FROM json_to_recordset(%s::json) AS f
         (job_id bigint, generation bigint, claimed bigint, kind text, task text, worker text,
          exception_class text, message text, traceback text)

@@ -19,8 +19,8 @@ from django.db import DatabaseError, InterfaceError
 from django.utils import timezone
 
 from ..constants import Fencing
-from ..db.connections import is_at_work
-from ..db.sessions import Sessions
+from ..db.connections import has_active_query
+from ..db.sessions import ConnectionTracker
 from ..log import log_extra, logger
 from ..retry import RetryPolicy
 from ..serialization import decode_payload
@@ -257,7 +257,7 @@ class Holding:
     rows: ClassVar[Rows | None] = None
     on_completed: Callable[[Holding], object] | None = None
     # Made by whoever runs the job: most leases are held for a millisecond.
-    sessions: Sessions | None = None
+    sessions: ConnectionTracker | None = None
 
     def __init__(self, lease: Lease, *, sent_at: float, stopping: threading.Event, using: str) -> None:
         self.lease = lease
@@ -361,7 +361,7 @@ class Holding:
         """
         lease = self.lease
         try:
-            if self.sessions is None or is_at_work(self.using, *self.sessions.marks()):
+            if self.sessions is None or has_active_query(self.using, *self.sessions.get_backend_identifiers()):
                 return
         except (DatabaseError, InterfaceError):
             return
@@ -377,7 +377,7 @@ class Holding:
     def cut_sessions(self, *, for_good: bool = False) -> None:
         """End a wait of the job's thread for a database: its blocked call returns with an error."""
         if self.sessions is not None:
-            self.sessions.cut(for_good=for_good)
+            self.sessions.shut_down_sockets(permanently=for_good)
 
     @property
     def is_over(self) -> bool:

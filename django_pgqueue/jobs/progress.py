@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from django.db import connections
 
-from ..db.sql import CLAIMS, claimed_at, rows_of
+from ..db.sql import CLAIM_ARRAYS, claimed_at_sql, unnest_sql
 from ..models import Job
 from ..serialization import sanitize_text
 from .claim import OWNED
@@ -52,9 +52,9 @@ def reported(fraction: float, note: str = "") -> Progress:
 PROGRESS = f"""
     WITH {OWNED}
     UPDATE django_pgqueue_job AS j SET progress = w.progress::jsonb
-    FROM {rows_of(*CLAIMS, "%(progress)s::text[]")} AS w (id, generation, claimed, progress)
+    FROM {unnest_sql(*CLAIM_ARRAYS, "%(progress)s::text[]")} AS w (id, generation, claimed, progress)
     WHERE j.id = ANY (ARRAY(SELECT id FROM held)) AND j.state = 'running' AND w.id = j.id
-      AND w.generation = j.generation AND j.last_attempted_at = {claimed_at("w")}
+      AND w.generation = j.generation AND j.last_attempted_at = {claimed_at_sql("w")}
     RETURNING w.id, w.generation, w.claimed
 """
 

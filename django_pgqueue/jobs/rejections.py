@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 from django.db import connections
 
 from ..constants import WAITING_STATES, Action, FailureKind, State, Verdict
-from ..db.connections import apart, patience
+from ..db.connections import outside_transaction, atomic_with_lock_timeout
 from ..db.errors import first_line, is_outage
-from ..db.sql import CLAIMED, claimed_at
+from ..db.sql import CLAIM_TIME, claimed_at_sql
 from ..log import log_extra, logger
 from ..models import Rejection
 from ..models.querysets import FromEpochMicroseconds
@@ -118,13 +118,13 @@ class RejectedWrite:
 # job that snoozes for weeks has many). No lock. Primary key of the jobs, foreign key of the failures, index of the
 # events.
 OBSERVE = f"""
-    SELECT asked.id, asked.generation, asked.claimed, j.generation, {CLAIMED}, j.state, j.lease_until,
+    SELECT asked.id, asked.generation, asked.claimed, j.generation, {CLAIM_TIME}, j.state, j.lease_until,
            j.finished_at, clock_timestamp() - j.lease_until, clock_timestamp() - j.last_attempted_at,
            clock_timestamp() - j.finished_at,
            (SELECT f.kind FROM django_pgqueue_failure AS f
             WHERE f.job_id = j.id AND f.generation = asked.generation
-              AND f.claimed_at = {claimed_at("asked")} ORDER BY f.id DESC LIMIT 1),
-           CASE WHEN j.started_at > {claimed_at("asked")} THEN ''
+              AND f.claimed_at = {claimed_at_sql("asked")} ORDER BY f.id DESC LIMIT 1),
+           CASE WHEN j.started_at > {claimed_at_sql("asked")} THEN ''
                 WHEN j.generation - asked.generation BETWEEN 0 AND cardinality(j.worker_ids) - 1
                 THEN j.worker_ids[cardinality(j.worker_ids) - (j.generation - asked.generation)::int] END,
            EXISTS (SELECT FROM (SELECT e.note, e.kind, e.generation FROM django_pgqueue_event AS e WHERE e.job_id = j.id
@@ -201,7 +201,7 @@ def record(refused: Sequence[RejectedWrite], *, using: str, wait: bool = True) -
         for item in refused
     ]
     try:
-        with apart(using), patience(using, wait=wait):
+        with outside_transaction(using), atomic_with_lock_timeout(using, wait=wait):
             Rejection.objects.using(using).bulk_create(rows)
     except Exception as error:
         if is_outage(error):

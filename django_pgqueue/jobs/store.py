@@ -21,9 +21,9 @@ from psycopg.pq import Escaping, TransactionStatus
 from psycopg.rows import tuple_row
 
 from ..constants import Action, State, Verdict
-from ..db.connections import apart, in_nested_block, server_process
-from ..db.driver import Raw, ask, ask_each, keep
-from ..db.sql import claimed_at
+from ..db.connections import outside_transaction, in_nested_block, get_backend_pid
+from ..db.driver import RawConnection, execute_raw, execute_raw_all, ensure_prepared
+from ..db.sql import claimed_at_sql
 from ..models import Effect, Job, Prerequisite
 from ..models.querysets import ClockTimestamp
 from . import finish
@@ -51,7 +51,7 @@ class Rows:
 
     def refused(self, holding: Holding, action: Action) -> Verdict | None:
         """Record that a write was refused, whatever transaction the caller is in; None if the lease owns the job."""
-        with apart(holding.using):
+        with outside_transaction(holding.using):
             (refused,) = sort_out([holding.lease], action, using=holding.using)
             if refused is None:
                 return None
@@ -61,7 +61,7 @@ class Rows:
 
     def committer(self, holding: Holding) -> int:
         """Return the server process of the current transaction; 0 if no row could tell whether that was committed."""
-        return server_process(holding.using)
+        return get_backend_pid(holding.using)
 
     def effect(self, holding: Holding, key: str) -> tuple[bool, Any, bool]:
         """Return whether the job has had the effect, its result, and whether the lease owns a running job."""
@@ -119,7 +119,7 @@ HOLD = f"""
         SELECT j.lease_until
         FROM (SELECT %(id)s::bigint, %(generation)s::bigint, %(claimed)s::bigint) AS w (id, generation, claimed)
         JOIN django_pgqueue_job AS j
-            ON j.id = w.id AND j.generation = w.generation AND j.last_attempted_at = {claimed_at("w")}
+            ON j.id = w.id AND j.generation = w.generation AND j.last_attempted_at = {claimed_at_sql("w")}
         WHERE j.state = 'running' FOR NO KEY UPDATE OF j
     )
     SELECT lease_until - clock_timestamp(), pg_current_xact_id()::text::bigint FROM held
@@ -135,7 +135,7 @@ END_HELD = f"""
     UPDATE django_pgqueue_job AS j
     SET state = 'done', lease_until = NULL, finished_at = clock_timestamp(), result = e.result
     FROM ending AS e
-    WHERE j.id = e.id AND j.generation = e.generation AND j.last_attempted_at = {claimed_at("e")}
+    WHERE j.id = e.id AND j.generation = e.generation AND j.last_attempted_at = {claimed_at_sql("e")}
       AND j.state = 'running' AND pg_current_xact_id()::text::bigint = %(transaction_id)s::bigint
     RETURNING (extract(epoch FROM j.finished_at) * 1000000)::bigint
 """
@@ -162,9 +162,9 @@ def hold(lease: Lease, connection: BaseDatabaseWrapper) -> RowLock | None:
     if not (is_usual and raw.pgconn.transaction_status == TransactionStatus.IDLE):
         return hold_plainly(lease, using=connection.alias)
     with connection.wrap_database_errors:
-        if keep(raw, _PREPARED_STATEMENTS, planned=_PLAN_PREPARED_STATEMENTS):
+        if ensure_prepared(raw, _PREPARED_STATEMENTS, warmup_sql=_PLAN_PREPARED_STATEMENTS):
             try:
-                row = ask(raw, b"BEGIN; EXECUTE pgqueue_hold(%d, %d, %d)" % lease.key)
+                row = execute_raw(raw, b"BEGIN; EXECUTE pgqueue_hold(%d, %d, %d)" % lease.key)
                 if row.ntuples:
                     remaining = timedelta(seconds=float(row.get_value(0, 0) or 0))
                     return RowLock(remaining, int(row.get_value(0, 1) or 0))
@@ -197,7 +197,7 @@ def end(ended: Ending, connection: BaseDatabaseWrapper, transaction_id: int) -> 
     result = ended.result
     is_outermost = not in_nested_block(connection)
     is_ascii = result is None or result.isascii()  # so the same in any encoding that the job may have set
-    if is_outermost and is_ascii and lease.task not in _forgetful and keep(raw, _PREPARED_STATEMENTS):
+    if is_outermost and is_ascii and lease.task not in _forgetful and ensure_prepared(raw, _PREPARED_STATEMENTS):
         with connection.wrap_database_errors:
             at = _end_and_commit(lease, result, raw, transaction_id)
     else:
@@ -214,11 +214,11 @@ def end(ended: Ending, connection: BaseDatabaseWrapper, transaction_id: int) -> 
     return {} if at is None else {lease.key: (State.DONE, moment(int(at)))}
 
 
-def _end_and_commit(lease: Lease, result: str | None, raw: Raw, transaction_id: int) -> bytes | None:
+def _end_and_commit(lease: Lease, result: str | None, raw: RawConnection, transaction_id: int) -> bytes | None:
     """Complete the job, commit, and return the finish time. If no row matches, commit nothing and return None."""
     written = b"NULL" if result is None else Escaping(raw.pgconn).escape_literal(result.encode())
     try:
-        ended, _ = ask_each(
+        ended, _ = execute_raw_all(
             raw, b"EXECUTE pgqueue_end(%d, %d, %d, %b, %d); COMMIT" % (*lease.key, written, transaction_id)
         )
     except InvalidSqlStatementName:

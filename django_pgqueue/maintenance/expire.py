@@ -13,10 +13,10 @@ from typing import Any
 from django.db import DatabaseError, connections
 
 from ..constants import MAX_GENERATION
-from ..db.connections import patience
-from ..db.errors import Refusals, in_parts, is_outage
+from ..db.connections import atomic_with_lock_timeout
+from ..db.errors import RowErrorBackoff, bisect_on_error, is_outage
 from ..db.routing import queue_database
-from ..db.sql import CLAIMED, fetch_all
+from ..db.sql import CLAIM_TIME, fetch_all
 from ..jobs import reporting
 from ..jobs.claim import AMONG, NOT_HELD, Grace
 from ..jobs.enqueue import EXPIRE, LATE
@@ -30,60 +30,60 @@ EXHAUST_BATCH = 500
 
 def expire(*, limit: int = EXPIRE_BATCH, using: str | None = None) -> int:
     """Cancel up to `limit` waiting jobs whose time to begin is over by the database's clock; return how many."""
-    return Expire(using=queue_database(using)).run_once(limit)
+    return JobExpirer(using=queue_database(using)).run_once(limit)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Expire:
+class JobExpirer:
     """Ends such jobs in batches, and tells who listens; `has_room` is told the keys of their limits."""
 
     using: str
-    has_room: Callable[[Sequence[str]], object] = lambda keys: None
-    refused: Refusals[int] = field(
-        default_factory=lambda: Refusals("Job %s has expired and cannot be cancelled")
+    on_limits_freed: Callable[[Sequence[str]], object] = lambda keys: None
+    row_errors: RowErrorBackoff[int] = field(
+        default_factory=lambda: RowErrorBackoff("Job %s has expired and cannot be cancelled")
     )
 
     def run_once(self, limit: int = EXPIRE_BATCH) -> int:
         """Cancel up to `limit` expired jobs, skipping rows that cannot be updated. Return the number cancelled."""
-        params = {"limit": limit, "passed_over": self.refused.passed_over(), "among": None}
-        ended: list[Any] = []
+        params = {"limit": limit, "passed_over": self.row_errors.get_skipped_rows(), "among": None}
+        cancelled_rows: list[Any] = []
 
         def cancel(ids: Sequence[int] | None) -> None:
-            with patience(self.using):
+            with atomic_with_lock_timeout(self.using):
                 rows = fetch_all(EXPIRE, {**params, "among": ids}, self.using)
-            ended.extend(rows)
+            cancelled_rows.extend(rows)
 
         try:
             cancel(None)
         except DatabaseError as error:
             if is_outage(error):
                 raise
-            with patience(self.using):
+            with atomic_with_lock_timeout(self.using):
                 expired_ids = [row[0] for row in fetch_all(LATE, params, self.using)]
-            in_parts(cancel, expired_ids, self.refused.note)
-        if keys := {row[6]: None for row in ended if row[6] is not None}:
-            self.has_room(list(keys))
-        jobs = [Spent.unbegun(row) for row in ended]
+            bisect_on_error(cancel, expired_ids, self.row_errors.record_error)
+        if keys := {row[6]: None for row in cancelled_rows if row[6] is not None}:
+            self.on_limits_freed(list(keys))
+        jobs = [Spent.unbegun(row) for row in cancelled_rows]
         for job in jobs:
             reporting.tell_expired(job)
             reporting.tell_spent(job, using=self.using)
         follow_and_tell(jobs, using=self.using)
-        return len(ended)
+        return len(cancelled_rows)
 
 
 # Expired jobs with nothing left to try: out of attempts (or of generations), or cancellation was requested.
 # Index and locks as in `jobs.claim.RECLAIM`.
-_SPENT = f"""
+_FROM_EXHAUSTED = f"""
         FROM django_pgqueue_job AS j
         WHERE j.state = 'running' AND j.lease_until < statement_timestamp()
           AND (j.attempts >= j.max_attempts OR j.cancel_requested_at IS NOT NULL
                OR j.generation >= {MAX_GENERATION}) {NOT_HELD}
 """
-EXHAUST = f"""
+FINALIZE_EXHAUSTED = f"""
     WITH spent AS MATERIALIZED (
         SELECT j.id, j.generation, COALESCE(j.worker_ids[cardinality(j.worker_ids)], '') AS worker, j.lease_until,
                j.task, j.last_attempted_at, j.cancel_requested_at IS NOT NULL AS cancelled,
-               j.attempts, j.attempts >= j.max_attempts AS tried {_SPENT} {AMONG}
+               j.attempts, j.attempts >= j.max_attempts AS tried {_FROM_EXHAUSTED} {AMONG}
         ORDER BY j.id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
     ), lost AS (
         INSERT INTO django_pgqueue_failure (job_id, generation, claimed_at, kind, task, worker, exception_class,
@@ -104,10 +104,10 @@ EXHAUST = f"""
 """
 
 
-def exhaust(
+def finalize_exhausted_jobs(
     *,
     held: Collection[Key] = (),
-    among: Sequence[int] | None = None,
+    job_ids: Sequence[int] | None = None,
     limit: int = EXHAUST_BATCH,
     using: str | None = None,
 ) -> list[Spent]:
@@ -116,20 +116,20 @@ def exhaust(
     The lease keys in `held` are left alone: the caller runs these jobs itself and may still renew them. `among` are
     the ids of those that it may be; None is all.
     """
-    given = {"limit": limit, "among": None if among is None else list(among), **left_alone(held)}
+    params = {"limit": limit, "among": None if job_ids is None else list(job_ids), **left_alone(held)}
     with connections[queue_database(using)].cursor() as cursor:
-        cursor.execute(EXHAUST, given)
+        cursor.execute(FINALIZE_EXHAUSTED, params)
         return [Spent(*row) for row in cursor.fetchall()]
 
 
 # What EXHAUST would end now. Locks as in `jobs.claim.RECLAIMABLE`.
-SPENT = f"""
-    SELECT j.id, j.generation, {CLAIMED} {_SPENT} ORDER BY j.id LIMIT %(limit)s FOR SHARE OF j SKIP LOCKED
+SELECT_EXHAUSTED = f"""
+    SELECT j.id, j.generation, {CLAIM_TIME} {_FROM_EXHAUSTED} ORDER BY j.id LIMIT %(limit)s FOR SHARE OF j SKIP LOCKED
 """
 
 
 @dataclass(slots=True, kw_only=True)
-class Exhaust:
+class ExhaustedJobFinalizer:
     """Ends spent jobs in batches and tells who listens; `held` gives the keys of what this process runs itself.
 
     `freed` is told the limits that have a place more, `counted` of the jobs. Owners have a moment more, of `grace`
@@ -139,40 +139,40 @@ class Exhaust:
     using: str
     held: Callable[[], Collection[Key]] = tuple
     grace: float = 0.0
-    freed: Callable[[Sequence[str]], object] | None = None
-    counted: Callable[[Sequence[Spent]], object] | None = None
-    refused: Refusals[Key] = field(
-        default_factory=lambda: Refusals("Job %s, whose lease has expired, cannot be ended")
+    on_limits_freed: Callable[[Sequence[str]], object] | None = None
+    on_finished: Callable[[Sequence[Spent]], object] | None = None
+    row_errors: RowErrorBackoff[Key] = field(
+        default_factory=lambda: RowErrorBackoff("Job %s, whose lease has expired, cannot be ended")
     )
     _grace: Grace = field(init=False)
 
     def __post_init__(self) -> None:
-        self._grace = Grace(SPENT, using=self.using, seconds=self.grace)
+        self._grace = Grace(SELECT_EXHAUSTED, using=self.using, seconds=self.grace)
 
     def run_once(self) -> int:
         """End one batch; return how many jobs ended."""
-        held = [*self.held(), *self.refused.passed_over()]
-        spent: list[Spent] = []
+        held = [*self.held(), *self.row_errors.get_skipped_rows()]
+        finished: list[Spent] = []
 
-        def end(part: Sequence[Key]) -> None:
-            with patience(self.using):
-                spent.extend(exhaust(held=held, among=[key[0] for key in part], using=self.using))
+        def finalize(part: Sequence[Key]) -> None:
+            with atomic_with_lock_timeout(self.using):
+                finished.extend(finalize_exhausted_jobs(held=held, job_ids=[key[0] for key in part], using=self.using))
 
-        in_parts(end, self._grace.over({"limit": EXHAUST_BATCH, **left_alone(held)}), self.refused.note)
-        for job in spent:
+        bisect_on_error(finalize, self._grace.over({"limit": EXHAUST_BATCH, **left_alone(held)}), self.row_errors.record_error)
+        for job in finished:
             reporting.log_exhausted_job(job)
             reporting.tell_spent(job, using=self.using)
-        follow_and_tell(spent, using=self.using)
-        if self.counted is not None and spent:
-            self.counted(spent)
-        if self.freed is not None and (keys := {job.limit_key for job in spent if job.limit_key is not None}):
-            self.freed(list(keys))
-        return len(spent)
+        follow_and_tell(finished, using=self.using)
+        if self.on_finished is not None and finished:
+            self.on_finished(finished)
+        if self.on_limits_freed is not None and (keys := {job.limit_key for job in finished if job.limit_key is not None}):
+            self.on_limits_freed(list(keys))
+        return len(finished)
 
-    def next_in(self) -> float | None:
+    def get_next_delay(self) -> float | None:
         """Return in how many seconds the next grace is over; None without one."""
         return self._grace.next_in
 
-    def note_outage(self) -> None:
+    def record_outage(self) -> None:
         """Note that the database was away: owners shall be back first."""
         self._grace.note_outage()

@@ -8,22 +8,22 @@ from typing import Any
 
 from django.db import DatabaseError
 
-from ..db.errors import Refusals, in_parts, is_outage
+from ..db.errors import RowErrorBackoff, bisect_on_error, is_outage
 from ..db.routing import queue_database
-from ..db.sql import enters, fetch_all
+from ..db.sql import due_state_sql, fetch_all
 
 _SCHEDULED = "j.state = 'scheduled'"
 
 # Due scheduled jobs become ready, or blocked if they have a limit. Index: pgqueue_job_scheduled. SKIP LOCKED: several
 # workers share the work.
-DUE = f"""
+SELECT_DUE = f"""
         SELECT j.id FROM django_pgqueue_job AS j
         WHERE {_SCHEDULED} AND j.run_after <= statement_timestamp()
         ORDER BY j.run_after, j.id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
 """
 PROMOTE = f"""
-    WITH due AS MATERIALIZED ({DUE})
-    UPDATE django_pgqueue_job AS j SET state = {enters("j")} FROM due WHERE j.id = due.id
+    WITH due AS MATERIALIZED ({SELECT_DUE})
+    UPDATE django_pgqueue_job AS j SET state = {due_state_sql("j")} FROM due WHERE j.id = due.id
     RETURNING j.queue, j.limit_key
 """
 
@@ -42,60 +42,60 @@ NEXT_DUE = f"""
 
 def next_due(*, using: str | None = None) -> float | None:
     """Return in how many seconds the next scheduled job is due by the database's clock; None without one."""
-    return _seconds(fetch_all(NEXT_DUE, {}, queue_database(using)))
+    return _parse_delay(fetch_all(NEXT_DUE, {}, queue_database(using)))
 
 
-def _seconds(rows: list[Any]) -> float | None:
+def _parse_delay(rows: list[Any]) -> float | None:
     return max(float(rows[0][0]), 0.0) if rows else None
 
 
 # Given jobs left out, while the database refuses to change them.
-_NOT_THESE = f"{_SCHEDULED} AND NOT j.id = ANY (%(passed_over)s::bigint[])"
+_NOT_SKIPPED = f"{_SCHEDULED} AND NOT j.id = ANY (%(passed_over)s::bigint[])"
 
-DUE_BUT = DUE.replace(_SCHEDULED, _NOT_THESE)
-PROMOTE_BUT = PROMOTE.replace(_SCHEDULED, _NOT_THESE)
-PROMOTE_THESE = PROMOTE.replace(_SCHEDULED, f"{_SCHEDULED} AND j.id = ANY (%(these)s::bigint[])")
+SELECT_DUE_EXCLUDING = SELECT_DUE.replace(_SCHEDULED, _NOT_SKIPPED)
+PROMOTE_EXCLUDING = PROMOTE.replace(_SCHEDULED, _NOT_SKIPPED)
+PROMOTE_BY_ID = PROMOTE.replace(_SCHEDULED, f"{_SCHEDULED} AND j.id = ANY (%(these)s::bigint[])")
 
-NEXT_DUE_BUT = NEXT_DUE.replace(_SCHEDULED, _NOT_THESE)
+NEXT_DUE_EXCLUDING = NEXT_DUE.replace(_SCHEDULED, _NOT_SKIPPED)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Promote:
+class JobPromoter:
     """Promotes due jobs in batches; `blocked` is told the keys of those that have a limit."""
 
     using: str
-    blocked: Callable[[Sequence[str]], object] | None = None
-    refused: Refusals[int] = field(default_factory=lambda: Refusals("Job %s is due and cannot become ready"))
+    on_blocked: Callable[[Sequence[str]], object] | None = None
+    row_errors: RowErrorBackoff[int] = field(default_factory=lambda: RowErrorBackoff("Job %s is due and cannot become ready"))
 
     def run_once(self, limit: int = 1000) -> int:
         """Promote one batch; return how many are not scheduled any more."""
-        passed_over = self.refused.passed_over()
-        given = {"limit": limit, "passed_over": passed_over}
+        skipped_ids = self.row_errors.get_skipped_rows()
+        params = {"limit": limit, "passed_over": skipped_ids}
         try:
-            promoted = fetch_all(PROMOTE_BUT if passed_over else PROMOTE, given, self.using)
+            promoted = fetch_all(PROMOTE_EXCLUDING if skipped_ids else PROMOTE, params, self.using)
         except DatabaseError as error:
             if is_outage(error):
                 raise
-            promoted = self._promote_valid_rows(given)
+            promoted = self._promote_valid_rows(params)
         keys = {row[1]: None for row in promoted if row[1] is not None}
-        if keys and self.blocked is not None:
-            self.blocked(list(keys))
+        if keys and self.on_blocked is not None:
+            self.on_blocked(list(keys))
         return len(promoted)
 
-    def next_in(self) -> float | None:
+    def get_next_delay(self) -> float | None:
         """Return in how many seconds the next job is due, so that it starts on time; None without one."""
-        passed_over = self.refused.passed_over()  # else it would be due again and again
-        statement = NEXT_DUE_BUT if passed_over else NEXT_DUE
-        return _seconds(fetch_all(statement, {"passed_over": passed_over}, self.using))
+        skipped_ids = self.row_errors.get_skipped_rows()  # else it would be due again and again
+        statement = NEXT_DUE_EXCLUDING if skipped_ids else NEXT_DUE
+        return _parse_delay(fetch_all(statement, {"passed_over": skipped_ids}, self.using))
 
-    def _promote_valid_rows(self, given: dict[str, Any]) -> list[Any]:
+    def _promote_valid_rows(self, params: dict[str, Any]) -> list[Any]:
         """Retry a failed batch, skipping the rows that cannot be updated."""
         promoted: list[Any] = []
 
         def promote_part(part: Sequence[int]) -> None:
-            these = {"these": list(part), "limit": len(part)}
-            promoted.extend(fetch_all(PROMOTE_THESE, these, self.using))
+            part_params = {"these": list(part), "limit": len(part)}
+            promoted.extend(fetch_all(PROMOTE_BY_ID, part_params, self.using))
 
-        due = [row[0] for row in fetch_all(DUE_BUT, given, self.using)]
-        in_parts(promote_part, due, self.refused.note)
+        due = [row[0] for row in fetch_all(SELECT_DUE_EXCLUDING, params, self.using)]
+        bisect_on_error(promote_part, due, self.row_errors.record_error)
         return promoted

@@ -13,8 +13,8 @@ from django.core.management.base import CommandParser
 from django.utils import translation
 
 from ..constants import FAILURE_THRESHOLD, HEALTH_THRESHOLD, STATUS_TIMEOUT
-from ..db.connections import adopt, close_all, limited
-from ..db.sessions import cut
+from ..db.connections import use_dedicated_connection, close_all_connections, atomic_with_statement_timeout
+from ..db.sessions import shut_down_socket
 from ..monitoring.health import Thresholds
 from ..monitoring.overview import Overview, overview
 from .base import add_database_option, parse_integer, parse_seconds
@@ -77,22 +77,22 @@ def fetch_overview(
     def run_queries() -> None:
         try:
             open_connections.append(
-                adopt(using, name="pgqueue status", opens_within=math.ceil(timeout.total_seconds()))
+                use_dedicated_connection(using, name="pgqueue status", connect_timeout=math.ceil(timeout.total_seconds()))
             )
-            with limited(using, timeout), translation.override(None):
+            with atomic_with_statement_timeout(using, timeout), translation.override(None):
                 result = overview(queues, thresholds=thresholds, using=using)
             results.put(result)
         except Exception as error:  # Re-raised in the calling thread.
             results.put(error)
         finally:
-            close_all()
+            close_all_connections()
 
     Thread(target=run_queries, name="pgqueue-status", daemon=True).start()
     try:
         result = results.get(timeout=timeout.total_seconds())
     except Empty:
         for connection in open_connections:
-            cut(connection)
+            shut_down_socket(connection)
         raise TimeoutError(f"The database did not respond within {timeout.total_seconds():g} s.") from None
     if isinstance(result, Exception):
         raise result

@@ -14,7 +14,7 @@ from django.db.backends.utils import CursorWrapper
 from ..constants import MAX_WORKER_IDS
 from ..db.connections import in_nested_block
 from ..db.routing import queue_database
-from ..db.sql import HOLDS_KEY
+from ..db.sql import HOLDS_UNIQUE_KEY
 from ..policies.limits import WITH_ROOM
 from ..policies.queues import IS_PAUSED
 from ..policies.workflows import UNMET
@@ -212,7 +212,7 @@ INVARIANTS = (
     Invariant(
         name="unique-keys",
         text="No two unfinished jobs of a task hold the same unique key",
-        statement=f"""SELECT unnest(array_agg(id)) AS id FROM django_pgqueue_job WHERE {HOLDS_KEY}
+        statement=f"""SELECT unnest(array_agg(id)) AS id FROM django_pgqueue_job WHERE {HOLDS_UNIQUE_KEY}
             GROUP BY task, unique_key HAVING count(*) > 1""",
     ),
     Invariant(

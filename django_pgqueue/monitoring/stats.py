@@ -17,8 +17,8 @@ from typing import Any
 from django.db import DatabaseError, connections
 
 from ..constants import State
-from ..db.connections import patience
-from ..db.errors import first_line, is_locked, is_outage
+from ..db.connections import atomic_with_lock_timeout
+from ..db.errors import first_line, is_lock_timeout, is_outage
 from ..jobs.lease import Lease
 from ..jobs.outcomes import Ending, Settled, Spent
 from ..log import log_extra, logger
@@ -309,10 +309,10 @@ class StatsFlusher:
         deltas = {key: count for key, count in deltas.items() if not count.is_empty}
         if deltas:
             try:
-                with patience(self.using), connections[self.using].cursor() as cursor:
+                with atomic_with_lock_timeout(self.using), connections[self.using].cursor() as cursor:
                     cursor.execute(FLUSH, self._build_params(deltas))
             except DatabaseError as error:
-                if is_outage(error) or is_locked(error):
+                if is_outage(error) or is_lock_timeout(error):
                     raise
                 self._log_write_error(error)
         self._written, self._sent = self._sent, None
@@ -365,11 +365,11 @@ class StatsPruner:
         """Delete one batch of old rows and return the count. Rows that cannot be deleted may remain."""
         params: dict[str, Any] = {"keep": STATS_RETENTION, "limit": PRUNE_BATCH_SIZE}
         try:
-            with patience(self.using), connections[self.using].cursor() as cursor:
+            with atomic_with_lock_timeout(self.using), connections[self.using].cursor() as cursor:
                 cursor.execute(PRUNE_STATS, params)
                 return int(cursor.rowcount)
         except DatabaseError as error:
-            if is_outage(error) or is_locked(error):
+            if is_outage(error) or is_lock_timeout(error):
                 raise
             return 0
 

@@ -11,7 +11,7 @@ from typing import Any
 from django.db.models.functions import Now
 
 from ..constants import BURST, LIMIT_CONCURRENCY, MAX_ACTOR, MAX_LIMIT_KEY, State
-from ..db.notify import hint_after_commit
+from ..db.notify import notify_after_commit
 from ..db.routing import queue_database
 from ..models import LimitState
 from ..serialization import sanitize_text
@@ -75,7 +75,7 @@ def change_limit(key: str, changes: dict[str, Any], *, by: str, using: str | Non
         # As one that has been idle for long: the burst cuts it.
         create_defaults={**changes, "set_by": who, "set_at": Now(), "tokens": BURST.maximum},
     )
-    hint_after_commit(State.BLOCKED, using=using, key=key)
+    notify_after_commit(State.BLOCKED, using=using, key=key)
 
 
 def _check_key(key: object) -> None:

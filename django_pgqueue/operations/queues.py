@@ -13,7 +13,7 @@ from django.db.models import DurationField, Value
 from django.db.models.functions import Now
 
 from ..constants import ALL_QUEUES, LIMIT_CONCURRENCY, MAX_ACTOR, MAX_QUEUE_NAME
-from ..db.notify import hint_retold
+from ..db.notify import notify_queue_changed
 from ..db.routing import queue_database
 from ..models import Queue
 from ..monitoring.status import QueueStatus, queue_status
@@ -91,7 +91,7 @@ def _tell(queue: str, using: str | None, **columns: Any) -> QueueStatus:
     using = queue_database(using)
     check_name(queue)
     Queue.objects.using(using).update_or_create(name=queue, defaults=columns)
-    hint_retold(using=using)
+    notify_queue_changed(using=using)
     (status,) = queue_status([queue], using=using)
     return status
 

@@ -24,10 +24,10 @@ from django.db import DatabaseError, connections, transaction
 from django.utils.translation import gettext_noop
 
 from ..constants import FINISHED_STATES, MAX_ACTOR, UNFINISHED_STATES, WAITING_STATES, State
-from ..db.errors import in_parts, is_locked, retry_conflicts
-from ..db.notify import hint_after_commit, hint_cancellation
+from ..db.errors import bisect_on_error, is_lock_timeout, retry_conflicts
+from ..db.notify import notify_after_commit, notify_cancellation
 from ..db.routing import queue_database
-from ..db.sql import HOLDS_KEY, enters
+from ..db.sql import HOLDS_UNIQUE_KEY, due_state_sql
 from ..policies.workflows import AWAITS, DEPENDENTS, UNMET, follow_after_commit
 from ..serialization import sanitize_text
 from .base import GONE, IN_USE, OperationResult, changed, refused, wrong_state
@@ -96,7 +96,7 @@ RESCHEDULE = f"""
         SELECT COALESCE(%(at)s::timestamptz, statement_timestamp() + %(delay)s::interval) AS time
     ), held AS {_HELD.format(may="j.state IN ('scheduled', 'blocked', 'ready')")}, changed AS (
         UPDATE django_pgqueue_job AS j
-        SET state = CASE WHEN due.time > statement_timestamp() THEN 'scheduled' ELSE {enters("j")} END,
+        SET state = CASE WHEN due.time > statement_timestamp() THEN 'scheduled' ELSE {due_state_sql("j")} END,
             run_after = due.time, expires_at = {_expires("GREATEST(due.time, statement_timestamp())")}
         FROM held, due WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = held.id
         RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents, j.run_after
@@ -157,7 +157,7 @@ RETRY = f"""
            OR place = 1 AND (task, unique_key) IN (SELECT task, unique_key FROM taken)
     ), changed AS (
         UPDATE django_pgqueue_job AS j
-        SET state = {enters("j", "free.waits")}, awaits_prerequisites = free.waits, attempts = 0,
+        SET state = {due_state_sql("j", "free.waits")}, awaits_prerequisites = free.waits, attempts = 0,
             run_after = statement_timestamp(), finished_at = NULL,
             cancel_requested_at = NULL, cancel_forced = NULL, result = NULL, expires_at = NULL, progress = NULL
         FROM free WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = free.id
@@ -174,7 +174,7 @@ _WAITS = "(j.state = 'scheduled' OR j.state = 'ready' AND j.run_after > statemen
 RUN_NOW = f"""
     WITH held AS {_HELD.format(may=_WAITS)}, changed AS (
         UPDATE django_pgqueue_job AS j
-        SET state = {enters("j")}, run_after = statement_timestamp(), expires_at = {_expires("statement_timestamp()")}
+        SET state = {due_state_sql("j")}, run_after = statement_timestamp(), expires_at = {_expires("statement_timestamp()")}
         FROM held WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = held.id
         RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents
     ), event AS (
@@ -262,7 +262,7 @@ def operate_alone(
         try:
             reply = whole(work, using).get(job_id)
         except DatabaseError as error:
-            if within is None or not is_locked(error):
+            if within is None or not is_lock_timeout(error):
                 raise
             return IN_USE
         if reply is not None:
@@ -279,7 +279,7 @@ TAKE_KEYS = f"""
     WITH held AS {_HELD.format(may=f"{_ENDED} AND j.unique_key IS NOT NULL")}
     INSERT INTO django_pgqueue_job (task, unique_key)
     SELECT DISTINCT task, unique_key COLLATE "C" FROM held WHERE counts ORDER BY 1, 2
-    ON CONFLICT (task, unique_key) WHERE {HOLDS_KEY} DO NOTHING RETURNING id
+    ON CONFLICT (task, unique_key) WHERE {HOLDS_UNIQUE_KEY} DO NOTHING RETURNING id
 """
 
 
@@ -306,11 +306,11 @@ def operate(
         operate(RETRYING, revived, by=by, using=using, wait=True)
     for state in {reply.state for reply in replies.values() if reply.accepted}:
         if state == State.RUNNING:
-            hint_cancellation(using=using)
+            notify_cancellation(using=using)
         elif state != State.BLOCKED:
-            hint_after_commit(state, using=using)
+            notify_after_commit(state, using=using)
     for key in sorted(keys):
-        hint_after_commit(State.BLOCKED, using=using, key=key)
+        notify_after_commit(State.BLOCKED, using=using, key=key)
     return replies
 
 
@@ -320,7 +320,7 @@ UNCHANGED = f"""
     SELECT j.id, j.state, j.generation, j.attempts >= j.max_attempts AND j.cancel_requested_at IS NULL,
            CASE WHEN j.unique_until_start IS NULL OR j.started_at IS NULL THEN
                (SELECT o.id FROM django_pgqueue_job AS o
-                WHERE o.task = j.task AND o.unique_key = j.unique_key AND o.id <> j.id AND {HOLDS_KEY}) END
+                WHERE o.task = j.task AND o.unique_key = j.unique_key AND o.id <> j.id AND {HOLDS_UNIQUE_KEY}) END
     FROM django_pgqueue_job AS j WHERE j.id = ANY (%(ids)s::bigint[])
 """
 
@@ -426,7 +426,7 @@ def whole(work: Callable[[], Mapping[int, OperationResult]], using: str) -> Mapp
 def is_about_key(error: BaseException) -> bool:
     """Whether a lock was not to be had because another session is just taking a unique key."""
     said = getattr(error.__cause__, "diag", None)
-    return is_locked(error) and "inserting index tuple" in f"{getattr(said, 'context', '')}"
+    return is_lock_timeout(error) and "inserting index tuple" in f"{getattr(said, 'context', '')}"
 
 
 PAGE = 10_000
@@ -518,8 +518,8 @@ def _operate_on_batch(
             results.update(whole(lambda: apply(part), using))
         except DatabaseError as error:
             deadline = deadline or time.monotonic() + LONGEST_SEARCH_SECONDS
-            if not is_locked(error) or (is_about_key(error) and time.monotonic() <= deadline):
+            if not is_lock_timeout(error) or (is_about_key(error) and time.monotonic() <= deadline):
                 raise
 
-    in_parts(apply_unless_locked, list(batch.items()), lambda job, error: None, split_on=is_about_key)
+    bisect_on_error(apply_unless_locked, list(batch.items()), lambda job, error: None, split_on=is_about_key)
     return results

@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 
 from django.db import DatabaseError, connections, transaction
 
-from ..db.connections import patience
-from ..db.errors import first_line, in_parts, is_locked
+from ..db.connections import atomic_with_lock_timeout
+from ..db.errors import first_line, bisect_on_error, is_lock_timeout
 from ..db.sql import fetch_all
 from ..jobs.lease import Position
 from ..jobs.outcomes import Ending
@@ -220,10 +220,10 @@ def write_rules(keys: Sequence[str], *, using: str) -> list[str]:
     locked_keys: list[str] = []
 
     def write(batch: Sequence[str]) -> None:
-        with patience(using), connections[using].cursor() as cursor:
+        with atomic_with_lock_timeout(using), connections[using].cursor() as cursor:
             cursor.execute(WRITE_RULES, {"keys": list(batch)})
 
-    in_parts(write, keys, lambda key, error: locked_keys.append(key), split_on=is_locked)
+    bisect_on_error(write, keys, lambda key, error: locked_keys.append(key), split_on=is_lock_timeout)
     return locked_keys
 
 
@@ -446,7 +446,7 @@ class Admitting:
                 admission = admit(part, using=self._using)
             self.note(part, admission)
 
-        in_parts(ask, keys, self._note_refused)
+        bisect_on_error(ask, keys, self._note_refused)
 
     def _note_refused(self, key: str, error: DatabaseError) -> None:
         logger.error(

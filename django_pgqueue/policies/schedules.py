@@ -19,8 +19,8 @@ from django.db import DatabaseError, connections, transaction
 
 from ..compat import InvalidTask, Task, TaskResult, TaskResultDoesNotExist
 from ..constants import CatchUp, Overlap
-from ..db.connections import patience
-from ..db.errors import first_line, in_parts, is_locked, is_outage
+from ..db.connections import atomic_with_lock_timeout
+from ..db.errors import first_line, bisect_on_error, is_lock_timeout, is_outage
 from ..exceptions import InvalidPayload
 from ..jobs.bulk import enqueue_various
 from ..jobs.enqueue import Enqueued, Request
@@ -113,11 +113,11 @@ class Fire:
         while plans is None:
             plans = self._plans()
         fired: list[Fired] = []
-        in_parts(
+        bisect_on_error(
             lambda part: fired.extend(self._fire(part)),
             plans,
             self._postpone,
-            split_on=lambda error: is_locked(error) or not is_outage(error),
+            split_on=lambda error: is_lock_timeout(error) or not is_outage(error),
         )
         for plan, jobs in fired:
             self._tell(plan, jobs)
@@ -176,7 +176,7 @@ class Fire:
 
     def _fire(self, plans: Sequence[Plan]) -> list[Fired]:
         """Make the jobs of these schedules, as far as they are still as they were read, in one transaction."""
-        with patience(self.using), transaction.atomic(using=self.using):
+        with atomic_with_lock_timeout(self.using), transaction.atomic(using=self.using):
             with connections[self.using].cursor() as cursor:
                 asked: dict[str, Any] = {
                     "ids": [plan.seen.id for plan in plans],
@@ -209,7 +209,7 @@ class Fire:
 
     def _postpone(self, plan: Plan, error: DatabaseError) -> None:
         """Skip a schedule whose job could not be inserted, so that it does not delay the other schedules."""
-        if is_locked(error):  # For example, another transaction is inserting the same unique key.
+        if is_lock_timeout(error):  # For example, another transaction is inserting the same unique key.
             self._left[plan.seen.id] = time.monotonic() + LOCKED_SECONDS
         else:
             self._leave(plan.seen, f"the database refuses its job: {first_line(error)}")

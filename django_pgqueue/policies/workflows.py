@@ -20,9 +20,9 @@ from django.db import DatabaseError, connections, transaction
 
 from ..compat import InvalidTask
 from ..constants import State, Verdict
-from ..db.connections import patience
-from ..db.errors import Refusals, in_parts, is_outage
-from ..db.notify import hint_after_commit
+from ..db.connections import atomic_with_lock_timeout
+from ..db.errors import RowErrorBackoff, bisect_on_error, is_outage
+from ..db.notify import notify_after_commit
 from ..db.routing import queue_database
 from ..jobs import reporting
 from ..jobs.bulk import Many, enqueue_each, enqueue_many, enqueue_various
@@ -209,11 +209,11 @@ class Released(NamedTuple):
     def hint(self, *, using: str) -> None:
         """Tell listening workers of them after the commit."""
         if self.ready:
-            hint_after_commit(State.READY, using=using)
+            notify_after_commit(State.READY, using=using)
         if self.is_scheduled:
-            hint_after_commit(State.SCHEDULED, using=using)
+            notify_after_commit(State.SCHEDULED, using=using)
         for key in self.keys:
-            hint_after_commit(State.BLOCKED, using=using, key=key)
+            notify_after_commit(State.BLOCKED, using=using, key=key)
 
 
 AWAITS = "j.awaits_prerequisites IS NOT NULL AND j.state IN ('blocked', 'scheduled')"
@@ -414,8 +414,8 @@ class SweepFlows:
     using: str
     page: int = PAGE
     after: int = 0
-    refused: Refusals[int] = field(
-        default_factory=lambda: Refusals("Job %s waits for others, which have ended, and cannot go on")
+    refused: RowErrorBackoff[int] = field(
+        default_factory=lambda: RowErrorBackoff("Job %s waits for others, which have ended, and cannot go on")
     )
 
     def run_once(self) -> int:
@@ -424,7 +424,7 @@ class SweepFlows:
             cursor.execute(WAITING, {"after": self.after, "limit": self.page})
             rows = cursor.fetchall()
         self.after = rows[-1][0] if len(rows) == self.page else 0
-        left_alone = {*self.refused.passed_over()}
+        left_alone = {*self.refused.get_skipped_rows()}
         free = [child for child, needs, _ in rows if needs is None and child not in left_alone]
         lost = {
             child: needs
@@ -435,18 +435,18 @@ class SweepFlows:
         }
 
         def go_on(part: Sequence[int]) -> None:
-            with patience(self.using):
+            with atomic_with_lock_timeout(self.using):
                 release(children=part, using=self.using).hint(using=self.using)
 
         def cancel(part: Sequence[int]) -> None:
-            with patience(self.using):
+            with atomic_with_lock_timeout(self.using):
                 cancelled = doom({lost[child] for child in part}, using=self.using)
             tell_doomed(cancelled, using=self.using)
             for_any_end = [job.job_id for job in cancelled if job.has_dependents]
             release(for_any_end, using=self.using).hint(using=self.using)
 
-        in_parts(go_on, free, self.refused.note)
-        in_parts(cancel, [*lost], self.refused.note)
+        bisect_on_error(go_on, free, self.refused.record_error)
+        bisect_on_error(cancel, [*lost], self.refused.record_error)
         return len(free) + len(lost)
 
     def walk(self) -> int:

@@ -17,7 +17,7 @@ from django.db.backends.utils import debug_transaction
 from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
-from ..db.connections import APART, end_session, is_spoilt
+from ..db.connections import OUTSIDE_TRANSACTION_HOOK, force_close_connection, is_dirty_or_broken
 from ..jobs.fence import is_read
 from ..worker.cleanup import close_leaked_atomic_blocks
 
@@ -99,16 +99,16 @@ def _reset_connection_on_exit(connection: BaseDatabaseWrapper) -> Iterator[None]
     finally:
         _reset_dirty_connection(connection.alias)
         if session_changed and connection.vendor == "postgresql":
-            end_session(connections[connection.alias])  # Keep the wrapper, which the test runner owns.
+            force_close_connection(connections[connection.alias])  # Keep the wrapper, which the test runner owns.
 
 
 def _reset_dirty_connection(alias: str) -> None:
     """Reset a connection that a job left unusable. Keep the wrapper object, which the test runner closes."""
     connection: Any = connections[alias]
-    if not is_spoilt(connection):
+    if not is_dirty_or_broken(connection):
         return
     if connection.vendor == "postgresql":
-        end_session(connection)
+        force_close_connection(connection)
         connection.connection = None
     is_open = connection.connection is not None  # Closing would destroy an in-memory database.
     if is_open:
@@ -149,7 +149,7 @@ class _AutocommitEmulator:
             patches["_start_transaction_under_autocommit"] = self._begin
         with (
             patch.multiple(connection, **patches),
-            patch.object(connection, APART, self._emulate_independent_transaction, create=True),
+            patch.object(connection, OUTSIDE_TRANSACTION_HOOK, self._emulate_independent_transaction, create=True),
             connection.execute_wrapper(self._execute),
         ):
             try:

@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 from django.db import DatabaseError, connections
 
 from ..constants import MAX_GENERATION, PREFETCH, State
-from ..db.connections import patience
-from ..db.errors import MOST_REFUSED, Refusals, in_parts, is_conflict, is_locked
-from ..db.notify import hint_after_commit
+from ..db.connections import atomic_with_lock_timeout
+from ..db.errors import MAX_TRACKED_ROWS, RowErrorBackoff, bisect_on_error, is_conflict, is_lock_timeout
+from ..db.notify import notify_after_commit
 from ..jobs.claim import AFTER_LOCK_SECONDS, RECLAIMABLE, Grace, orphans, reclaim
 from ..jobs.lease import Key, Lease, Position, left_alone
 from ..jobs.outcomes import Ending
@@ -71,7 +71,7 @@ class Claimer:
         self.reclaimer = Reclaimer(settings, registry, self._selector)
         self._prefetch_suspended = False
         self._is_contended = False
-        self._row_errors: Refusals[int] = Refusals("Job %s cannot be claimed")
+        self._row_errors: RowErrorBackoff[int] = RowErrorBackoff("Job %s cannot be claimed")
         self._latest_claim = 0  # The highest `Lease.claimed` that this worker has received.
         # The same value at the latest database error, and the time of that error. See find_orphaned_claims().
         self._latest_claim_before_error = 0
@@ -91,7 +91,7 @@ class Claimer:
             worker=settings.id,
             lease=settings.lease,
             after=self._cursor.begin_claim(),
-            skip_ids=self._row_errors.passed_over(),
+            skip_ids=self._row_errors.get_skipped_rows(),
             skip_tasks=self._unknown_tasks.get_skipped_tasks(),
             using=settings.using,
         )
@@ -197,12 +197,12 @@ class Claimer:
 
     def has_due_jobs(self, skip_ids: Sequence[int]) -> bool:
         """Return whether any job other than `skip_ids` is due, even if another transaction has locked it."""
-        if len(self._row_errors) >= MOST_REFUSED:
+        if len(self._row_errors) >= MAX_TRACKED_ROWS:
             return False  # Too many rows have errors to distinguish them from locked jobs.
         settings = self._settings
         params = {
             **self.get_queue_params(),
-            "passed_over": [*skip_ids, *self._row_errors.passed_over()],
+            "passed_over": [*skip_ids, *self._row_errors.get_skipped_rows()],
             "unknown": self._unknown_tasks.get_skipped_tasks(),
         }
         with connections[settings.using].cursor() as cursor:
@@ -225,7 +225,7 @@ class Claimer:
             return
         freed_queues = {outcome.lease.queue for outcome in outcomes} & limited
         if freed_queues - {lease.queue for lease in claimed}:
-            hint_after_commit(State.READY, using=self._settings.using)
+            notify_after_commit(State.READY, using=self._settings.using)
 
 
 class ExpiredJob(NamedTuple):
@@ -251,7 +251,7 @@ class Reclaimer:
         self._registry = registry
         self._selector = selector
         self._grace = Grace(RECLAIMABLE, using=settings.using)
-        self._row_errors: Refusals[Key] = Refusals("Job %s, whose lease has expired, cannot be claimed again")
+        self._row_errors: RowErrorBackoff[Key] = RowErrorBackoff("Job %s, whose lease has expired, cannot be claimed again")
         self._expired: list[ExpiredJob] = []
         self._isolated_lease: Key | None = None
         self._scan_at = 0.0
@@ -263,7 +263,7 @@ class Reclaimer:
             return
         self._scan_at = time.monotonic() + self._settings.reclaim_seconds * random.uniform(0.8, 1.0)
         self._expired, self._needs_rescan = [], True
-        skipped = [*self._registry.keys(), *self._row_errors.passed_over()]
+        skipped = [*self._registry.keys(), *self._row_errors.get_skipped_rows()]
         keys = self._grace.over({**self._selector.scope(), **left_alone(skipped)})
         if (seconds := self._grace.next_in) is not None:
             self._scan_within(seconds)
@@ -349,7 +349,7 @@ class Reclaimer:
         """
         keys_by_id = {key[0]: key for key in keys}
         using = self._settings.using
-        with patience(using), connections[using].cursor() as cursor:
+        with atomic_with_lock_timeout(using), connections[using].cursor() as cursor:
             cursor.execute(sql, [list(keys_by_id)])
             return [ExpiredJob(keys_by_id[job_id], *flags) for job_id, *flags in cursor.fetchall()]
 
@@ -358,7 +358,7 @@ class Reclaimer:
         leases: list[Lease] = []
 
         def reclaim_part(part: Sequence[Key]) -> None:
-            with patience(settings.using):
+            with atomic_with_lock_timeout(settings.using):
                 batch = reclaim(
                     **self._selector.scope(),
                     worker=settings.id,
@@ -370,10 +370,10 @@ class Reclaimer:
             leases.extend(batch)
 
         try:
-            in_parts(reclaim_part, keys, self._row_errors.note)
+            bisect_on_error(reclaim_part, keys, self._row_errors.record_error)
         except DatabaseError as error:
             self._expired, self._needs_rescan = [], True  # Ready jobs proceed until the next scan.
-            if not (leases and (is_locked(error) or is_conflict(error))):
+            if not (leases and (is_lock_timeout(error) or is_conflict(error))):
                 raise  # After an outage, Claimer.find_orphaned_claims() finds the jobs that were already reclaimed.
         return leases
 
@@ -413,8 +413,8 @@ class Capacity:
 
         A slot is not free until its last job's outcome is saved. Otherwise a crash could fail both jobs.
         """
-        self._prefetch.record_durations(*self._pool.take_measure())
-        free = self._pool.free
+        self._prefetch.record_durations(*self._pool.take_duration_stats())
+        free = self._pool.free_slots
         limit = min(self._prefetch.get_claim_limit(free), self._slots + self._prefetch.maximum - held)
         if self._max_tasks is not None:
             limit = min(limit, self._max_tasks - self.claimed)
@@ -435,7 +435,7 @@ class Capacity:
 
     def wait_for_more_outcomes(self, stopping: threading.Event) -> None:
         """Wait briefly for more outcomes to save together, while prefetched jobs keep the slots busy."""
-        seconds = self._prefetch.estimate_seconds_until_claim(self._pool.free) if self.may_gather else 0.0
+        seconds = self._prefetch.estimate_seconds_until_claim(self._pool.free_slots) if self.may_gather else 0.0
         if seconds > MIN_GATHER_SECONDS:
             stopping.wait(min(seconds, MAX_GATHER_SECONDS))
 

@@ -32,9 +32,9 @@ from weakref import WeakSet
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from ..db.connections import close_all, discard, end_session, is_spoilt, name_connections
-from ..db.driver import Raw, has_news, make_new, ping_and_rename
-from ..db.sessions import CONNECTOR, PREDECESSOR, Sessions
+from ..db.connections import close_all_connections, discard_connection, force_close_connection, is_dirty_or_broken, configure_thread_connections
+from ..db.driver import RawConnection, is_closed_or_readable, reset_session, ping_and_rename
+from ..db.sessions import CONNECTOR, STALE_PID_KEY, ConnectionTracker
 from ..serialization import get_builtin_attribute, get_group_members
 
 IDLE_TIMEOUT_SECONDS = 60.0
@@ -52,8 +52,8 @@ _COLLECTIONS = (list, set, deque)
 class ConnectionCleaner:
     """Resets a job thread's database connections between jobs. This is cheap if the job used no connection."""
 
-    def __init__(self, *, name: str, sessions: Sessions) -> None:
-        name_connections(name)
+    def __init__(self, *, name: str, sessions: ConnectionTracker) -> None:
+        configure_thread_connections(name)
         self._sessions = sessions
         self._reusable: dict[str, ReusableConnection] = {}
         self._non_postgres_aliases: set[str] = set()
@@ -66,20 +66,20 @@ class ConnectionCleaner:
             return
         close_leaked_atomic_blocks()
         for alias in self._reusable.keys() - set(connections):  # Temporary aliases that a job has removed.
-            end_session(self._reusable.pop(alias).connection)
+            force_close_connection(self._reusable.pop(alias).connection)
         for alias in connections:
             if alias in self._reusable:
                 self._reusable[alias].reset()
             elif alias in self._non_postgres_aliases:
                 _close_non_postgres_connection(alias)
             else:  # The job added this alias.
-                discard(alias)
+                discard_connection(alias)
                 self._track_alias(alias)
-        self._sessions.is_unopened = True
+        self._sessions.never_connected = True
 
     def close(self) -> None:
         """Close the thread's connections before the thread exits."""
-        close_all()
+        close_all_connections()
 
     def _track_alias(self, alias: str) -> None:
         if connections[alias].vendor == "postgresql":
@@ -89,7 +89,7 @@ class ConnectionCleaner:
 
     def _is_untouched(self) -> bool:
         """Return whether cleanup can be skipped, because the job opened no connection and changed no alias."""
-        if not self._sessions.is_unopened or len(connections.settings) != len(self._reusable):
+        if not self._sessions.never_connected or len(connections.settings) != len(self._reusable):
             return False
         for reusable in self._reusable.values():  # noqa: SIM110 - all() takes twice as long, after every job
             if not reusable.is_unused:
@@ -101,12 +101,12 @@ def _close_non_postgres_connection(alias: str) -> None:
     """Close a connection to a database other than PostgreSQL, because there is no portable way to reset it."""
     connection = connections[alias]
     try:
-        if is_spoilt(connection):
-            discard(alias)
+        if is_dirty_or_broken(connection):
+            discard_connection(alias)
         elif connection.connection is not None:
             connection.close()
     except Exception:  # A job can break a connection in any way, and the next job must be unaffected.
-        discard(alias)
+        discard_connection(alias)
     connection.queries_log.clear()
 
 
@@ -134,7 +134,7 @@ def clear_traceback_locals(error: BaseException) -> None:
         pending += get_group_members(current)
 
 
-def enable_reuse(sessions: Sessions | None) -> None:
+def enable_reuse(sessions: ConnectionTracker | None) -> None:
     """Let the current thread take idle connections, before it runs sync code for the async job with `sessions`."""
     if sessions is None or not IDLE_CONNECTIONS.is_enabled:
         return
@@ -154,7 +154,7 @@ def release_connections() -> None:
 class ReusableConnection:
     """A job thread's Django wrapper for one PostgreSQL alias, restored to its initial state after each job."""
 
-    def __init__(self, connection: BaseDatabaseWrapper, sessions: Sessions) -> None:
+    def __init__(self, connection: BaseDatabaseWrapper, sessions: ConnectionTracker) -> None:
         self.connection = connection
         self._settings = deepcopy(connection.settings_dict)
         self._connector = Connector(connection, sessions)
@@ -184,11 +184,11 @@ class ReusableConnection:
         wrapper, connector = self.connection, self._connector
         current = connections[wrapper.alias]
         if current is not wrapper:  # Replaced by the job, or by a fenced block that lost its connection.
-            connector.lost_pid = end_session(current) or connector.lost_pid
+            connector.lost_pid = force_close_connection(current) or connector.lost_pid
             connections[wrapper.alias] = wrapper
         is_unchanged = current is wrapper and wrapper.settings_dict == self._settings
         if wrapper.connection is not None and not (is_unchanged and connector.release()):
-            connector.lost_pid = end_session(wrapper) or connector.lost_pid
+            connector.lost_pid = force_close_connection(wrapper) or connector.lost_pid
         wrapper.connection, wrapper.closed_in_transaction = None, False
         wrapper.close()  # No connection is open, but third-party backends clear their state in close().
         for name in vars(wrapper).keys() - self._initial_state.keys():
@@ -207,14 +207,14 @@ def _copy_state(state: dict[str, Any]) -> dict[str, Any]:
 class Connector:
     """Make one Django wrapper take its connections from `IDLE_CONNECTIONS`, and return them there."""
 
-    def __init__(self, wrapper: BaseDatabaseWrapper, sessions: Sessions) -> None:
+    def __init__(self, wrapper: BaseDatabaseWrapper, sessions: ConnectionTracker) -> None:
         self._wrapper: Any = wrapper
         self._sessions = sessions
         self._entry: _ConnectionEntry | None = None
         self._server_cursors: WeakSet[Any] = WeakSet()
         # The backend of a lost connection. The next connection terminates it.
         self.lost_pid: int | None = None
-        self._open_connection: Callable[[dict[str, Any]], Raw] = wrapper.get_new_connection
+        self._open_connection: Callable[[dict[str, Any]], RawConnection] = wrapper.get_new_connection
         self._open_cursor: Callable[[], Any] = wrapper.chunked_cursor
         vars(wrapper).update(
             {CONNECTOR: self, "get_new_connection": self._connect, "chunked_cursor": self._chunked_cursor}
@@ -230,26 +230,26 @@ class Connector:
         wrapper, entry = self._wrapper, self._entry
         with suppress(Exception):  # A job can break its connection in any way.
             # An iterator that outlives its job would close its cursor inside another job's transaction.
-            if is_spoilt(wrapper) or any(not cursor.closed for cursor in self._server_cursors):
+            if is_dirty_or_broken(wrapper) or any(not cursor.closed for cursor in self._server_cursors):
                 return False
             if wrapper.settings_dict["OPTIONS"].get("pool"):
                 wrapper.close()  # Django's pool calls the reset.
                 return True
             if entry is None or not self.is_reusable or time.monotonic() >= entry.expires_at:
                 return False
-            if make_new(entry.raw) and self._sessions.detach(wrapper):
+            if reset_session(entry.raw) and self._sessions.detach(wrapper):
                 self._entry = None
                 IDLE_CONNECTIONS.put(entry)
                 return True
         return False
 
-    def _connect(self, params: dict[str, Any]) -> Raw:
+    def _connect(self, params: dict[str, Any]) -> RawConnection:
         wrapper = self._wrapper
         options = wrapper.settings_dict["OPTIONS"]
         self._entry = None
         self._server_cursors.clear()
         if self.lost_pid is not None:
-            wrapper.settings_dict[PREDECESSOR], self.lost_pid = self.lost_pid, None
+            wrapper.settings_dict[STALE_PID_KEY], self.lost_pid = self.lost_pid, None
         if options.get("pool") or not IDLE_CONNECTIONS.is_enabled:
             return self._open_connection(params)
         name = str(params.get("application_name"))
@@ -274,7 +274,7 @@ class Connector:
         )
         is_usable = False
         try:
-            if now < entry.expires_at and not has_news(entry.raw):
+            if now < entry.expires_at and not is_closed_or_readable(entry.raw):
                 is_usable = not needs_ping or ping_and_rename(entry.raw, name, timeout=PING_TIMEOUT_SECONDS)
         finally:  # The job's timeout can interrupt the ping.
             if not is_usable:
@@ -298,7 +298,7 @@ class Connector:
 class _ConnectionEntry(NamedTuple):
     """A psycopg connection and the facts needed to reuse it. Times are from `time.monotonic()`."""
 
-    raw: Raw
+    raw: RawConnection
     key: object  # Connections with equal keys are interchangeable.
     name: str
     isolation_level: object

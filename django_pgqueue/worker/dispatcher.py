@@ -13,8 +13,8 @@ from typing import NamedTuple
 from django.db import DatabaseError, transaction
 
 from ..constants import State, Verdict
-from ..db.errors import MOST_REFUSED, Refusals, first_line, is_locked, is_outage, retry_conflicts
-from ..db.notify import hint_after_commit
+from ..db.errors import MAX_TRACKED_ROWS, RowErrorBackoff, first_line, is_lock_timeout, is_outage, retry_conflicts
+from ..db.notify import notify_after_commit
 from ..jobs.finish import Accepted, end, end_singly, settle
 from ..jobs.lease import Key, Lease
 from ..jobs.outcomes import Ending, Settled
@@ -69,7 +69,7 @@ class Dispatcher:
                 lambda: self._run_transaction(outcomes, dependents, limit_keys, size)
             )
         except DatabaseError as error:
-            if is_locked(error) and any(outcome.leaves_record for outcome in outcomes):
+            if is_lock_timeout(error) and any(outcome.leaves_record for outcome in outcomes):
                 self.record_table_lock(error)
                 return self.dispatch(outcomes, size)
             if is_outage(error):
@@ -98,9 +98,9 @@ class Dispatcher:
             leases = self._claimer.claim(size)
             # Notify other workers of the unblocked jobs that this worker did not claim.
             if unblocked and {job_id for _, (_, job_id) in unblocked} - {lease.job_id for lease in leases}:
-                hint_after_commit(State.READY, using=self._using)
+                notify_after_commit(State.READY, using=self._using)
             if workflow_result is not None and workflow_result.is_scheduled:
-                hint_after_commit(State.SCHEDULED, using=self._using)
+                notify_after_commit(State.SCHEDULED, using=self._using)
         has_waiters = dependents is not None or bool(limit_keys) or bool(self._claimer.limited_queues)
         is_plain = not has_waiters and all(outcome.state == State.DONE for outcome in outcomes)
         return DispatchResult(leases, accepted, is_plain), workflow_result, limit_result
@@ -202,7 +202,7 @@ class UnsavedOutcomes:
     def __init__(self, registry: LeaseRegistry) -> None:
         self._registry = registry
         self._outcomes: dict[Key, Ending] = {}
-        self._backoff: Refusals[Key] = Refusals("Could not save the outcome of job %s")
+        self._backoff: RowErrorBackoff[Key] = RowErrorBackoff("Could not save the outcome of job %s")
         self.new_errors: dict[Key, DatabaseError] = {}  # Filled by end_singly(), consumed by set_aside().
 
     def __len__(self) -> int:
@@ -212,7 +212,7 @@ class UnsavedOutcomes:
         """Return a batch of due outcomes to the registry, or all outcomes if the worker is stopping."""
         if not self._outcomes:
             return
-        waiting = [] if is_stopping else self._backoff.passed_over()
+        waiting = [] if is_stopping else self._backoff.get_skipped_rows()
         due = [key for key in self._outcomes if key not in waiting]
         if not is_stopping:
             due = due[:UNSAVED_RETRY_BATCH_SIZE]
@@ -224,9 +224,9 @@ class UnsavedOutcomes:
             return list(outcomes)
         for outcome in outcomes:
             if (error := self.new_errors.get(outcome.lease.key)) is not None:
-                self._backoff.note(outcome.lease.key, error)
+                self._backoff.record_error(outcome.lease.key, error)
                 self._outcomes[outcome.lease.key] = outcome
-        while len(self._outcomes) > (0 if is_stopping else MOST_REFUSED):
+        while len(self._outcomes) > (0 if is_stopping else MAX_TRACKED_ROWS):
             self._abandon(self._outcomes.pop(next(iter(self._outcomes))))
         others = [outcome for outcome in outcomes if outcome.lease.key not in self.new_errors]
         self.new_errors = {}

@@ -34,8 +34,8 @@ from django.utils import module_loading
 from ..compat import Task, TaskResultStatus
 from ..conf import Options
 from ..constants import EventKind, FailureKind, Fencing, State
-from ..db.errors import first_line, has_no_session
-from ..db.sessions import OPENED_BY
+from ..db.errors import first_line, is_connect_failure
+from ..db.sessions import CURRENT_TRACKER
 from ..exceptions import (
     INTERRUPTIONS,
     JobCancelled,
@@ -149,7 +149,7 @@ class JobExecutor:
         try:
             function = None if self.should_report_start is not False else self._functions.get(lease.task)
             if function is not None and not may_have_overrides(lease.payload):
-                OPENED_BY.set(job.sessions)
+                CURRENT_TRACKER.set(job.sessions)
                 run = job.run
                 run.started = time.monotonic()
                 args, kwargs = decode_payload(lease.payload)
@@ -202,7 +202,7 @@ class JobExecutor:
             return self._handle_exception(error, job)
 
     def _start_attempt(self, job: Holding) -> Task:
-        OPENED_BY.set(job.sessions)
+        CURRENT_TRACKER.set(job.sessions)
         task = self._loader.load_task(job)
         self._apply_task_options(job, task)
         if self.should_report_start is not False:
@@ -437,7 +437,7 @@ class TaskLoader:
         except BaseException as error:
             with suppress(BaseException):  # A frozen dataclass, for example, rejects notes.
                 error.add_note(f"This error occurred while importing the task {path}.")
-            if issubclass(type(error), INTERRUPTIONS) or has_no_session(error):
+            if issubclass(type(error), INTERRUPTIONS) or is_connect_failure(error):
                 raise
             self._cache_import_failure(path, error)
             raise TaskNotFound(error) from error
@@ -564,9 +564,9 @@ def should_wait_for_connection(error: BaseException, job: Holding) -> bool:
     """
     lease, sessions = job.lease, job.sessions
     return (
-        has_no_session(error)
+        is_connect_failure(error)
         and sessions is not None
-        and sessions.is_unopened
+        and sessions.never_connected
         and lease.generation - lease.attempt < MAX_NO_CONNECTION_RELEASES
     )
 

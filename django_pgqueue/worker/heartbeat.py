@@ -18,8 +18,8 @@ from django.db import DatabaseError, InterfaceError, OperationalError, connectio
 
 from .. import constants
 from ..constants import State
-from ..db.connections import patience
-from ..db.errors import Refusals, first_line, in_parts, is_locked, is_outage
+from ..db.connections import atomic_with_lock_timeout
+from ..db.errors import RowErrorBackoff, first_line, bisect_on_error, is_lock_timeout, is_outage
 from ..jobs.claim import push
 from ..jobs.lease import Holding, Key, uptime
 from ..jobs.progress import Report, write
@@ -87,7 +87,7 @@ class Heartbeat:
         self._expiring_locked_jobs: list[Holding] = []
         self._unsaved_rejections: list[RejectedWrite] = []
         self._has_logged_register_error = False
-        self._row_errors: Refusals[Key] = Refusals("The lease of job %s cannot be renewed")
+        self._row_errors: RowErrorBackoff[Key] = RowErrorBackoff("The lease of job %s cannot be renewed")
 
     def run(self) -> None:
         """Send heartbeats until stopped, then delete the worker's row."""
@@ -123,11 +123,11 @@ class Heartbeat:
         self._write_progress(jobs)
         self._save_rejections()
         try:
-            with patience(self._using), connections[self._using].cursor() as cursor:
+            with atomic_with_lock_timeout(self._using), connections[self._using].cursor() as cursor:
                 cursor.execute(UPSERT_WORKER_SQL, self._get_worker_row())
                 row = cursor.fetchone()
         except DatabaseError as error:
-            if is_outage(error) and not is_locked(error):
+            if is_outage(error) and not is_lock_timeout(error):
                 raise
             self._log_register_error(error)
             return
@@ -144,7 +144,7 @@ class Heartbeat:
         """Log once that the worker's row cannot be written. Jobs are unaffected, because the row is
         informational.
         """
-        if not (self._has_logged_register_error or is_locked(error)):
+        if not (self._has_logged_register_error or is_lock_timeout(error)):
             self._has_logged_register_error = True
             logger.warning(
                 "The worker's row cannot be written: %s",
@@ -174,7 +174,7 @@ class Heartbeat:
         sent_at = uptime()
         result = push([job.lease for job in jobs_by_key.values()], using=self._using)
         for failed_key, error in result.errors.items():
-            self._row_errors.note(failed_key, error)
+            self._row_errors.record_error(failed_key, error)
         for key in result.renewed:
             if self._margins is not None:
                 self._margins.add(jobs_by_key[key].share_left(sent_at))
@@ -212,7 +212,7 @@ class Heartbeat:
         def discard_report(report: Report, error: DatabaseError) -> None:
             written.add(report[0].key)  # An error, for example in a trigger, must not affect any job.
 
-        in_parts(write_part, [(job.lease, progress) for job, progress in unsaved.values()], discard_report)
+        bisect_on_error(write_part, [(job.lease, progress) for job, progress in unsaved.values()], discard_report)
         for job, progress in [unsaved[key] for key in written]:
             job.trust.progress = progress
 
@@ -235,7 +235,7 @@ class Heartbeat:
     def _deregister_worker(self) -> None:
         try:
             self._save_rejections()
-            with skip_if_locked(), patience(self._using):
+            with skip_if_locked(), atomic_with_lock_timeout(self._using):
                 Worker.objects.using(self._using).filter(pk=self._get_worker_row()["id"]).delete()
         except (DatabaseError, InterfaceError) as error:  # The row is only informational.
             logger.info(
@@ -263,5 +263,5 @@ def skip_if_locked() -> Iterator[None]:
     try:
         yield
     except OperationalError as error:
-        if not is_locked(error):
+        if not is_lock_timeout(error):
             raise

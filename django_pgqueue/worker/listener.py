@@ -14,10 +14,10 @@ from django.db import DatabaseError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ..constants import FailureKind, State
-from ..db.driver import ask
+from ..db.driver import execute_raw
 from ..db.errors import first_line, is_outage
-from ..db.notify import CANCELLED, CHANNELS, RETOLD
-from ..db.sql import CLAIMED
+from ..db.notify import CANCELLED, CHANNELS, QUEUE_CHANGED
+from ..db.sql import CLAIM_TIME
 from ..exceptions import JobCancelled
 from ..jobs.lease import Holding, columns
 from ..jobs.outcomes import Ending
@@ -27,7 +27,7 @@ from ..serialization import render_exception
 from .claimer import Claimer
 from .leases import LeaseRegistry
 from .options import WorkerSettings
-from .pools.base import Pool, Reach
+from .pools.base import Pool, CancelStatus
 from .service import ServiceThread
 
 # A frozen connection delivers no notifications. Detect that early, even with a long poll interval.
@@ -69,7 +69,7 @@ class NotificationListener:
             CHANNELS[State.BLOCKED]: self._handle_blocked_notification,
             CHANNELS[State.SCHEDULED]: lambda _: wake_maintenance(State.SCHEDULED),
             CANCELLED: lambda _: cancellations.request_check(),
-            RETOLD: lambda _: claimer.notify(settings_changed=True),
+            QUEUE_CHANGED: lambda _: claimer.notify(settings_changed=True),
         }
         self._raw_connection: psycopg.Connection | None = None  # The loop's most recent connection.
         self._is_listening = False  # Whether LISTEN succeeded on that connection.
@@ -156,7 +156,7 @@ class NotificationListener:
         raw_connection.add_notice_handler(self._handle_notice)
         try:
             with connection.wrap_database_errors:
-                ask(raw_connection, "; ".join(f"LISTEN {channel}" for channel in self._handlers).encode())
+                execute_raw(raw_connection, "; ".join(f"LISTEN {channel}" for channel in self._handlers).encode())
         except DatabaseError as error:
             if is_outage(error):
                 raise
@@ -187,7 +187,7 @@ class NotificationListener:
 # Selects, by primary key, the given jobs that have a cancellation request. Raw SQL, because a datetime cannot
 # represent the claim time (see Lease). It takes no lock, so it does not wait for a fenced transaction.
 CANCEL_REQUESTS_SQL = f"""
-    SELECT j.id, j.generation, {CLAIMED}, j.cancel_forced IS TRUE
+    SELECT j.id, j.generation, {CLAIM_TIME}, j.cancel_forced IS TRUE
     FROM django_pgqueue_job AS j
     WHERE j.id = ANY (%(ids)s::bigint[]) AND j.state = 'running' AND j.cancel_requested_at IS NOT NULL
 """
@@ -251,7 +251,7 @@ class CancellationHandler:
         if job.run.committing_since is not None:
             return False  # A commit cannot be interrupted. Retry in case the job continues afterwards.
         status = self._pool.cancel(job, forced=forced)
-        if status == Reach.NOT_NOW:
+        if status == CancelStatus.DEFERRED:
             return False
         self._delivered[job] = forced
         lease = job.lease
@@ -260,10 +260,10 @@ class CancellationHandler:
             *(lease.job_id, lease.task, status.value),
             extra=log_extra("cancelling", lease),
         )
-        if status == Reach.TAKEN_BACK:
+        if status == CancelStatus.DEQUEUED:
             # The row has a cancellation request, so releasing the job cancels it instead of making it ready.
             self._registry.submit_outcome(job, Ending.released(lease))
-        elif status == Reach.INTERRUPTED:
+        elif status == CancelStatus.INTERRUPTED:
             self._registry.submit_outcome(job, _build_cancelled_outcome(job))
         return True
 

@@ -16,15 +16,15 @@ from functools import partial
 from django.db import DatabaseError, OperationalError
 
 from ..constants import State
-from ..db.errors import first_line, is_conflict, is_locked
-from ..db.readiness import obstacle
+from ..db.errors import first_line, is_conflict, is_lock_timeout
+from ..db.readiness import find_database_problem
 from ..jobs.claim import AFTER_LOCK_SECONDS
 from ..jobs.lease import Holding, Lease, uptime
 from ..jobs.outcomes import Ending
 from ..jobs.reporting import is_start_heard
 from ..log import log_extra, logger
-from ..maintenance.expire import Exhaust
-from ..maintenance.promote import Promote
+from ..maintenance.expire import ExhaustedJobFinalizer
+from ..maintenance.promote import JobPromoter
 from ..policies.limits import Admitting
 from ..policies.schedules import Fire
 from ..policies.workflows import SweepFlows
@@ -226,7 +226,7 @@ class WorkerLoop:
         """At startup, stop the worker and return False if it cannot use the queue's tables."""
         self._has_connected = True
         if not self._has_succeeded:
-            self.startup_error = obstacle(self._settings.using)
+            self.startup_error = find_database_problem(self._settings.using)
             if self.startup_error:
                 self._stopping.set()
                 return False
@@ -318,7 +318,7 @@ class WorkerLoop:
         else:
             self._poll.increase(
                 MAX_POLL_SECONDS_WITH_TIMEOUTS if self._has_jobs_with_timeout else None,
-                MAX_PREFETCH_WAIT_SECONDS / 2 if self._pool.free < 0 else None,
+                MAX_PREFETCH_WAIT_SECONDS / 2 if self._pool.free_slots < 0 else None,
                 MAX_POLL_SECONDS_WITH_LOCKED_ROWS if self._registry.has_pending_outcomes else None,
                 self._drain.seconds_left(MIN_POLL_SECONDS),
                 self._cancellations.retry_delay,
@@ -382,7 +382,7 @@ class WorkerLoop:
         try:
             yield
         except DatabaseError as error:
-            if is_locked(error):
+            if is_lock_timeout(error):
                 self._dispatcher.record_table_lock(error)
             elif not is_conflict(error):
                 raise
@@ -507,20 +507,20 @@ class BatchExitCheck:
         self._limits = limits
         self._on_table_lock = on_table_lock
         self._scheduler: Fire | None = Fire(using=using)
-        self._finalizer = Exhaust(
+        self._finalizer = ExhaustedJobFinalizer(
             using=using,
             held=registry.keys,
             grace=AFTER_LOCK_SECONDS,
-            freed=limits.hear,
-            counted=registry.stats.record_terminated_jobs,
+            on_limits_freed=limits.hear,
+            on_finished=registry.stats.record_terminated_jobs,
         )
-        self._promoter = Promote(using=using, blocked=partial(limits.hear, is_new=True))
+        self._promoter = JobPromoter(using=using, on_blocked=partial(limits.hear, is_new=True))
         self._workflow_scanner = SweepFlows(using=using)
         self._locked_since: float | None = None
 
     def record_outage(self) -> None:
         """Give the owners of expired leases time to reconnect, and restart the wait for locked jobs."""
-        self._finalizer.note_outage()
+        self._finalizer.record_outage()
         self._locked_since = None
 
     def record_progress(self) -> None:
@@ -541,7 +541,7 @@ class BatchExitCheck:
         if any(seconds > 0 for seconds in delays):  # A rate limit is about to let a job start.
             self._locked_since = None
             return False
-        if not delays and not self._claimer.has_due_jobs(self._promoter.refused.passed_over()):
+        if not delays and not self._claimer.has_due_jobs(self._promoter.row_errors.get_skipped_rows()):
             return True
         return self._is_lock_wait_over()
 
@@ -571,9 +571,9 @@ class BatchExitCheck:
         Return whether there were any, or whether a grace period or a table lock requires another check.
         """
         try:
-            return self._finalizer.run_once() > 0 or self._finalizer.next_in() is not None
+            return self._finalizer.run_once() > 0 or self._finalizer.get_next_delay() is not None
         except OperationalError as error:
-            if not is_locked(error):
+            if not is_lock_timeout(error):
                 raise
             self._on_table_lock(error)
             return True

@@ -17,7 +17,7 @@ from typing import Any
 
 from django.db import connections
 
-from ..db.sessions import guarding
+from ..db.sessions import configure_worker_connections
 from ..jobs.lease import Holding
 from ..log import log_extra, logger, get_console_log_levels
 from ..signals import SIGNAL_DISPATCHER
@@ -31,7 +31,7 @@ from .options import PoolKind, WorkerSettings
 from .os_signals import ShutdownSignalHandler
 from .pools.base import Pool
 from .pools.processes import ProcessPool
-from .pools.spawn import ChildSettings, Wear, memory
+from .pools.spawn import ChildSettings, RecycleLimits, get_memory_mb
 from .pools.threads import ThreadPool
 from .probes import MonitoringEndpoints
 from .reporter import Reporter
@@ -100,7 +100,7 @@ class Worker:
             loop=self._loop_service,
             is_stopping=self._stopping.is_set,
             stats=self._registry.stats,
-            free=lambda: self._pool.free,
+            free=lambda: self._pool.free_slots,
         )
         self._watchdog = WatchdogClient(worker=settings.id, lease=settings.lease, get_jobs=self._registry.get_jobs)
         self._memory_monitor = MemoryMonitor(settings.max_memory if settings.pool == PoolKind.THREADS else None)
@@ -122,7 +122,7 @@ class Worker:
             self._endpoint_error = problem
             return EXIT_ERROR
         slots = settings.concurrency if settings.pool == PoolKind.THREADS else 1
-        sessions = guarding(lease=settings.lease, name=settings.get_application_name("job"), slots=slots)
+        sessions = configure_worker_connections(lease=settings.lease, name=settings.get_application_name("job"), slots=slots)
         reuse = IDLE_CONNECTIONS.reusing(
             name=settings.get_application_name("job"), slots=slots, enabled=settings.options.reuse_connections
         )
@@ -178,8 +178,8 @@ class Worker:
         if settings.pool != PoolKind.PROCESSES:
             return ThreadPool(
                 settings.concurrency,
-                execution=self._executor,
-                ended=self._registry.submit_outcome,
+                executor=self._executor,
+                on_finished=self._registry.submit_outcome,
                 name=settings.get_application_name("job"),
                 guard=self._run_or_stop_worker,
             ), Reporter(name=name)
@@ -190,17 +190,17 @@ class Worker:
                 backend=settings.backend,
                 name=settings.get_application_name("job"),
                 lease=settings.lease,
-                names={alias: str(connections.settings[alias]["NAME"]) for alias in connections},
-                shown=get_console_log_levels(),
+                database_names={alias: str(connections.settings[alias]["NAME"]) for alias in connections},
+                log_levels=get_console_log_levels(),
             ),
-            execution=self._executor,
-            ended=self._registry.submit_outcome,
+            executor=self._executor,
+            on_finished=self._registry.submit_outcome,
             on_options=self._on_task_options,
             wake=self._loop_service.wakeup.set,
-            wear=Wear(memory=settings.max_memory, tasks=settings.max_tasks_per_child),
+            recycle_limits=RecycleLimits(memory=settings.max_memory, tasks=settings.max_tasks_per_child),
             guard=self._run_or_stop_worker,
         )
-        return children, Reporter(name=name, delegate=children.announce)
+        return children, Reporter(name=name, delegate=children.send_signals)
 
     def _run_loop(self, loop_finished: threading.Event, os_signals: ShutdownSignalHandler) -> None:
         SIGNAL_DISPATCHER.set(self._reporter.send)
@@ -265,7 +265,7 @@ class Worker:
         """Stop with an error if too many threads are stuck in abandoned jobs. Only exiting frees these
         threads.
         """
-        abandoned = self._pool.tend_lost()
+        abandoned = self._pool.clean_up_stuck_jobs()
         limit = max(MIN_ABANDONED_THREAD_LIMIT, self.settings.concurrency)
         if len(abandoned) >= limit and not self._has_failed:
             logger.error(
@@ -319,7 +319,7 @@ class MemoryMonitor:
     """Periodically compares this process's memory use with --max-memory, on the main thread."""
 
     def __init__(self, limit: int | None) -> None:
-        self._limits = Wear(memory=limit)
+        self._limits = RecycleLimits(memory=limit)
         self._started_at = self._checked_at = time.monotonic()
         self._is_disabled = limit is None
 
@@ -329,7 +329,7 @@ class MemoryMonitor:
         if self._is_disabled or now - self._checked_at < MEMORY_CHECK_SECONDS:
             return False
         self._checked_at = now
-        reason = self._limits.of(memory=memory(), tasks=jobs)
+        reason = self._limits.get_recycle_reason(memory=get_memory_mb(), tasks=jobs)
         if reason is None:
             return False
         self._is_disabled = True

@@ -18,13 +18,13 @@ from django.db import OperationalError
 
 from .. import constants
 from ..constants import State
-from ..db.errors import is_locked, retry_conflicts
+from ..db.errors import is_lock_timeout, retry_conflicts
 from ..jobs.claim import AFTER_LOCK_SECONDS
 from ..jobs.lease import Key
 from ..log import log_extra, logger
-from ..maintenance.expire import Exhaust, Expire
-from ..maintenance.promote import Promote
-from ..maintenance.prune import Prune, PruneRecords, all_rules, records_kept
+from ..maintenance.expire import ExhaustedJobFinalizer, JobExpirer
+from ..maintenance.promote import JobPromoter
+from ..maintenance.prune import JobPruner, RecordPruner, get_all_retention_rules, get_record_retention
 from ..models import Event, Rejection
 from ..monitoring.stats import FLUSH_SECONDS, StatsCollector, StatsFlusher, StatsPruner
 from ..policies.limits import PruneLimits, Sweep
@@ -114,7 +114,7 @@ class MaintenanceRunner:
         try:
             processed = retry_conflicts(timer.step.run_once)
         except OperationalError as error:
-            if not is_locked(error):
+            if not is_lock_timeout(error):
                 raise
             timer.is_locked = True
             logger.info("Maintenance is waiting for a lock", extra=log_extra("maintenance_waits"))
@@ -153,15 +153,15 @@ def build_maintenance_steps(
             `is_new=True` if their rules may have changed.
     """
     options, using = settings.options, settings.using
-    finalizer = Exhaust(
-        using=using, held=get_lease_keys, grace=AFTER_LOCK_SECONDS, freed=on_limit_capacity, counted=stats.record_terminated_jobs
+    finalizer = ExhaustedJobFinalizer(
+        using=using, held=get_lease_keys, grace=AFTER_LOCK_SECONDS, on_limits_freed=on_limit_capacity, on_finished=stats.record_terminated_jobs
     )
-    rules = all_rules(options, settings.backend, lease=settings.lease)
-    pruner = Prune(using=using, rules=rules)
+    rules = get_all_retention_rules(options, settings.backend, lease=settings.lease)
+    pruner = JobPruner(using=using, rules=rules)
     blocked_scanner, workflow_scanner = Sweep(using=using, found=on_limit_capacity), SweepFlows(using=using)
     timers = [
-        StepTimer(step=Expire(using=using, has_room=on_limit_capacity), every_seconds=EXPIRE_SECONDS),
-        StepTimer(step=pruner, every_seconds=PRUNE_SECONDS, pause_factor=PRUNE_PAUSE_FACTOR, get_next_delay=pruner.next_in),
+        StepTimer(step=JobExpirer(using=using, on_limits_freed=on_limit_capacity), every_seconds=EXPIRE_SECONDS),
+        StepTimer(step=pruner, every_seconds=PRUNE_SECONDS, pause_factor=PRUNE_PAUSE_FACTOR, get_next_delay=pruner.get_next_delay),
         StepTimer(step=PruneLimits(using=using), every_seconds=PRUNE_SECONDS),
         StepTimer(
             step=blocked_scanner,
@@ -180,27 +180,27 @@ def build_maintenance_steps(
         StepTimer(step=StatsPruner(using=using), every_seconds=PRUNE_STATS_SECONDS),
     ]
     for records in (Event, Rejection):
-        step = PruneRecords(records=records, using=using, keep=records_kept(rules))
+        step = RecordPruner(records=records, using=using, keep=get_record_retention(rules))
         timers.append(StepTimer(step=step, every_seconds=PRUNE_SECONDS, pause_factor=PRUNE_PAUSE_FACTOR))
     if not settings.batch:  # With --batch, BatchExitCheck runs these steps.
         timers.append(
             StepTimer(
                 step=finalizer,
                 every_seconds=settings.reclaim_seconds,
-                get_next_delay=finalizer.next_in,
-                on_outage=finalizer.note_outage,
+                get_next_delay=finalizer.get_next_delay,
+                on_outage=finalizer.record_outage,
             )
         )
         poll = settings.interval.total_seconds()
         scheduler = Fire(using=using, within=2 * poll, grace=options.unknown_task_grace)
         timers.append(StepTimer(step=scheduler, every_seconds=poll, on_progress=on_jobs_ready, get_next_delay=scheduler.next_in))
-        promoter = Promote(using=using, blocked=partial(on_limit_capacity, is_new=True))
+        promoter = JobPromoter(using=using, on_blocked=partial(on_limit_capacity, is_new=True))
         timers.append(
             StepTimer(
                 step=promoter,
                 every_seconds=settings.interval.total_seconds(),
                 on_progress=on_jobs_ready,
-                get_next_delay=promoter.next_in,
+                get_next_delay=promoter.get_next_delay,
                 wake_on=State.SCHEDULED,
             )
         )

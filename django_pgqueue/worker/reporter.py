@@ -9,7 +9,7 @@ from functools import partial
 from django.db import close_old_connections
 
 from ..constants import State
-from ..db.connections import name_connections
+from ..db.connections import configure_thread_connections
 from ..jobs.outcomes import Settled
 from ..jobs.reporting import has_line, is_done_written, is_end_heard, tell_end, tell_settled
 from .service import ServiceThread
@@ -58,7 +58,7 @@ class Reporter:
     def run(self) -> None:
         """Send the queued signals and log messages until stopped."""
         with self.service.connection_scope():
-            name_connections(self._name)
+            configure_thread_connections(self._name)
             while (callback := self._queue.get()) is not None:
                 callback()
                 close_old_connections()

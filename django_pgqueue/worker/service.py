@@ -22,9 +22,9 @@ from django.db import DatabaseError, InterfaceError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import constants
-from ..db.connections import adopt, close_all, discard, keep_statements, server_process
+from ..db.connections import use_dedicated_connection, close_all_connections, discard_connection, enable_prepared_statements, get_backend_pid
 from ..db.errors import first_line, is_outage
-from ..db.sessions import cut, end_predecessor, guard, guard_transactions, guards
+from ..db.sessions import shut_down_socket, terminate_stale_backend, apply_session_settings, set_idle_timeouts, get_keepalive_settings
 from ..log import log_extra, logger
 
 # A statement that takes longer than this is considered stuck. The worker's statements are normally far
@@ -98,11 +98,11 @@ class ServiceThread:
     def connection_scope(self) -> Iterator[None]:
         """Set up the current thread's dedicated connection, and close all its connections on exit."""
         if self._using:
-            self.connection = adopt(self._using, name=self._name, opens_within=self._connect_timeout)
+            self.connection = use_dedicated_connection(self._using, name=self._name, connect_timeout=self._connect_timeout)
         try:
             yield
         finally:
-            close_all()
+            close_all_connections()
 
     def wait(self, seconds: float) -> bool:
         """Wait up to `seconds`, and return whether another thread interrupted the wait."""
@@ -120,7 +120,7 @@ class ServiceThread:
             work()
         except (DatabaseError, InterfaceError, psycopg.Error) as error:
             self.failures += 1
-            discard(self._using)
+            discard_connection(self._using)
             self.connection = connections[self._using]
             return error
         finally:
@@ -137,14 +137,14 @@ class ServiceThread:
             return
         connection.ensure_connection()
         with connection.wrap_database_errors:
-            self.is_direct = guard(connection, {**guards(self._lease), **ISOLATION})
+            self.is_direct = apply_session_settings(connection, {**get_keepalive_settings(self._lease), **ISOLATION})
             if self.is_direct:
-                guard_transactions(connection, self._lease)
+                set_idle_timeouts(connection, self._lease)
                 if self._pid is not None:
-                    end_predecessor(connection, self._pid, patience=STUCK_SECONDS / 4)
-        self._pid = server_process(self._using)
+                    terminate_stale_backend(connection, self._pid, timeout=STUCK_SECONDS / 4)
+        self._pid = get_backend_pid(self._using)
         if self._use_prepared_statements and self.is_direct:
-            keep_statements(self._using)
+            enable_prepared_statements(self._using)
 
     def log_failure(self, event: str, text: str, error: Exception) -> None:
         """Log a failed attempt, less often as failures continue. `text` has a `%s` placeholder for the error.
@@ -183,7 +183,7 @@ class ServiceThread:
                 *(self.role, max_seconds),
                 extra=log_extra("statement_stuck"),
             )
-            cut(connection)
+            shut_down_socket(connection)
 
 
 class WakeupEvent(threading.Event):

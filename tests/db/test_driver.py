@@ -18,8 +18,8 @@ from django_pgqueue import JobContext, task
 from django_pgqueue.compat import Task
 from django_pgqueue.conf import Options
 from django_pgqueue.db import driver
-from django_pgqueue.db.connections import adopt, keep_statements
-from django_pgqueue.db.driver import is_outdated
+from django_pgqueue.db.connections import use_dedicated_connection, enable_prepared_statements
+from django_pgqueue.db.driver import is_stale_statement_error
 from django_pgqueue.db.errors import is_conflict, retry_conflicts
 from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.worker import executor
@@ -56,9 +56,9 @@ def on_kept_session(work: Callable[[], Any]) -> Any:
     """Do `work` on a thread whose session keeps its statements, as the worker's loop does."""
 
     def body() -> Any:
-        adopt("default", name="pgqueue test loop")
+        use_dedicated_connection("default", name="pgqueue test loop")
         try:
-            assert keep_statements("default")
+            assert enable_prepared_statements("default")
             return work()
         finally:
             connection.close()
@@ -123,11 +123,11 @@ def test_a_statement_that_somebody_made_the_server_forget_is_prepared_anew(alter
 def test_what_the_server_cannot_do_at_all_is_no_outdated_statement() -> None:
     with pytest.raises(NotSupportedError) as caught, connection.cursor() as cursor:
         cursor.execute("SELECT count(*) FROM django_pgqueue_job FOR UPDATE")
-    assert not is_outdated(caught.value)
-    assert not is_outdated(ValueError("cached plan must not change result type"))
+    assert not is_stale_statement_error(caught.value)
+    assert not is_stale_statement_error(ValueError("cached plan must not change result type"))
     with pytest.raises(psycopg.errors.InvalidSqlStatementName) as own, connection.cursor() as cursor:
         cursor.connection.execute("EXECUTE of_my_own")
-    assert not is_outdated(own.value)
+    assert not is_stale_statement_error(own.value)
 
 
 @task
@@ -296,15 +296,15 @@ def test_import_and_enqueue_use_no_private_psycopg_api(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", sorted(driver._PRIVATE_ATTRIBUTES))
 def test_connection_is_not_reused_if_psycopg_lacks_a_private_attribute(name: str) -> None:
     with psycopg.connect(**connection.get_connection_params(), autocommit=True) as raw:
-        driver.note_new(raw, {}, role=None, is_direct=True)
-        assert driver.make_new(raw)
+        driver.record_initial_state(raw, {}, role=None, is_direct=True)
+        assert driver.reset_session(raw)
         delattr(raw, name)
-        assert not driver.make_new(raw)
+        assert not driver.reset_session(raw)
 
 
 @pytest.mark.parametrize(
     ("before", "after"),
-    [({}, {}), ({"_check": print}, {"_check": print}), ({"_check": None}, {"_check": driver.refuse_ended})],
+    [({}, {}), ({"_check": print}, {"_check": print}), ({"_check": None}, {"_check": driver.check_pooled_connection})],
 )
 def test_pool_check_is_installed_only_if_supported_and_unset(before: dict, after: dict) -> None:
     pool = SimpleNamespace(**before)

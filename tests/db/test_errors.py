@@ -4,7 +4,7 @@ import psycopg
 import pytest
 from django.db import DatabaseError, IntegrityError, OperationalError, connection, transaction
 
-from django_pgqueue.db.errors import CONFLICT_TRIES, has_no_session, is_outage, retry_conflicts
+from django_pgqueue.db.errors import MAX_CONFLICT_ATTEMPTS, is_connect_failure, is_outage, retry_conflicts
 
 
 @pytest.mark.django_db
@@ -50,7 +50,7 @@ def test_conflicts_without_end_are_tried_a_bounded_number_of_times(conflict):
 
     with pytest.raises(OperationalError):
         retry_conflicts(always_in_conflict)
-    assert len(runs) == CONFLICT_TRIES
+    assert len(runs) == MAX_CONFLICT_ATTEMPTS
 
 
 @pytest.mark.django_db(transaction=True)
@@ -104,9 +104,9 @@ def test_a_session_that_cannot_be_had_is_told_from_one_that_was_lost(why: str) -
             first.close_pool()
         with connection.cursor() as cursor:
             cursor.execute(f'DROP ROLE "{role}"')
-    assert has_no_session(caught.value)
+    assert is_connect_failure(caught.value)
 
     with pytest.raises(OperationalError) as caught, connection.cursor() as cursor:
         cursor.execute("SELECT pg_terminate_backend(pg_backend_pid())")
     connection.close()
-    assert not has_no_session(caught.value)
+    assert not is_connect_failure(caught.value)

@@ -9,7 +9,7 @@ import pytest
 from django.db import DatabaseError, OperationalError
 
 from django_pgqueue.db import errors
-from django_pgqueue.db.errors import Refusals, in_parts, is_locked
+from django_pgqueue.db.errors import RowErrorBackoff, bisect_on_error, is_lock_timeout
 
 
 def test_the_refused_ones_are_found_in_a_few_steps_and_everything_else_is_done_once() -> None:
@@ -24,7 +24,7 @@ def test_the_refused_ones_are_found_in_a_few_steps_and_everything_else_is_done_o
             raise DatabaseError("not these")
         done.extend(part)
 
-    in_parts(work, range(1000), lambda item, error: refused.append(item))
+    bisect_on_error(work, range(1000), lambda item, error: refused.append(item))
     assert refused == [17, 400]
     assert done == [item for item in range(1000) if item not in refused]
     assert steps < 45
@@ -40,7 +40,7 @@ def test_split_on_selects_the_errors_to_isolate() -> None:
             raise DatabaseError("invalid row")
 
     with pytest.raises(DatabaseError, match="invalid row"):
-        in_parts(work, range(8), lambda item, error: locked.append(item), split_on=is_locked)
+        bisect_on_error(work, range(8), lambda item, error: locked.append(item), split_on=is_lock_timeout)
     assert locked == [2]
 
 
@@ -49,27 +49,27 @@ def test_an_outage_is_nobodys_refusal() -> None:
         raise OperationalError("gone") from psycopg.OperationalError("gone")
 
     with pytest.raises(OperationalError):
-        in_parts(work, [1, 2], lambda item, error: pytest.fail("it says nothing about a row"))
+        bisect_on_error(work, [1, 2], lambda item, error: pytest.fail("it says nothing about a row"))
 
 
 def test_a_refused_row_is_passed_over_ever_longer_and_named_once(monkeypatch, caplog) -> None:
     now = 1000.0
     monkeypatch.setattr(errors.time, "monotonic", lambda: now)
-    refused: Refusals[int] = Refusals("Job %s cannot be moved", pause=10)
+    refused: RowErrorBackoff[int] = RowErrorBackoff("Job %s cannot be moved", delay=10)
     error = DatabaseError("a trigger says no\nCONTEXT: in a function")
     for pause in (10, 20, 40):
-        refused.note(7, error)
-        assert refused.passed_over() == [7]
+        refused.record_error(7, error)
+        assert refused.get_skipped_rows() == [7]
         now += pause - 0.1
-        assert refused.passed_over() == [7]
+        assert refused.get_skipped_rows() == [7]
         now += 0.2
-        assert refused.passed_over() == []
+        assert refused.get_skipped_rows() == []
     assert caplog.text.count("Job 7 cannot be moved: the database refuses it (a trigger says no)") == 1
     assert "CONTEXT" not in caplog.text
 
 
 def test_no_more_are_remembered_than_a_statement_can_bear() -> None:
-    refused: Refusals[int] = Refusals("Job %s")
-    for number in range(errors.MOST_REFUSED + 5):
-        refused.note(number, DatabaseError("no"))
-    assert refused.passed_over() == list(range(5, errors.MOST_REFUSED + 5))
+    refused: RowErrorBackoff[int] = RowErrorBackoff("Job %s")
+    for number in range(errors.MAX_TRACKED_ROWS + 5):
+        refused.record_error(number, DatabaseError("no"))
+    assert refused.get_skipped_rows() == list(range(5, errors.MAX_TRACKED_ROWS + 5))

@@ -152,8 +152,8 @@ def test_hints_are_throttled_to_about_one_in_a_short_while(sent):
     for _ in range(300):
         nothing.enqueue()
     seconds = time.monotonic() - began
-    assert 1 <= len(sent) <= 1 + seconds / notify.QUIET_SECONDS
-    threading.Event().wait(notify.QUIET_SECONDS)
+    assert 1 <= len(sent) <= 1 + seconds / notify.THROTTLE_SECONDS
+    threading.Event().wait(notify.THROTTLE_SECONDS)
     before = len(sent)
     nothing.enqueue()
     assert len(sent) == before + 1
@@ -167,7 +167,7 @@ def test_threads_of_a_process_share_the_throttle(heard):
         return time.monotonic() - began
 
     seconds = max(at_once(*[many] * 4))
-    assert 1 <= len(heard()) <= 1 + seconds / notify.QUIET_SECONDS + 1
+    assert 1 <= len(heard()) <= 1 + seconds / notify.THROTTLE_SECONDS + 1
 
 
 class Counted(TestCase):
@@ -195,7 +195,7 @@ def test_a_job_that_is_enqueued_in_a_quiet_moment_and_committed_later_sends_its_
     nothing.enqueue()
     with transaction.atomic():
         nothing.enqueue()
-        threading.Event().wait(notify.QUIET_SECONDS)
+        threading.Event().wait(notify.THROTTLE_SECONDS)
     assert len(sent) == 2
 
 

@@ -12,9 +12,9 @@ import pytest
 from django.db import OperationalError, connection, connections
 
 from django_pgqueue.db import sessions
-from django_pgqueue.db.connections import replace, server_process
+from django_pgqueue.db.connections import replace_connection, get_backend_pid
 from django_pgqueue.db.errors import is_outage
-from django_pgqueue.db.sessions import ALIVE, OPENED_BY, Sessions, end_predecessor, guarding, guards, silence
+from django_pgqueue.db.sessions import KEEPALIVE_OPTIONS, CURRENT_TRACKER, ConnectionTracker, terminate_stale_backend, configure_worker_connections, get_keepalive_settings, get_client_timeout
 from django_pgqueue.worker.service import ServiceThread
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -43,8 +43,8 @@ def own_session() -> Iterator[None]:
 def test_a_silent_client_is_given_up_after_its_lease_within_ten_seconds_and_a_minute(
     lease: float, expected: int
 ) -> None:
-    assert silence(timedelta(seconds=lease)) == timedelta(seconds=expected)
-    asked = {name: int(value) for name, value in guards(timedelta(seconds=lease)).items()}
+    assert get_client_timeout(timedelta(seconds=lease)) == timedelta(seconds=expected)
+    asked = {name: int(value) for name, value in get_keepalive_settings(timedelta(seconds=lease)).items()}
     probes = asked["tcp_keepalives_interval"] * asked["tcp_keepalives_count"]
     assert asked["tcp_keepalives_idle"] + probes <= expected
     assert asked["tcp_user_timeout"] == expected * 1000
@@ -52,7 +52,7 @@ def test_a_silent_client_is_given_up_after_its_lease_within_ten_seconds_and_a_mi
 
 
 def test_a_session_opened_while_a_worker_runs_is_guarded_named_and_may_be_idle_in_its_transactions() -> None:
-    with guarding(lease=LEASE, name="pgqueue w job"):
+    with configure_worker_connections(lease=LEASE, name="pgqueue w job"):
         assert show("client_connection_check_interval") == "2s"
         assert show("application_name") == "pgqueue w job"
         assert show(IDLE) == "0"
@@ -77,11 +77,11 @@ def test_whatever_thread_opens_a_session_it_notices_a_dead_peer_unless_databases
             connection.close()
             connection.close_pool()
 
-    with guarding(lease=LEASE, name="pgqueue w job"):
+    with configure_worker_connections(lease=LEASE, name="pgqueue w job"):
         thread = threading.Thread(target=open_one)
         thread.start()
         thread.join()
-    assert {name: seen.get(name) for name in ALIVE} == {
+    assert {name: seen.get(name) for name in KEEPALIVE_OPTIONS} == {
         "connect_timeout": "10",
         "keepalives_idle": "7",
         "keepalives_interval": "5",
@@ -93,7 +93,7 @@ def test_whatever_thread_opens_a_session_it_notices_a_dead_peer_unless_databases
 
 def test_behind_a_pooler_nothing_is_set() -> None:
     """The session is another client's the next moment."""
-    with guarding(lease=LEASE, name="pgqueue w job"):
+    with configure_worker_connections(lease=LEASE, name="pgqueue w job"):
         with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
             connection.ensure_connection()
         assert show("client_connection_check_interval") == "0"
@@ -103,7 +103,7 @@ def test_behind_a_pooler_nothing_is_set() -> None:
 def test_what_the_server_does_not_know_is_left_out_and_the_rest_is_set() -> None:
     """As `client_connection_check_interval` on a server that runs on Windows."""
     connection.ensure_connection()
-    assert sessions.guard(connection, {"no_such_setting": "1", "client_connection_check_interval": "3000"})
+    assert sessions.apply_session_settings(connection, {"no_such_setting": "1", "client_connection_check_interval": "3000"})
     assert show("client_connection_check_interval") == "3s"
 
 
@@ -115,7 +115,7 @@ def opened(service: ServiceThread) -> dict[str, str]:
             service.attempt(
                 lambda: seen.update(
                     {name: show(name) for name in (IDLE, "idle_session_timeout")},
-                    pid=str(server_process("default")),
+                    pid=str(get_backend_pid("default")),
                 )
             )
             is None
@@ -154,7 +154,7 @@ def test_a_session_of_the_workers_own_may_not_be_left_in_a_transaction_and_a_str
 
 
 def test_a_session_left_in_a_transaction_is_ended_and_its_rows_are_free_again() -> None:
-    with mock.patch.object(sessions, "SHORTEST_SILENCE", timedelta(seconds=1)):
+    with mock.patch.object(sessions, "MIN_CLIENT_TIMEOUT", timedelta(seconds=1)):
         service = ServiceThread(
             "tester", name="pgqueue w tester", using="default", lease=timedelta(milliseconds=100)
         )
@@ -194,55 +194,55 @@ def test_a_fresh_session_ends_the_one_before_which_can_commit_nothing_any_more()
         cursor.execute("SET application_name = 'the same'")
         pid = before.info.backend_pid
         assert is_alive(pid)
-        end_predecessor(connection, pid)
+        terminate_stale_backend(connection, pid)
         assert not is_alive(pid)
         with pytest.raises(psycopg.OperationalError):
             before.commit()
-        end_predecessor(connection, pid)  # it is gone: nothing to do
+        terminate_stale_backend(connection, pid)  # it is gone: nothing to do
 
 
 def test_a_process_whose_number_somebody_else_has_by_now_is_left_alone() -> None:
     connection.ensure_connection()
     with other_session("somebody else") as other:
-        end_predecessor(connection, other.info.backend_pid)
+        terminate_stale_backend(connection, other.info.backend_pid)
         assert is_alive(other.info.backend_pid)
 
 
 def test_a_commit_that_waits_for_a_standby_is_waited_for() -> None:
     """To end it would make it count without the standby's word."""
     with mock.patch.object(
-        sessions, "_END", "SELECT 'waits' FROM (SELECT %s::int, %s::int, %s::int) AS given"
+        sessions, "_TERMINATE_BACKEND", "SELECT 'waits' FROM (SELECT %s::int, %s::int, %s::int) AS given"
     ):
         connection.ensure_connection()
         with pytest.raises(psycopg.OperationalError, match="synchronous standby"):
-            end_predecessor(connection, 1)
+            terminate_stale_backend(connection, 1)
         with pytest.raises(OperationalError, match="synchronous standby"):
-            replace("default", 1)
+            replace_connection("default", 1)
 
 
 # The notes
 
 
 def test_the_sessions_that_a_thread_has_opened_can_be_cut_from_another() -> None:
-    noted = Sessions()
-    token = OPENED_BY.set(noted)
+    noted = ConnectionTracker()
+    token = CURRENT_TRACKER.set(noted)
     try:
-        with guarding(lease=LEASE, name="pgqueue w job"):
+        with configure_worker_connections(lease=LEASE, name="pgqueue w job"):
             connection.ensure_connection()
     finally:
-        OPENED_BY.reset(token)
-    timer = threading.Timer(0.3, noted.cut)
+        CURRENT_TRACKER.reset(token)
+    timer = threading.Timer(0.3, noted.shut_down_sockets)
     timer.start()
     with pytest.raises(OperationalError), connection.cursor() as cursor:
         cursor.execute("SELECT pg_sleep(20)")
     timer.join()
     connection.close()
-    noted.cut()  # of one that is closed: nothing to do
+    noted.shut_down_sockets()  # of one that is closed: nothing to do
 
 
 def test_a_session_that_nobody_asked_to_note_is_not() -> None:
-    noted = Sessions()
-    with guarding(lease=LEASE, name="pgqueue w job"):
+    noted = ConnectionTracker()
+    with configure_worker_connections(lease=LEASE, name="pgqueue w job"):
         connection.ensure_connection()
-    noted.cut()
+    noted.shut_down_sockets()
     assert show("application_name") == "pgqueue w job"

@@ -124,7 +124,7 @@ def test_the_limit_holds_under_stale_statistics_where_a_plain_subquery_takes_far
         assert len(claim.reclaim(worker="B", limit=5)) == 5
         Job.objects.running().update(max_attempts=1)
         expire(*Job.objects.running().values_list("pk", flat=True))
-        assert len(maintenance_expire.exhaust(limit=5)) == 5
+        assert len(maintenance_expire.finalize_exhausted_jobs(limit=5)) == 5
 
 
 def test_a_reclaim_takes_expired_jobs_of_its_queues_and_not_of_excluded_ones():
@@ -217,7 +217,7 @@ def test_an_expired_row_at_the_last_generation_ends_instead_of_running_for_ever(
     claim_one()
     expire(job_id)
     assert claim.reclaim(worker="B") == []
-    assert [spent.state for spent in maintenance_expire.exhaust()] == ["failed"]
+    assert [spent.state for spent in maintenance_expire.finalize_exhausted_jobs()] == ["failed"]
     assert "cannot be claimed again" in Failure.objects.get().message
 
 

@@ -9,7 +9,7 @@ from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connections
 
 from django_pgqueue import LeaseLost
-from django_pgqueue.db.connections import close_all
+from django_pgqueue.db.connections import close_all_connections
 from django_pgqueue.exceptions import CrossDatabaseWrite
 from django_pgqueue.jobs import claim, fence
 from django_pgqueue.models import Rejection
@@ -122,7 +122,7 @@ def test_a_block_that_is_cancelled_on_its_way_in_is_no_transaction_around_the_re
             await asyncio.sleep(0.1)
             let_go()
             await task
-            await sync_to_async(close_all)()
+            await sync_to_async(close_all_connections)()
 
     with session() as other:
         other.autocommit = False
@@ -145,7 +145,7 @@ def test_a_completion_that_is_cancelled_during_its_commit_is_known(context, monk
             with pytest.raises(asyncio.CancelledError):
                 await task
             assert context.holding.run.completed
-            await sync_to_async(close_all)()
+            await sync_to_async(close_all_connections)()
 
     async def complete():
         async with context.complete():
@@ -188,7 +188,7 @@ def test_two_jobs_of_one_event_loop_do_not_share_a_transaction():
                     if fails:
                         raise ZeroDivisionError
             finally:
-                await sync_to_async(close_all)()
+                await sync_to_async(close_all_connections)()
 
     async def body():
         both_inside = asyncio.Barrier(2)

@@ -19,7 +19,7 @@ from django_pgqueue.jobs.outcomes import Ending, Settled
 from django_pgqueue.jobs.results import result_of_lease
 from django_pgqueue.models import Job
 from django_pgqueue.serialization import render_exception
-from django_pgqueue.worker.pools.ipc import Completed, Result, Run
+from django_pgqueue.worker.pools.ipc import JobCompletedMessage, OutcomeMessage, RunJobsMessage
 from tests.worker.held import claimed_from, hold
 
 pytestmark = pytest.mark.django_db
@@ -129,9 +129,9 @@ def test_nothing_that_holds_a_lease_shows_its_payload_or_what_came_of_it() -> No
         done,
         failed,
         Settled(ending=done),
-        Run(leases=[lease], sent_at=0.0, begin_by=0.0),
-        Result.of(lease.key, failed, 0.0, {}),
-        Completed(key=lease.key, result=f'"{secret}"', finished_at=None),
+        RunJobsMessage(leases=[lease], sent_at=0.0, start_deadline=0.0),
+        OutcomeMessage.from_outcome(lease.key, failed, 0.0, {}),
+        JobCompletedMessage(key=lease.key, result=f'"{secret}"', finished_at=None),
         hold(lease),
         JobContext(task_result=result_of_lease(lease, status=TaskResultStatus.RUNNING), holding=hold(lease)),
         request,

@@ -16,7 +16,7 @@ from django_pgqueue.constants import State
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.outcomes import Ending, Settled
 from django_pgqueue.jobs.reporting import has_line
-from django_pgqueue.maintenance.expire import Exhaust
+from django_pgqueue.maintenance.expire import ExhaustedJobFinalizer
 from django_pgqueue.models import Job
 from tests.support.tools import claim_one, new_job
 
@@ -55,7 +55,7 @@ def fail_once_it_has_failed(context: JobContext) -> None:
     """Raise after the lease has expired, and somebody else has ended the job."""
     with transaction.atomic():  # or this worker's heartbeat may renew it in between
         Job.objects.filter(pk=context.job_id).update(lease_until="2000-01-01T00:00Z")
-        assert Exhaust(using="default").run_once() == 1
+        assert ExhaustedJobFinalizer(using="default").run_once() == 1
     context.holding.trust.lost = True
     raise LookupError("too late")
 
@@ -139,7 +139,7 @@ def test_a_job_whose_last_lease_has_expired_is_one_error(heard) -> None:
     job = new_job(max_attempts=1)
     claim.claim(worker="A")
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
-    Exhaust(using="default").run_once()
+    ExhaustedJobFinalizer(using="default").run_once()
     (record,) = [record for record in heard.records if record.levelno >= logging.WARNING]
     assert (record.levelname, record.event, record.kind) == ("ERROR", "failed", "lease_expired")
     assert (record.job_id, record.worker, record.attempt) == (job, "A", 1)
@@ -161,7 +161,7 @@ def test_a_cancelled_job_is_no_error(heard) -> None:
     lease = claim_one("A")
     transitions.cancel(lease.job_id)
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
-    Exhaust(using="default").run_once()
+    ExhaustedJobFinalizer(using="default").run_once()
     (record,) = [record for record in heard.records if record.levelno >= logging.WARNING]
     assert (record.levelname, record.event) == ("WARNING", "cancelled")
 
@@ -183,6 +183,6 @@ def test_django_logs_an_expired_last_lease_without_importing_the_task(caplog, mo
     job = new_job(task="shop.crashing.task", max_attempts=1)
     claim.claim(worker="A")
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
-    Exhaust(using="default").run_once()
+    ExhaustedJobFinalizer(using="default").run_once()
     assert f"Task id={job} path=shop.crashing.task state=FAILED" in caplog.messages
     assert imported == []

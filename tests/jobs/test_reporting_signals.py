@@ -19,7 +19,7 @@ from django_pgqueue.constants import Action, FailureKind, State, Verdict
 from django_pgqueue.consumer import complete
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.jobs.reporting import tell_spent
-from django_pgqueue.maintenance.expire import exhaust
+from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.signals import completion_rejected, job_failed
 from testproject.shop.models import Order
@@ -130,7 +130,7 @@ def test_a_job_whose_arguments_python_cannot_read_is_told_of_as_any_other(
     if lost:
         claim(worker="w-1")
         Job.objects.update(lease_until="2000-01-01T00:00Z")
-        (spent,) = exhaust()
+        (spent,) = finalize_exhausted_jobs()
         tell_spent(spent, using="default")
     else:
         run_worker()
@@ -286,7 +286,7 @@ def test_task_finished_is_also_sent_for_a_job_that_its_last_lease_s_end_has_fail
     from django_pgqueue.backend import PgQueueBackend
     from django_pgqueue.compat import task_finished
     from django_pgqueue.jobs import claim as jobs_claim
-    from django_pgqueue.maintenance.expire import Exhaust
+    from django_pgqueue.maintenance.expire import ExhaustedJobFinalizer
     from django_pgqueue.models import Job
 
     heard = []
@@ -299,7 +299,7 @@ def test_task_finished_is_also_sent_for_a_job_that_its_last_lease_s_end_has_fail
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
     task_finished.connect(note)
     try:
-        assert Exhaust(using="default").run_once() == 1
+        assert ExhaustedJobFinalizer(using="default").run_once() == 1
     finally:
         task_finished.disconnect(note)
     assert heard == [(PgQueueBackend, str(job.pk), "FAILED", 1)]

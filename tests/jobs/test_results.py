@@ -18,7 +18,7 @@ from django_pgqueue.constants import State, Verdict
 from django_pgqueue.consumer import complete, fail, release
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.jobs.results import result_of_lease, sender_of
-from django_pgqueue.maintenance.expire import exhaust
+from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.operations.transitions import cancel, retry
 from tests.worker.batches import run_worker, succeed
@@ -144,7 +144,7 @@ def test_a_job_whose_lease_expired_for_good_has_failed_with_lease_lost() -> None
     result = succeed.using(max_attempts=1).enqueue()
     claim(worker=WORKER)
     Job.objects.update(lease_until="2000-01-01T00:00Z")
-    assert len(exhaust()) == 1
+    assert len(finalize_exhausted_jobs()) == 1
     result.refresh()
     assert (result.status, len(result.errors)) == (TaskResultStatus.FAILED, 1)
     assert result.errors[0].exception_class.__name__ == "LeaseLost"

@@ -17,7 +17,7 @@ from django.db.transaction import TransactionManagementError, atomic
 
 from django_pgqueue import LeaseLost
 from django_pgqueue.db.errors import is_conflict, is_outage
-from django_pgqueue.db.sessions import Sessions
+from django_pgqueue.db.sessions import ConnectionTracker
 from django_pgqueue.jobs import store
 from django_pgqueue.jobs.context import JobContext
 from django_pgqueue.models import Rejection
@@ -253,7 +253,7 @@ def test_fence_is_rejected_if_job_is_reclaimed_after_raw_commit(contexts: list[J
 
 
 def test_lost_reply_to_the_row_lock_does_not_block_the_retry(contexts: list[JobContext]) -> None:
-    contexts[0].holding.sessions = Sessions()
+    contexts[0].holding.sessions = ConnectionTracker()
     hold = store.hold
 
     def lose_reply(*args: Any) -> None:
@@ -273,7 +273,7 @@ def test_lost_reply_to_the_row_lock_does_not_block_the_retry(contexts: list[JobC
 
 
 def test_lock_timeout_on_entry_is_not_retried(contexts: list[JobContext]) -> None:
-    contexts[0].holding.sessions = Sessions()
+    contexts[0].holding.sessions = ConnectionTracker()
 
     def job() -> None:
         with pytest.raises(OperationalError, match="lock timeout"):

@@ -39,7 +39,7 @@ def test_a_job_that_waits_in_whatever_way_ends_as_cancelled_with_an_event() -> N
     }
     others = [new_job(), new_job(expires_at=timezone.now() + HOUR), new_job(expires_at=PAST, state="done")]
     told: list[list[str]] = []
-    chore = expire.Expire(using="default", has_room=lambda keys: told.append(list(keys)))
+    chore = expire.JobExpirer(using="default", on_limits_freed=lambda keys: told.append(list(keys)))
     assert (chore.run_once(), chore.run_once()) == (3, 0)
     assert {row(job_id).state for job_id in waiting.values()} == {"cancelled"}
     assert all(row(job_id).finished_at for job_id in waiting.values())

@@ -19,10 +19,10 @@ def test_exhaustion_fails_spent_jobs_and_cancels_those_that_were_to_be_cancelled
     Job.objects.filter(pk=spent).update(max_attempts=1)
     claim.claim(worker="A", limit=4)
     transitions.cancel(cancelled)
-    assert maintenance_expire.exhaust() == []
+    assert maintenance_expire.finalize_exhausted_jobs() == []
     expire(spent, cancelled, left)
 
-    ended = {item.job_id: item.state for item in maintenance_expire.exhaust()}
+    ended = {item.job_id: item.state for item in maintenance_expire.finalize_exhausted_jobs()}
     assert ended == {spent: "failed", cancelled: "cancelled"}
     for job_id, state in ended.items():
         job = row(job_id)
@@ -33,7 +33,7 @@ def test_exhaustion_fails_spent_jobs_and_cancels_those_that_were_to_be_cancelled
     assert (by_job[spent].kind, by_job[spent].worker, by_job[spent].generation) == ("lease_expired", "A", 1)
     assert "the last of 1 attempts" in by_job[spent].message
     assert "cancellation had been requested" in by_job[cancelled].message
-    assert maintenance_expire.exhaust() == []
+    assert maintenance_expire.finalize_exhausted_jobs() == []
     assert (row(left).state, row(live).state) == ("running", "running")
 
 
@@ -42,7 +42,7 @@ def test_a_write_after_the_lease_s_end_had_confirmed_a_cancellation_is_refused(a
     """It was not this write that ended the job, so it is not "already accepted"."""
     transitions.cancel(lease.job_id)
     expire(lease.job_id)
-    assert maintenance_expire.exhaust()[0].state == "cancelled"
+    assert maintenance_expire.finalize_exhausted_jobs()[0].state == "cancelled"
     assert WRITES[action](lease) == Verdict.NOT_RUNNING
     rejection = only_rejection(lease.job_id)
     assert (rejection.action, rejection.seen_state) == (action, "cancelled")

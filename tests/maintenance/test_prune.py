@@ -13,7 +13,7 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue import consumer
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs import claim
-from django_pgqueue.maintenance.prune import Prune, PruneRecords, preview, rules_of
+from django_pgqueue.maintenance.prune import JobPruner, RecordPruner, count_prunable_jobs, get_retention_rules
 from django_pgqueue.models import Effect, Event, Failure, Job, Rejection, Worker
 from tests.support.rows import DAY, ended, left, pruner, walk
 from tests.support.tools import at_once, claim_one, new_job, new_jobs, reclaimed, row, session
@@ -118,7 +118,7 @@ def test_one_turn_deletes_at_most_one_page_and_the_next_goes_on_from_there():
     ended("done", 2 * DAY, 25)
     chore = pruner(DAY, DAY, page=10)
     assert [chore.run_once() for _ in range(4)] == [10, 10, 5, 0]
-    assert not chore.is_walking
+    assert not chore.is_scanning
 
 
 def test_the_walk_ends_at_the_first_page_of_young_jobs():
@@ -127,7 +127,7 @@ def test_the_walk_ends_at_the_first_page_of_young_jobs():
     ended("done", 2 * DAY, 10)  # out of the order of their ids: not reached, they wait for a later walk
     chore = pruner(DAY, DAY, page=10)
     assert chore.run_once() == 5
-    assert not chore.is_walking
+    assert not chore.is_scanning
 
 
 # By state and queue
@@ -152,7 +152,7 @@ def test_each_state_and_each_queue_has_its_own_time_and_those_kept_longer_stop_n
     in_queue("default", "done", 1.1 * DAY, 5)
     in_queue("emails", "cancelled", hours, 5)
     in_queue("audit", "failed", 8 * DAY, 5)
-    assert walk(Prune(using="default", rules=rules_of(options), page=10)) == 20
+    assert walk(JobPruner(using="default", rules=get_retention_rules(options), page=10)) == 20
     assert left() == kept
 
 
@@ -169,7 +169,7 @@ def test_jobs_that_are_kept_for_long_are_read_once_an_hour_and_what_is_due_soone
     long = in_queue("audit", "done", 2 * DAY, 30)
     soon = in_queue("emails", "done", timedelta(minutes=50), 1)
     options = Options(keep_done={"emails": timedelta(hours=1), "audit": None})
-    chore = Prune(using="default", rules=rules_of(options), page=10)
+    chore = JobPruner(using="default", rules=get_retention_rules(options), page=10)
     assert walk(chore) == 0
     Job.objects.filter(pk__in=soon).update(finished_at=Now() - timedelta(minutes=61))
     with CaptureQueriesContext(connection) as asked:
@@ -179,8 +179,8 @@ def test_jobs_that_are_kept_for_long_are_read_once_an_hour_and_what_is_due_soone
 
 
 def test_the_next_turn_comes_soon_where_jobs_are_kept_for_moments():
-    assert pruner(timedelta(0)).next_in() < 5
-    assert pruner(DAY).next_in() > 60
+    assert pruner(timedelta(0)).get_next_delay() < 5
+    assert pruner(DAY).get_next_delay() > 60
 
 
 def test_what_would_be_deleted_is_counted_by_state_and_queue_and_nothing_changes():
@@ -189,7 +189,7 @@ def test_what_would_be_deleted_is_counted_by_state_and_queue_and_nothing_changes
     in_queue("default", "done", 2 * DAY, 4)
     in_queue("default", "done", DAY / 2, 4)
     new_jobs(3)
-    found = preview(rules_of(Options()), using="default")
+    found = count_prunable_jobs(get_retention_rules(Options()), using="default")
     assert found == {("done", "emails"): 3, ("failed", "emails"): 2, ("done", "default"): 4}
     assert len(left()) == 16
     assert prune() == found.total()
@@ -270,7 +270,7 @@ def test_a_rejection_is_kept_for_its_own_time_whatever_became_of_its_job():
     assert pruner(timedelta(0), None).run_once() == 1
     assert Rejection.objects.count() == 3
     Rejection.objects.exclude(job_id=kept).update(created_at=Now() - 15 * DAY)
-    assert PruneRecords(records=Rejection, using="default", keep=14 * DAY).run_once() == 2
+    assert RecordPruner(records=Rejection, using="default", keep=14 * DAY).run_once() == 2
     assert Rejection.objects.get().job_id == kept
 
 
@@ -288,7 +288,7 @@ def kept_events() -> list[int]:
 
 def prune_events(keep: timedelta | None = 14 * DAY, page: int = 2000) -> int:
     """Walk all the way."""
-    chore = PruneRecords(records=Event, using="default", keep=keep, page=page)
+    chore = RecordPruner(records=Event, using="default", keep=keep, page=page)
     deleted = 0
     while (count := chore.run_once()) or chore.after:
         deleted += count
@@ -316,7 +316,7 @@ def test_none_keeps_events_for_ever_and_zero_not_at_all():
 def test_one_turn_deletes_at_most_one_page_of_events_and_the_next_goes_on_from_there():
     old = happened(20 * DAY, 25)
     young = happened(DAY, 30)
-    chore = PruneRecords(records=Event, using="default", keep=14 * DAY, page=10)
+    chore = RecordPruner(records=Event, using="default", keep=14 * DAY, page=10)
     assert chore.run_once() == 10
     assert chore.after == old[9]
     assert [chore.run_once() for _ in range(3)] == [10, 5, 0]

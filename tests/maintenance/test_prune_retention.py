@@ -10,16 +10,16 @@ from django.db.models.functions import Now
 
 from django_pgqueue import consumer
 from django_pgqueue.conf import Options
-from django_pgqueue.maintenance.prune import LEAST, Prune, all_rules, records_kept, rules_of
+from django_pgqueue.maintenance.prune import MIN_RETENTION, JobPruner, get_all_retention_rules, get_record_retention, get_retention_rules
 from django_pgqueue.models import Job
 from tests.support.rows import DAY, ended, left, walk
 from tests.support.tools import claim_one, new_job
 
 
 def test_events_and_refused_writes_are_kept_as_long_as_any_failed_job() -> None:
-    assert records_kept(rules_of(Options())) == 14 * DAY
-    assert records_kept(rules_of(Options(keep_failed={"emails": DAY, "*": 3 * DAY}))) == 3 * DAY
-    assert records_kept(rules_of(Options(keep_failed={"audit": None}))) is None
+    assert get_record_retention(get_retention_rules(Options())) == 14 * DAY
+    assert get_record_retention(get_retention_rules(Options(keep_failed={"emails": DAY, "*": 3 * DAY}))) == 3 * DAY
+    assert get_record_retention(get_retention_rules(Options(keep_failed={"audit": None}))) is None
 
 
 @pytest.mark.django_db(transaction=True)
@@ -32,8 +32,8 @@ def test_each_job_is_kept_as_its_own_backend_says_whichever_worker_prunes(settin
     ids = ended("done", 2 * DAY, 4)
     for job_id, alias in zip(ids, ["default", "reports", "gone", ""], strict=True):
         Job.objects.filter(pk=job_id).update(backend=alias)
-    rules = all_rules(Options(), "default", lease=timedelta(0))
-    assert walk(Prune(using="default", rules=rules)) == 3
+    rules = get_all_retention_rules(Options(), "default", lease=timedelta(0))
+    assert walk(JobPruner(using="default", rules=rules)) == 3
     assert left() == {ids[1]}
 
 
@@ -41,14 +41,14 @@ def test_each_job_is_kept_as_its_own_backend_says_whichever_worker_prunes(settin
 def test_a_job_kept_for_no_time_is_there_for_a_lease_so_that_its_end_can_be_asked_for() -> None:
     """A worker to whom the reply to its ending was lost, and `result.wait()`, still read the row."""
     options = Options(keep_done=timedelta(0), keep_failed=timedelta(0), keep_cancelled=timedelta(0))
-    rules = all_rules(options, "default", lease=timedelta(seconds=45))
+    rules = get_all_retention_rules(options, "default", lease=timedelta(seconds=45))
     assert {rule.keep for rule in rules if not rule.backend} == {timedelta(seconds=45)}
-    assert min(rule.keep for rule in all_rules(options, "default", lease=timedelta(0))) >= LEAST
+    assert min(rule.keep for rule in get_all_retention_rules(options, "default", lease=timedelta(0))) >= MIN_RETENTION
 
     job_id = new_job()
     lease = claim_one()
     assert consumer.complete(lease) == "accepted"
-    chore = Prune(using="default", rules=rules)
+    chore = JobPruner(using="default", rules=rules)
     assert walk(chore) == 0
     assert consumer.complete(lease) == "already_accepted"
     Job.objects.filter(pk=job_id).update(finished_at=Now() - timedelta(seconds=46))

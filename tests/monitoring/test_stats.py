@@ -13,7 +13,7 @@ from django.db.models import Sum
 from django.db.models.functions import Now
 
 from django_pgqueue.constants import State, Verdict
-from django_pgqueue.db.connections import patience
+from django_pgqueue.db.connections import atomic_with_lock_timeout
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import Ending, Settled
 from django_pgqueue.models import JobStats, StatsFlush
@@ -117,12 +117,12 @@ def test_numbers_whose_reply_was_lost_are_not_added_twice(monkeypatch: pytest.Mo
 
     @contextmanager
     def answerless(alias: str) -> Iterator[None]:
-        with patience(alias):
+        with atomic_with_lock_timeout(alias):
             yield
         raise OperationalError("server closed the connection unexpectedly")
 
     with monkeypatch.context() as patch, pytest.raises(OperationalError):
-        patch.setattr(stats, "patience", answerless)
+        patch.setattr(stats, "atomic_with_lock_timeout", answerless)
         flush.run_once()
     assert totals()["claimed"] == 1
     counting.record_claims([claimed_from("q")])  # meanwhile

@@ -218,7 +218,7 @@ def test_between_a_retry_and_the_next_claim_the_old_owner_is_refused():
     job_id = new_job(max_attempts=1)
     lease = claim_one()
     expire(job_id)
-    maintenance_expire.exhaust()
+    maintenance_expire.finalize_exhausted_jobs()
     transitions.retry(job_id)
     assert consumer.complete(lease) == Verdict.NOT_RUNNING
     assert consumer.fail(lease, ValueError()) == Verdict.NOT_RUNNING
@@ -259,7 +259,7 @@ def test_a_job_to_be_cancelled_whose_worker_died_is_not_started_again():
     transitions.cancel(job_id)
     expire(job_id)
     assert jobs_claim.reclaim(worker="B") == []
-    assert [spent.state for spent in maintenance_expire.exhaust()] == ["cancelled"]
+    assert [spent.state for spent in maintenance_expire.finalize_exhausted_jobs()] == ["cancelled"]
 
 
 def test_run_now_ends_a_wait_for_a_retry_too_and_keeps_the_used_attempts():
@@ -287,7 +287,7 @@ def end_as(state, job_id):
     if state == "exhausted":
         claim_one()
         expire(job_id)
-        maintenance_expire.exhaust()
+        maintenance_expire.finalize_exhausted_jobs()
     elif state == "cancelled":
         transitions.cancel(job_id)
     elif state == "failed":

@@ -399,7 +399,7 @@ def test_an_operation_that_frees_a_place_says_whose_it_was(monkeypatch):
     """Workers ask that key then, and need not wait for their sweep."""
     sent: list[str] = []
     monkeypatch.setattr(notify, "_send", lambda channel, connection: sent.append(channel))
-    monkeypatch.setattr(notify, "QUIET_SECONDS", 0.0)
+    monkeypatch.setattr(notify, "THROTTLE_SECONDS", 0.0)
     (job, _) = block(2, "it's", concurrency=1)
     ask("it's")
     transitions.cancel(job)
@@ -416,6 +416,6 @@ def test_the_last_attempt_of_a_lost_worker_frees_its_place():
     claim_one()
     expire(job)
     freed: list[str] = []
-    assert maintenance_expire.Exhaust(using="default", freed=freed.extend).run_once() == 1
+    assert maintenance_expire.ExhaustedJobFinalizer(using="default", on_limits_freed=freed.extend).run_once() == 1
     assert freed == ["key"]
     assert len(ask("key").jobs) == 1

@@ -16,7 +16,7 @@ from django_pgqueue.jobs import finish, outcomes
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.maintenance import promote
 from django_pgqueue.maintenance import prune as maintenance_prune
-from django_pgqueue.maintenance.prune import Rule
+from django_pgqueue.maintenance.prune import RetentionRule
 from django_pgqueue.models import Failure, Job, Prerequisite
 from django_pgqueue.policies import workflows
 from django_pgqueue.policies.workflows import follow, release
@@ -185,7 +185,7 @@ def test_whatever_ends_a_step_decides_on_those_that_wait(how: str) -> None:
             claim_one()
             Job.objects.filter(pk=job_id).update(max_attempts=1)
             expire(job_id)
-            assert maintenance_expire.Exhaust(using="default").run_once() == 1
+            assert maintenance_expire.ExhaustedJobFinalizer(using="default").run_once() == 1
         case "consumer":
             assert consumer.fail(claim_one(), ValueError("no")) == Verdict.ACCEPTED
         case "revoke lease":
@@ -380,8 +380,8 @@ def prune(keep_failed: timedelta = timedelta(days=1)) -> None:
         finished_at="2020-01-01T00:00Z", enqueued_at="2020-01-01T00:00Z"
     )
     keep = {"done": timedelta(days=1), "failed": keep_failed, "cancelled": timedelta(days=1)}
-    rules = [Rule("", "*", state, age) for state, age in keep.items()]
-    maintenance_prune.Prune(using="default", rules=rules).run_once()
+    rules = [RetentionRule("", "*", state, age) for state, age in keep.items()]
+    maintenance_prune.JobPruner(using="default", rules=rules).run_once()
 
 
 def test_results_that_are_gone_are_an_error_and_not_a_none() -> None:

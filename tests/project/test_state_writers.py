@@ -103,7 +103,7 @@ def test_every_statement_that_writes_the_state_is_known_and_sent_by_the_core() -
         "MANY_COPY",
         "RECLAIM",
         "END",
-        "EXHAUST",
+        "FINALIZE_EXHAUSTED",
         "PROMOTE",
         "CANCEL",
         "RETRY",

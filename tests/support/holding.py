@@ -36,13 +36,13 @@ def spend(lease: Lease) -> None:
     """Let the lease of a last attempt run out, and the job end of it."""
     Job.objects.filter(pk=lease.job_id).update(max_attempts=lease.attempt)
     expire(lease.job_id)
-    maintenance_expire.exhaust()
+    maintenance_expire.finalize_exhausted_jobs()
 
 
 def confirm_cancel(lease: Lease) -> None:
     transitions.cancel(lease.job_id)
     expire(lease.job_id)
-    maintenance_expire.exhaust()
+    maintenance_expire.finalize_exhausted_jobs()
 
 
 # How a job moves on under its worker, and the verdict on whatever that worker then writes.

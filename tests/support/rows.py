@@ -7,23 +7,23 @@ from datetime import timedelta
 from django.db.models.functions import Now
 
 from django_pgqueue.conf import Options
-from django_pgqueue.maintenance.prune import Prune, rules_of
+from django_pgqueue.maintenance.prune import JobPruner, get_retention_rules
 from django_pgqueue.models import Job
 from tests.support.tools import new_jobs
 
 DAY = timedelta(days=1)
 
 
-def pruner(done: timedelta | None = DAY, failed: timedelta | None = DAY, page: int = 2000) -> Prune:
+def pruner(done: timedelta | None = DAY, failed: timedelta | None = DAY, page: int = 2000) -> JobPruner:
     """Return the chore that keeps done jobs, and failed and cancelled ones, for so long."""
     options = Options(keep_done=done, keep_failed=failed, keep_cancelled=failed)
-    return Prune(using="default", rules=rules_of(options), page=page)
+    return JobPruner(using="default", rules=get_retention_rules(options), page=page)
 
 
-def walk(chore: Prune) -> int:
+def walk(chore: JobPruner) -> int:
     """Prune all the way; return how many jobs were deleted."""
     deleted = 0
-    while (count := chore.run_once()) or chore.is_walking:
+    while (count := chore.run_once()) or chore.is_scanning:
         deleted += count
     return deleted
 

@@ -55,7 +55,7 @@ def spend(lease):
     """Let the lease of a last attempt run out and the job end of it."""
     Job.objects.filter(pk=lease.job_id).update(max_attempts=lease.attempt)
     expire(lease.job_id)
-    (spent,) = maintenance_expire.exhaust()
+    (spent,) = maintenance_expire.finalize_exhausted_jobs()
     return spent
 
 

@@ -9,7 +9,7 @@ import pytest
 from django.db import DatabaseError, IntegrityError, connection, connections, transaction
 from django.test import TestCase
 
-from django_pgqueue.db.connections import apart
+from django_pgqueue.db.connections import outside_transaction
 from django_pgqueue.models import Failure
 from django_pgqueue.testing import run_jobs
 from django_pgqueue.testing.transactions import emulate_autocommit
@@ -129,7 +129,7 @@ class InATestCase(TestCase):
         for name, ending in {"kept": None, "undone": ZeroDivisionError()}.items():
             with emulate_autocommit(), suppress(ZeroDivisionError), transaction.atomic():
                 place(name)
-                with apart("default"), apart("default"):
+                with outside_transaction("default"), outside_transaction("default"):
                     assert name in orders()
                     place(f"apart, {name}")
                 if ending is not None:

@@ -10,7 +10,7 @@ from django_pgqueue.worker.claimer import MAX_GATHER_SECONDS, Capacity
 
 def make_capacity(free: int, *, max_tasks: int | None = None, jobs: int = 0) -> tuple[Capacity, Any]:
     """Return it for a pool of four with so many free slots, whose last jobs took 10 ms each."""
-    pool = SimpleNamespace(free=free, take_measure=lambda: (jobs, jobs * 0.01), longest_wait=lambda: 0.0)
+    pool = SimpleNamespace(free_slots=free, take_duration_stats=lambda: (jobs, jobs * 0.01), longest_wait=lambda: 0.0)
     return Capacity(pool, slots=4, prefetch=500, max_tasks=max_tasks), pool  # type: ignore[arg-type]
 
 
@@ -32,12 +32,12 @@ def test_jobs_that_are_done_wait_for_others_only_while_there_is_work_and_nobody_
     assert capacity.get_claim_size(held=0).limit == 24
     waits: list[float] = []
     stopping: Any = SimpleNamespace(wait=waits.append)
-    pool.free = -20  # work for 50 ms
+    pool.free_slots = -20  # work for 50 ms
     capacity.wait_for_more_outcomes(stopping)
     assert waits == []
     capacity.may_gather = True
     capacity.wait_for_more_outcomes(stopping)
     assert waits == [MAX_GATHER_SECONDS]
-    pool.free = -10  # half of the prefetch: time to claim
+    pool.free_slots = -10  # half of the prefetch: time to claim
     capacity.wait_for_more_outcomes(stopping)
     assert waits == [MAX_GATHER_SECONDS]

@@ -12,7 +12,7 @@ from django.db import connection, connections, transaction
 
 from django_pgqueue import Backoff, JobContext, task
 from django_pgqueue.compat import TaskResultStatus
-from django_pgqueue.db.sessions import Sessions
+from django_pgqueue.db.sessions import ConnectionTracker
 from django_pgqueue.worker.cleanup import ConnectionCleaner
 from testproject.shop.models import Order
 from tests.worker.batches import run_worker
@@ -28,7 +28,7 @@ def test_the_first_connection_that_a_job_opens_is_cleaned_also_of_an_alias_that_
     left = []
 
     def body() -> None:
-        cleaning = ConnectionCleaner(name="a job", sessions=Sessions())
+        cleaning = ConnectionCleaner(name="a job", sessions=ConnectionTracker())
         connections.databases[alias] = connections.databases["default"]
         connections[alias].set_autocommit(False)
         connections[alias].cursor().execute("SELECT 1")

@@ -17,7 +17,7 @@ from psycopg import sql
 from psycopg.rows import dict_row
 from psycopg.types.numeric import FloatLoader
 
-from django_pgqueue.db.sessions import OPENED_BY, Sessions, guarding
+from django_pgqueue.db.sessions import CURRENT_TRACKER, ConnectionTracker, configure_worker_connections
 from django_pgqueue.worker.cleanup import IDLE_CONNECTIONS, ConnectionCleaner
 from testproject.shop.models import Order
 
@@ -32,8 +32,8 @@ def run(*jobs: Job) -> list[Any]:
     errors: list[BaseException] = []
 
     def body() -> None:
-        sessions = Sessions()
-        OPENED_BY.set(sessions)
+        sessions = ConnectionTracker()
+        CURRENT_TRACKER.set(sessions)
         cleaning = ConnectionCleaner(name="pgqueue w job 0", sessions=sessions)
         try:
             for job in jobs:
@@ -45,7 +45,7 @@ def run(*jobs: Job) -> list[Any]:
             cleaning.close()
 
     with (
-        guarding(lease=timedelta(seconds=30), name="pgqueue w job"),
+        configure_worker_connections(lease=timedelta(seconds=30), name="pgqueue w job"),
         IDLE_CONNECTIONS.reusing(name="pgqueue w job"),
     ):
         thread = threading.Thread(target=body)

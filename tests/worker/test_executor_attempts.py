@@ -13,7 +13,7 @@ from django_pgqueue.compat import TaskResultStatus
 from django_pgqueue.constants import FINISHED_STATES, FailureKind, State, Verdict
 from django_pgqueue.consumer import complete, fail, release
 from django_pgqueue.jobs.claim import claim, reclaim
-from django_pgqueue.maintenance.expire import exhaust
+from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.operations.transitions import cancel, retry
 from testproject.shop.models import Order
@@ -55,7 +55,7 @@ def test_an_attempt_counts_when_it_is_claimed_so_a_killed_worker_uses_it_up(
     claims = len(claim(worker="w-0"))
     for number in range(1, 6):
         Job.objects.running().update(lease_until="2000-01-01T00:00Z")
-        exhaust()
+        finalize_exhausted_jobs()
         claims += len(reclaim(worker=f"w-{number}"))
     job = Job.objects.get()
     assert (claims, job.attempts, job.state) == (max_attempts, max_attempts, State.FAILED)
@@ -249,7 +249,7 @@ def test_no_sequence_of_transitions_strands_a_job(seed: int) -> None:
         lambda: held and release(chance.choice(held), delay=timedelta(hours=1)),
         lambda: Job.objects.running().update(lease_until="2000-01-01T00:00Z"),
         lambda: Job.objects.filter(state=State.SCHEDULED).update(run_after="2000-01-01T00:00Z"),
-        exhaust,
+        finalize_exhausted_jobs,
         lambda: cancel(chance.choice(ids)),
         lambda: retry(chance.choice(ids)),
     ]

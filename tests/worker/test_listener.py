@@ -126,7 +126,7 @@ def test_each_hint_ends_the_wait_and_is_told_to_whom_it_concerns(begin) -> None:
         ),  # upkeep's alone: the loop needs not look more often
         (CHANNELS[State.SCHEDULED], "", ["scheduled"], False),
         (db_notify.CANCELLED, "", ["cancelled"], True),
-        (db_notify.RETOLD, "", ["queues"], True),
+        (db_notify.QUEUE_CHANGED, "", ["queues"], True),
     ):
         notify(channel, payload)
         assert loop.hints.wait(LONG), channel
@@ -215,7 +215,7 @@ def test_behind_a_pooler_it_polls_only_and_says_so_once(begin, caplog: pytest.Lo
 def test_where_the_server_refuses_to_listen_the_loop_goes_on(
     begin, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(listener, "RETOLD", "1 is no name")
+    monkeypatch.setattr(listener, "QUEUE_CHANGED", "1 is no name")
     loop = begin()
     assert loop.cycle() == []
     assert not loop.hints.wait(0.01)

@@ -18,7 +18,7 @@ from django_pgqueue.models import Failure, Rejection
 from django_pgqueue.operations import transitions
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.listener import CANCEL_RETRY_SECONDS, CancellationHandler
-from django_pgqueue.worker.pools.base import Reach
+from django_pgqueue.worker.pools.base import CancelStatus
 from tests.support.holding import holding_of
 from tests.support.tools import claim_one, new_job, reclaimed, row
 
@@ -30,14 +30,14 @@ class Here:
 
     def __init__(self) -> None:
         self.registry = LeaseRegistry(threading.Event())
-        self.answers: list[Reach] = []  # TOLD, once there are no more
+        self.answers: list[CancelStatus] = []  # TOLD, once there are no more
         self.calls: list[tuple[int, bool]] = []
         pool: Any = self
         self.cancelling = CancellationHandler(using="default", registry=self.registry, pool=pool)
 
-    def cancel(self, holding: Holding, *, forced: bool) -> Reach:
+    def cancel(self, holding: Holding, *, forced: bool) -> CancelStatus:
         self.calls.append((holding.lease.job_id, forced))
-        return self.answers.pop(0) if self.answers else Reach.TOLD
+        return self.answers.pop(0) if self.answers else CancelStatus.REQUESTED
 
     def hold(self) -> Holding:
         new_job()
@@ -99,7 +99,7 @@ def test_force_comes_through_after_a_plain_request(here: Here) -> None:
 
 
 def test_a_job_that_cannot_be_reached_now_is_tried_again_soon_without_a_statement(here: Here) -> None:
-    here.answers = [Reach.NOT_NOW, Reach.NOT_NOW]
+    here.answers = [CancelStatus.DEFERRED, CancelStatus.DEFERRED]
     request(here.hold())
     here.cancelling.request_check()
     assert here.cancelling.retry_delay is None
@@ -137,7 +137,7 @@ def test_one_that_ends_while_it_is_interrupted_has_the_end_that_came_first(here:
     holding = here.hold()
     request(holding, by_force=True)
     here.cancel = lambda holding, **given: (  # type: ignore[method-assign]
-        here.registry.submit_outcome(holding, Ending.done(holding.lease)) and Reach.INTERRUPTED
+        here.registry.submit_outcome(holding, Ending.done(holding.lease)) and CancelStatus.INTERRUPTED
     )
     here.cancelling.request_check()
     here.look()
@@ -159,7 +159,7 @@ def test_an_interrupted_job_is_on_record_as_cancelled(here: Here, caplog: Any) -
     caplog.set_level(logging.INFO, logger="django_pgqueue")
     holding = here.hold()
     request(holding, by_force=True)
-    here.answers = [Reach.INTERRUPTED]
+    here.answers = [CancelStatus.INTERRUPTED]
     here.cancelling.request_check()
     here.look()
     here.write()
@@ -176,7 +176,7 @@ def test_an_interrupted_job_is_on_record_as_cancelled(here: Here, caplog: Any) -
 def test_a_job_that_was_taken_back_is_cancelled_without_a_failure_and_without_an_attempt(here: Here) -> None:
     holding = here.hold()
     request(holding)
-    here.answers = [Reach.TAKEN_BACK]
+    here.answers = [CancelStatus.DEQUEUED]
     here.cancelling.request_check()
     here.look()
     here.write()

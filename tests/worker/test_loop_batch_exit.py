@@ -27,6 +27,6 @@ def test_owners_of_spent_jobs_have_longer_after_an_outage(was_away: bool) -> Non
     if was_away:
         check.record_outage()
     assert not check.may_exit()
-    left = check._finalizer.next_in()
+    left = check._finalizer.get_next_delay()
     assert left is not None and (left > AFTER_LOCK_SECONDS) == was_away
     assert Job.objects.get().state == "running"

@@ -35,7 +35,7 @@ def test_a_worker_over_its_memory_waits_for_its_jobs_and_takes_no_more(
     begun.clear()
     may_end.clear()
     weight = [50]
-    monkeypatch.setattr(main, "memory", lambda: weight[0])
+    monkeypatch.setattr(main, "get_memory_mb", lambda: weight[0])
     monkeypatch.setattr(main, "MEMORY_CHECK_SECONDS", 0.0)
     worker = Worker(
         WorkerSettings(
@@ -62,7 +62,7 @@ def test_a_worker_over_its_memory_waits_for_its_jobs_and_takes_no_more(
 
 
 def test_an_idle_worker_stays_whatever_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(main, "memory", lambda: 500)
+    monkeypatch.setattr(main, "get_memory_mb", lambda: 500)
     monkeypatch.setattr(main, "MEMORY_CHECK_SECONDS", 0.0)
     own = MemoryMonitor(100)
     assert not own.should_recycle(jobs=0)

@@ -9,7 +9,7 @@ import pytest
 from django.db import OperationalError
 from django.db.models.functions import Now
 
-from django_pgqueue.maintenance.promote import Promote
+from django_pgqueue.maintenance.promote import JobPromoter
 from django_pgqueue.models import Event
 from django_pgqueue.worker import maintenance
 from django_pgqueue.worker.maintenance import MaintenanceRunner, StepTimer
@@ -44,16 +44,16 @@ def test_a_due_job_that_somebody_has_locked_does_not_keep_upkeep_busy(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     turns: list[int] = []
-    run_once = Promote.run_once
+    run_once = JobPromoter.run_once
 
-    def counted(chore: Promote) -> int:
+    def counted(chore: JobPromoter) -> int:
         turns.append(run_once(chore))
         return turns[-1]
 
-    monkeypatch.setattr(Promote, "run_once", counted)
+    monkeypatch.setattr(JobPromoter, "run_once", counted)
     job = stage.enqueue("noop", state="scheduled")
-    chore = Promote(using="default")
-    turn = StepTimer(step=chore, every_seconds=60, get_next_delay=chore.next_in)
+    chore = JobPromoter(using="default")
+    turn = StepTimer(step=chore, every_seconds=60, get_next_delay=chore.get_next_delay)
     upkeep = MaintenanceRunner(using="default", name="pgqueue test maintenance", timers=[turn])
     with stage.connect() as somebody, somebody.transaction():
         somebody.execute("SELECT FROM django_pgqueue_job FOR UPDATE")

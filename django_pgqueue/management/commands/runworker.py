@@ -12,7 +12,7 @@ from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
 from ...conf import is_debug
-from ...db.sessions import small_pools
+from ...db.sessions import find_undersized_pools
 from ...log import LogLevels, log_extra, logger, enable_console_logging
 from ...monitoring import tracing
 from ...tasks.registry import discover_tasks
@@ -102,7 +102,7 @@ class Command(QueueCommand):
                 "To run them, start the worker without monkey.patch_all().",
                 extra=log_extra("gevent_detected"),
             )
-        for alias, size in small_pools(settings.concurrency if settings.pool == PoolKind.THREADS else 1):
+        for alias, size in find_undersized_pools(settings.concurrency if settings.pool == PoolKind.THREADS else 1):
             logger.warning(
                 "The pool of DATABASES[%r] allows %s connections, but the concurrency is %s. "
                 "Jobs may have to wait for a connection.",

@@ -14,7 +14,7 @@ from django.db.models import Count
 
 from ...backend import PgQueueBackend
 from ...conf import backend_aliases
-from ...db.connections import commit_by_itself
+from ...db.connections import enable_autocommit
 from ...db.errors import first_line
 from ...jobs.bulk import enqueue_various
 from ...jobs.enqueue import Request
@@ -170,12 +170,12 @@ def count_finished(rows: models.QuerySet[Any]) -> int:
 
 
 def _move_batch(batch: models.QuerySet[Any], result: ImportResult) -> None:
-    commit_by_itself(batch.db)
+    enable_autocommit(batch.db)
     with transaction.atomic(using=batch.db):
         prepared = _prepare_jobs(batch.select_for_update(skip_locked=True).values(*_COLUMNS), result)
         for backend in {job.backend.alias: job.backend for job in prepared.values()}.values():
             requests = [job.request for job in prepared.values() if job.backend is backend]
-            commit_by_itself(backend.database)
+            enable_autocommit(backend.database)
             # With two databases, the jobs commit before the source rows are deleted. A crash in between
             # can duplicate jobs but cannot lose them.
             with transaction.atomic(using=backend.database):

@@ -13,7 +13,7 @@ from django.utils.text import capfirst
 
 from ... import operations
 from ...constants import UNFINISHED_STATES, WAITING_STATES, State
-from ...db.connections import commit_by_itself
+from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...monitoring.explain import JobHistory, get_job_history
 from ...monitoring.history import Attempt, HistoryEntry, fetch_annotated_job, format_timestamp
@@ -207,7 +207,7 @@ class Command(QueueCommand):
             self._print_table(jobs[: min(limit or DEFAULT_LIST_LIMIT, DEFAULT_LIST_LIMIT)], payload=False)
             return
         missing = len(set(options["ids"])) - jobs.count() if options["ids"] else 0
-        commit_by_itself(using)
+        enable_autocommit(using)
         result = action.operation(
             jobs if limit is None else jobs[:limit], by=options["by"] or get_system_user(), **kwargs
         )

@@ -10,7 +10,7 @@ from django.utils import translation
 
 from ... import operations
 from ...constants import BURST, LIMIT_CONCURRENCY, MAX_TASKS, Bound
-from ...db.connections import commit_by_itself
+from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...models import LimitState
 from ...monitoring.status import MAX_COUNTED_PER_LIMIT, LimitStatus
@@ -93,7 +93,7 @@ class Command(QueueCommand):
             if options["action"] == "list":
                 self._list_limits(using, options)
                 return
-            commit_by_itself(using)
+            enable_autocommit(using)
             by = options["by"] or get_system_user()
             is_known = LimitState.objects.using(using).filter(pk=options["key"]).exists()
             if options["action"] == "set":

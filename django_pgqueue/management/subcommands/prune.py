@@ -8,8 +8,8 @@ from typing import Any
 from django.core.management.base import CommandParser
 from django.db.models.functions import Now
 
-from ...db.connections import commit_by_itself
-from ...maintenance.prune import Prune, PruneRecords, Rule, all_rules, preview, records_kept
+from ...db.connections import enable_autocommit
+from ...maintenance.prune import JobPruner, RecordPruner, RetentionRule, get_all_retention_rules, count_prunable_jobs, get_record_retention
 from ...models import Event, Rejection
 from ..base import (
     QueueCommand,
@@ -43,25 +43,25 @@ class Command(QueueCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         """Delete the rows in batches, or only count them if `--dry-run` is given."""
         alias, backend_options, using = resolve_backend(options["backend"])
-        rules = all_rules(backend_options, alias, lease=backend_options.lease)
+        rules = get_all_retention_rules(backend_options, alias, lease=backend_options.lease)
         with report_database_errors():
-            commit_by_itself(using)
+            enable_autocommit(using)
             if options["dry_run"]:
                 self._print_preview(rules, using)
                 return
-            jobs = _prune_all(Prune(using=using, rules=rules, wait=True))
+            jobs = _prune_all(JobPruner(using=using, rules=rules, wait=True))
             events, rejections = (
-                _prune_all(PruneRecords(records=model, using=using, keep=records_kept(rules), wait=True))
+                _prune_all(RecordPruner(records=model, using=using, keep=get_record_retention(rules), wait=True))
                 for model in RECORD_MODELS
             )
         if options["verbosity"]:
             self.stdout.write(f"Deleted {_format_totals(jobs, events, rejections)}.")
 
-    def _print_preview(self, rules: list[Rule], using: str) -> None:
-        counts = preview(rules, using=using)
+    def _print_preview(self, rules: list[RetentionRule], using: str) -> None:
+        counts = count_prunable_jobs(rules, using=using)
         for (state, queue), count in sorted(counts.items()):
             self.stdout.write(f"{count:>10} {state} in queue {queue}")
-        events, rejections = (_count_prunable(model, records_kept(rules), using) for model in RECORD_MODELS)
+        events, rejections = (_count_prunable(model, get_record_retention(rules), using) for model in RECORD_MODELS)
         self.stdout.write(f"Would delete {_format_totals(counts.total(), events, rejections)}.")
 
 
@@ -77,9 +77,9 @@ def _count_prunable(model: RecordModel, retention: timedelta | None, using: str)
     )
 
 
-def _prune_all(pruner: Prune | PruneRecords) -> int:
+def _prune_all(pruner: JobPruner | RecordPruner) -> int:
     """Run batches until a scan ends with an empty batch. Return the number of deleted rows."""
     deleted = 0
-    while (count := pruner.run_once()) or pruner.is_walking:
+    while (count := pruner.run_once()) or pruner.is_scanning:
         deleted += count
     return deleted

@@ -9,7 +9,7 @@ from django.core.management.base import CommandParser
 
 from ... import operations
 from ...constants import ALL_QUEUES, LIMIT_CONCURRENCY
-from ...db.connections import commit_by_itself
+from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...monitoring.status import MAX_COUNTED_BLOCKED_JOBS, QueueStatus, format_capped_count
 from ..base import (
@@ -81,7 +81,7 @@ class Command(QueueCommand):
                 statuses = operations.queue_status(names or None, using=using)
                 self._print_json(statuses) if options["json"] else self._print_table(statuses)
                 return
-            commit_by_itself(using)
+            enable_autocommit(using)
             try:
                 statuses = [self._apply_action(action, name, using, options) for name in dict.fromkeys(names)]
             except (TypeError, ValueError) as error:

@@ -8,7 +8,7 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from ... import operations
-from ...db.connections import commit_by_itself
+from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...models import Schedule
 from ...operations import ScheduleStatus
@@ -84,7 +84,7 @@ class Command(QueueCommand):
                 statuses = _get_statuses(options["names"], using)
                 self._print_json(statuses) if options["json"] else self._print_text(statuses)
                 return
-            commit_by_itself(using)
+            enable_autocommit(using)
             try:
                 self._apply_action(options["action"], using, options)
             except ValueError as error:

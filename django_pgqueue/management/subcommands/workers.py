@@ -9,7 +9,7 @@ from django.core.management.base import CommandError, CommandParser
 from django.utils import translation
 
 from ... import operations
-from ...db.connections import commit_by_itself
+from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...monitoring.status import WorkerStatus
 from ...operations.workers import answer_of
@@ -63,7 +63,7 @@ class Command(QueueCommand):
             self._print_table(workers)
 
     def _drain(self, using: str, options: dict[str, Any]) -> None:
-        commit_by_itself(using)
+        enable_autocommit(using)
         errors = []
         for worker_id in dict.fromkeys(options["workers"]):
             try:

@@ -12,17 +12,17 @@ from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from typing import Protocol
 
-from ...db.sessions import Sessions
+from ...db.sessions import ConnectionTracker
 from ...jobs.lease import Holding
 from ...jobs.outcomes import Ending
 from ..cleanup import ConnectionCleaner
 from ..executor import JobExecutor
 
 # After how long a thread is taken for lost that has not come back from a job which was given up.
-LOST_AFTER_SECONDS = 5.0
+STUCK_AFTER_SECONDS = 5.0
 
 # Runs the body of a thread under a name; what it raises is the worker's end, said aloud.
-Guard = Callable[[str, Callable[[], None]], None]
+ThreadGuard = Callable[[str, Callable[[], None]], None]
 
 
 class Pool(Protocol):
@@ -39,28 +39,28 @@ class Pool(Protocol):
         """Whether the process that ends now would be held up by a job."""
 
     @property
-    def free(self) -> int:
+    def free_slots(self) -> int:
         """How many more jobs there is a slot for; negative while jobs wait for one."""
 
-    def submit(self, holdings: Sequence[Holding]) -> None:
+    def submit(self, jobs: Sequence[Holding]) -> None:
         """Run these jobs as slots become free."""
 
     def take_unstarted(self) -> list[Holding]:
         """Return the jobs that have not begun, which then will not run."""
 
-    def take_measure(self) -> tuple[int, float]:
+    def take_duration_stats(self) -> tuple[int, float]:
         """Return how many jobs have ended since the last call, and for how many seconds they ran in all."""
 
     def longest_wait(self) -> float:
         """Return for how many seconds the first waiting job has waited for a slot."""
 
-    def tend_lost(self) -> list[str]:
+    def clean_up_stuck_jobs(self) -> list[str]:
         """Free what jobs still hold that were given up long ago, and return their tasks: each has a thread for good."""
 
-    def abandon(self, holding: Holding) -> None:
+    def abandon(self, job: Holding) -> None:
         """Give up on a job that has run for too long; its ending is decided already."""
 
-    def cancel(self, holding: Holding, *, forced: bool) -> Reach:
+    def cancel(self, job: Holding, *, forced: bool) -> CancelStatus:
         """Stop a job as gently as it can be stopped here, or interrupt it.
 
         Only this job: if it has ended by now, the answer is NOT_NOW, and nothing else is touched. The ending of one
@@ -68,59 +68,59 @@ class Pool(Protocol):
         """
 
 
-class Reach(Enum):
+class CancelStatus(Enum):
     """How far a cancellation has come, in the words of the log."""
 
-    NOT_NOW = "it can be neither told nor interrupted at this moment"
-    TAKEN_BACK = "it had not begun, and does not"
-    TOLD = "it is told at its next check()"
-    IN_ITS_COROUTINE = "CancelledError is raised in its coroutine"
+    DEFERRED = "it can be neither told nor interrupted at this moment"
+    DEQUEUED = "it had not begun, and does not"
+    REQUESTED = "it is told at its next check()"
+    COROUTINE_CANCELLED = "CancelledError is raised in its coroutine"
     INTERRUPTED = "it is interrupted"
 
 
-class Bench:
+class ThreadContext:
     """Where one thread runs its jobs, one after the other; `name` is what its sessions say they are."""
 
-    def __init__(self, execution: JobExecutor, *, name: str) -> None:
-        self._execution = execution
-        self.sessions = Sessions()  # of this thread: they outlive a job
-        self._cleaning = ConnectionCleaner(name=name, sessions=self.sessions)
+    def __init__(self, executor: JobExecutor, *, name: str) -> None:
+        self._executor = executor
+        self.sessions = ConnectionTracker()  # of this thread: they outlive a job
+        self._cleaner = ConnectionCleaner(name=name, sessions=self.sessions)
         self._pid = os.getpid()
-        self.flaw: Exception | None = None  # what went wrong outside a job: nothing more should run here
+        self.cleanup_error: Exception | None = None  # what went wrong outside a job: nothing more should run here
 
-    def run(self, holding: Holding) -> tuple[Ending | None, float]:
+    def run(self, job: Holding) -> tuple[Ending | None, float]:
         """Run the job of a lease; return its ending and its seconds. Raises JobTimeout if it is given up just then."""
-        holding.sessions = self.sessions
-        ending = self._execution.run(holding)
+        job.sessions = self.sessions
+        outcome = self._executor.run(job)
         if os.getpid() != self._pid:
             os._exit(0)  # a fork that came back from the task: nothing here is its own
-        seconds = 0.0 if ending is None else ending.seconds
+        seconds = 0.0 if outcome is None else outcome.seconds
         try:
-            self._cleaning.clean_up_after_job()
+            self._cleaner.clean_up_after_job()
         except Exception as error:
-            self.flaw = error  # after the job: its ending counts
-        return ending, seconds
+            self.cleanup_error = error  # after the job: its ending counts
+        return outcome, seconds
 
-    def clean(self) -> None:
+    def clean_connections(self) -> None:
         """Clean up after code that was no job."""
-        self._cleaning.clean_up_after_job()
+        self._cleaner.clean_up_after_job()
 
     def close(self) -> None:
         """Clean up for good, at the thread's end."""
-        self._cleaning.close()
+        self._cleaner.close()
 
 
-def unguarded(role: str, body: Callable[[], None]) -> None:
+def run_unguarded(role: str, body: Callable[[], None]) -> None:
     """Run it as it is, for a pool without a worker."""
     body()
 
 
-def tend(given_up: Mapping[Holding, float]) -> list[str]:
+def close_stuck_job_connections(abandoned_at: Mapping[Holding, float]) -> list[str]:
     """Do as `tend_lost` for these jobs, each with the monotonic second when it was given up."""
-    lost = [
-        holding for holding, since in list(given_up.items()) if time.monotonic() - since > LOST_AFTER_SECONDS
+    stuck_jobs = [
+        job for job, since in list(abandoned_at.items()) if time.monotonic() - since > STUCK_AFTER_SECONDS
     ]
-    for holding in lost:
-        if holding.sessions is not None:
-            holding.sessions.free()
-    return [holding.lease.task for holding in lost]
+    for job in stuck_jobs:
+        if job.sessions is not None:
+            job.sessions.close_abandoned()
+    return [job.lease.task for job in stuck_jobs]

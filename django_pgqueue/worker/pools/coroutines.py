@@ -25,23 +25,23 @@ from typing import Any
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 
-from ...db.connections import close_all, leave_none
-from ...db.sessions import OPENED_BY, Sessions
+from ...db.connections import close_all_connections, discard_all_connections
+from ...db.sessions import CURRENT_TRACKER, ConnectionTracker
 from ...jobs.lease import Holding
 from ...jobs.outcomes import Ending
 from ...log import log_extra, logger
 from ..cleanup import IDLE_CONNECTIONS, enable_reuse, close_leaked_atomic_blocks, release_connections, clear_traceback_locals
 from ..executor import JobExecutor
-from .base import LOST_AFTER_SECONDS, Reach, tend
+from .base import STUCK_AFTER_SECONDS, CancelStatus, close_stuck_job_connections
 
 NO_LOOP_DELAY = timedelta(seconds=1)
 
-LAST_STEPS_SECONDS = 0.1
-_NUMBERS = count()
-_AT_ONCE: dict[str, Any] = {"eager_start": True} if sys.version_info >= (3, 12) else {}
+CANCEL_GRACE_SECONDS = 0.1
+_LOOP_NUMBERS = count()
+_EAGER_START: dict[str, Any] = {"eager_start": True} if sys.version_info >= (3, 12) else {}
 
 
-class Coroutines:
+class AsyncJobRunner:
     """An event loop, started with the first async job; each job's end goes to `over`, or to `unbegun` without a loop.
 
     Code that blocks in a coroutine holds up the other coroutines of this process, but neither its threads
@@ -51,23 +51,23 @@ class Coroutines:
 
     def __init__(
         self,
-        execution: JobExecutor,
+        executor: JobExecutor,
         *,
-        over: Callable[[Holding, Ending | None], object],
-        unbegun: Callable[[Holding, Ending], object] | None = None,
+        on_finished: Callable[[Holding, Ending | None], object],
+        on_postponed: Callable[[Holding, Ending], object] | None = None,
     ) -> None:
-        self._execution = execution
-        self._over = over
-        self._unbegun = unbegun or over
+        self._executor = executor
+        self._on_finished = on_finished
+        self._on_postponed = on_postponed or on_finished
         self._lock = threading.Lock()  # of what stands below
-        self._loop: EventLoop | None = None  # the one that begins jobs
-        self._loops: list[EventLoop] = []  # it, and those before it that have not ended
-        self.attempts: dict[Holding, _Attempt] = {}  # those that have a slot; read by the job threads
+        self._loop: EventLoopThread | None = None  # the one that begins jobs
+        self._loops: list[EventLoopThread] = []  # it, and those before it that have not ended
+        self.attempts: dict[Holding, _AsyncAttempt] = {}  # those that have a slot; read by the job threads
         self._reserved = 0  # slots for others
-        self._given_up: dict[Holding, float] = {}  # and since when
+        self._abandoned_at: dict[Holding, float] = {}  # and since when
         # Reusing a connection costs a job a thread, so it is skipped for tasks whose jobs have never connected.
         self._uses_database: dict[str, bool] = {}
-        self.ran = 0
+        self.finished_count = 0
         self.seconds = 0.0
 
     def __len__(self) -> int:
@@ -76,84 +76,84 @@ class Coroutines:
         return self._reserved + len(self.attempts)
 
     @property
-    def stuck(self) -> int:
+    def abandoned_count(self) -> int:
         """How many were given up and have not ended."""
-        return len(self._given_up)
+        return len(self._abandoned_at)
 
-    def tend_lost(self) -> list[str]:
+    def clean_up_stuck_jobs(self) -> list[str]:
         """Free what jobs that were given up long ago still hold, and return their tasks: each may have a loop."""
         with self._lock:
-            given_up, loops = dict(self._given_up), list(self._loops)
-        return tend(given_up) + [task for loop in loops for task in loop.lost(LOST_AFTER_SECONDS)]
+            abandoned_at, loops = dict(self._abandoned_at), list(self._loops)
+        return close_stuck_job_connections(abandoned_at) + [task for loop in loops for task in loop.get_stuck_tasks(STUCK_AFTER_SECONDS)]
 
-    def reserve(self) -> None:
+    def reserve_slot(self) -> None:
         """Keep a slot for a job that somebody else may still take."""
         with self._lock:
             self._reserved += 1
 
-    def release(self) -> None:
+    def release_slot(self) -> None:
         """Give up a slot that was reserved."""
         with self._lock:
             self._reserved -= 1
 
-    def add(self, holding: Holding, *, is_reserved: bool = False) -> None:
+    def add(self, job: Holding, *, is_reserved: bool = False) -> None:
         """Give the job, whose task is a coroutine function, a slot: the one that was reserved, or one more."""
         with self._lock:
-            self.attempts[holding] = _Attempt()
+            self.attempts[job] = _AsyncAttempt()
             self._reserved -= is_reserved
 
-    def start(self, holding: Holding) -> None:
+    def start(self, job: Holding) -> None:
         """Run it. Its seconds count from now on: behind a coroutine that blocks it waits in its slot."""
-        self.attempts[holding].since = time.monotonic()
-        self._send([holding])
+        self.attempts[job].submitted_at = time.monotonic()
+        self._submit_to_loop([job])
 
-    def give_up(self, holding: Holding) -> bool:
+    def abandon(self, job: Holding) -> bool:
         """Cancel the coroutine of a job that has run for too long; it may ignore that, so its slot does not wait.
 
         False if it is over by now.
         """
         with self._lock:
-            holding.fate.abandoned = True
-            attempt = self.attempts.get(holding)
+            job.fate.abandoned = True
+            attempt = self.attempts.get(job)
             if attempt is None or attempt.loop is None or attempt.task is None:
                 return False
-            del self.attempts[holding]
-            self._given_up[holding] = time.monotonic()
+            del self.attempts[job]
+            self._abandoned_at[job] = time.monotonic()
             if attempt.loop is self._loop:
                 self._loop = None
-            unbegun = [each for each, other in self.attempts.items() if other.since and not other.has_begun]
-            for each in unbegun:  # also of those that the loop has taken, and never comes to
-                self.attempts[each].is_over = True
-                self.attempts[each] = _Attempt(self.attempts[each].since)
-        attempt.loop.given_up.append(holding.lease.task)
-        attempt.loop.call(attempt.task.cancel)
+            unstarted = [each for each, other in self.attempts.items() if other.submitted_at and not other.has_started]
+            for each in unstarted:  # also of those that the loop has taken, and never comes to
+                self.attempts[each].is_finished = True
+                self.attempts[each] = _AsyncAttempt(self.attempts[each].submitted_at)
+        attempt.loop.abandoned_tasks.append(job.lease.task)
+        attempt.loop.call_soon(attempt.task.cancel)
         attempt.loop.retire()
-        if unbegun:
-            self._send(unbegun)
+        if unstarted:
+            self._submit_to_loop(unstarted)
         # A synchronous part that waits for the server hears of no cancellation.
-        holding.cut_sessions(for_good=True)
+        job.cut_sessions(for_good=True)
         return True
 
-    def cancel(self, holding: Holding, *, forced: bool) -> Reach:
+    def cancel(self, job: Holding, *, forced: bool) -> CancelStatus:
         """Cancel the coroutine of a job, which keeps its slot until it ends; with `forced` it is given up.
 
         One that catches CancelledError goes on, as a job that never asks `check()`.
         """
         with self._lock:
-            attempt = self.attempts.get(holding)
-            if attempt is None or not attempt.since:
-                return Reach.NOT_NOW  # it has ended, or is on its way here
-            if not attempt.has_begun:
-                attempt.is_over = True
-                del self.attempts[holding]
-                return Reach.TAKEN_BACK
+            attempt = self.attempts.get(job)
+            if attempt is None or not attempt.submitted_at:
+                return CancelStatus.DEFERRED  # it has ended, or is on its way here
+            if not attempt.has_started:
+                attempt.is_finished = True
+                del self.attempts[job]
+                return CancelStatus.DEQUEUED
             loop = attempt.loop
         if forced:
-            return Reach.INTERRUPTED if self.give_up(holding) else Reach.NOT_NOW
+            return CancelStatus.INTERRUPTED if self.abandon(job) else CancelStatus.DEFERRED
         if loop is None:
-            return Reach.NOT_NOW
-        loop.call(_cancel, attempt)
-        return Reach.IN_ITS_COROUTINE
+            return CancelStatus.DEFERRED
+        loop.call_soon(_cancel, attempt)
+        return CancelStatus.COROUTINE_CANCELLED
 
     def stop(self, timeout: float) -> None:
         """End every event loop, and wait up to `timeout` seconds for their threads."""
@@ -165,53 +165,53 @@ class Coroutines:
         for loop in loops:
             loop.join(max(deadline - time.monotonic(), 0.0))
 
-    def _send(self, holdings: Iterable[Holding]) -> None:
+    def _submit_to_loop(self, jobs: Iterable[Holding]) -> None:
         """Have the event loop begin these jobs; if there can be none now, they run again a little later."""
         try:
             loop = self._current_loop()
         except (RuntimeError, OSError) as error:
-            for holding in holdings:
-                self._put_off(holding, error)
+            for job in jobs:
+                self._postpone(job, error)
             return
-        for holding in holdings:
-            loop.call(self._begin, loop, holding)
+        for job in jobs:
+            loop.call_soon(self._start_on_loop, loop, job)
 
-    def _current_loop(self) -> EventLoop:
+    def _current_loop(self) -> EventLoopThread:
         with self._lock:
             if self._loop is None:
-                self._loop = EventLoop()
-                self._loops = [*(each for each in self._loops if each.is_of_use), self._loop]
+                self._loop = EventLoopThread()
+                self._loops = [*(each for each in self._loops if each.has_running_threads), self._loop]
             return self._loop
 
-    def _put_off(self, holding: Holding, error: Exception) -> None:
+    def _postpone(self, job: Holding, error: Exception) -> None:
         with self._lock:
-            attempt = self.attempts.get(holding)
+            attempt = self.attempts.get(job)
             if attempt is None or attempt.loop is not None:
                 return  # another thread has sent it too, and found a loop
-            del self.attempts[holding]
-        lease = holding.lease
+            del self.attempts[job]
+        lease = job.lease
         logger.warning(
             "Job %s (%s): there can be no event loop now (%s); again in %g s",
             *(lease.job_id, lease.task, error, NO_LOOP_DELAY.total_seconds()),
             extra=log_extra("job_postponed", lease),
         )
-        self._unbegun(holding, Ending.snoozed(lease, NO_LOOP_DELAY))
+        self._on_postponed(job, Ending.snoozed(lease, NO_LOOP_DELAY))
 
-    def _begin(self, loop: EventLoop, holding: Holding) -> None:
+    def _start_on_loop(self, loop: EventLoopThread, job: Holding) -> None:
         """Begin a job on `loop`, whose thread this is, unless it has gone to another one meanwhile."""
         with self._lock:
-            attempt = self.attempts.get(holding)
+            attempt = self.attempts.get(job)
             if loop is not self._loop or attempt is None or attempt.loop is not None:
                 return
             attempt.loop = loop
-        attempt.task = loop.begin(
-            self._serve(holding, attempt), ended=partial(self._end_unrun, holding, attempt)
+        attempt.task = loop.create_task(
+            self._run_job(job, attempt), on_done=partial(self._release_if_unstarted, job, attempt)
         )
 
-    async def _serve(self, holding: Holding, attempt: _Attempt) -> None:
+    async def _run_job(self, job: Holding, attempt: _AsyncAttempt) -> None:
         """Run one job. Its sync code, and therefore its connections, use a thread that no other job shares."""
-        task, sessions = holding.lease.task, Sessions()
-        ending: Ending | None = None
+        task, sessions = job.lease.task, ConnectionTracker()
+        outcome: Ending | None = None
         try:
             async with ThreadSensitiveContext() as context:
                 # The job counts as started only after this await. Until then, it moves to a new event loop if
@@ -220,53 +220,53 @@ class Coroutines:
                     with suppress(RuntimeError):  # No thread can be started, but the job may not need one.
                         await sync_to_async(enable_reuse)(sessions)
                 with self._lock:
-                    if attempt.is_over or holding.trust.cancel_requested:
+                    if attempt.is_finished or job.trust.cancel_requested:
                         return  # The job has moved to another loop, or _end_unrun() will release it.
-                    attempt.has_begun = True
+                    attempt.has_started = True
                     # An eager task gets here before _begin() has stored it.
                     attempt.task = asyncio.current_task()
-                holding.sessions = sessions
-                ending = await self._execution.arun(holding)
-                attempt.is_leaving = True
-                self._uses_database[task] = self._uses_database.get(task) or not sessions.is_unopened
+                job.sessions = sessions
+                outcome = await self._executor.arun(job)
+                attempt.is_cleaning_up = True
+                self._uses_database[task] = self._uses_database.get(task) or not sessions.never_connected
                 if _may_have_sync_thread(context):
-                    await sync_to_async(_leave, thread_sensitive=True)(ending)
+                    await sync_to_async(_clean_up_sync_thread, thread_sensitive=True)(outcome)
         finally:  # Not in a callback, because another job could block the loop first.
-            if attempt.has_begun:
-                self._end(holding, attempt, ending)
+            if attempt.has_started:
+                self._finish_job(job, attempt, outcome)
 
-    def _end_unrun(self, holding: Holding, attempt: _Attempt) -> None:
+    def _release_if_unstarted(self, job: Holding, attempt: _AsyncAttempt) -> None:
         """Give back a job that was cancelled before its first step, and so has said nothing of its end."""
-        if not attempt.is_over:
-            self._end(holding, attempt, Ending.released(holding.lease))
+        if not attempt.is_finished:
+            self._finish_job(job, attempt, Ending.released(job.lease))
 
-    def _end(self, holding: Holding, attempt: _Attempt, ending: Ending | None) -> None:
-        attempt.is_over = True
+    def _finish_job(self, job: Holding, attempt: _AsyncAttempt, outcome: Ending | None) -> None:
+        attempt.is_finished = True
         with self._lock:
-            if holding in self._given_up:
-                del self._given_up[holding]
+            if job in self._abandoned_at:
+                del self._abandoned_at[job]
                 return
-            self.attempts.pop(holding, None)
-            self.ran += 1
-            self.seconds += time.monotonic() - attempt.since
-        self._over(holding, ending)
+            self.attempts.pop(job, None)
+            self.finished_count += 1
+            self.seconds += time.monotonic() - attempt.submitted_at
+        self._on_finished(job, outcome)
 
 
-class _Attempt:
+class _AsyncAttempt:
     """A job on its way over an event loop: when it was to start, and, once that has taken it, where it runs."""
 
-    __slots__ = ("has_begun", "is_leaving", "is_over", "loop", "since", "task")
+    __slots__ = ("has_started", "is_cleaning_up", "is_finished", "loop", "submitted_at", "task")
 
-    def __init__(self, since: float = 0.0) -> None:
-        self.since = since
-        self.has_begun = False  # its first step was taken: from then on no other loop can have it
-        self.is_leaving = False  # its own code is through: there is nothing to cancel; the loop's thread
-        self.loop: EventLoop | None = None
+    def __init__(self, submitted_at: float = 0.0) -> None:
+        self.submitted_at = submitted_at
+        self.has_started = False  # its first step was taken: from then on no other loop can have it
+        self.is_cleaning_up = False  # its own code is through: there is nothing to cancel; the loop's thread
+        self.loop: EventLoopThread | None = None
         self.task: asyncio.Task[None] | None = None
-        self.is_over = False
+        self.is_finished = False
 
 
-class EventLoop:
+class EventLoopThread:
     """Runs jobs until it is stopped, or retired and without a job; nothing that a job does to it ends it sooner.
 
     Making one raises RuntimeError or OSError if the system has no thread or no descriptors for it.
@@ -274,14 +274,14 @@ class EventLoop:
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
-        self._calls = f"pgqueue-calls-{next(_NUMBERS)}"
-        self._loop.set_default_executor(_Calls(thread_name_prefix=self._calls))
-        self.given_up: list[str] = []  # the tasks of its jobs that were given up; not its own
-        self._ended_at: float | None = None
+        self._executor_prefix = f"pgqueue-calls-{next(_LOOP_NUMBERS)}"
+        self._loop.set_default_executor(_ConnectionReleasingExecutor(thread_name_prefix=self._executor_prefix))
+        self.abandoned_tasks: list[str] = []  # the tasks of its jobs that were given up; not its own
+        self._closed_at: float | None = None
         # Read and written on its own thread only.
-        self._jobs = 0
+        self._job_count = 0
         self._is_retired = False
-        self._is_over = False
+        self._is_stopped = False
         self._thread = threading.Thread(target=self._run, name="pgqueue-coroutines", daemon=True)
         try:
             self._thread.start()
@@ -290,50 +290,50 @@ class EventLoop:
             raise
 
     @property
-    def is_of_use(self) -> bool:
+    def has_running_threads(self) -> bool:
         """Whether its thread has not ended, or may have left others behind."""
-        return self._thread.is_alive() or bool(self._calls_left() and self.given_up)
+        return self._thread.is_alive() or bool(self._count_executor_threads() and self.abandoned_tasks)
 
-    def lost(self, seconds: float) -> list[str]:
+    def get_stuck_tasks(self, seconds: float) -> list[str]:
         """Return the tasks of given-up jobs whose calls in threads have not returned so many seconds after its end."""
-        if not self.given_up or self._ended_at is None or time.monotonic() - self._ended_at <= seconds:
+        if not self.abandoned_tasks or self._closed_at is None or time.monotonic() - self._closed_at <= seconds:
             return []
-        return self.given_up[: self._calls_left()]
+        return self.abandoned_tasks[: self._count_executor_threads()]
 
-    def call(self, function: Callable[..., object], *args: Any) -> None:
+    def call_soon(self, function: Callable[..., object], *args: Any) -> None:
         """Schedule a call on the loop's thread, from any thread. Do nothing if the loop is closed."""
         with suppress(RuntimeError):
             # A copy of the current context would keep the variables of a finished job alive.
             self._loop.call_soon_threadsafe(function, *args, context=Context())
 
-    def begin(self, job: Coroutine[Any, Any, None], *, ended: Callable[[], object]) -> asyncio.Task[None]:
+    def create_task(self, job: Coroutine[Any, Any, None], *, on_done: Callable[[], object]) -> asyncio.Task[None]:
         """Begin a job in a context of its own; on the thread of the loop.
 
         From Python 3.12 on its first step is taken here, and not in a later turn of the loop.
         `ended` is called however it ends: one that is cancelled before its first step runs nothing of its body.
         """
-        task = asyncio.Task(job, loop=self._loop, context=Context(), **_AT_ONCE)
-        self._jobs += 1
-        task.add_done_callback(partial(self._note_end, ended))
+        task = asyncio.Task(job, loop=self._loop, context=Context(), **_EAGER_START)
+        self._job_count += 1
+        task.add_done_callback(partial(self._on_task_done, on_done))
         return task
 
     def retire(self) -> None:
         """End after the last job; whoever retires it begins no more on it. For any thread."""
-        self.call(self._retire)
+        self.call_soon(self._retire)
 
     def stop(self) -> None:
         """Cancel what runs, and end soon. For any thread."""
-        self.call(self._wind_up)
+        self.call_soon(self._shut_down)
 
     def join(self, timeout: float) -> None:
         """Wait up to `timeout` seconds for its end; one that a coroutine holds up ends with the process."""
         self._thread.join(timeout)
 
-    def _calls_left(self) -> int:
-        return sum(thread.name.startswith(f"{self._calls}_") for thread in threading.enumerate())
+    def _count_executor_threads(self) -> int:
+        return sum(thread.name.startswith(f"{self._executor_prefix}_") for thread in threading.enumerate())
 
     def _run(self) -> None:
-        while not self._is_over:  # a job may have stopped it
+        while not self._is_stopped:  # a job may have stopped it
             try:
                 self._loop.run_forever()
             except BaseException as error:  # SystemExit, say, in a task that a job created
@@ -343,33 +343,33 @@ class EventLoop:
                     extra=log_extra("event_loop_error"),
                 )
         self._loop.close()
-        self._ended_at = time.monotonic()
+        self._closed_at = time.monotonic()
 
-    def _note_end(self, ended: Callable[[], object], task: asyncio.Task[None]) -> None:
-        self._jobs -= 1
-        if self._is_retired and not self._jobs:
-            self._wind_up()
-        ended()
+    def _on_task_done(self, on_done: Callable[[], object], task: asyncio.Task[None]) -> None:
+        self._job_count -= 1
+        if self._is_retired and not self._job_count:
+            self._shut_down()
+        on_done()
 
     def _retire(self) -> None:
         self._is_retired = True
-        if not self._jobs:
-            self._wind_up()
+        if not self._job_count:
+            self._shut_down()
 
-    def _wind_up(self) -> None:
-        left = asyncio.all_tasks(self._loop)
-        for task in left:
+    def _shut_down(self) -> None:
+        pending = asyncio.all_tasks(self._loop)
+        for task in pending:
             task.cancel()
-        self._loop.call_later(LAST_STEPS_SECONDS if left else 0, self._end)
+        self._loop.call_later(CANCEL_GRACE_SECONDS if pending else 0, self._stop_loop)
 
-    def _end(self) -> None:
-        self._is_over = True
+    def _stop_loop(self) -> None:
+        self._is_stopped = True
         self._loop.stop()
 
 
-def _cancel(attempt: _Attempt) -> None:
+def _cancel(attempt: _AsyncAttempt) -> None:
     """Cancel a job's own code, not what is done after it; on the thread of its loop."""
-    if attempt.task is not None and not attempt.is_leaving:
+    if attempt.task is not None and not attempt.is_cleaning_up:
         attempt.task.cancel()
 
 
@@ -383,27 +383,27 @@ def _may_have_sync_thread(context: ThreadSensitiveContext) -> bool:
     return executors is None or context in executors
 
 
-def _leave(ending: Ending | None) -> None:
+def _clean_up_sync_thread(outcome: Ending | None) -> None:
     """Release or close the connections of the thread that ran an async job's sync code."""
-    if ending is not None and ending.cause is not None:
-        clear_traceback_locals(ending.cause)
+    if outcome is not None and outcome.cause is not None:
+        clear_traceback_locals(outcome.cause)
     close_leaked_atomic_blocks()
     release_connections()
-    close_all()
+    close_all_connections()
 
 
-class _Calls(ThreadPoolExecutor):
+class _ConnectionReleasingExecutor(ThreadPoolExecutor):
     """The loop's default executor. Its threads serve many jobs, so connections are released after each call."""
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Call it on one of the threads."""
-        return super().submit(_call, OPENED_BY.get(), function, *args, **kwargs)
+        return super().submit(_call_and_release_connections, CURRENT_TRACKER.get(), function, *args, **kwargs)
 
 
-def _call(sessions: Sessions | None, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def _call_and_release_connections(sessions: ConnectionTracker | None, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     try:
         enable_reuse(sessions)
         return function(*args, **kwargs)
     finally:
         release_connections()
-        leave_none()
+        discard_all_connections()

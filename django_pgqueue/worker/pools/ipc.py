@@ -31,20 +31,20 @@ from ...jobs.progress import Progress
 from ...jobs.rejections import RECORDED, ByVerdict
 from ...log import log_extra, logger
 from ...retry import Backoff
-from .spawn import Line, Tally, Wear
+from .spawn import MessageChannel, SharedCounters, RecycleLimits
 
 # By when a child must have begun a job, or another one gets it: one that stands behind a long job, or was given to a
 # child that does not listen.
-BEGINS_WITHIN_SECONDS = 0.5
+JOB_START_TIMEOUT_SECONDS = 0.5
 # What stands behind a job that takes so long is asked back, if another child has nothing to do.
-HOLDS_UP_SECONDS = 0.003
+RECALL_AFTER_SECONDS = 0.003
 # After how long it is certain what the child has begun: a job that it was about to begin as it was asked is noted by
 # then, or it finds that it was asked, and says so.
-CERTAIN_SECONDS = 0.001
-ANSWERS_WITHIN_SECONDS = 120.0
-STARTS_WITHIN_SECONDS = 120.0
-LEAVES_WITHIN_SECONDS = 30.0
-LOOK_SECONDS = 0.01
+RECALL_GRACE_SECONDS = 0.001
+RESPONSE_TIMEOUT_SECONDS = 120.0
+STARTUP_TIMEOUT_SECONDS = 120.0
+EXIT_TIMEOUT_SECONDS = 30.0
+EXIT_POLL_SECONDS = 0.01
 
 
 class ChildProcess:
@@ -53,170 +53,170 @@ class ChildProcess:
     Raises RuntimeError if no thread can be started to speak to it, and leaves no process then.
     """
 
-    def __init__(self, process: BaseProcess, line: Line, tally: Tally) -> None:
+    def __init__(self, process: BaseProcess, channel: MessageChannel, counters: SharedCounters) -> None:
         self.process = process
-        self.line = line
-        self.given: deque[Holding] = deque()
+        self.channel = channel
+        self.assigned: deque[Holding] = deque()
         self._done: list[tuple[Holding, float]] = []  # what it has ended, until `take_done`
         self.ready = False  # it listens, as far as is known
         self.has_been_ready = False
-        self.born_at = self._silent_since = time.monotonic()
-        self.told: dict[Key, News] = {}
-        self._tally = tally
-        self._ended = 0
-        self._given = 0  # how many in all
-        self._given_at = 0.0
-        self._begin_by = 0.0
-        self._take_at = inf
-        self.killed_in: Holding | None = None
-        self.retired: str | None = None  # why it was told to leave
-        self.flaw: BaseException | None = None  # for which its line is of no use any more
-        self._to_say: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        self.spawned_at = self._silent_since = time.monotonic()
+        self.sent_updates: dict[Key, LeaseUpdate] = {}
+        self._counters = counters
+        self._finished_count = 0
+        self._assigned_count = 0  # how many in all
+        self._assigned_at = 0.0
+        self._start_deadline = 0.0
+        self._reassign_at = inf
+        self.killed_for: Holding | None = None
+        self.recycle_reason: str | None = None  # why it was told to leave
+        self.channel_error: BaseException | None = None  # for which its line is of no use any more
+        self._outbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
         try:
-            threading.Thread(target=self._speak, name="pgqueue-child-line", daemon=True).start()
+            threading.Thread(target=self._send_loop, name="pgqueue-child-line", daemon=True).start()
         except BaseException:
-            self.end(0.0)
-            self.line.close()
+            self.wait_or_kill(0.0)
+            self.channel.close()
             raise
 
-    def say(self, message: Any) -> None:
+    def send(self, message: Any) -> None:
         """Send a message, without waiting: a child that is frozen does not read, and its pipe is soon full."""
-        self._to_say.put(message)
+        self._outbox.put(message)
 
     @property
     def is_idle(self) -> bool:
         """Whether it may be given jobs."""
-        return self.ready and not (self.given or self.killed_in)
+        return self.ready and not (self.assigned or self.killed_for)
 
-    def tell_news(self) -> None:
+    def send_lease_updates(self) -> None:
         """Say what has changed for the jobs it was given."""
-        for holding in self.given:
-            news = News(
-                key=holding.lease.key,
-                deadline=holding.trust.deadline,
-                lost=holding.trust.lost,
-                cancel_requested=holding.trust.cancel_requested,
-                stopping=holding.stopping.is_set(),
+        for job in self.assigned:
+            update = LeaseUpdate(
+                key=job.lease.key,
+                deadline=job.trust.deadline,
+                lost=job.trust.lost,
+                cancel_requested=job.trust.cancel_requested,
+                stopping=job.stopping.is_set(),
             )
-            if news != self.told.get(news.key):
-                self.told[news.key] = news
-                self.say(news)
+            if update != self.sent_updates.get(update.key):
+                self.sent_updates[update.key] = update
+                self.send(update)
 
-    def note_done(self) -> None:
+    def collect_done_jobs(self) -> None:
         """Take what it has ended without a message out of `given`."""
-        while self.given and (seconds := self._tally.seconds_of(self._ended + 1)) is not None:
-            holding = self.given.popleft()
-            self.told.pop(holding.lease.key, None)
-            self._done.append((holding, seconds))
-            self._ended += 1
+        while self.assigned and (seconds := self._counters.get_duration(self._finished_count + 1)) is not None:
+            job = self.assigned.popleft()
+            self.sent_updates.pop(job.lease.key, None)
+            self._done.append((job, seconds))
+            self._finished_count += 1
 
-    def take_done(self) -> list[tuple[Holding, float]]:
+    def take_done_jobs(self) -> list[tuple[Holding, float]]:
         """Return what it has ended without a message since the last call, each with its seconds."""
-        self.note_done()
+        self.collect_done_jobs()
         done, self._done = self._done, []
         return done
 
-    def note_begun(self) -> list[Holding]:
+    def refresh_started_jobs(self) -> list[Holding]:
         """Return those of `given` that it has begun, usually one at most, and note since when."""
-        self.note_done()
-        begun = list(islice(self.given, max(self._tally.begun - self._ended, 0)))
-        for holding in begun:
-            if holding.run.started is None:
-                holding.run.started = self._tally.began_at
-        return begun
+        self.collect_done_jobs()
+        started = list(islice(self.assigned, max(self._counters.started_count - self._finished_count, 0)))
+        for job in started:
+            if job.run.started is None:
+                job.run.started = self._counters.last_started_at
+        return started
 
-    def give(self, holdings: list[Holding]) -> None:
+    def assign_jobs(self, jobs: list[Holding]) -> None:
         """Let it run these jobs, in order."""
-        self.given.extend(holdings)
-        self._given_at = time.monotonic()
-        self._take_at = self._begin_by = self._given_at + BEGINS_WITHIN_SECONDS
-        sent_at = min(holding.held_since for holding in holdings)
-        leases = [holding.lease_since(sent_at) for holding in holdings]
+        self.assigned.extend(jobs)
+        self._assigned_at = time.monotonic()
+        self._reassign_at = self._start_deadline = self._assigned_at + JOB_START_TIMEOUT_SECONDS
+        sent_at = min(job.held_since for job in jobs)
+        leases = [job.lease_since(sent_at) for job in jobs]
         for lease in leases:  # what it makes of that by itself
             until = sent_at + lease.duration.total_seconds()
-            self.told[lease.key] = News(lease.key, until, lost=False, cancel_requested=False, stopping=False)
-        self.say(Run(leases=leases, sent_at=sent_at, begin_by=self._begin_by, place=self._given + 1))
-        self._given += len(holdings)
+            self.sent_updates[lease.key] = LeaseUpdate(lease.key, until, lost=False, cancel_requested=False, stopping=False)
+        self.send(RunJobsMessage(leases=leases, sent_at=sent_at, start_deadline=self._start_deadline, position=self._assigned_count + 1))
+        self._assigned_count += len(jobs)
 
-    def look_behind(self, *, is_wanted: bool) -> float:
+    def recall_waiting_jobs(self, *, has_idle_child: bool) -> float:
         """Return in how many seconds to look again, for ends or for what a long job holds up.
 
         That is asked back if it `is_wanted`.
         """
-        self.note_done()
-        if len(self.given) < 2:
+        self.collect_done_jobs()
+        if len(self.assigned) < 2:
             return inf
         now = time.monotonic()
-        left = max(self._given_at, self._tally.began_at) + HOLDS_UP_SECONDS - now
-        if left > 0 or not is_wanted:
-            return left if left > 0 else inf
-        if self._tally.asked_back != self._given:
-            self._tally.asked_back = self._given
-            self._take_at = now + CERTAIN_SECONDS
-        return max(self._take_at - now, 0.0)
+        remaining = max(self._assigned_at, self._counters.last_started_at) + RECALL_AFTER_SECONDS - now
+        if remaining > 0 or not has_idle_child:
+            return remaining if remaining > 0 else inf
+        if self._counters.recalled_through != self._assigned_count:
+            self._counters.recalled_through = self._assigned_count
+            self._reassign_at = now + RECALL_GRACE_SECONDS
+        return max(self._reassign_at - now, 0.0)
 
-    def take_late(self) -> list[Holding]:
+    def take_overdue_jobs(self) -> list[Holding]:
         """Return what it has not begun in time, and will not: for another one. If that is all, it does not listen."""
-        if not self.given or time.monotonic() <= self._take_at:
+        if not self.assigned or time.monotonic() <= self._reassign_at:
             return []
-        begun = self.note_begun()
-        late = list(islice(self.given, len(begun), None))
+        started = self.refresh_started_jobs()
+        late = list(islice(self.assigned, len(started), None))
         if late:
-            self.given = deque(begun)
-            for holding in late:
-                self.told.pop(holding.lease.key, None)
-            if not begun and time.monotonic() > self._begin_by:
+            self.assigned = deque(started)
+            for job in late:
+                self.sent_updates.pop(job.lease.key, None)
+            if not started and time.monotonic() > self._start_deadline:
                 self.ready, self._silent_since = False, time.monotonic()
         return late
 
-    def take_returned(self, message: Returned) -> list[Holding]:
+    def take_returned_job(self, message: JobReturnedMessage) -> list[Holding]:
         """Return a job that it was about to begin when it was too late; nothing if another one has it since."""
-        if message.begin_by != self._begin_by:
+        if message.start_deadline != self._start_deadline:
             return []
-        back = [holding for holding in self.given if holding.lease.key == message.key]
-        self.given = deque(holding for holding in self.given if holding not in back)
-        for holding in back:
-            holding.run.started = None
-            self.told.pop(message.key, None)
-        return back
+        returned = [job for job in self.assigned if job.lease.key == message.key]
+        self.assigned = deque(job for job in self.assigned if job not in returned)
+        for job in returned:
+            job.run.started = None
+            self.sent_updates.pop(message.key, None)
+        return returned
 
-    def note_word(self) -> None:
+    def mark_responsive(self) -> None:
         """Take note that it has said something: it listens."""
         self.has_been_ready = True
-        self.ready = self.retired is None
+        self.ready = self.recycle_reason is None
 
-    def note_end(self, refused: ByVerdict | None = None) -> None:
+    def record_job_finished(self, rejections: ByVerdict | None = None) -> None:
         """Take note that one of the jobs that it has begun has ended, and of the writes that it was refused."""
-        self._ended += 1
-        if refused:
-            RECORDED.add(refused)
+        self._finished_count += 1
+        if rejections:
+            RECORDED.add(rejections)
 
-    def jobs_left(self, wear: Wear) -> int:
+    def jobs_until_recycle(self, limits: RecycleLimits) -> int:
         """Return how many more jobs it may be given."""
-        return sys.maxsize if wear.tasks is None else wear.tasks - self._ended
+        return sys.maxsize if limits.tasks is None else limits.tasks - self._finished_count
 
-    def retire_if(self, wear: Wear) -> None:
+    def recycle_if_needed(self, limits: RecycleLimits) -> None:
         """Let it leave if it is worn and in no job; another one has its place already then."""
-        if not self.ready or self.given or self.killed_in:
+        if not self.ready or self.assigned or self.killed_for:
             return
-        self.retired = wear.of(memory=self._tally.memory, tasks=self._ended)
-        if self.retired is not None:
+        self.recycle_reason = limits.get_recycle_reason(memory=self._counters.memory, tasks=self._finished_count)
+        if self.recycle_reason is not None:
             self.ready, self._silent_since = False, time.monotonic()
-            self.say(Word.STOP)
+            self.send(ControlMessage.STOP)
             logger.log(
-                logging.DEBUG if wear.tasks == self._ended else logging.INFO,
+                logging.DEBUG if limits.tasks == self._finished_count else logging.INFO,
                 "A child process is replaced: %s",
-                self.retired,
+                self.recycle_reason,
                 extra=log_extra("child_replaced"),
             )
 
-    def look(self) -> None:
+    def kill_if_unresponsive(self) -> None:
         """Kill it if it is in no job, and has not answered, started or left for far too long."""
-        if self.retired is not None:
-            if time.monotonic() - self._silent_since > LEAVES_WITHIN_SECONDS:
+        if self.recycle_reason is not None:
+            if time.monotonic() - self._silent_since > EXIT_TIMEOUT_SECONDS:
                 self.process.kill()  # threads that its jobs have left hold it up
             return
-        limit = ANSWERS_WITHIN_SECONDS if self.has_been_ready else STARTS_WITHIN_SECONDS
+        limit = RESPONSE_TIMEOUT_SECONDS if self.has_been_ready else STARTUP_TIMEOUT_SECONDS
         if not self.ready and time.monotonic() - self._silent_since > limit and self.process.exitcode is None:
             logger.error(
                 "A child process has not answered for %.0f s; killing it",
@@ -225,45 +225,45 @@ class ChildProcess:
             )
             self.process.kill()
 
-    def hang_up(self) -> None:
+    def close_channel(self) -> None:
         """End the talk, whatever is still in the line."""
-        self._to_say.put(None)
-        self.line.shut()
-        self.line.close()
+        self._outbox.put(None)
+        self.channel.shutdown()
+        self.channel.close()
 
-    def give_up(self, error: BaseException) -> None:
+    def kill_after_channel_error(self, error: BaseException) -> None:
         """Kill it: what is said on its line, by either side, cannot be sent or understood."""
-        self.flaw = self.flaw or error
+        self.channel_error = self.channel_error or error
         self.process.kill()
 
-    def say_how_it_ended(self) -> str:
+    def log_exit(self) -> str:
         """Log it, and return it for the record of the job that it was in."""
         code = self.process.exitcode
-        if self.killed_in is not None:
-            lease = self.killed_in.lease
-            why = "was cancelled" if self.killed_in.trust.cancel_requested else "had run out of time"
+        if self.killed_for is not None:
+            lease = self.killed_for.lease
+            reason = "was cancelled" if self.killed_for.trust.cancel_requested else "had run out of time"
             logger.info(
                 "A child process was killed for job %s (%s), which %s; another one starts",
-                *(lease.job_id, lease.task, why),
+                *(lease.job_id, lease.task, reason),
                 extra=log_extra("child_killed", lease),
             )
-        elif self.flaw is None and self.retired is None:
+        elif self.channel_error is None and self.recycle_reason is None:
             logger.warning(
                 "A child process ended with exit code %s; another one starts",
                 code,
                 extra=log_extra("child_exited"),
             )
-        if self.flaw is None:
+        if self.channel_error is None:
             return f"the process that ran the job ended with exit code {code}"
-        what = f"{type(self.flaw).__name__}: {first_line(self.flaw)}"
+        detail = f"{type(self.channel_error).__name__}: {first_line(self.channel_error)}"
         logger.error(
             "A child process was killed: what was said on its line is no message; another one starts",
-            exc_info=self.flaw,
+            exc_info=self.channel_error,
             extra=log_extra("child_protocol_error"),
         )
-        return f"what was said between the process that ran the job and its worker could not be understood ({what})"
+        return f"what was said between the process that ran the job and its worker could not be understood ({detail})"
 
-    def end(self, seconds: float) -> None:
+    def wait_or_kill(self, seconds: float) -> None:
         """Wait for the process to end, at most so many seconds, and kill it if it has not.
 
         By looking: `join` waits for a pipe, which a process that the job started may have too, and once that
@@ -271,29 +271,29 @@ class ChildProcess:
         """
         until = time.monotonic() + seconds
         while self.process.exitcode is None and time.monotonic() < until:
-            threading.Event().wait(LOOK_SECONDS)
+            threading.Event().wait(EXIT_POLL_SECONDS)
         if self.process.exitcode is None:
             self.process.kill()
             self.process.join()
 
-    def _speak(self) -> None:
+    def _send_loop(self) -> None:
         try:
-            while (message := self._to_say.get()) is not None:
-                self.line.say(message)
+            while (message := self._outbox.get()) is not None:
+                self.channel.send(message)
         except OSError:
             pass  # a child that is gone is found by its line's end
         except BaseException as error:
-            self.give_up(error)
+            self.kill_after_channel_error(error)
 
 
-class Word(Enum):
+class ControlMessage(Enum):
     """What is said without more."""
 
     STOP = "parent: leave after what you were given"
     READY = "child: started, or through with what it was given"
 
 
-class Run(NamedTuple):
+class RunJobsMessage(NamedTuple):
     """Parent: run these jobs, in order, but begin none after `begin_by`: by then somebody else has them.
 
     `place` is that of the first among all that this child was ever given; see `Tally.asked_back`.
@@ -301,11 +301,11 @@ class Run(NamedTuple):
 
     leases: list[Lease]
     sent_at: float
-    begin_by: float
-    place: int = 1
+    start_deadline: float
+    position: int = 1
 
 
-class News(NamedTuple):
+class LeaseUpdate(NamedTuple):
     """Parent: what is known now of a lease."""
 
     key: Key
@@ -316,22 +316,22 @@ class News(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Announce:
+class SendSignalsMessage:
     """Parent: tell receivers of signals that this job has ended."""
 
-    settled: Settled
+    write_result: Settled
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Returned:
+class JobReturnedMessage:
     """Child: it was too late to begin this job; `begin_by` says which `Run` gave it, for there may be a later one."""
 
     key: Key
-    begin_by: float
+    start_deadline: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Completed:
+class JobCompletedMessage:
     """Child: the job has ended its own lease, with this result (JSON text), and that is committed."""
 
     key: Key
@@ -340,7 +340,7 @@ class Completed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Progressed:
+class ProgressMessage:
     """Child: how far this job says that it is."""
 
     key: Key
@@ -348,7 +348,7 @@ class Progressed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class OwnOptions:
+class TaskOptionsMessage:
     """Child: the options that hold for this job from `since` on: once its task is imported, the task's own.
 
     Of its retry policy only what can be sent: no function of the user's, whose code the parent must not run,
@@ -365,27 +365,27 @@ class OwnOptions:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Unknown:
+class UnknownTaskMessage:
     """Child: it does not know this task, and why."""
 
     task: str
-    why: str
+    reason: str
 
 
-class Result(NamedTuple):
+class OutcomeMessage(NamedTuple):
     """Child: how a job shall end (None: it needs no ending), after so many seconds; of one just done see `Tally`.
 
     `refused` are writes of the child's that were refused since it said so last.
     """
 
     key: Key
-    ending: Ending | None
+    outcome: Ending | None
     seconds: float
-    refused: ByVerdict
+    rejections: ByVerdict
 
     @classmethod
-    def of(cls, key: Key, ending: Ending | None, seconds: float, refused: ByVerdict) -> Result:
+    def from_outcome(cls, key: Key, outcome: Ending | None, seconds: float, rejections: ByVerdict) -> OutcomeMessage:
         """Return the message of an ending, without the exception itself, which may not be picklable."""
-        if ending is not None and ending.cause is not None:
-            ending = ending._replace(cause=None)
-        return cls(key=key, ending=ending, seconds=seconds, refused=refused)
+        if outcome is not None and outcome.cause is not None:
+            outcome = outcome._replace(cause=None)
+        return cls(key=key, outcome=outcome, seconds=seconds, rejections=rejections)

@@ -24,33 +24,33 @@ from ...jobs.lease import Holding, uptime
 from ...jobs.outcomes import Ending, Settled
 from ...log import log_extra, logger
 from ..executor import JobExecutor
-from .base import Guard, Reach, unguarded
+from .base import ThreadGuard, CancelStatus, run_unguarded
 from .ipc import (
-    Announce,
+    SendSignalsMessage,
     ChildProcess,
-    Completed,
-    OwnOptions,
-    Progressed,
-    Result,
-    Returned,
-    Unknown,
-    Word,
+    JobCompletedMessage,
+    TaskOptionsMessage,
+    ProgressMessage,
+    OutcomeMessage,
+    JobReturnedMessage,
+    UnknownTaskMessage,
+    ControlMessage,
 )
-from .spawn import ChildSettings, Wear, spawn
+from .spawn import ChildSettings, RecycleLimits, spawn
 
 TICK_SECONDS = 0.25
 
 # A child receives short jobs in batches and reports plain successes through shared memory. With one job and one
 # result message at a time, jobs that insert a row measured 22% fewer jobs/s and 24% more worker CPU per job.
-MOST_AT_ONCE = 50
+MAX_BATCH_SIZE = 50
 # The maximum expected duration of a batch.
-AHEAD_SECONDS = 0.002
+MAX_BATCH_SECONDS = 0.002
 
-SHORTEST_LIFE_SECONDS = 2.0
-LONGEST_RESPAWN_PAUSE = 30.0
-LONGEST_WITHOUT_SECONDS = 180.0
+MIN_LIFETIME_SECONDS = 2.0
+MAX_RESPAWN_DELAY_SECONDS = 30.0
+NO_CHILD_TIMEOUT_SECONDS = 180.0
 
-LAST_WORDS_SECONDS = 5.0
+IDLE_EXIT_TIMEOUT_SECONDS = 5.0
 
 
 class ProcessPool:
@@ -66,34 +66,34 @@ class ProcessPool:
         size: int,
         *,
         child: ChildSettings,
-        execution: JobExecutor,
-        ended: Callable[[Holding, Ending | None], object],
+        executor: JobExecutor,
+        on_finished: Callable[[Holding, Ending | None], object],
         on_options: Callable[[Holding], object],
         wake: Callable[[], object],
-        wear: Wear = Wear(),  # noqa: B008 - a value
-        guard: Guard = unguarded,
+        recycle_limits: RecycleLimits = RecycleLimits(),  # noqa: B008 - a value
+        guard: ThreadGuard = run_unguarded,
     ) -> None:
         self._size = size
-        self._child = child
-        self._execution = execution
-        self._ended = ended
+        self._child_settings = child
+        self._executor = executor
+        self._on_finished = on_finished
         self._on_options = on_options
         self._wake = wake
-        self._wear = wear
+        self._recycle_limits = recycle_limits
         self._lock = threading.RLock()  # of what stands below: shared by the loop and this pool's thread
         self._waiting: deque[Holding] = deque()
-        self._members: list[ChildProcess] = []
-        self._announcements: deque[Settled] = deque()
+        self._children: list[ChildProcess] = []
+        self._pending_signals: deque[Settled] = deque()
         self._finished_jobs = 0  # Reset by take_measure(), as is the next attribute.
         self._finished_seconds = 0.0
         self._mean_seconds: float | None = None  # A moving average of job durations.
-        self._births = Births()
+        self._respawn_backoff = RespawnBackoff()
         self._stopping = False
-        self._leave_within = 0.0
+        self._stop_timeout = 0.0
         self._reader, self._writer = os.pipe()
         os.set_blocking(self._writer, False)
         self._thread = threading.Thread(
-            target=guard, args=("children", self._serve), name="pgqueue-children", daemon=True
+            target=guard, args=("children", self._supervise_children), name="pgqueue-children", daemon=True
         )
 
     def start(self) -> None:
@@ -101,18 +101,18 @@ class ProcessPool:
         self._thread.start()
 
     @property
-    def free(self) -> int:
+    def free_slots(self) -> int:
         """How many more jobs there is a child for; children that are still starting do not count."""
         with self._lock:
-            ready = sum(member.ready for member in self._members)
-            return ready - sum(len(member.given) for member in self._members) - len(self._waiting)
+            ready = sum(child.ready for child in self._children)
+            return ready - sum(len(child.assigned) for child in self._children) - len(self._waiting)
 
     @property
     def is_busy(self) -> bool:
         """No: a child that is in a job is killed at the end, so that there is nothing to wait for."""
         return False
 
-    def take_measure(self) -> tuple[int, float]:
+    def take_duration_stats(self) -> tuple[int, float]:
         """Return the number and total duration in seconds of the jobs finished since the last call."""
         with self._lock:
             totals = self._finished_jobs, self._finished_seconds
@@ -122,241 +122,241 @@ class ProcessPool:
     def longest_wait(self) -> float:
         """Return for how many seconds the first waiting job has waited for a child."""
         with self._lock:
-            since = [holding.held_since for holding in self._waiting]
-            since += [holding.held_since for member in self._members for holding in list(member.given)[1:]]
+            since = [job.held_since for job in self._waiting]
+            since += [job.held_since for child in self._children for job in list(child.assigned)[1:]]
             return uptime() - min(since) if since else 0.0
 
-    def submit(self, holdings: Sequence[Holding]) -> None:
+    def submit(self, jobs: Sequence[Holding]) -> None:
         """Run these jobs as children become free."""
         with self._lock:
-            self._waiting.extend(holdings)
-        self._poke()
+            self._waiting.extend(jobs)
+        self._wake_pool_thread()
 
     def take_unstarted(self) -> list[Holding]:
         """Return the jobs that no child was given, which then will not run."""
         with self._lock:
-            for member in self._members:
-                member.note_begun()
-            taken = list(self._waiting)
+            for child in self._children:
+                child.refresh_started_jobs()
+            unstarted = list(self._waiting)
             self._waiting.clear()
-            return taken
+            return unstarted
 
-    def announce(self, settled: Settled) -> None:
+    def send_signals(self, write_result: Settled) -> None:
         """Let a child tell receivers of signals that a job has ended."""
         with self._lock:
-            self._announcements.append(settled)
-        self._poke()
+            self._pending_signals.append(write_result)
+        self._wake_pool_thread()
 
-    def tend_lost(self) -> list[str]:
+    def clean_up_stuck_jobs(self) -> list[str]:
         """Return nothing: a child whose job is given up is killed, and holds nothing."""
         return []
 
-    def abandon(self, holding: Holding) -> None:
+    def abandon(self, job: Holding) -> None:
         """Kill the child that is in a job which has run for too long; its ending is decided already."""
         with self._lock:
-            for member in self._members:
-                member.note_done()
-                if member.given and member.given[0] is holding:
-                    holding.fate.abandoned = True
-                    member.killed_in = holding
-                    member.process.kill()
+            for child in self._children:
+                child.collect_done_jobs()
+                if child.assigned and child.assigned[0] is job:
+                    job.fate.abandoned = True
+                    child.killed_for = job
+                    child.process.kill()
 
-    def cancel(self, holding: Holding, *, forced: bool) -> Reach:
+    def cancel(self, job: Holding, *, forced: bool) -> CancelStatus:
         """Kill the child that is in the job, by force or not: once it has nothing else, so that no other job is hit."""
         with self._lock:
-            if holding in self._waiting:
-                self._waiting.remove(holding)
-                return Reach.TAKEN_BACK
-            for member in self._members:
-                if list(member.given) == [holding] == member.note_begun():
-                    self.abandon(holding)
-                    return Reach.INTERRUPTED
-            return Reach.NOT_NOW
+            if job in self._waiting:
+                self._waiting.remove(job)
+                return CancelStatus.DEQUEUED
+            for child in self._children:
+                if list(child.assigned) == [job] == child.refresh_started_jobs():
+                    self.abandon(job)
+                    return CancelStatus.INTERRUPTED
+            return CancelStatus.DEFERRED
 
     def stop(self, timeout: float) -> None:
         """Let the children leave, wait up to `timeout` seconds for them, and kill those that stay."""
         with self._lock:
-            self._stopping, self._leave_within = True, timeout
-        self._poke()
-        self._thread.join(TICK_SECONDS + LAST_WORDS_SECONDS + timeout)
-        for member in self._members:  # all have ended, unless that thread is stuck or has broken
-            member.end(0.0)
+            self._stopping, self._stop_timeout = True, timeout
+        self._wake_pool_thread()
+        self._thread.join(TICK_SECONDS + IDLE_EXIT_TIMEOUT_SECONDS + timeout)
+        for child in self._children:  # all have ended, unless that thread is stuck or has broken
+            child.wait_or_kill(0.0)
 
-    def _poke(self) -> None:
+    def _wake_pool_thread(self) -> None:
         with suppress(OSError):  # full: a wake-up is on its way
             os.write(self._writer, b"!")
 
-    def _serve(self) -> None:
+    def _supervise_children(self) -> None:
         while True:
             with self._lock:
-                self._populate()
-                self._take_late()
-                self._hand_out()
-                for member in self._members:
-                    member.tell_news()
-                patience, stopping = self._look_behind(), self._stopping
-            self._end_done()
+                self._spawn_missing_children()
+                self._check_children()
+                self._assign_work()
+                for child in self._children:
+                    child.send_lease_updates()
+                timeout, stopping = self._recall_waiting_jobs(), self._stopping
+            self._report_done_jobs()
             if stopping:
                 return self._stop_children()
-            self._wait(patience)
+            self._wait_for_messages(timeout)
 
-    def _wait(self, patience: float) -> None:
-        lines = {member.line.fileno(): member for member in self._members}
-        for ready in wait([self._reader, *lines], patience):
+    def _wait_for_messages(self, timeout: float) -> None:
+        channels = {child.channel.fileno(): child for child in self._children}
+        for ready in wait([self._reader, *channels], timeout):
             if ready == self._reader:
                 os.read(self._reader, 4096)
             else:
-                self._hear(lines[ready])  # type: ignore[index]
-        for member in [one for one in self._members if one.process.exitcode is not None]:
-            self._hear(member)  # its line does not end while a process that the job started has it too
+                self._read_messages(channels[ready])  # type: ignore[index]
+        for child in [one for one in self._children if one.process.exitcode is not None]:
+            self._read_messages(child)  # its line does not end while a process that the job started has it too
 
-    def _populate(self) -> None:
-        self._births.look_at(self._members)
-        staying = sum(member.retired is None for member in self._members)
-        while staying < self._size and self._births.may_be and not self._stopping:
+    def _spawn_missing_children(self) -> None:
+        self._respawn_backoff.check_startup_timeout(self._children)
+        active = sum(child.recycle_reason is None for child in self._children)
+        while active < self._size and self._respawn_backoff.can_spawn and not self._stopping:
             try:
-                self._members.append(ChildProcess(*spawn(self._child)))
-                staying += 1
+                self._children.append(ChildProcess(*spawn(self._child_settings)))
+                active += 1
             except (OSError, RuntimeError, MemoryError) as error:  # no more of something for now
                 logger.error("No child process can start now (%s)", error, extra=log_extra("child_start_failed"))
-                self._births.put_off(SHORTEST_LIFE_SECONDS)
+                self._respawn_backoff.postpone(MIN_LIFETIME_SECONDS)
 
-    def _take_late(self) -> None:
+    def _check_children(self) -> None:
         """Take back what a child has not begun in time, and end a child that does not answer."""
-        for member in self._members:
-            self._waiting.extendleft(reversed(member.take_late()))
-            member.retire_if(self._wear)
-            member.look()
+        for child in self._children:
+            self._waiting.extendleft(reversed(child.take_overdue_jobs()))
+            child.recycle_if_needed(self._recycle_limits)
+            child.kill_if_unresponsive()
 
-    def _look_behind(self) -> float:
+    def _recall_waiting_jobs(self) -> float:
         """Ask for what stands behind long jobs, if there is a child for it; return how long to wait for news."""
-        is_wanted = any(member.is_idle for member in self._members)
-        return min([TICK_SECONDS, *[member.look_behind(is_wanted=is_wanted) for member in self._members]])
+        has_idle_child = any(child.is_idle for child in self._children)
+        return min([TICK_SECONDS, *[child.recall_waiting_jobs(has_idle_child=has_idle_child) for child in self._children]])
 
-    def _hand_out(self) -> None:
-        idle = [member for member in self._members if member.is_idle]
-        while self._announcements and idle:
-            idle[-1].say(Announce(settled=self._announcements.popleft()))
-        for member in idle:
+    def _assign_work(self) -> None:
+        idle = [child for child in self._children if child.is_idle]
+        while self._pending_signals and idle:
+            idle[-1].send(SendSignalsMessage(write_result=self._pending_signals.popleft()))
+        for child in idle:
             if not self._waiting:
                 return
-            count = min(self._share(len(idle)), len(self._waiting), member.jobs_left(self._wear))
-            member.give([self._waiting.popleft() for _ in range(count)])
+            count = min(self._get_batch_size(len(idle)), len(self._waiting), child.jobs_until_recycle(self._recycle_limits))
+            child.assign_jobs([self._waiting.popleft() for _ in range(count)])
 
-    def _share(self, idle: int) -> int:
+    def _get_batch_size(self, idle: int) -> int:
         """Return the batch size for each of `idle` children, based on recent job durations."""
         if self._mean_seconds is None:
             return 1
-        most = min(MOST_AT_ONCE, int(AHEAD_SECONDS / max(self._mean_seconds, 1e-6)))
-        return max(1, min(most, len(self._waiting) // idle))
+        max_size = min(MAX_BATCH_SIZE, int(MAX_BATCH_SECONDS / max(self._mean_seconds, 1e-6)))
+        return max(1, min(max_size, len(self._waiting) // idle))
 
-    def _hear(self, member: ChildProcess) -> None:
+    def _read_messages(self, child: ChildProcess) -> None:
         """Heed what has come whole; of one that has ended all of it, and no word more."""
-        gone = member.process.exitcode is not None  # asked first: what it said last is in the line by then
+        has_exited = child.process.exitcode is not None  # asked first: what it said last is in the line by then
         try:
-            for message in member.line.take_all() if gone else member.line.take():
-                self._heed(member, message)
+            for message in child.channel.receive_all() if has_exited else child.channel.receive():
+                self._handle_message(child, message)
         except EOFError:
-            gone = True
+            has_exited = True
         except Exception as error:
-            member.give_up(error)
-            gone = True
-        if gone:
-            self._bury(member)
+            child.kill_after_channel_error(error)
+            has_exited = True
+        if has_exited:
+            self._handle_child_exit(child)
 
-    def _heed(self, member: ChildProcess, message: Any) -> None:
+    def _handle_message(self, child: ChildProcess, message: Any) -> None:
         with self._lock:
-            member.note_done()  # first: it has said this after their ends
-            head = member.given[0] if member.given else None
-            if not member.ready:
-                member.note_word()
+            child.collect_done_jobs()  # first: it has said this after their ends
+            head = child.assigned[0] if child.assigned else None
+            if not child.ready:
+                child.mark_responsive()
                 self._wake()
         match message:
-            case Result():
-                self._finish(member, message)
-            case Unknown():
-                self._execution.unknown_tasks.record(message.task, message.why)
-            case Returned():
+            case OutcomeMessage():
+                self._handle_outcome(child, message)
+            case UnknownTaskMessage():
+                self._executor.unknown_tasks.record(message.task, message.reason)
+            case JobReturnedMessage():
                 with self._lock:  # for another child, if none has it by now
-                    self._waiting.extendleft(member.take_returned(message))
-            case Completed() | Progressed() | OwnOptions():
+                    self._waiting.extendleft(child.take_returned_job(message))
+            case JobCompletedMessage() | ProgressMessage() | TaskOptionsMessage():
                 if head is not None and head.lease.key == message.key:
                     self._update_running_job(head, message)
-            case Word.READY:
+            case ControlMessage.READY:
                 pass  # to have said it is enough
             case _:
                 raise TypeError(f"{message!r:.200} is no message of a child process")
 
-    def _update_running_job(self, holding: Holding, message: Completed | Progressed | OwnOptions) -> None:
+    def _update_running_job(self, job: Holding, message: JobCompletedMessage | ProgressMessage | TaskOptionsMessage) -> None:
         """Apply a child's message to the parent's copy of the job."""
-        run = holding.run
+        run = job.run
         match message:
-            case Completed():
+            case JobCompletedMessage():
                 run.result, run.finished_at = message.result, message.finished_at
                 run.completed = True
-            case Progressed():
+            case ProgressMessage():
                 run.progress = message.progress
-            case OwnOptions():
-                holding.lease = holding.lease._replace(duration=message.duration, fencing=message.fencing)
+            case TaskOptionsMessage():
+                job.lease = job.lease._replace(duration=message.duration, fencing=message.fencing)
                 run.started, run.timeout = message.since, message.timeout
                 run.backoff, run.no_retry_on = message.backoff, message.no_retry_on
-                self._on_options(holding)
+                self._on_options(job)
 
-    def _end_done(self) -> None:
+    def _report_done_jobs(self) -> None:
         """Report the successes that children have recorded in shared memory."""
-        for member in self._members:
+        for child in self._children:
             with self._lock:
-                done = member.take_done()
+                done = child.take_done_jobs()
                 for _, seconds in done:
                     self._record_duration(seconds)
-            for holding, seconds in done:
-                self._ended(holding, Ending.done(holding.lease, seconds=seconds))
+            for job, seconds in done:
+                self._on_finished(job, Ending.done(job.lease, seconds=seconds))
 
-    def _finish(self, member: ChildProcess, message: Result) -> None:
+    def _handle_outcome(self, child: ChildProcess, message: OutcomeMessage) -> None:
         with self._lock:
-            member.note_end(message.refused)
-            if not member.given or member.given[0].lease.key != message.key:
+            child.record_job_finished(message.rejections)
+            if not child.assigned or child.assigned[0].lease.key != message.key:
                 return
-            holding = member.given.popleft()
-            member.told.pop(message.key, None)
+            job = child.assigned.popleft()
+            child.sent_updates.pop(message.key, None)
             self._record_duration(message.seconds)
-        ending = message.ending
-        if ending is not None:
-            ending = ending._replace(lease=holding.lease)
-        self._ended(holding, ending)
+        outcome = message.outcome
+        if outcome is not None:
+            outcome = outcome._replace(lease=job.lease)
+        self._on_finished(job, outcome)
 
-    def _bury(self, member: ChildProcess) -> None:
+    def _handle_child_exit(self, child: ChildProcess) -> None:
         """Remove a dead child, report the outcomes of its started jobs, and requeue the others."""
-        member.end(TICK_SECONDS)
-        member.hang_up()
-        self._end_done()
+        child.wait_or_kill(TICK_SECONDS)
+        child.close_channel()
+        self._report_done_jobs()
         with self._lock:
-            self._members.remove(member)
-            begun = member.note_begun()
-            self._waiting.extendleft(reversed([one for one in member.given if one not in begun]))
-            self._births.note_death(member, in_a_job=bool(begun or member.retired))
-        how = member.say_how_it_ended()
-        for place, holding in enumerate(begun):
-            ending = self._get_outcome_after_exit(member, holding, how, is_first=place == 0)
-            if ending is not None:
-                self._ended(holding, ending)
+            self._children.remove(child)
+            started = child.refresh_started_jobs()
+            self._waiting.extendleft(reversed([one for one in child.assigned if one not in started]))
+            self._respawn_backoff.record_exit(child, in_a_job=bool(started or child.recycle_reason))
+        reason = child.log_exit()
+        for index, job in enumerate(started):
+            outcome = self._get_outcome_after_exit(child, job, reason, is_first=index == 0)
+            if outcome is not None:
+                self._on_finished(job, outcome)
         self._wake()
 
     def _get_outcome_after_exit(
-        self, member: ChildProcess, holding: Holding, reason: str, *, is_first: bool
+        self, child: ChildProcess, job: Holding, reason: str, *, is_first: bool
     ) -> Ending | None:
         """Return the outcome of a job that a dead child had started, or None if it is already decided.
 
         `is_first` is true for the earliest job whose outcome the child did not report.
         """
-        if holding.run.completed:
-            return Ending.of_itself(holding)
-        if member.killed_in not in (None, holding):
+        if job.run.completed:
+            return Ending.of_itself(job)
+        if child.killed_for not in (None, job):
             note = "its process was killed for the job before it"
-            return Ending.released(holding.lease, started=True, note=note)
+            return Ending.released(job.lease, started=True, note=note)
         if not is_first:  # The first job's message was unreadable, so this job is not at fault.
-            return Ending.released(holding.lease, started=True, note=reason)
-        return None if holding.fate.abandoned else self._execution.build_crash_outcome(holding, reason)
+            return Ending.released(job.lease, started=True, note=reason)
+        return None if job.fate.abandoned else self._executor.build_crash_outcome(job, reason)
 
     def _record_duration(self, seconds: float) -> None:
         """Add a finished job to the statistics. The caller holds the lock."""
@@ -370,46 +370,46 @@ class ProcessPool:
 
         This runs on the pool's thread, because Linux kills the children as soon as that thread exits.
         """
-        for member in self._members:
-            member.say(Word.STOP)
-        deadline = time.monotonic() + LAST_WORDS_SECONDS
-        for member in self._members:
-            if (member.ready or member.retired) and not member.given:
+        for child in self._children:
+            child.send(ControlMessage.STOP)
+        deadline = time.monotonic() + IDLE_EXIT_TIMEOUT_SECONDS
+        for child in self._children:
+            if (child.ready or child.recycle_reason) and not child.assigned:
                 # An idle child may still be running signal receivers.
-                member.end(max(deadline - time.monotonic(), 0.0))
+                child.wait_or_kill(max(deadline - time.monotonic(), 0.0))
             else:
-                member.end(self._leave_within / len(self._members))
+                child.wait_or_kill(self._stop_timeout / len(self._children))
 
 
-class Births:
+class RespawnBackoff:
     """Delay respawning with exponential backoff when children repeatedly exit at startup."""
 
     def __init__(self) -> None:
-        self._early_deaths = 0
+        self._early_exits = 0
         self._next_at = 0.0
-        self._peopled_at = time.monotonic()
+        self._last_ready_at = time.monotonic()
 
     @property
-    def may_be(self) -> bool:
+    def can_spawn(self) -> bool:
         """Whether one may be started now."""
         return time.monotonic() >= self._next_at
 
-    def look_at(self, living: Sequence[ChildProcess]) -> None:
+    def check_startup_timeout(self, children: Sequence[ChildProcess]) -> None:
         """Raise RuntimeError if none has been ready for so long that nothing will change by waiting."""
-        if any(child.has_been_ready for child in living):
-            self._peopled_at = time.monotonic()
-        elif time.monotonic() - self._peopled_at > LONGEST_WITHOUT_SECONDS:
-            raise RuntimeError(f"no child process has started for {LONGEST_WITHOUT_SECONDS:.0f} s")
+        if any(child.has_been_ready for child in children):
+            self._last_ready_at = time.monotonic()
+        elif time.monotonic() - self._last_ready_at > NO_CHILD_TIMEOUT_SECONDS:
+            raise RuntimeError(f"no child process has started for {NO_CHILD_TIMEOUT_SECONDS:.0f} s")
 
-    def put_off(self, seconds: float) -> None:
+    def postpone(self, seconds: float) -> None:
         """Let there be none for so long."""
         self._next_at = time.monotonic() + seconds
 
-    def note_death(self, child: ChildProcess, *, in_a_job: bool) -> None:
+    def record_exit(self, child: ChildProcess, *, in_a_job: bool) -> None:
         """Take note of one that has ended; one that was in a job has ended for that, and says nothing of the next."""
-        lived = time.monotonic() - child.born_at
-        is_early = not in_a_job and (lived < SHORTEST_LIFE_SECONDS or not child.has_been_ready)
-        self._early_deaths = self._early_deaths + 1 if is_early else 0
-        self.put_off(
-            min(0.1 * 2**self._early_deaths, LONGEST_RESPAWN_PAUSE) if self._early_deaths > 1 else 0.0
+        lifetime = time.monotonic() - child.spawned_at
+        is_early = not in_a_job and (lifetime < MIN_LIFETIME_SECONDS or not child.has_been_ready)
+        self._early_exits = self._early_exits + 1 if is_early else 0
+        self.postpone(
+            min(0.1 * 2**self._early_exits, MAX_RESPAWN_DELAY_SECONDS) if self._early_exits > 1 else 0.0
         )

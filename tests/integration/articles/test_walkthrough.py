@@ -265,5 +265,5 @@ def test_job_that_kills_workers_stops_at_max_attempts():
         assert claim.reclaim(worker="B")[0].generation == generation
     expire(job_id)
     assert claim.reclaim(worker="B") == []
-    assert [spent.state for spent in maintenance_expire.exhaust()] == ["failed"]
+    assert [spent.state for spent in maintenance_expire.finalize_exhausted_jobs()] == ["failed"]
     assert (row(job_id).state, row(job_id).attempts, row(job_id).generation) == ("failed", 3, 3)

@@ -7,7 +7,7 @@ import psycopg
 import pytest
 from django.db import connection, transaction
 
-from django_pgqueue.db.connections import keep_statements
+from django_pgqueue.db.connections import enable_prepared_statements
 from django_pgqueue.jobs import claim, finish, outcomes
 from django_pgqueue.models import Job
 from tests.integration.plans.explaining import explain
@@ -42,7 +42,7 @@ def test_what_django_reads_on_such_a_session_is_what_it_reads_on_any():
     job_id = new_job(payload={"args": [1.5, "é"], "kwargs": {}}, worker_ids=["a", "b"])
     plain = Job.objects.values().get(pk=job_id)
     connection.close()
-    assert keep_statements("default")
+    assert enable_prepared_statements("default")
     assert Job.objects.values().get(pk=job_id) == plain
     assert Job.objects.filter(payload__args__contains=[1.5], enqueued_at=plain["enqueued_at"]).exists()
 
@@ -64,7 +64,7 @@ def a_round(limit):
 
 def test_plans_made_for_an_empty_table_read_no_more_of_a_full_one_than_they_must():
     """Nothing has analyzed the table in between, and no plan is made again. Report 70."""
-    assert keep_statements("default")
+    assert enable_prepared_statements("default")
     new_job()
     assert len(a_round(5)) == 1
     Job.objects.all().delete()
@@ -109,7 +109,7 @@ def test_many_claims_are_not_compared_each_with_each(work):
 
 
 def test_a_claim_is_planned_once_and_for_good():
-    assert keep_statements("default")
+    assert enable_prepared_statements("default")
     for number in range(8):
         new_job()
         assert len(claim.claim(worker="w", queues=["default"], limit=number + 1)) == 1
@@ -119,7 +119,7 @@ def test_a_claim_is_planned_once_and_for_good():
 def test_behind_a_pooler_nothing_is_kept():
     """The process that a pooler's greeting names is not the one that answers."""
     with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
-        assert not keep_statements("default")
+        assert not enable_prepared_statements("default")
     new_job()
     assert len(claim.claim(worker="w")) == 1
     assert ask("SELECT count(*) FROM pg_prepared_statements") == (0,)
@@ -134,7 +134,7 @@ def test_a_lease_has_the_same_fields_either_way(settings, use_tz):
         (plain,) = claim.claim(worker="w")
         transaction.set_rollback(True)
     connection.close()
-    assert keep_statements("default")
+    assert enable_prepared_statements("default")
     with transaction.atomic():
         (kept,) = claim.claim(worker="w")
         (found,) = claim.orphans(worker="w", known=(), lease=timedelta(seconds=30), using="default")

@@ -30,9 +30,9 @@ from django_pgqueue.jobs.progress import Progress, write
 from django_pgqueue.jobs.store import END_HELD
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.maintenance import prune
-from django_pgqueue.maintenance.expire import SPENT, expire
+from django_pgqueue.maintenance.expire import SELECT_EXHAUSTED, expire
 from django_pgqueue.maintenance.promote import next_due, promote
-from django_pgqueue.maintenance.prune import rules_of
+from django_pgqueue.maintenance.prune import get_retention_rules
 from django_pgqueue.models import Event, Job, Queue
 from django_pgqueue.operations import transitions
 from django_pgqueue.operations.transitions import RETRYING, cancelling, operate
@@ -367,14 +367,14 @@ def test_a_page_of_events_is_read_and_deleted_by_the_primary_key(measured):
         )
         cursor.execute("SELECT min(id) - 1 FROM django_pgqueue_event")
         (before,) = cursor.fetchone()
-    old = prune.PruneRecords(records=Event, using=BIG, keep=14 * 24 * HOUR, page=1000)
+    old = prune.RecordPruner(records=Event, using=BIG, keep=14 * 24 * HOUR, page=1000)
     plan = plan_of(old.run_once)
     measured["prune 1000 events"] = plan.buffers
     assert plan.rows == 1
     assert plan.buffers <= 6000, plan
     assert plan.indexes == {"django_pgqueue_event_pkey"}
     assert not plan.scans_the_table
-    young = prune.PruneRecords(records=Event, using=BIG, keep=14 * 24 * HOUR, page=1000, after=before + 30000)
+    young = prune.RecordPruner(records=Event, using=BIG, keep=14 * 24 * HOUR, page=1000, after=before + 30000)
     plan = plan_of(young.run_once)
     measured["prune of kept events"] = plan.buffers
     assert plan.buffers <= 60, plan
@@ -392,8 +392,8 @@ def test_a_page_of_kept_jobs_costs_the_same_wherever_the_walk_is_and_however_muc
     """Rules of queues and backends included. Reports 71, 72."""
     options = Options(keep_done={"emails": HOUR, "*": 24 * HOUR})
     for after in (0, DONE // 2, DONE + RUNNING + READY):  # done, done, scheduled
-        chore = prune.Prune(using=BIG, rules=rules_of(options), page=1000)
-        chore.after, chore.is_walking = after, True
+        chore = prune.JobPruner(using=BIG, rules=get_retention_rules(options), page=1000)
+        chore.after, chore.is_scanning = after, True
         plan = plan_of(chore.run_once)
         measured[f"prune, a page of kept jobs after {after}"] = plan.buffers
         assert plan.buffers <= 150, plan
@@ -408,7 +408,7 @@ def test_pruning_reads_no_more_than_what_it_deletes(measured):
             "UPDATE django_pgqueue_job SET finished_at = finished_at - interval '2 days' WHERE id < %s",
             [first + 1000],
         )
-    plan = plan_of(prune.Prune(using=BIG, rules=rules_of(Options()), page=1000).run_once)
+    plan = plan_of(prune.JobPruner(using=BIG, rules=get_retention_rules(Options()), page=1000).run_once)
     measured["prune 1000 jobs"] = plan.buffers
     assert plan.buffers <= 12_000, plan
     assert "django_pgqueue_job_pkey" in plan.indexes
@@ -433,8 +433,8 @@ PROBES = {
     "reclaimable": lambda: Grace(RECLAIMABLE, using=BIG).over(
         {"queues": None, "excluded": [], "limit": 10, **left_alone(())}
     ),
-    "exhaust": lambda: maintenance_expire.exhaust(using=BIG),
-    "spent": lambda: Grace(SPENT, using=BIG).over({"limit": 500, **left_alone(())}),
+    "exhaust": lambda: maintenance_expire.finalize_exhausted_jobs(using=BIG),
+    "spent": lambda: Grace(SELECT_EXHAUSTED, using=BIG).over({"limit": 500, **left_alone(())}),
     "orphans": lambda: claim.orphans(worker="worker-x", known=(), lease=LEASE.default, using=BIG),
 }
 

@@ -178,9 +178,9 @@ def break_thread(name: str) -> None:
         return work
 
     if name == "pgqueue-children":
-        processes.ProcessPool._hand_out = fail_when_told(processes.ProcessPool._hand_out)
+        processes.ProcessPool._assign_work = fail_when_told(processes.ProcessPool._assign_work)
     else:
-        base.Bench.run = fail_when_told(base.Bench.run)
+        base.ThreadContext.run = fail_when_told(base.ThreadContext.run)
 
 
 def refuse_children() -> None:

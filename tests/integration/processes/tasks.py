@@ -20,7 +20,7 @@ from django.utils import timezone, translation
 
 from django_pgqueue import Backoff, JobContext, Snooze, task
 from django_pgqueue.exceptions import JobTimeout
-from django_pgqueue.worker.pools.child import Child
+from django_pgqueue.worker.pools.child import ChildJobRunner
 from tests.support.patching import replace_attribute
 
 from .notes import note, wait_for_gate
@@ -559,11 +559,11 @@ def say_to_the_parent(context: JobContext, what: str) -> None:
     """Write into the line between this process and its parent, and go on if `what` says so."""
     if context.generation > 1:
         return
-    (child,) = [each for each in gc.get_objects() if type(each) is Child]
+    (child,) = [each for each in gc.get_objects() if type(each) is ChildJobRunner]
     if what == "junk":
-        child._line._end.sendall(b"\xff" * 100)
+        child._channel._socket.sendall(b"\xff" * 100)
     else:
-        child._say(OnlyHere() if what == "a class that its parent has not" else {"what": "is this?"})
+        child._send(OnlyHere() if what == "a class that its parent has not" else {"what": "is this?"})
     if what == "and go on":
         return
     threading.Event().wait(30)
@@ -573,8 +573,8 @@ def say_to_the_parent(context: JobContext, what: str) -> None:
 def break_the_ear_of_the_child(context: JobContext) -> None:
     """Let the thread that hears the parent meet something that it does not know."""
     if context.generation == 1:
-        (child,) = [each for each in gc.get_objects() if type(each) is Child]
-        replace_attribute(child, "_heed", lambda message: 1 / 0)
+        (child,) = [each for each in gc.get_objects() if type(each) is ChildJobRunner]
+        replace_attribute(child, "_handle_message", lambda message: 1 / 0)
         threading.Event().wait(30)
 
 

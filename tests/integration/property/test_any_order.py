@@ -280,7 +280,7 @@ class AnyOrder(RuleBasedStateMachine):
             for job in sorted(self.jobs.values(), key=lambda job: job.id)
             if job.is_lost and (job.is_spent or job.cancel_requested) and job.id != self.locked
         ][:limit]
-        spent = self.on(number, lambda: expire.exhaust(limit=limit))
+        spent = self.on(number, lambda: expire.finalize_exhausted_jobs(limit=limit))
         assert sorted(item.job_id for item in spent) == [job.id for job in expected]
         for job in expected:
             job.exhaust()

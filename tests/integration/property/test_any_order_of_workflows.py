@@ -18,7 +18,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from django_pgqueue import group, operations
 from django_pgqueue.jobs import claim, outcomes
 from django_pgqueue.maintenance import promote
-from django_pgqueue.maintenance.expire import Exhaust, Expire
+from django_pgqueue.maintenance.expire import ExhaustedJobFinalizer, JobExpirer
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.audit import audit
 from django_pgqueue.policies.workflows import SweepFlows
@@ -194,7 +194,7 @@ class AnyOrderOfFlows(RuleBasedStateMachine):
 
     @rule()
     def exhaust(self) -> None:
-        self.third.do(Exhaust(using="default").run_once)
+        self.third.do(ExhaustedJobFinalizer(using="default").run_once)
 
     @rule()
     def sweep(self) -> None:
@@ -209,7 +209,7 @@ class AnyOrderOfFlows(RuleBasedStateMachine):
             )
             waiting.update(**{column: timedelta_ago()})
             promote.promote()
-            Expire(using="default").run_once()
+            JobExpirer(using="default").run_once()
 
         self.third.do(work)
 

@@ -145,7 +145,7 @@ def test_claims_promotions_reclaims_exhaustions_and_operators_at_once_never_dead
         guarded(claim_and_forget),
         guarded(claim_and_fail),
         guarded(lambda number: claim.reclaim(worker="C", limit=20)),
-        guarded(lambda number: expire.exhaust(limit=50)),
+        guarded(lambda number: expire.finalize_exhausted_jobs(limit=50)),
         guarded(operate),
     )
     assert errors == []

@@ -97,7 +97,7 @@ def work_on_some() -> None:
 
 def keep_up() -> None:
     promote.promote()
-    expire.exhaust()
+    expire.finalize_exhausted_jobs()
     for lease in claim.reclaim(worker="B"):
         consumer.complete(lease)
 

@@ -23,7 +23,7 @@ from django.utils import timezone
 from pytest_django.plugin import DjangoDbBlocker
 
 from django_pgqueue import chain, group, operations, task
-from django_pgqueue.db.readiness import obstacle
+from django_pgqueue.db.readiness import find_database_problem
 from django_pgqueue.models import Job, Schedule, Worker
 from tests.support.stage import Stage
 from tests.support.tools import session
@@ -153,7 +153,7 @@ def cancel() -> None:
 
 
 def check_worker_startup() -> None:
-    if problem := obstacle("default"):
+    if problem := find_database_problem("default"):
         raise PermissionError(problem)
 
 

@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from django_pgqueue.jobs.lease import Holding
-from django_pgqueue.worker.pools.coroutines import Coroutines
+from django_pgqueue.worker.pools.coroutines import AsyncJobRunner
 from tests.support.stage import Stage
 from tests.worker.held import claimed_from, hold
 from tests.worker.tools import effects_of, enqueue
@@ -85,7 +85,7 @@ def test_a_task_that_leaves_the_event_loop_does_not_end_it(caplog) -> None:
                 )  # else asyncio logs it whenever it is collected
 
     over: queue.SimpleQueue[Holding] = queue.SimpleQueue()
-    coroutines = Coroutines(Leaving(), over=lambda holding, ending: over.put(holding))
+    coroutines = AsyncJobRunner(Leaving(), on_finished=lambda holding, ending: over.put(holding))
     try:
         for leaves in (True, False):
             holding = hold(claimed_from("q"))

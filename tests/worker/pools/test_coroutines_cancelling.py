@@ -20,8 +20,8 @@ from django_pgqueue.jobs.outcomes import Ending
 from django_pgqueue.models import Job
 from django_pgqueue.worker.executor import JobExecutor
 from django_pgqueue.worker.pools import coroutines
-from django_pgqueue.worker.pools.base import Reach
-from django_pgqueue.worker.pools.coroutines import Coroutines
+from django_pgqueue.worker.pools.base import CancelStatus
+from django_pgqueue.worker.pools.coroutines import AsyncJobRunner
 from testproject.lab.waiting import until
 from testproject.shop.models import Order
 from tests.support.holding import holding_of
@@ -85,20 +85,20 @@ async def leave_a_call_behind(context: JobContext) -> None:
 
 
 @pytest.fixture
-def over() -> Iterator[tuple[Coroutines, queue.SimpleQueue[Ending | None]]]:
+def over() -> Iterator[tuple[AsyncJobRunner, queue.SimpleQueue[Ending | None]]]:
     """Give the coroutines of a worker, and what has ended there."""
     reached.clear()
     gate.clear()
     ended: queue.SimpleQueue[Ending | None] = queue.SimpleQueue()
     execution = JobExecutor(read_options("default", {}), on_options=lambda holding: None)
-    here = Coroutines(execution, over=lambda holding, ending: ended.put(ending))
+    here = AsyncJobRunner(execution, on_finished=lambda holding, ending: ended.put(ending))
     yield here, ended
     gate.set()
     here.stop(timeout=10)
     left.clear()
 
 
-def begin(here: Coroutines, name: str) -> Holding:
+def begin(here: AsyncJobRunner, name: str) -> Holding:
     new_job(task=f"{__name__}.{name}")
     holding = holding_of(claim_one())
     here.add(holding)
@@ -112,7 +112,7 @@ def cancelled(over: Any, name: str) -> tuple[Ending | None, Job]:
     here, ended = over
     holding = begin(here, name)
     holding.trust.cancel_requested = True
-    assert here.cancel(holding, forced=False) == Reach.IN_ITS_COROUTINE
+    assert here.cancel(holding, forced=False) == CancelStatus.COROUTINE_CANCELLED
     gate.set()
     ending = ended.get(timeout=SECONDS)
     with transaction.atomic():  # nobody holds the row any more
@@ -143,17 +143,17 @@ def test_one_that_has_completed_itself_stays_done(over: Any) -> None:
 def test_what_is_done_after_a_job_is_not_cancelled(over: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """It closes the connections of its synchronous parts, which may keep it waiting."""
     through: list[Ending] = []
-    leave = coroutines._leave
-    monkeypatch.setattr(coroutines, "_leave", lambda ending: (leave(ending), through.append(ending)))
+    leave = coroutines._clean_up_sync_thread
+    monkeypatch.setattr(coroutines, "_clean_up_sync_thread", lambda ending: (leave(ending), through.append(ending)))
     here, ended = over
     holding = begin(here, "leave_a_call_behind")
     attempt = here.attempts[holding]
-    until(lambda: attempt.is_leaving, "its own code is through")
+    until(lambda: attempt.is_cleaning_up, "its own code is through")
     holding.trust.cancel_requested = True
     here.cancel(holding, forced=False)
     for _ in range(10):  # rounds of the event loop, in which that has come to whatever it comes to
         passed = threading.Event()
-        attempt.loop.call(passed.set)
+        attempt.loop.call_soon(passed.set)
         passed.wait(1)
     gate.set()
     ending = ended.get(timeout=SECONDS)

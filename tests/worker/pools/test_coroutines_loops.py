@@ -17,7 +17,7 @@ from django_pgqueue.constants import State
 from django_pgqueue.jobs.lease import Holding
 from django_pgqueue.jobs.outcomes import Ending
 from django_pgqueue.worker.pools import base, coroutines
-from django_pgqueue.worker.pools.coroutines import Coroutines
+from django_pgqueue.worker.pools.coroutines import AsyncJobRunner
 from testproject.lab.waiting import until
 from tests.worker.held import claimed_from, hold
 
@@ -31,7 +31,7 @@ class Place:
         self.bodies: dict[Holding, Body] = {}
         self.begun: list[Holding] = []
         self.over: queue.SimpleQueue[tuple[Holding, Ending | None]] = queue.SimpleQueue()
-        self.coroutines = Coroutines(self, over=lambda holding, ending: self.over.put((holding, ending)))
+        self.coroutines = AsyncJobRunner(self, on_finished=lambda holding, ending: self.over.put((holding, ending)))
 
     def start(self, body: Body) -> Holding:
         holding = hold(claimed_from("q"))
@@ -93,10 +93,10 @@ def test_jobs_behind_one_that_blocks_its_loop_for_ever_run_once_it_is_given_up(
     blocking = place.start(block)
     assert blocks.wait(60)
     behind = [place.start(nothing) for _ in range(3)]
-    assert place.coroutines.give_up(blocking)
+    assert place.coroutines.abandon(blocking)
     later = place.start(nothing)
     assert {place.ended()[0] for _ in range(4)} == {*behind, later}
-    assert (len(place.coroutines), place.coroutines.stuck) == (0, 1)
+    assert (len(place.coroutines), place.coroutines.abandoned_count) == (0, 1)
     gate.set()
     wait_for_loops(1)  # the deaf one hears again, and ends
     assert place.begun == [blocking, *behind, later]
@@ -114,7 +114,7 @@ def test_a_loop_on_which_a_job_was_given_up_runs_its_others_to_their_end(place: 
     long, late = place.start(wait), place.start(wait)
     loop = loops.get(timeout=60)
     assert loops.get(timeout=60) is loop
-    assert place.coroutines.give_up(late)
+    assert place.coroutines.abandon(late)
     other = place.start(nothing)
     assert place.ended()[0] is other
     assert len(loop_threads()) == 2
@@ -133,9 +133,9 @@ def test_many_timeouts_leave_no_loops(place: Place) -> None:
     for _ in range(20):
         holding = place.start(sleep)
         sleeps.get(timeout=60)
-        assert place.coroutines.give_up(holding)
+        assert place.coroutines.abandon(holding)
     wait_for_loops(0)
-    assert place.coroutines.stuck == 0
+    assert place.coroutines.abandoned_count == 0
 
 
 def test_jobs_that_hang_in_threads_of_their_loop_take_none_from_others(
@@ -152,7 +152,7 @@ def test_jobs_that_hang_in_threads_of_their_loop_take_none_from_others(
     for _ in stuck:
         hangs.get(timeout=60)
     for holding in stuck:
-        assert place.coroutines.give_up(holding)
+        assert place.coroutines.abandon(holding)
     after = place.start(lambda: asyncio.to_thread(threading.get_ident))
     assert place.ended()[0] is after
 
@@ -176,7 +176,7 @@ def test_a_job_that_its_loop_has_taken_but_never_comes_to_runs_on_the_next(
     blocking, behind = place.start(block), place.start(nothing)
     assert place.ended()[0] is first
     assert blocks.wait(60)
-    assert place.coroutines.give_up(blocking)
+    assert place.coroutines.abandon(blocking)
     assert place.ended()[0] is behind
 
 
@@ -184,8 +184,8 @@ def test_a_job_that_its_loop_has_taken_but_never_comes_to_runs_on_the_next(
 def test_what_a_job_that_never_comes_back_holds_is_counted_until_it_does(
     place: Place, gate: threading.Event, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
-    monkeypatch.setattr(base, "LOST_AFTER_SECONDS", 0.1)
-    monkeypatch.setattr(coroutines, "LOST_AFTER_SECONDS", 0.1)
+    monkeypatch.setattr(base, "STUCK_AFTER_SECONDS", 0.1)
+    monkeypatch.setattr(coroutines, "STUCK_AFTER_SECONDS", 0.1)
     hangs = threading.Event()
 
     def hang() -> None:
@@ -202,15 +202,15 @@ def test_what_a_job_that_never_comes_back_holds_is_counted_until_it_does(
     }
     stuck = place.start(bodies[how])
     assert hangs.wait(60)
-    assert place.coroutines.tend_lost() == []
-    assert place.coroutines.give_up(stuck)
+    assert place.coroutines.clean_up_stuck_jobs() == []
+    assert place.coroutines.abandon(stuck)
     until(
-        lambda: place.coroutines.tend_lost() == [stuck.lease.task],
+        lambda: place.coroutines.clean_up_stuck_jobs() == [stuck.lease.task],
         "it is counted",
         within=timedelta(seconds=60),
     )
     gate.set()
-    until(lambda: place.coroutines.tend_lost() == [], "it has come back", within=timedelta(seconds=60))
+    until(lambda: place.coroutines.clean_up_stuck_jobs() == [], "it has come back", within=timedelta(seconds=60))
 
 
 def test_a_job_that_stops_its_loop_stops_no_other_job(place: Place) -> None:
@@ -226,13 +226,13 @@ def test_what_a_loop_does_next_knows_nothing_of_the_job_that_has_ended() -> None
     """Nor keeps it: while there is work, one begins the next."""
     own: ContextVar[str] = ContextVar("of a job")
     seen: queue.SimpleQueue[str | None] = queue.SimpleQueue()
-    loop = coroutines.EventLoop()
+    loop = coroutines.EventLoopThread()
 
     async def job() -> None:
         own.set("its own")
-        loop.call(lambda: seen.put(own.get(None)))
+        loop.call_soon(lambda: seen.put(own.get(None)))
 
-    loop.call(lambda: loop.begin(job(), ended=lambda: None))
+    loop.call_soon(lambda: loop.create_task(job(), on_done=lambda: None))
     assert seen.get(timeout=60) is None
     loop.stop()
     loop.join(60)
@@ -242,7 +242,7 @@ def test_a_job_that_is_cancelled_before_its_first_step_is_given_back(
     place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """By another one, which cancels all tasks of the loop. Later Pythons than 3.11 are given that moment here."""
-    monkeypatch.setattr(coroutines, "_AT_ONCE", {})
+    monkeypatch.setattr(coroutines, "_EAGER_START", {})
     go = threading.Event()
 
     async def cancel_others() -> None:
@@ -291,7 +291,7 @@ def test_cleanup_is_skipped_only_if_asgiref_shows_that_the_job_has_no_thread(
         monkeypatch.setattr(coroutines, "SyncToAsync", object)
     job_threads: list[threading.Thread] = []
     cleanup_threads: list[threading.Thread] = []
-    monkeypatch.setattr(coroutines, "close_all", lambda: cleanup_threads.append(threading.current_thread()))
+    monkeypatch.setattr(coroutines, "close_all_connections", lambda: cleanup_threads.append(threading.current_thread()))
 
     async def run_sync_code() -> None:
         job_threads.append(await sync_to_async(threading.current_thread)())
@@ -324,7 +324,7 @@ def test_job_moves_to_a_new_loop_if_blocked_while_preparing_its_connections(
     with coroutines.IDLE_CONNECTIONS.reusing(name="test"):
         other = place.start(nothing)
         assert blocked.wait(60)
-        assert place.coroutines.give_up(blocker)
+        assert place.coroutines.abandon(blocker)
         assert place.ended() == (other, None)
     finish.set()
     wait_for_loops(1)

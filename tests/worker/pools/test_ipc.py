@@ -235,15 +235,15 @@ def test_jobs_that_end_their_processes_do_not_hold_up_the_next_ones(stage: Stage
 @pytest.mark.parametrize(
     ("name", "fault", "said"),
     [
-        ("ANSWERS_WITHIN_SECONDS", "", "has not answered for 1 s"),
-        ("STARTS_WITHIN_SECONDS", "no-birth", "has not answered for 1 s"),
-        ("LONGEST_WITHOUT_SECONDS", "no-children", "no child process has started for 1 s"),
+        ("RESPONSE_TIMEOUT_SECONDS", "", "has not answered for 1 s"),
+        ("STARTUP_TIMEOUT_SECONDS", "no-birth", "has not answered for 1 s"),
+        ("NO_CHILD_TIMEOUT_SECONDS", "no-children", "no child process has started for 1 s"),
     ],
 )
 def test_a_child_or_a_pool_that_never_works_is_ended(stage: Stage, name: str, fault: str, said: str) -> None:
     """With patience of a second: one that is stopped while it is idle, one that cannot start, and none at all."""
     worker = start_processes(stage, "--lease", "60", faults=f"{fault},hasty-{name}", wait=False)
-    if name == "ANSWERS_WITHIN_SECONDS":
+    if name == "RESPONSE_TIMEOUT_SECONDS":
         for job in [enqueue(stage, "hold", "both") for _ in range(2)]:
             stage.wait_note("started", job)  # so both have started
         stage.open("both")
@@ -257,5 +257,5 @@ def test_a_child_or_a_pool_that_never_works_is_ended(stage: Stage, name: str, fa
             assert stage.brief(job)[2] == 1
         stage.wait(lambda: not any(is_running(child.pid) for child in stopped), "they are killed")
     worker.wait_for_output(said)
-    if name == "LONGEST_WITHOUT_SECONDS":
+    if name == "NO_CHILD_TIMEOUT_SECONDS":
         assert worker.wait(60) == 1

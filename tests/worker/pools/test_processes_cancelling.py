@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from django_pgqueue.worker.pools.base import Reach
+from django_pgqueue.worker.pools.base import CancelStatus
 from tests.worker.held import claimed_from, hold
 from tests.worker.pools.test_processes_events import Child, child, pool_of
 
@@ -16,36 +16,36 @@ def test_a_child_is_killed_once_it_has_only_that_job(child: Any) -> None:
     pool, one = pool_of(1), child()
     killed: list[Child] = []
     one.member.process.kill = lambda: killed.append(one)
-    pool._members = [one.member]
+    pool._children = [one.member]
     pool._record_duration(0.001)  # so short that a child gets several at once
     first, behind, waiting = (hold(claimed_from("q")._replace(job_id=number)) for number in range(3))
     pool.submit([first, behind])
-    pool._hand_out()
+    pool._assign_work()
     pool.submit([waiting])
 
-    assert pool.cancel(waiting, forced=False) == Reach.TAKEN_BACK
+    assert pool.cancel(waiting, forced=False) == CancelStatus.DEQUEUED
     assert pool.take_unstarted() == []
-    assert pool.cancel(first, forced=False) == Reach.NOT_NOW  # it has not begun
-    one.member._tally.begin()
-    assert pool.cancel(first, forced=True) == Reach.NOT_NOW  # another one stands behind it
+    assert pool.cancel(first, forced=False) == CancelStatus.DEFERRED  # it has not begun
+    one.member._counters.record_start()
+    assert pool.cancel(first, forced=True) == CancelStatus.DEFERRED  # another one stands behind it
     assert killed == []
 
-    one.member.given.pop()  # it was not begun in time, and went to another child
-    assert pool.cancel(first, forced=False) == Reach.INTERRUPTED
+    one.member.assigned.pop()  # it was not begun in time, and went to another child
+    assert pool.cancel(first, forced=False) == CancelStatus.INTERRUPTED
     assert killed == [one]
     assert (first.fate.abandoned, behind.fate.abandoned) == (True, False)
 
 
 def test_a_child_that_dies_of_a_cancellation_is_given_no_more_jobs(child: Any) -> None:
     pool, one = pool_of(1), child()
-    pool._members = [one.member]
+    pool._children = [one.member]
     first, second = (hold(claimed_from("q")._replace(job_id=number)) for number in range(2))
     pool.submit([first])
-    pool._hand_out()
-    one.member._tally.begin()
-    assert pool.cancel(first, forced=False) == Reach.INTERRUPTED
-    one.member.given.clear()  # the end that it had just sent was heard
+    pool._assign_work()
+    one.member._counters.record_start()
+    assert pool.cancel(first, forced=False) == CancelStatus.INTERRUPTED
+    one.member.assigned.clear()  # the end that it had just sent was heard
     pool.submit([second])
-    pool._hand_out()
-    assert not one.member.given
+    pool._assign_work()
+    assert not one.member.assigned
     assert pool.take_unstarted() == [second]

@@ -15,9 +15,9 @@ from django_pgqueue.jobs.lease import Holding
 from django_pgqueue.jobs.outcomes import Ending
 from django_pgqueue.jobs.rejections import RECORDED
 from django_pgqueue.worker.pools import ipc
-from django_pgqueue.worker.pools.ipc import ChildProcess, Result, Returned, Run, Word
+from django_pgqueue.worker.pools.ipc import ChildProcess, OutcomeMessage, JobReturnedMessage, RunJobsMessage, ControlMessage
 from django_pgqueue.worker.pools.processes import ProcessPool
-from django_pgqueue.worker.pools.spawn import Line, Tally, Wear
+from django_pgqueue.worker.pools.spawn import MessageChannel, SharedCounters, RecycleLimits
 from testproject.lab.waiting import until
 from tests.worker.held import claimed_from, hold
 
@@ -26,8 +26,8 @@ def pool_of(size: int, ended: Any = None) -> ProcessPool:
     return ProcessPool(
         size,
         child=Any,
-        execution=Any,
-        ended=ended,
+        executor=Any,
+        on_finished=ended,
         on_options=lambda holding: None,
         wake=lambda: None,
     )
@@ -38,20 +38,20 @@ def killed_for(victim: Holding, before: Holding) -> tuple[list[tuple[Holding, En
     ended: list[tuple[Holding, Ending | None]] = []
     pool = pool_of(1, ended=lambda holding, ending: ended.append((holding, ending)))
     child: Any = SimpleNamespace(
-        given=deque([victim]),
-        killed_in=before,
-        retired=None,
-        born_at=time.monotonic(),
+        assigned=deque([victim]),
+        killed_for=before,
+        recycle_reason=None,
+        spawned_at=time.monotonic(),
         has_been_ready=True,
-        take_done=list,
-        note_begun=lambda: [victim] if victim.run.started else [],
+        take_done_jobs=list,
+        refresh_started_jobs=lambda: [victim] if victim.run.started else [],
         process=SimpleNamespace(exitcode=-9),
-        end=lambda seconds: None,
-        hang_up=lambda: None,
-        say_how_it_ended=lambda: "",
+        wait_or_kill=lambda seconds: None,
+        close_channel=lambda: None,
+        log_exit=lambda: "",
     )
-    pool._members.append(child)
-    pool._bury(child)
+    pool._children.append(child)
+    pool._handle_child_exit(child)
     return ended, pool.take_unstarted()
 
 
@@ -74,13 +74,13 @@ class Child:
     def __init__(self) -> None:
         ours, theirs = socket.socketpair()
         process: Any = SimpleNamespace(exitcode=None, kill=lambda: None, join=lambda: None)
-        self.member = ChildProcess(process, Line(ours), Tally())
-        self.member.note_word()
-        self._line = Line(theirs)
+        self.member = ChildProcess(process, MessageChannel(ours), SharedCounters())
+        self.member.mark_responsive()
+        self._line = MessageChannel(theirs)
 
     def close(self) -> None:
         """End both sides."""
-        self.member.hang_up()
+        self.member.close_channel()
         self._line.close()
 
     def told(self) -> list[Any]:
@@ -88,12 +88,12 @@ class Child:
         found: list[Any] = []
         until(lambda: self._line.wait(0), "it is told something")
         while self._line.wait(0.1):
-            found += self._line.take()
+            found += self._line.receive()
         return found
 
-    def runs(self) -> list[Run]:
+    def runs(self) -> list[RunJobsMessage]:
         """Return what it was told to run since the last look."""
-        return [message for message in self.told() if isinstance(message, Run)]
+        return [message for message in self.told() if isinstance(message, RunJobsMessage)]
 
 
 @pytest.fixture
@@ -113,53 +113,53 @@ def test_a_late_word_on_an_earlier_handing_over_does_not_give_the_job_to_two_chi
     child: Callable[[], Child], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A child that was stopped says that it was too late for a job which it has been given again since."""
-    monkeypatch.setattr(ipc, "BEGINS_WITHIN_SECONDS", 0.0)
+    monkeypatch.setattr(ipc, "JOB_START_TIMEOUT_SECONDS", 0.0)
     pool = pool_of(1)
     pool._record_duration(0.001)  # so short that a child gets several at once
     one, other = child(), child()
     jobs = [hold(claimed_from("default")._replace(job_id=number)) for number in (1, 2)]
-    pool._members = [one.member]
+    pool._children = [one.member]
     pool.submit(jobs)
-    pool._hand_out()
+    pool._assign_work()
     (first,) = one.runs()
-    pool._take_late()
-    assert not one.member.given
-    monkeypatch.setattr(ipc, "BEGINS_WITHIN_SECONDS", 60.0)
-    pool._heed(one.member, Returned(key=jobs[0].lease.key, begin_by=first.begin_by))
-    pool._hand_out()
+    pool._check_children()
+    assert not one.member.assigned
+    monkeypatch.setattr(ipc, "JOB_START_TIMEOUT_SECONDS", 60.0)
+    pool._handle_message(one.member, JobReturnedMessage(key=jobs[0].lease.key, start_deadline=first.start_deadline))
+    pool._assign_work()
     (second,) = one.runs()
-    assert list(one.member.given) == jobs
-    pool._heed(one.member, Returned(key=jobs[1].lease.key, begin_by=first.begin_by))
-    assert list(one.member.given) == jobs
-    pool._heed(one.member, Returned(key=jobs[1].lease.key, begin_by=second.begin_by))
-    assert list(one.member.given) == jobs[:1]
-    pool._members.append(other.member)
-    pool._hand_out()
+    assert list(one.member.assigned) == jobs
+    pool._handle_message(one.member, JobReturnedMessage(key=jobs[1].lease.key, start_deadline=first.start_deadline))
+    assert list(one.member.assigned) == jobs
+    pool._handle_message(one.member, JobReturnedMessage(key=jobs[1].lease.key, start_deadline=second.start_deadline))
+    assert list(one.member.assigned) == jobs[:1]
+    pool._children.append(other.member)
+    pool._assign_work()
     assert [lease.job_id for lease in other.runs()[0].leases] == [2]
 
 
 def test_a_worn_child_is_told_to_leave_after_its_job_and_is_given_none(child: Callable[[], Child]) -> None:
-    one, wear = child(), Wear(tasks=1)
+    one, wear = child(), RecycleLimits(tasks=1)
     member = one.member
-    assert member.jobs_left(wear) == 1
-    member.give([hold(claimed_from("default"))])
-    member.note_end()
-    member.retire_if(wear)
-    assert member.retired is None  # its result is not heard yet
-    member.given.clear()
-    member.retire_if(wear)
-    assert member.retired == "--max-tasks-per-child 1 is reached"
-    member.note_word()  # of something that it was told before
+    assert member.jobs_until_recycle(wear) == 1
+    member.assign_jobs([hold(claimed_from("default"))])
+    member.record_job_finished()
+    member.recycle_if_needed(wear)
+    assert member.recycle_reason is None  # its result is not heard yet
+    member.assigned.clear()
+    member.recycle_if_needed(wear)
+    assert member.recycle_reason == "--max-tasks-per-child 1 is reached"
+    member.mark_responsive()  # of something that it was told before
     assert not member.ready
-    assert one.told()[-1] == Word.STOP
+    assert one.told()[-1] == ControlMessage.STOP
 
 
 def test_what_a_child_was_refused_counts_for_its_parent(child: Callable[[], Child]) -> None:
     """It is the parent that is asked for the numbers of all."""
     pool, member = pool_of(1, ended=lambda holding, ending: None), child().member
     held = hold(claimed_from("default"))
-    member.give([held])
+    member.assign_jobs([held])
     before = RECORDED.counts().get(("fence", "superseded"), 0)
     refused = {("fence", "superseded"): 2}
-    pool._heed(member, Result.of(held.lease.key, None, 0.1, refused))
+    pool._handle_message(member, OutcomeMessage.from_outcome(held.lease.key, None, 0.1, refused))
     assert RECORDED.counts()["fence", "superseded"] == before + 2

@@ -9,9 +9,9 @@ import pytest
 
 from django_pgqueue.jobs.lease import Holding
 from django_pgqueue.jobs.outcomes import Ending
-from django_pgqueue.worker.pools.ipc import HOLDS_UP_SECONDS, Returned, Word
+from django_pgqueue.worker.pools.ipc import RECALL_AFTER_SECONDS, JobReturnedMessage, ControlMessage
 from django_pgqueue.worker.pools.processes import ProcessPool
-from django_pgqueue.worker.pools.spawn import MOST_ENDS, Tally
+from django_pgqueue.worker.pools.spawn import RESULT_BUFFER_SIZE, SharedCounters
 from testproject.lab.waiting import until
 from tests.support.stage import Stage
 from tests.worker.held import claimed_from, hold
@@ -27,19 +27,19 @@ def given(one: Child, jobs: int) -> tuple[ProcessPool, list[Holding], Ended]:
     """Give a child short jobs at once; return the pool, the jobs, and the list of their ends."""
     ended: Ended = []
     pool = pool_of(1, ended=lambda holding, ending: ended.append((holding, ending)))
-    pool._members = [one.member]
+    pool._children = [one.member]
     pool._record_duration(0.00001)
     held = [hold(claimed_from("q")._replace(job_id=number)) for number in range(jobs)]
     pool.submit(held)
-    pool._hand_out()
-    assert list(one.member.given) == held
+    pool._assign_work()
+    assert list(one.member.assigned) == held
     return pool, held, ended
 
 
 def run_next(one: Child, seconds: float = 0.001) -> None:
     """Do as the child does when it begins and ends a job."""
-    one.member._tally.begin()
-    assert one.member._tally.end(seconds)
+    one.member._counters.record_start()
+    assert one.member._counters.record_success(seconds)
 
 
 def test_jobs_that_are_just_done_end_without_a_word(child: Callable[[], Child]) -> None:
@@ -47,24 +47,24 @@ def test_jobs_that_are_just_done_end_without_a_word(child: Callable[[], Child]) 
     pool, jobs, ended = given(one, 5)
     for _ in range(3):
         run_next(one, 0.25)
-    one.member._tally.begin()
-    pool._end_done()
+    one.member._counters.record_start()
+    pool._report_done_jobs()
     assert ended == [(job, Ending.done(job.lease, None, 0.25)) for job in jobs[:3]]
-    assert list(one.member.given) == jobs[3:]
-    assert one.member.note_begun() == [jobs[3]]
+    assert list(one.member.assigned) == jobs[3:]
+    assert one.member.refresh_started_jobs() == [jobs[3]]
     assert jobs[3].run.started is not None
 
 
 def test_a_childs_note_of_an_end_is_never_taken_for_that_of_another_job() -> None:
     """Its place is used again, and what stands there then is of a job long ago."""
-    tally = Tally()
-    for number in range(1, 2 * MOST_ENDS):
-        assert tally.seconds_of(number) is None
-        tally.begin()
+    tally = SharedCounters()
+    for number in range(1, 2 * RESULT_BUFFER_SIZE):
+        assert tally.get_duration(number) is None
+        tally.record_start()
         if number % 3:
-            assert tally.end(number / 1000)
-            assert tally.seconds_of(number) == pytest.approx(number / 1000)
-    assert not tally.end(60.0)  # so long a job is worth a message
+            assert tally.record_success(number / 1000)
+            assert tally.get_duration(number) == pytest.approx(number / 1000)
+    assert not tally.record_success(60.0)  # so long a job is worth a message
 
 
 def test_what_stands_behind_a_blocked_job_goes_to_a_child_without_one_within_milliseconds(
@@ -73,24 +73,24 @@ def test_what_stands_behind_a_blocked_job_goes_to_a_child_without_one_within_mil
     one, other = child(), child()
     pool, jobs, ended = given(one, 5)
     run_next(one)
-    one.member._tally.begin()
-    until(lambda: pool._look_behind() > HOLDS_UP_SECONDS, "nobody else could run them")
-    assert one.member._tally.asked_back == 0
-    pool._members.append(other.member)
+    one.member._counters.record_start()
+    until(lambda: pool._recall_waiting_jobs() > RECALL_AFTER_SECONDS, "nobody else could run them")
+    assert one.member._counters.recalled_through == 0
+    pool._children.append(other.member)
     waits = []
 
     def is_taken() -> bool:
         """Do as the pool's thread."""
-        pool._take_late()
-        pool._hand_out()
-        waits.append(pool._look_behind())
-        return bool(other.member.given)
+        pool._check_children()
+        pool._assign_work()
+        waits.append(pool._recall_waiting_jobs())
+        return bool(other.member.assigned)
 
     until(is_taken, "another child has them")
-    assert (list(one.member.given), list(other.member.given)) == (jobs[1:2], jobs[2:])
-    assert max(waits[:-1]) <= HOLDS_UP_SECONDS  # so soon does the thread look again
-    assert one.member._tally.asked_back == 5  # the child begins none of them
-    pool._end_done()
+    assert (list(one.member.assigned), list(other.member.assigned)) == (jobs[1:2], jobs[2:])
+    assert max(waits[:-1]) <= RECALL_AFTER_SECONDS  # so soon does the thread look again
+    assert one.member._counters.recalled_through == 5  # the child begins none of them
+    pool._report_done_jobs()
     assert [holding for holding, _ in ended] == jobs[:1]
 
 
@@ -99,11 +99,11 @@ def test_a_job_that_was_about_to_begin_as_it_was_asked_back_is_not_lost(child: C
     one = child()
     pool, jobs, _ = given(one, 2)
     (run,) = one.runs()
-    one.member._tally.begin()
-    one.member._tally.asked_back = 2
-    assert one.member.note_begun() == jobs[:1]
-    one.member._tally.take_back()
-    pool._heed(one.member, Returned(key=jobs[0].lease.key, begin_by=run.begin_by))
+    one.member._counters.record_start()
+    one.member._counters.recalled_through = 2
+    assert one.member.refresh_started_jobs() == jobs[:1]
+    one.member._counters.undo_start()
+    pool._handle_message(one.member, JobReturnedMessage(key=jobs[0].lease.key, start_deadline=run.start_deadline))
     assert pool._waiting[0] is jobs[0]
     assert jobs[0].run.started is None
 
@@ -113,10 +113,10 @@ def test_a_word_of_a_child_counts_for_the_job_that_it_is_in(child: Callable[[], 
     one = child()
     pool, jobs, _ = given(one, 3)
     run_next(one)
-    one.member._tally.begin()
-    message: Any = Word.READY
-    pool._heed(one.member, message)
-    assert one.member.given[0] is jobs[1]
+    one.member._counters.record_start()
+    message: Any = ControlMessage.READY
+    pool._handle_message(one.member, message)
+    assert one.member.assigned[0] is jobs[1]
 
 
 @pytest.mark.slow

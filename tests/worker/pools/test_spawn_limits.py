@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from django_pgqueue.worker.pools.spawn import Wear, memory
+from django_pgqueue.worker.pools.spawn import RecycleLimits, get_memory_mb
 
 
 def test_memory_is_what_this_process_has_now() -> None:
-    before = memory()
+    before = get_memory_mb()
     held = bytearray(b"x" * (64 << 20))
-    grown = memory() - before
+    grown = get_memory_mb() - before
     assert len(held) == 64 << 20
     assert 40 < grown < 200
 
@@ -25,5 +25,5 @@ def test_memory_is_what_this_process_has_now() -> None:
     ],
 )
 def test_a_process_is_worn_by_its_memory_or_its_jobs(memory: int, tasks: int, why: str | None) -> None:
-    assert Wear(memory=100, tasks=7).of(memory=memory, tasks=tasks) == why
-    assert Wear().of(memory=memory, tasks=tasks) is None
+    assert RecycleLimits(memory=100, tasks=7).get_recycle_reason(memory=memory, tasks=tasks) == why
+    assert RecycleLimits().get_recycle_reason(memory=memory, tasks=tasks) is None

@@ -34,8 +34,8 @@ class Place:
         self.short: set[int] = set()  # coroutines that end at once
         self.pool = ThreadPool(
             size,
-            execution=self,
-            ended=lambda holding, ending: self.ended.append(holding.lease.job_id),
+            executor=self,
+            on_finished=lambda holding, ending: self.ended.append(holding.lease.job_id),
             name="a pool",
         )
         self.pool.start()
@@ -112,9 +112,9 @@ def test_every_job_runs_once_and_no_more_at_once_than_there_are_slots(place) -> 
     here.wait(lambda: len(here.ended) == 500, "all have ended")
     assert sorted(here.ended) == list(range(500))
     assert max(at_once) == 3
-    here.wait(lambda: here.pool.free == 3, "every slot is free")
-    assert here.pool.take_measure()[0] == 500
-    assert here.pool.take_measure() == (0, 0.0)
+    here.wait(lambda: here.pool.free_slots == 3, "every slot is free")
+    assert here.pool.take_duration_stats()[0] == 500
+    assert here.pool.take_duration_stats() == (0, 0.0)
 
 
 def test_short_jobs_run_on_one_thread_and_one_that_blocks_holds_up_none_of_the_others(
@@ -124,11 +124,11 @@ def test_short_jobs_run_on_one_thread_and_one_that_blocks_holds_up_none_of_the_o
     threads: set[int] = set()
     here.submit(*[lambda: None] * 50)
     here.wait(lambda: len(here.ended) == 50, "all have ended")
-    here.wait(lambda: here.pool.free == 4, "every slot is free")
-    here.pool.take_measure()  # short ones, it says
+    here.wait(lambda: here.pool.free_slots == 4, "every slot is free")
+    here.pool.take_duration_stats()  # short ones, it says
 
     with monkeypatch.context() as alone:
-        alone.setattr(here.pool._usher, "look", lambda: None)  # which wakes others if the first has no turn
+        alone.setattr(here.pool._waker, "request_check", lambda: None)  # which wakes others if the first has no turn
         here.submit(*[lambda: threads.add(threading.get_ident())] * 200)
         here.wait(lambda: len(here.ended) == 250, "all have ended")
     assert len(threads) == 1
@@ -145,7 +145,7 @@ def test_while_coroutines_have_all_slots_no_thread_is_woken_for_those_that_wait(
     here = place(2)
     here.submit(*[lambda: None] * 4, task="async")
     here.wait(lambda: len(here.coroutines) == 2, "two have begun")
-    assert (here.pool.free, here.pool._left()) == (
+    assert (here.pool.free_slots, here.pool._count_runnable()) == (
         -2,
         0,
     )  # two wait, and the usher has none to wake a thread for
@@ -162,23 +162,23 @@ def test_a_coroutine_that_a_thread_takes_in_the_moment_another_one_ends_is_not_l
     here.submit(lambda: None, task="async")
     here.wait(lambda: 0 in here.coroutines, "a coroutine has a slot")
     here.submit(gate.wait)
-    here.wait(lambda: here.pool.free == 0, "and a thread the other one")
+    here.wait(lambda: here.pool.free_slots == 0, "and a thread the other one")
     here.submit(lambda: None, task="async")
     here.short.add(2)
 
     def look(holding: Holding) -> bool:
         """Answer the event loop only once a thread has taken the job that it asks about."""
-        here.pool._call(1)
+        here.pool._wake_threads(1)
         here.wait(lambda: not here.pool._waiting, "a thread has taken it")
         started = here.pool._coroutines.attempts.values()
-        here.wait(lambda: any(each.since for each in list(started)), "and has started it")
+        here.wait(lambda: any(each.submitted_at for each in list(started)), "and has started it")
         return True
 
     here.is_known_as_async = look
     here.coroutines[0]()
     here.wait(lambda: 2 in here.ended, "it has run")
     gate.set()
-    here.wait(lambda: here.pool.free == 2, "both slots are free")
+    here.wait(lambda: here.pool.free_slots == 2, "both slots are free")
 
 
 def test_without_an_event_loop_every_coroutine_that_waits_is_put_off(place, monkeypatch) -> None:
@@ -187,11 +187,11 @@ def test_without_an_event_loop_every_coroutine_that_waits_is_put_off(place, monk
     def refuse() -> None:
         raise OSError("Too many open files")
 
-    monkeypatch.setattr("django_pgqueue.worker.pools.coroutines.EventLoop", refuse)
+    monkeypatch.setattr("django_pgqueue.worker.pools.coroutines.EventLoopThread", refuse)
     here = place(1)
     here.submit(*[lambda: None] * 1000, task="async")
     here.wait(lambda: len(here.ended) == 1000, "all have ended")
-    here.wait(lambda: here.pool.free == 1, "the slot is free")
+    here.wait(lambda: here.pool.free_slots == 1, "the slot is free")
 
 
 def test_a_thread_that_finds_a_slot_only_reserved_is_called_again(place, monkeypatch) -> None:
@@ -199,11 +199,11 @@ def test_a_thread_that_finds_a_slot_only_reserved_is_called_again(place, monkeyp
     gate = threading.Event()
     here.submit(lambda: None, task="async")
     here.submit(gate.wait)
-    here.wait(lambda: 0 in here.coroutines and here.pool.free == 0, "both slots are taken")
+    here.wait(lambda: 0 in here.coroutines and here.pool.free_slots == 0, "both slots are taken")
     here.submit(lambda: None, lambda: None, task="async")
     here.short |= {2, 3}
     coroutines = here.pool._coroutines
-    reserve, release = coroutines.reserve, coroutines.release
+    reserve, release = coroutines.reserve_slot, coroutines.release_slot
 
     def have_no_slot() -> None:
         reserve()
@@ -211,15 +211,15 @@ def test_a_thread_that_finds_a_slot_only_reserved_is_called_again(place, monkeyp
 
     def look_first() -> None:
         here.pool._size = 2
-        here.pool._call(1)
-        here.wait(lambda: not any(post.is_called for post in here.pool._posts), "a thread looks")
+        here.pool._wake_threads(1)
+        here.wait(lambda: not any(post.wakeup_pending for post in here.pool._threads), "a thread looks")
         here.wait(
-            lambda: here.pool._busy == 2, "and sleeps again"
+            lambda: here.pool._busy_slots == 2, "and sleeps again"
         )  # the one that blocks, and the reserved slot
         release()
 
-    monkeypatch.setattr(coroutines, "reserve", have_no_slot)
-    monkeypatch.setattr(coroutines, "release", look_first)
+    monkeypatch.setattr(coroutines, "reserve_slot", have_no_slot)
+    monkeypatch.setattr(coroutines, "release_slot", look_first)
     here.coroutines[0]()
     here.wait(lambda: {0, 2, 3} <= set(here.ended), "the others run, beside the one that blocks")
     gate.set()
@@ -230,11 +230,11 @@ def test_a_coroutine_has_the_slot_until_it_ends(place) -> None:
     here.submit(lambda: None, task="async")
     here.wait(lambda: bool(here.coroutines), "it is handed over")
     here.submit(lambda: None)
-    assert here.pool.free == -1
+    assert here.pool.free_slots == -1
     assert here.ended == []
     here.coroutines[0]()
     here.wait(lambda: here.ended == [0, 1], "both have ended, in turn")
-    here.wait(lambda: here.pool.free == 1, "the slot is free")
+    here.wait(lambda: here.pool.free_slots == 1, "the slot is free")
     assert not here.pool.is_busy
 
 
@@ -242,7 +242,7 @@ def test_the_end_of_a_coroutine_finds_its_slot_free(place) -> None:
     """However short it is: the loop claims then, and is told no second time."""
     here = place(1)
     free: queue.SimpleQueue[int] = queue.SimpleQueue()
-    here.pool._ended = lambda holding, ending: free.put(here.pool.free)
+    here.pool._on_finished = lambda holding, ending: free.put(here.pool.free_slots)
     here.short.update(range(500))
     for _ in range(500):
         here.submit(lambda: None, task="async")
@@ -254,7 +254,7 @@ def test_a_coroutine_that_waits_behind_one_that_blocks_counts_its_wait(place) ->
     here = place(2)
     here.submit(lambda: None, lambda: None, task="blocking")
     here.wait(lambda: len(here.ended) == 2, "both have ended")
-    jobs, seconds = here.pool.take_measure()
+    jobs, seconds = here.pool.take_duration_stats()
     assert jobs == 2
     assert (
         seconds > 2.5 * BLOCKED_SECONDS
@@ -277,14 +277,14 @@ def test_a_job_that_is_given_up_leaves_its_slot_at_once_and_is_counted_once(plac
     assert started.wait(60)
     here.pool.abandon(holding)
     here.pool.abandon(holding)
-    assert (here.pool.free, holding.fate.abandoned, here.pool.is_busy) == (1, True, True)
+    assert (here.pool.free_slots, holding.fate.abandoned, here.pool.is_busy) == (1, True, True)
     assert stubborn.wait(60)
 
     here.submit(lambda: None)
     here.wait(lambda: here.ended == [1], "another one has the slot")
     gate.set()
     here.wait(lambda: not here.pool.is_busy, "the stubborn one is gone")
-    assert here.pool.free == 1
+    assert here.pool.free_slots == 1
     assert here.ended == [1]
 
 
@@ -300,13 +300,13 @@ def test_a_thread_that_cannot_be_replaced_now_is_replaced_later(place, monkeypat
     with monkeypatch.context() as system:
         system.setattr(threading.Thread, "start", refuse)
         here.pool.abandon(holding)
-        here.pool.take_measure()
-        assert here.pool.free == 0
+        here.pool.take_duration_stats()
+        assert here.pool.free_slots == 0
     gate.set()
     here.submit(lambda: None)
-    here.pool.take_measure()
+    here.pool.take_duration_stats()
     here.wait(lambda: here.ended == [1], "the new thread has run the next one")
-    here.wait(lambda: here.pool.free == 1, "the slot is free")
+    here.wait(lambda: here.pool.free_slots == 1, "the slot is free")
 
 
 def test_a_pool_without_a_thread_can_be_stopped(place, monkeypatch) -> None:
@@ -330,11 +330,11 @@ def test_a_coroutine_that_ignores_its_cancellation_leaves_its_slot_too(place) ->
     (holding,) = here.submit(lambda: None, task="async")
     here.wait(lambda: bool(here.coroutines), "it is handed over")
     here.pool.abandon(holding)
-    assert (here.pool.free, here.pool.is_busy) == (1, True)
+    assert (here.pool.free_slots, here.pool.is_busy) == (1, True)
     here.wait(lambda: here.cancelled == [0], "it is cancelled")
     here.coroutines[0]()
     here.wait(lambda: not here.pool.is_busy, "it has ended")
-    assert (here.pool.free, here.ended) == (1, [])
+    assert (here.pool.free_slots, here.ended) == (1, [])
     here.submit(lambda: None)
     here.wait(lambda: here.ended == [1], "the slot is used again")
 
@@ -351,7 +351,7 @@ def test_what_was_taken_back_does_not_run_and_takes_no_turn(place) -> None:
     gate.set()
     here.submit(lambda: None)
     here.wait(lambda: here.ended == [0, 6], "the one that came later has run")
-    here.wait(lambda: here.pool.free == 1, "the slot is free")
+    here.wait(lambda: here.pool.free_slots == 1, "the slot is free")
 
 
 def test_a_job_that_is_given_up_just_as_it_ends_keeps_its_thread(place) -> None:
@@ -360,14 +360,14 @@ def test_a_job_that_is_given_up_just_as_it_ends_keeps_its_thread(place) -> None:
     gate, started = threading.Event(), threading.Event()
     (holding,) = here.submit(lambda: (started.set(), gate.wait()))
     assert started.wait(60)
-    (post,) = here.pool._posts
+    (post,) = here.pool._threads
     post.lock = AbandonsAfterwards(lambda: here.pool.abandon(holding))
     gate.set()
     here.wait(lambda: here.ended == [0], "it has ended")
     here.submit(lambda: None)
     here.wait(lambda: here.ended == [0, 1], "its thread goes on")
-    here.wait(lambda: here.pool.free == 1, "the slot is free")
-    assert here.pool._posts == [post]
+    here.wait(lambda: here.pool.free_slots == 1, "the slot is free")
+    assert here.pool._threads == [post]
 
 
 class AbandonsAfterwards:

@@ -14,7 +14,7 @@ import pytest
 
 from django_pgqueue.exceptions import JobCancelled
 from django_pgqueue.jobs.lease import Holding
-from django_pgqueue.worker.pools.base import Reach
+from django_pgqueue.worker.pools.base import CancelStatus
 from tests.worker.pools.test_threads import Place
 
 SECONDS = 60.0
@@ -82,7 +82,7 @@ def test_a_sync_job_is_only_told_and_runs_on(place) -> None:
     here, body = place(1), Loops()
     (holding,) = here.submit(body)
     assert body.started.wait(SECONDS)
-    assert here.pool.cancel(holding, forced=False) == Reach.TOLD
+    assert here.pool.cancel(holding, forced=False) == CancelStatus.REQUESTED
     body.end.set()
     here.wait(lambda: here.ended == [0], "it has ended by itself")
     assert (body.error, holding.fate.abandoned) == ("", False)
@@ -92,12 +92,12 @@ def test_by_force_it_is_interrupted_and_another_one_has_its_slot(place) -> None:
     here, body = place(1), Loops()
     (holding,) = here.submit(body)
     assert body.started.wait(SECONDS)
-    assert here.pool.cancel(holding, forced=True) == Reach.INTERRUPTED
+    assert here.pool.cancel(holding, forced=True) == CancelStatus.INTERRUPTED
     here.wait(lambda: body.error == "JobCancelled", "it is interrupted")
     here.submit(lambda: None)
     here.wait(lambda: here.ended == [1], "the next one runs, and nobody speaks of the first again")
     here.wait(lambda: not here.pool.is_busy, "its thread has ended")
-    assert here.pool.free == 1
+    assert here.pool.free_slots == 1
 
 
 def test_a_job_that_waits_for_a_thread_is_taken_back(place) -> None:
@@ -105,10 +105,10 @@ def test_a_job_that_waits_for_a_thread_is_taken_back(place) -> None:
     here.submit(body)
     assert body.started.wait(SECONDS)
     waiting, other = here.submit(lambda: None, lambda: None)
-    assert here.pool.cancel(waiting, forced=False) == Reach.TAKEN_BACK
+    assert here.pool.cancel(waiting, forced=False) == CancelStatus.DEQUEUED
     body.end.set()
     here.wait(lambda: here.ended == [0, other.lease.job_id], "the other one has run")
-    here.wait(lambda: here.pool.free == 1, "the slot is free")
+    here.wait(lambda: here.pool.free_slots == 1, "the slot is free")
 
 
 def test_the_next_job_on_the_same_thread_is_not_hit(place) -> None:
@@ -117,7 +117,7 @@ def test_the_next_job_on_the_same_thread_is_not_hit(place) -> None:
     here.wait(lambda: here.ended == [0], "the first one has ended")
     (holding,) = here.submit(body)
     assert body.started.wait(SECONDS)
-    assert here.pool.cancel(over, forced=True) == Reach.NOT_NOW
+    assert here.pool.cancel(over, forced=True) == CancelStatus.DEFERRED
     body.end.set()
     here.wait(lambda: here.ended == [0, 1], "the second one has ended by itself")
     assert (body.error, holding.fate.abandoned) == ("", False)
@@ -127,7 +127,7 @@ def test_nor_is_it_when_the_first_one_ends_at_that_very_moment(place, switching)
     """Whatever the moment: interrupted, or ended by itself, and its successor comes through either way."""
     here = place(1)
     ended: queue.SimpleQueue[int] = queue.SimpleQueue()
-    here.pool._ended = lambda holding, ending: ended.put(holding.lease.job_id)
+    here.pool._on_finished = lambda holding, ending: ended.put(holding.lease.job_id)
     hit: list[int] = []
     moments = random.Random(1)
 
@@ -142,7 +142,7 @@ def test_nor_is_it_when_the_first_one_ends_at_that_very_moment(place, switching)
             hit.append(1)
             raise
 
-    reaches: Counter[Reach] = Counter()
+    reaches: Counter[CancelStatus] = Counter()
     by_themselves = 0
     for _ in range(ROUNDS):
         started = threading.Event()
@@ -155,21 +155,21 @@ def test_nor_is_it_when_the_first_one_ends_at_that_very_moment(place, switching)
             by_themselves += 1
     assert hit == []
     here.wait(lambda: not here.pool.is_busy, "nothing is left")
-    assert (here.pool.free, by_themselves) == (1, reaches[Reach.NOT_NOW])
+    assert (here.pool.free_slots, by_themselves) == (1, reaches[CancelStatus.DEFERRED])
 
 
 def test_a_coroutine_is_cancelled_and_says_itself_how_it_has_ended(place) -> None:
     here = place(2)
     wanted, other = here.submit(lambda: None, lambda: None, task="async")
     here.wait(lambda: len(here.coroutines) == 2, "both have begun")
-    assert here.pool.cancel(wanted, forced=False) == Reach.IN_ITS_COROUTINE
+    assert here.pool.cancel(wanted, forced=False) == CancelStatus.COROUTINE_CANCELLED
     here.wait(lambda: here.ended == [wanted.lease.job_id], "it has ended")
-    assert here.pool.cancel(wanted, forced=False) == Reach.NOT_NOW
-    assert (here.cancelled, here.pool.free) == (here.ended, 1)
-    assert here.pool.cancel(other, forced=True) == Reach.INTERRUPTED
+    assert here.pool.cancel(wanted, forced=False) == CancelStatus.DEFERRED
+    assert (here.cancelled, here.pool.free_slots) == (here.ended, 1)
+    assert here.pool.cancel(other, forced=True) == CancelStatus.INTERRUPTED
     here.wait(lambda: len(here.cancelled) == 2, "by force it is cancelled too")
     here.wait(lambda: not here.pool.is_busy, "and given up: its end is not its own")
-    assert (len(here.ended), here.pool.free) == (1, 2)
+    assert (len(here.ended), here.pool.free_slots) == (1, 2)
 
 
 def test_a_coroutine_that_has_not_begun_never_does(place) -> None:
@@ -178,9 +178,9 @@ def test_a_coroutine_that_has_not_begun_never_does(place) -> None:
     here.wait(lambda: len(here.coroutines) == 1, "the event loop is blocked")
     behind, told = here.submit(lambda: None, lambda: None, task="async")
     here.wait(lambda: here.pool._coroutines.attempts.get(behind) is not None, "it waits for the loop")
-    here.wait(lambda: here.pool.cancel(behind, forced=True) == Reach.TAKEN_BACK, "it is taken back")
+    here.wait(lambda: here.pool.cancel(behind, forced=True) == CancelStatus.DEQUEUED, "it is taken back")
     told.trust.cancel_requested = True  # by a heartbeat, before the loop could say so
     here.gate.set()
     here.wait(lambda: here.ended == [0, told.lease.job_id], "the others have ended")
-    here.wait(lambda: here.pool.free == 3, "every slot is free")
+    here.wait(lambda: here.pool.free_slots == 3, "every slot is free")
     assert list(here.coroutines) == [0]
