@@ -22,11 +22,11 @@ from .sessions import STALE_PID_KEY, terminate_stale_backend, get_stale_backend_
 
 
 def use_dedicated_connection(alias: str, *, name: str, connect_timeout: int | None = None) -> BaseDatabaseWrapper:
-    """Give the current thread a direct connection of its own to `alias`, and return it.
+    """Replace the current thread's connection to `alias` with an unpooled connection, and return it.
 
-    The connection is not taken from a pool, so that a heartbeat never waits behind a job; it is in
-    READ COMMITTED, which the fenced statements rely on, and in autocommit, whatever DATABASES says; and it says who
-    it is in `application_name`. Opened on first use, in at most `opens_within` seconds if that is given.
+    Bypassing Django's pool ensures that a heartbeat never waits for a job's connection. Regardless of
+    DATABASES, the connection uses autocommit and READ COMMITTED, which fenced statements rely on. It opens on
+    first use, within `connect_timeout` seconds if given, with `name` as its `application_name`.
     """
     wrapper = connections[alias].copy()
     options = {key: value for key, value in wrapper.settings_dict["OPTIONS"].items() if key != "pool"}
@@ -46,10 +46,10 @@ def use_dedicated_connection(alias: str, *, name: str, connect_timeout: int | No
 
 
 def is_direct_connection(alias: str) -> bool:
-    """Return whether the current thread's session is the server's own, and not a pooler's. Opens it if need be.
+    """Return whether the connection goes directly to PostgreSQL, rather than through a pooler like PgBouncer.
 
-    A pooler sends one transaction to one server session and the next to another. It greets in its own name: the
-    process of its greeting is not the one that answers.
+    A pooler may send each transaction to a different backend. It is detected because the PID that it reports
+    at connection time differs from `pg_backend_pid()`. This opens the connection if necessary.
     """
     connection = connections[alias]
     connection.ensure_connection()
@@ -59,9 +59,10 @@ def is_direct_connection(alias: str) -> bool:
 
 
 def has_active_query(alias: str, pids: list[int], names: list[str]) -> bool:
-    """Return whether the server is busy for one of these sessions, asked on a session of its own.
+    """Return whether a backend with one of the given PIDs or application names is running a query.
 
-    For a thread that ends then. Raises what connecting raises.
+    Call this on a temporary thread: it opens a new connection and then closes all of the thread's
+    connections. Connection errors propagate.
     """
     use_dedicated_connection(alias, name="pgqueue look")
     try:
@@ -77,7 +78,7 @@ def has_active_query(alias: str, pids: list[int], names: list[str]) -> bool:
 
 
 class BinaryCursor(StaleStatementRetryCursor):
-    """Gets its rows in PostgreSQL's binary format: as text, a time costs more than all else in a claimed job's row."""
+    """A cursor that fetches rows in binary format, because parsing text timestamps dominates reading a job."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -85,20 +86,20 @@ class BinaryCursor(StaleStatementRetryCursor):
 
 
 class JsonbAsText(Loader):
-    """Leaves jsonb to Django, which decodes it itself."""
+    """A psycopg loader that returns binary jsonb as text, for Django to decode."""
 
     format = Format.BINARY
 
     def load(self, data: bytes | bytearray | memoryview) -> str:
-        """Return the JSON text after the byte that says its version."""
+        """Return the JSON text without the leading version byte."""
         return bytes(data)[1:].decode()
 
 
 def enable_prepared_statements(alias: str) -> bool:
-    """Let the server keep the statements of the current thread's session, with their plans; not behind a pooler.
+    """Use prepared statements with generic plans on this thread's connection. Return False behind a pooler.
 
-    Each is then parsed and planned once, for any number of rows; so its plan must not depend on how full the table
-    was at that moment, which `enable_seqscan` sees to. Returns whether they are kept.
+    Each statement is planned only once. Sequential scans are disabled, so that a plan made while a table was
+    small still works when it is large.
     """
     if not is_direct_connection(alias):
         return False
@@ -109,7 +110,7 @@ def enable_prepared_statements(alias: str) -> bool:
             " set_config('enable_seqscan', 'off', false)"
         )
     raw = connection.connection
-    # Binary rows hold aware times only.
+    # Binary timestamps are always timezone-aware.
     raw.cursor_factory = StaleStatementRetryCursor if connection.timezone is None else BinaryCursor
     raw.adapters.register_loader("jsonb", JsonbAsText)
     raw.prepare_threshold = 0
@@ -117,25 +118,25 @@ def enable_prepared_statements(alias: str) -> bool:
 
 
 def configure_thread_connections(name: str) -> None:
-    """Make the connections that the current thread opens from now on say `name`, and commit by themselves."""
+    """Enable autocommit and set `application_name` for the connections that this thread opens from now on."""
     for alias in connections:
         if connections[alias].vendor == "postgresql":
             wrapper = connections[alias] = connections[alias].copy()
-            wrapper.settings_dict["AUTOCOMMIT"] = True  # whatever DATABASES says
+            wrapper.settings_dict["AUTOCOMMIT"] = True  # Overrides DATABASES.
             options = wrapper.settings_dict["OPTIONS"]
             if not options.get("pool"):
                 wrapper.settings_dict["OPTIONS"] = {**options, "application_name": name[:63]}
 
 
 def close_all_connections() -> None:
-    """Close the current thread's connections; for the end of a thread."""
+    """Close the current thread's connections, ignoring errors. Call this before a thread exits."""
     for connection in connections.all(initialized_only=True):
-        with suppress(Exception):  # of a connection that is already broken: anything the driver has
+        with suppress(Exception):  # A broken connection can raise any driver error.
             connection.close()
 
 
 def discard_all_connections() -> None:
-    """Close the current thread's connections, in whatever state they are; whoever is next on it has new ones."""
+    """Close and remove the current thread's connections in any state, so that later code gets new ones."""
     for connection in connections.all(initialized_only=True):
         if is_dirty_or_broken(connection):
             force_close_connection(connection)
@@ -146,17 +147,17 @@ def discard_all_connections() -> None:
 
 
 def force_close_connection(connection: BaseDatabaseWrapper) -> int | None:
-    """Close a connection in whatever state it is; return the server process for its successor to end, if any."""
+    """Close a connection in any state. Return the PID of a stale backend to terminate, if there is one."""
     lost_pid = get_stale_backend_pid(connection) or connection.settings_dict.get(STALE_PID_KEY)
     with suppress(Exception):
-        connection.connection.close()  # first: a pool would give it to the next one as it is
+        connection.connection.close()  # Close this first, or a pool would reuse it in its current state.
     with suppress(Exception):
         connection.close()
     return lost_pid
 
 
 def is_dirty_or_broken(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether whoever used the connection has left it inside a transaction, or useless."""
+    """Return whether the connection is unusable, or was left in a transaction or without autocommit."""
     return bool(
         connection.in_atomic_block
         or connection.savepoint_ids
@@ -200,9 +201,9 @@ def _is_test_block(block: transaction.Atomic) -> bool:
 
 
 def discard_connection(alias: str) -> None:
-    """Drop the current thread's connection, in whatever state it is, for a fresh one that opens on first use.
+    """Replace the current thread's connection, in any state, with a new one that opens on first use.
 
-    If it was lost, the fresh one ends what the server still has of it.
+    If the old connection was lost, the new one terminates its backend when it connects.
     """
     old = connections[alias]
     lost_pid = force_close_connection(old)
@@ -213,16 +214,17 @@ def discard_connection(alias: str) -> None:
 
 
 def enable_autocommit(alias: str) -> None:
-    """Let the current thread's statements commit on their own, whatever DATABASES says; not inside a transaction."""
+    """Enable autocommit on the current thread's connection, unless it is inside an atomic block."""
     connection = connections[alias]
     if not connection.in_atomic_block and not connection.get_autocommit():
         connection.set_autocommit(True)
 
 
 def replace_connection(alias: str, pid: int) -> None:
-    """Open a fresh connection in the place of one that failed, whose server process was `pid`, and end that process.
+    """Reconnect after a connection failure, and terminate the old connection's backend, `pid`.
 
-    What the rows say then is certain: nothing that was sent before can still be committed. Raises what opening raises.
+    Afterwards, nothing sent on the old connection can still commit, so the caller can trust the rows it
+    reads. Connection errors propagate.
     """
     discard_connection(alias)
     connection = connections[alias]
@@ -232,30 +234,33 @@ def replace_connection(alias: str, pid: int) -> None:
 
 
 def get_backend_pid(alias: str) -> int:
-    """Return the id of the server process behind the current thread's session, as it greeted."""
+    """Return the backend PID that the current thread's connection received when it connected."""
     raw: Any = connections[alias].connection
     return int(raw.info.backend_pid)
 
 
-# Long enough for those of the server itself, which last for microseconds.
+# Long enough for PostgreSQL's internal locks, which are held for microseconds.
 LOCK_TIMEOUT_MILLISECONDS = "50"
 
 
 def set_short_lock_timeout(alias: str) -> None:
-    """Let later statements of the current transaction fail instead of waiting for a lock: see `db.errors.is_locked`."""
+    """Make later statements in the current transaction fail quickly instead of waiting for a lock.
+
+    `db.errors.is_lock_timeout()` recognizes the resulting error.
+    """
     with connections[alias].cursor() as cursor:
         cursor.execute("SELECT set_config('lock_timeout', %s, true)", [LOCK_TIMEOUT_MILLISECONDS])
 
 
-# Without JIT, which PostgreSQL may take for a large statement, and which then takes longer than all of that.
+# Also disable JIT, because compiling a large statement can take longer than the timeout.
 _SET_STATEMENT_TIMEOUT = "SELECT set_config('statement_timeout', %s, true), set_config('jit', 'off', true)"
 
 
 @contextmanager
 def atomic_with_statement_timeout(alias: str, limit: timedelta) -> Iterator[None]:
-    """Run a transaction whose statements the server ends after `limit`, also in a wait for a lock.
+    """Run an atomic block in which each statement, including its lock waits, times out after `limit`.
 
-    A stricter limit stays. Within a transaction of the caller's the caller's later statements have theirs again.
+    A stricter existing timeout is kept. The previous timeout is restored for any enclosing transaction.
     """
     milliseconds = max(int(limit / timedelta(milliseconds=1)), 1)
     with transaction.atomic(using=alias):
@@ -264,13 +269,13 @@ def atomic_with_statement_timeout(alias: str, limit: timedelta) -> Iterator[None
             (before,) = cursor.fetchone()
             cursor.execute(_SET_STATEMENT_TIMEOUT, [str(min(before or milliseconds, milliseconds))])
         yield
-        with connections[alias].cursor() as cursor:  # an error has rolled it back with all else
+        with connections[alias].cursor() as cursor:  # After an error, the rollback restores the setting.
             cursor.execute(_SET_STATEMENT_TIMEOUT, [str(before)])
 
 
 @contextmanager
 def without_jit(alias: str) -> Iterator[None]:
-    """Run a transaction whose statements the server does not compile first: for a large one that takes seconds."""
+    """Run an atomic block with PostgreSQL's JIT disabled. Compiling a large statement can take seconds."""
     with transaction.atomic(using=alias):
         with connections[alias].cursor() as cursor:
             cursor.execute("SELECT set_config('jit', 'off', true)")
@@ -279,23 +284,26 @@ def without_jit(alias: str) -> Iterator[None]:
 
 @contextmanager
 def atomic_with_lock_timeout(alias: str, *, wait: bool = False) -> Iterator[None]:
-    """Run a transaction that waits for no lock, unless told to `wait`; for what the worker can do another time."""
+    """Run an atomic block with a short lock timeout, unless `wait` is true. Use it for work that can be
+    retried.
+    """
     with transaction.atomic(using=alias):
         if not wait:
             set_short_lock_timeout(alias)
         yield
 
 
-# The attribute of a connection that does by itself what `apart` does: one that stands for a worker's in a test.
+# The name of a connection attribute that overrides outside_transaction(). The testing tools set it on
+# connections that simulate a worker's.
 OUTSIDE_TRANSACTION_HOOK = "pgqueue_apart"
 
 
 @contextmanager
 def outside_transaction(alias: str) -> Iterator[None]:
-    """Run a block whose statements on `alias` commit on their own, whatever transaction the caller is in.
+    """Run a block whose statements on `alias` commit independently of the caller's transaction.
 
-    Inside a transaction the thread's connection is set aside for another one, and put back afterwards. Not inside a
-    test case's own: another session would not see its rows, and what it writes would outlive the test.
+    Inside a transaction, the block uses a temporary second connection. The exception is a `TestCase`
+    transaction: a second connection could not see the test's rows, and its writes would outlive the test.
     """
     outer = connections[alias]
     if (hook := getattr(outer, OUTSIDE_TRANSACTION_HOOK, None)) is not None:
@@ -314,7 +322,7 @@ def outside_transaction(alias: str) -> Iterator[None]:
 
 
 def server_encoding(using: str) -> str:
-    """Return the encoding of a database in the server's words, which each session is told when it opens."""
+    """Return the database's encoding, as PostgreSQL reported it when the connection was opened."""
     connection = connections[using]
     if connection.vendor != "postgresql":
         return "UTF8"

@@ -26,18 +26,19 @@ if TYPE_CHECKING:
 
 RawConnection = psycopg.Connection[Any]
 
-# Where the server says "cached plan must not change result type", in whatever language.
+# The PostgreSQL function that raises "cached plan must not change result type". The message may be
+# translated.
 _REVALIDATION = "RevalidateCachedQuery"
 _CACHED_PLAN = "0A000"
 _NO_SUCH_STATEMENT = "26000"
 _PSYCOPG_STATEMENT_PREFIX = "_pg3_"
-STATEMENT_PREFIX = "pgqueue_"  # with which those begin that are sent past the driver's cursors
+STATEMENT_PREFIX = "pgqueue_"  # For statements that the queue prepares without psycopg's cursors.
 
 
 def is_stale_statement_error(error: BaseException) -> bool:
-    """Whether the server refused a statement that it had kept, and did nothing of it: it has to be prepared anew.
+    """Return whether a prepared statement failed without executing, and must be prepared again.
 
-    After ALTER TABLE its rows have other columns or types; or somebody has made the server forget it.
+    This happens when ALTER TABLE changes its result type, or when the statement has been deallocated.
     """
     cause = error if isinstance(error, psycopg.Error) else error.__cause__
     if not isinstance(cause, psycopg.Error):
@@ -57,14 +58,14 @@ else:
 
 
 class StaleStatementRetryCursor(ServerBindingCursor):
-    """Sends a statement once more whose kept form is outdated, if no transaction is lost by that.
+    """A cursor that retries an invalidated prepared statement, if doing so loses no earlier work.
 
-    That is so for one outside a transaction, and for the first one in it. Any other is as after a conflict: the
-    transaction has to be run again, by whoever knows all of it; its rollback has made the driver forget them.
+    That applies outside a transaction and to the first statement of a transaction. In other cases, the caller
+    must retry the whole transaction, whose rollback clears psycopg's statement cache.
     """
 
     def execute(self, query: Any, params: Any = None, **kwargs: Any) -> Any:
-        """Do as psycopg does."""
+        """Execute a query, retrying once if its prepared statement is stale and no transaction was open."""
         raw = self.connection
         was_idle = raw.pgconn.transaction_status == TransactionStatus.IDLE
         try:
@@ -77,35 +78,36 @@ class StaleStatementRetryCursor(ServerBindingCursor):
 
 
 def enable_stale_statement_retry(raw: RawConnection) -> None:
-    """Let a session whose statements the server may keep survive a change of their tables."""
+    """Install `StaleStatementRetryCursor` on a connection that uses prepared statements."""
     if raw.prepare_threshold is not None and issubclass(ServerBindingCursor, raw.cursor_factory):
         raw.cursor_factory = StaleStatementRetryCursor
 
 
 def _clear_prepared_statements(raw: RawConnection) -> None:
-    """Make driver and server forget all statements of an idle session, or of one whose first has just failed."""
+    """Discard all prepared statements on a connection that is idle or whose first statement just failed."""
     if raw.info.transaction_status == TransactionStatus.INERROR:
         raw.rollback()
         return
     with raw.transaction(force_rollback=True):
-        pass  # the driver trusts none of them after a rollback
+        pass  # psycopg clears its prepared statements after a rollback.
 
 
-# DISCARD ALL but for what psycopg, poolers and the queue have prepared, which they go on to use. In parts, because that
-# one is not allowed beside other statements, and each round trip counts.
+# Like DISCARD ALL, but keeps the statements that psycopg, poolers and the queue have prepared. DISCARD ALL
+# also cannot be combined with other statements, so it would cost an extra round trip.
 _RESET_SESSION = SQL(
     "CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; UNLISTEN *; DISCARD TEMP; DISCARD SEQUENCES"
 )
 _UNLOCK = "SELECT pg_advisory_unlock_all()"
-# The same, and whether there is anything to deallocate. Kept by the server: to plan it would take most of the time.
+# Release advisory locks and check for statements to deallocate. This is prepared, because planning it would
+# take most of the reset's time.
 _RESET_PREPARED = {"pgqueue_left": f"{_UNLOCK}, EXISTS (SELECT FROM pg_prepared_statements WHERE from_sql)"}
-# Takes as long as all else together.
+# This takes as long as the rest of the reset.
 _DEALLOCATE = SQL(
     "DO $$ DECLARE own text; BEGIN"
     " FOR own IN SELECT name FROM pg_prepared_statements WHERE from_sql LOOP"
     " EXECUTE format('DEALLOCATE %I', own); END LOOP; END $$"
 )
-# What the driver keeps of a session at this end.
+# The client-side connection attributes that a job could change.
 _ATTRIBUTES = (
     *("isolation_level", "read_only", "deferrable", "prepare_threshold"),
     *("row_factory", "cursor_factory", "server_cursor_factory"),
@@ -118,9 +120,10 @@ if psycopg.__version__ not in ("3.2.0", "3.2.1", "3.2.2", "3.2.3"):
 
 
 class _InitialSessionState(NamedTuple):
-    """What a session was like before its first job, and the statements that make it so again.
+    """The state of a connection before its first job, and the SQL that restores it.
 
-    `kept` are the names of the queue's own that the server keeps; None where somebody else may make it forget them.
+    `prepared_names` holds the statements that the queue has prepared. It is None if psycopg or a pooler could
+    discard them.
     """
 
     attributes: tuple[object, ...]
@@ -202,7 +205,7 @@ def reset_session(raw: RawConnection) -> bool:
     if state is None or state.attributes != _get_attributes(raw) or raw.info.pipeline_status:
         return False
     vars(raw)["_adapters"] = AdaptersMap(state.adapters)
-    # Receivers of `connection_created` add theirs again.
+    # Receivers of `connection_created` register their handlers again.
     for handlers in ("_notice_handlers", "_notify_handlers"):
         vars(raw)[handlers].clear()
     try:
@@ -212,7 +215,7 @@ def reset_session(raw: RawConnection) -> bool:
         result = execute_raw(raw, state.statements)
     if state.prepared_names is not None and result.get_value(0, 1) == b"t":
         execute_raw(raw, _DEALLOCATE.as_bytes(raw))
-    while raw.pgconn.notifies():  # the job has listened: nobody is left to read them
+    while raw.pgconn.notifies():  # Discard notifications left over from a job's LISTEN.
         pass
     if backlog := vars(raw).get("_notifies_backlog"):
         backlog.clear()
@@ -222,22 +225,29 @@ def reset_session(raw: RawConnection) -> bool:
 def reset_pooled_session(raw: RawConnection) -> None:
     """Reset a connection that is returned to its pool. The pool discards the connection if this raises."""
     if raw not in _INITIAL_STATES:
-        return  # no job has had it
+        return  # No job has used this connection.
     raw.autocommit = True
     if not reset_session(raw):
-        raise psycopg.OperationalError("the session was changed in a way that cannot be undone")
+        raise psycopg.OperationalError("The pooled connection's state could not be reset after a job used it.")
 
 
-# In one transaction with what comes after it. The plans stay until a table is altered or analyzed.
+# Applies to the statements sent in the same query. Their plans are cached until a table is altered or
+# analyzed.
 _USE_GENERIC_PLANS = "SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL enable_seqscan = off"
 
 
 def ensure_prepared(raw: RawConnection, statements: Mapping[str, str], *, warmup_sql: str = "") -> bool:
-    """Let the server keep these statements, by their names, for as long as the session lives.
+    """Prepare named statements for the lifetime of the connection, unless they are already prepared.
 
-    `planned` are calls that change nothing, by which it makes their plans, for a table of any size. False where it
-    cannot keep any: behind a pooler, for a session that ends with its job, and where the driver prepares statements
-    too, for it makes the server forget all at times; and inside a transaction, unless it keeps them already.
+    Args:
+        raw: The psycopg connection.
+        statements: Maps statement names to SQL.
+        warmup_sql: Executes the statements without side effects, to cache plans that suit any table size.
+
+    Returns:
+        Whether the statements are available. They cannot be prepared inside a transaction, behind a pooler,
+        on a connection that is not reused, or if psycopg also prepares statements, because it sometimes
+        deallocates them all.
     """
     state = _INITIAL_STATES.get(raw)
     if state is None or state.prepared_names is None:
@@ -263,9 +273,10 @@ def prepare(raw: RawConnection, name: str, text: str) -> None:
 
 
 def execute_raw(raw: RawConnection, statements: bytes) -> PGresult:
-    """Send statements past the driver's cursors, which take longer than the server; return the last one's reply.
+    """Execute SQL directly through libpq, avoiding cursor overhead, and return the last statement's result.
 
-    In one call of libpq, which lets other threads run. Raises psycopg.Error; no later statement was done then.
+    This makes a single libpq call, which releases the GIL. If a statement fails, the remaining statements are
+    skipped and psycopg.Error is raised.
     """
     with raw.lock:
         reply = raw.pgconn.exec_(statements)
@@ -274,7 +285,7 @@ def execute_raw(raw: RawConnection, statements: bytes) -> PGresult:
 
 
 def execute_raw_all(raw: RawConnection, statements: bytes) -> list[PGresult]:
-    """Execute statements like `ask()`, but return the result of each one."""
+    """Execute statements like `execute_raw()`, but return the result of each one."""
     with raw.lock:
         raw.pgconn.send_query(statements)
         replies = _wait_for_results(raw)
@@ -290,10 +301,10 @@ def _wait_for_results(raw: RawConnection) -> list[PGresult]:
 
 
 def raise_on_error(results: Sequence[PGresult]) -> None:
-    """Raise the psycopg.Error that is among these, if one is; OperationalError for a session that was lost."""
+    """Raise the psycopg.Error for the first failed result, or OperationalError if the connection was lost."""
     for result in results:
         if result.status == ExecStatus.FATAL_ERROR:
-            if result.error_field(DiagnosticField.SQLSTATE) is None:  # not the server's, but libpq's own
+            if result.error_field(DiagnosticField.SQLSTATE) is None:  # The error comes from libpq.
                 raise psycopg.OperationalError(result.get_error_message())
             raise psycopg.errors.error_from_result(result)
 
@@ -304,12 +315,12 @@ def _check_results(raw: RawConnection, replies: Sequence[PGresult]) -> None:
     except psycopg.errors.InvalidSqlStatementName:
         state = _INITIAL_STATES.get(raw)
         if state and state.prepared_names:
-            state.prepared_names.clear()  # the job has made the server forget all
+            state.prepared_names.clear()  # A job has deallocated the prepared statements.
         raise
 
 
 def is_closed_or_readable(raw: RawConnection) -> bool:
-    """Whether an idle session has something to read, which is the server's good-bye (or news nobody waits for)."""
+    """Return whether an idle connection is closed or has unread data, which usually means a disconnect."""
     if raw.closed:
         return True
     poll = select.poll()
@@ -327,7 +338,7 @@ def install_pool_check(pool: Any) -> None:
 
 
 def check_pooled_connection(raw: RawConnection) -> None:
-    """Close a session from a pool if the server has ended it; raise psycopg.OperationalError then, for another one."""
+    """Raise psycopg.OperationalError if the server has closed a connection, so that its pool replaces it."""
     if is_closed_or_readable(raw):
         raw.close()
-        raise psycopg.OperationalError("the server has ended this session")
+        raise psycopg.OperationalError("The database server has closed this connection.")

@@ -1,7 +1,7 @@
 """Classify database errors and recover from them in the queue's own transactions.
 
-`retry_conflicts()` retries a transaction a limited number of times. `in_parts()` splits a failed batch to
-isolate the rows that caused the error, for example through a project's trigger.
+`retry_conflicts()` retries a transaction a limited number of times. `bisect_on_error()` splits a failed batch
+to isolate the rows that caused the error, for example through a project's trigger.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ T = TypeVar("T")
 # insufficient resources, operator intervention, system error.
 _OUTAGE_CLASSES = frozenset({"08", "25", "28", "40", "53", "57", "58"})
 LOCK_NOT_AVAILABLE = "55P03"
-# serialization_failure and deadlock_detected: PostgreSQL rolled the transaction back, so nothing of it happened.
+# serialization_failure and deadlock_detected. PostgreSQL has rolled the transaction back, so a retry is safe.
 _CONFLICTS = frozenset({"40001", "40P01"})
 
 
 def sqlstate(error: BaseException) -> str | None:
-    """Return the SQLSTATE of a database error, None if the server sent none (a lost connection)."""
+    """Return the SQLSTATE of a database error, or None if the server sent none, as with a lost connection."""
     cause = error.__cause__
-    # A state that psycopg has no class for, as a trigger may raise, is in the server's reply alone.
+    # A custom SQLSTATE, such as one raised by a trigger, has no psycopg class and appears only in `diag`.
     return getattr(cause, "sqlstate", None) or getattr(getattr(cause, "diag", None), "sqlstate", None)
 
 
@@ -75,10 +75,10 @@ def is_connect_failure(error: BaseException) -> bool:
 
 
 def is_outage(error: BaseException) -> bool:
-    """Whether the server is away, or refuses every write for now (read-only, out of space, a conflict).
+    """Return whether an error is transient, and unrelated to the rows or values being written.
 
-    That is worth another try, and says nothing about the values or the rows. Any other refusal is about them: Django's
-    name for it does not tell, for it calls what a trigger raises by the same one as a lost connection.
+    Examples are an unavailable, read-only or full server, a conflict, and a lock timeout. This checks the
+    SQLSTATE, because Django can raise the same exception class for a trigger's error and a lost connection.
     """
     state = sqlstate(error)
     if state is None:
@@ -99,7 +99,7 @@ def is_unavailable(error: BaseException) -> bool:
 
 
 def is_lock_timeout(error: BaseException) -> bool:
-    """Whether a statement gave up on a lock of somebody else's instead of waiting for it."""
+    """Return whether a statement failed because of `lock_timeout` or `NOWAIT`."""
     return sqlstate(error) == LOCK_NOT_AVAILABLE
 
 
@@ -107,9 +107,10 @@ MAX_CONFLICT_ATTEMPTS = 6
 
 
 def retry_conflicts(work: Callable[[], T]) -> T:
-    """Run `work`, one whole transaction of the queue's own, again after a conflict: see `is_conflict`.
+    """Call `work`, and retry it with jittered backoff after a conflict such as a deadlock.
 
-    At most CONFLICT_TRIES runs, with jitter between. Only for work without effects outside the database.
+    `work` is called at most MAX_CONFLICT_ATTEMPTS times. It must be a complete transaction with no side
+    effects outside the database.
     """
     for attempt in range(MAX_CONFLICT_ATTEMPTS):
         try:
@@ -133,7 +134,7 @@ def bisect_on_error(
     Args:
         work: Processes some of the items. Each call must be a separate transaction.
         items: The batch.
-        refused: Called with each item that fails on its own, and its error.
+        on_error: Called with each item that fails on its own, and its error.
         split_on: Returns whether an error may be caused by individual items. Defaults to every error
             except outages, conflicts and lock timeouts.
 
@@ -155,7 +156,7 @@ def bisect_on_error(
         bisect_on_error(work, items[middle:], on_error, split_on=split_on)
 
 
-# A row's id, or the key of a lease, which begins with it.
+# A row ID, or a lease key, whose first item is the job ID.
 RowKey = TypeVar("RowKey", int, tuple[int, int, int])
 INITIAL_BACKOFF_SECONDS = 5.0
 MAX_BACKOFF_SECONDS = 600.0
@@ -163,27 +164,30 @@ MAX_TRACKED_ROWS = 1000
 
 
 class RowErrorBackoff(Generic[RowKey]):
-    """Rows that the database has refused to change: each is logged once, and passed over for a while, ever longer.
+    """Track rows that could not be updated, so that callers can skip them with exponential backoff.
 
-    `what` is what could not be done, with a place for the row's id; `pause` the first while, in seconds. Used by one
-    thread.
+    Each row's error is logged once. This class is not thread-safe.
+
+    Args:
+        message: Describes the failed operation, with a `%s` placeholder for the row ID.
+        delay: The initial backoff, in seconds.
     """
 
     def __init__(self, message: str, *, delay: float = INITIAL_BACKOFF_SECONDS) -> None:
         self._message = message
         self._initial_delay = delay
-        self._delays: dict[RowKey, tuple[float, float]] = {}  # until when, and how long that is; oldest first
+        self._delays: dict[RowKey, tuple[float, float]] = {}  # (retry time, delay), oldest first.
 
     def __len__(self) -> int:
         return len(self._delays)
 
     def record_error(self, key: RowKey, error: BaseException) -> None:
-        """Pass this one over from now on."""
+        """Start or double a row's backoff, and log the error if it is the row's first."""
         previous = self._delays.pop(key, None)
         if previous is None:
             job_id = key if isinstance(key, int) else key[0]
             logger.error(
-                f"{self._message}: the database refuses it (%s). The others go on, and it is tried again now and then",
+                f"{self._message}: database error (%s). Skipping this row and retrying it later.",
                 job_id,
                 first_line(error),
                 extra={**log_extra("row_update_failed"), "job_id": job_id},
@@ -196,7 +200,7 @@ class RowErrorBackoff(Generic[RowKey]):
             del self._delays[next(iter(self._delays))]
 
     def get_skipped_rows(self) -> list[RowKey]:
-        """Return those whose time has not come."""
+        """Return the keys of the rows whose backoff delay has not yet passed."""
         if not self._delays:
             return []
         now = time.monotonic()

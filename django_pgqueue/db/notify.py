@@ -31,25 +31,27 @@ _sent_at: dict[tuple[str, str], float] = {}
 
 
 def notify_after_commit(state: str, *, using: str, key: str | None = None) -> None:
-    """Tell listening workers, once the caller's transaction has committed, that a job is ready, blocked or scheduled.
+    """Notify workers of a ready, blocked or scheduled job after the current transaction commits.
 
-    `key` is the limit key of a blocked one, or of one that has freed its place: they ask that one.
+    `key` is the limit key that workers should check, because a job is blocked on it or has freed capacity.
 
-    Registers one callback for each in a transaction, whatever the clock says: tests count them.
+    Inside a transaction, every call registers a callback regardless of throttling, so that tests that count
+    `on_commit()` callbacks are deterministic.
     """
     channel = CHANNELS.get(state)
     if channel is None:
         return
     connection = connections[using]
     if not connection.in_atomic_block and (_is_throttled(using, channel) or not connection.get_autocommit()):
-        return  # without autocommit Django knows of no commit: polling finds the job
+        return  # on_commit() is unavailable without autocommit. Polling finds the job.
     connection.on_commit(_get_commit_callback(channel, using, key if state == State.BLOCKED else None), robust=True)
 
 
 def notify_cancellation(*, using: str) -> None:
-    """Tell listening workers, once the caller's transaction has committed, that running jobs are to be cancelled.
+    """Notify workers that running jobs should be cancelled, after the current transaction commits.
 
-    Each time: none of them polls for that, and a hint left out would cost a heartbeat. One does for many jobs.
+    This is not throttled, because workers would otherwise only notice at their next heartbeat. One
+    notification covers any number of jobs.
     """
     connection = connections[using]
     if connection.in_atomic_block or connection.get_autocommit():
@@ -57,7 +59,7 @@ def notify_cancellation(*, using: str) -> None:
 
 
 def notify_queue_changed(*, using: str) -> None:
-    """Tell listening workers, once the caller's transaction has committed, that a queue was told something."""
+    """Notify workers that a queue's settings have changed, after the current transaction commits."""
     connection = connections[using]
     if connection.in_atomic_block or connection.get_autocommit():
         transaction.on_commit(lambda: _send(QUEUE_CHANGED, connections[using]), using=using, robust=True)
@@ -65,13 +67,13 @@ def notify_queue_changed(*, using: str) -> None:
 
 @lru_cache(maxsize=32)
 def _get_commit_callback(channel: str, using: str, key: str | None) -> Callable[[], None]:
-    """Return what a commit calls: one object for all jobs of a large transaction."""
-    # No partial: Django 5.2 cannot log one that raises, and raises in turn, into the enqueuing code.
+    """Return the `on_commit()` callback, cached so that all jobs in a large transaction share one object."""
+    # Avoid partial(): if it raises, Django 5.2 fails while logging the error and raises into the caller.
     return lambda: _notify(channel, using, key)
 
 
 def _is_throttled(using: str, channel: str) -> bool:
-    """Whether a hint went out so lately that workers are still polling fast."""
+    """Return whether a notification was sent so recently that workers are still polling quickly."""
     return time.monotonic() - _sent_at.get((using, channel), -THROTTLE_SECONDS) < THROTTLE_SECONDS
 
 
@@ -86,7 +88,7 @@ def _notify(channel: str, using: str, key: str | None) -> None:
 
 
 def _send(channel: str, connection: BaseDatabaseWrapper) -> None:
-    """Send the hint past Django's cursors, which count queries: whether there is one depends on the clock."""
+    """Send `NOTIFY` on a psycopg cursor, so that throttling does not make Django's query counts vary."""
     connection.ensure_connection()
     with connection.wrap_database_errors, connection.connection.cursor() as cursor:
         cursor.execute(f"NOTIFY {channel}")

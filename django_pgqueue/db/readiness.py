@@ -1,6 +1,7 @@
 """Check that a database has the encoding, tables, migrations and privileges that a worker needs.
 
-Worker startup and the deployment checks call `obstacle()`, which describes the problem and how to fix it.
+Worker startup and the deployment checks call `find_database_problem()`, which describes the problem and how
+to fix it.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ def find_database_problem(using: str) -> str | None:
     migrate = f"run manage.py migrate --database={using}"
     if all(table.sql_name is None for table in tables):
         text = f"The queue's tables are missing in database {using!r}"
-        if applied:  # a router had denied them
+        if applied:  # A database router prevented the migrations from creating the tables.
             return (
                 f"{text}, though their migrations are recorded there: run manage.py migrate {APP} zero --fake"
                 f" --database={using}, then manage.py migrate --database={using}"
@@ -57,12 +58,12 @@ def find_database_problem(using: str) -> str | None:
 
 def _format_privilege_error(role: str, using: str, grants: list[str]) -> str:
     return (
-        f"The role {role} lacks rights in database {using!r}. Let the tables' owner run: {'; '.join(grants)};"
+        f"The role {role} lacks privileges in database {using!r}. As the table owner, run: {'; '.join(grants)};"
     )
 
 
 def _build_grants(tables: list[TableStatus]) -> list[str]:
-    """Return the statements that give the missing rights, one for all tables that lack the same."""
+    """Return GRANT statements for the missing privileges, grouping tables that need the same ones."""
     tables_by_privileges: dict[str, list[str]] = defaultdict(list)
     for table in tables:
         if table.missing_privileges and table.sql_name:
@@ -76,7 +77,7 @@ def _build_grants(tables: list[TableStatus]) -> list[str]:
 
 
 class TableStatus(NamedTuple):
-    """One of the queue's tables as this role sees it: the columns of LACKING."""
+    """The missing columns and privileges of one of the queue's tables, as returned by INSPECT_TABLES."""
 
     name: str
     sql_name: str | None
@@ -87,9 +88,9 @@ class TableStatus(NamedTuple):
     role: str
 
 
-# For each of the tables (`name`, and `columns`): how SQL writes it, NULL if the role does not see it; which columns it
-# lacks; which rights the role lacks; the sequence of the jobs' ids, if the role may not use it; a schema of the
-# search_path that has the table, if the role may not look into it; and the role.
+# For each expected table, return its name, its SQL name (NULL if not visible to the role), its missing
+# columns, the role's missing privileges, the job ID sequence if the role cannot use it, the table's schema if
+# it is on the search_path but the role cannot use it, and the role.
 INSPECT_TABLES = """
     SELECT wanted.name, seen.id::text,
            ARRAY(SELECT c FROM jsonb_array_elements_text(wanted.columns) AS c
@@ -121,12 +122,11 @@ def _inspect_tables(using: str) -> list[TableStatus]:
     return [TableStatus(*row) for row in fetch_all(INSPECT_TABLES, {"tables": json.dumps(expected)}, using)]
 
 
-# Which migrations have been applied, by Django's own records.
 APPLIED_MIGRATIONS = "SELECT name FROM django_migrations WHERE app = 'django_pgqueue'"
 
 
 def _get_applied_migrations(using: str) -> set[str]:
-    """Return the names of the applied migrations; none if nobody, or not this role, can tell."""
+    """Return the names of the applied migrations, or an empty set if they cannot be determined."""
     if not uses_bundled_migrations():
         return set()
     try:

@@ -12,22 +12,22 @@ from ..conf import backend_aliases, configured_database, raw_options, read_optio
 
 
 def queue_database(using: str | None = None) -> str:
-    """Return the alias of the queue's database: `using`, the DATABASE option, or what the routers say for jobs."""
+    """Return the queue's database alias: `using`, the DATABASE option, or the routers' choice, in that order."""
     return using or configured_database() or routed_database()
 
 
 def routed_database() -> str:
-    """Return what the routers say for jobs: that of a backend without the DATABASE option."""
+    """Return the alias that the database routers choose for writing jobs."""
     return router.db_for_write(apps.get_model("django_pgqueue", "Job"))
 
 
 def queue_databases() -> Iterator[str]:
-    """Give the alias of each backend's database, for the system checks: none of one whose options are wrong."""
-    # Where this was only imported there are no tables, nor a model to route.
+    """Yield each backend's database alias for the system checks, skipping backends with invalid options."""
+    # If the package is imported but is not in INSTALLED_APPS, it has no tables or models to route.
     if not apps.is_installed("django_pgqueue"):
         return
     for alias in backend_aliases():
         try:
             yield queue_database(read_options(alias, raw_options(alias)).database)
         except ImproperlyConfigured:
-            continue  # another check says so
+            continue  # Another system check reports this.

@@ -26,31 +26,34 @@ from .driver import RawConnection, install_pool_check, reset_pooled_session, rec
 
 MIN_CLIENT_TIMEOUT = timedelta(seconds=10)
 MAX_CLIENT_TIMEOUT = timedelta(seconds=60)
-# How often a server process that is busy, or waits for a lock, looks whether its client is still there.
+# How often a backend that is running a query or waiting for a lock checks that its client is still connected.
 CLIENT_CHECK_INTERVAL = timedelta(seconds=2)
 KEEPALIVE_PROBES = 3
 
 
-# The key in a connection's own settings under which its successor finds the server process to end.
+# The `settings_dict` key for the backend PID of a lost connection, which the next connection terminates.
 STALE_PID_KEY = "PGQUEUE_PREDECESSOR"
 # The attribute in which a job's Django wrapper stores its `Connector`.
 CONNECTOR = "pgqueue_connector"
 _BACKEND_PIDS: WeakKeyDictionary[RawConnection, int] = WeakKeyDictionary()
-# Whose session one is that is opened now: the job's thread, or the coroutine's.
+# The tracker of the current job thread or async job. New connections are added to it.
 CURRENT_TRACKER: ContextVar[ConnectionTracker | None] = ContextVar("django_pgqueue_sessions", default=None)
 
 
 @contextmanager
 def configure_worker_connections(*, lease: timedelta, name: str, slots: int = 1) -> Iterator[None]:
-    """Take care of every session that this process opens while the block runs, on any alias, and from a pool too.
+    """Configure every database connection that this process opens during the block, including pooled ones.
 
-    `slots` is how many jobs want one at a time.
+    A job's connections are tracked and use autocommit regardless of DATABASES, or their writes would never
+    commit. PostgreSQL connections also get keepalive settings to detect a dead peer.
 
-    Each is noted; a job's is in autocommit whatever DATABASES says, or nothing of it would ever be committed. Those on
-    PostgreSQL are guarded, notice a dead peer, and say `name` in `application_name` if they have none of the worker's.
+    Args:
+        lease: The lease duration, from which the server-side timeouts are derived.
+        name: The `application_name` for connections that the worker has not already named.
+        slots: The number of jobs that may need a connection at the same time.
     """
     settings = get_keepalive_settings(lease)
-    configured: WeakSet[RawConnection] = WeakSet()  # those of a pool come again and again
+    configured: WeakSet[RawConnection] = WeakSet()  # Pooled connections send the signal on each checkout.
 
     def on_connection_created(sender: object, connection: BaseDatabaseWrapper, **kwargs: object) -> None:
         tracker = CURRENT_TRACKER.get()
@@ -83,7 +86,7 @@ def configure_worker_connections(*, lease: timedelta, name: str, slots: int = 1)
 
 
 def _record_state_if_reusable(connection: BaseDatabaseWrapper, applied: Mapping[str, str] | None) -> None:
-    """Record the initial state of a connection that may be reused. `taken` is None behind a pooler."""
+    """Record the initial state of a connection that may be reused. `applied` is None behind a pooler."""
     configured, raw = connection.settings_dict, connection.connection
     is_pooled = bool(configured["OPTIONS"].get("pool"))
     connector = getattr(connection, CONNECTOR, None)
@@ -96,20 +99,20 @@ def _record_state_if_reusable(connection: BaseDatabaseWrapper, applied: Mapping[
     settings["application_name"] = raw.info.parameter_status("application_name") or ""
     if connection.timezone_name:
         settings["TimeZone"] = connection.timezone_name
-    # Whatever else is set at a connect is set again: for a session from a pool Django does not repeat that.
+    # Django does not set the role again when it takes a connection from a pool, so the reset must restore it.
     role = configured["OPTIONS"].get("assume_role") if is_pooled else None
     record_initial_state(raw, settings, role=role, is_direct=applied is not None)
 
 
 def get_client_timeout(lease: timedelta) -> timedelta:
-    """Return after how long the server shall give up a client that says nothing, for jobs of that lease."""
+    """Return how long the server should wait for an unresponsive client: the lease, clamped to 10-60 seconds."""
     return min(max(lease, MIN_CLIENT_TIMEOUT), MAX_CLIENT_TIMEOUT)
 
 
 def get_keepalive_settings(lease: timedelta) -> dict[str, str]:
-    """Return the server's settings for the session of a job: a host that is gone is noticed, also in a wait for a lock.
+    """Return PostgreSQL settings that detect a dead client, even while its backend is waiting for a lock.
 
-    A job may be idle in a transaction of its own for as long as it likes.
+    They include no idle timeout, because a job may keep its own transaction open for any length of time.
     """
     seconds = int(get_client_timeout(lease).total_seconds())
     return {
@@ -122,12 +125,12 @@ def get_keepalive_settings(lease: timedelta) -> dict[str, str]:
 
 
 def apply_session_settings(connection: BaseDatabaseWrapper, settings: Mapping[str, str]) -> bool:
-    """Set these for the session; return whether it is the server's own. Behind a pooler it sets nothing."""
+    """Apply PostgreSQL settings to the session. Behind a pooler, set nothing and return False."""
     return _set_supported_settings(connection.connection, settings) is not None
 
 
 def _set_supported_settings(raw: RawConnection, settings: Mapping[str, str]) -> dict[str, str] | None:
-    """Set these, and return what this server knows of them; None behind a pooler, where nothing is set."""
+    """Apply and return the settings that the server supports. Behind a pooler, set nothing and return None."""
     try:
         return dict(settings) if _set_config(raw, settings) else None
     except (psycopg.DataError, psycopg.ProgrammingError, psycopg.NotSupportedError):
@@ -145,10 +148,11 @@ _GET_IDLE_TIMEOUT = """
 
 
 def set_idle_timeouts(connection: BaseDatabaseWrapper, lease: timedelta) -> None:
-    """Let the server end the session if it is left inside a transaction: its rows would be passed over for ever.
+    """Set an idle-in-transaction timeout, so that a stalled worker cannot keep rows locked indefinitely.
 
-    Only for a session of the worker's own, whose transactions last milliseconds. A stricter limit stays. Between them
-    it may be idle: a limit of the role or server would end it again and again.
+    Use this only for the worker's own connections, whose transactions take milliseconds. A stricter existing
+    timeout is kept. `idle_session_timeout` is disabled, because it would repeatedly disconnect an idle
+    worker.
     """
     raw: RawConnection = connection.connection
     milliseconds = int(get_client_timeout(lease) / timedelta(milliseconds=1))
@@ -160,8 +164,8 @@ def set_idle_timeouts(connection: BaseDatabaseWrapper, lease: timedelta) -> None
     _set_config(raw, settings)
 
 
-# In one statement, so that behind a pooler, which answers from another process than it greets with, nothing is set: a
-# session there is shared with others.
+# The PID check makes this a no-op behind a pooler, where the backend is shared with other clients. A pooler
+# reports a PID at connection time that differs from the backend's.
 _SET_CONFIG = """
     SELECT set_config(name, value, false) FROM unnest(%s::text[], %s::text[]) AS asked (name, value)
     WHERE pg_backend_pid() = %s
@@ -176,19 +180,20 @@ def _set_config(raw: RawConnection, settings: Mapping[str, str]) -> bool:
 
 
 class ConnectionTracker:
-    """Those that one thread has opened, so that another one can end its wait for the server. Thread-safe.
+    """Track a thread's database connections, so that another thread can interrupt their queries. Thread-safe.
 
-    Django's connections, not the driver's: one that went back to a pool is another thread's the next moment.
+    This stores Django's wrappers, because a psycopg connection may return to a pool and be used by another
+    thread at any time.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._opened: WeakSet[BaseDatabaseWrapper] = WeakSet()
         self._is_abandoned = False
-        self.never_connected = True  # no session yet: read by the thread, for which that is the usual case
+        self.never_connected = True  # Lets the thread skip cleanup without taking the lock.
 
     def add(self, connection: BaseDatabaseWrapper) -> None:
-        """Note one."""
+        """Track a connection. If the job has been abandoned, shut down the connection's socket immediately."""
         self.never_connected = False
         with self._lock:
             self._opened.add(connection)
@@ -197,7 +202,9 @@ class ConnectionTracker:
             shut_down_socket(connection)
 
     def get_backend_identifiers(self) -> tuple[list[int], list[str]]:
-        """Return by what the server knows those that it still has: their processes, or names behind a pooler."""
+        """Return the backend PIDs of open direct connections, and the application names of those behind a
+        pooler.
+        """
         with self._lock:
             raws = [connection.connection for connection in self._opened]
         open_connections = [raw for raw in raws if raw is not None and not raw.closed]
@@ -209,7 +216,7 @@ class ConnectionTracker:
         """Shut down the sockets of the open connections, so that blocked calls return with an error.
 
         Args:
-            for_good: Also shut down any connection that the abandoned job opens later.
+            permanently: Also shut down any connection that the abandoned job opens later.
         """
         with self._lock:
             self._is_abandoned = self._is_abandoned or permanently
@@ -217,7 +224,8 @@ class ConnectionTracker:
                 shut_down_socket(connection)
 
     def detach(self, connection: BaseDatabaseWrapper) -> bool:
-        """Remove the psycopg connection from a wrapper, so that `cut()` cannot affect the next job that uses it.
+        """Remove the psycopg connection from a wrapper, so that `shut_down_sockets()` cannot affect its next
+        job.
 
         Returns:
             False, without detaching, if the job was abandoned.
@@ -228,9 +236,10 @@ class ConnectionTracker:
             return not self._is_abandoned
 
     def close_abandoned(self) -> None:
-        """Close those that a thread which was given up still has, for the place of each in its pool.
+        """Close an abandoned thread's connections, so that their pools can replace them.
 
-        Not one that it is using: that was cut, so its call returns.
+        Connections that are in use are skipped. Their sockets have been shut down, so those calls will
+        return.
         """
         with self._lock:
             opened = list(self._opened)
@@ -240,7 +249,7 @@ class ConnectionTracker:
                 continue
             try:
                 if connection.connection is not raw:
-                    continue  # it has just been given back
+                    continue  # The thread has just released the connection.
                 connection.connection = None
                 raw.close()
             finally:
@@ -250,13 +259,13 @@ class ConnectionTracker:
 
 
 def get_stale_backend_pid(connection: BaseDatabaseWrapper) -> int | None:
-    """Return the server process of a watched session that was lost since; None if it was not, or was not watched."""
+    """Return the backend PID of a broken connection, or None if it is not broken or its PID is unknown."""
     raw: RawConnection | None = connection.connection
     return _BACKEND_PIDS.get(raw) if raw is not None and raw.broken else None
 
 
 def shut_down_socket(connection: BaseDatabaseWrapper) -> None:
-    """Shut the socket of another thread's connection, so that its blocked call returns with an error."""
+    """Shut down the socket of another thread's connection, so that its blocked call returns with an error."""
     raw: RawConnection | None = connection.connection
     if raw is not None:
         _shut_down_raw_socket(raw)
@@ -279,11 +288,13 @@ _TERMINATE_BACKEND = """
 
 
 def terminate_stale_backend(connection: BaseDatabaseWrapper, pid: int, *, timeout: float = 5.0) -> None:
-    """End the server process `pid`, whose session this thread had before and has lost; wait `patience` seconds for it.
+    """Terminate the backend `pid` of a lost connection, and wait up to `timeout` seconds for it to exit.
 
-    Until then it may hold rows, and may still commit what it was told: what the rows say is not certain. Raises
-    psycopg.OperationalError while that process waits for a synchronous standby, whose word the commit needs. Does
-    nothing behind a pooler, for a process that is gone, and for one that is now somebody else's.
+    Until it exits, the backend may hold row locks or still commit. This does nothing behind a pooler, if the
+    backend has exited, or if the PID now belongs to another client.
+
+    Raises:
+        psycopg.OperationalError: If the backend's commit is waiting for a synchronous standby.
     """
     raw: RawConnection = connection.connection
     try:
@@ -293,42 +304,43 @@ def terminate_stale_backend(connection: BaseDatabaseWrapper, pid: int, *, timeou
             ).fetchone()
     except psycopg.errors.InsufficientPrivilege as error:
         logger.info(
-            "The session before this one could not be ended: %s", error, extra=log_extra("stale_connection")
+            "Could not terminate the backend of a lost database connection: %s", error, extra=log_extra("stale_connection")
         )
         return
     if row is not None and row[0] == "waits":
-        raise psycopg.OperationalError("the last commit still waits for a synchronous standby")
+        raise psycopg.OperationalError("the last commit is still waiting for a synchronous standby")
     if row is not None and row[0] == "stays":
         logger.warning(
-            "The server process %s, of a session that was lost, does not end; it may still hold rows",
+            "PostgreSQL backend %s of a lost connection did not terminate. It may still hold row locks.",
             pid,
             extra=log_extra("stale_connection"),
         )
 
 
 def get_configured_pool_size(options: Mapping[str, Any]) -> int | None:
-    """Return how many sessions the project allows the pool; None if it says nothing of that, or has no pool."""
+    """Return the connection pool's `max_size` from a database's OPTIONS, or None if it is not set."""
     pool = options.get("pool")
     size = pool.get("max_size") if isinstance(pool, Mapping) else None
     return int(size) if size else None
 
 
 def find_undersized_pools(slots: int) -> Iterator[tuple[str, int]]:
-    """Give each alias whose pool the project allows fewer sessions than so many jobs want, and how many."""
+    """Yield `(alias, max_size)` for each connection pool configured with fewer than `slots` connections."""
     for alias in connections:
         size = get_configured_pool_size(connections.settings[alias].get("OPTIONS", {}))
         if size is not None and size < slots:
             yield alias, size
 
 
-# What psycopg_pool makes of `"pool": True`.
+# The size of a psycopg_pool pool with `"pool": True`.
 DEFAULT_POOL_SIZE = 4
 
 
 def with_worker_pool_options(options: Mapping[str, Any], *, slots: int) -> dict[str, Any]:
-    """Return OPTIONS whose pool, if they have one, makes each session new for the next job, and has room for `slots`.
+    """Return a copy of OPTIONS whose pool, if any, resets connections between jobs and can serve `slots`
+    jobs.
 
-    A size of the project's own stays.
+    An explicit `max_size` is not changed.
     """
     pool = options.get("pool")
     if not pool:
@@ -337,7 +349,7 @@ def with_worker_pool_options(options: Mapping[str, Any], *, slots: int) -> dict[
     if get_configured_pool_size(options) is None:
         pool_options["max_size"] = max(
             pool_options.get("min_size", DEFAULT_POOL_SIZE), slots + 1
-        )  # one for receivers of signals
+        )  # The extra connection is for signal receivers.
     return {**options, "pool": {**pool_options, "reset": _chain_reset_callback(pool_options.get("reset"))}}
 
 
@@ -352,7 +364,7 @@ def _chain_reset_callback(project_reset: Callable[[RawConnection], None] | None)
     return reset
 
 
-# By which this end notices that the server's host is gone, unless DATABASES says otherwise.
+# Client-side options that detect an unreachable server. Values in DATABASES take precedence.
 KEEPALIVE_OPTIONS = {
     "connect_timeout": 10,
     "keepalives_idle": 20,
@@ -363,7 +375,7 @@ KEEPALIVE_OPTIONS = {
 
 
 class _DatabaseOptionsOverride:
-    """Lets every session of this process, also of a pool, be opened as a worker needs it while one runs in it."""
+    """Add keepalive and pool options to all PostgreSQL databases while a worker is running in this process."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -371,24 +383,24 @@ class _DatabaseOptionsOverride:
         self._original_options: dict[str, dict[str, Any]] = {}
 
     def enable(self, slots: int) -> None:
-        """Do so from now on; `slots` jobs want a session at a time."""
+        """Override the databases' OPTIONS, sizing connection pools for `slots` concurrent jobs."""
         with self._lock:
             self._workers += 1
             if self._workers > 1:
                 return
             for alias in connections:
                 if connections[alias].vendor == "postgresql":
-                    shared = connections.settings[alias]  # by the connections of all threads
+                    shared = connections.settings[alias]  # Shared by the connections of all threads.
                     self._original_options[alias] = shared["OPTIONS"]
                     wrapper: Any = connections[alias]
-                    with suppress(ImproperlyConfigured):  # whoever uses it hears of that
-                        wrapper.close_pool()  # one that was opened while Django started
+                    with suppress(ImproperlyConfigured):  # Raised again when the database is used.
+                        wrapper.close_pool()  # A pool may have been opened during Django's startup.
                     shared["OPTIONS"] = with_worker_pool_options({**KEEPALIVE_OPTIONS, **shared["OPTIONS"]}, slots=slots)
                     with suppress(ImproperlyConfigured):
                         install_pool_check(wrapper.copy().pool)
 
     def disable(self) -> None:
-        """Leave it to DATABASES again, once no worker is left."""
+        """Restore the original OPTIONS when the last worker in this process stops."""
         with self._lock:
             self._workers -= 1
             while self._original_options and not self._workers:

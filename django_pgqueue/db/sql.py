@@ -35,27 +35,28 @@ CLAIM_ARRAYS = "%(ids)s::bigint[]", "%(generations)s::bigint[]", "%(claims)s::bi
 
 
 def claimed_at_sql(row: str) -> str:
-    """Return the instant of the microseconds in `row.claimed`; exact until the year 2255."""
+    """Return SQL that converts `row.claimed` from epoch microseconds to a timestamp (exact until 2255)."""
     return f"'epoch'::timestamptz + {row}.claimed * interval '1 microsecond'"
 
 
 def unnest_sql(*arrays: str) -> str:
-    """Return these lists side by side as rows, for a join, which the planner then makes by a hash.
+    """Return SQL that expands parallel arrays into rows, in a form for which the planner uses a hash join.
 
-    Of `unnest` alone it expects ten rows, and may compare each with each: for 300 endings that takes 100 ms.
+    With `unnest` alone, the planner estimates ten rows and may choose a nested loop, which takes 100 ms for
+    300 outcomes.
     """
     return f"ROWS FROM (unnest({', '.join(arrays)}), generate_series(1, cardinality({arrays[0]})))"
 
 
 def due_state_sql(row: str, awaits_prerequisites: str = "") -> str:
-    """Return the state of a job that is due: one with a limit, or that waits for others, is blocked until admitted.
+    """Return SQL for a due job's new state: blocked if it has a limit or prerequisites, otherwise ready.
 
-    `awaits_prerequisites` says whether it does, where that is not what its row says.
+    `awaits_prerequisites` is an optional SQL expression to use instead of the row's column.
     """
     awaits_prerequisites = awaits_prerequisites or f"{row}.awaits_prerequisites"
     return f"CASE WHEN {row}.limit_key IS NULL AND {awaits_prerequisites} IS NULL THEN 'ready' ELSE 'blocked' END"
 
 
-# The condition of the index pgqueue_job_unique_key, for a row whose columns stand by themselves.
+# The predicate of the partial index pgqueue_job_unique_key, with unqualified column names.
 HOLDS_UNIQUE_KEY = """unique_key IS NOT NULL AND state IN ('scheduled', 'blocked', 'ready', 'running')
                AND (unique_until_start IS NULL OR started_at IS NULL)"""

@@ -1,7 +1,7 @@
 """Finish jobs that can no longer run. Every worker runs this periodically.
 
-`expire()` cancels jobs that did not start before their expiry time. `exhaust()` finishes jobs whose lease has
-expired and that cannot be attempted again.
+`expire()` cancels jobs that did not start before their expiry time. `finalize_exhausted_jobs()` finishes jobs
+whose lease has expired and that cannot be attempted again.
 """
 
 from __future__ import annotations
@@ -29,13 +29,18 @@ EXHAUST_BATCH = 500
 
 
 def expire(*, limit: int = EXPIRE_BATCH, using: str | None = None) -> int:
-    """Cancel up to `limit` waiting jobs whose time to begin is over by the database's clock; return how many."""
+    """Cancel up to `limit` waiting jobs that have expired by the database's clock. Return the number
+    cancelled.
+    """
     return JobExpirer(using=queue_database(using)).run_once(limit)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobExpirer:
-    """Ends such jobs in batches, and tells who listens; `has_room` is told the keys of their limits."""
+    """Cancel jobs that did not start before their expiry time, in batches, and send their signals.
+
+    `on_limits_freed` is called with the limit keys of the cancelled jobs.
+    """
 
     using: str
     on_limits_freed: Callable[[Sequence[str]], object] = lambda keys: None
@@ -71,8 +76,8 @@ class JobExpirer:
         return len(cancelled_rows)
 
 
-# Expired jobs with nothing left to try: out of attempts (or of generations), or cancellation was requested.
-# Index and locks as in `jobs.claim.RECLAIM`.
+# Jobs whose lease has expired and that cannot run again: they are out of attempts or generations, or
+# cancellation was requested. The index and locks are the same as for reclaiming in `jobs.claim`.
 _FROM_EXHAUSTED = f"""
         FROM django_pgqueue_job AS j
         WHERE j.state = 'running' AND j.lease_until < statement_timestamp()
@@ -91,7 +96,7 @@ FINALIZE_EXHAUSTED = f"""
         SELECT id, generation, last_attempted_at, 'lease_expired', task, worker, '',
                'The lease expired at ' || lease_until ||
                CASE WHEN cancelled THEN '; cancellation had been requested.'
-                    WHEN NOT tried THEN '; its generation is the last, so it cannot be claimed again.'
+                    WHEN NOT tried THEN '; the job has reached the maximum generation and cannot be claimed again.'
                     ELSE '; this was the last of ' || attempts || ' attempts.' END, ''
         FROM spent
     )
@@ -111,10 +116,11 @@ def finalize_exhausted_jobs(
     limit: int = EXHAUST_BATCH,
     using: str | None = None,
 ) -> list[Spent]:
-    """End up to `limit` expired jobs that are out of attempts (failed) or were to be cancelled (cancelled).
+    """Finish and return up to `limit` jobs whose lease has expired and that cannot run again.
 
-    The lease keys in `held` are left alone: the caller runs these jobs itself and may still renew them. `among` are
-    the ids of those that it may be; None is all.
+    A job is cancelled if cancellation was requested, and fails otherwise. The lease keys in `held` are
+    skipped, because the caller is running those jobs and may still renew them. If `job_ids` is given, only
+    those jobs are considered.
     """
     params = {"limit": limit, "among": None if job_ids is None else list(job_ids), **left_alone(held)}
     with connections[queue_database(using)].cursor() as cursor:
@@ -122,7 +128,8 @@ def finalize_exhausted_jobs(
         return [Spent(*row) for row in cursor.fetchall()]
 
 
-# What EXHAUST would end now. Locks as in `jobs.claim.RECLAIMABLE`.
+# The jobs that FINALIZE_EXHAUSTED would finish. The locks are the same as for finding reclaimable jobs in
+# `jobs.claim`.
 SELECT_EXHAUSTED = f"""
     SELECT j.id, j.generation, {CLAIM_TIME} {_FROM_EXHAUSTED} ORDER BY j.id LIMIT %(limit)s FOR SHARE OF j SKIP LOCKED
 """
@@ -130,10 +137,15 @@ SELECT_EXHAUSTED = f"""
 
 @dataclass(slots=True, kw_only=True)
 class ExhaustedJobFinalizer:
-    """Ends spent jobs in batches and tells who listens; `held` gives the keys of what this process runs itself.
+    """Fail or cancel jobs whose lease has expired and that cannot run again, and send their signals.
 
-    `freed` is told the limits that have a place more, `counted` of the jobs. Owners have a moment more, of `grace`
-    seconds. Waits for no lock of others: the failures are on record, or the jobs have not ended.
+    Each batch uses a short lock timeout, and updates the jobs and records their failures atomically.
+
+    Attributes:
+        held: Returns the lease keys of the jobs that this process is running, which are skipped.
+        grace: The extra seconds that a worker gets to renew an expired lease.
+        on_limits_freed: Called with the limit keys of the finished jobs.
+        on_finished: Called with the finished jobs.
     """
 
     using: str
@@ -142,7 +154,7 @@ class ExhaustedJobFinalizer:
     on_limits_freed: Callable[[Sequence[str]], object] | None = None
     on_finished: Callable[[Sequence[Spent]], object] | None = None
     row_errors: RowErrorBackoff[Key] = field(
-        default_factory=lambda: RowErrorBackoff("Job %s, whose lease has expired, cannot be ended")
+        default_factory=lambda: RowErrorBackoff("Job %s, whose lease has expired, cannot be finalized")
     )
     _grace: Grace = field(init=False)
 
@@ -150,7 +162,7 @@ class ExhaustedJobFinalizer:
         self._grace = Grace(SELECT_EXHAUSTED, using=self.using, seconds=self.grace)
 
     def run_once(self) -> int:
-        """End one batch; return how many jobs ended."""
+        """Finalize one batch, and return the number of jobs finished."""
         held = [*self.held(), *self.row_errors.get_skipped_rows()]
         finished: list[Spent] = []
 
@@ -170,9 +182,9 @@ class ExhaustedJobFinalizer:
         return len(finished)
 
     def get_next_delay(self) -> float | None:
-        """Return in how many seconds the next grace is over; None without one."""
+        """Return the seconds until the next lease's grace period ends, or None if there is none."""
         return self._grace.next_in
 
     def record_outage(self) -> None:
-        """Note that the database was away: owners shall be back first."""
+        """Record a database outage, so that workers get time to reconnect and renew their leases."""
         self._grace.note_outage()

@@ -29,11 +29,11 @@ PROMOTE = f"""
 
 
 def promote(*, limit: int = 1000, using: str | None = None) -> int:
-    """Make up to `limit` scheduled jobs ready whose time has come by the database's clock; return how many."""
+    """Make up to `limit` scheduled jobs ready that are due by the database's clock. Return their number."""
     return len(fetch_all(PROMOTE, {"limit": limit}, queue_database(using)))
 
 
-# The first entry of pgqueue_job_scheduled.
+# Reads the first entry of the index pgqueue_job_scheduled.
 NEXT_DUE = f"""
     SELECT extract(epoch FROM j.run_after - clock_timestamp()) FROM django_pgqueue_job AS j
     WHERE {_SCHEDULED} ORDER BY j.run_after, j.id LIMIT 1
@@ -41,7 +41,9 @@ NEXT_DUE = f"""
 
 
 def next_due(*, using: str | None = None) -> float | None:
-    """Return in how many seconds the next scheduled job is due by the database's clock; None without one."""
+    """Return the seconds until the next scheduled job is due by the database's clock, or None if there is
+    none.
+    """
     return _parse_delay(fetch_all(NEXT_DUE, {}, queue_database(using)))
 
 
@@ -49,26 +51,26 @@ def _parse_delay(rows: list[Any]) -> float | None:
     return max(float(rows[0][0]), 0.0) if rows else None
 
 
-# Given jobs left out, while the database refuses to change them.
+# Excludes jobs that are being skipped after a failed update.
 _NOT_SKIPPED = f"{_SCHEDULED} AND NOT j.id = ANY (%(passed_over)s::bigint[])"
 
 SELECT_DUE_EXCLUDING = SELECT_DUE.replace(_SCHEDULED, _NOT_SKIPPED)
 PROMOTE_EXCLUDING = PROMOTE.replace(_SCHEDULED, _NOT_SKIPPED)
-PROMOTE_BY_ID = PROMOTE.replace(_SCHEDULED, f"{_SCHEDULED} AND j.id = ANY (%(these)s::bigint[])")
+PROMOTE_BY_ID = PROMOTE.replace(_SCHEDULED, f"{_SCHEDULED} AND j.id = ANY (%(ids)s::bigint[])")
 
 NEXT_DUE_EXCLUDING = NEXT_DUE.replace(_SCHEDULED, _NOT_SKIPPED)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobPromoter:
-    """Promotes due jobs in batches; `blocked` is told the keys of those that have a limit."""
+    """Move due scheduled jobs to ready or blocked in batches. `on_blocked` is called with their limit keys."""
 
     using: str
     on_blocked: Callable[[Sequence[str]], object] | None = None
     row_errors: RowErrorBackoff[int] = field(default_factory=lambda: RowErrorBackoff("Job %s is due and cannot become ready"))
 
     def run_once(self, limit: int = 1000) -> int:
-        """Promote one batch; return how many are not scheduled any more."""
+        """Promote one batch of due jobs, and return the number promoted."""
         skipped_ids = self.row_errors.get_skipped_rows()
         params = {"limit": limit, "passed_over": skipped_ids}
         try:
@@ -83,8 +85,8 @@ class JobPromoter:
         return len(promoted)
 
     def get_next_delay(self) -> float | None:
-        """Return in how many seconds the next job is due, so that it starts on time; None without one."""
-        skipped_ids = self.row_errors.get_skipped_rows()  # else it would be due again and again
+        """Return the seconds until the next scheduled job is due, or None if there is none."""
+        skipped_ids = self.row_errors.get_skipped_rows()  # Skipped jobs would always appear due.
         statement = NEXT_DUE_EXCLUDING if skipped_ids else NEXT_DUE
         return _parse_delay(fetch_all(statement, {"passed_over": skipped_ids}, self.using))
 
@@ -93,7 +95,7 @@ class JobPromoter:
         promoted: list[Any] = []
 
         def promote_part(part: Sequence[int]) -> None:
-            part_params = {"these": list(part), "limit": len(part)}
+            part_params = {"ids": list(part), "limit": len(part)}
             promoted.extend(fetch_all(PROMOTE_BY_ID, part_params, self.using))
 
         due = [row[0] for row in fetch_all(SELECT_DUE_EXCLUDING, params, self.using)]

@@ -25,25 +25,25 @@ from ..models import Event, Job, Rejection
 
 PAGE_SIZE = 2000
 MAX_PAGES_PER_RUN = 20
-ROW_BACKOFF_SECONDS = 3600.0  # longer than a walk takes, or it would meet the same refused rows first each time
+ROW_BACKOFF_SECONDS = 3600.0  # Longer than a scan, so that scans get past the rows that fail.
 FULL_SCAN_INTERVAL_SECONDS = 3600.0
 MIN_INTERVAL_SECONDS = 2.0
-# A job may be deleted late by this share of the time for which it is kept.
+# Deletion may be late by this fraction of the retention period.
 MAX_DELAY_FRACTION = 1 / 15
 JOB_TABLE = Job._meta.db_table
 
 
-# Whoever waits for a job's end still reads its row, and so does a worker to whom the reply to its ending was lost: it
-# asks for as long as it may believe in its lease, and a waiter looks once a second.
+# A finished job's row must stay readable briefly. Callers waiting for its result poll once per second, and a
+# worker that lost the reply to its completion checks the row for as long as its lease may be valid.
 MIN_RETENTION = timedelta(seconds=10)
-# Longer than any option may be.
+# Longer than any valid retention option.
 FOREVER = timedelta(days=365_000)
-# What a job that has not ended may become: the shortest time of all.
+# The pseudo-state of unfinished jobs. It gets the shortest retention of the states that they could reach.
 UNFINISHED = "live"
 
-# One page of the primary key: what became of each job, and when it will have been kept long enough; of a live one the
-# earliest time that can be. The rules are looked up once for each backend, queue and state of the page. No index on
-# finished_at: it would cost every job more than this walk does.
+# Read one page in primary key order, with each job's state and the time its retention ends (the earliest
+# possible time for an unfinished job). Rules are looked up once per backend, queue and state in the page.
+# There is no index on finished_at, because maintaining it would cost more per job than this scan.
 _PAGE = "WHERE id > %(after)s"
 _PAGE_WITH_DUE_TIMES = f"""
     WITH page AS MATERIALIZED (
@@ -64,21 +64,20 @@ _PAGE_WITH_DUE_TIMES = f"""
         SELECT id, queue, became, since + keep AS due FROM page JOIN kept USING (backend, queue, became)
     )"""
 _PAST_RETENTION = "became <> 'live' AND due < statement_timestamp()"
-# By a job that is not over, or may be retried and then miss the result.
+# Keep a job while a dependent job is unfinished, or could be retried and would need the result.
 _IS_NOT_NEEDED = """NOT EXISTS (
               SELECT FROM django_pgqueue_prerequisite AS p JOIN django_pgqueue_job AS d ON d.id = p.job_id
               WHERE p.depends_on_id = j.id AND d.state <> 'done'
                 AND (j.{} = 'done' OR d.state NOT IN ('failed', 'cancelled')))"""
 
-# Deletes what has been kept long enough, with its records, from such a page. Locks only doomed rows, SKIP LOCKED, in id
-# order; then deletes them by their places, which spares going down the index once more for each. Returns how many were
-# deleted, the last id of the page and its size, whether all of it was enqueued long ago, and whether more of it will be
-# due within `soon`. {spared} is empty, or says which jobs rows of other tables refer to.
+# Delete the page's jobs that are past retention, with their related rows. Only those jobs are locked, in id
+# order with SKIP LOCKED. Deleting by ctid saves a second index lookup per row. Returns the columns of
+# PrunedPage. {exclusions} holds any conditions that exclude jobs referenced by other tables.
 PRUNE = f"""{_PAGE_WITH_DUE_TIMES}, doomed AS MATERIALIZED (
         SELECT j.ctid AS place, j.id FROM django_pgqueue_job AS j
         WHERE j.id = ANY (ARRAY(SELECT id FROM aged WHERE {_PAST_RETENTION}))
           AND j.state IN ('done', 'failed', 'cancelled') AND NOT j.id = ANY (%(passed_over)s::bigint[])
-          AND (j.has_dependents IS NULL OR {_IS_NOT_NEEDED.format("state")}) {{spared}}
+          AND (j.has_dependents IS NULL OR {_IS_NOT_NEEDED.format("state")}) {{exclusions}}
         ORDER BY j.id FOR UPDATE SKIP LOCKED
     ), failures AS (DELETE FROM django_pgqueue_failure WHERE job_id = ANY (ARRAY(SELECT id FROM doomed))),
        effects AS (DELETE FROM django_pgqueue_effect WHERE job_id = ANY (ARRAY(SELECT id FROM doomed))),
@@ -90,7 +89,7 @@ PRUNE = f"""{_PAGE_WITH_DUE_TIMES}, doomed AS MATERIALIZED (
                                               AND statement_timestamp() + %(soon)s::interval)
 """
 
-# Rows of processes that have not been seen for long. A handful of rows.
+# Delete workers that have not been seen for a day. The table is small, so this needs no index.
 PRUNE_WORKERS = """
     DELETE FROM django_pgqueue_worker WHERE seen_at < statement_timestamp() - interval '1 day'
 """
@@ -98,31 +97,31 @@ PRUNE_WORKERS = """
 
 @dataclass(slots=True, kw_only=True)
 class JobPruner:
-    """Walks the jobs by id, a page at a time, to the first page that is too young for any of the rules.
+    """Delete jobs that are past retention, scanning by ID until a page is too recent for any retention rule.
 
-    Once in WHOLE_SECONDS from the oldest job on; in between from the first page of which something is due before the
-    next such walk, so that jobs that are kept for long are not read again and again. Each worker walks on its own; rows
-    that another one deletes are skipped.
+    A full scan starts from the oldest job every FULL_SCAN_INTERVAL_SECONDS. Other scans start at the first
+    page with jobs due before the next full scan, so that jobs with a long retention are not read repeatedly.
+    Workers scan independently, and skip rows that another worker is deleting.
     """
 
     using: str
     rules: Sequence[RetentionRule]
     page: int = PAGE_SIZE
     after: int = 0
-    wait: bool = False  # for locks of others
+    wait: bool = False  # Whether to wait for locks.
     row_errors: RowErrorBackoff[int] = field(
         default_factory=lambda: RowErrorBackoff("Job %s cannot be pruned", delay=ROW_BACKOFF_SECONDS)
     )
-    exclusions: dict[str, str] = field(default_factory=dict)  # by the name of what refers to jobs: the condition
-    is_scanning: bool = False  # in the middle of a walk
-    # Where the next walk begins; whether nothing that this one has met is due before the next whole one; when that is.
+    exclusions: dict[str, str] = field(default_factory=dict)  # SQL conditions by referencing column.
+    is_scanning: bool = False
+    # The ID at which the next scan starts. It advances while no page has jobs due before the next full scan.
     _start: int = field(default=0, init=False)
     _nothing_due_soon: bool = field(default=False, init=False)
     _next_full_scan_at: float = field(default=0.0, init=False)
 
     def run_once(self) -> int:
-        """Look at pages until one had something to delete, at most MOST_PAGES; return how many jobs were deleted."""
-        error_count = len(self.row_errors)  # to find more takes time enough for one turn
+        """Scan up to MAX_PAGES_PER_RUN pages, stopping after one with deletions. Return the number deleted."""
+        error_count = len(self.row_errors)  # Isolating failing rows is slow, so a new error ends the run.
         for _ in range(MAX_PAGES_PER_RUN):
             deleted = self._prune_page()
             if deleted or not self.is_scanning or len(self.row_errors) > error_count:
@@ -130,7 +129,7 @@ class JobPruner:
         return 0
 
     def get_next_delay(self) -> float:
-        """Return in how many seconds to go on: soon in the middle of a walk, and where jobs are kept for moments."""
+        """Return the seconds until the next run. The delay is short during a scan or if retention is short."""
         if self.is_scanning:
             return MIN_INTERVAL_SECONDS
         return max(self._shortest_retention.total_seconds() * MAX_DELAY_FRACTION, MIN_INTERVAL_SECONDS)
@@ -155,7 +154,7 @@ class JobPruner:
         self._nothing_due_soon = self._nothing_due_soon and not page.more_due_soon
         if self._nothing_due_soon:
             self._start = self.after
-        if not (self.is_scanning or page.deleted):  # else there is another turn at once
+        if not (self.is_scanning or page.deleted):  # Only on the last run of a scan.
             self._prune_workers()
         return page.deleted
 
@@ -166,7 +165,7 @@ class JobPruner:
         self.after, self._nothing_due_soon = self._start, True
 
     def _prune_workers(self) -> None:
-        """Delete the rows of workers that are gone; what is locked, or kept by a trigger, may stay."""
+        """Delete the rows of workers not seen for a day, ignoring lock timeouts and errors from triggers."""
         try:
             with atomic_with_lock_timeout(self.using, wait=self.wait), connections[self.using].cursor() as cursor:
                 cursor.execute(PRUNE_WORKERS)
@@ -191,15 +190,17 @@ class JobPruner:
         )
 
     def _build_statement(self) -> str:
-        return PRUNE.format(spared=" ".join(self.exclusions.values()))
+        return PRUNE.format(exclusions=" ".join(self.exclusions.values()))
 
     def _exclude_referenced_jobs(self, error: DatabaseError) -> None:
-        """Spare what rows of other tables refer to, from now on; in the statement itself, for there may be many."""
+        """Exclude jobs that other tables reference from pruning. This is done in SQL, because there may be
+        many.
+        """
         exclusions = get_foreign_key_exclusions(self.using)
         for name in exclusions.keys() - self.exclusions.keys():
             logger.warning(
-                "Jobs to which rows of %s refer are not pruned (%s). To have them pruned, let that key have"
-                " db_constraint=False, or the database's own ON DELETE SET NULL",
+                "Jobs referenced by %s cannot be pruned (%s). To allow pruning, give the foreign key"
+                " db_constraint=False or a database-level ON DELETE SET NULL.",
                 name,
                 first_line(error),
                 extra=log_extra("prune_blocked"),
@@ -207,7 +208,7 @@ class JobPruner:
         self.exclusions = exclusions
 
 
-# What else refers to jobs by a constraint that forbids to delete them: table and column, as SQL writes them. Catalogue.
+# The quoted table and column of each foreign key from another app that prevents deleting jobs.
 BLOCKING_FOREIGN_KEYS = """
     SELECT c.conrelid::regclass::text, quote_ident(a.attname)
     FROM pg_constraint AS c JOIN pg_class AS r ON r.oid = c.conrelid
@@ -220,7 +221,7 @@ BLOCKING_FOREIGN_KEYS = """
 
 
 def get_foreign_key_exclusions(using: str) -> dict[str, str]:
-    """Return by the name of what else refers to jobs, and forbids to delete them, the condition that spares these."""
+    """Map each foreign key that prevents deleting jobs to an SQL condition that excludes the referenced jobs."""
     with connections[using].cursor() as cursor:
         cursor.execute(BLOCKING_FOREIGN_KEYS)
         return {
@@ -231,10 +232,10 @@ def get_foreign_key_exclusions(using: str) -> dict[str, str]:
         }
 
 
-# Deletes old rows of {records} (events or rejections), whatever became of their jobs, from one page of the primary key:
-# ids follow time closely enough, and an index on the time would cost every row. Locks only old ones, SKIP LOCKED; by
-# their places, which hold for as long as the statement sees them, and spare a third of the buffers. Returns how many
-# were deleted, the last id of the page and its size, and whether all of it was old.
+# Delete old events or rejections from one page in primary key order, regardless of their jobs' state. IDs
+# follow creation time closely enough, and an index on the time would slow every insert. Only old rows are
+# locked, with SKIP LOCKED. They are found by ctid, which is stable within the statement and saves a third of
+# the buffer reads. Returns the first four columns of PrunedPage.
 PRUNE_RECORDS = f"""
     WITH page AS MATERIALIZED (
         SELECT ctid AS place, id, created_at < statement_timestamp() - %(keep)s::interval AS is_old FROM {{records}}
@@ -250,9 +251,10 @@ PRUNE_RECORDS = f"""
 
 @dataclass(slots=True, kw_only=True)
 class RecordPruner:
-    """Walks the events or the rejections by id, a page at a time, from the oldest to the first page with one to keep.
+    """Delete events or rejections older than `keep`, scanning by ID until a page contains a newer row.
 
-    Their own age decides, whatever became of their job; None keeps them for ever. Several workers do as with `Prune`.
+    The state of their job is irrelevant. If `keep` is None, nothing is deleted. Workers can run this
+    concurrently.
     """
 
     records: type[Event] | type[Rejection]
@@ -260,13 +262,13 @@ class RecordPruner:
     keep: timedelta | None
     page: int = PAGE_SIZE
     after: int = 0
-    wait: bool = False  # for locks of others
+    wait: bool = False  # Whether to wait for locks.
     row_errors: RowErrorBackoff[int] = field(
         default_factory=lambda: RowErrorBackoff("The record with id %s cannot be pruned", delay=ROW_BACKOFF_SECONDS)
     )
 
     def run_once(self) -> int:
-        """Look at one page; return how many were deleted."""
+        """Prune one page, and return the number of rows deleted."""
         if self.keep is None:
             return 0
         params: dict[str, Any] = {"after": self.after, "limit": self.page, "keep": self.keep}
@@ -280,15 +282,15 @@ class RecordPruner:
 
     @property
     def is_scanning(self) -> bool:
-        """Whether it is in the middle of a walk."""
+        """Whether the current scan has more pages to read."""
         return self.after > 0
 
 
 PREVIEW_PAGE = 10_000
 
-# What PRUNE would delete from such a page, by state and queue. No lock.
+# Count the jobs that PRUNE would delete from a page, by state and queue. Takes no row locks.
 WOULD_PRUNE = f"""{_PAGE_WITH_DUE_TIMES}
-    SELECT became, queue, count(*) FILTER (WHERE {_PAST_RETENTION} AND {_IS_NOT_NEEDED.format("became")} {{spared}}),
+    SELECT became, queue, count(*) FILTER (WHERE {_PAST_RETENTION} AND {_IS_NOT_NEEDED.format("became")} {{exclusions}}),
            count(*), max(id)
     FROM aged AS j GROUP BY became, queue
 """
@@ -297,7 +299,7 @@ WOULD_PRUNE = f"""{_PAGE_WITH_DUE_TIMES}
 def count_prunable_jobs(rules: Sequence[RetentionRule], *, using: str) -> Counter[tuple[str, str]]:
     """Return how many jobs would be deleted, by state and queue. Reads the whole table, a page at a time."""
     counts: Counter[tuple[str, str]] = Counter()
-    statement = WOULD_PRUNE.format(spared=" ".join(get_foreign_key_exclusions(using).values()))
+    statement = WOULD_PRUNE.format(exclusions=" ".join(get_foreign_key_exclusions(using).values()))
     after, size = 0, PREVIEW_PAGE
     while size == PREVIEW_PAGE:
         with connections[using].cursor() as cursor:
@@ -310,9 +312,14 @@ def count_prunable_jobs(rules: Sequence[RetentionRule], *, using: str) -> Counte
 
 
 class PrunedPage(NamedTuple):
-    """What became of one page: how many rows were deleted, its last id, its size, and whether all of it is old.
+    """The result of pruning one page of rows.
 
-    `is_soon`: more of it will be due before the next whole walk.
+    Attributes:
+        deleted: The number of rows deleted.
+        last_id: The ID after which the next page starts.
+        size: The number of rows read.
+        all_old: Whether every row is older than the shortest retention period.
+        more_due_soon: Whether more rows become due for deletion before the next full scan.
     """
 
     deleted: int
@@ -323,28 +330,29 @@ class PrunedPage(NamedTuple):
 
 
 class TooManyRowErrors(Exception):
-    """So many rows were refused that the rest waits for another turn."""
+    """Raised to stop pruning a page after MAX_ROW_ERRORS rows could not be deleted."""
 
 
-# The ids of such a page, and the same statements for given rows: to find out which the database will not delete.
+# The IDs in a page, used to isolate the rows that cannot be deleted.
 PAGE_IDS = f"SELECT id FROM {{table}} {_PAGE} ORDER BY id LIMIT %(limit)s"
 
 
 def restrict_to_ids(statement: str) -> str:
-    """Return PRUNE or PRUNE_RECORDS for the rows `these`."""
-    return statement.replace(_PAGE, "WHERE id = ANY (%(these)s::bigint[])")
+    """Rewrite a prune statement to select a list of IDs (the `ids` parameter) instead of a page."""
+    return statement.replace(_PAGE, "WHERE id = ANY (%(ids)s::bigint[])")
 
 
-# So many refused rows are looked for in one go: each takes a few statements to find.
+# The maximum number of failing rows to isolate in one run. Each takes several statements to find.
 MAX_ROW_ERRORS = 100
 
 
 def delete_page(
     params: dict[str, Any], statement: str, *, table: str, row_errors: RowErrorBackoff[int], using: str, wait: bool
 ) -> PrunedPage:
-    """Run PRUNE or PRUNE_RECORDS, in parts if the database refuses it.
+    """Prune one page. After a database error, bisect the page to skip the rows that cannot be deleted.
 
-    If something was deleted while too much was refused, the page is to be asked again: its last id is the one before.
+    If MAX_ROW_ERRORS is reached after some rows were deleted, `last_id` does not advance, so the next run
+    retries the page.
     """
     params = {**params, "passed_over": row_errors.get_skipped_rows()}
     try:
@@ -359,7 +367,7 @@ def delete_page(
 
     def delete(part: Sequence[int]) -> None:
         nonlocal deleted
-        part_params = {**params, "these": list(part)}
+        part_params = {**params, "ids": list(part)}
         deleted += execute_prune(part_params, restrict_to_ids(statement), using=using, wait=wait)[0]
 
     def record_error(row_id: int, error: DatabaseError) -> None:
@@ -378,16 +386,16 @@ def delete_page(
 
 
 def execute_prune(params: dict[str, Any], statement: str, *, using: str, wait: bool) -> PrunedPage:
-    """Run PRUNE or PRUNE_RECORDS; without `wait` a lock of somebody else's is an error (`db.errors.is_locked`)."""
+    """Execute PRUNE or PRUNE_RECORDS in a transaction, with a short lock timeout unless `wait` is true."""
     with atomic_with_lock_timeout(using, wait=wait), connections[using].cursor() as cursor:
         cursor.execute(statement, params)
         return PrunedPage(*cursor.fetchone())
 
 
 class RetentionRule(NamedTuple):
-    """For how long the jobs of a backend and a queue are kept that have ended in a state.
+    """The retention period for jobs with a given backend, queue and final state.
 
-    The backend "" and the queue "*" stand for all without a rule of their own.
+    The backend "" and the queue "*" match any backend or queue that has no rule of its own.
     """
 
     backend: str
@@ -397,7 +405,7 @@ class RetentionRule(NamedTuple):
 
 
 def get_retention_rules(options: Options, backend: str = "", *, minimum: timedelta = timedelta(0)) -> list[RetentionRule]:
-    """Return the rules of one backend's options; no job is kept for less than `least`."""
+    """Build the retention rules from a backend's options. No retention period is shorter than `minimum`."""
     options_by_state: dict[State, Any] = {
         State.DONE: options.keep_done,
         State.FAILED: options.keep_failed,
@@ -414,9 +422,10 @@ def get_retention_rules(options: Options, backend: str = "", *, minimum: timedel
 
 
 def get_all_retention_rules(worker_options: Options, alias: str, *, lease: timedelta) -> list[RetentionRule]:
-    """Return what a worker of the backend `alias` prunes by: each job has the rules of its own backend.
+    """Return the retention rules of all backends, for a worker of the backend `alias`.
 
-    Jobs whose backend is no longer in TASKS have those of the worker's. Nothing goes within a lease after its end.
+    Jobs whose backend is no longer in TASKS use the worker's rules. Every job is kept for at least the
+    longest lease duration after it finishes.
     """
     backends = {"": worker_options}
     for other in backend_aliases():
@@ -427,13 +436,15 @@ def get_all_retention_rules(worker_options: Options, alias: str, *, lease: timed
 
 
 def get_record_retention(rules: Sequence[RetentionRule]) -> timedelta | None:
-    """Return for how long events and refused writes are kept: as failed jobs, at the longest; None is for ever."""
+    """Return the retention of events and rejections: the longest for failed jobs, or None to keep them
+    forever.
+    """
     longest = max(rule.keep for rule in rules if rule.state == State.FAILED)
     return None if longest >= FOREVER else longest
 
 
 def rules_to_params(rules: Sequence[RetentionRule]) -> dict[str, Any]:
-    """Return the rules as a statement takes them."""
+    """Convert retention rules to the parallel arrays that the prune statements take as parameters."""
     return {
         "rule_backends": [rule.backend for rule in rules],
         "rule_queues": [rule.queue for rule in rules],

@@ -64,7 +64,7 @@ def test_a_refused_row_is_passed_over_ever_longer_and_named_once(monkeypatch, ca
         assert refused.get_skipped_rows() == [7]
         now += 0.2
         assert refused.get_skipped_rows() == []
-    assert caplog.text.count("Job 7 cannot be moved: the database refuses it (a trigger says no)") == 1
+    assert caplog.text.count("Job 7 cannot be moved: database error (a trigger says no)") == 1
     assert "CONTEXT" not in caplog.text
 
 

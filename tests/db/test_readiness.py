@@ -46,12 +46,12 @@ def test_a_missing_right_ends_a_worker_at_once_with_the_grant_that_mends_it(poor
     poor.sql(f"REVOKE {right} FROM {QUOTED}")
     worker = poor.worker(wait=False, env=env)
     assert worker.wait() == 1
-    (line,) = [line for line in worker.output.splitlines() if "lacks rights" in line]
+    (line,) = [line for line in worker.output.splitlines() if "lacks privileges" in line]
     grant = f"{MISSING[right]} TO {QUOTED};"
-    assert line.endswith(f"Let the tables' owner run: {grant}")
+    assert line.endswith(f"As the table owner, run: {grant}")
     assert "database is unavailable" not in worker.output and "Traceback" not in worker.output
 
-    poor.sql(line.partition("owner run: ")[2])
+    poor.sql(line.partition("owner, run: ")[2])
     job = poor.enqueue("noop")
     poor.worker(env=env)
     poor.wait_state(job, "done")

@@ -390,7 +390,7 @@ def test_jobs_to_which_rows_of_another_app_refer_are_spared_and_named_once_and_a
         with CaptureQueriesContext(connection) as asked:
             assert chore.run_once() == 5
         assert len(asked) <= 10
-    assert caplog.text.count('Jobs to which rows of "shop_Up%load".job_id refer are not pruned') == 1
+    assert caplog.text.count('Jobs referenced by "shop_Up%load".job_id cannot be pruned') == 1
     assert "db_constraint=False" in caplog.text
 
 
@@ -420,7 +420,7 @@ def test_a_job_that_a_trigger_keeps_is_passed_over_and_named_once(kept_by_trigge
     assert left() == kept
     assert chore.run_once() == 0
     for job_id in kept:
-        assert caplog.text.count(f"Job {job_id} cannot be pruned: the database refuses it (kept for") == 1
+        assert caplog.text.count(f"Job {job_id} cannot be pruned: database error (kept for") == 1
 
 
 def test_thousands_that_a_trigger_keeps_do_not_starve_the_others(kept_by_trigger):

@@ -48,7 +48,7 @@ def test_an_end_that_cannot_be_written_stops_no_other_job_and_is_written_once_it
     for job in others:
         refusing.wait_state(job, "done")
     assert refusing.brief(bad) == ("running", 1, 1)
-    said = f"Could not save the outcome of job {bad}: the database refuses it (not this row)"
+    said = f"Could not save the outcome of job {bad}: database error (not this row)"
     worker.wait_for(lambda: said in worker.output, what="the refusal is logged")
 
     refusing.sql("DROP TRIGGER refuse ON django_pgqueue_job")
@@ -75,7 +75,7 @@ KINDS = {
     "exhaust": (
         {**EXPIRED, "attempts": 5},
         "NEW.state = 'failed'",
-        "Job {}, whose lease has expired, cannot be ended",
+        "Job {}, whose lease has expired, cannot be finalized",
     ),
     "promote": (
         {"state": "scheduled", "run_after": "2020-01-01"},
@@ -98,7 +98,7 @@ def test_a_row_that_cannot_be_taken_is_passed_over_and_named_once(refusing: Stag
     worker.wait_for(lambda: said.format(bad) in worker.output, what="the refusal is logged")
     for _ in range(3):
         refusing.wait_state(refusing.enqueue("noop"), "done")
-    assert worker.output.count(f"{said.format(bad)}: the database refuses it (not this row)") == 1
+    assert worker.output.count(f"{said.format(bad)}: database error (not this row)") == 1
     assert "database is unavailable" not in worker.output and "Maintenance failed" not in worker.output
 
 
@@ -108,7 +108,7 @@ def test_a_lease_that_cannot_be_renewed_takes_no_other_along(refusing: Stage) ->
         refusing, f"NEW.id = {bad} AND OLD.state = 'running' AND NEW.generation = 1 AND NEW.state = 'running'"
     )
     worker = refusing.worker("--concurrency", "2", "--lease", "3")
-    said = f"The lease of job {bad} cannot be renewed: the database refuses it (not this row)"
+    said = f"The lease of job {bad} cannot be renewed: database error (not this row)"
     worker.wait_for(lambda: said in worker.output, what="the refusal is logged")
     before = refusing.job(good)["lease_until"]
     refusing.wait(lambda: refusing.job(good)["lease_until"] > before, "the other lease is renewed")

@@ -170,7 +170,7 @@ def test_an_interrupted_job_is_on_record_as_cancelled(here: Here, caplog: Any) -
     assert f"cancellation of job {job.pk} was requested" in failure.message
     assert not Rejection.objects.exists()
     (line,) = [record for record in caplog.records if getattr(record, "event", "") == "cancelling"]
-    assert line.getMessage() == f"Job {job.pk} (shop.tasks.nothing) is being cancelled: it is interrupted"
+    assert line.getMessage() == f"Job {job.pk} (shop.tasks.nothing) is being cancelled: the job was interrupted"
 
 
 def test_a_job_that_was_taken_back_is_cancelled_without_a_failure_and_without_an_attempt(here: Here) -> None:

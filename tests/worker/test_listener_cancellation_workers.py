@@ -38,7 +38,7 @@ def test_a_job_that_never_asks_is_interrupted_by_force(stage: Stage) -> None:
     job = enqueue(stage, "spin")
     stage.wait_note("started", job, seconds=SECONDS)
     cancel(job)
-    worker.wait_for(lambda: "is told at its next check()" in worker.output, what="it is told")
+    worker.wait_for(lambda: "will stop at its next check()" in worker.output, what="it is told")
     assert stage.job(job)["state"] == "running"
     cancel(job, by_force=True)
     stage.wait_state(job, "cancelled", SECONDS)

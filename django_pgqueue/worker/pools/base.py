@@ -1,7 +1,8 @@
 """The `Pool` interface that the worker loop uses, and the code that both pools run around each job.
 
-Each thread that runs sync jobs owns one `Bench`, which tracks that thread's database connections and cleans
-them up after each job. Other threads only touch those connections to interrupt or clean up after a stuck job.
+Each thread that runs sync jobs owns one `ThreadContext`, which tracks that thread's database connections and
+cleans them up after each job. Other threads only touch those connections to interrupt or clean up after a
+stuck job.
 """
 
 from __future__ import annotations
@@ -18,105 +19,114 @@ from ...jobs.outcomes import Ending
 from ..cleanup import ConnectionCleaner
 from ..executor import JobExecutor
 
-# After how long a thread is taken for lost that has not come back from a job which was given up.
+# A job counts as stuck if it is still running this long after it was abandoned.
 STUCK_AFTER_SECONDS = 5.0
 
-# Runs the body of a thread under a name; what it raises is the worker's end, said aloud.
+# Runs a thread's main function, given the thread's role. An exception is logged and stops the worker.
 ThreadGuard = Callable[[str, Callable[[], None]], None]
 
 
 class Pool(Protocol):
-    """What runs jobs in `size` slots, on threads or in child processes."""
+    """The interface for running jobs in a fixed number of slots, on threads or in child processes."""
 
     def start(self) -> None:
-        """Start what runs the jobs."""
+        """Start the pool's threads or child processes."""
 
     def stop(self, timeout: float) -> None:
-        """Let what runs jobs end after its job, and wait up to `timeout` seconds for it."""
+        """Ask the threads or processes to exit after their current job, and wait up to `timeout` seconds."""
 
     @property
     def is_busy(self) -> bool:
-        """Whether the process that ends now would be held up by a job."""
+        """Whether a running job could delay the exit of the worker process."""
 
     @property
     def free_slots(self) -> int:
-        """How many more jobs there is a slot for; negative while jobs wait for one."""
+        """The number of free slots, which is negative while jobs are waiting for a slot."""
 
     def submit(self, jobs: Sequence[Holding]) -> None:
         """Run these jobs as slots become free."""
 
     def take_unstarted(self) -> list[Holding]:
-        """Return the jobs that have not begun, which then will not run."""
+        """Remove and return the jobs that have not started."""
 
     def take_duration_stats(self) -> tuple[int, float]:
-        """Return how many jobs have ended since the last call, and for how many seconds they ran in all."""
+        """Return the number and total duration in seconds of the jobs finished since the last call."""
 
     def longest_wait(self) -> float:
-        """Return for how many seconds the first waiting job has waited for a slot."""
+        """Return the seconds that the oldest waiting job has been waiting for a slot."""
 
     def clean_up_stuck_jobs(self) -> list[str]:
-        """Free what jobs still hold that were given up long ago, and return their tasks: each has a thread for good."""
+        """Close the connections of abandoned jobs that still occupy a thread, and return their task paths."""
 
     def abandon(self, job: Holding) -> None:
-        """Give up on a job that has run for too long; its ending is decided already."""
+        """Interrupt a job that has timed out and free its slot. The caller has already decided its outcome."""
 
     def cancel(self, job: Holding, *, forced: bool) -> CancelStatus:
-        """Stop a job as gently as it can be stopped here, or interrupt it.
+        """Cancel a job cooperatively where the pool supports that, or interrupt it if `forced` is true.
 
-        Only this job: if it has ended by now, the answer is NOT_NOW, and nothing else is touched. The ending of one
-        that was taken back or interrupted is the caller's.
+        No other job is affected. If the job has already finished, return DEFERRED. The caller must record the
+        outcome of a job that is DEQUEUED or INTERRUPTED.
         """
 
 
 class CancelStatus(Enum):
-    """How far a cancellation has come, in the words of the log."""
+    """The result of asking a pool to cancel a job. The values appear in log messages."""
 
-    DEFERRED = "it can be neither told nor interrupted at this moment"
-    DEQUEUED = "it had not begun, and does not"
-    REQUESTED = "it is told at its next check()"
+    DEFERRED = "the job cannot be notified or interrupted at the moment"
+    DEQUEUED = "the job had not started and will not run"
+    REQUESTED = "the job will stop at its next check()"
     COROUTINE_CANCELLED = "CancelledError is raised in its coroutine"
-    INTERRUPTED = "it is interrupted"
+    INTERRUPTED = "the job was interrupted"
 
 
 class ThreadContext:
-    """Where one thread runs its jobs, one after the other; `name` is what its sessions say they are."""
+    """Run jobs one at a time on the current thread, and clean up its database connections after each job.
+
+    `name` is the `application_name` of those connections.
+    """
 
     def __init__(self, executor: JobExecutor, *, name: str) -> None:
         self._executor = executor
-        self.sessions = ConnectionTracker()  # of this thread: they outlive a job
+        self.sessions = ConnectionTracker()  # The thread's connections can outlive a job.
         self._cleaner = ConnectionCleaner(name=name, sessions=self.sessions)
         self._pid = os.getpid()
-        self.cleanup_error: Exception | None = None  # what went wrong outside a job: nothing more should run here
+        self.cleanup_error: Exception | None = None  # Once set, this thread must not run more jobs.
 
     def run(self, job: Holding) -> tuple[Ending | None, float]:
-        """Run the job of a lease; return its ending and its seconds. Raises JobTimeout if it is given up just then."""
+        """Run a job and return its outcome and its duration in seconds.
+
+        JobTimeout can propagate if the job is abandoned just as it finishes.
+        """
         job.sessions = self.sessions
         outcome = self._executor.run(job)
         if os.getpid() != self._pid:
-            os._exit(0)  # a fork that came back from the task: nothing here is its own
+            os._exit(0)  # The task forked and the fork returned. It must not act as the worker.
         seconds = 0.0 if outcome is None else outcome.seconds
         try:
             self._cleaner.clean_up_after_job()
         except Exception as error:
-            self.cleanup_error = error  # after the job: its ending counts
+            self.cleanup_error = error  # The job has finished, so its outcome is still valid.
         return outcome, seconds
 
     def clean_connections(self) -> None:
-        """Clean up after code that was no job."""
+        """Clean up the thread's connections after code other than a job, such as signal receivers."""
         self._cleaner.clean_up_after_job()
 
     def close(self) -> None:
-        """Clean up for good, at the thread's end."""
+        """Close the thread's connections before the thread exits."""
         self._cleaner.close()
 
 
 def run_unguarded(role: str, body: Callable[[], None]) -> None:
-    """Run it as it is, for a pool without a worker."""
+    """Call `body` without error handling. This is the `ThreadGuard` of a pool that has no worker."""
     body()
 
 
 def close_stuck_job_connections(abandoned_at: Mapping[Holding, float]) -> list[str]:
-    """Do as `tend_lost` for these jobs, each with the monotonic second when it was given up."""
+    """Close the connections of jobs abandoned over STUCK_AFTER_SECONDS ago, and return their task paths.
+
+    `abandoned_at` maps each job to the `time.monotonic()` value at which it was abandoned.
+    """
     stuck_jobs = [
         job for job, since in list(abandoned_at.items()) if time.monotonic() - since > STUCK_AFTER_SECONDS
     ]

@@ -2,8 +2,8 @@
 
 The main thread runs jobs and signal receivers in order, and records each job's start in shared memory. A
 listener thread reads the parent's messages, queues work for the main thread, updates the state of leases and
-reports progress. The listener adds jobs to `Child._held` and the main thread removes them. Both threads send
-messages under `Child._speaking`.
+reports progress. The listener adds jobs to `ChildJobRunner._jobs` and the main thread removes them. Both
+threads send messages under `ChildJobRunner._send_lock`.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from .ipc import SendSignalsMessage, JobCompletedMessage, LeaseUpdate, TaskOptio
 from .spawn import ChildSettings, MessageChannel, SharedCounters
 
 WATCH_SECONDS = 1.0
-PARENT_REPORTED_ERRORS = (JobTimeout, JobCrashed)  # of which the parent tells
+PARENT_REPORTED_ERRORS = (JobTimeout, JobCrashed)
 
 
 def main(channel: MessageChannel, counters: SharedCounters, settings: ChildSettings) -> None:
@@ -53,22 +53,24 @@ def main(channel: MessageChannel, counters: SharedCounters, settings: ChildSetti
 
 
 class ChildJobRunner:
-    """The threads of a child process: the main one runs jobs, another reads what the parent says.
+    """Run jobs on a child process's main thread, while a listener thread reads messages from the parent.
 
-    If either breaks, the process ends: a child that is deaf, or runs nothing more, would keep its job's lease.
+    If either thread crashes, the process exits. Otherwise the parent would keep renewing the lease of a job
+    that the child can no longer run or control.
     """
 
     def __init__(self, channel: MessageChannel, counters: SharedCounters, settings: ChildSettings) -> None:
         self._channel = channel
         self._counters = counters
         self._send_lock = threading.Lock()
-        self._nothing_sent = False  # since the last job began
+        self._nothing_sent = False  # True if no message was sent since the last job started.
         self._pid = os.getpid()
         self._using = settings.using
         self._stopping = threading.Event()
-        self._jobs: dict[Key, Holding] = {}  # written by both threads, read by the one that hears
-        self._sent_progress: Progress | None = None  # the last that the parent was told; written while speaking
-        # Jobs that were given together, with the message that gave them, and ends to tell of; None is the last.
+        self._jobs: dict[Key, Holding] = {}  # Written by both threads.
+        self._sent_progress: Progress | None = None  # Written under _send_lock.
+        # Work for the main thread: a batch of jobs with its message, a saved outcome to send signals for, or
+        # None to exit.
         self._todo: queue.SimpleQueue[tuple[list[Holding], RunJobsMessage] | Settled | None] = queue.SimpleQueue()
         options = read_options(settings.backend, raw_options(settings.backend))
         self._executor = JobExecutor(options, on_options=self._send_options, on_unknown=self._send_unknown_task)
@@ -95,10 +97,11 @@ class ChildJobRunner:
             self._send(ControlMessage.READY)
 
     def _try_start_job(self, job: Holding, position: int, start_deadline: float) -> bool:
-        """Return whether the job is still this process's to begin; if not, say so, unless the parent knows.
+        """Record a job's start and return True, unless the parent has recalled it or its deadline has passed.
 
-        Compared again after it is noted: a parent that looks after that time and finds nothing noted may give it away,
-        as may one that has asked it back a moment ago.
+        The conditions are checked again after recording the start. The parent may reassign the job if it sees
+        no recorded start after the deadline or shortly after a recall. A skipped job is returned to the
+        parent with a message, unless the parent had already recalled it.
         """
         counters, key = self._counters, job.lease.key
         is_recalled = position <= counters.recalled_through
@@ -107,7 +110,7 @@ class ChildJobRunner:
             if position > counters.recalled_through and time.monotonic() <= start_deadline:
                 return True
             counters.undo_start()
-        if self._jobs.get(key) is job:  # and not one that was given since
+        if self._jobs.get(key) is job:  # The same job may have been assigned again.
             del self._jobs[key]
         if not is_recalled:
             self._send(JobReturnedMessage(key=key, start_deadline=start_deadline))
@@ -123,7 +126,8 @@ class ChildJobRunner:
             return
         self._send_progress(job)
         self._send(OutcomeMessage.from_outcome(job.lease.key, outcome, seconds, RECORDED.take()))
-        if self._thread_context.cleanup_error is not None:  # what it has not begun, another child will
+        # Exit, so that another child runs the remaining jobs.
+        if self._thread_context.cleanup_error is not None:
             raise self._thread_context.cleanup_error
 
     def _send(self, message: Any) -> None:
@@ -132,7 +136,7 @@ class ChildJobRunner:
             self._channel.send(message)
 
     def _send_progress(self, job: Holding) -> None:
-        """Tell the parent how far a job is, if it has said so since the last time: its own thread at the end, too."""
+        """Send a job's progress to the parent if it has changed. Both of the child's threads call this."""
         if job.run.progress is self._sent_progress:
             return
         with self._send_lock:
@@ -151,7 +155,7 @@ class ChildJobRunner:
                 for job in list(self._jobs.values()):
                     job.look_if_stuck()
                     self._send_progress(job)
-        os._exit(1)  # the parent is gone: the leases will tell
+        os._exit(1)  # The parent has exited. The jobs are reclaimed when their leases expire.
 
     def _handle_message(self, message: Any) -> None:
         match message:
@@ -164,7 +168,7 @@ class ChildJobRunner:
             case ControlMessage.STOP:
                 self._todo.put(None)
             case _:
-                raise TypeError(f"{message!r:.200} is no message to a child process")
+                raise TypeError(f"Unexpected message from the parent process: {message!r:.200}")
 
     def _register_job(self, lease: Lease, sent_at: float) -> Holding:
         job = Holding(lease, sent_at=sent_at, stopping=self._stopping, using=self._using)
@@ -174,7 +178,7 @@ class ChildJobRunner:
 
     def _send_completed(self, job: Holding) -> None:
         if os.getpid() == self._pid:
-            with suppress(OSError):  # the parent is gone
+            with suppress(OSError):  # The parent has exited.
                 run = job.run
                 self._send(JobCompletedMessage(key=job.lease.key, result=run.result, finished_at=run.finished_at))
 
@@ -206,13 +210,13 @@ class ChildJobRunner:
 
 
 def _run_or_exit(body: Callable[[], None]) -> None:
-    """Run the body of a thread; if it breaks, end the process with exit code 1 and the reason on stderr.
+    """Call `body`. If it raises, write the traceback to stderr and exit the process with status 1.
 
-    At once: threads that a job has left would hold up an end by exception for as long as they run.
+    This uses `os._exit()`, because a normal exit would wait for any threads that jobs have left running.
     """
     try:
         body()
     except BaseException:
         with suppress(OSError):
-            os.write(2, f"A child process of the worker broke.\n{traceback.format_exc()}".encode())
+            os.write(2, f"A child process of the worker crashed.\n{traceback.format_exc()}".encode())
         os._exit(1)

@@ -1,11 +1,11 @@
 """Run the thread pool's async jobs on a shared event loop, each in its own context.
 
-`Coroutines` tracks the jobs that occupy a slot. Job threads add jobs, the worker loop cancels or abandons them,
-and the event loop's thread starts and finishes them. `Coroutines._lock` protects that shared state.
+`AsyncJobRunner` tracks the jobs that occupy a slot. Job threads add jobs, the worker loop cancels or abandons
+them, and the event loop's thread starts and finishes them. `AsyncJobRunner._lock` protects that shared state.
 
-`EventLoop` owns an asyncio loop and its thread. Only that thread touches asyncio tasks; other threads go through
-`EventLoop.call()`. An abandoned job may block its loop permanently, so that loop is retired and unstarted jobs
-move to a new one.
+`EventLoopThread` owns an asyncio loop and its thread. Only that thread touches asyncio tasks; other threads
+go through `EventLoopThread.call_soon()`. An abandoned job may block its loop permanently, so that loop is
+retired and unstarted jobs move to a new one.
 """
 
 from __future__ import annotations
@@ -42,11 +42,13 @@ _EAGER_START: dict[str, Any] = {"eager_start": True} if sys.version_info >= (3, 
 
 
 class AsyncJobRunner:
-    """An event loop, started with the first async job; each job's end goes to `over`, or to `unbegun` without a loop.
+    """Run async jobs on an event loop that is created on first use.
 
-    Code that blocks in a coroutine holds up the other coroutines of this process, but neither its threads
-    nor the heartbeat. A job that is given up may block its loop for ever, or the threads of that loop's executor:
-    the loop keeps the jobs that it has begun, and all others go to a new one.
+    Outcomes are passed to `on_finished`, or to `on_postponed` if no event loop could be created.
+
+    Blocking code in a coroutine delays other async jobs, but not job threads or the heartbeat. An abandoned
+    job may permanently block its loop or the loop's executor threads. That loop therefore keeps only the jobs
+    it has started, and all other jobs move to a new loop.
     """
 
     def __init__(
@@ -59,58 +61,59 @@ class AsyncJobRunner:
         self._executor = executor
         self._on_finished = on_finished
         self._on_postponed = on_postponed or on_finished
-        self._lock = threading.Lock()  # of what stands below
-        self._loop: EventLoopThread | None = None  # the one that begins jobs
-        self._loops: list[EventLoopThread] = []  # it, and those before it that have not ended
-        self.attempts: dict[Holding, _AsyncAttempt] = {}  # those that have a slot; read by the job threads
-        self._reserved = 0  # slots for others
-        self._abandoned_at: dict[Holding, float] = {}  # and since when
+        self._lock = threading.Lock()  # Protects the attributes below.
+        self._loop: EventLoopThread | None = None  # The loop that starts new jobs.
+        self._loops: list[EventLoopThread] = []  # Includes retired loops that still have threads.
+        self.attempts: dict[Holding, _AsyncAttempt] = {}  # Jobs with a slot. Job threads read this.
+        self._reserved = 0  # Slots reserved for jobs that are not in `attempts` yet.
+        self._abandoned_at: dict[Holding, float] = {}
         # Reusing a connection costs a job a thread, so it is skipped for tasks whose jobs have never connected.
         self._uses_database: dict[str, bool] = {}
         self.finished_count = 0
         self.seconds = 0.0
 
     def __len__(self) -> int:
-        """Return how many have a slot."""
-        # In this order: one that is reserved comes to be an attempt.
+        """Return the number of slots that async jobs occupy or have reserved."""
+        # Read reservations first, so that one that concurrently becomes an attempt is not missed.
         return self._reserved + len(self.attempts)
 
     @property
     def abandoned_count(self) -> int:
-        """How many were given up and have not ended."""
+        """The number of abandoned jobs that are still running."""
         return len(self._abandoned_at)
 
     def clean_up_stuck_jobs(self) -> list[str]:
-        """Free what jobs that were given up long ago still hold, and return their tasks: each may have a loop."""
+        """Close the connections of abandoned jobs that still occupy a thread, and return their task paths."""
         with self._lock:
             abandoned_at, loops = dict(self._abandoned_at), list(self._loops)
         return close_stuck_job_connections(abandoned_at) + [task for loop in loops for task in loop.get_stuck_tasks(STUCK_AFTER_SECONDS)]
 
     def reserve_slot(self) -> None:
-        """Keep a slot for a job that somebody else may still take."""
+        """Reserve a slot before trying to take a waiting job, which a job thread may take first."""
         with self._lock:
             self._reserved += 1
 
     def release_slot(self) -> None:
-        """Give up a slot that was reserved."""
+        """Release a reserved slot that was not used."""
         with self._lock:
             self._reserved -= 1
 
     def add(self, job: Holding, *, is_reserved: bool = False) -> None:
-        """Give the job, whose task is a coroutine function, a slot: the one that was reserved, or one more."""
+        """Assign a slot to an async job, using an earlier reservation if `is_reserved` is true."""
         with self._lock:
             self.attempts[job] = _AsyncAttempt()
             self._reserved -= is_reserved
 
     def start(self, job: Holding) -> None:
-        """Run it. Its seconds count from now on: behind a coroutine that blocks it waits in its slot."""
+        """Submit a job to the event loop. Its duration includes any time spent waiting for a blocked loop."""
         self.attempts[job].submitted_at = time.monotonic()
         self._submit_to_loop([job])
 
     def abandon(self, job: Holding) -> bool:
-        """Cancel the coroutine of a job that has run for too long; it may ignore that, so its slot does not wait.
+        """Cancel a job's coroutine and free its slot immediately, because the coroutine may ignore
+        cancellation.
 
-        False if it is over by now.
+        Return False if the job is not running.
         """
         with self._lock:
             job.fate.abandoned = True
@@ -122,7 +125,7 @@ class AsyncJobRunner:
             if attempt.loop is self._loop:
                 self._loop = None
             unstarted = [each for each, other in self.attempts.items() if other.submitted_at and not other.has_started]
-            for each in unstarted:  # also of those that the loop has taken, and never comes to
+            for each in unstarted:  # Includes jobs that the old loop has accepted but may never start.
                 self.attempts[each].is_finished = True
                 self.attempts[each] = _AsyncAttempt(self.attempts[each].submitted_at)
         attempt.loop.abandoned_tasks.append(job.lease.task)
@@ -130,19 +133,19 @@ class AsyncJobRunner:
         attempt.loop.retire()
         if unstarted:
             self._submit_to_loop(unstarted)
-        # A synchronous part that waits for the server hears of no cancellation.
+        # Cancellation does not interrupt sync code that is waiting for the database.
         job.cut_sessions(for_good=True)
         return True
 
     def cancel(self, job: Holding, *, forced: bool) -> CancelStatus:
-        """Cancel the coroutine of a job, which keeps its slot until it ends; with `forced` it is given up.
+        """Cancel a job's coroutine. The job keeps its slot until it exits, unless `forced` abandons it.
 
-        One that catches CancelledError goes on, as a job that never asks `check()`.
+        A coroutine that catches CancelledError keeps running, like a sync job that never calls `check()`.
         """
         with self._lock:
             attempt = self.attempts.get(job)
             if attempt is None or not attempt.submitted_at:
-                return CancelStatus.DEFERRED  # it has ended, or is on its way here
+                return CancelStatus.DEFERRED  # The job has finished or has not been submitted yet.
             if not attempt.has_started:
                 attempt.is_finished = True
                 del self.attempts[job]
@@ -156,17 +159,17 @@ class AsyncJobRunner:
         return CancelStatus.COROUTINE_CANCELLED
 
     def stop(self, timeout: float) -> None:
-        """End every event loop, and wait up to `timeout` seconds for their threads."""
+        """Stop every event loop, and wait up to `timeout` seconds for their threads."""
         deadline = time.monotonic() + timeout
         with self._lock:
             loops = list(self._loops)
-        for loop in loops:  # the leases of what still runs were given back
+        for loop in loops:  # The worker has already released any jobs that are still running.
             loop.stop()
         for loop in loops:
             loop.join(max(deadline - time.monotonic(), 0.0))
 
     def _submit_to_loop(self, jobs: Iterable[Holding]) -> None:
-        """Have the event loop begin these jobs; if there can be none now, they run again a little later."""
+        """Schedule the jobs on the current event loop, or postpone them if no loop can be created."""
         try:
             loop = self._current_loop()
         except (RuntimeError, OSError) as error:
@@ -187,18 +190,18 @@ class AsyncJobRunner:
         with self._lock:
             attempt = self.attempts.get(job)
             if attempt is None or attempt.loop is not None:
-                return  # another thread has sent it too, and found a loop
+                return  # Another thread has submitted the job successfully.
             del self.attempts[job]
         lease = job.lease
         logger.warning(
-            "Job %s (%s): there can be no event loop now (%s); again in %g s",
+            "Job %s (%s): could not create an event loop (%s). Retrying in %g s.",
             *(lease.job_id, lease.task, error, NO_LOOP_DELAY.total_seconds()),
             extra=log_extra("job_postponed", lease),
         )
         self._on_postponed(job, Ending.snoozed(lease, NO_LOOP_DELAY))
 
     def _start_on_loop(self, loop: EventLoopThread, job: Holding) -> None:
-        """Begin a job on `loop`, whose thread this is, unless it has gone to another one meanwhile."""
+        """Start a job on `loop`, unless the job has moved to another loop. This runs on the loop's thread."""
         with self._lock:
             attempt = self.attempts.get(job)
             if loop is not self._loop or attempt is None or attempt.loop is not None:
@@ -221,9 +224,9 @@ class AsyncJobRunner:
                         await sync_to_async(enable_reuse)(sessions)
                 with self._lock:
                     if attempt.is_finished or job.trust.cancel_requested:
-                        return  # The job has moved to another loop, or _end_unrun() will release it.
+                        return  # The job has moved to another loop, or _release_if_unstarted() releases it.
                     attempt.has_started = True
-                    # An eager task gets here before _begin() has stored it.
+                    # An eager task gets here before _start_on_loop() has stored it.
                     attempt.task = asyncio.current_task()
                 job.sessions = sessions
                 outcome = await self._executor.arun(job)
@@ -236,7 +239,7 @@ class AsyncJobRunner:
                 self._finish_job(job, attempt, outcome)
 
     def _release_if_unstarted(self, job: Holding, attempt: _AsyncAttempt) -> None:
-        """Give back a job that was cancelled before its first step, and so has said nothing of its end."""
+        """Release a job whose coroutine was cancelled before it started, and so reported no outcome."""
         if not attempt.is_finished:
             self._finish_job(job, attempt, Ending.released(job.lease))
 
@@ -253,32 +256,33 @@ class AsyncJobRunner:
 
 
 class _AsyncAttempt:
-    """A job on its way over an event loop: when it was to start, and, once that has taken it, where it runs."""
+    """The state of an async job that occupies a slot: its submission time, event loop and asyncio task."""
 
     __slots__ = ("has_started", "is_cleaning_up", "is_finished", "loop", "submitted_at", "task")
 
     def __init__(self, submitted_at: float = 0.0) -> None:
         self.submitted_at = submitted_at
-        self.has_started = False  # its first step was taken: from then on no other loop can have it
-        self.is_cleaning_up = False  # its own code is through: there is nothing to cancel; the loop's thread
+        self.has_started = False  # Once started, a job cannot move to another loop.
+        self.is_cleaning_up = False  # The task function has exited. Used only on the loop's thread.
         self.loop: EventLoopThread | None = None
         self.task: asyncio.Task[None] | None = None
         self.is_finished = False
 
 
 class EventLoopThread:
-    """Runs jobs until it is stopped, or retired and without a job; nothing that a job does to it ends it sooner.
+    """An asyncio event loop on its own thread, which runs until it is stopped, or is retired and idle.
 
-    Making one raises RuntimeError or OSError if the system has no thread or no descriptors for it.
+    A job cannot terminate the loop, even by calling `loop.stop()` or raising SystemExit. The constructor
+    raises RuntimeError or OSError if the system is out of threads or file descriptors.
     """
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
         self._executor_prefix = f"pgqueue-calls-{next(_LOOP_NUMBERS)}"
         self._loop.set_default_executor(_ConnectionReleasingExecutor(thread_name_prefix=self._executor_prefix))
-        self.abandoned_tasks: list[str] = []  # the tasks of its jobs that were given up; not its own
+        self.abandoned_tasks: list[str] = []  # Task paths, appended by the worker loop.
         self._closed_at: float | None = None
-        # Read and written on its own thread only.
+        # Only the event loop's thread uses the next three attributes.
         self._job_count = 0
         self._is_retired = False
         self._is_stopped = False
@@ -291,11 +295,13 @@ class EventLoopThread:
 
     @property
     def has_running_threads(self) -> bool:
-        """Whether its thread has not ended, or may have left others behind."""
+        """Whether the loop's thread is alive, or an abandoned job may still occupy an executor thread."""
         return self._thread.is_alive() or bool(self._count_executor_threads() and self.abandoned_tasks)
 
     def get_stuck_tasks(self, seconds: float) -> list[str]:
-        """Return the tasks of given-up jobs whose calls in threads have not returned so many seconds after its end."""
+        """Return the task paths of abandoned jobs that occupy executor threads `seconds` after the loop
+        closed.
+        """
         if not self.abandoned_tasks or self._closed_at is None or time.monotonic() - self._closed_at <= seconds:
             return []
         return self.abandoned_tasks[: self._count_executor_threads()]
@@ -307,10 +313,10 @@ class EventLoopThread:
             self._loop.call_soon_threadsafe(function, *args, context=Context())
 
     def create_task(self, job: Coroutine[Any, Any, None], *, on_done: Callable[[], object]) -> asyncio.Task[None]:
-        """Begin a job in a context of its own; on the thread of the loop.
+        """Run a coroutine as an asyncio task in an empty context. Call this on the loop's thread.
 
-        From Python 3.12 on its first step is taken here, and not in a later turn of the loop.
-        `ended` is called however it ends: one that is cancelled before its first step runs nothing of its body.
+        On Python 3.12 and later, the task starts eagerly. `on_done` is always called, even if the task is
+        cancelled before any of its code runs.
         """
         task = asyncio.Task(job, loop=self._loop, context=Context(), **_EAGER_START)
         self._job_count += 1
@@ -318,27 +324,27 @@ class EventLoopThread:
         return task
 
     def retire(self) -> None:
-        """End after the last job; whoever retires it begins no more on it. For any thread."""
+        """Stop the loop after its running jobs finish. Thread-safe. The caller must not submit more jobs."""
         self.call_soon(self._retire)
 
     def stop(self) -> None:
-        """Cancel what runs, and end soon. For any thread."""
+        """Cancel all asyncio tasks and stop the loop shortly afterwards. Thread-safe."""
         self.call_soon(self._shut_down)
 
     def join(self, timeout: float) -> None:
-        """Wait up to `timeout` seconds for its end; one that a coroutine holds up ends with the process."""
+        """Wait up to `timeout` seconds for the loop's thread. A blocked thread exits with the process."""
         self._thread.join(timeout)
 
     def _count_executor_threads(self) -> int:
         return sum(thread.name.startswith(f"{self._executor_prefix}_") for thread in threading.enumerate())
 
     def _run(self) -> None:
-        while not self._is_stopped:  # a job may have stopped it
+        while not self._is_stopped:  # Restart the loop if a job has stopped it.
             try:
                 self._loop.run_forever()
-            except BaseException as error:  # SystemExit, say, in a task that a job created
+            except BaseException as error:  # For example, SystemExit in a task that a job created.
                 logger.warning(
-                    "A coroutine raised %s on the event loop, which goes on",
+                    "A coroutine raised %s on the event loop. The loop continues to run.",
                     type(error).__name__,
                     extra=log_extra("event_loop_error"),
                 )
@@ -368,7 +374,7 @@ class EventLoopThread:
 
 
 def _cancel(attempt: _AsyncAttempt) -> None:
-    """Cancel a job's own code, not what is done after it; on the thread of its loop."""
+    """Cancel a job's asyncio task unless it is already cleaning up. This runs on the event loop's thread."""
     if attempt.task is not None and not attempt.is_cleaning_up:
         attempt.task.cancel()
 
@@ -396,7 +402,7 @@ class _ConnectionReleasingExecutor(ThreadPoolExecutor):
     """The loop's default executor. Its threads serve many jobs, so connections are released after each call."""
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Call it on one of the threads."""
+        """Run `function` on an executor thread, and release its database connections afterwards."""
         return super().submit(_call_and_release_connections, CURRENT_TRACKER.get(), function, *args, **kwargs)
 
 

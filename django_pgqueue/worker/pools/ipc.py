@@ -33,13 +33,13 @@ from ...log import log_extra, logger
 from ...retry import Backoff
 from .spawn import MessageChannel, SharedCounters, RecycleLimits
 
-# By when a child must have begun a job, or another one gets it: one that stands behind a long job, or was given to a
-# child that does not listen.
+# A job that its child has not started within this time is reassigned. It may be queued behind a long job, or
+# the child may be unresponsive.
 JOB_START_TIMEOUT_SECONDS = 0.5
-# What stands behind a job that takes so long is asked back, if another child has nothing to do.
+# When a job has run this long and another child is idle, the rest of its batch is recalled.
 RECALL_AFTER_SECONDS = 0.003
-# After how long it is certain what the child has begun: a job that it was about to begin as it was asked is noted by
-# then, or it finds that it was asked, and says so.
+# The delay between recalling jobs and reassigning them. By then, a child that was about to start a job has
+# either recorded the start, or will see the recall and return the job.
 RECALL_GRACE_SECONDS = 0.001
 RESPONSE_TIMEOUT_SECONDS = 120.0
 STARTUP_TIMEOUT_SECONDS = 120.0
@@ -48,29 +48,29 @@ EXIT_POLL_SECONDS = 0.01
 
 
 class ChildProcess:
-    """One child process and what it was given, in order: it has ended none of that, as far as it was heard.
+    """The parent's handle on a child process and the unfinished jobs assigned to it, in execution order.
 
-    Raises RuntimeError if no thread can be started to speak to it, and leaves no process then.
+    If the sender thread cannot be started, the constructor kills the child and raises RuntimeError.
     """
 
     def __init__(self, process: BaseProcess, channel: MessageChannel, counters: SharedCounters) -> None:
         self.process = process
         self.channel = channel
         self.assigned: deque[Holding] = deque()
-        self._done: list[tuple[Holding, float]] = []  # what it has ended, until `take_done`
-        self.ready = False  # it listens, as far as is known
+        self._done: list[tuple[Holding, float]] = []  # Drained by take_done_jobs().
+        self.ready = False  # Whether the child is believed to be responsive.
         self.has_been_ready = False
         self.spawned_at = self._silent_since = time.monotonic()
         self.sent_updates: dict[Key, LeaseUpdate] = {}
         self._counters = counters
         self._finished_count = 0
-        self._assigned_count = 0  # how many in all
+        self._assigned_count = 0  # The total over the child's lifetime.
         self._assigned_at = 0.0
         self._start_deadline = 0.0
         self._reassign_at = inf
         self.killed_for: Holding | None = None
-        self.recycle_reason: str | None = None  # why it was told to leave
-        self.channel_error: BaseException | None = None  # for which its line is of no use any more
+        self.recycle_reason: str | None = None  # Set when the child is asked to exit.
+        self.channel_error: BaseException | None = None
         self._outbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
         try:
             threading.Thread(target=self._send_loop, name="pgqueue-child-line", daemon=True).start()
@@ -80,16 +80,16 @@ class ChildProcess:
             raise
 
     def send(self, message: Any) -> None:
-        """Send a message, without waiting: a child that is frozen does not read, and its pipe is soon full."""
+        """Queue a message for the sender thread. This never blocks, even if the child has stopped reading."""
         self._outbox.put(message)
 
     @property
     def is_idle(self) -> bool:
-        """Whether it may be given jobs."""
+        """Whether the child is ready and has no assigned jobs."""
         return self.ready and not (self.assigned or self.killed_for)
 
     def send_lease_updates(self) -> None:
-        """Say what has changed for the jobs it was given."""
+        """Send the child a `LeaseUpdate` for each assigned job whose lease state has changed."""
         for job in self.assigned:
             update = LeaseUpdate(
                 key=job.lease.key,
@@ -103,7 +103,7 @@ class ChildProcess:
                 self.send(update)
 
     def collect_done_jobs(self) -> None:
-        """Take what it has ended without a message out of `given`."""
+        """Move jobs whose success is recorded in shared memory from `assigned` to the list of done jobs."""
         while self.assigned and (seconds := self._counters.get_duration(self._finished_count + 1)) is not None:
             job = self.assigned.popleft()
             self.sent_updates.pop(job.lease.key, None)
@@ -111,13 +111,15 @@ class ChildProcess:
             self._finished_count += 1
 
     def take_done_jobs(self) -> list[tuple[Holding, float]]:
-        """Return what it has ended without a message since the last call, each with its seconds."""
+        """Return `(job, seconds)` for each success recorded in shared memory since the last call."""
         self.collect_done_jobs()
         done, self._done = self._done, []
         return done
 
     def refresh_started_jobs(self) -> list[Holding]:
-        """Return those of `given` that it has begun, usually one at most, and note since when."""
+        """Return the assigned jobs that the child has started (usually at most one), and set their start
+        times.
+        """
         self.collect_done_jobs()
         started = list(islice(self.assigned, max(self._counters.started_count - self._finished_count, 0)))
         for job in started:
@@ -126,22 +128,22 @@ class ChildProcess:
         return started
 
     def assign_jobs(self, jobs: list[Holding]) -> None:
-        """Let it run these jobs, in order."""
+        """Send the child a batch of jobs to run in order."""
         self.assigned.extend(jobs)
         self._assigned_at = time.monotonic()
         self._reassign_at = self._start_deadline = self._assigned_at + JOB_START_TIMEOUT_SECONDS
         sent_at = min(job.held_since for job in jobs)
         leases = [job.lease_since(sent_at) for job in jobs]
-        for lease in leases:  # what it makes of that by itself
+        for lease in leases:  # The child derives this initial state itself, so it needs no update.
             until = sent_at + lease.duration.total_seconds()
             self.sent_updates[lease.key] = LeaseUpdate(lease.key, until, lost=False, cancel_requested=False, stopping=False)
         self.send(RunJobsMessage(leases=leases, sent_at=sent_at, start_deadline=self._start_deadline, position=self._assigned_count + 1))
         self._assigned_count += len(jobs)
 
     def recall_waiting_jobs(self, *, has_idle_child: bool) -> float:
-        """Return in how many seconds to look again, for ends or for what a long job holds up.
+        """Recall the jobs queued behind a long-running job, if another child is idle and could run them.
 
-        That is asked back if it `is_wanted`.
+        Return the seconds until the pool should check this child again.
         """
         self.collect_done_jobs()
         if len(self.assigned) < 2:
@@ -156,7 +158,10 @@ class ChildProcess:
         return max(self._reassign_at - now, 0.0)
 
     def take_overdue_jobs(self) -> list[Holding]:
-        """Return what it has not begun in time, and will not: for another one. If that is all, it does not listen."""
+        """Unassign and return the unstarted jobs that were recalled or have missed their start deadline.
+
+        A child that is running no job after the deadline is marked as unresponsive.
+        """
         if not self.assigned or time.monotonic() <= self._reassign_at:
             return []
         started = self.refresh_started_jobs()
@@ -170,7 +175,7 @@ class ChildProcess:
         return late
 
     def take_returned_job(self, message: JobReturnedMessage) -> list[Holding]:
-        """Return a job that it was about to begin when it was too late; nothing if another one has it since."""
+        """Unassign a job that the child declined to start. Return it in a list, unless already reassigned."""
         if message.start_deadline != self._start_deadline:
             return []
         returned = [job for job in self.assigned if job.lease.key == message.key]
@@ -181,22 +186,25 @@ class ChildProcess:
         return returned
 
     def mark_responsive(self) -> None:
-        """Take note that it has said something: it listens."""
+        """Mark the child as responsive after receiving a message from it."""
         self.has_been_ready = True
         self.ready = self.recycle_reason is None
 
     def record_job_finished(self, rejections: ByVerdict | None = None) -> None:
-        """Take note that one of the jobs that it has begun has ended, and of the writes that it was refused."""
+        """Count a finished job, and add the child's rejected writes to the worker's statistics."""
         self._finished_count += 1
         if rejections:
             RECORDED.add(rejections)
 
     def jobs_until_recycle(self, limits: RecycleLimits) -> int:
-        """Return how many more jobs it may be given."""
+        """Return how many more jobs the child may run before it is replaced."""
         return sys.maxsize if limits.tasks is None else limits.tasks - self._finished_count
 
     def recycle_if_needed(self, limits: RecycleLimits) -> None:
-        """Let it leave if it is worn and in no job; another one has its place already then."""
+        """Ask an idle child to exit if it has reached its memory or job limit.
+
+        The pool starts a replacement without waiting for the exit.
+        """
         if not self.ready or self.assigned or self.killed_for:
             return
         self.recycle_reason = limits.get_recycle_reason(memory=self._counters.memory, tasks=self._finished_count)
@@ -205,51 +213,51 @@ class ChildProcess:
             self.send(ControlMessage.STOP)
             logger.log(
                 logging.DEBUG if limits.tasks == self._finished_count else logging.INFO,
-                "A child process is replaced: %s",
+                "Replacing a child process: %s",
                 self.recycle_reason,
                 extra=log_extra("child_replaced"),
             )
 
     def kill_if_unresponsive(self) -> None:
-        """Kill it if it is in no job, and has not answered, started or left for far too long."""
+        """Kill the child if it has exceeded the timeout for starting up, responding or exiting."""
         if self.recycle_reason is not None:
             if time.monotonic() - self._silent_since > EXIT_TIMEOUT_SECONDS:
-                self.process.kill()  # threads that its jobs have left hold it up
+                self.process.kill()  # Threads that jobs left running are preventing the exit.
             return
         limit = RESPONSE_TIMEOUT_SECONDS if self.has_been_ready else STARTUP_TIMEOUT_SECONDS
         if not self.ready and time.monotonic() - self._silent_since > limit and self.process.exitcode is None:
             logger.error(
-                "A child process has not answered for %.0f s; killing it",
+                "A child process has not responded for %.0f s. Killing it.",
                 limit,
                 extra=log_extra("child_unresponsive"),
             )
             self.process.kill()
 
     def close_channel(self) -> None:
-        """End the talk, whatever is still in the line."""
+        """Stop the sender thread and close the channel, discarding pending messages."""
         self._outbox.put(None)
         self.channel.shutdown()
         self.channel.close()
 
     def kill_after_channel_error(self, error: BaseException) -> None:
-        """Kill it: what is said on its line, by either side, cannot be sent or understood."""
+        """Kill the child because a message could not be sent or decoded."""
         self.channel_error = self.channel_error or error
         self.process.kill()
 
     def log_exit(self) -> str:
-        """Log it, and return it for the record of the job that it was in."""
+        """Log why the child exited, and return a description for the failure record of its running job."""
         code = self.process.exitcode
         if self.killed_for is not None:
             lease = self.killed_for.lease
-            reason = "was cancelled" if self.killed_for.trust.cancel_requested else "had run out of time"
+            reason = "was cancelled" if self.killed_for.trust.cancel_requested else "timed out"
             logger.info(
-                "A child process was killed for job %s (%s), which %s; another one starts",
+                "Killed a child process because job %s (%s) %s. Starting a replacement.",
                 *(lease.job_id, lease.task, reason),
                 extra=log_extra("child_killed", lease),
             )
         elif self.channel_error is None and self.recycle_reason is None:
             logger.warning(
-                "A child process ended with exit code %s; another one starts",
+                "A child process ended with exit code %s. Starting a replacement.",
                 code,
                 extra=log_extra("child_exited"),
             )
@@ -257,17 +265,17 @@ class ChildProcess:
             return f"the process that ran the job ended with exit code {code}"
         detail = f"{type(self.channel_error).__name__}: {first_line(self.channel_error)}"
         logger.error(
-            "A child process was killed: what was said on its line is no message; another one starts",
+            "Killed a child process after a communication error. Starting a replacement.",
             exc_info=self.channel_error,
             extra=log_extra("child_protocol_error"),
         )
-        return f"what was said between the process that ran the job and its worker could not be understood ({detail})"
+        return f"the process that ran the job was killed after a communication error ({detail})"
 
     def wait_or_kill(self, seconds: float) -> None:
-        """Wait for the process to end, at most so many seconds, and kill it if it has not.
+        """Wait up to `seconds` for the process to exit, then kill it if it is still running.
 
-        By looking: `join` waits for a pipe, which a process that the job started may have too, and once that
-        has ended, which a job can bring about, for the process without limit.
+        This polls, because `join(timeout)` relies on a pipe. A job's subprocess can keep that pipe open, and
+        if a job closes it, `join()` waits for the process without a timeout.
         """
         until = time.monotonic() + seconds
         while self.process.exitcode is None and time.monotonic() < until:
@@ -281,22 +289,23 @@ class ChildProcess:
             while (message := self._outbox.get()) is not None:
                 self.channel.send(message)
         except OSError:
-            pass  # a child that is gone is found by its line's end
+            pass  # The pool detects the child's exit when it reads EOF from the channel.
         except BaseException as error:
             self.kill_after_channel_error(error)
 
 
 class ControlMessage(Enum):
-    """What is said without more."""
+    """Messages between the parent and a child process that carry no data."""
 
-    STOP = "parent: leave after what you were given"
-    READY = "child: started, or through with what it was given"
+    STOP = "parent: exit after the assigned jobs"
+    READY = "child: started up, or finished the assigned jobs"
 
 
 class RunJobsMessage(NamedTuple):
-    """Parent: run these jobs, in order, but begin none after `begin_by`: by then somebody else has them.
+    """A request from the parent to run jobs in order. Jobs not started by `start_deadline` are reassigned.
 
-    `place` is that of the first among all that this child was ever given; see `Tally.asked_back`.
+    `position` is the first job's sequence number among all jobs assigned to this child. The child compares it
+    with `SharedCounters.recalled_through`.
     """
 
     leases: list[Lease]
@@ -306,7 +315,7 @@ class RunJobsMessage(NamedTuple):
 
 
 class LeaseUpdate(NamedTuple):
-    """Parent: what is known now of a lease."""
+    """A message from the parent to a child with the current state of a job's lease."""
 
     key: Key
     deadline: float
@@ -317,14 +326,17 @@ class LeaseUpdate(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SendSignalsMessage:
-    """Parent: tell receivers of signals that this job has ended."""
+    """A request from the parent to a child to send the Django signals for a job's saved outcome."""
 
     write_result: Settled
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobReturnedMessage:
-    """Child: it was too late to begin this job; `begin_by` says which `Run` gave it, for there may be a later one."""
+    """A child's report that it did not start a job, because the job was recalled or its deadline had passed.
+
+    `start_deadline` identifies the batch, because the job may have been assigned again since.
+    """
 
     key: Key
     start_deadline: float
@@ -332,7 +344,7 @@ class JobReturnedMessage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobCompletedMessage:
-    """Child: the job has ended its own lease, with this result (JSON text), and that is committed."""
+    """A child's report that a job has committed its own completion. `result` is JSON text."""
 
     key: Key
     result: str | None = field(repr=False)
@@ -341,7 +353,7 @@ class JobCompletedMessage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProgressMessage:
-    """Child: how far this job says that it is."""
+    """A child's report of a running job's progress."""
 
     key: Key
     progress: Progress
@@ -349,10 +361,10 @@ class ProgressMessage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskOptionsMessage:
-    """Child: the options that hold for this job from `since` on: once its task is imported, the task's own.
+    """A child's report of the options that apply to a job from the time `since`, such as its task's timeout.
 
-    Of its retry policy only what can be sent: no function of the user's, whose code the parent must not run,
-    and of `no_retry_on` whether the deaths that the parent tells of are meant.
+    The parent must not run project code, so `backoff` excludes user-defined functions. `no_retry_on` contains
+    only the errors that the parent reports: JobTimeout and JobCrashed.
     """
 
     key: Key
@@ -366,16 +378,17 @@ class TaskOptionsMessage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UnknownTaskMessage:
-    """Child: it does not know this task, and why."""
+    """A child's report that it could not find a task, with the reason."""
 
     task: str
     reason: str
 
 
 class OutcomeMessage(NamedTuple):
-    """Child: how a job shall end (None: it needs no ending), after so many seconds; of one just done see `Tally`.
+    """A child's report of a job's outcome and duration. Plain successes use `SharedCounters` instead.
 
-    `refused` are writes of the child's that were refused since it said so last.
+    `outcome` is None if there is nothing to save. `rejections` counts the child's rejected writes since its
+    previous report.
     """
 
     key: Key
@@ -385,7 +398,7 @@ class OutcomeMessage(NamedTuple):
 
     @classmethod
     def from_outcome(cls, key: Key, outcome: Ending | None, seconds: float, rejections: ByVerdict) -> OutcomeMessage:
-        """Return the message of an ending, without the exception itself, which may not be picklable."""
+        """Build the message, leaving out the outcome's exception object, which may not be picklable."""
         if outcome is not None and outcome.cause is not None:
             outcome = outcome._replace(cause=None)
         return cls(key=key, outcome=outcome, seconds=seconds, rejections=rejections)

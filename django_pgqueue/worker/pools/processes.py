@@ -54,7 +54,7 @@ IDLE_EXIT_TIMEOUT_SECONDS = 5.0
 
 
 class ProcessPool:
-    """Run jobs in `size` child processes, and pass each job and its outcome to `ended`.
+    """Run jobs in `size` child processes, and pass each job and its outcome to `on_finished`.
 
     When a child dies, its running job fails as crashed and its unstarted jobs go to other children. Reads never
     block, so a child that freezes in the middle of a message does not delay the others. A child that sends an
@@ -70,7 +70,7 @@ class ProcessPool:
         on_finished: Callable[[Holding, Ending | None], object],
         on_options: Callable[[Holding], object],
         wake: Callable[[], object],
-        recycle_limits: RecycleLimits = RecycleLimits(),  # noqa: B008 - a value
+        recycle_limits: RecycleLimits = RecycleLimits(),  # noqa: B008 - immutable
         guard: ThreadGuard = run_unguarded,
     ) -> None:
         self._size = size
@@ -80,11 +80,11 @@ class ProcessPool:
         self._on_options = on_options
         self._wake = wake
         self._recycle_limits = recycle_limits
-        self._lock = threading.RLock()  # of what stands below: shared by the loop and this pool's thread
+        self._lock = threading.RLock()  # Protects the state shared by the worker loop and the pool's thread.
         self._waiting: deque[Holding] = deque()
         self._children: list[ChildProcess] = []
         self._pending_signals: deque[Settled] = deque()
-        self._finished_jobs = 0  # Reset by take_measure(), as is the next attribute.
+        self._finished_jobs = 0  # Reset by take_duration_stats(), as is the next attribute.
         self._finished_seconds = 0.0
         self._mean_seconds: float | None = None  # A moving average of job durations.
         self._respawn_backoff = RespawnBackoff()
@@ -97,19 +97,19 @@ class ProcessPool:
         )
 
     def start(self) -> None:
-        """Start the thread, which starts the children."""
+        """Start the pool's thread, which spawns the child processes."""
         self._thread.start()
 
     @property
     def free_slots(self) -> int:
-        """How many more jobs there is a child for; children that are still starting do not count."""
+        """The number of ready children minus the number of assigned and waiting jobs."""
         with self._lock:
             ready = sum(child.ready for child in self._children)
             return ready - sum(len(child.assigned) for child in self._children) - len(self._waiting)
 
     @property
     def is_busy(self) -> bool:
-        """No: a child that is in a job is killed at the end, so that there is nothing to wait for."""
+        """Always False: busy children are killed at shutdown, so they cannot delay the worker's exit."""
         return False
 
     def take_duration_stats(self) -> tuple[int, float]:
@@ -120,7 +120,7 @@ class ProcessPool:
             return totals
 
     def longest_wait(self) -> float:
-        """Return for how many seconds the first waiting job has waited for a child."""
+        """Return the seconds that the oldest waiting job has been waiting for a child."""
         with self._lock:
             since = [job.held_since for job in self._waiting]
             since += [job.held_since for child in self._children for job in list(child.assigned)[1:]]
@@ -133,7 +133,7 @@ class ProcessPool:
         self._wake_pool_thread()
 
     def take_unstarted(self) -> list[Holding]:
-        """Return the jobs that no child was given, which then will not run."""
+        """Remove and return the jobs that have not been assigned to a child."""
         with self._lock:
             for child in self._children:
                 child.refresh_started_jobs()
@@ -142,17 +142,19 @@ class ProcessPool:
             return unstarted
 
     def send_signals(self, write_result: Settled) -> None:
-        """Let a child tell receivers of signals that a job has ended."""
+        """Have an idle child send the Django signals for a job's saved outcome."""
         with self._lock:
             self._pending_signals.append(write_result)
         self._wake_pool_thread()
 
     def clean_up_stuck_jobs(self) -> list[str]:
-        """Return nothing: a child whose job is given up is killed, and holds nothing."""
+        """Return an empty list. Jobs cannot get stuck in this pool, because abandoning a job kills its
+        process.
+        """
         return []
 
     def abandon(self, job: Holding) -> None:
-        """Kill the child that is in a job which has run for too long; its ending is decided already."""
+        """Kill the child that is running the job. The caller has already decided the job's outcome."""
         with self._lock:
             for child in self._children:
                 child.collect_done_jobs()
@@ -162,7 +164,10 @@ class ProcessPool:
                     child.process.kill()
 
     def cancel(self, job: Holding, *, forced: bool) -> CancelStatus:
-        """Kill the child that is in the job, by force or not: once it has nothing else, so that no other job is hit."""
+        """Dequeue a waiting job, or kill the child that is running it, regardless of `forced`.
+
+        Cancellation is deferred while the child has other assigned jobs, so that they are not affected.
+        """
         with self._lock:
             if job in self._waiting:
                 self._waiting.remove(job)
@@ -174,16 +179,16 @@ class ProcessPool:
             return CancelStatus.DEFERRED
 
     def stop(self, timeout: float) -> None:
-        """Let the children leave, wait up to `timeout` seconds for them, and kill those that stay."""
+        """Ask the children to exit, wait up to `timeout` seconds for their jobs, and kill any that remain."""
         with self._lock:
             self._stopping, self._stop_timeout = True, timeout
         self._wake_pool_thread()
         self._thread.join(TICK_SECONDS + IDLE_EXIT_TIMEOUT_SECONDS + timeout)
-        for child in self._children:  # all have ended, unless that thread is stuck or has broken
+        for child in self._children:  # Needed only if the pool's thread is stuck or has crashed.
             child.wait_or_kill(0.0)
 
     def _wake_pool_thread(self) -> None:
-        with suppress(OSError):  # full: a wake-up is on its way
+        with suppress(OSError):  # If the pipe is full, a wake-up is already pending.
             os.write(self._writer, b"!")
 
     def _supervise_children(self) -> None:
@@ -208,7 +213,7 @@ class ProcessPool:
             else:
                 self._read_messages(channels[ready])  # type: ignore[index]
         for child in [one for one in self._children if one.process.exitcode is not None]:
-            self._read_messages(child)  # its line does not end while a process that the job started has it too
+            self._read_messages(child)  # No EOF arrives while a job's subprocess keeps the socket open.
 
     def _spawn_missing_children(self) -> None:
         self._respawn_backoff.check_startup_timeout(self._children)
@@ -217,19 +222,19 @@ class ProcessPool:
             try:
                 self._children.append(ChildProcess(*spawn(self._child_settings)))
                 active += 1
-            except (OSError, RuntimeError, MemoryError) as error:  # no more of something for now
-                logger.error("No child process can start now (%s)", error, extra=log_extra("child_start_failed"))
+            except (OSError, RuntimeError, MemoryError) as error:  # The system is out of resources.
+                logger.error("Could not start a child process (%s)", error, extra=log_extra("child_start_failed"))
                 self._respawn_backoff.postpone(MIN_LIFETIME_SECONDS)
 
     def _check_children(self) -> None:
-        """Take back what a child has not begun in time, and end a child that does not answer."""
+        """Requeue jobs that were not started in time, and recycle or kill children as needed."""
         for child in self._children:
             self._waiting.extendleft(reversed(child.take_overdue_jobs()))
             child.recycle_if_needed(self._recycle_limits)
             child.kill_if_unresponsive()
 
     def _recall_waiting_jobs(self) -> float:
-        """Ask for what stands behind long jobs, if there is a child for it; return how long to wait for news."""
+        """Recall jobs queued behind long jobs if a child is idle. Return the seconds until the next check."""
         has_idle_child = any(child.is_idle for child in self._children)
         return min([TICK_SECONDS, *[child.recall_waiting_jobs(has_idle_child=has_idle_child) for child in self._children]])
 
@@ -251,8 +256,8 @@ class ProcessPool:
         return max(1, min(max_size, len(self._waiting) // idle))
 
     def _read_messages(self, child: ChildProcess) -> None:
-        """Heed what has come whole; of one that has ended all of it, and no word more."""
-        has_exited = child.process.exitcode is not None  # asked first: what it said last is in the line by then
+        """Handle a child's complete messages. If the child has exited, drain its channel and remove it."""
+        has_exited = child.process.exitcode is not None  # Check first, so that no final message is missed.
         try:
             for message in child.channel.receive_all() if has_exited else child.channel.receive():
                 self._handle_message(child, message)
@@ -266,7 +271,7 @@ class ProcessPool:
 
     def _handle_message(self, child: ChildProcess, message: Any) -> None:
         with self._lock:
-            child.collect_done_jobs()  # first: it has said this after their ends
+            child.collect_done_jobs()  # Successes in shared memory precede this message.
             head = child.assigned[0] if child.assigned else None
             if not child.ready:
                 child.mark_responsive()
@@ -277,15 +282,15 @@ class ProcessPool:
             case UnknownTaskMessage():
                 self._executor.unknown_tasks.record(message.task, message.reason)
             case JobReturnedMessage():
-                with self._lock:  # for another child, if none has it by now
+                with self._lock:  # Requeue the job, unless it has already been reassigned.
                     self._waiting.extendleft(child.take_returned_job(message))
             case JobCompletedMessage() | ProgressMessage() | TaskOptionsMessage():
                 if head is not None and head.lease.key == message.key:
                     self._update_running_job(head, message)
             case ControlMessage.READY:
-                pass  # to have said it is enough
+                pass  # The child was marked as responsive above.
             case _:
-                raise TypeError(f"{message!r:.200} is no message of a child process")
+                raise TypeError(f"Unexpected message from a child process: {message!r:.200}")
 
     def _update_running_job(self, job: Holding, message: JobCompletedMessage | ProgressMessage | TaskOptionsMessage) -> None:
         """Apply a child's message to the parent's copy of the job."""
@@ -352,7 +357,7 @@ class ProcessPool:
         if job.run.completed:
             return Ending.of_itself(job)
         if child.killed_for not in (None, job):
-            note = "its process was killed for the job before it"
+            note = "its process was killed to stop the previous job"
             return Ending.released(job.lease, started=True, note=note)
         if not is_first:  # The first job's message was unreadable, so this job is not at fault.
             return Ending.released(job.lease, started=True, note=reason)
@@ -391,22 +396,22 @@ class RespawnBackoff:
 
     @property
     def can_spawn(self) -> bool:
-        """Whether one may be started now."""
+        """Whether the backoff delay has passed, so that a new child may be started."""
         return time.monotonic() >= self._next_at
 
     def check_startup_timeout(self, children: Sequence[ChildProcess]) -> None:
-        """Raise RuntimeError if none has been ready for so long that nothing will change by waiting."""
+        """Raise RuntimeError if the pool has had no successfully started child for NO_CHILD_TIMEOUT_SECONDS."""
         if any(child.has_been_ready for child in children):
             self._last_ready_at = time.monotonic()
         elif time.monotonic() - self._last_ready_at > NO_CHILD_TIMEOUT_SECONDS:
             raise RuntimeError(f"no child process has started for {NO_CHILD_TIMEOUT_SECONDS:.0f} s")
 
     def postpone(self, seconds: float) -> None:
-        """Let there be none for so long."""
+        """Prevent new children from being started for `seconds`."""
         self._next_at = time.monotonic() + seconds
 
     def record_exit(self, child: ChildProcess, *, in_a_job: bool) -> None:
-        """Take note of one that has ended; one that was in a job has ended for that, and says nothing of the next."""
+        """Update the backoff after a child exits. An exit during a job does not count as a startup failure."""
         lifetime = time.monotonic() - child.spawned_at
         is_early = not in_a_job and (lifetime < MIN_LIFETIME_SECONDS or not child.has_been_ready)
         self._early_exits = self._early_exits + 1 if is_early else 0

@@ -1,7 +1,7 @@
 """Start a child of the process pool, with its message channel, shared counters and recycling limits.
 
-The pool's thread calls `spawn()`. Each process owns one end of the channel (`Line`). The child writes the
-shared counters (`Tally`), except for `asked_back`, which the parent writes.
+The pool's thread calls `spawn()`. Each process owns one end of the `MessageChannel`. The child writes the
+`SharedCounters`, except for `recalled_through`, which the parent writes.
 
 The child imports this module before Django is set up, so it must not import models.
 """
@@ -33,19 +33,19 @@ from ...log import LogLevels, enable_console_logging
 
 PR_SET_PDEATHSIG = 1  # prctl(2)
 
-# For how many jobs a child's word on their ends stays: more than it is ever given.
+# The size of the shared ring buffer of successful jobs. It must exceed the largest batch assigned to a child.
 RESULT_BUFFER_SIZE = 256
 _MAX_MICROSECONDS = 1 << 21
 
 _LENGTH = struct.Struct("!Q")
 _READ_BYTES = 1 << 16
-_MAX_MESSAGE_BYTES = 1 << 40  # more is no message: something else has written into the line
+_MAX_MESSAGE_BYTES = 1 << 40  # A larger length means that other code has written to the socket.
 
 _MEGABYTE = 1 << 20
 
 
 def spawn(settings: ChildSettings) -> tuple[BaseProcess, MessageChannel, SharedCounters]:
-    """Start a child as a fresh interpreter: nothing of the parent's threads or connections crosses a fork."""
+    """Start a child process in a new interpreter, so that it inherits no threads or database connections."""
     context = multiprocessing.get_context("spawn")
     counters = SharedCounters()
     parent_socket, child_socket = socket.socketpair()
@@ -61,32 +61,34 @@ def spawn(settings: ChildSettings) -> tuple[BaseProcess, MessageChannel, SharedC
 
 
 def die_with_parent(parent: int) -> None:
-    """Have the kernel kill this process when the thread of `parent` that started it ends (Linux; else do nothing).
+    """Ask Linux to kill this process when the parent thread that started it exits. Do nothing on other
+    systems.
 
-    Python code cannot see to that while a job holds the interpreter, or while the process is stopped.
+    Python code cannot do this while a job holds the GIL or the process is suspended.
     """
     with suppress(OSError, AttributeError):
         ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != parent:
-            os._exit(1)  # it was gone before
+            os._exit(1)  # The parent exited before the prctl() call.
 
 
 def _bootstrap_child(parent: int, sock: socket.socket, counters: SharedCounters, settings: dict[str, Any]) -> None:
     die_with_parent(parent)
-    # "spawn" was for this process, not for those that its jobs start.
+    # Restore the default start method for any processes that jobs start.
     multiprocessing.set_start_method(None, force=True)
     django.setup()
     if settings["log_levels"] is not None:
         enable_console_logging(LogLevels(*settings["log_levels"]))
-    child = import_module("django_pgqueue.worker.pools.child")  # late: it imports models
+    child = import_module("django_pgqueue.worker.pools.child")  # Imports models, so it must follow setup().
     child.main(MessageChannel(sock), counters, ChildSettings(**settings))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChildSettings:
-    """What a child is told at its start. `names` are the databases' names, which a test run may have changed.
+    """The configuration that the parent passes to a new child process.
 
-    `shown` is what the parent shows of the log, if the project has configured no handler for it.
+    `database_names` maps aliases to database names, which the test runner may have changed. `log_levels`
+    holds the parent's console log levels if the project has not configured a log handler.
     """
 
     using: str
@@ -98,10 +100,11 @@ class ChildSettings:
 
 
 class SharedCounters:
-    """How far a child is, in memory that its parent sees: what it would say, it cannot while a job holds it up.
+    """A child process's job counters and memory usage, stored in memory shared with the parent.
 
-    Most ends are told here alone, for to send and to hear a message takes longer than such a job; and what stands here
-    outlives the child. Written by the child: of jobs by its main thread. Pickled only to be given to a new process.
+    The parent can read them while a job holds the child's GIL, and after the child has died. Most successes
+    are reported only here, because a message costs more than a short job. Only the child's main thread writes
+    the job counters. The object can be pickled only while spawning the child.
     """
 
     _memory_sampled_at = 0.0
@@ -111,22 +114,25 @@ class SharedCounters:
 
     @property
     def started_count(self) -> int:
-        """How many jobs it has begun."""
+        """The number of jobs that the child has started."""
         return int(self._shared[0])
 
     @property
     def last_started_at(self) -> float:
-        """When it began the last one, on the system's monotonic clock."""
+        """The time at which the child started its latest job, on the system-wide monotonic clock."""
         return float(self._shared[1])
 
     @property
     def memory(self) -> int:
-        """How many MB of memory it had a moment ago."""
+        """The child's most recently sampled memory usage, in MB."""
         return int(self._shared[2])
 
     @property
     def recalled_through(self) -> int:
-        """Up to which place the parent wants back what was not begun; it alone writes that."""
+        """The sequence number of the last job that the parent has recalled for another child to run.
+
+        The child must not start jobs up to this number. Only the parent writes it.
+        """
         return int(self._shared[3])
 
     @recalled_through.setter
@@ -134,67 +140,67 @@ class SharedCounters:
         self._shared[3] = position
 
     def sample_memory(self) -> None:
-        """Note how much memory this process has, at most once a second."""
+        """Record this process's memory usage, at most once per second."""
         now = time.monotonic()
         if now - self._memory_sampled_at >= 1.0:
             self._memory_sampled_at, self._shared[2] = now, get_memory_mb()
 
     def record_start(self) -> None:
-        """Note that a job begins."""
+        """Record that the child is starting a job."""
         self._shared[1] = time.monotonic()
         self._shared[0] += 1
 
     def record_success(self, seconds: float) -> bool:
-        """Note that the last job that has begun is done, after so many seconds; False if it was too long for that."""
+        """Record the current job's success and duration. Return False if the duration is too large to store."""
         if seconds >= _MAX_MICROSECONDS / 1e6:
             return False
         number = int(self._shared[0])
-        # One number, so that the parent sees all of it or nothing.
+        # Pack the job number and duration into one value, so that the parent reads them atomically.
         self._shared[4 + number % RESULT_BUFFER_SIZE] = number * _MAX_MICROSECONDS + int(seconds * 1e6)
         return True
 
     def get_duration(self, number: int) -> float | None:
-        """Return for how long the job ran that was begun as the `number`-th; None if its end is not noted."""
+        """Return the duration in seconds of the child's `number`-th job, or None if no success is recorded."""
         stored_number, microseconds = divmod(int(self._shared[4 + number % RESULT_BUFFER_SIZE]), _MAX_MICROSECONDS)
         return microseconds / 1e6 if stored_number == number else None
 
     def undo_start(self) -> None:
-        """Note that it does not after all."""
+        """Undo `record_start()` for a job that the child will not run."""
         self._shared[0] -= 1
 
 
 class MessageChannel:
-    """One end. At most one thread speaks, and at most one reads.
+    """One end of a socket that carries pickled messages between the parent and a child process.
 
-    What was read of a message that has not come whole waits here, so that a child that is frozen, or dies, in the
-    middle of one holds up nobody.
+    Only one thread may send at a time, and only one may receive. Partial messages are buffered, so a child
+    that freezes or dies in the middle of a message does not block the reader.
     """
 
     def __init__(self, sock: socket.socket) -> None:
-        sock.settimeout(None)  # whatever socket.setdefaulttimeout() was told
-        sock.set_inheritable(False)  # in a child: not for the programs that a job starts
+        sock.settimeout(None)  # Override socket.setdefaulttimeout().
+        sock.set_inheritable(False)  # Programs that a job starts must not inherit the socket.
         self._socket = sock
         self._unread = bytearray()
 
     def fileno(self) -> int:
-        """Return the descriptor, to be polled."""
+        """Return the socket's file descriptor, for polling."""
         return self._socket.fileno()
 
     def wait(self, seconds: float) -> bool:
-        """Return whether there is something to read, or an end, at most after so many seconds."""
+        """Wait up to `seconds`, and return whether the socket is readable or closed."""
         poll = select.poll()
         poll.register(self._socket, select.POLLIN)
         return bool(poll.poll(seconds * 1000))
 
     def send(self, message: Any) -> None:
-        """Send a message, and wait until the other side's buffer has all of it. Raises OSError once it is gone."""
+        """Send a message, blocking while the socket buffer is full. Raise OSError if the other end is closed."""
         payload = pickle.dumps(message)
         self._socket.sendall(_LENGTH.pack(len(payload)) + payload)
 
     def receive(self) -> Iterator[Any]:
-        """Give the messages that have come whole, after one read that does not wait.
+        """Read once without blocking, and yield the complete messages received.
 
-        Raises EOFError at the end of the line, and what pickle raises, or ValueError, for what is no message.
+        Raise EOFError if the other end is closed, and ValueError or an unpickling error for invalid data.
         """
         try:
             chunk = self._socket.recv(_READ_BYTES, socket.MSG_DONTWAIT)
@@ -203,12 +209,12 @@ class MessageChannel:
         except OSError as error:
             raise EOFError(str(error)) from error
         if not chunk:
-            raise EOFError("the other side is gone")
+            raise EOFError("The other process closed the message channel.")
         self._unread += chunk
         while len(self._unread) >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(self._unread)
             if length > _MAX_MESSAGE_BYTES:
-                raise ValueError(f"{length} bytes are no message")
+                raise ValueError(f"Invalid message length: {length} bytes.")
             end = _LENGTH.size + length
             if len(self._unread) < end:
                 return
@@ -217,22 +223,22 @@ class MessageChannel:
             yield pickle.loads(payload)
 
     def receive_all(self) -> Iterator[Any]:
-        """Give all the messages that have come whole, for one whose process has ended. Raises as `take`."""
+        """Yield all remaining messages from a process that has exited. Raise the same errors as `receive()`."""
         while self.wait(0):
             yield from self.receive()
 
     def shutdown(self) -> None:
-        """Let nothing more pass, either way: a thread that waits in `say` is woken; what has come can still be read."""
-        with suppress(OSError):  # the other side is gone
+        """Shut down the socket, waking any thread blocked in `send()`. Data already received stays readable."""
+        with suppress(OSError):  # The other end is already closed.
             self._socket.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """Give the descriptor back."""
+        """Close the socket."""
         self._socket.close()
 
 
 def get_memory_mb() -> int:
-    """Return how many MB of memory this process has now; where the system does not tell that, the most it ever had."""
+    """Return this process's resident memory in MB, or its peak usage on systems without /proc."""
     try:
         with open("/proc/self/statm", "rb") as statm:
             return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE") // _MEGABYTE
@@ -243,20 +249,20 @@ def get_memory_mb() -> int:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecycleLimits:
-    """What a process may come to before it is replaced: MB of memory, jobs run; None is any."""
+    """The memory usage (MB) and number of jobs at which a process should be replaced. None means no limit."""
 
     memory: int | None = None
     tasks: int | None = None
 
     def get_recycle_reason(self, *, memory: int, tasks: int) -> str | None:
-        """Return why a process with so much memory, which has run so many jobs, is worn; None if it is not.
+        """Return a description of the limit that a process has reached, or None if it is within its limits.
 
-        One that has run none never is: the next would have no less.
+        A process that has run no jobs is never recycled, because its replacement would use as much memory.
         """
         if not tasks:
             return None
         if self.memory is not None and memory > self.memory:
             return f"{memory} MB, more than --max-memory {self.memory} (jobs so far: {tasks})"
         if self.tasks is not None and tasks >= self.tasks:
-            return f"--max-tasks-per-child {self.tasks} is reached"
+            return f"--max-tasks-per-child {self.tasks} was reached"
         return None

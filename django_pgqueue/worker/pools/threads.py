@@ -1,11 +1,13 @@
 """The default pool, which runs the jobs that the worker loop claims on threads of the worker process.
 
-The worker loop appends jobs to a deque, wakes idle threads, and replaces threads whose jobs were abandoned. Job
-threads pop from the deque without a lock. They run sync jobs themselves and pass async jobs to `Coroutines`.
-When an async job finishes, the event loop's thread may take the next async job from the deque directly.
+The worker loop appends jobs to a deque, wakes idle threads, and replaces threads whose jobs were abandoned.
+Job threads pop from the deque without a lock. They run sync jobs themselves and pass async jobs to
+`AsyncJobRunner`. When an async job finishes, the event loop's thread may take the next async job from the
+deque directly.
 
-Each job thread owns a `Post` with its current job and counters. Other threads read it and use it to wake the
-thread. `Post.lock` ensures that a timeout or cancellation interrupts only the job that it was meant for.
+Each job thread owns a `ThreadState` with its current job and counters. Other threads read it and use it to
+wake the thread. `ThreadState.lock` ensures that a timeout or cancellation interrupts only the job that it was
+meant for.
 """
 
 from __future__ import annotations
@@ -33,15 +35,16 @@ ASYNC_STOP_TIMEOUT_SECONDS = 0.5
 # and the worker has no margin over a plain psycopg loop.
 SHORT_JOB_SECONDS = 0.0002
 
-# How long jobs may wait behind one that does not end, while there are threads without a job.
+# How long jobs may wait behind a slow job before idle threads are woken.
 STALL_CHECK_SECONDS = 0.002
 
 
 class ThreadPool:
-    """`size` daemon threads; each job's ending goes to `ended`.
+    """Run jobs on `size` daemon threads, and pass each job and its outcome to `on_finished`.
 
-    Jobs that take microseconds run on one of them: to wake another costs more than such a job. The usher wakes more if
-    one takes longer. A coroutine is handed over to the event loop, and has a slot there until it ends.
+    Jobs that take microseconds share one thread, because waking another costs more than running the job.
+    `IdleThreadWaker` wakes more threads if a job takes longer. Async jobs run on an event loop, and also
+    occupy a slot until they finish.
     """
 
     def __init__(
@@ -61,9 +64,9 @@ class ThreadPool:
         self._coroutines = AsyncJobRunner(
             executor, on_finished=self._on_async_job_finished, on_postponed=partial(self._on_async_job_finished, start_next=False)
         )
-        self._waiting: deque[Holding] = deque()  # written by the loop, taken from by the job threads
-        self._jobs_are_short = False  # the last jobs were
-        self._stuck: dict[Holding, float] = {}  # given up, and still on a thread: since when
+        self._waiting: deque[Holding] = deque()  # The worker loop appends, and job threads pop.
+        self._jobs_are_short = False  # Based on recently finished jobs.
+        self._stuck: dict[Holding, float] = {}  # When each job that still occupies a thread was abandoned.
         self._last_totals = (0, 0.0)
         self._stopping = False  # written by the main thread, read by the job threads
         self._threads = [ThreadState(number, self._run_job_thread, guard) for number in range(size)]
@@ -79,8 +82,8 @@ class ThreadPool:
 
     @property
     def free_slots(self) -> int:
-        """How many more jobs there is a slot for; negative while jobs wait for one."""
-        # Read first: a job on its way to a thread counts twice then, and never not at all.
+        """The number of free slots, which is negative while jobs are waiting for a slot."""
+        # Read this first, so that a job that is moving to a thread may be counted twice but is never missed.
         waiting = len(self._waiting)
         return len(self._threads) - waiting - self._busy_slots
 
@@ -89,9 +92,9 @@ class ThreadPool:
         return sum([state.busy for state in self._threads]) + len(self._coroutines)
 
     def take_duration_stats(self) -> tuple[int, float]:
-        """Return how many jobs have ended since the last call, and for how many seconds they ran in all.
+        """Return the number and total duration in seconds of the jobs finished since the last call.
 
-        The loop asks in each cycle: the moment to make up for a thread that could not be started.
+        The worker loop calls this on every iteration, so it also retries starting any missing threads.
         """
         if len(self._threads) < self._size:
             self._start_missing_threads()
@@ -107,7 +110,7 @@ class ThreadPool:
         return self._coroutines.finished_count + sum([state.finished_count for state in self._threads])
 
     def longest_wait(self) -> float:
-        """Return for how many seconds the first waiting job has waited for a slot."""
+        """Return the seconds that the oldest waiting job has been waiting for a slot."""
         try:
             return uptime() - self._waiting[0].held_since
         except IndexError:
@@ -115,18 +118,18 @@ class ThreadPool:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a thread is in a job, abandoned or not."""
+        """Whether any job is running, including abandoned jobs."""
         return self._busy_slots + len(self._stuck) + self._coroutines.abandoned_count > 0
 
     def clean_up_stuck_jobs(self) -> list[str]:
-        """Free what jobs still hold that were given up long ago, and return their tasks: each has a thread for good."""
+        """Close the connections of abandoned jobs that still occupy a thread, and return their task paths."""
         return [*close_stuck_job_connections(self._stuck), *self._coroutines.clean_up_stuck_jobs()]
 
     def abandon(self, job: Holding) -> None:
-        """Give up on a job that has run for too long, and put a new thread in the place of the one it holds.
+        """Interrupt a job that has timed out, and replace its thread.
 
-        JobTimeout is raised in the old thread, which ends it at its next step in Python; one that never
-        comes back from a call stays as it is, and can no longer write anything fenced.
+        JobTimeout is raised in the old thread when it next runs Python code. A thread that is blocked in a C
+        call stays alive, but its fenced writes are rejected.
         """
         if job.fate.abandoned:
             return
@@ -137,8 +140,11 @@ class ThreadPool:
             self._wake_threads(1)
 
     def cancel(self, job: Holding, *, forced: bool) -> CancelStatus:
-        """Tell a job, or interrupt it as after a timeout, by JobCancelled; a coroutine is cancelled in any case."""
-        with suppress(ValueError, IndexError):  # a thread has taken it, or takes another one just now
+        """Cancel a job cooperatively, or raise JobCancelled in its thread if `forced` is true.
+
+        A waiting job is dequeued and an async job's coroutine is cancelled, regardless of `forced`.
+        """
+        with suppress(ValueError, IndexError):  # A thread has taken the job, or is changing the deque.
             self._waiting.remove(job)
             return CancelStatus.DEQUEUED
         state = self._find_job_thread(job)
@@ -155,8 +161,10 @@ class ThreadPool:
         return next((state for state in self._threads if state.job is job), None)
 
     def _interrupt(self, state: ThreadState, job: Holding, error: type[Exception]) -> bool:
-        """Raise `error` in the thread of a job, and put a new one in its place; False if it is not in the job now."""
-        with state.lock:  # so that it reaches a thread that is still in this job
+        """Raise `error` in a job's thread and replace the thread. Return False if the job is no longer
+        running.
+        """
+        with state.lock:  # Prevents the thread from moving on to another job.
             if state.job is not job:
                 return False
             job.fate.abandoned = True
@@ -164,20 +172,20 @@ class ThreadPool:
             ctypes.pythonapi.PyThreadState_SetAsyncExc(
                 ctypes.c_ulong(state.thread.ident or 0), ctypes.py_object(error)
             )
-            # Else a wait for the server would hold thread and session as long as it lasts.
+            # The exception cannot interrupt a database call, which would keep the thread and connection busy.
             job.cut_sessions(for_good=True)
         self._threads = [each for each in self._threads if each is not state]
         if start_error := self._start_missing_threads():
             logger.warning(
-                "No thread for the next jobs (%s); trying again", start_error, extra=log_extra("thread_start_failed")
+                "Could not start a job thread (%s). Will retry.", start_error, extra=log_extra("thread_start_failed")
             )
         return True
 
     def _start_missing_threads(self) -> RuntimeError | None:
-        """Start threads in the places of those that were given up; return why the system refuses one now."""
+        """Start threads until the pool is at full size. Return the error if a thread cannot be started."""
         while len(self._threads) < self._size:
             before, state = self._threads, ThreadState(self._next_thread_number, self._run_job_thread, self._guard)
-            self._threads = [*before, state]  # first: it may be busy at once
+            self._threads = [*before, state]  # Add it first, because it may take a job immediately.
             try:
                 state.thread.start()
             except RuntimeError as error:
@@ -195,11 +203,13 @@ class ThreadPool:
             self._waker.request_check()
 
     def _count_runnable(self) -> int:
-        """Return how many jobs wait although there is a slot for one."""
+        """Return the number of waiting jobs, or 0 if no slot is free."""
         return len(self._waiting) if self._busy_slots < len(self._threads) else 0
 
     def _wake_threads(self, count: int) -> None:
-        """Wake a thread for each of so many jobs, as far as there are idle ones; always the first, which are warm."""
+        """Wake up to `count` idle threads. The first threads are preferred, because they were used most
+        recently.
+        """
         for state in self._threads:
             if count <= 0:
                 break
@@ -209,7 +219,7 @@ class ThreadPool:
                 count -= 1
 
     def take_unstarted(self) -> list[Holding]:
-        """Return the jobs that no thread has begun, which then will not run."""
+        """Remove and return the jobs that no thread has started."""
         unstarted = []
         with suppress(IndexError):
             while True:
@@ -217,7 +227,7 @@ class ThreadPool:
         return unstarted
 
     def stop(self, timeout: float) -> None:
-        """Let the threads end after the job they are in, and wait up to `timeout` seconds for them."""
+        """Ask the threads to exit after their current job, and wait up to `timeout` seconds for them."""
         self._stopping = True
         self._waker.stop()
         for state in self._threads:
@@ -232,7 +242,7 @@ class ThreadPool:
         try:
             while (job := self._wait_for_job(state)) is not None:
                 job.sessions = context.sessions
-                state.job = job  # already: to ask may import the task, and that may take too long
+                state.job = job  # Set this first: is_async() may import the task, which can time out.
                 is_async = self._executor.is_async(job)
                 if is_async:
                     with state.lock:
@@ -241,15 +251,15 @@ class ThreadPool:
                     break
                 if is_async:
                     self._coroutines.add(job)
-                    state.busy = False  # before it starts: its end finds the slot free
+                    state.busy = False  # Before starting, so that the slot is free when the job finishes.
                     self._coroutines.start(job)
                 elif not self._run_sync_job(context, state, job):
                     break
         except INTERRUPTIONS:
-            pass  # raised for a job that was given up, and that ended by itself just before
-        except BaseException as error:  # outside a job: the thread is the worker's, which ends
+            pass  # The abandoned job finished just before the interruption arrived.
+        except BaseException as error:  # An error outside the job's code stops the worker.
             if job is not None:
-                reason = f"the thread that was to run the job broke ({type(error).__name__})"
+                reason = f"the job's worker thread crashed ({type(error).__name__})"
                 self._on_finished(job, self._executor.build_crash_outcome(job, reason))
             raise
         finally:
@@ -258,16 +268,19 @@ class ThreadPool:
             context.close()
 
     def _wait_for_job(self, state: ThreadState) -> Holding | None:
-        """Return the next job once there is one, None at the stop; `post` is busy from before the job waits no more."""
+        """Block until a job is available and return it. Return None when the pool is stopping.
+
+        The thread is marked busy before it dequeues the job, so that `free_slots` always counts the job.
+        """
         while not self._stopping:
             state.busy = True
-            if not len(self._coroutines) or self._busy_slots <= self._size:  # else they have all the slots
+            if not len(self._coroutines) or self._busy_slots <= self._size:  # Async jobs may fill all slots.
                 try:
                     return self._waiting.popleft()
                 except IndexError:
                     pass
             state.busy = False
-            if not self._waiting or self._busy_slots >= self._size:  # else one has come in between
+            if not self._waiting or self._busy_slots >= self._size:  # A job may have just arrived.
                 state.wakeups.get()
                 state.wakeup_pending = False
         return None
@@ -281,24 +294,26 @@ class ThreadPool:
         if not (start_next and self._executor.is_known_as_async(next_job)):
             self._wake_threads(1)
             return
-        self._coroutines.reserve_slot()  # before it waits no more: it counts all the while
+        self._coroutines.reserve_slot()  # Reserve before dequeuing, so that the job is always counted.
         try:
             if self._busy_slots > self._size:
-                raise ValueError("a thread has taken the slot")
+                raise ValueError("A job thread has already taken the free slot.")
             self._waiting.remove(next_job)
-        except ValueError:  # or the job, which is then that thread's alone
+        except ValueError:  # A job thread took the slot or the job first.
             self._coroutines.release_slot()
-            if self._count_runnable():  # a thread that has looked meanwhile saw no slot
+            if self._count_runnable():  # The reservation may have sent a thread back to sleep.
                 self._wake_threads(1)
         else:
             self._coroutines.add(next_job, is_reserved=True)
-            self._coroutines.start(next_job)  # without a thread in between
+            self._coroutines.start(next_job)  # This avoids waking a job thread.
 
     def _run_sync_job(self, context: ThreadContext, state: ThreadState, job: Holding) -> bool:
-        """Run a job on this thread; False if it was given up, and with it the thread."""
+        """Run a job on this thread. Return False if the job was abandoned, in which case the thread must
+        exit.
+        """
         outcome, seconds = context.run(job)
         with state.lock:
-            state.job = None  # from here on there is nothing to interrupt
+            state.job = None  # The job can no longer be interrupted.
             is_abandoned = job.fate.abandoned
         if is_abandoned:
             return False
@@ -312,10 +327,12 @@ class ThreadPool:
 
 
 class ThreadState:
-    """What one thread is at. Written by that thread alone, so that no lock stands between the jobs of two threads.
+    """A job thread, its current job and its counters.
 
-    A lock that every job takes would be held by a thread that waits for the interpreter, again and again.
-    `lock` is for `abandon` only. `calls` ends its wait for a job, `is_called` is set from then until it has woken.
+    Only the thread itself updates the job and counters, so job threads share no lock. A shared lock would
+    often be held by a thread that is waiting for the GIL. `lock` only synchronizes interruptions.
+
+    Putting an item in `wakeups` wakes the thread. `wakeup_pending` is true from then until it has woken.
     """
 
     __slots__ = ("busy", "wakeups", "job", "wakeup_pending", "lock", "number", "finished_count", "seconds", "thread")
@@ -336,10 +353,12 @@ class ThreadState:
 
 
 class IdleThreadWaker:
-    """A thread that looks only while jobs wait and others could take them.
+    """A background thread that wakes idle job threads when jobs are waiting and none has finished recently.
 
-    `ended` returns how many jobs have ended, `left` how many wait that an idle thread could take, `call` wakes threads
-    for so many jobs.
+    Args:
+        count_finished: Returns the total number of finished jobs.
+        count_runnable: Returns the number of waiting jobs that an idle thread could take.
+        wake_threads: Wakes up to the given number of threads.
     """
 
     def __init__(
@@ -357,12 +376,12 @@ class IdleThreadWaker:
         self._thread.start()
 
     def request_check(self) -> None:
-        """Look after the jobs that wait now."""
+        """Start monitoring the waiting jobs, until none is left that an idle thread could take."""
         if not self._check_requested.is_set():
             self._check_requested.set()
 
     def stop(self) -> None:
-        """Let the thread end."""
+        """Ask the thread to exit."""
         self._stopping.set()
         self._check_requested.set()
 
@@ -373,7 +392,7 @@ class IdleThreadWaker:
             runnable = self._count_runnable()
             if not runnable:
                 self._check_requested.clear()
-                runnable = self._count_runnable()  # whoever came in between found it set
+                runnable = self._count_runnable()  # clear() may have erased a concurrent request.
             if runnable and self._count_finished() == before:
                 self._wake_threads(runnable)
             elif runnable:

@@ -52,7 +52,7 @@ def test_a_child_killed_for_its_time_limit_in_its_own_commit_is_not_said_to_have
     hung = stage.enqueue("hold", "never", max_attempts=1)  # and one that has failed for it is said to have
     stage.wait_state(hung, "failed", seconds=60)
     worker.wait_for(lambda: f"Job {hung} " in worker.output, what="the failure is logged")
-    assert "A child process was killed for job" in worker.output
+    assert "Killed a child process because job" in worker.output
     assert f"Job {job} " not in worker.output
     assert stage.failures(job) == []
 

@@ -238,7 +238,7 @@ def test_privileges_are_sufficient_and_necessary(roles: Roles, worker_row: None,
         for grant in grants:
             roles.run(f"REVOKE {grant} FROM shop_{role}")
             output = get_first_error(role)
-            if not re.search("permission denied|lacks rights", output):
+            if not re.search("permission denied|lacks privileges", output):
                 unnecessary.append((str(grant), output))
             roles.run(f"GRANT {grant} TO shop_{role}")
     assert unnecessary == []

@@ -91,7 +91,7 @@ def test_what_a_child_says_that_is_no_message_is_that_childs_death(stage: Stage)
         ((_, kind, exception),) = stage.failures(job)
         assert (kind, exception) == ("crashed", CRASHED)
         (row,) = stage.sql("SELECT message FROM django_pgqueue_failure WHERE job_id = %s", job)
-        assert "could not be understood" in row["message"]
+        assert "communication error" in row["message"]
     stage.open("other")
     stage.wait_state(other, "done")
     assert stage.brief(other) == ("done", 1, 1)
@@ -152,7 +152,7 @@ def test_a_child_that_breaks_outside_a_job_says_why_and_another_takes_its_place(
     job = stage.enqueue("break_the_ear_of_the_child", max_attempts=2)
     stage.wait_state(job, "done", seconds=30)
     assert stage.failures(job) == [(1, "crashed", CRASHED)]
-    assert "A child process of the worker broke." in worker.output
+    assert "A child process of the worker crashed." in worker.output
     assert len(children(worker)) == 2
     worker.send(signal.SIGTERM)
     assert worker.wait() == 0

@@ -184,7 +184,7 @@ def test_a_system_that_refuses_new_processes_is_asked_again_after_pauses(stage: 
     stage.wait_note("refused", count=2)
     moments = [note["at"] for note in stage.notes("refused")]
     assert min(later - earlier for earlier, later in pairwise(moments)) > 1
-    assert "No child process can start now ([Errno" in worker.output
+    assert "Could not start a child process ([Errno" in worker.output
     assert stage.brief(job) == ("ready", 0, 0)
     stage.open("children")
     stage.wait_state(job, "done")
@@ -235,8 +235,8 @@ def test_jobs_that_end_their_processes_do_not_hold_up_the_next_ones(stage: Stage
 @pytest.mark.parametrize(
     ("name", "fault", "said"),
     [
-        ("RESPONSE_TIMEOUT_SECONDS", "", "has not answered for 1 s"),
-        ("STARTUP_TIMEOUT_SECONDS", "no-birth", "has not answered for 1 s"),
+        ("RESPONSE_TIMEOUT_SECONDS", "", "has not responded for 1 s"),
+        ("STARTUP_TIMEOUT_SECONDS", "no-birth", "has not responded for 1 s"),
         ("NO_CHILD_TIMEOUT_SECONDS", "no-children", "no child process has started for 1 s"),
     ],
 )

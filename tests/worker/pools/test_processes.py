@@ -180,7 +180,7 @@ def test_a_child_over_its_memory_is_replaced_after_its_job(stage: Stage) -> None
     leaky = stage.wait_state(stage.enqueue("leak", 250), "done", seconds=60)["result"]
     stage.wait(lambda: not is_running(leaky), "the child has left", seconds=60)
     stage.wait(lambda: len(children(worker)) == 2, "another one is there", seconds=60)
-    assert "A child process is replaced" in worker.output
+    assert "Replacing a child process" in worker.output
     stage.wait_state(stage.enqueue("noop"), "done", seconds=60)
     worker.stop()
     assert worker.wait(60) == 0

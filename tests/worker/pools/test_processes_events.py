@@ -1,4 +1,4 @@
-"""Who gets a job that a child process has not begun, or had begun when it was killed for the job before it."""
+"""Who gets a job that a child process has not begun, or had begun when it was killed to stop the previous job."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def killed_for(victim: Holding, before: Holding) -> tuple[list[tuple[Holding, En
 def test_a_job_that_may_have_begun_is_given_back_with_an_event() -> None:
     before, victim = hold(claimed_from("default")), hold(claimed_from("default"))
     victim.run.started = time.monotonic()
-    note = "its process was killed for the job before it"
+    note = "its process was killed to stop the previous job"
     given_back = Ending.released(victim.lease, started=True, note=note)
     assert killed_for(victim, before) == ([(victim, given_back)], [])
 
@@ -148,7 +148,7 @@ def test_a_worn_child_is_told_to_leave_after_its_job_and_is_given_none(child: Ca
     assert member.recycle_reason is None  # its result is not heard yet
     member.assigned.clear()
     member.recycle_if_needed(wear)
-    assert member.recycle_reason == "--max-tasks-per-child 1 is reached"
+    assert member.recycle_reason == "--max-tasks-per-child 1 was reached"
     member.mark_responsive()  # of something that it was told before
     assert not member.ready
     assert one.told()[-1] == ControlMessage.STOP

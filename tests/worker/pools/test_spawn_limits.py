@@ -20,7 +20,7 @@ def test_memory_is_what_this_process_has_now() -> None:
     [
         (101, 3, "101 MB, more than --max-memory 100 (jobs so far: 3)"),
         (100, 3, None),
-        (50, 7, "--max-tasks-per-child 7 is reached"),
+        (50, 7, "--max-tasks-per-child 7 was reached"),
         (101, 0, None),  # the next one would have no less
     ],
 )
