@@ -101,7 +101,7 @@ def test_a_task_that_is_declared_again_has_only_its_new_schedules() -> None:
     [
         (
             "0 3 * * *",
-            r"^schedule must be a Cron or an Every, or a list of them, not '0 3 \* \* \*': write Cron\(",
+            r"^schedule must be a Cron or an Every, or a list of them, not '0 3 \* \* \*'\. For example, use Cron\(",
         ),
         ([NIGHTLY, 5], "^schedule must be a Cron or an Every, or a list of them, not 5"),
         (
@@ -124,7 +124,7 @@ def test_a_task_that_is_declared_again_has_only_its_new_schedules() -> None:
             Cron("0 3 * * *", kwargs={"day": 1}),
             r"is invalid: clean\(\) got an unexpected keyword argument 'day'\.$",
         ),
-        (Cron("0 3 * * *", kwargs={"days": {1}}), r"kwargs\['days'\] is a builtins.set; JSON holds"),
+        (Cron("0 3 * * *", kwargs={"days": {1}}), r"kwargs\['days'\] is a builtins.set; JSON supports"),
         (Cron("0 3 * * *", kwargs=[1]), r"kwargs must be a dict, not \[1\]"),  # type: ignore[arg-type]
         (Every(15), r"Every takes a timedelta of whole seconds, such as timedelta\(minutes=15\), not 15"),  # type: ignore[arg-type]
         (Every(timedelta(milliseconds=1500)), "Every takes a timedelta of whole seconds"),

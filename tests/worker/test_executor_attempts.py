@@ -90,7 +90,7 @@ def test_a_snooze_without_end_is_clamped() -> None:
 
 def test_a_snooze_for_a_number_names_the_cure() -> None:
     """The job would fail, with an attempt used up and no word of why."""
-    with pytest.raises(TypeError, match=r"Snooze takes a datetime.timedelta, not 300: write timedelta"):
+    with pytest.raises(TypeError, match=r"Snooze takes a datetime.timedelta, not 300\. Use timedelta"):
         Snooze(300)
 
 
