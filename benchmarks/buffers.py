@@ -88,16 +88,16 @@ def run(count: str) -> None:
 def in_large_table() -> dict[str, int]:
     """Return the buffers of each main statement."""
     from django_pgqueue.jobs import finish, outcomes
-    from django_pgqueue.jobs.claim import claim, push, reclaim
+    from django_pgqueue.jobs.claim import claim, extend_leases, reclaim
     from django_pgqueue.maintenance.promote import promote
 
     held = claim(worker=WORKER, queues=[QUEUE], limit=50, lease=timedelta(days=1))
-    endings = [outcomes.Ending.done(lease) for lease in held]
+    endings = [outcomes.AttemptOutcome.done(lease) for lease in held]
     return {
         "claim 1": explained(lambda: claim(worker=WORKER, queues=[QUEUE], limit=1)),
         "claim 50": explained(lambda: claim(worker=WORKER, queues=[QUEUE], limit=50)),
-        "complete 50": explained(lambda: finish.end(endings, using="default")),
-        "renew 50": explained(lambda: push(held, using="default")),
+        "complete 50": explained(lambda: finish.save_outcomes(endings, using="default")),
+        "renew 50": explained(lambda: extend_leases(held, using="default")),
         "idle promotion": explained(promote),
         "reclaim probe": explained(lambda: reclaim(worker=WORKER, queues=[QUEUE], limit=50)),
     }

@@ -31,8 +31,8 @@ from .tasks.base import PgTask, check_import_path, check_task, encode_overrides
 from .tasks.limits import get_limit_rule
 
 if TYPE_CHECKING:
-    from .jobs.bulk import Many
-    from .jobs.enqueue import Enqueued, Request
+    from .jobs.bulk import BulkInsertResult
+    from .jobs.enqueue import EnqueuedJob, EnqueueRequest
     from .jobs.results import WorkflowResults
     from .operations.base import OperationResult
     from .policies.workflows import Link
@@ -93,8 +93,8 @@ class PgQueueBackend(BaseTaskBackend):
             InvalidTask: If the task's options are invalid.
             InvalidPayload: If an argument cannot be stored as JSON. No query has run at that point.
         """
-        from .jobs.reporting import tell_enqueued
-        from .jobs.results import make_result, result_of, standing, unchecked
+        from .jobs.reporting import send_task_enqueued
+        from .jobs.results import make_result, result_from_job, mark_as_existing, copy_task_unvalidated
 
         self.validate_task(task)
         normalized_args, normalized_kwargs = normalize_arguments(args, kwargs)
@@ -103,17 +103,17 @@ class PgQueueBackend(BaseTaskBackend):
         while enqueued.existing:
             job_and_failures = self._find_job(enqueued.job_id)
             if job_and_failures is not None:
-                return standing(result_of(*job_and_failures))
+                return mark_as_existing(result_from_job(*job_and_failures))
             enqueued = self._insert(request)  # The duplicate finished and was pruned in the meantime.
         result = make_result(
-            task if task.backend == self.alias else unchecked(task, backend=self.alias),
+            task if task.backend == self.alias else copy_task_unvalidated(task, backend=self.alias),
             enqueued.job_id,
             normalized_args,
             normalized_kwargs,
             status=TaskResultStatus.READY,
             enqueued_at=enqueued.enqueued_at,
         )
-        tell_enqueued(type(self), [result])
+        send_task_enqueued(type(self), [result])
         return result
 
     @async_unsafe("In async code, use `await task.aenqueue_many(...)`, not `task.enqueue_many(...)`.")
@@ -134,7 +134,7 @@ class PgQueueBackend(BaseTaskBackend):
             InvalidTask: If the task's options or a call's key are invalid.
             InvalidPayload: If an argument cannot be stored as JSON.
         """
-        from .jobs.reporting import tell_enqueued
+        from .jobs.reporting import send_task_enqueued
         from .jobs.results import EnqueuedMany
 
         self.validate_task(task)
@@ -143,7 +143,7 @@ class PgQueueBackend(BaseTaskBackend):
         results: EnqueuedMany[Any]
         if isinstance(task, PgTask) and not task.has_no_policies:
 
-            def build_call_request(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Request:
+            def build_call_request(args: Sequence[Any], kwargs: Mapping[str, Any]) -> EnqueueRequest:
                 args, kwargs = normalize_arguments(args, kwargs)
                 payload = encode_normalized_payload(args, kwargs, **payload_options)
                 return request._replace(payload=payload, **get_policy_fields(task, args, kwargs))
@@ -152,18 +152,18 @@ class PgQueueBackend(BaseTaskBackend):
         else:
             ids = self._insert_many(request, _map_calls(calls, partial(encode_payload, **payload_options)))
             results = EnqueuedMany(ids, (), self.get_result)
-        tell_enqueued(type(self), results.new())
+        send_task_enqueued(type(self), results.new())
         return results
 
     @async_unsafe("In async code, use `await workflow.aenqueue()`, not `workflow.enqueue()`.")
     @traced
     def enqueue_workflow(self, workflow: Workflow) -> WorkflowResults:
         """Insert a workflow's jobs on behalf of `Workflow.enqueue()`."""
-        from .jobs.reporting import tell_enqueued
+        from .jobs.reporting import send_task_enqueued
         from .jobs.results import WorkflowResults
 
         results = WorkflowResults(*self._insert_workflow(self._build_stages(workflow)), self.get_result)
-        tell_enqueued(type(self), results.new())
+        send_task_enqueued(type(self), results.new())
         return results
 
     @async_unsafe(
@@ -172,13 +172,13 @@ class PgQueueBackend(BaseTaskBackend):
     )
     def get_result(self, result_id: str) -> TaskResult:
         """Return the result of the job with this ID, or raise TaskResultDoesNotExist."""
-        from .jobs.results import result_of
+        from .jobs.results import result_from_job
 
         job_id = parse_id(result_id)
         job_and_failures = None if job_id is None else self._find_job(job_id)
         if job_and_failures is None:
             raise TaskResultDoesNotExist(result_id)
-        return result_of(*job_and_failures)
+        return result_from_job(*job_and_failures)
 
     def cancel(self, result: TaskResult, *, force: bool = False, by: str = "") -> OperationResult:
         """Cancel a job on behalf of `JobResult.cancel()`.
@@ -200,18 +200,18 @@ class PgQueueBackend(BaseTaskBackend):
         is_covered = apps.is_installed("django_pgqueue") and self.alias in backend_aliases()
         return [] if is_covered else check_backend(self.alias)
 
-    def build_request(self, task: Task, args: list[Any], kwargs: dict[str, Any]) -> Request:
+    def build_request(self, task: Task, args: list[Any], kwargs: dict[str, Any]) -> EnqueueRequest:
         """Build the enqueue request for a validated task, with arguments normalized by `plain_arguments()`."""
         request = self._build_base_request(task, encode_normalized_payload(args, kwargs, **get_payload_options(task)))
         if isinstance(task, PgTask) and not task.has_no_policies_or_headers:
             return request._replace(**get_policy_fields(task, args, kwargs))
         return request
 
-    def _build_base_request(self, task: Task, payload: str) -> Request:
-        from .jobs.enqueue import Request
+    def _build_base_request(self, task: Task, payload: str) -> EnqueueRequest:
+        from .jobs.enqueue import EnqueueRequest
 
         pg_task = task if isinstance(task, PgTask) else None
-        return Request(
+        return EnqueueRequest(
             task=task.module_path,
             payload=payload,
             queue=task.queue_name,
@@ -248,22 +248,22 @@ class PgQueueBackend(BaseTaskBackend):
         backend.validate_task(task)
         return backend
 
-    def _insert(self, request: Request) -> Enqueued:
+    def _insert(self, request: EnqueueRequest) -> EnqueuedJob:
         from .jobs.enqueue import enqueue
 
-        return enqueue(request, hint=self.conf.listen, using=self.database)
+        return enqueue(request, notify=self.conf.listen, using=self.database)
 
-    def _insert_many(self, request: Request, payloads: Iterable[str]) -> Sequence[int]:
+    def _insert_many(self, request: EnqueueRequest, payloads: Iterable[str]) -> Sequence[int]:
         from .jobs.bulk import enqueue_many
 
-        return enqueue_many(request, payloads, hint=self.conf.listen, using=self.database)
+        return enqueue_many(request, payloads, notify=self.conf.listen, using=self.database)
 
-    def _insert_each(self, requests: Iterable[Request]) -> Many:
+    def _insert_each(self, requests: Iterable[EnqueueRequest]) -> BulkInsertResult:
         from .jobs.bulk import enqueue_each
 
-        return enqueue_each(requests, hint=self.conf.listen, using=self.database)
+        return enqueue_each(requests, notify=self.conf.listen, using=self.database)
 
-    def _insert_workflow(self, stages: Sequence[Link]) -> Many:
+    def _insert_workflow(self, stages: Sequence[Link]) -> BulkInsertResult:
         from .policies.workflows import enqueue_workflow
 
         return enqueue_workflow(stages, hint=self.conf.listen, using=self.database)

@@ -18,9 +18,9 @@ from .db.notify import notify_after_commit
 from .db.routing import queue_database
 from .jobs.claim import Renewal, renew
 from .jobs.claim import reclaim as reclaim_expired
-from .jobs.finish import end, settle
-from .jobs.lease import Key, Lease
-from .jobs.outcomes import Ending
+from .jobs.finish import save_outcomes, resolve_write_results
+from .jobs.lease import LeaseKey, Lease
+from .jobs.outcomes import AttemptOutcome
 from .policies.queues import claim_as_told, look_up
 from .policies.workflows import follow_after_commit
 from .serialization import encode_result, render_exception
@@ -28,7 +28,7 @@ from .serialization import encode_result, render_exception
 __all__ = ["Lease", "Renewal", "Verdict", "claim", "complete", "fail", "reclaim", "release", "renew"]
 
 # How often the blocking form looks again at a row that changed nothing and yet is still owned.
-_TRIES = 50
+_MAX_SAVE_TRIES = 50
 
 
 def claim(
@@ -46,12 +46,12 @@ def claim(
     FIFO. A queue's concurrency holds under READ COMMITTED, PostgreSQL's default.
     """
     using = queue_database(using)
-    told = look_up(ready=queues is None, using=using)
-    names = told.open(sorted(told.ready) if queues is None else queues)
+    queue_settings = look_up(ready=queues is None, using=using)
+    names = queue_settings.open(sorted(queue_settings.ready) if queues is None else queues)
     if not names or limit < 1:
         return []
     return claim_as_told(
-        names, told, limit=limit, free_slots=limit, worker=worker, lease=lease, using=using
+        names, queue_settings, limit=limit, free_slots=limit, worker=worker, lease=lease, using=using
     ).leases
 
 
@@ -59,7 +59,7 @@ def reclaim(
     *,
     worker: str,
     queues: Sequence[str] | None = None,
-    held: Collection[Key] = (),
+    held: Collection[LeaseKey] = (),
     limit: int = 1,
     lease: timedelta = LEASE.default,
     using: str | None = None,
@@ -83,13 +83,13 @@ def reclaim(
         DatabaseError: If the statement fails.
     """
     using = queue_database(using)
-    told = look_up(ready=False, using=using)
-    if ALL_QUEUES in told.paused:
+    queue_settings = look_up(ready=False, using=using)
+    if ALL_QUEUES in queue_settings.paused:
         return []
     return reclaim_expired(
         worker=worker,
         queues=queues,
-        excluded=sorted(told.paused),
+        excluded=sorted(queue_settings.paused),
         held=held,
         limit=limit,
         lease=lease,
@@ -103,14 +103,14 @@ def complete(lease: Lease, result: Any = None, *, using: str | None = None) -> V
     Waits for a session that holds the row, then decides on what the row says. Raises InvalidPayload if
     JSON cannot hold `result`.
     """
-    return _end_one(Ending.done(lease, encode_result(result)), using)
+    return _save_outcome(AttemptOutcome.done(lease, encode_result(result)), using)
 
 
 def fail(
     lease: Lease, error: BaseException, *, delay: timedelta | None = None, using: str | None = None
 ) -> Verdict:
     """Record a failed attempt; the job runs again after `delay`, or has failed for good if that is None."""
-    return _end_one(Ending.failed(lease, render_exception(error), delay), using)
+    return _save_outcome(AttemptOutcome.failed(lease, render_exception(error), delay), using)
 
 
 def release(
@@ -120,21 +120,21 @@ def release(
 
     Say whether it may have `started`: then an event is kept, which explains the second start.
     """
-    ending = Ending.released(lease, started=started) if delay is None else Ending.snoozed(lease, delay)
-    return _end_one(ending, using)
+    outcome = AttemptOutcome.released(lease, started=started) if delay is None else AttemptOutcome.snoozed(lease, delay)
+    return _save_outcome(outcome, using)
 
 
-def _end_one(ending: Ending, using: str | None) -> Verdict:
+def _save_outcome(outcome: AttemptOutcome, using: str | None) -> Verdict:
     using = queue_database(using)
-    for _ in range(_TRIES):
+    for _ in range(_MAX_SAVE_TRIES):
         with transaction.atomic(using=using):
-            accepted = end([ending], using=using, wait=True)
-            if ending.lease.limit_key is not None:
-                notify_after_commit(State.BLOCKED, using=using, key=ending.lease.limit_key)
-            if ending.lease.has_dependents:
-                follow_after_commit([ending.lease.job_id], using=using)
-        (reply,) = settle([ending], accepted, using=using)
-        if reply.verdict is not None:
-            return reply.verdict
+            accepted = save_outcomes([outcome], using=using, wait=True)
+            if outcome.lease.limit_key is not None:
+                notify_after_commit(State.BLOCKED, using=using, key=outcome.lease.limit_key)
+            if outcome.lease.has_dependents:
+                follow_after_commit([outcome.lease.job_id], using=using)
+        (write_result,) = resolve_write_results([outcome], accepted, using=using)
+        if write_result.verdict is not None:
+            return write_result.verdict
         threading.Event().wait(0.01)  # the row changed between the two statements, and is ours again
-    raise RuntimeError(f"job {ending.lease.job_id} was locked again and again")
+    raise RuntimeError(f"job {outcome.lease.job_id} was locked again and again")

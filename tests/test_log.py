@@ -11,7 +11,7 @@ from django.db import OperationalError
 
 from django_pgqueue.db.errors import first_line
 from django_pgqueue.jobs import claim
-from django_pgqueue.jobs.outcomes import Spent
+from django_pgqueue.jobs.outcomes import TerminatedJob
 from django_pgqueue.log import log_extra, logger
 from django_pgqueue.models import Job
 from tests.support.tools import new_job
@@ -27,7 +27,7 @@ def test_a_line_names_the_job_its_claim_and_its_worker_and_never_the_arguments()
 
 
 def test_a_line_says_what_is_known_and_no_more() -> None:
-    spent = Spent(job_id=1, generation=2, state="failed", task="t", queue="q", backend="b")
+    spent = TerminatedJob(job_id=1, generation=2, state="failed", task="t", queue="q", backend="b")
     assert log_extra("exhausted", spent) == {
         "event": "exhausted",
         "job_id": 1,

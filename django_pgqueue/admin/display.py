@@ -28,7 +28,7 @@ from django.utils.translation import gettext_lazy
 
 from ..constants import WAITING_STATES, State
 from ..formatting import clamp_for_display, format_duration
-from ..jobs.progress import progress_of
+from ..jobs.progress import get_job_progress
 from ..monitoring import history
 from ..monitoring.history import ObjectReference, SentencePart, Sentence
 
@@ -173,7 +173,7 @@ def state(job: Any) -> str:
     html = render_badge(job.state, State)
     if job.state != State.RUNNING:
         return html
-    if reported := progress_of(job):
+    if reported := get_job_progress(job):
         percent = f"{reported.fraction:.0%}"
         html = format_html(
             '{} <span class="pgqueue-quiet" title="{}">{}</span>', html, reported.note or percent, percent
@@ -186,7 +186,7 @@ def state(job: Any) -> str:
 @admin.display(description=gettext_lazy("progress"))
 def progress(job: Any) -> str:
     """Show the progress percentage and note that the job's latest attempt reported."""
-    reported = progress_of(job)
+    reported = get_job_progress(job)
     return EMPTY_VALUE if reported is None else f"{reported.fraction:.0%} {reported.note}".strip()
 
 

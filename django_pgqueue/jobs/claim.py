@@ -24,8 +24,8 @@ from ..db.errors import RowErrorBackoff, bisect_on_error, is_lock_timeout
 from ..db.routing import queue_database
 from ..db.sql import CLAIM_TIME, CLAIM_ARRAYS, claimed_at_sql, fetch_all, unnest_sql
 from ..models import Job
-from .lease import NOWHERE, START, Key, Lease, Position, best_first, columns, leases_of, left_alone
-from .rejections import RejectedWrite, record, sort_out
+from .lease import EMPTY_CURSOR, QUEUE_START, LeaseKey, Lease, QueuePosition, sort_by_priority, build_lease_params, leases_from_rows, build_exclusion_params
+from .rejections import RejectedWrite, record_rejections, classify_failed_writes
 
 # Conditions on the claim's candidates. They refer to the "wanted" row and the parameters of the outer statement.
 _IN_QUEUE_AFTER_CURSOR = RawSQL(
@@ -48,14 +48,14 @@ _IN_ONLY_IDS = RawSQL(
 _candidates_sql: dict[tuple[str, ...], str] = {}
 
 # In microseconds, and as Python can hold it: one row that plain SQL gave an infinite time must not stop every claim.
-_TIMES = ", ".join(
+_TIMESTAMP_COLUMNS = ", ".join(
     f"(date_part('epoch', GREATEST(LEAST({column}, '9999-12-30 00:00Z'), '0001-01-02 00:00Z'::timestamptz))"
     " * 1000000)::bigint"
     for column in ("j.enqueued_at", "j.started_at")
 )
 # The fields of a Lease, in their order. Only a job that was claimed before has other workers than this one.
 LEASE_COLUMNS = f"""j.id, j.generation, {CLAIM_TIME}, j.attempts, j.max_attempts, j.task, j.queue, j.priority, j.backend,
-              j.payload::text, CASE WHEN cardinality(j.worker_ids) > 1 THEN j.worker_ids END, {_TIMES},
+              j.payload::text, CASE WHEN cardinality(j.worker_ids) > 1 THEN j.worker_ids END, {_TIMESTAMP_COLUMNS},
               j.limit_key, j.headers::text,
               date_part('epoch', j.expires_at - statement_timestamp()), j.has_dependents"""
 # For how many seconds a job that is being claimed was due; NULL where its row does not tell, because it has run since.
@@ -75,7 +75,7 @@ def claim(
     limit: int = 1,
     free_slots: int | None = None,
     lease: timedelta = LEASE.default,
-    after: Mapping[str, Position] = NOWHERE,
+    after: Mapping[str, QueuePosition] = EMPTY_CURSOR,
     only_ids: Sequence[int] | None = None,
     skip_ids: Sequence[int] = (),
     skip_tasks: Sequence[str] = (),
@@ -104,7 +104,7 @@ def claim(
     """
     using = queue_database(using)
     if queues is None:
-        queues = ready_queues(using=using)
+        queues = get_ready_queues(using=using)
     if not queues or limit < 1:
         return []
     params = {
@@ -113,8 +113,8 @@ def claim(
         "limit": limit,
         "free_slots": limit if free_slots is None else free_slots,
         "lease": lease,
-        "after_priorities": [after.get(queue, START)[0] for queue in queues],
-        "after_ids": [after.get(queue, START)[1] for queue in queues],
+        "after_priorities": [after.get(queue, QUEUE_START)[0] for queue in queues],
+        "after_ids": [after.get(queue, QUEUE_START)[1] for queue in queues],
         "only_ids": list(only_ids or ()),
         "skip_ids": list(skip_ids),
         "skip_tasks": list(skip_tasks),
@@ -130,7 +130,7 @@ def claim(
         if cache_key not in _candidates_sql:
             jobs = Job.objects.using(using).claimable().filter(*conditions)
             jobs = jobs.select_for_update(skip_locked=True)
-            _candidates_sql[cache_key] = _compile(jobs.values("id", "attempts", "max_attempts"))
+            _candidates_sql[cache_key] = _compile_queryset(jobs.values("id", "attempts", "max_attempts"))
         # LATERAL scans the index pgqueue_job_ready once per queue. Without MATERIALIZED, a plan based on stale
         # statistics can repeat the scan and exceed the limit. ARRAY() makes the UPDATE use the primary key.
         # The WHERE clause keeps the candidates before any job that is on its last attempt and has no free slot.
@@ -154,10 +154,10 @@ def claim(
             ))
             RETURNING {LEASE_COLUMNS}, {SECONDS_WAITED}
         """
-        return best_first(_leases(sql, params, worker, lease, using))
+        return sort_by_priority(_fetch_leases(sql, params, worker, lease, using))
 
 
-def _compile(queryset: QuerySet[Job, Any]) -> str:
+def _compile_queryset(queryset: QuerySet[Job, Any]) -> str:
     """Return the SQL of a queryset with its parameters as literals.
 
     A prepared statement can use a partial index only if the state appears in its text.
@@ -166,13 +166,13 @@ def _compile(queryset: QuerySet[Job, Any]) -> str:
     return str(sql % tuple(Literal(value).as_string() for value in params))
 
 
-def _leases(
-    statement: str, given: Mapping[str, Any], worker: str, duration: timedelta, using: str
+def _fetch_leases(
+    statement: str, params: Mapping[str, Any], worker: str, duration: timedelta, using: str
 ) -> list[Lease]:
     with connections[using].cursor() as cursor:
-        cursor.execute(statement, given)
+        cursor.execute(statement, params)
         rows = cursor.fetchall()
-    return leases_of(rows, worker, duration)
+    return leases_from_rows(rows, worker, duration)
 
 
 # A loose index scan: one probe of pgqueue_job_ready per queue, instead of DISTINCT over every ready row.
@@ -188,7 +188,7 @@ READY_QUEUES = """
 """
 
 
-def ready_queues(*, using: str) -> list[str]:
+def get_ready_queues(*, using: str) -> list[str]:
     """Return the names of the queues that have ready jobs; the cost is per queue, not per job."""
     with connections[using].cursor() as cursor:
         cursor.execute(READY_QUEUES)
@@ -199,13 +199,13 @@ def ready_queues(*, using: str) -> list[str]:
 MIN_JOBS_TO_TRY = 100
 
 
-def claim_in_parts(
+def claim_skipping_bad_rows(
     *,
     worker: str,
     queue: str,
     limit: int,
     lease: timedelta,
-    refused: RowErrorBackoff[int],
+    row_errors: RowErrorBackoff[int],
     skip_tasks: Sequence[str] = (),
     get_capacity: Callable[[], int] | None = None,
     using: str,
@@ -219,7 +219,7 @@ def claim_in_parts(
     if limit < 1:
         return []
     jobs = Job.objects.using(using).claimable().filter(queue=queue)
-    jobs = jobs.exclude(pk__in=refused.get_skipped_rows()).exclude(task__in=skip_tasks)
+    jobs = jobs.exclude(pk__in=row_errors.get_skipped_rows()).exclude(task__in=skip_tasks)
     with transaction.atomic(using=using):
         unlocked_ids = jobs.select_for_update(skip_locked=True).values_list("pk", flat=True)
         job_ids = list(unlocked_ids[: max(limit, MIN_JOBS_TO_TRY)])
@@ -231,13 +231,13 @@ def claim_in_parts(
             batch = claim(worker=worker, queues=[queue], limit=count, lease=lease, only_ids=ids, using=using)
         leases.extend(batch)
 
-    bisect_on_error(claim_batch, job_ids, refused.record_error)
+    bisect_on_error(claim_batch, job_ids, row_errors.record_error)
     return leases
 
 
 # Running jobs whose present generation belongs to this worker: among them claims whose reply was lost. Index:
 # pgqueue_job_running; only after a failed claim. No lock: nobody else may touch a live lease.
-ORPHANS = f"""
+SELECT_WORKER_LEASES = f"""
     SELECT {LEASE_COLUMNS}, NULL::float8
     FROM django_pgqueue_job AS j
     WHERE j.state = 'running' AND j.worker_ids[cardinality(j.worker_ids)] = %(worker)s
@@ -245,21 +245,21 @@ ORPHANS = f"""
 """
 
 
-def orphans(*, worker: str, known: Collection[Key], lease: timedelta, using: str) -> list[Lease]:
+def find_orphaned_leases(*, worker: str, known: Collection[LeaseKey], lease: timedelta, using: str) -> list[Lease]:
     """Return the leases that this worker holds in the table and whose keys are not among the known ones.
 
     They are claims whose commit succeeded and whose reply was lost: the worker's id is unique to one run of a process.
     Only the loop that claims may call this, and only between claims.
     """
-    held = _leases(ORPHANS, {"worker": worker}, worker, lease, using)
+    held = _fetch_leases(SELECT_WORKER_LEASES, {"worker": worker}, worker, lease, using)
     return [item for item in held if item.key not in known]
 
 
 # Restricts a statement to the job IDs in `among`, unless that parameter is NULL.
-AMONG = "AND (%(among)s::bigint[] IS NULL OR j.id = ANY (%(among)s::bigint[]))"
+JOB_ID_FILTER = "AND (%(among)s::bigint[] IS NULL OR j.id = ANY (%(among)s::bigint[]))"
 
 # Excludes the caller's own leases.
-NOT_HELD = f"""
+EXCLUDE_OWN_LEASES = f"""
           AND (j.id, j.generation, {CLAIM_TIME}) NOT IN (
               SELECT * FROM unnest(%(held_ids)s::bigint[], %(held_generations)s::bigint[], %(held_claims)s::bigint[]))
 """
@@ -273,12 +273,12 @@ _RECLAIMABLE = f"""
         WHERE j.state = 'running' AND j.lease_until < statement_timestamp() AND j.attempts < j.max_attempts
           AND j.cancel_requested_at IS NULL AND j.generation < {MAX_GENERATION}
           AND (%(queues)s::text[] IS NULL OR j.queue = ANY (%(queues)s::text[]))
-          AND NOT j.queue = ANY (%(excluded)s::text[]) {NOT_HELD}
+          AND NOT j.queue = ANY (%(excluded)s::text[]) {EXCLUDE_OWN_LEASES}
 """
 RECLAIM = f"""
     WITH candidate AS MATERIALIZED (
         SELECT j.id, j.generation, COALESCE(j.worker_ids[cardinality(j.worker_ids)], '') AS worker, j.lease_until,
-               j.task, j.last_attempted_at {_RECLAIMABLE} {AMONG}
+               j.task, j.last_attempted_at {_RECLAIMABLE} {JOB_ID_FILTER}
         ORDER BY j.priority DESC, j.id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
     ), lost AS (
         INSERT INTO django_pgqueue_failure (job_id, generation, claimed_at, kind, task, worker, exception_class,
@@ -299,7 +299,7 @@ def reclaim(
     worker: str,
     queues: Sequence[str] | None = None,
     excluded: Sequence[str] = (),
-    held: Collection[Key] = (),
+    held: Collection[LeaseKey] = (),
     among: Sequence[int] | None = None,
     limit: int = 1,
     lease: timedelta = LEASE.default,
@@ -314,16 +314,16 @@ def reclaim(
     if limit < 1:
         return []
     using = queue_database(using)
-    given = {
+    params = {
         "queues": None if queues is None else list(queues),
         "excluded": list(excluded),
-        **left_alone(held),
+        **build_exclusion_params(held),
         "among": None if among is None else list(among),
         "limit": limit,
         "lease": lease,
         "worker": worker,
     }
-    return best_first(_leases(RECLAIM, given, worker, lease, using))
+    return sort_by_priority(_fetch_leases(RECLAIM, params, worker, lease, using))
 
 
 # What RECLAIM would take now. SHARE, which a lock of any writer excludes, SKIP LOCKED: what is locked is not free.
@@ -332,35 +332,35 @@ RECLAIMABLE = f"""
 """
 
 # An owner that meets a locked row asks again every 50 ms; one whose database was away, after 2 s at most.
-AFTER_LOCK_SECONDS = 0.5
-AFTER_OUTAGE_SECONDS = 3.0
+GRACE_AFTER_LOCK_SECONDS = 0.5
+GRACE_AFTER_OUTAGE_SECONDS = 3.0
 # Where every statement is slow, jobs of workers that are gone shall be taken all the same.
-MOST_OUTAGES = 3
+MAX_GRACE_RESTARTS = 3
 
 
-class Grace:
+class ReclaimGracePeriod:
     """Remembers since when expired jobs could be had, and gives those that nobody has renewed in the meantime."""
 
-    def __init__(self, statement: str, *, using: str, seconds: float = AFTER_LOCK_SECONDS) -> None:
+    def __init__(self, statement: str, *, using: str, seconds: float = GRACE_AFTER_LOCK_SECONDS) -> None:
         self._statement = statement
         self._using = using
         self._seconds = seconds
-        self._since: dict[Key, float] = {}
-        self._keys_past_grace: set[Key] = set()
-        self._was_away = False
-        self._had_some = False  # when it was away: they are to be looked for again
-        self._outages = 0  # since a look found nothing, or something whose grace was over
-        self._all_until = 0.0  # what is found before then is left to its owner until then
+        self._grace_started_at: dict[LeaseKey, float] = {}
+        self._keys_past_grace: set[LeaseKey] = set()
+        self._in_outage = False
+        self._needs_rescan = False  # when it was away: they are to be looked for again
+        self._outage_count = 0  # since a look found nothing, or something whose grace was over
+        self._outage_grace_until = 0.0  # what is found before then is left to its owner until then
 
-    def note_outage(self) -> None:
+    def record_outage(self) -> None:
         """Note that no owner could renew: the database was away, or their table locked. What is found has more time."""
-        if not self._was_away and self._outages < MOST_OUTAGES:
-            self._outages += 1
-            self._had_some = bool(self._since or self._keys_past_grace)
-            self._since, self._keys_past_grace = {}, set()
-            self._was_away = True
+        if not self._in_outage and self._outage_count < MAX_GRACE_RESTARTS:
+            self._outage_count += 1
+            self._needs_rescan = bool(self._grace_started_at or self._keys_past_grace)
+            self._grace_started_at, self._keys_past_grace = {}, set()
+            self._in_outage = True
 
-    def over(self, given: dict[str, Any]) -> list[Key]:
+    def find_leases_past_grace(self, params: dict[str, Any]) -> list[LeaseKey]:
         """Scan for expired leases, and return the keys of those whose grace period is over.
 
         Raises OperationalError if a table lock prevents renewals. That counts as an outage.
@@ -368,32 +368,32 @@ class Grace:
         try:
             with atomic_with_lock_timeout(self._using), connections[self._using].cursor() as cursor:
                 cursor.execute("LOCK TABLE django_pgqueue_job IN ROW EXCLUSIVE MODE")  # as a renewal does
-                cursor.execute(self._statement, given)
+                cursor.execute(self._statement, params)
                 keys = cursor.fetchall()
         except OperationalError as error:
             if is_lock_timeout(error):
-                self.note_outage()
+                self.record_outage()
             raise
         now = time.monotonic()
-        self._had_some = False
-        if self._was_away:
-            self._all_until = now + AFTER_OUTAGE_SECONDS
-            self._was_away = False
-        found_at = max(now, self._all_until - self._seconds)
-        found = {key: self._since.get(key, found_at) for key in keys if key not in self._keys_past_grace}
-        self._since = {key: since for key, since in found.items() if now - since < self._seconds}
-        over = [key for key in keys if key not in self._since]
-        self._keys_past_grace = set(over)
-        if over or not keys:
-            self._outages = 0
-        return over
+        self._needs_rescan = False
+        if self._in_outage:
+            self._outage_grace_until = now + GRACE_AFTER_OUTAGE_SECONDS
+            self._in_outage = False
+        found_at = max(now, self._outage_grace_until - self._seconds)
+        found = {key: self._grace_started_at.get(key, found_at) for key in keys if key not in self._keys_past_grace}
+        self._grace_started_at = {key: since for key, since in found.items() if now - since < self._seconds}
+        past_grace = [key for key in keys if key not in self._grace_started_at]
+        self._keys_past_grace = set(past_grace)
+        if past_grace or not keys:
+            self._outage_count = 0
+        return past_grace
 
     @property
-    def next_in(self) -> float | None:
+    def seconds_until_next_scan(self) -> float | None:
         """In how many seconds the next grace is over, or may be; None if there is none."""
-        if not self._since:
-            return self._seconds if self._had_some else None
-        return max(min(self._since.values()) + self._seconds - time.monotonic(), 0.0)
+        if not self._grace_started_at:
+            return self._seconds if self._needs_rescan else None
+        return max(min(self._grace_started_at.values()) + self._seconds - time.monotonic(), 0.0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -408,11 +408,11 @@ class Renewal:
         errors: The database error for each lease whose row could not be updated. Its ownership is unknown.
     """
 
-    renewed: frozenset[Key] = frozenset()
-    cancel_requested: frozenset[Key] = frozenset()
-    busy: frozenset[Key] = frozenset()
+    renewed: frozenset[LeaseKey] = frozenset()
+    cancel_requested: frozenset[LeaseKey] = frozenset()
+    busy: frozenset[LeaseKey] = frozenset()
     lost: tuple[RejectedWrite, ...] = ()
-    errors: Mapping[Key, DatabaseError] = field(default_factory=dict)
+    errors: Mapping[LeaseKey, DatabaseError] = field(default_factory=dict)
 
 
 def renew(leases: Sequence[Lease], *, using: str | None = None) -> Renewal:
@@ -422,41 +422,41 @@ def renew(leases: Sequence[Lease], *, using: str | None = None) -> Renewal:
     Lost ones are recorded as rejections.
     """
     using = queue_database(using)
-    renewal = push(leases, using=using)
-    record(renewal.lost, using=using)
+    renewal = extend_leases(leases, using=using)
+    record_rejections(renewal.lost, using=using)
     return renewal
 
 
-def push(leases: Sequence[Lease], *, using: str) -> Renewal:
+def extend_leases(leases: Sequence[Lease], *, using: str) -> Renewal:
     """Do as `renew`, and leave it to the caller which of the lost ones were really errors."""
-    asked = sorted(leases, key=lambda lease: lease.job_id)
-    if not asked:
+    ordered = sorted(leases, key=lambda lease: lease.job_id)
+    if not ordered:
         return Renewal()
     rows: list[Any] = []
-    errors: dict[Key, DatabaseError] = {}
+    errors: dict[LeaseKey, DatabaseError] = {}
 
-    def push_part(part: Sequence[Lease]) -> None:
-        rows.extend(_pushed(part, using))
+    def extend_batch(batch: Sequence[Lease]) -> None:
+        rows.extend(_execute_renewal(batch, using))
 
     if connections[using].in_atomic_block:  # what the database refuses there spoils the caller's transaction
-        push_part(asked)
+        extend_batch(ordered)
     else:
-        bisect_on_error(push_part, asked, lambda lease, error: errors.update({lease.key: error}))
+        bisect_on_error(extend_batch, ordered, lambda lease, error: errors.update({lease.key: error}))
     renewed = frozenset((row[0], row[1], row[2]) for row in rows)
-    missing = [lease for lease in asked if lease.key not in renewed and lease.key not in errors]
-    judged = _let_locked_be(sort_out(missing, Action.RENEW, using=using), using)
+    missing = [lease for lease in ordered if lease.key not in renewed and lease.key not in errors]
+    rejections = _treat_locked_rows_as_busy(classify_failed_writes(missing, Action.RENEW, using=using), using)
     return Renewal(
         renewed=renewed,
         cancel_requested=frozenset((row[0], row[1], row[2]) for row in rows if row[3]),
-        busy=frozenset(lease.key for lease, reply in zip(missing, judged, strict=True) if reply is None),
-        lost=tuple(reply for reply in judged if reply),
+        busy=frozenset(lease.key for lease, rejection in zip(missing, rejections, strict=True) if rejection is None),
+        lost=tuple(rejection for rejection in rejections if rejection),
         errors=errors,
     )
 
 
 # Locks the jobs of the claims that are still current, in ID order, and skips locked rows.
 # Index: pgqueue_job_running or the primary key.
-OWNED = f"""held AS MATERIALIZED (
+LOCK_OWNED_JOBS = f"""held AS MATERIALIZED (
         SELECT j.id FROM django_pgqueue_job AS j
         JOIN {unnest_sql(*CLAIM_ARRAYS, "%(stricts)s::bool[]")} AS w (id, generation, claimed, strict)
             ON w.id = j.id AND w.generation = j.generation AND j.last_attempted_at = {claimed_at_sql("w")}
@@ -468,7 +468,7 @@ OWNED = f"""held AS MATERIALIZED (
 # Pushes leases ahead: exactly the claims given. Never waits: the job's own fence may hold its row.
 # A HOT update, because no index contains lease_until.
 RENEW = f"""
-    WITH {OWNED}
+    WITH {LOCK_OWNED_JOBS}
     UPDATE django_pgqueue_job AS j SET lease_until = clock_timestamp() + w.lease
     FROM {unnest_sql(*CLAIM_ARRAYS, "%(leases)s::interval[]")} AS w (id, generation, claimed, lease)
     WHERE j.id = ANY (ARRAY(SELECT id FROM held)) AND j.state = 'running' AND w.id = j.id
@@ -477,24 +477,24 @@ RENEW = f"""
 """
 
 
-def _pushed(asked: Sequence[Lease], using: str) -> list[Any]:
+def _execute_renewal(leases: Sequence[Lease], using: str) -> list[Any]:
     params = {
-        **columns(asked),
-        "leases": [lease.duration for lease in asked],
-        "stricts": [lease.is_strict for lease in asked],
+        **build_lease_params(leases),
+        "leases": [lease.duration for lease in leases],
+        "stricts": [lease.is_strict for lease in leases],
     }
     return fetch_all(RENEW, params, using)
 
 
-def _let_locked_be(judged: list[RejectedWrite | None], using: str) -> list[RejectedWrite | None]:
+def _treat_locked_rows_as_busy(rejections: list[RejectedWrite | None], using: str) -> list[RejectedWrite | None]:
     """Take back the verdict `expired` on jobs whose rows are locked: by their own fences, maybe, which renew them."""
-    expired = [reply.job_id for reply in judged if reply and reply.verdict == Verdict.EXPIRED]
+    expired = [rejection.job_id for rejection in rejections if rejection and rejection.verdict == Verdict.EXPIRED]
     if not expired:
-        return judged
+        return rejections
     with transaction.atomic(using=using):
         jobs = Job.objects.using(using).expired().filter(pk__in=expired).order_by("pk")
-        free = set(jobs.select_for_update(skip_locked=True, no_key=True).values_list("pk", flat=True))
+        unlocked_ids = set(jobs.select_for_update(skip_locked=True, no_key=True).values_list("pk", flat=True))
     return [
-        None if reply and reply.verdict == Verdict.EXPIRED and reply.job_id not in free else reply
-        for reply in judged
+        None if rejection and rejection.verdict == Verdict.EXPIRED and rejection.job_id not in unlocked_ids else rejection
+        for rejection in rejections
     ]

@@ -25,20 +25,20 @@ from ..db.errors import retry_conflicts
 from ..exceptions import JobCancelled, LeaseLost
 from ..serialization import decode_headers, encode_result
 from .fence import (
-    Block,
+    TransactionBlock,
     Completion,
-    completing,
+    completion_block,
     fence_block,
-    fenced,
-    refuse,
-    refuse_inside_transaction,
-    refuse_without_autocommit,
+    fenced_atomic,
+    record_rejected_write,
+    require_no_transaction,
+    require_autocommit,
     retry_while_unavailable,
     run_cancellable,
 )
-from .lease import Holding, Key
-from .progress import reported
-from .store import rows_of
+from .lease import ClaimedJob, LeaseKey
+from .progress import validate_progress
+from .store import get_job_store
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -51,15 +51,15 @@ class JobContext(TaskContext):
     `task_result` may be a function that makes it: few tasks look at it, and it takes longer than a small write.
     """
 
-    __slots__ = ("_result", "holding")
+    __slots__ = ("_result", "claimed_job")
 
-    holding: Holding
+    claimed_job: ClaimedJob
     _result: TaskResult | Callable[[], TaskResult]
 
-    def __init__(self, *, task_result: TaskResult | Callable[[], TaskResult], holding: Holding) -> None:
+    def __init__(self, *, task_result: TaskResult | Callable[[], TaskResult], claimed_job: ClaimedJob) -> None:
         # Past what it inherits from, which is frozen.
         object.__setattr__(self, "_result", task_result)
-        object.__setattr__(self, "holding", holding)
+        object.__setattr__(self, "claimed_job", claimed_job)
 
     @property
     def task_result(self) -> TaskResult:  # type: ignore[override]
@@ -72,22 +72,22 @@ class JobContext(TaskContext):
 
     def __repr__(self) -> str:
         """Name the claim, never the arguments."""
-        return f"<JobContext of {self.holding.lease!r}>"
+        return f"<JobContext of {self.claimed_job.lease!r}>"
 
     @property
     def job_id(self) -> int:
         """The job's id."""
-        return self.holding.lease.job_id
+        return self.claimed_job.lease.job_id
 
     @property
     def generation(self) -> int:
         """The fencing number of this claim: higher for every later claim of the job."""
-        return self.holding.lease.generation
+        return self.claimed_job.lease.generation
 
     @property
     def attempt(self) -> int:
         """Which run this is, 1 for the first; a run that was given back does not count."""
-        return self.holding.lease.attempt
+        return self.claimed_job.lease.attempt
 
     @property
     def idempotency_key(self) -> str:
@@ -95,7 +95,7 @@ class JobContext(TaskContext):
 
         It contains the time of the enqueue, so that an id that is used again after a restore gets another key.
         """
-        lease = self.holding.lease
+        lease = self.claimed_job.lease
         return str(
             uuid.uuid5(
                 _IDEMPOTENCY_KEY_NAMESPACE, f"{lease.task} {lease.job_id} {lease.enqueued / 1_000_000:.6f}"
@@ -105,7 +105,7 @@ class JobContext(TaskContext):
     @property
     def headers(self) -> Mapping[str, Any]:
         """What `using(headers=…)` gave the job, read-only; empty if nothing."""
-        return decode_headers(self.holding.lease.headers)
+        return decode_headers(self.claimed_job.lease.headers)
 
     @property
     def scheduled_for(self) -> datetime | None:
@@ -123,7 +123,7 @@ class JobContext(TaskContext):
         None stands for a step that is not done, where this one runs all the same. In an async task write
         `await context.aresults()`. Raises LookupError if a needed job was deleted, or is run again.
         """
-        return rows_of(self.holding).results(self.holding)
+        return get_job_store(self.claimed_job).get_prerequisite_results(self.claimed_job)
 
     async def aresults(self) -> list[Any]:
         """Return `results`."""
@@ -136,7 +136,7 @@ class JobContext(TaskContext):
         Counted on the worker's monotonic clock from the moment its function was called, so no change of the time of day
         moves it. `complete()` and a shutdown have no part in it.
         """
-        timeout, seconds = self.holding.run.timeout, self.holding.run.seconds
+        timeout, seconds = self.claimed_job.run.timeout, self.claimed_job.run.seconds
         return None if timeout is None else timedelta(seconds=max(timeout - seconds, 0.0))
 
     @property
@@ -151,18 +151,18 @@ class JobContext(TaskContext):
     @property
     def lease_lost(self) -> bool:
         """Whether the worker knows, or must assume, that it no longer owns the job."""
-        return self.holding.may_be_lost
+        return self.claimed_job.may_be_lost
 
     @property
     def should_stop(self) -> bool:
         """Whether the worker is shutting down, so that a long job may tidy up and raise `Snooze`."""
-        return self.holding.stopping.is_set()
+        return self.claimed_job.stopping.is_set()
 
     def check(self) -> None:
         """Raise LeaseLost or JobCancelled as soon as the worker knows; for long jobs, between steps."""
-        if self.holding.may_be_lost:
+        if self.claimed_job.may_be_lost:
             raise LeaseLost(self.job_id, self.generation)
-        if self.holding.trust.cancel_requested:
+        if self.claimed_job.lease_state.cancel_requested:
             raise JobCancelled(self.job_id)
 
     def progress(self, fraction: float, note: str = "") -> None:
@@ -170,9 +170,9 @@ class JobContext(TaskContext):
 
         A long note is cut. Raises ValueError for any other number.
         """
-        self.holding.run.progress = reported(fraction, note)
+        self.claimed_job.run.progress = validate_progress(fraction, note)
 
-    def fence(self) -> Block[None]:
+    def fence(self) -> TransactionBlock[None]:
         """Return a transaction that commits only if this worker still owns the job.
 
         The block locks the job's row, so keep it short. If the database is unreachable or read-only, entering the
@@ -189,9 +189,9 @@ class JobContext(TaskContext):
             JobTimeout: If the job times out while waiting for the database.
             Snooze: If the worker starts to shut down while waiting for the database.
         """
-        return Block(lambda: fence_block(self.holding))
+        return TransactionBlock(lambda: fence_block(self.claimed_job))
 
-    def complete(self, result: Any = None) -> Block[Completion]:
+    def complete(self, result: Any = None) -> TransactionBlock[Completion]:
         """Return a transaction that also marks the job as done when it commits.
 
         The block waits for the database and raises exceptions in the same way as `fence()`.
@@ -207,7 +207,7 @@ class JobContext(TaskContext):
             InvalidPayload: If the result is not JSON-serializable. The block is rolled back.
             RuntimeError: If the block is entered inside another transaction.
         """
-        return Block(lambda: completing(self.holding, result))
+        return TransactionBlock(lambda: completion_block(self.claimed_job, result))
 
     def once(self, name: str, func: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Return the saved result of this job's effect `name`, or call `func` and save its result, fenced.
@@ -216,7 +216,7 @@ class JobContext(TaskContext):
         the receiver. Raises LeaseLost and leaves a Rejection if the job has moved on during the call; RuntimeError,
         before it, inside a transaction, which could roll the saved result back, and inside the same effect.
         """
-        result: R = once(self.holding, name, func, args, kwargs)
+        result: R = run_effect_once(self.claimed_job, name, func, args, kwargs)
         return result
 
     @overload
@@ -229,58 +229,58 @@ class JobContext(TaskContext):
 
     async def aonce(self, name: str, func: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run `once()` from an async task, with the same arguments. `func` may be a coroutine function."""
-        with having(self.holding, name) as look:
-            known, result = await run_cancellable(look)
-            if known:
+        with track_running_effect(self.claimed_job, name) as load_result:
+            is_saved, result = await run_cancellable(load_result)
+            if is_saved:
                 return result
             value = func(*args, **kwargs)
             if isawaitable(value):
                 value = await value
-            return await run_cancellable(save, self.holding, name, value)
+            return await run_cancellable(save_effect_result, self.claimed_job, name, value)
 
 
 @async_unsafe("In an async task write `await context.aonce(...)`, not `context.once(...)`.")
-def once(holding: Holding, key: str, func: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+def run_effect_once(claimed_job: ClaimedJob, key: str, func: Callable[..., Any], args: Any, kwargs: Any) -> Any:
     """Return the saved result of `key`, or call `func` outside any transaction and save what it returns."""
-    with having(holding, key) as look:
-        known, result = look()
-        return result if known else save(holding, key, func(*args, **kwargs))
+    with track_running_effect(claimed_job, key) as load_result:
+        is_saved, result = load_result()
+        return result if is_saved else save_effect_result(claimed_job, key, func(*args, **kwargs))
 
 
 # The once() calls in progress in this process, on any thread or event loop.
-_running_effects: set[tuple[Key, str]] = set()
+_running_effects: set[tuple[LeaseKey, str]] = set()
 _running_effects_lock = threading.Lock()
 
 
 @contextmanager
-def having(holding: Holding, key: str) -> Iterator[Callable[[], tuple[bool, Any]]]:
+def track_running_effect(claimed_job: ClaimedJob, key: str) -> Iterator[Callable[[], tuple[bool, Any]]]:
     """Keep this job from having the effect `key` twice at once; yield a function that says what is `saved` of it.
 
     That one raises RuntimeError if the effect is under way already, inside its own call or on another thread.
     """
-    mark = (holding.lease.key, key)
+    effect_id = (claimed_job.lease.key, key)
     with _running_effects_lock:
-        is_first = mark not in _running_effects
-        _running_effects.add(mark)
+        is_first = effect_id not in _running_effects
+        _running_effects.add(effect_id)
     try:
-        yield partial(_saved, holding, key, is_first=is_first)
+        yield partial(_load_effect_or_reject_reentry, claimed_job, key, is_first=is_first)
     finally:
         if is_first:
             with _running_effects_lock:
-                _running_effects.discard(mark)
+                _running_effects.discard(effect_id)
 
 
-def _saved(holding: Holding, key: str, *, is_first: bool) -> tuple[bool, Any]:
-    known, result = retry_while_unavailable(holding, partial(saved, holding, key))
-    if not known and not is_first:
+def _load_effect_or_reject_reentry(claimed_job: ClaimedJob, key: str, *, is_first: bool) -> tuple[bool, Any]:
+    is_saved, result = retry_while_unavailable(claimed_job, partial(load_effect_result, claimed_job, key))
+    if not is_saved and not is_first:
         raise RuntimeError(
             f"once({key!r}) while the job is in once({key!r}) already, in the call itself or on another thread: the "
             "effect would be had twice. Give each effect a name of its own, or call it without once() in there."
         )
-    return known, result
+    return is_saved, result
 
 
-def saved(holding: Holding, key: str) -> tuple[bool, Any]:
+def load_effect_result(claimed_job: ClaimedJob, key: str) -> tuple[bool, Any]:
     """Return (True, result) of an effect that this job has already had under `key`, else (False, None).
 
     Raises LeaseLost, and leaves a Rejection, if the job has moved on: nothing is called for a lost lease, and another
@@ -288,21 +288,21 @@ def saved(holding: Holding, key: str) -> tuple[bool, Any]:
     """
     if not key or len(key) > MAX_EFFECT_KEY:
         raise ValueError(f"the key of an effect must have 1 to {MAX_EFFECT_KEY} characters, not {key[:50]!r}")
-    connection = connections[holding.using]
-    refuse_without_autocommit(connection)  # before the call: nothing of it could be kept
-    refuse_inside_transaction(
+    connection = connections[claimed_job.using]
+    require_autocommit(connection)  # before the call: nothing of it could be kept
+    require_no_transaction(
         connection,
         f"once({key!r})",
         "the effect would have happened, and its saved result be gone. Call once() before the block (complete(), "
         "fence(), atomic()), and not in a transactional task",
     )
-    known, result, is_running = rows_of(holding).effect(holding, key)
-    if not known and not is_running:
-        raise refuse(holding, Action.EFFECT)
-    return known, result
+    is_saved, result, is_running = get_job_store(claimed_job).get_effect(claimed_job, key)
+    if not is_saved and not is_running:
+        raise record_rejected_write(claimed_job, Action.EFFECT)
+    return is_saved, result
 
 
-def save(holding: Holding, key: str, value: Any) -> Any:
+def save_effect_result(claimed_job: ClaimedJob, key: str, value: Any) -> Any:
     """Keep the result of an effect, if this lease still owns the job; return it as a later attempt will see it.
 
     Raises LeaseLost, and leaves a Rejection, if the job has moved on; InvalidPayload for a result that JSON
@@ -311,9 +311,9 @@ def save(holding: Holding, key: str, value: Any) -> Any:
     text = encode_result(value)
     result = None if text is None else json.loads(text)
 
-    def keep() -> None:
-        with fenced(holding, Action.EFFECT):
-            rows_of(holding).keep_effect(holding, key, result)
+    def save() -> None:
+        with fenced_atomic(claimed_job, Action.EFFECT):
+            get_job_store(claimed_job).save_effect(claimed_job, key, result)
 
-    retry_conflicts(keep)
+    retry_conflicts(save)
     return result

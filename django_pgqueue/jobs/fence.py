@@ -44,45 +44,45 @@ from ..exceptions import CrossDatabaseWrite, JobCancelled, JobTimeout, LeaseLost
 from ..log import log_extra, logger
 from ..models import Event
 from ..serialization import encode_result
-from .lease import Holding, Key, Lease, uptime
-from .outcomes import Ending
-from .rejections import sort_out
-from .store import get_transaction_id, renew_held, rows_of
+from .lease import ClaimedJob, LeaseKey, Lease, uptime
+from .outcomes import AttemptOutcome
+from .rejections import classify_failed_writes
+from .store import get_transaction_id, renew_locked_lease, get_job_store
 
 T = TypeVar("T")
 
-ASK_AGAIN_SECONDS = 0.5
+RECONNECT_INTERVAL_SECONDS = 0.5
 
 
 @contextmanager
-def fenced(holding: Holding, action: Action) -> Iterator[int]:
+def fenced_atomic(claimed_job: ClaimedJob, action: Action) -> Iterator[int]:
     """Run a transaction that first locks the job's row and verifies the claim. Yield the transaction ID.
 
     The lock prevents other workers from reclaiming the job, and the lease is renewed before the commit if necessary.
     If the claim is not current, roll back, record a Rejection and raise LeaseLost. The job's row is always locked
     before the application's rows.
     """
-    connection = connections[holding.using]
-    grip = Grip(holding, connection, ends_job=action == Action.COMPLETE)
+    connection = connections[claimed_job.using]
+    fence = FencedTransaction(claimed_job, connection, completes_job=action == Action.COMPLETE)
     stack = ExitStack()
 
     def begin() -> None:
-        refuse_without_autocommit(connection)
-        stack.enter_context(grip)
+        require_autocommit(connection)
+        stack.enter_context(fence)
 
     try:
         with stack:
-            retry_while_unavailable(holding, begin)
-            stack.enter_context(no_writes_elsewhere(holding.using))
-            yield grip.transaction_id
-            holding.run.committing_since = time.monotonic()  # a timeout comes too late from here on
+            retry_while_unavailable(claimed_job, begin)
+            stack.enter_context(forbid_cross_database_writes(claimed_job.using))
+            yield fence.transaction_id
+            claimed_job.run.committing_since = time.monotonic()  # a timeout comes too late from here on
             # complete() compares the transaction ID in its UPDATE, and once() runs no task code in the block.
             if action == Action.FENCE:
-                grip.check_transaction()
-            grip.keep()
+                fence.check_transaction()
+            fence.prepare_commit()
     except TransactionEnded:
         # The row lock was released early, so another worker may have reclaimed the job.
-        if (lost := refuse(holding, action)).verdict:
+        if (lost := record_rejected_write(claimed_job, action)).verdict:
             raise lost from None
         raise transaction.TransactionManagementError(
             "This block cannot commit because its transaction is over or the job's row was changed inside it. Do not "
@@ -92,21 +92,21 @@ def fenced(holding: Holding, action: Action) -> Iterator[int]:
     except LeaseLost as error:
         if error.__cause__ is not None and is_unavailable(error.__cause__):
             raise  # There is no connection to record a rejection on. The heartbeat has recorded the lost lease.
-        if not error.verdict and (error.job_id, error.generation) == holding.lease.key[:2]:
-            raise refuse(holding, action) from None
+        if not error.verdict and (error.job_id, error.generation) == claimed_job.lease.key[:2]:
+            raise record_rejected_write(claimed_job, action) from None
         raise
     except Exception as error:
         if action != Action.EFFECT:  # what it was to keep has happened: that is no attempt without a trace
-            grip.note(error)
+            fence.record_conflict(error)
         raise
     finally:
-        grip.let_go()
+        fence.clean_up()
 
 
 @contextmanager
-def fence_block(holding: Holding) -> Iterator[None]:
+def fence_block(claimed_job: ClaimedJob) -> Iterator[None]:
     """Implement `JobContext.fence()`."""
-    with fenced(holding, Action.FENCE):
+    with fenced_atomic(claimed_job, Action.FENCE):
         yield
 
 
@@ -118,69 +118,69 @@ class Completion:
 
 
 @contextmanager
-def completing(holding: Holding, result: Any = None) -> Iterator[Completion]:
+def completion_block(claimed_job: ClaimedJob, result: Any = None) -> Iterator[Completion]:
     """Run a `fenced()` transaction that also marks the job as done.
 
     If the reply to COMMIT is lost, the job's row shows whether the transaction committed. Raise RuntimeError inside
     another transaction, and TransactionManagementError if the task ended the transaction or marked it for rollback.
     """
     completion = Completion(result)
-    ending: Ending | None = None
+    outcome: AttemptOutcome | None = None
     finished_at: datetime | None = None
     pid = 0
-    rows = rows_of(holding)
-    connection = connections[holding.using]
+    store = get_job_store(claimed_job)
+    connection = connections[claimed_job.using]
     nested = connection.in_atomic_block
 
-    def note() -> None:
-        if ending is not None:
-            holding.run.result, holding.run.finished_at = ending.result, finished_at
-            holding.run.completed = True
-            if holding.on_completed is not None:
-                holding.on_completed(holding)
+    def mark_completed() -> None:
+        if outcome is not None:
+            claimed_job.run.result, claimed_job.run.finished_at = outcome.result, finished_at
+            claimed_job.run.completed = True
+            if claimed_job.on_completed is not None:
+                claimed_job.on_completed(claimed_job)
 
-    if holding.run.closing:
+    if claimed_job.run.completing:
         raise RuntimeError(
             "complete() inside a block that completes the job already: a transactional task, or another "
             "complete(), ends the job by itself. Use fence() there."
         )
-    refuse_inside_transaction(
+    require_no_transaction(
         connection,
         "complete()",
         "the job would be done without what that one writes. Let complete() be the outermost block, which is a "
         "transaction itself, and use fence() inside others",
     )
     try:
-        with fenced(holding, Action.COMPLETE) as transaction_id:
+        with fenced_atomic(claimed_job, Action.COMPLETE) as transaction_id:
             # The heartbeat ignores a lost lease while this is set, so it must not be set while waiting to connect.
-            holding.run.closing = True
+            claimed_job.run.completing = True
             # Before the block's own callbacks, which may raise: the commit counts, not what comes after it.
-            connection.on_commit(note)
-            pid = rows.committer(holding)
+            connection.on_commit(mark_completed)
+            pid = store.get_backend_pid(claimed_job)
             yield completion
-            holding.run.committing_since = time.monotonic()
-            _refuse_rollback(connection)
-            lease = holding.lease
+            claimed_job.run.committing_since = time.monotonic()
+            _raise_if_marked_for_rollback(connection)
+            lease = claimed_job.lease
             if lease.is_strict:  # it was judged when the row was locked: nobody has had it since
                 lease = lease._replace(fencing=Fencing.TOKEN)
-            ending = Ending.done(lease, encode_result(completion.result))
-            if holding.untold_progress is not None:
-                ending = ending._replace(progress=holding.untold_progress)
-            accepted = rows.end(ending, connection, transaction_id)
+            outcome = AttemptOutcome.done(lease, encode_result(completion.result))
+            if claimed_job.unsaved_progress is not None:
+                outcome = outcome._replace(progress=claimed_job.unsaved_progress)
+            accepted = store.complete_job(outcome, connection, transaction_id)
             if not accepted:
                 raise TransactionEnded
             ((_, finished_at),) = accepted.values()
     except (OperationalError, InterfaceError) as error:
-        is_open = ending is not None and not (nested or holding.run.completed or is_conflict(error))
-        if not is_open or not pid or not _was_committed(holding, pid):
+        is_commit_unknown = outcome is not None and not (nested or claimed_job.run.completed or is_conflict(error))
+        if not is_commit_unknown or not pid or not _was_committed(claimed_job, pid):
             raise
-        note()
+        mark_completed()
     finally:
-        holding.run.closing = False
-        holding.run.committing_since = None
+        claimed_job.run.completing = False
+        claimed_job.run.committing_since = None
 
 
-def refuse_without_autocommit(connection: BaseDatabaseWrapper) -> None:
+def require_autocommit(connection: BaseDatabaseWrapper) -> None:
     """Raise RuntimeError if the job has turned autocommit off: Django would never commit a block of its own."""
     if not (connection.get_autocommit() or (connection.in_atomic_block and connection.commit_on_exit)):
         raise RuntimeError(
@@ -190,15 +190,15 @@ def refuse_without_autocommit(connection: BaseDatabaseWrapper) -> None:
         )
 
 
-def refuse_inside_transaction(connection: BaseDatabaseWrapper, what: str, why: str) -> None:
+def require_no_transaction(connection: BaseDatabaseWrapper, operation: str, explanation: str) -> None:
     """Raise RuntimeError inside a transaction, other than the one in which `TestCase` wraps a test."""
     if in_application_transaction(connection):
         raise RuntimeError(
-            f"{what} inside a transaction on {connection.alias!r}, which may still roll back: {why}."
+            f"{operation} inside a transaction on {connection.alias!r}, which may still roll back: {explanation}."
         )
 
 
-def _refuse_rollback(connection: BaseDatabaseWrapper) -> None:
+def _raise_if_marked_for_rollback(connection: BaseDatabaseWrapper) -> None:
     if connection.needs_rollback:
         raise transaction.TransactionManagementError(
             "this block cannot complete its job, because it is to be rolled back: by set_rollback(True), or after an "
@@ -207,37 +207,37 @@ def _refuse_rollback(connection: BaseDatabaseWrapper) -> None:
         ) from connection.rollback_exc
 
 
-def refuse(holding: Holding, action: Action) -> LeaseLost:
+def record_rejected_write(claimed_job: ClaimedJob, action: Action) -> LeaseLost:
     """Record a refused write, outside the transaction that was rolled back, and return what to raise.
 
     Of a lease that still owns its job nothing was refused: the task itself has given up, in the middle of a block.
     """
-    lease = holding.lease
-    verdict = rows_of(holding).refused(holding, action)
+    lease = claimed_job.lease
+    verdict = get_job_store(claimed_job).record_rejection(claimed_job, action)
     if verdict is None:
-        return _lost(lease)
-    holding.trust.lost = True
-    return _lost(lease, verdict)
+        return _make_lease_lost_error(lease)
+    claimed_job.lease_state.lost = True
+    return _make_lease_lost_error(lease, verdict)
 
 
-def _lost(lease: Lease, verdict: str = "") -> LeaseLost:
+def _make_lease_lost_error(lease: Lease, verdict: str = "") -> LeaseLost:
     return LeaseLost(lease.job_id, lease.generation, verdict)
 
 
-def _was_committed(holding: Holding, pid: int) -> bool:
+def _was_committed(claimed_job: ClaimedJob, pid: int) -> bool:
     """Ask the row, once the session that was to commit has surely ended; again and again while the database is away.
 
     False also if the worker has given the job up meanwhile.
     """
-    while not holding.fate.ended:
-        holding.run.committing_since = time.monotonic()
+    while not claimed_job.outcome_flags.decided:
+        claimed_job.run.committing_since = time.monotonic()
         try:
-            replace_connection(holding.using, pid)
-            (reply,) = sort_out([holding.lease], Action.COMPLETE, using=holding.using)
+            replace_connection(claimed_job.using, pid)
+            (rejection,) = classify_failed_writes([claimed_job.lease], Action.COMPLETE, using=claimed_job.using)
         except (OperationalError, InterfaceError):
-            threading.Event().wait(ASK_AGAIN_SECONDS)
+            threading.Event().wait(RECONNECT_INTERVAL_SECONDS)
             continue
-        return reply is not None and reply.verdict == Verdict.ALREADY_ACCEPTED
+        return rejection is not None and rejection.verdict == Verdict.ALREADY_ACCEPTED
     return False
 
 
@@ -246,14 +246,14 @@ class TransactionEnded(Exception):
 
 
 # So many conflicts of one job in a row use up no attempt; the next one does.
-MOST_CONFLICTS = 10
+MAX_UNCOUNTED_CONFLICTS = 10
 
 
 # The claim that each fenced atomic block has locked.
-_BLOCK_CLAIMS: WeakKeyDictionary[transaction.Atomic, Key] = WeakKeyDictionary()
+_BLOCK_CLAIMS: WeakKeyDictionary[transaction.Atomic, LeaseKey] = WeakKeyDictionary()
 
 
-class Grip:
+class FencedTransaction:
     """One transaction (a savepoint in an open one) under the lock of the job's row.
 
     No heartbeat can renew the lease meanwhile, so the block does it, if less than half of the lease is left at its end.
@@ -261,19 +261,19 @@ class Grip:
     held already, and that one sees to the rest.
     """
 
-    def __init__(self, holding: Holding, connection: BaseDatabaseWrapper, *, ends_job: bool) -> None:
-        self._holding = holding
-        self._ends_job = ends_job
+    def __init__(self, claimed_job: ClaimedJob, connection: BaseDatabaseWrapper, *, completes_job: bool) -> None:
+        self._claimed_job = claimed_job
+        self._completes_job = completes_job
         self._connection = connection
         blocks = get_atomic_blocks(self._connection)
-        self._is_inner = any(_BLOCK_CLAIMS.get(block) == holding.lease.key for block in blocks)
+        self._is_inner = any(_BLOCK_CLAIMS.get(block) == claimed_job.lease.key for block in blocks)
         self._is_nested = bool(blocks)
         self._is_committed = False
         self.transaction_id = 0  # Set when this block locks the row.
         self._expires: float | None = None  # in seconds of `uptime()`; None until the row is held
         self._renewed_at: float | None = None
-        self._block = transaction.atomic(using=holding.using)
-        _BLOCK_CLAIMS[self._block] = holding.lease.key
+        self._block = transaction.atomic(using=claimed_job.using)
+        _BLOCK_CLAIMS[self._block] = claimed_job.lease.key
 
     def __enter__(self) -> None:
         """Begin the transaction and lock the row.
@@ -286,29 +286,29 @@ class Grip:
             retry_conflicts(self._begin)
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """End the transaction."""
-        self._block.__exit__(kind, error, trace)
+        self._block.__exit__(exc_type, error, traceback)
 
     def _begin(self) -> None:
         self._block.__enter__()
         try:
-            self._take()
+            self._lock_job_row()
         except BaseException as error:
             self._block.__exit__(type(error), error, error.__traceback__)
             raise
 
-    def _take(self) -> None:
+    def _lock_job_row(self) -> None:
         # First of the block's callbacks: a time limit holds for the others again, which may wait for anything.
-        self._connection.on_commit(self._committed)
+        self._connection.on_commit(self._on_commit)
         if self._is_inner:
             return
-        lease = self._holding.lease
-        lock = rows_of(self._holding).hold(self._holding, self._connection)
+        lease = self._claimed_job.lease
+        lock = get_job_store(self._claimed_job).lock_job(self._claimed_job, self._connection)
         if lock is None or (lease.is_strict and lock.lease_remaining.total_seconds() <= 0):
             raise LeaseLost(lease.job_id, lease.generation)
-        self._holding.run.fenced = True
+        self._claimed_job.run.fenced = True
         self._expires = uptime() + lock.lease_remaining.total_seconds()
         self.transaction_id = lock.transaction_id
 
@@ -320,65 +320,65 @@ class Grip:
         if get_transaction_id(self._connection) != self.transaction_id:
             raise TransactionEnded
 
-    def keep(self) -> None:
+    def prepare_commit(self) -> None:
         """Renew the lease before the commit, if that is due. Raises TransactionManagementError if none would follow."""
         if get_atomic_blocks(self._connection)[-1:] != [self._block]:
             raise transaction.TransactionManagementError(
                 "an atomic() that was entered inside this block is still open, as in a generator that has not come to "
                 "its end: Django would commit nothing. Leave it before the block ends."
             )
-        if not self._ends_job and not self._connection.needs_rollback:
-            self._renew()
+        if not self._completes_job and not self._connection.needs_rollback:
+            self._renew_if_due()
 
-    def let_go(self) -> None:
+    def clean_up(self) -> None:
         """See to the lease once the block is over: one that was rolled back has renewed nothing."""
-        self._holding.run.committing_since = None
+        self._claimed_job.run.committing_since = None
         if not self._is_inner:
-            self._holding.run.fenced = False
+            self._claimed_job.run.fenced = False
         if not self._is_committed and not self._connection.in_atomic_block:
             self._renewed_at = None
-            self._renew_late()
+            self._renew_after_unlock()
 
-    def note(self, error: BaseException) -> None:
+    def record_conflict(self, error: BaseException) -> None:
         """Note a conflict that has rolled the block back: the attempt does not count, unless there were too many."""
         if self._is_nested or self._is_committed or not is_conflict(error):
             return
-        lease, using = self._holding.lease, self._holding.using
-        last = (lease.generation - MOST_CONFLICTS, lease.generation - 1)
+        lease, using = self._claimed_job.lease, self._claimed_job.using
+        recent_generations = (lease.generation - MAX_UNCOUNTED_CONFLICTS, lease.generation - 1)
         events = Event.objects.using(using).filter(job_id=lease.job_id, kind=EventKind.CONFLICT)
         with suppress(DatabaseError, InterfaceError):
-            if events.filter(generation__range=last).count() < MOST_CONFLICTS:
-                self._holding.run.conflict = error
+            if events.filter(generation__range=recent_generations).count() < MAX_UNCOUNTED_CONFLICTS:
+                self._claimed_job.run.conflict = error
 
-    def _committed(self) -> None:
-        self._holding.run.committing_since = None
+    def _on_commit(self) -> None:
+        self._claimed_job.run.committing_since = None
         self._is_committed = True
         if self._renewed_at is not None:
-            self._holding.renewed(sent_at=self._renewed_at)
-        if self._is_nested and not self._ends_job:
-            self._renew_late()  # the task's own transaction around it may have gone on for long
+            self._claimed_job.record_renewal(sent_at=self._renewed_at)
+        if self._is_nested and not self._completes_job:
+            self._renew_after_unlock()  # the task's own transaction around it may have gone on for long
 
-    def _renew_late(self) -> None:
+    def _renew_after_unlock(self) -> None:
         """Renew the lease although the row was let go a moment ago; not if the job is over, or the session."""
-        is_over = self._holding.fate.ended or self._holding.run.completed
-        if self._connection.connection is not None and not is_over:
+        is_finished = self._claimed_job.outcome_flags.decided or self._claimed_job.run.completed
+        if self._connection.connection is not None and not is_finished:
             with suppress(DatabaseError, InterfaceError):
-                self._renew()
+                self._renew_if_due()
                 if self._renewed_at is not None:
-                    self._holding.renewed(sent_at=self._renewed_at)
+                    self._claimed_job.record_renewal(sent_at=self._renewed_at)
 
-    def _renew(self) -> None:
+    def _renew_if_due(self) -> None:
         if self._expires is None:
             return
-        duration = self._holding.lease.duration.total_seconds()
+        duration = self._claimed_job.lease.duration.total_seconds()
         expires = self._expires if self._renewed_at is None else self._renewed_at + duration
         now = uptime()
         if expires - now < duration / 2:
-            renew_held(self._holding.lease, using=self._holding.using)
+            renew_locked_lease(self._claimed_job.lease, using=self._claimed_job.using)
             self._renewed_at = now
 
 
-class Block(Generic[T]):
+class TransactionBlock(Generic[T]):
     """A context manager for `with`, and for `async with` in async tasks. Enter it once.
 
     Under `async with` the transaction is a thread's, which hears of no cancellation (`asyncio.timeout()`, an operator):
@@ -386,8 +386,8 @@ class Block(Generic[T]):
     knows that its own commit has ended the job.
     """
 
-    def __init__(self, make: Callable[[], AbstractContextManager[T]]) -> None:
-        self._manager = make()
+    def __init__(self, factory: Callable[[], AbstractContextManager[T]]) -> None:
+        self._manager = factory()
         self._is_open = False
 
     @async_unsafe("A block of the job's context in an async task is entered by `async with`, not by `with`.")
@@ -397,28 +397,28 @@ class Block(Generic[T]):
         return entered
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
         self._is_open = False
-        return self._manager.__exit__(kind, error, trace)
+        return self._manager.__exit__(exc_type, error, traceback)
 
     async def __aenter__(self) -> T:
         try:
             return await run_cancellable(self.__enter__)
         except CancelledError as error:
-            await self._give_up(error)
+            await self._roll_back_after_cancel(error)
             raise
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
         try:
-            return await sync_to_async(self.__exit__, thread_sensitive=True)(kind, error, trace)
+            return await sync_to_async(self.__exit__, thread_sensitive=True)(exc_type, error, traceback)
         except CancelledError as cancelled:
-            await self._give_up(cancelled)
+            await self._roll_back_after_cancel(cancelled)
             raise
 
-    async def _give_up(self, error: CancelledError) -> None:
+    async def _roll_back_after_cancel(self, error: CancelledError) -> None:
         """Wait for what the thread is at, and roll back if the block is open then; also if cancelled once more."""
         await shield(ensure_future(sync_to_async(self._roll_back, thread_sensitive=True)(error)))
 
@@ -453,14 +453,14 @@ async def run_cancellable(func: Callable[..., T], *args: Any) -> T:
 WAIT_LOG_INTERVAL_SECONDS = 60.0
 
 
-def retry_while_unavailable(holding: Holding, operation: Callable[[], T]) -> T:
+def retry_while_unavailable(claimed_job: ClaimedJob, operation: Callable[[], T]) -> T:
     """Call `operation`, reconnecting and retrying while the database is unreachable or read-only.
 
     The operation must be safe to repeat. It is not retried inside a transaction, whose earlier writes would be lost,
     or outside a worker (in the testing helpers), where nothing would stop the wait.
     """
-    connection = connections[holding.using]
-    if holding.sessions is None or _is_in_transaction(connection):
+    connection = connections[claimed_job.using]
+    if claimed_job.connections is None or _is_in_transaction(connection):
         return operation()
     lost_pid: int | None = None
     is_retry = False
@@ -474,10 +474,10 @@ def retry_while_unavailable(holding: Holding, operation: Callable[[], T]) -> T:
                     # If only the reply was lost, the previous server process still holds the lock on the job's row.
                     terminate_stale_backend(connection, lost_pid)
                     lost_pid = None
-                pid = get_backend_pid(holding.using)
+                pid = get_backend_pid(claimed_job.using)
             return operation()
         except (DatabaseError, InterfaceError) as error:
-            if not is_unavailable(error) or holding.fate.abandoned:
+            if not is_unavailable(error) or claimed_job.outcome_flags.abandoned:
                 raise
             if pid is not None and sqlstate(error) is None:  # The server did not reply.
                 lost_pid = pid
@@ -490,10 +490,10 @@ def retry_while_unavailable(holding: Holding, operation: Callable[[], T]) -> T:
                 log_at = time.monotonic() + WAIT_LOG_INTERVAL_SECONDS
                 logger.warning(
                     "Job %s (%s) is waiting for the database: %s",
-                    *(holding.lease.job_id, holding.lease.task, first_line(error)),
-                    extra=log_extra("job_waiting_for_database", holding.lease),
+                    *(claimed_job.lease.job_id, claimed_job.lease.task, first_line(error)),
+                    extra=log_extra("job_waiting_for_database", claimed_job.lease),
                 )
-            _wait_before_retry(holding, error)
+            _wait_before_retry(claimed_job, error)
 
 
 def _is_in_transaction(connection: BaseDatabaseWrapper) -> bool:
@@ -506,50 +506,50 @@ def _is_in_transaction(connection: BaseDatabaseWrapper) -> bool:
     )
 
 
-def _wait_before_retry(holding: Holding, error: Exception) -> None:
+def _wait_before_retry(claimed_job: ClaimedJob, error: Exception) -> None:
     """Pause between connection attempts, and raise an exception if the job must stop waiting."""
-    holding.stopping.wait(ASK_AGAIN_SECONDS)
+    claimed_job.stopping.wait(RECONNECT_INTERVAL_SECONDS)
     cancelled = _caller_cancelled.get()
-    if holding.fate.ended or (cancelled is not None and cancelled.is_set()):
+    if claimed_job.outcome_flags.decided or (cancelled is not None and cancelled.is_set()):
         raise error
-    if holding.trust.cancel_requested:
-        raise JobCancelled(holding.lease.job_id) from error
+    if claimed_job.lease_state.cancel_requested:
+        raise JobCancelled(claimed_job.lease.job_id) from error
     # Not `may_be_lost`: a lease that expires during an outage still belongs to this worker until it is reclaimed.
-    if holding.trust.lost:
-        raise _lost(holding.lease) from error
-    if holding.is_overdue:
-        raise JobTimeout(f"the job ran for longer than its timeout of {holding.run.timeout:g} s") from error
-    if holding.stopping.is_set():
+    if claimed_job.lease_state.lost:
+        raise _make_lease_lost_error(claimed_job.lease) from error
+    if claimed_job.has_timed_out:
+        raise JobTimeout(f"the job ran for longer than its timeout of {claimed_job.run.timeout:g} s") from error
+    if claimed_job.stopping.is_set():
         raise Snooze(timedelta(0)) from error
 
 
-_FOREIGN_WRITE_HINT = (
+_CROSS_DATABASE_HINT = (
     "Keep the business tables on the queue's alias, or write outside the block with the idempotency key."
 )
 
 
-def no_writes_elsewhere(using: str) -> AbstractContextManager[None]:
+def forbid_cross_database_writes(using: str) -> AbstractContextManager[None]:
     """Raise CrossDatabaseWrite for what the block would write to, or lock in, another database than `using`."""
-    others = [alias for alias in connections if alias != using]
-    return _reject_writes(others, using) if others else nullcontext()
+    other_aliases = [alias for alias in connections if alias != using]
+    return _reject_writes(other_aliases, using) if other_aliases else nullcontext()
 
 
 @contextmanager
-def _reject_writes(others: list[str], using: str) -> Iterator[None]:
-    def watch(
+def _reject_writes(other_aliases: list[str], using: str) -> Iterator[None]:
+    def check_statement(
         execute: Callable[..., Any], statement: Any, params: Any, many: bool, context: dict[str, Any]
     ) -> Any:
         connection = context["connection"]
-        if not is_read(_get_sql_text(statement, connection.connection)):
+        if not is_read_only_sql(_get_sql_text(statement, connection.connection)):
             raise CrossDatabaseWrite(
                 f"a fenced block writes to the database {connection.alias!r}, but the queue is in {using!r}: "
-                f"the fence cannot guard that write. {_FOREIGN_WRITE_HINT}"
+                f"the fence cannot guard that write. {_CROSS_DATABASE_HINT}"
             )
         return execute(statement, params, many, context)
 
     with ExitStack() as stack:
-        for alias in others:
-            stack.enter_context(connections[alias].execute_wrapper(watch))
+        for alias in other_aliases:
+            stack.enter_context(connections[alias].execute_wrapper(check_statement))
         try:
             yield
         except TransactionManagementError as error:
@@ -558,7 +558,7 @@ def _reject_writes(others: list[str], using: str) -> Iterator[None]:
             # Django says "outside of a transaction": there is one, but on the queue's alias alone.
             raise CrossDatabaseWrite(
                 f"a fenced block locks rows (select_for_update) in another database than the queue's, {using!r}: "
-                f"the fence cannot guard what depends on that lock. {_FOREIGN_WRITE_HINT}"
+                f"the fence cannot guard what depends on that lock. {_CROSS_DATABASE_HINT}"
             ) from error
 
 
@@ -579,7 +579,7 @@ _READ = re.compile(r"[\s(]*(?:SELECT|WITH|VALUES|TABLE|SHOW|EXPLAIN|BEGIN|SET)\b
 _WRITE = re.compile(r"\b(?:INSERT|UPDATE|DELETE|MERGE|INTO|CREATE|EXECUTE)\b|;\s*[^\s;]|['\"`]", re.I)
 
 
-def is_read(statement: str) -> bool:
+def is_read_only_sql(statement: str) -> bool:
     """Whether this can only read, as far as its words tell; a function that it calls may do anything."""
-    words = _QUOTED.sub(" ", statement)
-    return bool(_READ.match(words)) and not _WRITE.search(words)
+    unquoted = _QUOTED.sub(" ", statement)
+    return bool(_READ.match(unquoted)) and not _WRITE.search(unquoted)

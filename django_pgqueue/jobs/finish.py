@@ -23,16 +23,16 @@ from ..db.sql import CLAIM_ARRAYS, claimed_at_sql, unnest_sql
 from ..log import log_extra, logger
 from ..models import Event, Job
 from ..serialization import ErrorText
-from .lease import Key, columns
-from .outcomes import Ending, Settled
-from .progress import write
-from .rejections import RejectedWrite, record, sort_out
+from .lease import LeaseKey, build_lease_params
+from .outcomes import AttemptOutcome, WriteResult
+from .progress import save_progress
+from .rejections import RejectedWrite, record_rejections, classify_failed_writes
 
 # The new state and the end of what was accepted.
-Accepted = dict[Key, tuple[str, datetime | None]]
+AcceptedWrites = dict[LeaseKey, tuple[str, datetime | None]]
 
 
-_ENDS_AS = """CASE WHEN e.state NOT IN ('ready', 'scheduled') THEN e.state
+_NEXT_STATE = """CASE WHEN e.state NOT IN ('ready', 'scheduled') THEN e.state
                      WHEN j.cancel_requested_at IS NOT NULL THEN 'cancelled'
                      WHEN j.attempts - e.gives_back::int >= j.max_attempts THEN 'failed'
                      WHEN e.state = 'ready' AND NOT e.gives_back AND j.limit_key IS NOT NULL THEN 'blocked'
@@ -48,7 +48,7 @@ _ENDS_AS = """CASE WHEN e.state NOT IN ('ready', 'scheduled') THEN e.state
 # cancelled with its attempt given back had expired when it was claimed: it has never started.
 # {endings} is one of the two below: what most batches consist of, jobs that are done, needs fewer parameters, and the
 # planner strikes out the rest. There an array of results that is too short, or empty, goes on with NULL.
-END = f"""
+SAVE_OUTCOMES = f"""
     WITH ending (id, generation, claimed, state, strict, gives_back, delay, result) AS {{endings}},
     held AS MATERIALIZED (
         SELECT j.id
@@ -59,12 +59,12 @@ END = f"""
         ORDER BY j.id FOR UPDATE OF j {{wait}}
     )
     UPDATE django_pgqueue_job AS j
-    SET state = {_ENDS_AS}, lease_until = NULL,
+    SET state = {_NEXT_STATE}, lease_until = NULL,
         attempts = GREATEST(j.attempts - e.gives_back::int, 0),
         started_at = CASE WHEN e.state = 'cancelled' AND e.gives_back THEN NULL ELSE j.started_at END,
-        run_after = CASE WHEN {_ENDS_AS} IN ('ready', 'blocked', 'scheduled')
+        run_after = CASE WHEN {_NEXT_STATE} IN ('ready', 'blocked', 'scheduled')
                          THEN COALESCE(clock_timestamp() + e.delay, j.run_after) ELSE j.run_after END,
-        finished_at = CASE WHEN {_ENDS_AS} IN ('ready', 'blocked', 'scheduled') THEN NULL ELSE clock_timestamp() END,
+        finished_at = CASE WHEN {_NEXT_STATE} IN ('ready', 'blocked', 'scheduled') THEN NULL ELSE clock_timestamp() END,
         result = e.result::jsonb
     FROM ending AS e
     WHERE j.id = ANY (ARRAY(SELECT id FROM held)) AND j.state = 'running' AND e.id = j.id
@@ -78,19 +78,19 @@ _OUTCOME_ARRAYS = (
     "%(gives_back)s::bool[]",
     "%(delays)s::interval[]",
 )
-ENDINGS = f"MATERIALIZED (SELECT * FROM {unnest_sql(*CLAIM_ARRAYS, *_OUTCOME_ARRAYS, '%(results)s::text[]')})"
-ENDINGS_DONE = f"""NOT MATERIALIZED (
+OUTCOME_ROWS = f"MATERIALIZED (SELECT * FROM {unnest_sql(*CLAIM_ARRAYS, *_OUTCOME_ARRAYS, '%(results)s::text[]')})"
+SUCCESS_ROWS = f"""NOT MATERIALIZED (
         SELECT id, generation, claimed, 'done'::text, false, false, NULL::interval, result
         FROM {unnest_sql(*CLAIM_ARRAYS, "%(results)s::text[]")} AS e (id, generation, claimed, result)
         )"""
-_END_STATEMENTS = {
-    (plain, wait): END.format(endings=ENDINGS_DONE if plain else ENDINGS, wait="" if wait else "SKIP LOCKED")
-    for plain in (False, True)
+_SAVE_STATEMENTS = {
+    (success_only, wait): SAVE_OUTCOMES.format(endings=SUCCESS_ROWS if success_only else OUTCOME_ROWS, wait="" if wait else "SKIP LOCKED")
+    for success_only in (False, True)
     for wait in (False, True)
 }
 
 
-def end(endings: Sequence[Ending], *, using: str, wait: bool = False) -> Accepted:
+def save_outcomes(outcomes: Sequence[AttemptOutcome], *, using: str, wait: bool = False) -> AcceptedWrites:
     """End these jobs in one statement and record their failures and events; return the accepted ones.
 
     With `wait` a locked row is waited for, else it is skipped, and a locked table of records is an error
@@ -98,47 +98,47 @@ def end(endings: Sequence[Ending], *, using: str, wait: bool = False) -> Accepte
     among them, and settles the rest with `settle`.
     """
     # A job that called complete() has already committed its outcome.
-    accepted: Accepted = {
+    accepted: AcceptedWrites = {
         item.lease.key: (str(item.state), item.finished_at)
-        for item in endings
+        for item in outcomes
         if item.finished_at is not None
     }
-    ordered = sorted(endings, key=lambda ending: ending.lease.job_id)
+    ordered = sorted(outcomes, key=lambda outcome: outcome.lease.job_id)
     if accepted:
         ordered = [item for item in ordered if item.finished_at is None]
     if not ordered:
         return accepted
-    plain = all(item.is_plain for item in ordered)
-    given = _done(ordered) if plain else columns([item.lease for item in ordered])
-    if not plain:
-        given |= {
+    success_only = all(item.is_simple_success for item in ordered)
+    params = _build_success_params(ordered) if success_only else build_lease_params([item.lease for item in ordered])
+    if not success_only:
+        params |= {
             "states": [str(item.state) for item in ordered],
             "stricts": [item.lease.is_strict for item in ordered],
-            "gives_back": [item.gives_back for item in ordered],
+            "gives_back": [item.refunds_attempt for item in ordered],
             "delays": [item.delay for item in ordered],
             "results": [item.result for item in ordered],
         }
-        if said := [(item.lease, item.progress) for item in ordered if item.progress]:
-            write(said, using=using)  # first: no row of an ended job is changed
+        if reports := [(item.lease, item.progress) for item in ordered if item.progress]:
+            save_progress(reports, using=using)  # first: no row of an ended job is changed
     with connections[using].cursor() as cursor:
-        cursor.execute(_END_STATEMENTS[plain, wait], given)
+        cursor.execute(_SAVE_STATEMENTS[success_only, wait], params)
         accepted |= {row[:3]: row[3:] for row in cursor.fetchall()}
-    if plain:
+    if success_only:
         return accepted
-    if not wait and any(item.leaves_record for item in ordered):
+    if not wait and any(item.has_failure_or_event for item in ordered):
         set_short_lock_timeout(using)
-    keep_records([item for item in ordered if item.lease.key in accepted], using=using)
-    _spare_begun(ordered, accepted, using)
+    save_failures_and_events([item for item in ordered if item.lease.key in accepted], using=using)
+    _clear_expiry_of_started_jobs(ordered, accepted, using)
     return accepted
 
 
-def _spare_begun(endings: Sequence[Ending], accepted: Accepted, using: str) -> None:
+def _clear_expiry_of_started_jobs(outcomes: Sequence[AttemptOutcome], accepted: AcceptedWrites, using: str) -> None:
     """Let jobs that have begun, and wait to run again, expire no more; apart, for few have a time for that."""
     ids = [
         item.lease.job_id
-        for item in endings
+        for item in outcomes
         if item.lease.expires_in is not None
-        and item.has_begun
+        and item.has_started
         and item.lease.key in accepted
         and accepted[item.lease.key][0] in WAITING_STATES
     ]
@@ -146,120 +146,120 @@ def _spare_begun(endings: Sequence[Ending], accepted: Accepted, using: str) -> N
         Job.objects.using(using).filter(pk__in=ids).update(expires_at=None)
 
 
-def _done(endings: Sequence[Ending]) -> dict[str, Any]:
+def _build_success_params(outcomes: Sequence[AttemptOutcome]) -> dict[str, Any]:
     """Return the parameters for jobs that are done."""
-    results = [item.result for item in endings]
-    return {**columns([item.lease for item in endings]), "results": results if any(results) else []}
+    results = [item.result for item in outcomes]
+    return {**build_lease_params([item.lease for item in outcomes]), "results": results if any(results) else []}
 
 
-def settle(
-    endings: Sequence[Ending], accepted: Accepted, *, using: str, of_jobs: bool = False
-) -> list[Settled]:
+def resolve_write_results(
+    outcomes: Sequence[AttemptOutcome], accepted: AcceptedWrites, *, using: str, from_worker: bool = False
+) -> list[WriteResult]:
     """Give every ending its verdict, reading the rows of those that changed nothing; record the refused ones.
 
     `of_jobs`: they are a worker's, whose jobs may have completed themselves without a word of it reaching the worker.
     Such a job is done, whatever was asked for it, and nothing was refused. A refused one is busy for as long as
     somebody has locked the ledger: the worker does not wait there.
     """
-    replies: list[Settled] = []
-    rest: dict[Action, list[Ending]] = {}
-    for item in endings:
+    write_results: list[WriteResult] = []
+    unsaved: dict[Action, list[AttemptOutcome]] = {}
+    for item in outcomes:
         if item.lease.key in accepted:
             state, finished_at = accepted[item.lease.key]
-            replies.append(
-                Settled(ending=item, verdict=Verdict.ACCEPTED, state=state, finished_at=finished_at)
+            write_results.append(
+                WriteResult(outcome=item, verdict=Verdict.ACCEPTED, state=state, finished_at=finished_at)
             )
         else:
-            rest.setdefault(item.action, []).append(item)
-    refused: dict[Key, RejectedWrite] = {}
-    for action, asked in rest.items():
-        for item, reply in zip(
-            asked, sort_out([each.lease for each in asked], action, using=using), strict=True
+            unsaved.setdefault(item.action, []).append(item)
+    rejections: dict[LeaseKey, RejectedWrite] = {}
+    for action, group in unsaved.items():
+        for item, rejection in zip(
+            group, classify_failed_writes([each.lease for each in group], action, using=using), strict=True
         ):
-            if reply is None:
-                replies.append(Settled(ending=item))
+            if rejection is None:
+                write_results.append(WriteResult(outcome=item))
                 continue
-            ending, verdict = item, reply.verdict
-            if of_jobs and reply.state_left == State.DONE:
-                ending, verdict = Ending.done(item.lease), Verdict.ALREADY_ACCEPTED
+            outcome, verdict = item, rejection.verdict
+            if from_worker and rejection.resulting_state == State.DONE:
+                outcome, verdict = AttemptOutcome.done(item.lease), Verdict.ALREADY_ACCEPTED
             elif verdict.is_rejection:
-                refused[item.lease.key] = reply
-            finished_at = reply.observed.finished_at if reply.state_left and reply.observed else None
-            replies.append(
-                Settled(ending=ending, verdict=verdict, state=reply.state_left, finished_at=finished_at)
+                rejections[item.lease.key] = rejection
+            finished_at = rejection.snapshot.finished_at if rejection.resulting_state and rejection.snapshot else None
+            write_results.append(
+                WriteResult(outcome=outcome, verdict=verdict, state=rejection.resulting_state, finished_at=finished_at)
             )
     try:
-        record(list(refused.values()), using=using, wait=not of_jobs)
+        record_rejections(list(rejections.values()), using=using, wait=not from_worker)
     except OperationalError as error:
         if not is_lock_timeout(error):
             raise
         return [
-            Settled(ending=reply.ending) if reply.ending.lease.key in refused else reply for reply in replies
+            WriteResult(outcome=reply.outcome) if reply.outcome.lease.key in rejections else reply for reply in write_results
         ]
-    return replies
+    return write_results
 
 
-def end_singly(
-    endings: Sequence[Ending], *, using: str, refused: dict[Key, DatabaseError] | None = None
-) -> Accepted:
+def save_outcomes_individually(
+    outcomes: Sequence[AttemptOutcome], *, using: str, errors: dict[LeaseKey, DatabaseError] | None = None
+) -> AcceptedWrites:
     """End one by one, each in its own transaction, after the database refused something of the batch.
 
     What is refused again is left out bit by bit: a record that cannot be kept decides nothing about its job.
     Raises DatabaseError in an outage or a conflict; also if the job's own row is refused, unless `refused` is given,
     which then gets the lease's key and the first error.
     """
-    accepted: Accepted = {}
-    for item in endings:
-        first: DatabaseError | None = None
-        for ending in _ever_less(item):
+    accepted: AcceptedWrites = {}
+    for item in outcomes:
+        first_error: DatabaseError | None = None
+        for outcome in _iter_fallback_outcomes(item):
             try:
-                accepted |= _end_alone(ending, using)
+                accepted |= _save_single_outcome(outcome, using)
                 break
             except DatabaseError as error:
                 if is_lock_timeout(error):
                     break  # another time
                 if is_outage(error):
                     raise
-                first = first or error
+                first_error = first_error or error
         else:
-            assert first is not None
-            if refused is None:
-                raise first
-            refused[item.lease.key] = first
+            assert first_error is not None
+            if errors is None:
+                raise first_error
+            errors[item.lease.key] = first_error
             continue
-        if first is not None:
+        if first_error is not None:
             logger.warning(
                 "Job %s (%s): something of its end could not be stored: %s",
-                *(item.lease.job_id, item.lease.task, first_line(first)),
-                exc_info=first,
+                *(item.lease.job_id, item.lease.task, first_line(first_error)),
+                exc_info=first_error,
                 extra=log_extra("result_not_saved", item.lease),
             )
     return accepted
 
 
-UNSTORABLE = ErrorText(
+OUTCOME_NOT_SAVED_ERROR = ErrorText(
     exception_class="django_pgqueue.exceptions.InvalidPayload",
     message="The outcome of this attempt could not be stored.",
     traceback="",
 )
 
 
-def _ever_less(ending: Ending) -> Iterator[Ending]:
+def _iter_fallback_outcomes(outcome: AttemptOutcome) -> Iterator[AttemptOutcome]:
     """Give the ending; with a constant text for what it tells, failed if that was a result; and without a record."""
-    yield ending
-    if ending.progress is not None:
-        yield (ending := ending._replace(progress=None))
-    if ending.action == Action.COMPLETE:
-        ending = Ending.failed(ending.lease, UNSTORABLE, None)
-    elif ending.error is not None:
-        ending = ending._replace(error=UNSTORABLE)
-    yield ending
-    yield ending._replace(kind=None, event=None)
+    yield outcome
+    if outcome.progress is not None:
+        yield (outcome := outcome._replace(progress=None))
+    if outcome.action == Action.COMPLETE:
+        outcome = AttemptOutcome.failed(outcome.lease, OUTCOME_NOT_SAVED_ERROR, None)
+    elif outcome.error is not None:
+        outcome = outcome._replace(error=OUTCOME_NOT_SAVED_ERROR)
+    yield outcome
+    yield outcome._replace(kind=None, event=None)
 
 
-def _end_alone(ending: Ending, using: str) -> Accepted:
+def _save_single_outcome(outcome: AttemptOutcome, using: str) -> AcceptedWrites:
     with transaction.atomic(using=using):
-        return end([ending], using=using)
+        return save_outcomes([outcome], using=using)
 
 
 # Keeps the records of failed attempts. Raw, because the ORM takes longer for them than their jobs have run: it asks
@@ -275,13 +275,13 @@ RECORD_FAILURES = f"""
 """
 
 
-def keep_records(endings: Sequence[Ending], *, using: str) -> None:
+def save_failures_and_events(outcomes: Sequence[AttemptOutcome], *, using: str) -> None:
     """Keep the failures and events of endings that were accepted, in the transaction of the caller."""
-    failures = [_failure(item) for item in endings if item.kind]
+    failures = [_build_failure_row(item) for item in outcomes if item.kind]
     if failures:
         with connections[using].cursor() as cursor:
             cursor.execute(RECORD_FAILURES, [json.dumps(failures, ensure_ascii=False)])
-    events = [_event(item, item.event) for item in endings if item.event]
+    events = [_build_event(item, item.event) for item in outcomes if item.event]
     if events:
         Event.objects.using(using).bulk_create(events)
 
@@ -289,13 +289,13 @@ def keep_records(endings: Sequence[Ending], *, using: str) -> None:
 _NO_ERROR = ErrorText(exception_class="", message="", traceback="")
 
 
-def _failure(ending: Ending) -> dict[str, Any]:
-    error, lease = ending.error or _NO_ERROR, ending.lease
+def _build_failure_row(outcome: AttemptOutcome) -> dict[str, Any]:
+    error, lease = outcome.error or _NO_ERROR, outcome.lease
     return {
         "job_id": lease.job_id,
         "generation": lease.generation,
         "claimed": lease.claimed,
-        "kind": ending.kind,
+        "kind": outcome.kind,
         "task": lease.task,
         "worker": lease.worker,
         "exception_class": error.exception_class,
@@ -304,12 +304,12 @@ def _failure(ending: Ending) -> dict[str, Any]:
     }
 
 
-def _event(ending: Ending, what: EventKind) -> Event:
-    lease = ending.lease
+def _build_event(outcome: AttemptOutcome, kind: EventKind) -> Event:
+    lease = outcome.lease
     return Event(
         job_id=lease.job_id,
         generation=lease.generation,
-        kind=what,
+        kind=kind,
         actor=lease.worker,
-        note=ending.note,
+        note=outcome.note,
     )

@@ -27,15 +27,15 @@ from ..serialization import decode_payload
 
 if TYPE_CHECKING:
     from .progress import Progress
-    from .store import Rows
+    from .store import JobStore
 
 # (job id, generation, the claim's own time in microseconds since 1970): what every fenced write presents. A server that
 # loses a committed claim (an asynchronous failover, a restore) gives the first two out again, for another claim.
-Key = tuple[int, int, int]
+LeaseKey = tuple[int, int, int]
 # (negated priority, id): where a job stands in the claim index of its queue.
-Position = tuple[int, int]
-START: Position = (-32768, 0)
-NOWHERE: Mapping[str, Position] = MappingProxyType({})
+QueuePosition = tuple[int, int]
+QUEUE_START: QueuePosition = (-32768, 0)
+EMPTY_CURSOR: Mapping[str, QueuePosition] = MappingProxyType({})
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -78,7 +78,7 @@ class Lease(NamedTuple):
         return f"<Lease of job {self.job_id} ({self.task!r}), generation {self.generation}, worker {self.worker!r}>"
 
     @property
-    def key(self) -> Key:
+    def key(self) -> LeaseKey:
         """What every later write presents."""
         return self[:3]
 
@@ -90,20 +90,20 @@ class Lease(NamedTuple):
     @property
     def claimed_at(self) -> datetime:
         """The claim's own time, aware or naive as Django's times are."""
-        return moment(self.claimed)
+        return from_epoch_microseconds(self.claimed)
 
     @property
     def enqueued_at(self) -> datetime:
         """When the job was enqueued."""
-        return moment(self.enqueued)
+        return from_epoch_microseconds(self.enqueued)
 
     @property
     def started_at(self) -> datetime | None:
         """When the job was claimed first."""
-        return None if self.started is None else moment(self.started)
+        return None if self.started is None else from_epoch_microseconds(self.started)
 
     @property
-    def position(self) -> Position:
+    def position(self) -> QueuePosition:
         """Where the job stood in the claim index."""
         return -self.priority, self.job_id
 
@@ -125,51 +125,51 @@ class Lease(NamedTuple):
 _PRIORITY = itemgetter(Lease._fields.index("priority"))
 
 
-def leases_of(rows: Sequence[tuple[Any, ...]], worker: str, duration: timedelta) -> list[Lease]:
+def leases_from_rows(rows: Sequence[tuple[Any, ...]], worker: str, duration: timedelta) -> list[Lease]:
     """Return what a claim came back with as leases of that worker, in no order."""
     claimant = (worker, duration, Fencing.TOKEN)
     return [Lease._make(row + claimant) for row in rows]
 
 
-def best_first(leases: list[Lease]) -> list[Lease]:
+def sort_by_priority(leases: list[Lease]) -> list[Lease]:
     """Sort the leases by priority, then by id."""
     leases.sort()  # their first field
     leases.sort(key=_PRIORITY, reverse=True)
     return leases
 
 
-def columns(leases: Sequence[Lease]) -> dict[str, Any]:
+def build_lease_params(leases: Sequence[Lease]) -> dict[str, Any]:
     """Return the keys of leases as a statement takes them: `ids`, `generations` and `claims`."""
     return {
-        "ids": _array([lease[0] for lease in leases]),
-        "generations": _array([lease[1] for lease in leases]),
-        "claims": _array([lease[2] for lease in leases]),
+        "ids": _format_bigint_array([lease[0] for lease in leases]),
+        "generations": _format_bigint_array([lease[1] for lease in leases]),
+        "claims": _format_bigint_array([lease[2] for lease in leases]),
     }
 
 
-def left_alone(keys: Collection[Key]) -> dict[str, Any]:
+def build_exclusion_params(keys: Collection[LeaseKey]) -> dict[str, Any]:
     """Return the keys of jobs that a statement shall leave alone, as it takes them."""
     return {
-        "held_ids": _array([key[0] for key in keys]),
-        "held_generations": _array([key[1] for key in keys]),
-        "held_claims": _array([key[2] for key in keys]),
+        "held_ids": _format_bigint_array([key[0] for key in keys]),
+        "held_generations": _format_bigint_array([key[1] for key in keys]),
+        "held_claims": _format_bigint_array([key[2] for key in keys]),
     }
 
 
-def microseconds(at: datetime) -> int:
+def to_epoch_microseconds(at: datetime) -> int:
     """Return a time as a lease carries it; a naive one is in the default time zone."""
     aware = at if at.tzinfo else timezone.make_aware(at, timezone.get_default_timezone())
     return (aware - EPOCH) // timedelta(microseconds=1)
 
 
-def moment(microseconds: int) -> datetime:
+def from_epoch_microseconds(microseconds: int) -> datetime:
     """Return the time that a lease carries so, aware or naive as Django's times are."""
     at = EPOCH + timedelta(microseconds=microseconds)
-    has_zones = timezone.now().tzinfo is not None
-    return at if has_zones else timezone.make_naive(at, timezone.get_default_timezone())
+    use_tz = timezone.now().tzinfo is not None
+    return at if use_tz else timezone.make_naive(at, timezone.get_default_timezone())
 
 
-def _array(numbers: list[int]) -> str:
+def _format_bigint_array(numbers: list[int]) -> str:
     """Return the text of a bigint[]: psycopg takes ten times as long to make it of a list, for each job."""
     return f"{{{','.join(map(str, numbers))}}}"
 
@@ -183,7 +183,7 @@ def uptime() -> float:
     return time.clock_gettime(_CLOCK)
 
 
-class Trust:
+class LeaseState:
     """What is known of the lease. Written by the heartbeat (in a child process by the thread that hears the parent).
 
     `deadline` is in seconds of `uptime()`, counted from before the last successful renewal was sent: after it
@@ -194,7 +194,7 @@ class Trust:
     lost = False  # read by the job's thread, and the one that tells a child; also set by a write of the job's own
     cancel_requested = False  # read by the same; also set by the loop, after a hint
     # Since when the row says that this claim has ended the job; read by the loop.
-    ended_since: float | None = None
+    completion_seen_at: float | None = None
     # What the row has of `Run.progress`; read by whoever ends the lease.
     progress: Progress | None = None
 
@@ -203,7 +203,7 @@ class Trust:
         self.renewed_until = deadline  # the same, without what was only put off because the row was locked
 
 
-class Run:
+class RunState:
     """What its attempt has come to. Written by the job's thread (in a parent process by the one that hears children).
 
     `timeout` is in seconds from `started`. `closing` is set while the job itself ends its lease, `committing_since`
@@ -214,7 +214,7 @@ class Run:
 
     started: float | None = None  # read by the loop, for the time limit
     timeout: float | None = None  # read by the loop
-    closing = False  # read by the heartbeat
+    completing = False  # read by the heartbeat
     fenced = False  # a block of the job's own has its row; read by the same
     # Read by the loop: a time limit comes too late from then on. Moved on by the watch, which cuts what is stuck.
     committing_since: float | None = None
@@ -234,18 +234,18 @@ class Run:
         return time.monotonic() - self.started if self.started is not None else 0.0
 
 
-class Fate:
+class OutcomeFlags:
     """What was decided of it. Written by the loop; `ended` by whoever ends it first, as the registry says."""
 
     abandoned = False  # its time has run out; read by the job's thread
-    ended = False  # an ending is on its way; read by the loop and the heartbeat
+    decided = False  # an ending is on its way; read by the loop and the heartbeat
 
 
 # A commit of a job's own, or an end that the heartbeat has found, of which its thread has no word for so long.
 STUCK_SECONDS = 20.0
 
 
-class Holding:
+class ClaimedJob:
     """A lease in this process and what is known of it.
 
     `lease` is replaced by the job's thread once the task's own duration and fencing are known, and read by all.
@@ -254,41 +254,41 @@ class Holding:
     """
 
     # Where the job has its row and its effects, if not in the queue's tables.
-    rows: ClassVar[Rows | None] = None
-    on_completed: Callable[[Holding], object] | None = None
+    store: ClassVar[JobStore | None] = None
+    on_completed: Callable[[ClaimedJob], object] | None = None
     # Made by whoever runs the job: most leases are held for a millisecond.
-    sessions: ConnectionTracker | None = None
+    connections: ConnectionTracker | None = None
 
     def __init__(self, lease: Lease, *, sent_at: float, stopping: threading.Event, using: str) -> None:
         self.lease = lease
         self.using = using
         self.held_since = sent_at
         self.stopping = stopping
-        self.trust = Trust(sent_at + lease.duration.total_seconds())
-        self.run = Run()
-        self.fate = Fate()
+        self.lease_state = LeaseState(sent_at + lease.duration.total_seconds())
+        self.run = RunState()
+        self.outcome_flags = OutcomeFlags()
 
-    def renewed(self, *, sent_at: float) -> None:
+    def record_renewal(self, *, sent_at: float) -> None:
         """Note a renewal that was sent at `sent_at` (seconds of `uptime()`); for the heartbeat."""
-        self.trust.deadline = self.trust.renewed_until = sent_at + self.lease.duration.total_seconds()
-        self.trust.lost = False
+        self.lease_state.deadline = self.lease_state.renewed_until = sent_at + self.lease.duration.total_seconds()
+        self.lease_state.lost = False
 
-    def share_left(self, at: float) -> float:
+    def lease_fraction_left(self, at: float) -> float:
         """Return which share of the lease is left at that second of `uptime()`; less than 0 once it has expired."""
-        return (self.trust.renewed_until - at) / self.lease.duration.total_seconds()
+        return (self.lease_state.renewed_until - at) / self.lease.duration.total_seconds()
 
-    def found_locked(self, *, sent_at: float) -> None:
+    def record_locked_row(self, *, sent_at: float) -> None:
         """Note that the row could not be renewed then, nor be taken by anybody: it was locked; for the heartbeat."""
-        self.trust.deadline = sent_at + self.lease.duration.total_seconds()
+        self.lease_state.deadline = sent_at + self.lease.duration.total_seconds()
 
-    def runs_out(self, by: float) -> bool:
+    def lease_expires_before(self, by: float) -> bool:
         """Whether a locked row's lease runs out by then. The job's own fence renews it before it lets go."""
-        return self.trust.renewed_until < by and not self.run.fenced
+        return self.lease_state.renewed_until < by and not self.run.fenced
 
     @property
     def may_be_lost(self) -> bool:
         """Whether the lease was lost, or no renewal has succeeded for its whole duration."""
-        return self.trust.lost or uptime() > self.trust.deadline
+        return self.lease_state.lost or uptime() > self.lease_state.deadline
 
     @property
     def may_start(self) -> bool:
@@ -296,7 +296,7 @@ class Holding:
 
         Unlike `may_be_lost`, this allows no extra time for a locked row: another worker may be reclaiming it.
         """
-        return not self.trust.lost and uptime() < self.trust.renewed_until
+        return not self.lease_state.lost and uptime() < self.lease_state.renewed_until
 
     @property
     def has_expired(self) -> bool:
@@ -304,10 +304,10 @@ class Holding:
 
         Counted from before the claim was sent, and not by the time of day, which may be hours off here.
         """
-        within = self.lease.expires_in
-        return within is not None and self.lease.attempt == 1 and uptime() - self.held_since >= within
+        expires_in = self.lease.expires_in
+        return expires_in is not None and self.lease.attempt == 1 and uptime() - self.held_since >= expires_in
 
-    def lease_since(self, held_since: float) -> Lease:
+    def get_lease_relative_to(self, held_since: float) -> Lease:
         """Return the lease as it is for who counts from another moment."""
         lease = self.lease
         if lease.expires_in is None:
@@ -315,53 +315,53 @@ class Holding:
         return lease._replace(expires_in=lease.expires_in + self.held_since - held_since)
 
     @property
-    def is_overdue(self) -> bool:
+    def has_timed_out(self) -> bool:
         """Whether the job has run for longer than its timeout."""
         run = self.run
         return (
             run.timeout is not None
             and run.started is not None
-            and not (self.fate.ended or run.committing_since is not None)
+            and not (self.outcome_flags.decided or run.committing_since is not None)
             and time.monotonic() - run.started > run.timeout
         )
 
     @property
-    def untold_progress(self) -> Progress | None:
+    def unsaved_progress(self) -> Progress | None:
         """How far the job says that it is, if its row does not say so yet."""
-        said = self.run.progress
-        return None if said is self.trust.progress else said
+        progress = self.run.progress
+        return None if progress is self.lease_state.progress else progress
 
-    def found_ended(self) -> None:
+    def record_completion_seen(self) -> None:
         """Note that the row says that this very claim has ended the job as done; for the heartbeat."""
-        if self.trust.ended_since is None:
-            self.trust.ended_since = time.monotonic()
+        if self.lease_state.completion_seen_at is None:
+            self.lease_state.completion_seen_at = time.monotonic()
 
     @property
-    def is_found_ended(self) -> bool:
+    def is_stuck_after_completion(self) -> bool:
         """Whether that was found long ago, and the job's thread has still not heard of it."""
-        since = self.trust.ended_since
+        since = self.lease_state.completion_seen_at
         return (
             since is not None
-            and not (self.fate.ended or self.run.completed)
+            and not (self.outcome_flags.decided or self.run.completed)
             and time.monotonic() - since > 2 * STUCK_SECONDS
         )
 
-    def look_if_stuck(self) -> None:
+    def check_for_stuck_commit(self) -> None:
         """If a commit of its own does not return, look on a thread of its own whether the server is still at it."""
         since = self.run.committing_since
         if since is not None and time.monotonic() - since > STUCK_SECONDS:
             self.run.committing_since = time.monotonic()
             with suppress(RuntimeError):  # no thread can be started now: the next look comes in as long again
-                threading.Thread(target=self._cut_if_stuck, name="pgqueue-look", daemon=True).start()
+                threading.Thread(target=self._disconnect_if_stuck, name="pgqueue-look", daemon=True).start()
 
-    def _cut_if_stuck(self) -> None:
+    def _disconnect_if_stuck(self) -> None:
         """Cut the job's sessions if the server waits, or has answered: its thread then asks the row.
 
         While the server is away that is for TCP to find out, and the next look.
         """
         lease = self.lease
         try:
-            if self.sessions is None or has_active_query(self.using, *self.sessions.get_backend_identifiers()):
+            if self.connections is None or has_active_query(self.using, *self.connections.get_backend_identifiers()):
                 return
         except (DatabaseError, InterfaceError):
             return
@@ -372,14 +372,14 @@ class Holding:
             *(lease.job_id, lease.task, STUCK_SECONDS),
             extra=log_extra("commit_stuck", lease),
         )
-        self.cut_sessions()
+        self.interrupt_connections()
 
-    def cut_sessions(self, *, for_good: bool = False) -> None:
+    def interrupt_connections(self, *, permanently: bool = False) -> None:
         """End a wait of the job's thread for a database: its blocked call returns with an error."""
-        if self.sessions is not None:
-            self.sessions.shut_down_sockets(permanently=for_good)
+        if self.connections is not None:
+            self.connections.shut_down_sockets(permanently=permanently)
 
     @property
-    def is_over(self) -> bool:
+    def is_finishing(self) -> bool:
         """Whether an ending of this lease is decided or under way: a refused renewal then means nothing."""
-        return self.fate.ended or self.run.closing or self.run.completed
+        return self.outcome_flags.decided or self.run.completing or self.run.completed

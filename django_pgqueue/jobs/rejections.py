@@ -22,21 +22,21 @@ from ..log import log_extra, logger
 from ..models import Rejection
 from ..models.querysets import FromEpochMicroseconds
 from ..signals import completion_rejected, send_signal
-from .lease import Key, Lease, columns
+from .lease import LeaseKey, Lease, build_lease_params
 
 
-def sort_out(leases: Sequence[Lease], action: Action, *, using: str) -> list[RejectedWrite | None]:
+def classify_failed_writes(leases: Sequence[Lease], action: Action, *, using: str) -> list[RejectedWrite | None]:
     """Say of each lease whose write changed nothing how it was refused; None if it still owns its job."""
     if not leases:
         return []
-    seen = observe(leases, using=using)
-    return [_judged(lease, action, seen.get(lease.key)) for lease in leases]
+    snapshots = fetch_job_snapshots(leases, using=using)
+    return [_build_rejected_write(lease, action, snapshots.get(lease.key)) for lease in leases]
 
 
-def _judged(lease: Lease, action: Action, row: JobSnapshot | None) -> RejectedWrite | None:
-    verdict = judge(row, lease, action)
+def _build_rejected_write(lease: Lease, action: Action, row: JobSnapshot | None) -> RejectedWrite | None:
+    verdict = determine_verdict(row, lease, action)
     return (
-        None if verdict is None else RejectedWrite(lease=lease, action=action, verdict=verdict, observed=row)
+        None if verdict is None else RejectedWrite(lease=lease, action=action, verdict=verdict, snapshot=row)
     )
 
 
@@ -55,14 +55,14 @@ class JobSnapshot(NamedTuple):
     state: str
     lease_until: datetime | None
     finished_at: datetime | None
-    since_lease: timedelta | None
+    since_lease_expiry: timedelta | None
     since_claim: timedelta | None
-    since_end: timedelta | None
-    failed_as: str | None
-    given_to: str | None
+    since_finish: timedelta | None
+    failure_kind: str | None
+    claimed_by: str | None
     was_retried: bool
 
-    def is_of(self, lease: Lease) -> bool:
+    def matches_lease(self, lease: Lease) -> bool:
         """Whether the row's last claim is that of `lease`."""
         return (self.generation, self.claimed) == (lease.generation, lease.claimed)
 
@@ -74,7 +74,7 @@ class RejectedWrite:
     lease: Lease
     action: Action
     verdict: Verdict
-    observed: JobSnapshot | None
+    snapshot: JobSnapshot | None
 
     @property
     def job_id(self) -> int:
@@ -87,26 +87,26 @@ class RejectedWrite:
         return self.lease.generation
 
     @property
-    def key(self) -> Key:
+    def key(self) -> LeaseKey:
         """The key of the lease whose write it was."""
         return self.lease.key
 
     @property
-    def state_left(self) -> str | None:
+    def resulting_state(self) -> str | None:
         """The state that this claim left the job in, if the row still shows it."""
-        seen = self.observed
-        return seen.state if seen is not None and seen.is_of(self.lease) else None
+        snapshot = self.snapshot
+        return snapshot.state if snapshot is not None and snapshot.matches_lease(self.lease) else None
 
     @property
     def late_by(self) -> timedelta | None:
         """How long after the loss the write came; None where the row does not tell."""
-        seen = self.observed
-        if seen is None:
+        snapshot = self.snapshot
+        if snapshot is None:
             return None
         since = {
-            Verdict.SUPERSEDED: seen.since_claim,
-            Verdict.EXPIRED: seen.since_lease,
-            Verdict.NOT_RUNNING: seen.since_end,
+            Verdict.SUPERSEDED: snapshot.since_claim,
+            Verdict.EXPIRED: snapshot.since_lease_expiry,
+            Verdict.NOT_RUNNING: snapshot.since_finish,
         }.get(self.verdict)
         return None if since is None else max(since, timedelta(0))
 
@@ -117,7 +117,7 @@ class RejectedWrite:
 # its first claim is a later one; and whether an operator retried a job that was done under it (of the newest events: a
 # job that snoozes for weeks has many). No lock. Primary key of the jobs, foreign key of the failures, index of the
 # events.
-OBSERVE = f"""
+SELECT_JOB_SNAPSHOTS = f"""
     SELECT asked.id, asked.generation, asked.claimed, j.generation, {CLAIM_TIME}, j.state, j.lease_until,
            j.finished_at, clock_timestamp() - j.lease_until, clock_timestamp() - j.last_attempted_at,
            clock_timestamp() - j.finished_at,
@@ -137,68 +137,68 @@ OBSERVE = f"""
 """
 
 
-def observe(leases: Sequence[Lease], *, using: str) -> dict[Key, JobSnapshot]:
+def fetch_job_snapshots(leases: Sequence[Lease], *, using: str) -> dict[LeaseKey, JobSnapshot]:
     """Return what the rows of these leases say now, by their keys; one without a row is left out."""
     with connections[using].cursor() as cursor:
-        cursor.execute(OBSERVE, columns(leases))
+        cursor.execute(SELECT_JOB_SNAPSHOTS, build_lease_params(leases))
         rows = cursor.fetchall()
     return {(row[0], row[1], row[2]): JobSnapshot(row[0], *row[3:]) for row in rows}
 
 
-def judge(observed: JobSnapshot | None, lease: Lease, action: Action) -> Verdict | None:
+def determine_verdict(snapshot: JobSnapshot | None, lease: Lease, action: Action) -> Verdict | None:
     """Return the verdict on a write that changed no row; None if the writer still owns the job (it was locked).
 
     `already_accepted` needs that this same claim has ended the job that same way: then the reply to an earlier
     commit was lost. A job that ended because the lease ran out was ended by nobody's write. A row whose generation
     was given out again, after a failover that lost the writer's claim, belongs to that other claim.
     """
-    if observed is None:
+    if snapshot is None:
         return Verdict.MISSING
-    has_failed = observed.failed_as not in (None, FailureKind.LEASE_EXPIRED)
-    if observed.generation > lease.generation:
+    has_failed = snapshot.failure_kind not in (None, FailureKind.LEASE_EXPIRED)
+    if snapshot.generation > lease.generation:
         # Its own failure is on record, or it left none, not even for a lease that ran out, and so it gave the
         # job back: another attempt has begun since, as it should.
-        gave_back = (
-            observed.failed_as is None
-            and observed.given_to in (None, lease.worker)
-            and not observed.was_retried
+        was_released = (
+            snapshot.failure_kind is None
+            and snapshot.claimed_by in (None, lease.worker)
+            and not snapshot.was_retried
         )
-        went_through = {Action.FAIL: has_failed, Action.RELEASE: gave_back}.get(action, False)
-        return Verdict.ALREADY_ACCEPTED if went_through else Verdict.SUPERSEDED
-    if observed.generation < lease.generation:
+        was_accepted = {Action.FAIL: has_failed, Action.RELEASE: was_released}.get(action, False)
+        return Verdict.ALREADY_ACCEPTED if was_accepted else Verdict.SUPERSEDED
+    if snapshot.generation < lease.generation:
         return Verdict.NOT_RUNNING  # this claim was never committed, or the server has lost it
-    if not observed.is_of(lease):
+    if not snapshot.matches_lease(lease):
         return Verdict.SUPERSEDED
-    if observed.state == State.RUNNING:
-        expired = observed.since_lease is not None and observed.since_lease >= timedelta(0)
+    if snapshot.state == State.RUNNING:
+        expired = snapshot.since_lease_expiry is not None and snapshot.since_lease_expiry >= timedelta(0)
         return Verdict.EXPIRED if lease.is_strict and expired else None
-    given_back = observed.state in (*WAITING_STATES, State.CANCELLED)
+    is_released = snapshot.state in (*WAITING_STATES, State.CANCELLED)
     repeated = {
-        Action.COMPLETE: observed.state == State.DONE,
-        Action.FAIL: has_failed and observed.state != State.DONE,
-        Action.RELEASE: observed.failed_as is None and given_back and not observed.was_retried,
+        Action.COMPLETE: snapshot.state == State.DONE,
+        Action.FAIL: has_failed and snapshot.state != State.DONE,
+        Action.RELEASE: snapshot.failure_kind is None and is_released and not snapshot.was_retried,
     }.get(action, False)
     return Verdict.ALREADY_ACCEPTED if repeated else Verdict.NOT_RUNNING
 
 
-def record(refused: Sequence[RejectedWrite], *, using: str, wait: bool = True) -> None:
+def record_rejections(rejections: Sequence[RejectedWrite], *, using: str, wait: bool = True) -> None:
     """Keep refused writes as rows, in a transaction of their own, and tell who listens.
 
     Raises only if the database is away, or, without `wait`, if somebody has locked the ledger (`db.errors.is_locked`):
     then nothing was told either, and it is to be tried again. A ledger that refuses its rows (a trigger, a full table)
     is logged as an error, and changes nothing for the job or its worker.
     """
-    if not refused:
+    if not rejections:
         return
     rows = [
         Rejection(
-            **_facts(item),
+            **_get_rejection_fields(item),
             claimed_at=FromEpochMicroseconds(item.lease.claimed),
-            seen_claimed_at=_seen_claim(item),
-            seen_lease_until=item.observed.lease_until if item.observed else None,
-            seen_state=item.observed.state if item.observed else "",
+            seen_claimed_at=_get_latest_claim_time(item),
+            seen_lease_until=item.snapshot.lease_until if item.snapshot else None,
+            seen_state=item.snapshot.state if item.snapshot else "",
         )
-        for item in refused
+        for item in rejections
     ]
     try:
         with outside_transaction(using), atomic_with_lock_timeout(using, wait=wait):
@@ -212,37 +212,37 @@ def record(refused: Sequence[RejectedWrite], *, using: str, wait: bool = True) -
             exc_info=True,
             extra=log_extra("rejection_not_saved"),
         )
-    RECORDED.add(Counter((str(item.action), str(item.verdict)) for item in refused))
-    for item in refused:
+    REJECTION_COUNTER.add(Counter((str(item.action), str(item.verdict)) for item in rejections))
+    for item in rejections:
         if item.action != Action.RENEW:  # the heartbeat tells of a lost lease by itself
-            _tell(item)
+            _report_rejection(item)
 
 
-def _tell(item: RejectedWrite) -> None:
-    facts = _facts(item)
+def _report_rejection(item: RejectedWrite) -> None:
+    fields = _get_rejection_fields(item)
     logger.warning(
         "Job %(job_id)s (%(task)s): %(action)s by generation %(generation)s was refused (%(verdict)s; %(why)s)",
-        {**facts, "task": item.lease.task, "why": _why(item)},
+        {**fields, "task": item.lease.task, "why": _describe_rejection(item)},
         extra=log_extra("rejected", item.lease),
     )
-    send_signal(completion_rejected, Rejection, **facts)
+    send_signal(completion_rejected, Rejection, **fields)
 
 
-def _why(item: RejectedWrite) -> str:
-    seen = item.observed
-    if seen is None:
+def _describe_rejection(item: RejectedWrite) -> str:
+    snapshot = item.snapshot
+    if snapshot is None:
         return "the job is gone"
-    if item.verdict == Verdict.SUPERSEDED and seen.generation == item.lease.generation:
+    if item.verdict == Verdict.SUPERSEDED and snapshot.generation == item.lease.generation:
         return "the server has given this number to another claim"
-    return f"the job is at generation {seen.generation}"
+    return f"the job is at generation {snapshot.generation}"
 
 
-def _seen_claim(item: RejectedWrite) -> FromEpochMicroseconds | None:
-    seen = item.observed
-    return None if seen is None or seen.claimed < 0 else FromEpochMicroseconds(seen.claimed)
+def _get_latest_claim_time(item: RejectedWrite) -> FromEpochMicroseconds | None:
+    snapshot = item.snapshot
+    return None if snapshot is None or snapshot.claimed < 0 else FromEpochMicroseconds(snapshot.claimed)
 
 
-def _facts(item: RejectedWrite) -> dict[str, Any]:
+def _get_rejection_fields(item: RejectedWrite) -> dict[str, Any]:
     return {
         "job_id": item.lease.job_id,
         "generation": item.lease.generation,
@@ -250,36 +250,36 @@ def _facts(item: RejectedWrite) -> dict[str, Any]:
         "action": item.action,
         "verdict": item.verdict,
         "late_by": item.late_by,
-        "current_generation": item.observed.generation if item.observed else None,
+        "current_generation": item.snapshot.generation if item.snapshot else None,
     }
 
 
 # How many, by action and verdict.
-ByVerdict = Mapping[tuple[str, str], int]
+RejectionCounts = Mapping[tuple[str, str], int]
 
 
-class Recorded:
+class RejectionCounter:
     """How many writes of this process were refused since its start, or since `take`; for metrics. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._counts: Counter[tuple[str, str]] = Counter()
 
-    def add(self, refused: ByVerdict) -> None:
+    def add(self, rejections: RejectionCounts) -> None:
         """Count these too."""
         with self._lock:
-            self._counts.update(refused)
+            self._counts.update(rejections)
 
-    def counts(self) -> ByVerdict:
+    def counts(self) -> RejectionCounts:
         """Return what was counted."""
         with self._lock:
             return dict(self._counts)
 
-    def take(self) -> ByVerdict:
+    def pop_counts(self) -> RejectionCounts:
         """Return what was counted, and begin anew."""
         with self._lock:
             counts, self._counts = self._counts, Counter()
             return counts
 
 
-RECORDED = Recorded()
+REJECTION_COUNTER = RejectionCounter()

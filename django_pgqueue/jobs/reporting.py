@@ -20,35 +20,35 @@ from ..serialization import get_loggable_exception
 from ..signals import has_receivers, should_send_signal, job_failed, send_signal
 from ..tasks.registry import find_imported_task, find_task_or_none
 from .lease import Lease
-from .outcomes import Ending, Settled, Spent
-from .results import JobError, result_of, result_of_lease, sender_of
+from .outcomes import AttemptOutcome, WriteResult, TerminatedJob
+from .results import JobError, result_from_job, result_from_lease, get_signal_sender
 
 
-def tell_enqueued(sender: type, results: Iterable[TaskResult]) -> None:
+def send_task_enqueued(sender: type, results: Iterable[TaskResult]) -> None:
     """Tell of new jobs; their results are read only if somebody hears it."""
     if should_send_signal(task_enqueued, logging.DEBUG):
         for result in results:
             send_signal(task_enqueued, sender, task_result=result)
 
 
-def is_start_received() -> bool:
+def has_task_started_receivers() -> bool:
     """Return whether `task_started` has a receiver other than Django's own, which only logs."""
     return has_receivers(task_started)
 
 
-def is_start_heard() -> bool:
+def needs_task_started_signal() -> bool:
     """Return whether `task_started` would reach a receiver or a log handler."""
     return should_send_signal(task_started, logging.INFO)
 
 
-def tell_started(lease: Lease, task: Task) -> None:
+def send_task_started(lease: Lease, task: Task) -> None:
     """Send `task_started` for an attempt."""
-    if is_start_heard():
-        result = result_of_lease(lease, status=TaskResultStatus.RUNNING, task=task)
-        send_signal(task_started, sender_of(lease.backend), task_result=result)
+    if needs_task_started_signal():
+        result = result_from_lease(lease, status=TaskResultStatus.RUNNING, task=task)
+        send_signal(task_started, get_signal_sender(lease.backend), task_result=result)
 
 
-def is_end_heard(state: str | None) -> bool:
+def needs_finish_signals(state: str | None) -> bool:
     """Return whether signals need to be sent for a job that has reached `state`."""
     return _needs_task_finished(state) or (state == State.FAILED and job_failed.has_listeners(Job))
 
@@ -62,12 +62,12 @@ def _needs_task_finished(state: str | None) -> bool:
     return state == State.CANCELLED and has_receivers(task_finished)
 
 
-def tell_settled(settled: Settled) -> None:
+def send_finish_signals(write_result: WriteResult) -> None:
     """Send `task_finished`, and `job_failed` if applicable, for an outcome that a worker has saved."""
-    lease = settled.ending.lease
+    lease = write_result.outcome.lease
     try:
-        result, sender = _result(settled), sender_of(lease.backend)
-        error = get_loggable_exception(settled.ending.cause, settled.ending.error)
+        result, sender = _build_task_result(write_result), get_signal_sender(lease.backend)
+        error = get_loggable_exception(write_result.outcome.cause, write_result.outcome.error)
         try:
             if error is not None:
                 raise error
@@ -75,57 +75,57 @@ def tell_settled(settled: Settled) -> None:
             send_signal(task_finished, sender, task_result=result)
         else:
             send_signal(task_finished, sender, task_result=result)
-        if settled.state == State.FAILED:
-            _tell_failed(lease, settled.ending.kind)
+        if write_result.state == State.FAILED:
+            _send_job_failed(lease, write_result.outcome.kind)
     except BaseException:  # whatever a task's module or its backend's settings do: the worker goes on
-        _log_untold(lease)
+        _log_signal_error(lease)
 
 
-def tell_spent(spent: Spent, *, using: str) -> None:
+def send_terminated_job_signals(terminated: TerminatedJob, *, using: str) -> None:
     """Send the signals for a job that maintenance has finished. The job may since have been pruned or retried."""
-    if spent.state == State.FAILED:
-        _tell_failed(spent, FailureKind.LEASE_EXPIRED)
-    if not _needs_task_finished(spent.state):
+    if terminated.state == State.FAILED:
+        _send_job_failed(terminated, FailureKind.LEASE_EXPIRED)
+    if not _needs_task_finished(terminated.state):
         return
     try:
-        job = Job.objects.using(using).filter(pk=spent.job_id, state=spent.state).first()
+        job = Job.objects.using(using).filter(pk=terminated.job_id, state=terminated.state).first()
         if job is not None:
             # Importing the task may be what killed its worker, and Django's log record needs only the path.
-            result = result_of(job, job.failures.order_by("pk"), import_task=has_receivers(task_finished))
-            send_signal(task_finished, sender_of(spent.backend), task_result=result)
+            result = result_from_job(job, job.failures.order_by("pk"), import_task=has_receivers(task_finished))
+            send_signal(task_finished, get_signal_sender(terminated.backend), task_result=result)
     except BaseException:  # a row that cannot be read, a module that raises: upkeep goes on
-        _log_untold(spent)
+        _log_signal_error(terminated)
 
 
-def _result(settled: Settled) -> TaskResult:
-    ending = settled.ending
-    error = ending.error
-    return result_of_lease(
-        ending.lease,
-        status=TaskResultStatus.SUCCESSFUL if settled.state == State.DONE else TaskResultStatus.FAILED,
-        value=json.loads(ending.result) if ending.result is not None else None,
+def _build_task_result(write_result: WriteResult) -> TaskResult:
+    outcome = write_result.outcome
+    error = outcome.error
+    return result_from_lease(
+        outcome.lease,
+        status=TaskResultStatus.SUCCESSFUL if write_result.state == State.DONE else TaskResultStatus.FAILED,
+        value=json.loads(outcome.result) if outcome.result is not None else None,
         errors=[JobError(exception_class_path=error.exception_class, traceback=error.traceback)]
         if error
         else [],
-        finished_at=settled.finished_at,
+        finished_at=write_result.finished_at,
         # One that has held up its thread or ended its process may do so by its import.
-        task=(find_imported_task if ending.kind in (FailureKind.TIMEOUT, FailureKind.CRASHED) else find_task_or_none)(
-            ending.lease.task
+        task=(find_imported_task if outcome.kind in (FailureKind.TIMEOUT, FailureKind.CRASHED) else find_task_or_none)(
+            outcome.lease.task
         ),
     )
 
 
-def _tell_failed(job: Lease | Spent, kind: FailureKind | None) -> None:
-    named: dict[str, Any] = {
+def _send_job_failed(job: Lease | TerminatedJob, kind: FailureKind | None) -> None:
+    fields: dict[str, Any] = {
         "job_id": job.job_id,
         "generation": job.generation,
         "task": job.task,
         "queue": job.queue,
     }
-    send_signal(job_failed, Job, **named, kind=kind)
+    send_signal(job_failed, Job, **fields, kind=kind)
 
 
-def _log_untold(job: Lease | Spent) -> None:
+def _log_signal_error(job: Lease | TerminatedJob) -> None:
     logger.exception(
         "Job %s (%s): receivers of signals could not be told of its end",
         *(job.job_id, job.task),
@@ -133,77 +133,77 @@ def _log_untold(job: Lease | Spent) -> None:
     )
 
 
-def has_line(settled: Settled) -> bool:
+def should_log_outcome(write_result: WriteResult) -> bool:
     """Return whether the end has a line, and somebody reads it. Cheap for a job that is done."""
-    if settled.state == State.DONE:
-        return is_done_written()
-    return not settled.ending.is_told
+    if write_result.state == State.DONE:
+        return is_success_logging_enabled()
+    return not write_result.outcome.is_logged
 
 
-def is_done_written() -> bool:
+def is_success_logging_enabled() -> bool:
     """Return whether anybody reads the lines of jobs that are done."""
     return would_be_logged(jobs_logger.logger, logging.INFO)
 
 
-def tell_end(settled: Settled) -> None:
+def log_outcome(write_result: WriteResult) -> None:
     """Write the line of an ending that was accepted. What a worker or a job gave back has none here."""
-    ending, lease = settled.ending, settled.ending.lease
-    if settled.state == State.DONE:
+    outcome, lease = write_result.outcome, write_result.outcome.lease
+    if write_result.state == State.DONE:
         jobs_logger.info(
             "Job %s (%s): done in %.3f s",
-            *(lease.job_id, lease.task, ending.seconds),
-            extra=_facts("done", lease, ending.seconds),
+            *(lease.job_id, lease.task, outcome.seconds),
+            extra=_build_log_fields("done", lease, outcome.seconds),
         )
-    elif settled.state == State.FAILED:
-        tell_failed(ending)
-    elif ending.event == EventKind.EXPIRED:
-        tell_expired(lease)
-    elif settled.state == State.CANCELLED:
+    elif write_result.state == State.FAILED:
+        log_permanent_failure(outcome)
+    elif outcome.event == EventKind.EXPIRED:
+        log_expired_job(lease)
+    elif write_result.state == State.CANCELLED:
         logger.info(
             "Job %s (%s): cancelled on request",
             *(lease.job_id, lease.task),
-            extra=_facts("cancelled", lease, ending.seconds),
+            extra=_build_log_fields("cancelled", lease, outcome.seconds),
         )
-    elif ending.kind is not None:
-        delay = ending.delay or timedelta(0)
+    elif outcome.kind is not None:
+        delay = outcome.delay or timedelta(0)
         logger.warning(
             "Job %s (%s): attempt %s of %s failed: %s; again in %.1f s",
             *(lease.job_id, lease.task, lease.attempt, lease.max_attempts),
-            *(_summarize_error(ending), delay.total_seconds()),
-            extra=_facts("attempt_failed", lease, ending.seconds, kind=ending.kind),
+            *(_summarize_error(outcome), delay.total_seconds()),
+            extra=_build_log_fields("attempt_failed", lease, outcome.seconds, kind=outcome.kind),
         )
 
 
-def tell_failed(ending: Ending) -> None:
+def log_permanent_failure(outcome: AttemptOutcome) -> None:
     """Log a permanent failure, with its traceback if there is one."""
-    lease = ending.lease
+    lease = outcome.lease
     logger.error(
         "Job %s (%s): attempt %s of %s failed, for good: %s",
-        *(lease.job_id, lease.task, lease.attempt, lease.max_attempts, _summarize_error(ending)),
-        exc_info=get_loggable_exception(ending.cause, ending.error),
-        exc_text=ending.error and ending.error.traceback,
-        extra=_facts("failed", lease, ending.seconds, kind=ending.kind or FailureKind.ERROR),
+        *(lease.job_id, lease.task, lease.attempt, lease.max_attempts, _summarize_error(outcome)),
+        exc_info=get_loggable_exception(outcome.cause, outcome.error),
+        exc_text=outcome.error and outcome.error.traceback,
+        extra=_build_log_fields("failed", lease, outcome.seconds, kind=outcome.kind or FailureKind.ERROR),
     )
 
 
-def log_exhausted_job(spent: Spent) -> None:
+def log_exhausted_job(terminated: TerminatedJob) -> None:
     """Write the line of a job that has ended because its last lease expired."""
-    told = (spent.job_id, spent.task, spent.worker or "?", spent.attempt)
-    if spent.state == State.CANCELLED:
+    log_args = (terminated.job_id, terminated.task, terminated.worker or "?", terminated.attempt)
+    if terminated.state == State.CANCELLED:
         logger.warning(
             "Job %s (%s): cancelled on request, once the lease of worker %s for attempt %s had expired",
-            *told,
-            extra=_facts("cancelled", spent, spent.seconds),
+            *log_args,
+            extra=_build_log_fields("cancelled", terminated, terminated.seconds),
         )
         return
     logger.error(
         "Job %s (%s): failed for good: the lease of worker %s for attempt %s expired, and no attempt is left",
-        *told,
-        extra=_facts("failed", spent, spent.seconds, kind=FailureKind.LEASE_EXPIRED),
+        *log_args,
+        extra=_build_log_fields("failed", terminated, terminated.seconds, kind=FailureKind.LEASE_EXPIRED),
     )
 
 
-def tell_expired(job: Lease | Spent) -> None:
+def log_expired_job(job: Lease | TerminatedJob) -> None:
     """Write the line of a job that has ended because it had not begun in time."""
     logger.info(
         "Job %s (%s): cancelled, for it had not begun before it expired",
@@ -212,7 +212,7 @@ def tell_expired(job: Lease | Spent) -> None:
     )
 
 
-def tell_doomed(job: Spent) -> None:
+def log_prerequisite_failure(job: TerminatedJob) -> None:
     """Write the line of a job that was cancelled because one that it needs is not done."""
     logger.warning(
         "Job %s (%s): cancelled, for a job that it needs has failed, or was cancelled or deleted",
@@ -224,19 +224,19 @@ def tell_doomed(job: Spent) -> None:
 MAX_ERROR_SUMMARY_CHARS = 200
 
 
-def _summarize_error(ending: Ending) -> str:
-    if ending.error is None:
+def _summarize_error(outcome: AttemptOutcome) -> str:
+    if outcome.error is None:
         return "its outcome could not be stored"
-    name = ending.error.exception_class.removeprefix("builtins.")
-    first_line = ending.error.message.strip().partition("\n")[0][:MAX_ERROR_SUMMARY_CHARS]
+    name = outcome.error.exception_class.removeprefix("builtins.")
+    first_line = outcome.error.message.strip().partition("\n")[0][:MAX_ERROR_SUMMARY_CHARS]
     return f"{name}: {first_line}" if first_line else name
 
 
-def _facts(event: str, job: Lease | Spent, seconds: float, kind: FailureKind | None = None) -> dict[str, Any]:
+def _build_log_fields(event: str, job: Lease | TerminatedJob, seconds: float, kind: FailureKind | None = None) -> dict[str, Any]:
     """Return the fields of a line: `duration` is the seconds for which the attempt ran."""
-    facts = log_extra(event, job)
-    facts["attempt"] = job.attempt
-    facts["duration"] = round(seconds, 6)
+    fields = log_extra(event, job)
+    fields["attempt"] = job.attempt
+    fields["duration"] = round(seconds, 6)
     if kind is not None:
-        facts["kind"] = str(kind)
-    return facts
+        fields["kind"] = str(kind)
+    return fields

@@ -44,14 +44,14 @@ from ..tasks.arguments import KeyRule, build_key
 from ..tasks.base import PgTask, decode_overrides
 from ..tasks.registry import import_allowed_path, find_imported_task, find_task_or_none
 from .lease import Lease
-from .progress import Progress, progress_of
+from .progress import Progress, get_job_progress
 
 if TYPE_CHECKING:
     from ..backend import PgQueueBackend
     from ..operations.base import OperationResult
 
 R_co = TypeVar("R_co", covariant=True)
-Made = TypeVar("Made")
+T = TypeVar("T")
 
 
 class JobResult(TaskResult, Generic[R_co]):
@@ -116,28 +116,28 @@ class JobResult(TaskResult, Generic[R_co]):
         RuntimeError inside the transaction that enqueued the job, where no worker can see it; and
         TaskResultDoesNotExist if the job was deleted.
         """
-        watch = self._watch(timeout)
-        while (pause := watch.look()) is not None:
+        poller = self._create_poller(timeout)
+        while (pause := poller.poll()) is not None:
             threading.Event().wait(pause)
         self.refresh()
         return self
 
     async def await_(self, timeout: timedelta | float | None = None) -> Self:
         """Do as `wait`, in a coroutine; with an underscore, for `await` is a word of Python's own."""
-        watch = self._watch(timeout)
-        while (pause := await sync_to_async(watch.look)()) is not None:
+        poller = self._create_poller(timeout)
+        while (pause := await sync_to_async(poller.poll)()) is not None:
             await asyncio.sleep(pause)
         await self.arefresh()
         return self
 
-    def _watch(self, timeout: timedelta | float | None) -> Watch:
+    def _create_poller(self, timeout: timedelta | float | None) -> ResultPoller:
         job_id = parse_id(self.id)
         if job_id is None:
             raise TaskResultDoesNotExist(self.id)
-        return Watch(job_id, timeout=timeout, using=database_of(self))
+        return ResultPoller(job_id, timeout=timeout, using=get_job_database(self))
 
 
-class LastWorkers(list[str]):
+class RecentWorkerIds(list[str]):
     """The workers of a job's last claims; `claims` is the number of all.
 
     With the job's `progress`, for `refresh()` copies a fixed list of fields, of which this is one.
@@ -151,10 +151,10 @@ class LastWorkers(list[str]):
         self.progress = progress
 
 
-def database_of(job: TaskResult | Job) -> str:
+def get_job_database(job: TaskResult | Job) -> str:
     """Return the alias of the database that holds a job, by its backend."""
-    known = job.backend in task_backends
-    return queue_database(getattr(task_backends[job.backend], "database", None) if known else None)
+    is_configured = job.backend in task_backends
+    return queue_database(getattr(task_backends[job.backend], "database", None) if is_configured else None)
 
 
 def _get_queue_backend(alias: str) -> PgQueueBackend:
@@ -179,7 +179,7 @@ class JobError(TaskError):
         return found
 
 
-STATUS = {
+STATUS_BY_STATE = {
     State.SCHEDULED: TaskResultStatus.READY,
     State.BLOCKED: TaskResultStatus.READY,
     State.READY: TaskResultStatus.READY,
@@ -190,10 +190,10 @@ STATUS = {
 }
 
 
-def result_of(
+def result_from_job(
     job: Job,
     failures: Iterable[Failure] = (),
-    kind: type[JobResult[Any]] = JobResult,
+    result_class: type[JobResult[Any]] = JobResult,
     *,
     import_task: bool = True,
 ) -> TaskResult:
@@ -203,11 +203,11 @@ def result_of(
     """
     args, kwargs = get_payload_arguments(job.payload)
     return make_result(
-        task_of(job, import_task=import_task),
+        task_from_job(job, import_task=import_task),
         job.pk,
         args,
         kwargs,
-        status=STATUS.get(job.state, TaskResultStatus.READY),  # type: ignore[call-overload]  # a State is a str
+        status=STATUS_BY_STATE.get(job.state, TaskResultStatus.READY),  # type: ignore[call-overload]  # a State is a str
         enqueued_at=job.enqueued_at,
         started_at=job.started_at,
         finished_at=job.finished_at,
@@ -219,13 +219,13 @@ def result_of(
             )
             for failure in failures
         ],
-        worker_ids=LastWorkers(job.worker_ids, claims=job.generation, progress=progress_of(job)),
+        worker_ids=RecentWorkerIds(job.worker_ids, claims=job.generation, progress=get_job_progress(job)),
         value=job.result,
-        kind=kind,
+        result_class=result_class,
     )
 
 
-def result_of_lease(lease: Lease, *, task: Task | None = None, **more: Any) -> TaskResult:
+def result_from_lease(lease: Lease, *, task: Task | None = None, **extra_fields: Any) -> TaskResult:
     """Return a leased job as a TaskResult without asking the database; `more` is as for `make_result`."""
     payload = load_json_lenient(lease.payload)
     args, kwargs = get_payload_arguments(payload)
@@ -238,19 +238,19 @@ def result_of_lease(lease: Lease, *, task: Task | None = None, **more: Any) -> T
         **decode_overrides(payload),
     }
     return make_result(
-        unchecked(task, **changes) if task else unchecked(None, func=_lost_function(lease.task), **changes),
+        copy_task_unvalidated(task, **changes) if task else copy_task_unvalidated(None, func=_make_placeholder_function(lease.task), **changes),
         lease.job_id,
         args,
         kwargs,
         enqueued_at=lease.enqueued_at,
         started_at=lease.started_at,
         last_attempted_at=lease.claimed_at,
-        worker_ids=LastWorkers(lease.worker_ids, claims=lease.generation),
-        **more,
+        worker_ids=RecentWorkerIds(lease.worker_ids, claims=lease.generation),
+        **extra_fields,
     )
 
 
-def task_of(job: Job, *, import_task: bool = True) -> Task:
+def task_from_job(job: Job, *, import_task: bool = True) -> Task:
     """Return the job's task as it was enqueued: with the job's queue, priority and time, unchecked.
 
     The task has a placeholder function if it no longer exists, or if `import_task` is false and its module has
@@ -258,23 +258,23 @@ def task_of(job: Job, *, import_task: bool = True) -> Task:
     """
     task = find_task_or_none(job.task) if import_task else find_imported_task(job.task)
     # Without a time in its payload only plain SQL has scheduled a job; later the row's time is that of a retry.
-    at = job.run_after if job.state == State.SCHEDULED and not job.generation else None
+    run_after = job.run_after if job.state == State.SCHEDULED and not job.generation else None
     changes: dict[str, Any] = {
         "priority": job.priority,
         "queue_name": job.queue,
         "backend": job.backend,
-        "unique_key": _key_rule(job, task),
+        "unique_key": _get_unique_key_rule(job, task),
         "unique_until": "start" if job.unique_until_start else "end",
         "headers": job.headers,
-        **(get_payload_timing(job.payload) or {"run_after": at, "run_in": None}),
+        **(get_payload_timing(job.payload) or {"run_after": run_after, "run_in": None}),
         **decode_overrides(job.payload),
     }
-    if not isinstance(task, PgTask) or job.max_attempts != (task.max_attempts or _attempts(job.backend)):
+    if not isinstance(task, PgTask) or job.max_attempts != (task.max_attempts or _get_backend_max_attempts(job.backend)):
         changes["max_attempts"] = job.max_attempts
-    return unchecked(task, **changes) if task else unchecked(None, func=_lost_function(job.task), **changes)
+    return copy_task_unvalidated(task, **changes) if task else copy_task_unvalidated(None, func=_make_placeholder_function(job.task), **changes)
 
 
-def _key_rule(job: Job, task: Task | None) -> KeyRule | None:
+def _get_unique_key_rule(job: Job, task: Task | None) -> KeyRule | None:
     """Return the task's own rule if that makes the job's key: for other arguments it makes others.
 
     Not if it is a function: whoever reads a row would run a user's code.
@@ -287,7 +287,7 @@ def _key_rule(job: Job, task: Task | None) -> KeyRule | None:
 
 
 @lru_cache(maxsize=32)
-def _attempts(alias: str) -> int | None:
+def _get_backend_max_attempts(alias: str) -> int | None:
     """Return the MAX_ATTEMPTS of a backend, None if its options cannot be read."""
     try:
         return read_options(alias, raw_options(alias)).max_attempts
@@ -295,7 +295,7 @@ def _attempts(alias: str) -> int | None:
         return None
 
 
-def unchecked(task: Task | None, **changes: Any) -> Task:
+def copy_task_unvalidated(task: Task | None, **changes: Any) -> Task:
     """Copy a task with changes, without asking the backend whether it may be enqueued that way today."""
     cls = type(task) if task is not None else PgTask
     values = {}
@@ -307,31 +307,31 @@ def unchecked(task: Task | None, **changes: Any) -> Task:
         else:
             value = None if item.default is MISSING else item.default
         values[item.name] = value
-    return _made(cls, values)
+    return _create_without_init(cls, values)
 
 
-def _lost_function(path: str) -> FunctionType:
-    def lost(*args: Any, **kwargs: Any) -> None:
+def _make_placeholder_function(path: str) -> FunctionType:
+    def placeholder(*args: Any, **kwargs: Any) -> None:
         raise ImportError(f"the task {path} no longer exists")
 
     module, _, name = path.rpartition(".")
-    lost.__module__, lost.__qualname__, lost.__name__ = module, name, name
-    return lost  # type: ignore[return-value]
+    placeholder.__module__, placeholder.__qualname__, placeholder.__name__ = module, name, name
+    return placeholder  # type: ignore[return-value]
 
 
 @lru_cache(maxsize=32)
-def sender_of(alias: str) -> type | None:
+def get_signal_sender(alias: str) -> type | None:
     """Return the backend class of an alias, the sender of the signals of `django.tasks`; None if it is gone."""
     return type(task_backends[alias]) if alias in task_backends else None
 
 
-def _forget_senders(*, setting: str, **kwargs: Any) -> None:
+def _clear_backend_caches(*, setting: str, **kwargs: Any) -> None:
     if setting == "TASKS":
-        sender_of.cache_clear()
-        _attempts.cache_clear()
+        get_signal_sender.cache_clear()
+        _get_backend_max_attempts.cache_clear()
 
 
-setting_changed.connect(_forget_senders, dispatch_uid="django_pgqueue.jobs.results")
+setting_changed.connect(_clear_backend_caches, dispatch_uid="django_pgqueue.jobs.results")
 
 
 _NO_TIMESTAMPS = {"enqueued_at": None, "started_at": None, "finished_at": None, "last_attempted_at": None}
@@ -345,27 +345,27 @@ def make_result(
     *,
     status: TaskResultStatus,
     value: Any = None,
-    kind: type[JobResult[Any]] = JobResult,
-    **more: Any,
+    result_class: type[JobResult[Any]] = JobResult,
+    **extra_fields: Any,
 ) -> TaskResult:
     """Return a TaskResult; `more` are its times, errors and workers, as far as there are any.
 
     The arguments are plain already: `django.tasks` would walk through them again.
     """
-    given = {"task": task, "id": str(job_id), "status": status, "backend": task.backend}
-    given |= {"args": args, "kwargs": kwargs, "_return_value": value, "errors": [], "worker_ids": []}
-    return _made(kind, given | _NO_TIMESTAMPS | more)
+    values = {"task": task, "id": str(job_id), "status": status, "backend": task.backend}
+    values |= {"args": args, "kwargs": kwargs, "_return_value": value, "errors": [], "worker_ids": []}
+    return _create_without_init(result_class, values | _NO_TIMESTAMPS | extra_fields)
 
 
-def _made(kind: type[Made], values: Mapping[str, Any]) -> Made:
+def _create_without_init(cls: type[T], values: Mapping[str, Any]) -> T:
     """Return a frozen dataclass of these values, as they are."""
-    made = object.__new__(kind)
+    instance = object.__new__(cls)
     for name, value in values.items():
-        object.__setattr__(made, name, value)
-    return made
+        object.__setattr__(instance, name, value)
+    return instance
 
 
-def standing(result: TaskResult) -> TaskResult:
+def mark_as_existing(result: TaskResult) -> TaskResult:
     """Say of a result that its job was there already, and return it."""
     object.__setattr__(result, "_existing", True)
     return result
@@ -409,7 +409,7 @@ class EnqueuedMany(Sequence[JobResult[R_co]]):
             return EnqueuedMany(self._ids[index], self._existing[index], self._get_result)
         result: JobResult[R_co] = self._get_result(str(self._ids[index]))
         if self._existing and self._existing[index]:
-            standing(result)
+            mark_as_existing(result)
         return result
 
 
@@ -426,21 +426,21 @@ FIRST_POLL_SECONDS = 0.02
 MAX_POLL_SECONDS = 1.0
 
 # Takes no lock. Index: primary key.
-WATCH = "SELECT state, queue FROM django_pgqueue_job WHERE id = %(id)s"
+POLL_STATE = "SELECT state, queue FROM django_pgqueue_job WHERE id = %(id)s"
 
 # Inside a transaction: whether the row as it is now is that transaction's own work, which nobody else sees, and whether
 # the transaction sees what others commit. `xmin` is the writer's number without its epoch, that of a present one.
-_EPOCHLESS = "(xmin::text::bigint - newest + 2147483648 & 4294967295) - 2147483648"
-WATCH_INSIDE = f"""
+_XMIN_OFFSET = "(xmin::text::bigint - newest + 2147483648 & 4294967295) - 2147483648"
+POLL_STATE_IN_TRANSACTION = f"""
     SELECT state, queue, CASE WHEN state IN ('scheduled', 'blocked', 'ready', 'running') THEN
-               COALESCE(pg_xact_status((newest + {_EPOCHLESS})::text::xid8) = 'in progress', false) ELSE false END,
+               COALESCE(pg_xact_status((newest + {_XMIN_OFFSET})::text::xid8) = 'in progress', false) ELSE false END,
            current_setting('transaction_isolation') = 'read committed'
     FROM django_pgqueue_job, LATERAL (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS newest) AS present
     WHERE id = %(id)s
 """
 
 
-class Watch:
+class ResultPoller:
     """Looks at one job until it has ended, for at most `timeout`, a timedelta or seconds; None is for ever."""
 
     def __init__(self, job_id: int, *, timeout: timedelta | float | None, using: str) -> None:
@@ -450,50 +450,50 @@ class Watch:
         self._deadline = time.monotonic() + self._timeout_seconds
         self._pause = FIRST_POLL_SECONDS
 
-    def look(self) -> float | None:
+    def poll(self) -> float | None:
         """Return after how many seconds to look again; None once the job has ended.
 
         Raises TimeoutError, naming the state, when the time is over; RuntimeError if this transaction can never see the
         end; TaskResultDoesNotExist if the job was deleted.
         """
-        state, queue = self._ask()
+        state, queue = self._fetch_state()
         if state in FINISHED_STATES:
             return None
-        left = self._deadline - time.monotonic()
-        if left <= 0:
-            asked = f"; does a worker serve its queue {queue!r}?" if state == State.READY else ""
+        remaining = self._deadline - time.monotonic()
+        if remaining <= 0:
+            hint = f"; does a worker serve its queue {queue!r}?" if state == State.READY else ""
             raise TimeoutError(
-                f"job {self._job_id} is still {state} after {self._timeout_seconds:g} s{asked}"
+                f"job {self._job_id} is still {state} after {self._timeout_seconds:g} s{hint}"
             )
         pause, self._pause = self._pause, min(self._pause * 1.5, MAX_POLL_SECONDS)
-        return min(pause, left)
+        return min(pause, remaining)
 
-    def _ask(self) -> tuple[str, str]:
+    def _fetch_state(self) -> tuple[str, str]:
         connection = connections[self._using]
         connection.ensure_connection()
-        is_inside = connection.in_atomic_block or not connection.get_autocommit()
+        in_transaction = connection.in_atomic_block or not connection.get_autocommit()
         with connection.cursor() as cursor:
-            cursor.execute(WATCH_INSIDE if is_inside else WATCH, {"id": self._job_id})
+            cursor.execute(POLL_STATE_IN_TRANSACTION if in_transaction else POLL_STATE, {"id": self._job_id})
             row = cursor.fetchone()
         if row is None:
             raise TaskResultDoesNotExist(str(self._job_id))
-        state, queue, *inside = row
-        if inside and state not in FINISHED_STATES:
-            self._refuse_in_vain(*inside)
+        state, queue, *visibility = row
+        if visibility and state not in FINISHED_STATES:
+            self._check_transaction_visibility(*visibility)
         return state, queue
 
-    def _refuse_in_vain(self, is_own: bool, sees_others: bool) -> None:
-        if is_own and in_test_transaction(connections[self._using]):
+    def _check_transaction_visibility(self, is_uncommitted: bool, is_read_committed: bool) -> None:
+        if is_uncommitted and in_test_transaction(connections[self._using]):
             raise RuntimeError(
                 f"job {self._job_id} was enqueued in the test case's own transaction, where no worker sees it: run it"
                 " with django_pgqueue.testing.run_jobs(), or use TransactionTestCase and a worker."
             )
-        if is_own:
+        if is_uncommitted:
             raise RuntimeError(
                 f"job {self._job_id} was enqueued or changed in this transaction on {self._using!r}, so no worker sees"
                 " it before the commit: wait after the transaction.atomic() block."
             )
-        if not sees_others:
+        if not is_read_committed:
             raise RuntimeError(
                 f"this transaction on {self._using!r} sees the database as it was at its start, so it would never see"
                 f" the end of job {self._job_id}: wait outside of it."

@@ -27,80 +27,80 @@ from ..db.sql import claimed_at_sql
 from ..models import Effect, Job, Prerequisite
 from ..models.querysets import ClockTimestamp
 from . import finish
-from .finish import Accepted
-from .lease import Holding, Lease, moment
-from .outcomes import Ending
-from .rejections import record, sort_out
+from .finish import AcceptedWrites
+from .lease import ClaimedJob, Lease, from_epoch_microseconds
+from .outcomes import AttemptOutcome
+from .rejections import record_rejections, classify_failed_writes
 
 
-def rows_of(holding: Holding) -> Rows:
+def get_job_store(claimed_job: ClaimedJob) -> JobStore:
     """Return where the job of this lease has its row."""
-    return holding.rows or _DATABASE_ROWS
+    return claimed_job.store or _DATABASE_STORE
 
 
-class Rows:
+class JobStore:
     """The rows of the queue's tables. A job that has none there brings others, as `Holding.rows`."""
 
-    def hold(self, holding: Holding, connection: BaseDatabaseWrapper) -> RowLock | None:
+    def lock_job(self, claimed_job: ClaimedJob, connection: BaseDatabaseWrapper) -> RowLock | None:
         """Lock the job's row. Return None if the claim is not current."""
-        return hold(holding.lease, connection)
+        return lock_job(claimed_job.lease, connection)
 
-    def end(self, ending: Ending, connection: BaseDatabaseWrapper, transaction_id: int) -> Accepted:
+    def complete_job(self, outcome: AttemptOutcome, connection: BaseDatabaseWrapper, transaction_id: int) -> AcceptedWrites:
         """Mark the job as done, provided that the connection is still in transaction `transaction_id`."""
-        return end(ending, connection, transaction_id)
+        return complete_job(outcome, connection, transaction_id)
 
-    def refused(self, holding: Holding, action: Action) -> Verdict | None:
+    def record_rejection(self, claimed_job: ClaimedJob, action: Action) -> Verdict | None:
         """Record that a write was refused, whatever transaction the caller is in; None if the lease owns the job."""
-        with outside_transaction(holding.using):
-            (refused,) = sort_out([holding.lease], action, using=holding.using)
-            if refused is None:
+        with outside_transaction(claimed_job.using):
+            (rejection,) = classify_failed_writes([claimed_job.lease], action, using=claimed_job.using)
+            if rejection is None:
                 return None
-            if refused.verdict.is_rejection:
-                record([refused], using=holding.using)
-            return refused.verdict
+            if rejection.verdict.is_rejection:
+                record_rejections([rejection], using=claimed_job.using)
+            return rejection.verdict
 
-    def committer(self, holding: Holding) -> int:
+    def get_backend_pid(self, claimed_job: ClaimedJob) -> int:
         """Return the server process of the current transaction; 0 if no row could tell whether that was committed."""
-        return get_backend_pid(holding.using)
+        return get_backend_pid(claimed_job.using)
 
-    def effect(self, holding: Holding, key: str) -> tuple[bool, Any, bool]:
+    def get_effect(self, claimed_job: ClaimedJob, key: str) -> tuple[bool, Any, bool]:
         """Return whether the job has had the effect, its result, and whether the lease owns a running job."""
         known = FilteredRelation("effects", condition=Q(effects__key=key))
-        job = Job.objects.using(holding.using).last_claimed_by(holding.lease).annotate(known=known)
+        job = Job.objects.using(claimed_job.using).last_claimed_by(claimed_job.lease).annotate(known=known)
         found = job.values_list("known__pk", "known__result", "state").first()
         effect, result, state = found or (None, None, None)
         return effect is not None, result, state == State.RUNNING
 
-    def results(self, holding: Holding) -> list[Any]:
+    def get_prerequisite_results(self, claimed_job: ClaimedJob) -> list[Any]:
         """Return the results of the jobs that this one needed, in order.
 
         None stands for one that is not done, where any end was enough. Raises LookupError for one that was
         needed done, and is gone or runs again.
         """
-        needed = Prerequisite.objects.using(holding.using).filter(
-            job_id=holding.lease.job_id, position__gte=0
+        prerequisites = Prerequisite.objects.using(claimed_job.using).filter(
+            job_id=claimed_job.lease.job_id, position__gte=0
         )
-        needs = list(needed.order_by("position").values_list("depends_on_id", "allow_failure"))
-        jobs = Job.objects.using(holding.using).filter(pk__in={job_id for job_id, _ in needs})
+        dependencies = list(prerequisites.order_by("position").values_list("depends_on_id", "allow_failure"))
+        jobs = Job.objects.using(claimed_job.using).filter(pk__in={job_id for job_id, _ in dependencies})
         found = {
             job_id: (state, result) for job_id, state, result in jobs.values_list("pk", "state", "result")
         }
-        for job_id, allow_failure in needs:
+        for job_id, allow_failure in dependencies:
             state, _ = found.get(job_id, (None, None))
             if not allow_failure and state != State.DONE:
-                became = "was deleted" if state is None else f"was run again, and is {state}"
-                raise LookupError(f"job {job_id}, whose result this one needs, {became}")
-        return [found[job_id][1] if job_id in found else None for job_id, _ in needs]
+                reason = "was deleted" if state is None else f"was run again, and is {state}"
+                raise LookupError(f"job {job_id}, whose result this one needs, {reason}")
+        return [found[job_id][1] if job_id in found else None for job_id, _ in dependencies]
 
-    def keep_effect(self, holding: Holding, key: str, result: Any) -> None:
+    def save_effect(self, claimed_job: ClaimedJob, key: str, result: Any) -> None:
         """Keep the result of an effect, in the current transaction."""
-        lease = holding.lease
-        Effect.objects.using(holding.using).create(
+        lease = claimed_job.lease
+        Effect.objects.using(claimed_job.using).create(
             job_id=lease.job_id, key=key, generation=lease.generation, result=result
         )
 
 
-_DATABASE_ROWS = Rows()
+_DATABASE_STORE = JobStore()
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +114,7 @@ class RowLock:
 # Locks the row of one claim until the caller commits. Returns the remaining lease time and the transaction ID. The CTE
 # makes PostgreSQL read the clock after waiting for the lock, because the lease can expire during that wait.
 # Index: primary key.
-HOLD = f"""
+LOCK_JOB = f"""
     WITH held AS MATERIALIZED (
         SELECT j.lease_until
         FROM (SELECT %(id)s::bigint, %(generation)s::bigint, %(claimed)s::bigint) AS w (id, generation, claimed)
@@ -128,7 +128,7 @@ HOLD = f"""
 # Marks one job as done and returns the finish time in microseconds since 1970. Matches no row unless it runs in the
 # transaction in which HOLD locked the row. `finish.END`, which handles batches, takes several times as long.
 # Index: primary key.
-END_HELD = f"""
+COMPLETE_LOCKED_JOB = f"""
     WITH ending (id, generation, claimed, result) AS NOT MATERIALIZED (
         SELECT %(id)s::bigint, %(generation)s::bigint, %(claimed)s::bigint, %(result)s::jsonb
     )
@@ -144,23 +144,23 @@ END_HELD = f"""
 _NUMBERED_PARAMS = {"id": "$1", "generation": "$2", "claimed": "$3", "result": "$4", "transaction_id": "$5"}
 
 _PREPARED_STATEMENTS = {
-    "pgqueue_hold": f"SELECT date_part('epoch', lasts), xid FROM ({HOLD % _NUMBERED_PARAMS}) AS held (lasts, xid)",
+    "pgqueue_hold": f"SELECT date_part('epoch', lasts), xid FROM ({LOCK_JOB % _NUMBERED_PARAMS}) AS held (lasts, xid)",
     # How many it has ended: less than one divided by that is an error, so that no COMMIT after it is done.
-    "pgqueue_end": f"WITH ended (at) AS ({END_HELD % _NUMBERED_PARAMS}) SELECT max(at), 1 / count(*) FROM ended",
+    "pgqueue_end": f"WITH ended (at) AS ({COMPLETE_LOCKED_JOB % _NUMBERED_PARAMS}) SELECT max(at), 1 / count(*) FROM ended",
 }
 _PLAN_PREPARED_STATEMENTS = (
     "EXPLAIN EXECUTE pgqueue_hold(0, 0, 0); EXPLAIN EXECUTE pgqueue_end(0, 0, 0, NULL, 0)"
 )
 # Tasks that make the server forget what it keeps in the middle of a block, which is lost by that.
-_forgetful: set[str] = set()
+_tasks_that_deallocate: set[str] = set()
 
 
-def hold(lease: Lease, connection: BaseDatabaseWrapper) -> RowLock | None:
+def lock_job(lease: Lease, connection: BaseDatabaseWrapper) -> RowLock | None:
     """Lock the job's row like `hold_plainly()`, in the same round trip as BEGIN if possible."""
     raw: Any = connection.connection
-    is_usual = raw is not None and raw.isolation_level is raw.read_only is raw.deferrable is None
-    if not (is_usual and raw.pgconn.transaction_status == TransactionStatus.IDLE):
-        return hold_plainly(lease, using=connection.alias)
+    has_default_options = raw is not None and raw.isolation_level is raw.read_only is raw.deferrable is None
+    if not (has_default_options and raw.pgconn.transaction_status == TransactionStatus.IDLE):
+        return lock_job_unprepared(lease, using=connection.alias)
     with connection.wrap_database_errors:
         if ensure_prepared(raw, _PREPARED_STATEMENTS, warmup_sql=_PLAN_PREPARED_STATEMENTS):
             try:
@@ -171,37 +171,37 @@ def hold(lease: Lease, connection: BaseDatabaseWrapper) -> RowLock | None:
                 # Or the table was rewritten while it waited for it: EXECUTE sees the rows of before that.
             except InvalidSqlStatementName:  # the job has made the server forget it; nothing else is lost
                 raw.rollback()
-    return hold_plainly(lease, using=connection.alias)
+    return lock_job_unprepared(lease, using=connection.alias)
 
 
-def hold_plainly(lease: Lease, *, using: str) -> RowLock | None:
+def lock_job_unprepared(lease: Lease, *, using: str) -> RowLock | None:
     """Lock the job's row until the caller commits, waiting if necessary. Return None if the claim is not current."""
-    given = {"id": lease.job_id, "generation": lease.generation, "claimed": lease.claimed}
+    params = {"id": lease.job_id, "generation": lease.generation, "claimed": lease.claimed}
     with connections[using].cursor() as cursor:
-        cursor.execute(HOLD, given)
+        cursor.execute(LOCK_JOB, params)
         row = cursor.fetchone()
     return None if row is None else RowLock(*row)
 
 
-def end(ended: Ending, connection: BaseDatabaseWrapper, transaction_id: int) -> Accepted:
+def complete_job(outcome: AttemptOutcome, connection: BaseDatabaseWrapper, transaction_id: int) -> AcceptedWrites:
     """Mark a job as done in the transaction that locked its row.
 
     The result is empty if the claim is not current or the connection is no longer in transaction `transaction_id`.
     If the prepared statement is available, an outermost transaction is committed in the same round trip.
     """
-    if ended.progress is not None:
+    if outcome.progress is not None:
         if get_transaction_id(connection) != transaction_id:
             return {}
-        return finish.end([ended], using=connection.alias, wait=True)
-    lease, raw = ended.lease, connection.connection
-    result = ended.result
+        return finish.save_outcomes([outcome], using=connection.alias, wait=True)
+    lease, raw = outcome.lease, connection.connection
+    result = outcome.result
     is_outermost = not in_nested_block(connection)
     is_ascii = result is None or result.isascii()  # so the same in any encoding that the job may have set
-    if is_outermost and is_ascii and lease.task not in _forgetful and ensure_prepared(raw, _PREPARED_STATEMENTS):
+    if is_outermost and is_ascii and lease.task not in _tasks_that_deallocate and ensure_prepared(raw, _PREPARED_STATEMENTS):
         with connection.wrap_database_errors:
-            at = _end_and_commit(lease, result, raw, transaction_id)
+            finished_at = _complete_and_commit(lease, result, raw, transaction_id)
     else:
-        given = {
+        params = {
             "id": lease.job_id,
             "generation": lease.generation,
             "claimed": lease.claimed,
@@ -209,29 +209,29 @@ def end(ended: Ending, connection: BaseDatabaseWrapper, transaction_id: int) -> 
             "transaction_id": transaction_id,
         }
         with connection.cursor() as cursor:
-            cursor.execute(END_HELD, given)
-            (at,) = cursor.fetchone() or (None,)
-    return {} if at is None else {lease.key: (State.DONE, moment(int(at)))}
+            cursor.execute(COMPLETE_LOCKED_JOB, params)
+            (finished_at,) = cursor.fetchone() or (None,)
+    return {} if finished_at is None else {lease.key: (State.DONE, from_epoch_microseconds(int(finished_at)))}
 
 
-def _end_and_commit(lease: Lease, result: str | None, raw: RawConnection, transaction_id: int) -> bytes | None:
+def _complete_and_commit(lease: Lease, result: str | None, raw: RawConnection, transaction_id: int) -> bytes | None:
     """Complete the job, commit, and return the finish time. If no row matches, commit nothing and return None."""
-    written = b"NULL" if result is None else Escaping(raw.pgconn).escape_literal(result.encode())
+    result_literal = b"NULL" if result is None else Escaping(raw.pgconn).escape_literal(result.encode())
     try:
-        ended, _ = execute_raw_all(
-            raw, b"EXECUTE pgqueue_end(%d, %d, %d, %b, %d); COMMIT" % (*lease.key, written, transaction_id)
+        update_result, _ = execute_raw_all(
+            raw, b"EXECUTE pgqueue_end(%d, %d, %d, %b, %d); COMMIT" % (*lease.key, result_literal, transaction_id)
         )
     except InvalidSqlStatementName:
-        _forgetful.add(lease.task)
+        _tasks_that_deallocate.add(lease.task)
         raise
     except DivisionByZero as error:
         if error.diag.context:  # that of a trigger
             raise
         return None
-    return ended.get_value(0, 0)
+    return update_result.get_value(0, 0)
 
 
-def renew_held(lease: Lease, *, using: str) -> None:
+def renew_locked_lease(lease: Lease, *, using: str) -> None:
     """Push the lease of a job ahead whose row the caller holds, or held a moment ago: also one that has expired since.
 
     Nobody could renew it meanwhile. Changes nothing if the job has moved on.

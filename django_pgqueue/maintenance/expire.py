@@ -18,10 +18,10 @@ from ..db.errors import RowErrorBackoff, bisect_on_error, is_outage
 from ..db.routing import queue_database
 from ..db.sql import CLAIM_TIME, fetch_all
 from ..jobs import reporting
-from ..jobs.claim import AMONG, NOT_HELD, Grace
-from ..jobs.enqueue import EXPIRE, LATE
-from ..jobs.lease import Key, left_alone
-from ..jobs.outcomes import Spent
+from ..jobs.claim import JOB_ID_FILTER, EXCLUDE_OWN_LEASES, ReclaimGracePeriod
+from ..jobs.enqueue import EXPIRE, SELECT_EXPIRED_JOBS
+from ..jobs.lease import LeaseKey, build_exclusion_params
+from ..jobs.outcomes import TerminatedJob
 from ..policies.workflows import follow_and_tell
 
 EXPIRE_BATCH = 500
@@ -64,14 +64,14 @@ class JobExpirer:
             if is_outage(error):
                 raise
             with atomic_with_lock_timeout(self.using):
-                expired_ids = [row[0] for row in fetch_all(LATE, params, self.using)]
+                expired_ids = [row[0] for row in fetch_all(SELECT_EXPIRED_JOBS, params, self.using)]
             bisect_on_error(cancel, expired_ids, self.row_errors.record_error)
         if keys := {row[6]: None for row in cancelled_rows if row[6] is not None}:
             self.on_limits_freed(list(keys))
-        jobs = [Spent.unbegun(row) for row in cancelled_rows]
+        jobs = [TerminatedJob.from_unstarted_row(row) for row in cancelled_rows]
         for job in jobs:
-            reporting.tell_expired(job)
-            reporting.tell_spent(job, using=self.using)
+            reporting.log_expired_job(job)
+            reporting.send_terminated_job_signals(job, using=self.using)
         follow_and_tell(jobs, using=self.using)
         return len(cancelled_rows)
 
@@ -82,13 +82,13 @@ _FROM_EXHAUSTED = f"""
         FROM django_pgqueue_job AS j
         WHERE j.state = 'running' AND j.lease_until < statement_timestamp()
           AND (j.attempts >= j.max_attempts OR j.cancel_requested_at IS NOT NULL
-               OR j.generation >= {MAX_GENERATION}) {NOT_HELD}
+               OR j.generation >= {MAX_GENERATION}) {EXCLUDE_OWN_LEASES}
 """
 FINALIZE_EXHAUSTED = f"""
     WITH spent AS MATERIALIZED (
         SELECT j.id, j.generation, COALESCE(j.worker_ids[cardinality(j.worker_ids)], '') AS worker, j.lease_until,
                j.task, j.last_attempted_at, j.cancel_requested_at IS NOT NULL AS cancelled,
-               j.attempts, j.attempts >= j.max_attempts AS tried {_FROM_EXHAUSTED} {AMONG}
+               j.attempts, j.attempts >= j.max_attempts AS tried {_FROM_EXHAUSTED} {JOB_ID_FILTER}
         ORDER BY j.id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
     ), lost AS (
         INSERT INTO django_pgqueue_failure (job_id, generation, claimed_at, kind, task, worker, exception_class,
@@ -111,21 +111,21 @@ FINALIZE_EXHAUSTED = f"""
 
 def finalize_exhausted_jobs(
     *,
-    held: Collection[Key] = (),
+    held: Collection[LeaseKey] = (),
     job_ids: Sequence[int] | None = None,
     limit: int = EXHAUST_BATCH,
     using: str | None = None,
-) -> list[Spent]:
+) -> list[TerminatedJob]:
     """Finish and return up to `limit` jobs whose lease has expired and that cannot run again.
 
     A job is cancelled if cancellation was requested, and fails otherwise. The lease keys in `held` are
     skipped, because the caller is running those jobs and may still renew them. If `job_ids` is given, only
     those jobs are considered.
     """
-    params = {"limit": limit, "among": None if job_ids is None else list(job_ids), **left_alone(held)}
+    params = {"limit": limit, "among": None if job_ids is None else list(job_ids), **build_exclusion_params(held)}
     with connections[queue_database(using)].cursor() as cursor:
         cursor.execute(FINALIZE_EXHAUSTED, params)
-        return [Spent(*row) for row in cursor.fetchall()]
+        return [TerminatedJob(*row) for row in cursor.fetchall()]
 
 
 # The jobs that FINALIZE_EXHAUSTED would finish. The locks are the same as for finding reclaimable jobs in
@@ -149,31 +149,31 @@ class ExhaustedJobFinalizer:
     """
 
     using: str
-    held: Callable[[], Collection[Key]] = tuple
+    held: Callable[[], Collection[LeaseKey]] = tuple
     grace: float = 0.0
     on_limits_freed: Callable[[Sequence[str]], object] | None = None
-    on_finished: Callable[[Sequence[Spent]], object] | None = None
-    row_errors: RowErrorBackoff[Key] = field(
+    on_finished: Callable[[Sequence[TerminatedJob]], object] | None = None
+    row_errors: RowErrorBackoff[LeaseKey] = field(
         default_factory=lambda: RowErrorBackoff("Job %s, whose lease has expired, cannot be finalized")
     )
-    _grace: Grace = field(init=False)
+    _grace: ReclaimGracePeriod = field(init=False)
 
     def __post_init__(self) -> None:
-        self._grace = Grace(SELECT_EXHAUSTED, using=self.using, seconds=self.grace)
+        self._grace = ReclaimGracePeriod(SELECT_EXHAUSTED, using=self.using, seconds=self.grace)
 
     def run_once(self) -> int:
         """Finalize one batch, and return the number of jobs finished."""
         held = [*self.held(), *self.row_errors.get_skipped_rows()]
-        finished: list[Spent] = []
+        finished: list[TerminatedJob] = []
 
-        def finalize(part: Sequence[Key]) -> None:
+        def finalize(part: Sequence[LeaseKey]) -> None:
             with atomic_with_lock_timeout(self.using):
                 finished.extend(finalize_exhausted_jobs(held=held, job_ids=[key[0] for key in part], using=self.using))
 
-        bisect_on_error(finalize, self._grace.over({"limit": EXHAUST_BATCH, **left_alone(held)}), self.row_errors.record_error)
+        bisect_on_error(finalize, self._grace.find_leases_past_grace({"limit": EXHAUST_BATCH, **build_exclusion_params(held)}), self.row_errors.record_error)
         for job in finished:
             reporting.log_exhausted_job(job)
-            reporting.tell_spent(job, using=self.using)
+            reporting.send_terminated_job_signals(job, using=self.using)
         follow_and_tell(finished, using=self.using)
         if self.on_finished is not None and finished:
             self.on_finished(finished)
@@ -183,8 +183,8 @@ class ExhaustedJobFinalizer:
 
     def get_next_delay(self) -> float | None:
         """Return the seconds until the next lease's grace period ends, or None if there is none."""
-        return self._grace.next_in
+        return self._grace.seconds_until_next_scan
 
     def record_outage(self) -> None:
         """Record a database outage, so that workers get time to reconnect and renew their leases."""
-        self._grace.note_outage()
+        self._grace.record_outage()

@@ -16,7 +16,7 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
 from ..constants import Action, Verdict
-from ..jobs.rejections import RECORDED
+from ..jobs.rejections import REJECTION_COUNTER
 from .health import QueueOverview
 from .overview import Overview
 from .stats import DURATION_BOUNDS, MAX_TRACKED_ATTEMPTS, OVERFLOW_KEY, TaskCounters, StatsCollector, CountersByTask, Histogram
@@ -71,7 +71,7 @@ class WorkerMetrics(Collector):
             "Writes that failed the fencing check.",
             labels=("action", "verdict"),
         )
-        for labels, count in {**INITIAL_REJECTION_COUNTS, **RECORDED.counts()}.items():
+        for labels, count in {**INITIAL_REJECTION_COUNTS, **REJECTION_COUNTER.counts()}.items():
             rejections.add_metric(labels, count)
         yield rejections
         free = min(max(self._free(), 0), self._slots)

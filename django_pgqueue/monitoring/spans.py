@@ -30,8 +30,8 @@ else:
     _W3C = TraceContextTextMapPropagator()
 
 if TYPE_CHECKING:
-    from ..jobs.lease import Holding, Lease
-    from ..jobs.outcomes import Ending
+    from ..jobs.lease import ClaimedJob, Lease
+    from ..jobs.outcomes import AttemptOutcome
 
 FLUSH_TIMEOUT_MS = 2000
 
@@ -61,7 +61,7 @@ class OpenTelemetryTracer:
                 span.set_attributes(_get_result_attributes(results))
         return results
 
-    def run(self, attempt: Callable[[Holding], Ending | None], claimed_job: Holding) -> Ending | None:
+    def run(self, attempt: Callable[[ClaimedJob], AttemptOutcome | None], claimed_job: ClaimedJob) -> AttemptOutcome | None:
         """Run an attempt in a consumer span, which is the current span for the task's code."""
         with self._start_span("run", SpanKind.CONSUMER, lambda: self._get_attempt_span_options(claimed_job.lease)) as span:
             outcome = attempt(claimed_job)
@@ -70,8 +70,8 @@ class OpenTelemetryTracer:
         return outcome
 
     async def arun(
-        self, attempt: Callable[[Holding], Awaitable[Ending | None]], claimed_job: Holding
-    ) -> Ending | None:
+        self, attempt: Callable[[ClaimedJob], Awaitable[AttemptOutcome | None]], claimed_job: ClaimedJob
+    ) -> AttemptOutcome | None:
         """Run an attempt of an async task in a consumer span."""
         with self._start_span("run", SpanKind.CONSUMER, lambda: self._get_attempt_span_options(claimed_job.lease)) as span:
             outcome = await attempt(claimed_job)
@@ -216,12 +216,12 @@ def _get_result_attributes(results: Any) -> dict[str, Any]:
     return {"messaging.batch.message_count": len(results)}
 
 
-def _record_outcome(span: Span, outcome: Ending | None, claimed_job: Holding) -> None:
+def _record_outcome(span: Span, outcome: AttemptOutcome | None, claimed_job: ClaimedJob) -> None:
     """Record the job's next state and any error type on the span, as known to the thread that ran the job."""
-    if claimed_job.fate.abandoned:
-        if not claimed_job.trust.cancel_requested:
+    if claimed_job.outcome_flags.abandoned:
+        if not claimed_job.lease_state.cancel_requested:
             _record_error(span, _get_exception_name(JobTimeout))
-    elif outcome is None or claimed_job.trust.lost:
+    elif outcome is None or claimed_job.lease_state.lost:
         _record_error(span, _get_exception_name(LeaseLost))
     else:
         span.set_attribute("pgqueue.state", str(outcome.state))

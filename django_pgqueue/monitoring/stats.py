@@ -20,7 +20,7 @@ from ..constants import State
 from ..db.connections import atomic_with_lock_timeout
 from ..db.errors import first_line, is_lock_timeout, is_outage
 from ..jobs.lease import Lease
-from ..jobs.outcomes import Ending, Settled, Spent
+from ..jobs.outcomes import AttemptOutcome, WriteResult, TerminatedJob
 from ..log import log_extra, logger
 
 # The number of (queue, task) pairs that a worker counts separately. Further pairs share OVERFLOW_KEY.
@@ -82,11 +82,11 @@ class TaskCounters:
         self.multi_attempt_histogram[min(attempts, MAX_TRACKED_ATTEMPTS) - 2] += 1
         self.multi_attempt_sum += attempts
 
-    def record_outcome(self, outcome: Ending, state: str | None) -> None:
+    def record_outcome(self, outcome: AttemptOutcome, state: str | None) -> None:
         """Increment the counter that corresponds to an attempt's outcome and the job's new state."""
         name = COUNTER_BY_FINAL_STATE.get(state)
         if name is None:
-            name = "released" if outcome.gives_back else "retried"
+            name = "released" if outcome.refunds_attempt else "retried"
         elif outcome.lease.attempt > 1:
             self.record_multiple_attempts(outcome.lease.attempt)
         setattr(self, name, getattr(self, name) + 1)
@@ -144,7 +144,7 @@ class StatsCollector:
             for lease in leases:
                 self._get_counters(lease).reclaimed += 1
 
-    def record_outcomes(self, results: Iterable[Settled]) -> None:
+    def record_outcomes(self, results: Iterable[WriteResult]) -> None:
         """Count attempt outcomes, and record run times, after the database has accepted or rejected them."""
         with self._lock:
             for outcome, verdict, state, _finished_at in results:
@@ -157,13 +157,13 @@ class StatsCollector:
                     continue
                 else:
                     count.record_outcome(outcome, state)
-                    if not outcome.has_begun:
+                    if not outcome.has_started:
                         continue
                 seconds = outcome.seconds
                 count.run_seconds += seconds
                 count.run_histogram[bisect_left(DURATION_BOUNDS, seconds)] += 1
 
-    def record_terminated_jobs(self, jobs: Iterable[Spent]) -> None:
+    def record_terminated_jobs(self, jobs: Iterable[TerminatedJob]) -> None:
         """Count jobs that were failed or cancelled because their final lease expired."""
         with self._lock:
             for job in jobs:
@@ -185,7 +185,7 @@ class StatsCollector:
         with self._lock:
             return {key: count.subtract(None) for key, count in self._counts.items()}
 
-    def _get_counters(self, job: Lease | Spent) -> TaskCounters:
+    def _get_counters(self, job: Lease | TerminatedJob) -> TaskCounters:
         key = (job.queue, job.task)
         count = self._counts.get(key)
         if count is None:

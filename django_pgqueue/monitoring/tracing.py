@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider
 
-    from ..jobs.lease import Holding
-    from ..jobs.outcomes import Ending
+    from ..jobs.lease import ClaimedJob
+    from ..jobs.outcomes import AttemptOutcome
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
@@ -73,12 +73,12 @@ class Tracer(Protocol):
     def enqueue(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Trace an enqueue call, adding the trace context to the task or workflow in `args[0]`."""
 
-    def run(self, attempt: Callable[[Holding], Ending | None], claimed_job: Holding) -> Ending | None:
+    def run(self, attempt: Callable[[ClaimedJob], AttemptOutcome | None], claimed_job: ClaimedJob) -> AttemptOutcome | None:
         """Run and trace one attempt of a synchronous task."""
 
     async def arun(
-        self, attempt: Callable[[Holding], Awaitable[Ending | None]], claimed_job: Holding
-    ) -> Ending | None:
+        self, attempt: Callable[[ClaimedJob], Awaitable[AttemptOutcome | None]], claimed_job: ClaimedJob
+    ) -> AttemptOutcome | None:
         """Run and trace one attempt of an async task."""
 
     def flush(self) -> None:

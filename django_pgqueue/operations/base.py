@@ -15,7 +15,7 @@ from django.utils.translation import gettext_noop
 from ..compat import TaskResult
 from ..constants import RUN_AFTER, State, parse_id
 from ..db.routing import queue_database, queue_databases
-from ..jobs.results import database_of
+from ..jobs.results import get_job_database
 from ..models import Job
 
 JobName: TypeAlias = "int | str | TaskResult | Job"
@@ -123,12 +123,12 @@ def named(job: JobName, using: str | None) -> tuple[int | None, str]:
     """
     if isinstance(job, Job):
         read_from = job._state.db  # which may be a replica
-        return job.pk, using or (read_from if read_from in {*queue_databases()} else None) or database_of(job)
+        return job.pk, using or (read_from if read_from in {*queue_databases()} else None) or get_job_database(job)
     if isinstance(job, bool) or not isinstance(job, (int, str, cast(type, TaskResult))):
         raise TypeError(f"a job is named by its id, its result or its row, not by {job!r:.100}")
     if isinstance(job, int | str):
         return parse_id(job), queue_database(using)
-    return parse_id(job.id), using or database_of(job)
+    return parse_id(job.id), using or get_job_database(job)
 
 
 def database_of_all(jobs: QuerySet[Job, Any]) -> str:

@@ -21,10 +21,10 @@ from ..constants import MAX_ACTOR, EventKind
 from ..db.errors import first_line
 from ..db.routing import queue_database
 from ..exceptions import INTERRUPTIONS
-from ..jobs.enqueue import Request, enqueue
+from ..jobs.enqueue import EnqueueRequest, enqueue
 from ..jobs.lease import EPOCH
-from ..jobs.reporting import tell_enqueued
-from ..jobs.results import database_of, result_of, standing
+from ..jobs.reporting import send_task_enqueued
+from ..jobs.results import get_job_database, result_from_job, mark_as_existing
 from ..models import Event, Failure, Job, Schedule
 from ..policies.schedules import EPOCH_MICROS, MICROSECOND, MISSED_AFTER, request_for
 from ..serialization import sanitize_text
@@ -120,10 +120,10 @@ def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> Tas
             )
         # Here and now: the task's backend may look in another database, and after the commit the job may be deleted.
         made = Job.objects.using(using).get(pk=job.job_id)
-        result = result_of(made, Failure.objects.using(using).filter(job_id=made.pk).order_by("id"))
+        result = result_from_job(made, Failure.objects.using(using).filter(job_id=made.pk).order_by("id"))
     if job.existing:
-        return standing(result)
-    tell_enqueued(type(task.get_backend()), [result])
+        return mark_as_existing(result)
+    send_task_enqueued(type(task.get_backend()), [result])
     return result
 
 
@@ -186,7 +186,7 @@ def _found(name: str, using: str) -> Schedule:
     return row
 
 
-def _job_of(row: Schedule) -> tuple[Task, Request]:
+def _job_of(row: Schedule) -> tuple[Task, EnqueueRequest]:
     try:
         task = find_task(row.task)
         return task, request_for(row, task, None)
@@ -320,7 +320,7 @@ def _as_said(declaration: ScheduleDeclaration) -> dict[str, Any]:
 def _database(declaration: ScheduleDeclaration) -> str:
     """Return the alias of the database in which the task has its jobs."""
     task: Any = find_task_or_none(declaration.task)
-    return queue_database() if task is None else database_of(task)
+    return queue_database() if task is None else get_job_database(task)
 
 
 def _changes(row: Schedule, said: dict[str, Any] | None) -> dict[str, Any]:

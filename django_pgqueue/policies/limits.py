@@ -21,8 +21,8 @@ from django.db import DatabaseError, connections, transaction
 from ..db.connections import atomic_with_lock_timeout
 from ..db.errors import first_line, bisect_on_error, is_lock_timeout
 from ..db.sql import fetch_all
-from ..jobs.lease import Position
-from ..jobs.outcomes import Ending
+from ..jobs.lease import QueuePosition
+from ..jobs.outcomes import AttemptOutcome
 from ..log import log_extra, logger
 
 # Keys in one transaction, so that it stays short.
@@ -38,7 +38,7 @@ class Admission(NamedTuple):
     soon as somebody claims one.
     """
 
-    jobs: list[tuple[str, Position]]
+    jobs: list[tuple[str, QueuePosition]]
     again_in: dict[str, float]
     locked: list[str]
     unknown: list[str]
@@ -134,7 +134,7 @@ def admit(keys: Sequence[str], *, using: str) -> Admission:
     had = dict(fetch_all(LOCK, {"keys": list(keys)}, using))
     acquired_keys = [key for key, is_mine in had.items() if is_mine]
     admitted = fetch_all(ADMIT, {"keys": acquired_keys}, using) if acquired_keys else []
-    jobs: list[tuple[str, Position]] = []
+    jobs: list[tuple[str, QueuePosition]] = []
     again_in: dict[str, float] = {}
     unclaimed: list[str] = []
     for key, seconds, queue, priority, job_id in admitted:
@@ -387,7 +387,7 @@ class Admitting:
         """Ask these keys soon; `is_new`: they may have a newer rule. For any thread."""
         self._heard.extend((key, is_new) for key in keys)
 
-    def due(self, endings: Sequence[Ending]) -> list[str]:
+    def due(self, endings: Sequence[AttemptOutcome]) -> list[str]:
         """Return the keys to ask in the exchange that ends these jobs; their rules are written."""
         for ending in endings:
             if ending.lease.limit_key is not None:

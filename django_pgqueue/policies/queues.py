@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 from django.db import connections, transaction
 
 from ..constants import ALL_QUEUES
-from ..jobs.claim import READY_QUEUES, claim, claim_in_parts, ready_queues
-from ..jobs.lease import START, Lease, Position
+from ..jobs.claim import READY_QUEUES, claim, claim_skipping_bad_rows, get_ready_queues
+from ..jobs.lease import QUEUE_START, Lease, QueuePosition
 from ..log import log_extra, logger
 
 
@@ -86,7 +86,7 @@ def claim_as_told(
             slots = max(free_slots - len(claimed), 0)
             if name in concurrency and (capacity := room(name, concurrency[name], using=using)) > 0:
                 batch = claim(queues=[name], limit=min(capacity, slots), using=using, **options)
-                if batch or (not free_slots and name in ready_queues(using=using)):
+                if batch or (not free_slots and name in get_ready_queues(using=using)):
                     # Prefetching from other queues would keep the next free slot from this one.
                     limit = free_slots
                 claimed += batch
@@ -108,7 +108,7 @@ def claim_in_parts_as_told(
 
     claimed: list[Lease] = []
     for name in queues:
-        claimed += claim_in_parts(
+        claimed += claim_skipping_bad_rows(
             queue=name,
             limit=limit - len(claimed),
             get_capacity=partial(get_capacity, name) if name in told.limited else None,
@@ -278,13 +278,13 @@ class ClaimCursor:
 
     def __init__(self, *, using: str) -> None:
         self._using = using
-        self._positions: dict[str, Position] = {}
+        self._positions: dict[str, QueuePosition] = {}
         self._expires_at = 0.0
         self._claims_left = 0
         self._is_scan_slow = False
         self._measure_at = 0.0
 
-    def begin_claim(self) -> dict[str, Position]:
+    def begin_claim(self) -> dict[str, QueuePosition]:
         """Return the `after` argument for the next claim. It is empty to scan from the start."""
         now = time.monotonic()
         if now >= self._expires_at or self._claims_left <= 0:
@@ -309,10 +309,10 @@ class ClaimCursor:
         for queue, last in {lease.queue: lease for lease in leases}.items():
             self._positions[queue] = last.position
 
-    def rewind(self, jobs: Sequence[tuple[str, Position]]) -> None:
+    def rewind(self, jobs: Sequence[tuple[str, QueuePosition]]) -> None:
         """Move back to include jobs that have just become ready, each given as a queue and a position."""
         for queue, (priority, job_id) in jobs:
-            if (priority, job_id) <= self._positions.get(queue, START):
+            if (priority, job_id) <= self._positions.get(queue, QUEUE_START):
                 self._positions[queue] = (priority, job_id - 1)
 
     def _measure_scan(self) -> timedelta:

@@ -22,10 +22,10 @@ from ..constants import CatchUp, Overlap
 from ..db.connections import atomic_with_lock_timeout
 from ..db.errors import first_line, bisect_on_error, is_lock_timeout, is_outage
 from ..exceptions import InvalidPayload
-from ..jobs.bulk import enqueue_various
-from ..jobs.enqueue import Enqueued, Request
+from ..jobs.bulk import enqueue_mixed_jobs
+from ..jobs.enqueue import EnqueuedJob, EnqueueRequest
 from ..jobs.lease import EPOCH
-from ..jobs.reporting import tell_enqueued
+from ..jobs.reporting import send_task_enqueued
 from ..log import log_extra, logger
 from ..serialization import get_payload_arguments, encode_headers, load_json_lenient
 from ..tasks.arguments import check_call
@@ -189,7 +189,7 @@ class Fire:
                 [] if plan.seen.overlap == Overlap.SKIP and lives[plan.seen.id] else plan.requests()
                 for plan in taken
             ]
-            jobs = iter(enqueue_various([*chain.from_iterable(wanted)], using=self.using))
+            jobs = iter(enqueue_mixed_jobs([*chain.from_iterable(wanted)], using=self.using))
             fired = [(plan, [*islice(jobs, len(own))]) for plan, own in zip(taken, wanted, strict=True)]
             if fired:
                 self._advance(fired)
@@ -228,7 +228,7 @@ class Fire:
             extra=log_extra("schedule_invalid") if is_broken else log_extra("schedule_failed"),
         )
 
-    def _tell(self, plan: Plan, jobs: Sequence[Enqueued]) -> None:
+    def _tell(self, plan: Plan, jobs: Sequence[EnqueuedJob]) -> None:
         self._unfit.pop(plan.seen.id, None)
         if plan.occurrences and not any(not job.existing for job in jobs):
             why = f"job {jobs[-1].job_id} holds its unique key" if jobs else "its last job has not ended"
@@ -239,10 +239,10 @@ class Fire:
             )
         if plan.task is not None:
             backend: Any = plan.task.get_backend()
-            tell_enqueued(type(backend), _still_there(backend, (job for job in jobs if not job.existing)))
+            send_task_enqueued(type(backend), _still_there(backend, (job for job in jobs if not job.existing)))
 
 
-def _still_there(backend: Any, jobs: Iterable[Enqueued]) -> Iterator[TaskResult]:
+def _still_there(backend: Any, jobs: Iterable[EnqueuedJob]) -> Iterator[TaskResult]:
     """Give the results of jobs, without those that have run and are deleted already."""
     for job in jobs:
         with suppress(TaskResultDoesNotExist):
@@ -279,9 +279,9 @@ class Plan(NamedTuple):
     following: datetime
     occurrences: Sequence[datetime] = ()
     task: Task | None = None
-    request: Request | None = None
+    request: EnqueueRequest | None = None
 
-    def requests(self) -> list[Request]:
+    def requests(self) -> list[EnqueueRequest]:
         """Return what the job of each occurrence is to be."""
         if self.request is None:
             return []
@@ -292,7 +292,7 @@ class Plan(NamedTuple):
         ]
 
 
-Fired = tuple[Plan, list[Enqueued]]
+Fired = tuple[Plan, list[EnqueuedJob]]
 
 
 class Broken(Exception):
@@ -303,7 +303,7 @@ class Unfit(Exception):
     """Why a schedule can make no job with the code of this worker; in a rolling deploy another may have other code."""
 
 
-def request_for(schedule: Any, task: Task, occurrence: datetime | None) -> Request:
+def request_for(schedule: Any, task: Task, occurrence: datetime | None) -> EnqueueRequest:
     """Return what the job of an occurrence is to be; None for one that somebody asks for beside the occurrences.
 
     `schedule` is a row, or what was read of it. Raises as `task.enqueue` does.
@@ -317,7 +317,7 @@ def request_for(schedule: Any, task: Task, occurrence: datetime | None) -> Reque
         raise InvalidTask(f"{type(backend).__name__}, the backend of {task.name}, has no workers")
     backend.validate_task(task)
     check_call(task, args, kwargs)
-    request: Request = backend.build_request(task, args, kwargs)
+    request: EnqueueRequest = backend.build_request(task, args, kwargs)
     return request._replace(headers=with_occurrence(request.headers, schedule.name, occurrence))
 
 

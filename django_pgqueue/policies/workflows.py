@@ -25,16 +25,16 @@ from ..db.errors import RowErrorBackoff, bisect_on_error, is_outage
 from ..db.notify import notify_after_commit
 from ..db.routing import queue_database
 from ..jobs import reporting
-from ..jobs.bulk import Many, enqueue_each, enqueue_many, enqueue_various
-from ..jobs.enqueue import OWN, Request, enqueue
-from ..jobs.lease import Position
-from ..jobs.outcomes import Ending, Settled, Spent
+from ..jobs.bulk import BulkInsertResult, enqueue_each, enqueue_many, enqueue_mixed_jobs
+from ..jobs.enqueue import PER_JOB_FIELDS, EnqueueRequest, enqueue
+from ..jobs.lease import QueuePosition
+from ..jobs.outcomes import AttemptOutcome, WriteResult, TerminatedJob
 
 # What one flow may need in all: each is a row.
 MOST_NEEDS = 1_000_000
 
 
-def enqueue_workflow(links: Sequence[Link], *, hint: bool = True, using: str | None = None) -> Many:
+def enqueue_workflow(links: Sequence[Link], *, hint: bool = True, using: str | None = None) -> BulkInsertResult:
     """Insert a job for each request, and what it needs, in one transaction, or in the caller's; return them in order.
 
     Where a live job holds a unique key, it stands for the step: what follows waits for it, it waits for nobody new.
@@ -42,7 +42,7 @@ def enqueue_workflow(links: Sequence[Link], *, hint: bool = True, using: str | N
     """
     check_links(links)
     using = queue_database(using)
-    line: list[Request] = []
+    line: list[EnqueueRequest] = []
     filled = [link.requests for link in links if link.requests]
     for number, requests in enumerate(filled):
         awaits_prerequisites = True if number > 0 else None
@@ -65,7 +65,7 @@ def enqueue_workflow(links: Sequence[Link], *, hint: bool = True, using: str | N
 class Link(NamedTuple):
     """Requests that need all those of the link before; with `allow_failure` it is enough that these have ended."""
 
-    requests: Sequence[Request]
+    requests: Sequence[EnqueueRequest]
     allow_failure: bool = False
 
 
@@ -114,37 +114,37 @@ def check_links(links: Sequence[Link]) -> None:
 FEW = 100
 
 
-def _insert(line: Sequence[Request], *, hint: bool, using: str) -> Many:
+def _insert(line: Sequence[EnqueueRequest], *, hint: bool, using: str) -> BulkInsertResult:
     """Insert few at once; of many those together that differ only in what is their own."""
     if len(line) <= FEW and not any(request.unique_key for request in line):
-        jobs = enqueue_various(line, hint=hint, using=using)
-        return Many(array("q", [job.job_id for job in jobs]), bytearray(len(jobs)))
-    many = Many(array("q", bytes(8 * len(line))), bytearray(len(line)))
+        jobs = enqueue_mixed_jobs(line, notify=hint, using=using)
+        return BulkInsertResult(array("q", [job.job_id for job in jobs]), bytearray(len(jobs)))
+    many = BulkInsertResult(array("q", bytes(8 * len(line))), bytearray(len(line)))
     for common, places in _alike(line):
         requests = [line[place] for place in places]
         tells = hint and not common.awaits_prerequisites
         if len(requests) == 1:
-            one = enqueue(requests[0], hint=tells, using=using)
-            new = Many(array("q", [one.job_id]), bytearray([one.existing]))
-        elif all(request.is_plain for request in requests):
+            one = enqueue(requests[0], notify=tells, using=using)
+            new = BulkInsertResult(array("q", [one.job_id]), bytearray([one.existing]))
+        elif all(request.has_no_options for request in requests):
             payloads = [request.payload for request in requests]
-            new = Many(enqueue_many(common, payloads, hint=tells, using=using), bytearray(len(payloads)))
+            new = BulkInsertResult(enqueue_many(common, payloads, notify=tells, using=using), bytearray(len(payloads)))
         else:
-            new = enqueue_each(requests, hint=tells, using=using)
+            new = enqueue_each(requests, notify=tells, using=using)
         for place, job_id, is_existing in zip(places, new.ids, new.existing, strict=True):
             many.ids[place], many.existing[place] = job_id, is_existing
     return many
 
 
-_NOTHING_OF_ITS_OWN: dict[str, Any] = {name: "" if name == "payload" else None for name in OWN}
+_NOTHING_OF_ITS_OWN: dict[str, Any] = {name: "" if name == "payload" else None for name in PER_JOB_FIELDS}
 
 
-def _alike(line: Sequence[Request]) -> Iterator[tuple[Request, list[int]]]:
+def _alike(line: Sequence[EnqueueRequest]) -> Iterator[tuple[EnqueueRequest, list[int]]]:
     """Give what requests have in common, with their places; those with unique keys in the order of these.
 
     Over all links, or two flows that take the same keys in different steps would deadlock.
     """
-    alike: dict[Request, list[int]] = {}
+    alike: dict[EnqueueRequest, list[int]] = {}
     keyed: list[tuple[str, str, int]] = []
     for place, request in enumerate(line):
         if request.unique_key is None:
@@ -167,7 +167,7 @@ HAVE_DEPENDENTS = """
 """
 
 
-def _connect(links: Sequence[Link], many: Many, using: str) -> None:
+def _connect(links: Sequence[Link], many: BulkInsertResult, using: str) -> None:
     """Write what each new job needs: all of the last link before it that has any steps."""
     rows: list[tuple[int, int, int, bool | None]] = []
     stands_in: set[int] = set()
@@ -201,7 +201,7 @@ class Released(NamedTuple):
     unseen, or they were too many.
     """
 
-    ready: list[tuple[str, Position]]
+    ready: list[tuple[str, QueuePosition]]
     keys: list[str]
     again: list[int]
     is_scheduled: bool = False
@@ -274,7 +274,7 @@ def release(
 
     What nobody else has committed by now is not seen: who has just ended a job looks again after the commit.
     """
-    ready: list[tuple[str, Position]] = []
+    ready: list[tuple[str, QueuePosition]] = []
     keys: dict[str, None] = {}
     again: list[int] = []
     is_scheduled = False
@@ -343,21 +343,21 @@ DOOM = f"""
 """
 
 
-def doom(ended: Iterable[int], *, using: str) -> list[Spent]:
+def doom(ended: Iterable[int], *, using: str) -> list[TerminatedJob]:
     """Cancel what needs one of these jobs that is failed, cancelled or gone, and what needs that; return them."""
     ids = list(ended)
-    cancelled: list[Spent] = []
+    cancelled: list[TerminatedJob] = []
     while True:
         with connections[using].cursor() as cursor:
             cursor.execute(DOOM, {"ids": ids, "limit": DOOMED})
-            part = [Spent.unbegun(row) for row in cursor.fetchall()]
+            part = [TerminatedJob.from_unstarted_row(row) for row in cursor.fetchall()]
         cancelled += part
         if len(part) < DOOMED:
             return cancelled
         ids += [job.job_id for job in part if job.has_dependents]
 
 
-def follow(ended: Collection[int], *, using: str) -> list[Spent]:
+def follow(ended: Collection[int], *, using: str) -> list[TerminatedJob]:
     """Do both for jobs whose ends are committed, in transactions of its own; return what was cancelled."""
     cancelled = doom(ended, using=using)
     look = release([*ended, *(job.job_id for job in cancelled if job.has_dependents)], using=using)
@@ -379,17 +379,17 @@ def _follow(ended: list[int], using: str) -> None:
     tell_doomed(cancelled, using=using)
 
 
-def follow_and_tell(ended: Collection[Spent], *, using: str) -> None:
+def follow_and_tell(ended: Collection[TerminatedJob], *, using: str) -> None:
     """Let the jobs go on, or be cancelled, that wait for those that have `ended`; tell who listens."""
     if ids := [job.job_id for job in ended if job.has_dependents]:
         tell_doomed(follow(ids, using=using), using=using)
 
 
-def tell_doomed(cancelled: Collection[Spent], *, using: str) -> None:
+def tell_doomed(cancelled: Collection[TerminatedJob], *, using: str) -> None:
     """Tell of jobs that were cancelled because they need one that is not done."""
     for job in cancelled:
-        reporting.tell_doomed(job)
-        reporting.tell_spent(job, using=using)
+        reporting.log_prerequisite_failure(job)
+        reporting.send_terminated_job_signals(job, using=using)
 
 
 PAGE = 500
@@ -482,7 +482,7 @@ class Following:
         self._children: dict[int, None] = {}  # to be looked at once more
         self._lost: dict[int, None] = {}  # failed or cancelled
 
-    def due(self, endings: Sequence[Ending]) -> Asked | None:
+    def due(self, endings: Sequence[AttemptOutcome]) -> Asked | None:
         """Return what to look at in the exchange that ends these jobs; None for nothing, as after plain jobs."""
         ended = [
             item.lease.job_id for item in endings if item.lease.has_dependents and item.state == State.DONE
@@ -511,14 +511,14 @@ class Following:
             released = Released([], [], [])
         self.note(asked, released)
 
-    def hear(self, replies: Sequence[Settled]) -> None:
+    def hear(self, replies: Sequence[WriteResult]) -> None:
         """Take note of ends that are committed: of lost jobs, and of those whose end had been committed unheard."""
         for reply in replies:
-            if reply.ending.lease.has_dependents:
+            if reply.outcome.lease.has_dependents:
                 if reply.state in (State.FAILED, State.CANCELLED):
-                    self._lost[reply.ending.lease.job_id] = None
+                    self._lost[reply.outcome.lease.job_id] = None
                 elif reply.state == State.DONE and reply.verdict == Verdict.ALREADY_ACCEPTED:
-                    self._ended[reply.ending.lease.job_id] = None
+                    self._ended[reply.outcome.lease.job_id] = None
 
     def cancel(self) -> None:
         """Cancel what needs a job that is lost, or let it go on where any end will do."""

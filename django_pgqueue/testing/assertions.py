@@ -10,7 +10,7 @@ from unittest.mock import ANY
 from ..compat import Task, TaskResult, get_signature, is_task
 from ..constants import WAITING_STATES, State
 from ..db.routing import queue_database
-from ..jobs.results import result_of
+from ..jobs.results import result_from_job
 from ..models import Job
 from ..models.querysets import JobQuerySet
 from ..serialization import get_payload_arguments, normalize_json, get_payload_timing
@@ -44,7 +44,7 @@ def enqueued(
     Raises:
         ImproperlyConfigured: If `TASKS` has no `PgQueueBackend`.
     """
-    return [result_of(job) for job in _iter_waiting_jobs(task, queue, using, filters)]
+    return [result_from_job(job) for job in _iter_waiting_jobs(task, queue, using, filters)]
 
 
 def assert_enqueued(task: Task, *args: Any, using: str | None = None, **kwargs: Any) -> TaskResult:
@@ -74,7 +74,7 @@ def assert_enqueued(task: Task, *args: Any, using: str | None = None, **kwargs: 
     """
     __tracebackhide__ = True
     for job in _iter_matching_jobs(task, args, kwargs, using):
-        return result_of(job)
+        return result_from_job(job)
     raise AssertionError(f"No waiting job matches {_format_expected_job(task, args, kwargs)}\n{_describe_existing_jobs(task, using)}")
 
 

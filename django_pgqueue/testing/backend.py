@@ -20,8 +20,8 @@ from ..compat import Task, TaskResult
 from ..conf import Options
 
 if TYPE_CHECKING:
-    from ..jobs.bulk import Many
-    from ..jobs.enqueue import Enqueued, Request
+    from ..jobs.bulk import BulkInsertResult
+    from ..jobs.enqueue import EnqueuedJob, EnqueueRequest
     from ..jobs.results import WorkflowResults
     from ..policies.workflows import Link
     from ..tasks.workflows import Workflow
@@ -69,13 +69,13 @@ class ImmediateBackend(PgQueueBackend):
         Raises:
             InvalidPayload: If `PgQueueBackend` could not store the arguments.
         """
-        from ..jobs.results import standing  # imports models
+        from ..jobs.results import mark_as_existing  # imports models
         from .memory import collect_and_run_jobs  # imports models
 
         with collect_and_run_jobs():
             result = super().enqueue(task, args, kwargs)
         latest = self.get_result(result.id)
-        return standing(latest) if getattr(result, "existing", False) else latest
+        return mark_as_existing(latest) if getattr(result, "existing", False) else latest
 
     def enqueue_many(self, task: Task, calls: Iterable[Any]) -> Sequence[TaskResult]:
         """Validate all calls, then run one job for each call.
@@ -113,22 +113,22 @@ class ImmediateBackend(PgQueueBackend):
         with collect_and_run_jobs():
             return super().enqueue_workflow(workflow)
 
-    def _insert(self, request: Request) -> Enqueued:
+    def _insert(self, request: EnqueueRequest) -> EnqueuedJob:
         from .memory import collect_and_run_jobs  # imports models
 
         with collect_and_run_jobs() as queue:
             return queue.insert(request, options=self._options, using=self.database)
 
-    def _insert_many(self, request: Request, payloads: Iterable[str]) -> Sequence[int]:
+    def _insert_many(self, request: EnqueueRequest, payloads: Iterable[str]) -> Sequence[int]:
         return array("q", [self._insert(request._replace(payload=payload)).job_id for payload in [*payloads]])
 
-    def _insert_each(self, requests: Iterable[Request]) -> Many:
-        from ..jobs.bulk import Many  # imports models
+    def _insert_each(self, requests: Iterable[EnqueueRequest]) -> BulkInsertResult:
+        from ..jobs.bulk import BulkInsertResult  # imports models
 
         jobs = [self._insert(request) for request in [*requests]]
-        return Many(array("q", [job.job_id for job in jobs]), bytearray(job.existing for job in jobs))
+        return BulkInsertResult(array("q", [job.job_id for job in jobs]), bytearray(job.existing for job in jobs))
 
-    def _insert_workflow(self, stages: Sequence[Link]) -> Many:
+    def _insert_workflow(self, stages: Sequence[Link]) -> BulkInsertResult:
         from ..policies.workflows import (
             check_links,  # imports models
             joints,  # imports models

@@ -27,13 +27,13 @@ from ..compat import TaskResultDoesNotExist, task_finished
 from ..conf import Options
 from ..constants import MAX_WORKER_IDS, UNFINISHED_STATES, Action, State, Verdict, parse_id
 from ..jobs import reporting
-from ..jobs.enqueue import Enqueued, Request
-from ..jobs.finish import Accepted
-from ..jobs.lease import Holding, Lease, Trust, microseconds
-from ..jobs.outcomes import Ending, Settled, Spent
-from ..jobs.progress import column
-from ..jobs.results import JobResult, Watch, result_of, sender_of
-from ..jobs.store import RowLock, Rows, get_transaction_id
+from ..jobs.enqueue import EnqueuedJob, EnqueueRequest
+from ..jobs.finish import AcceptedWrites
+from ..jobs.lease import ClaimedJob, Lease, LeaseState, to_epoch_microseconds
+from ..jobs.outcomes import AttemptOutcome, WriteResult, TerminatedJob
+from ..jobs.progress import serialize_progress
+from ..jobs.results import JobResult, ResultPoller, result_from_job, get_signal_sender
+from ..jobs.store import RowLock, JobStore, get_transaction_id
 from ..log import log_extra, logger
 from ..operations.base import GONE, OperationResult, changed, wrong_state
 from ..serialization import ErrorText
@@ -59,7 +59,7 @@ class MemoryQueue:
         self._uncommitted: list[MemoryJob] = []
         self._running: MemoryJob | None = None
 
-    def insert(self, request: Request, *, options: Options, using: str) -> Enqueued:
+    def insert(self, request: EnqueueRequest, *, options: Options, using: str) -> EnqueuedJob:
         """Add a job, unless an unfinished job in this queue has the same unique key.
 
         A job that is enqueued inside a running job's transaction is scheduled only when that transaction
@@ -72,7 +72,7 @@ class MemoryQueue:
         if duplicate is not None:
             if request.replaces and duplicate.state != State.RUNNING:
                 duplicate.apply_request(request)
-            return Enqueued(
+            return EnqueuedJob(
                 job_id=duplicate.job_id, state=duplicate.state, enqueued_at=duplicate.enqueued_at, existing=True
             )
         job = JOBS.add(request, options=options, using=using, parent=self._running)
@@ -82,9 +82,9 @@ class MemoryQueue:
             transaction.on_commit(partial(self._commit, job), using=using)
         else:
             self._schedule(job)
-        return Enqueued(job_id=job.job_id, state=job.state, enqueued_at=job.enqueued_at)
+        return EnqueuedJob(job_id=job.job_id, state=job.state, enqueued_at=job.enqueued_at)
 
-    def _find_duplicate(self, request: Request) -> MemoryJob | None:
+    def _find_duplicate(self, request: EnqueueRequest) -> MemoryJob | None:
         if request.unique_key is None:
             return None
         key = (request.task, request.unique_key)
@@ -149,7 +149,7 @@ class MemoryQueue:
     def _run_attempt(self, job: MemoryJob) -> None:
         executor = JobExecutor(job.options, on_options=lambda claimed_job: None)
         claimed_job = MemoryClaimedJob(job.claim(), sent_at=math.inf, stopping=threading.Event(), using=job.using)
-        job.lease_state = claimed_job.trust
+        job.lease_state = claimed_job.lease_state
         outcome = run_claimed_job(executor, claimed_job)
         if outcome is not None:
             report_write_result(job.finish_attempt(outcome))
@@ -162,11 +162,11 @@ class MemoryQueue:
 
 def _report_cancelled_dependent(job: MemoryJob) -> None:
     """Log and send `task_finished` for a job that was cancelled because a prerequisite failed."""
-    reporting.tell_doomed(Spent(job.pk, job.generation, job.state, job.task, job.queue, job.backend))
+    reporting.log_prerequisite_failure(TerminatedJob(job.pk, job.generation, job.state, job.task, job.queue, job.backend))
     if signals.has_receivers(task_finished):
         row: Any = job
-        result = result_of(row, row.failures, MemoryResult)
-        signals.send_signal(task_finished, sender_of(job.backend), task_result=result)
+        result = result_from_job(row, row.failures, MemoryResult)
+        signals.send_signal(task_finished, get_signal_sender(job.backend), task_result=result)
 
 
 @contextmanager
@@ -193,7 +193,7 @@ class MemoryJob:
     """The in-memory equivalent of a row in the job table."""
 
     def __init__(
-        self, job_id: int, request: Request, *, options: Options, using: str, parent: MemoryJob | None
+        self, job_id: int, request: EnqueueRequest, *, options: Options, using: str, parent: MemoryJob | None
     ) -> None:
         self.pk = self.job_id = job_id
         self.state = State.READY
@@ -204,7 +204,7 @@ class MemoryJob:
         self.finished_at: datetime | None = None
         self.result: Any = None
         self.failures: list[ErrorText] = []
-        self.lease_state: Trust | None = None  # Set when an attempt starts.
+        self.lease_state: LeaseState | None = None  # Set when an attempt starts.
         self.postponements = 0
         self.is_abandoned = False  # True if the job is unfinished but will never run.
         self.prerequisites = MemoryPrerequisites()
@@ -214,7 +214,7 @@ class MemoryJob:
         self.ancestor_tasks: frozenset[str] = parent.ancestor_tasks | {parent.task} if parent else frozenset()
         self.apply_request(request)
 
-    def apply_request(self, request: Request) -> None:
+    def apply_request(self, request: EnqueueRequest) -> None:
         """Set the job's fields from an enqueue request, and reset its attempts, saved effects and progress."""
         self.task = request.task
         self.payload = json.loads(request.payload)
@@ -261,7 +261,7 @@ class MemoryJob:
         return Lease(
             job_id=self.pk,
             generation=self.generation,
-            claimed=microseconds(now),
+            claimed=to_epoch_microseconds(now),
             attempt=self.attempts,
             max_attempts=self.max_attempts,
             task=self.task,
@@ -270,8 +270,8 @@ class MemoryJob:
             backend=self.backend,
             payload=json.dumps(self.payload),
             workers=self.worker_ids,
-            enqueued=microseconds(self.enqueued_at),
-            started=microseconds(self.started_at),
+            enqueued=to_epoch_microseconds(self.enqueued_at),
+            started=to_epoch_microseconds(self.started_at),
             limit_key=self.limit_key,
             headers=None if self.headers is None else json.dumps(self.headers),
             expires_in=None,
@@ -300,26 +300,26 @@ class MemoryJob:
         self.failures.append(ErrorText(exception_class=path, message=message, traceback=""))
         self.cancel()
 
-    def finish_attempt(self, outcome: Ending) -> Settled:
+    def finish_attempt(self, outcome: AttemptOutcome) -> WriteResult:
         """Store an attempt's outcome. If cancellation was requested, cancel the job instead of retrying it."""
         self.state = outcome.state
         if self.is_unfinished and self.lease_state is not None and self.lease_state.cancel_requested:
             self.state = State.CANCELLED
-        self.attempts -= outcome.gives_back
-        self.postponements += outcome.gives_back
+        self.attempts -= outcome.refunds_attempt
+        self.postponements += outcome.refunds_attempt
         self.result = None if outcome.result is None else json.loads(outcome.result)
         self.finished_at = None if self.is_unfinished else (outcome.finished_at or timezone.now())
         if outcome.progress is not None:
-            self.progress = column(outcome.lease, outcome.progress)
+            self.progress = serialize_progress(outcome.lease, outcome.progress)
         if outcome.error is not None:
             self.failures.append(outcome.error)
-        return Settled(outcome, Verdict.ACCEPTED, str(self.state), self.finished_at)
+        return WriteResult(outcome, Verdict.ACCEPTED, str(self.state), self.finished_at)
 
 
 _UNLIMITED_LEASE = timedelta(days=36500)
 
 
-def _time_until_due(request: Request) -> timedelta:
+def _time_until_due(request: EnqueueRequest) -> timedelta:
     if request.run_after is not None:
         return request.run_after - datetime.now(UTC)
     return request.delay or timedelta(0)
@@ -338,7 +338,7 @@ class MemoryJobRegistry:
         self._lock = threading.Lock()
 
     def add(
-        self, request: Request, *, options: Options, using: str, parent: MemoryJob | None = None
+        self, request: EnqueueRequest, *, options: Options, using: str, parent: MemoryJob | None = None
     ) -> MemoryJob:
         """Create and store a job. Above `MAX_STORED_JOBS`, evict the oldest finished or abandoned jobs."""
         job = MemoryJob(next(self._ids), request, options=options, using=using, parent=parent)
@@ -396,14 +396,14 @@ class MemoryResult(JobResult[Any]):
         job = _find_job(self.id)
         return GONE if job is None else job.cancel()
 
-    def _watch(self, timeout: timedelta | float | None) -> Watch:
+    def _create_poller(self, timeout: timedelta | float | None) -> ResultPoller:
         return MemoryResultPoller(parse_id(self.id) or 0, timeout=timeout, using="")
 
 
-class MemoryResultPoller(Watch):
+class MemoryResultPoller(ResultPoller):
     """A result poller that raises an error for an unfinished in-memory job, because waiting would never end."""
 
-    def _ask(self) -> tuple[str, str]:
+    def _fetch_state(self) -> tuple[str, str]:
         job = _find_job(self._job_id)
         if job is None:
             raise TaskResultDoesNotExist(str(self._job_id))
@@ -420,51 +420,51 @@ def _find_job(result_id: object) -> MemoryJob | None:
     return JOBS.get(parse_id(result_id) or 0)
 
 
-class MemoryJobStore(Rows):
+class MemoryJobStore(JobStore):
     """In-memory storage for `JobContext` operations. Fenced blocks still use real database transactions."""
 
-    def hold(self, holding: Holding, connection: BaseDatabaseWrapper) -> RowLock | None:
+    def lock_job(self, claimed_job: ClaimedJob, connection: BaseDatabaseWrapper) -> RowLock | None:
         """Return a lock whose lease never needs renewal, or None if the job is already completed."""
-        return None if holding.run.completed else RowLock(_UNLIMITED_LEASE, get_transaction_id(connection))
+        return None if claimed_job.run.completed else RowLock(_UNLIMITED_LEASE, get_transaction_id(connection))
 
-    def end(self, ending: Ending, connection: BaseDatabaseWrapper, transaction_id: int) -> Accepted:
+    def complete_job(self, outcome: AttemptOutcome, connection: BaseDatabaseWrapper, transaction_id: int) -> AcceptedWrites:
         """Accept the completion, provided that the connection is still in transaction `transaction_id`."""
         if get_transaction_id(connection) != transaction_id:
             return {}
-        return {ending.lease.key: (str(ending.state), timezone.now())}
+        return {outcome.lease.key: (str(outcome.state), timezone.now())}
 
-    def refused(self, holding: Holding, action: Action) -> Verdict | None:
+    def record_rejection(self, claimed_job: ClaimedJob, action: Action) -> Verdict | None:
         """Return `NOT_RUNNING` to reject a write if the job is already completed, otherwise None."""
-        return Verdict.NOT_RUNNING if holding.run.completed else None
+        return Verdict.NOT_RUNNING if claimed_job.run.completed else None
 
-    def committer(self, holding: Holding) -> int:
+    def get_backend_pid(self, claimed_job: ClaimedJob) -> int:
         """Return 0, because an in-memory job has no row that identifies the transaction that completed it."""
         return 0
 
-    def results(self, holding: Holding) -> list[Any]:
+    def get_prerequisite_results(self, claimed_job: ClaimedJob) -> list[Any]:
         """Return the results of the job's prerequisites, in order."""
-        return _get_claimed_job(holding).prerequisites.results()
+        return _get_claimed_job(claimed_job).prerequisites.results()
 
-    def effect(self, holding: Holding, key: str) -> tuple[bool, Any, bool]:
+    def get_effect(self, claimed_job: ClaimedJob, key: str) -> tuple[bool, Any, bool]:
         """Look up a `context.once()` key. Return whether it exists, its value, and whether the job is
         running.
         """
-        effects = _get_claimed_job(holding).effects
-        return key in effects, effects.get(key), not holding.run.completed
+        effects = _get_claimed_job(claimed_job).effects
+        return key in effects, effects.get(key), not claimed_job.run.completed
 
-    def keep_effect(self, holding: Holding, key: str, result: Any) -> None:
+    def save_effect(self, claimed_job: ClaimedJob, key: str, result: Any) -> None:
         """Save the result of a `context.once()` call under its key."""
-        _get_claimed_job(holding).effects[key] = result
+        _get_claimed_job(claimed_job).effects[key] = result
 
 
-def _get_claimed_job(claimed_job: Holding) -> MemoryJob:
+def _get_claimed_job(claimed_job: ClaimedJob) -> MemoryJob:
     job = JOBS.get(claimed_job.lease.job_id)
     assert job is not None, "A running job must stay in the registry."
     return job
 
 
-class MemoryClaimedJob(Holding):
+class MemoryClaimedJob(ClaimedJob):
     """A claimed job that uses in-memory storage instead of the job table."""
 
     __slots__ = ()
-    rows = MemoryJobStore()
+    store = MemoryJobStore()

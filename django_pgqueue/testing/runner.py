@@ -19,8 +19,8 @@ from django.db.models.functions import Now
 
 from ..constants import FINISHED_STATES, EventKind, State
 from ..db.routing import queue_database
-from ..jobs.lease import Holding
-from ..jobs.outcomes import Settled
+from ..jobs.lease import ClaimedJob
+from ..jobs.outcomes import WriteResult
 from ..serialization import get_payload_arguments, load_json_lenient, render_exception
 from .clock import DueJobSelector, DueJob, validate_queue_name, time_until_resume, get_queue_pauses, time_until, get_on_commit_warning
 from .worker import InlineWorker, exclude_from_query_count
@@ -242,7 +242,7 @@ class Attempt:
         return text if self.delay is None else f"{text}; next attempt in {self.delay}"
 
     @classmethod
-    def of(cls, claimed_job: Holding, write_result: Settled | None) -> Attempt:
+    def of(cls, claimed_job: ClaimedJob, write_result: WriteResult | None) -> Attempt:
         """Build an `Attempt` from the worker's internal records.
 
         Args:
@@ -255,7 +255,7 @@ class Attempt:
         """
         lease = claimed_job.lease
         args, kwargs = get_payload_arguments(load_json_lenient(lease.payload))
-        attempt_outcome = write_result.ending if write_result is not None else None
+        attempt_outcome = write_result.outcome if write_result is not None else None
         outcome = _classify_outcome(write_result)
         runs_again = outcome in (Outcome.RETRIED, Outcome.SNOOZED, Outcome.RELEASED)
         return cls(
@@ -364,11 +364,11 @@ def truncated_repr(value: Any) -> str:
     return text if len(text) <= MAX_REPR_LENGTH else f"{text[:MAX_REPR_LENGTH]}…"
 
 
-def _classify_outcome(write_result: Settled | None) -> Outcome:
+def _classify_outcome(write_result: WriteResult | None) -> Outcome:
     if write_result is None or write_result.verdict is None or write_result.verdict.is_rejection:
         return Outcome.REJECTED
     if write_result.state in (State.DONE, State.FAILED, State.CANCELLED):
         return Outcome(write_result.state)
-    if write_result.ending.kind is not None:
+    if write_result.outcome.kind is not None:
         return Outcome.RETRIED
-    return Outcome.SNOOZED if write_result.ending.event == EventKind.SNOOZED else Outcome.RELEASED
+    return Outcome.SNOOZED if write_result.outcome.event == EventKind.SNOOZED else Outcome.RELEASED

@@ -18,7 +18,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
 from ..db.connections import OUTSIDE_TRANSACTION_HOOK, force_close_connection, is_dirty_or_broken
-from ..jobs.fence import is_read
+from ..jobs.fence import is_read_only_sql
 from ..worker.cleanup import close_leaked_atomic_blocks
 
 # Set on a connection whose transaction already violated a deferred constraint before the job started.
@@ -272,7 +272,7 @@ class _AutocommitEmulator:
             return
 
         def record_write(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
-            if isinstance(sql, str) and not is_read(sql) and "SAVEPOINT" not in sql:
+            if isinstance(sql, str) and not is_read_only_sql(sql) and "SAVEPOINT" not in sql:
                 self._deferred_writes.append((sql, params, many))
             return execute(sql, params, many, context)
 

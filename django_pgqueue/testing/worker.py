@@ -22,10 +22,10 @@ from psycopg.pq import TransactionStatus
 from ..conf import Options, backend_aliases, raw_options, read_options
 from ..db.errors import is_outage
 from ..jobs.claim import claim
-from ..jobs.finish import Accepted, end, end_singly, settle
-from ..jobs.lease import Holding, Trust, uptime
-from ..jobs.outcomes import Ending, Settled
-from ..jobs.reporting import has_line, is_end_heard, tell_end, tell_settled
+from ..jobs.finish import AcceptedWrites, save_outcomes, save_outcomes_individually, resolve_write_results
+from ..jobs.lease import ClaimedJob, LeaseState, uptime
+from ..jobs.outcomes import AttemptOutcome, WriteResult
+from ..jobs.reporting import should_log_outcome, needs_finish_signals, log_outcome, send_finish_signals
 from ..worker.executor import JobExecutor
 from ..worker.options import generate_worker_id
 from .transactions import emulate_autocommit, check_deferred_constraints
@@ -62,7 +62,7 @@ class InlineWorker:
             alias: JobExecutor(backend_options, on_options=lambda claimed_job: None) for alias, backend_options in options.items()
         }
 
-    def process_job(self, job_id: int) -> Settled | None:
+    def process_job(self, job_id: int) -> WriteResult | None:
         """Claim and run a job, then save its outcome.
 
         Return None if the job is not ready, or if a fenced write in the task was rejected.
@@ -73,7 +73,7 @@ class InlineWorker:
         outcome = self.run(claimed_job)
         return None if outcome is None else self.save_outcome(outcome)
 
-    def claim(self, job_id: int, *, queues: list[str] | None = None) -> Holding | None:
+    def claim(self, job_id: int, *, queues: list[str] | None = None) -> ClaimedJob | None:
         """Claim the job, or return None if it is not ready. Naming its queue in `queues` saves a query."""
         sent_at = uptime()
         with exclude_from_query_count(self._using):
@@ -81,36 +81,36 @@ class InlineWorker:
                 only_ids=[job_id], queues=queues, worker=self.id, lease=self._lease, using=self._using
             )
         for lease in claimed:
-            claimed_job = Holding(lease, sent_at=sent_at, stopping=self.stopping, using=self._using)
-            claimed_job.trust = PollingLeaseState(claimed_job)
+            claimed_job = ClaimedJob(lease, sent_at=sent_at, stopping=self.stopping, using=self._using)
+            claimed_job.lease_state = PollingLeaseState(claimed_job)
             return claimed_job
         return None
 
-    def run(self, claimed_job: Holding) -> Ending | None:
+    def run(self, claimed_job: ClaimedJob) -> AttemptOutcome | None:
         """Run a claimed job and return its outcome, or None if a fenced write in the task was rejected."""
         return run_claimed_job(self._executors.get(claimed_job.lease.backend, self._executors[self._default_alias]), claimed_job)
 
-    def save_outcome(self, outcome: Ending) -> Settled:
+    def save_outcome(self, outcome: AttemptOutcome) -> WriteResult:
         """Save an attempt's outcome, log it and send the corresponding signals."""
         with exclude_from_query_count(self._using):
-            (write_result,) = settle([outcome], self._write_outcome(outcome), using=self._using)
+            (write_result,) = resolve_write_results([outcome], self._write_outcome(outcome), using=self._using)
         report_write_result(write_result)
         return write_result
 
-    def _write_outcome(self, outcome: Ending) -> Accepted:
+    def _write_outcome(self, outcome: AttemptOutcome) -> AcceptedWrites:
         # Without a result, progress or history row, the database has no data to reject, so skip the
         # savepoint.
-        is_safe = outcome.result is None and outcome.progress is None and not outcome.leaves_record
+        is_safe = outcome.result is None and outcome.progress is None and not outcome.has_failure_or_event
         try:
             with transaction.atomic(using=self._using, savepoint=not is_safe):
-                return end([outcome], using=self._using, wait=True)
+                return save_outcomes([outcome], using=self._using, wait=True)
         except DatabaseError as error:
             if is_safe or is_outage(error):
                 raise
-            return end_singly([outcome], using=self._using)
+            return save_outcomes_individually([outcome], using=self._using)
 
 
-def run_claimed_job(executor: JobExecutor, claimed_job: Holding) -> Ending | None:
+def run_claimed_job(executor: JobExecutor, claimed_job: ClaimedJob) -> AttemptOutcome | None:
     """Run a job on this thread and return its outcome, or None if a fenced write in the task was rejected.
 
     A job that exceeds its timeout is not interrupted, but its outcome is a timeout, as in a worker.
@@ -124,18 +124,18 @@ def run_claimed_job(executor: JobExecutor, claimed_job: Holding) -> Ending | Non
         return None
     if outcome.cause is not None and not issubclass(type(outcome.cause), _TASK_EXCEPTIONS):
         raise outcome.cause
-    if claimed_job.is_overdue and not claimed_job.run.completed:
+    if claimed_job.has_timed_out and not claimed_job.run.completed:
         outcome = executor.build_timeout_outcome(claimed_job)
-    return outcome._replace(progress=claimed_job.untold_progress)
+    return outcome._replace(progress=claimed_job.unsaved_progress)
 
 
-def report_write_result(write_result: Settled) -> None:
+def report_write_result(write_result: WriteResult) -> None:
     """Log the result of saving an attempt's outcome, and send the corresponding signals."""
     with emulate_autocommit():
-        if write_result.state is not None and has_line(write_result):
-            tell_end(write_result)
-        if is_end_heard(write_result.state):
-            tell_settled(write_result)
+        if write_result.state is not None and should_log_outcome(write_result):
+            log_outcome(write_result)
+        if needs_finish_signals(write_result.state):
+            send_finish_signals(write_result)
 
 
 _CANCEL_REQUESTED_SQL = """
@@ -143,7 +143,7 @@ _CANCEL_REQUESTED_SQL = """
 """
 
 
-class PollingLeaseState(Trust):
+class PollingLeaseState(LeaseState):
     """Lease state for tests, which detects cancellation by querying the job's row instead of by heartbeat.
 
     The lease never expires locally, so a developer can pause the job in a debugger.
@@ -151,7 +151,7 @@ class PollingLeaseState(Trust):
 
     __slots__ = ("_connection", "_job")
 
-    def __init__(self, claimed_job: Holding) -> None:
+    def __init__(self, claimed_job: ClaimedJob) -> None:
         self._connection = connections[claimed_job.using]
         self._job = claimed_job.lease.key[:2]
         super().__init__(math.inf)

@@ -20,9 +20,9 @@ from ..constants import MAX_GENERATION, PREFETCH, State
 from ..db.connections import atomic_with_lock_timeout
 from ..db.errors import MAX_TRACKED_ROWS, RowErrorBackoff, bisect_on_error, is_conflict, is_lock_timeout
 from ..db.notify import notify_after_commit
-from ..jobs.claim import AFTER_LOCK_SECONDS, RECLAIMABLE, Grace, orphans, reclaim
-from ..jobs.lease import Key, Lease, Position, left_alone
-from ..jobs.outcomes import Ending
+from ..jobs.claim import GRACE_AFTER_LOCK_SECONDS, RECLAIMABLE, ReclaimGracePeriod, find_orphaned_leases, reclaim
+from ..jobs.lease import LeaseKey, Lease, QueuePosition, build_exclusion_params
+from ..jobs.outcomes import AttemptOutcome
 from ..log import log_extra, logger
 from ..policies.queues import ClaimCursor, Selection, claim_as_told, claim_in_parts_as_told, full
 from .executor import UnknownTasks
@@ -119,7 +119,7 @@ class Claimer:
         """The seconds until the next claim if the last one found a limited queue locked, otherwise None."""
         return CONTENDED_RETRY_SECONDS if self._is_contended else None
 
-    def record_unblocked(self, jobs: Sequence[tuple[str, Position]]) -> None:
+    def record_unblocked(self, jobs: Sequence[tuple[str, QueuePosition]]) -> None:
         """Rewind the claim cursor to include newly ready jobs, given as (queue, position) pairs."""
         self._cursor.rewind(jobs)
 
@@ -132,7 +132,7 @@ class Claimer:
             worker=settings.id,
             limit=free,
             lease=settings.lease,
-            refused=self._row_errors,
+            row_errors=self._row_errors,
             skip_tasks=self._unknown_tasks.get_skipped_tasks(),
             using=settings.using,
         )
@@ -149,7 +149,7 @@ class Claimer:
         self._error_at = self._check_orphans_at = time.monotonic()
         self.reclaimer.record_outage()
 
-    def find_orphaned_claims(self) -> list[Ending]:
+    def find_orphaned_claims(self) -> list[AttemptOutcome]:
         """Return outcomes that release jobs which the database assigns to this worker but the registry lacks.
 
         Usually the claim committed but its response was lost, so the job never started. A commit can also
@@ -163,7 +163,7 @@ class Claimer:
         if since is None or now < self._check_orphans_at:
             return []
         self._check_orphans_at = now + max(ORPHAN_CHECK_SECONDS, (now - since) / 4)
-        leases = orphans(
+        leases = find_orphaned_leases(
             worker=self._settings.id,
             known=frozenset(self._registry.keys()),
             lease=self._settings.lease,
@@ -174,7 +174,7 @@ class Claimer:
         self._registry.stats.record_claims(leases)
         return [self._build_orphan_outcome(lease) for lease in leases]
 
-    def _build_orphan_outcome(self, lease: Lease) -> Ending:
+    def _build_orphan_outcome(self, lease: Lease) -> AttemptOutcome:
         has_run = lease.claimed <= self._latest_claim_before_error
         reason = (
             "the database lost its committed outcome"
@@ -186,7 +186,7 @@ class Claimer:
             *(lease.job_id, lease.task, reason),
             extra=log_extra("claim_recovered", lease),
         )
-        return Ending.released(lease, started=has_run, note=reason if has_run else "")
+        return AttemptOutcome.released(lease, started=has_run, note=reason if has_run else "")
 
     def get_queue_params(self) -> dict[str, Any]:
         """Return the query parameters that select this worker's queues, excluding paused and full queues."""
@@ -218,7 +218,7 @@ class Claimer:
         """Return whether the job is of a kind that is never prefetched."""
         return lease.is_last_attempt or lease.queue in self.limited_queues
 
-    def notify_unused_capacity(self, outcomes: Sequence[Ending], claimed: Sequence[Lease]) -> None:
+    def notify_unused_capacity(self, outcomes: Sequence[AttemptOutcome], claimed: Sequence[Lease]) -> None:
         """Notify other workers if this worker freed capacity in a limited queue and claimed no job from it."""
         limited = self._selector.told.limited
         if not limited:
@@ -231,7 +231,7 @@ class Claimer:
 class ExpiredJob(NamedTuple):
     """A job that waits to be reclaimed."""
 
-    key: Key
+    key: LeaseKey
     needs_isolation: bool  # The job has lost two leases, including the expired one.
     is_last_attempt: bool  # Reclaiming the job starts its last attempt.
 
@@ -250,10 +250,10 @@ class Reclaimer:
         self._settings = settings
         self._registry = registry
         self._selector = selector
-        self._grace = Grace(RECLAIMABLE, using=settings.using)
-        self._row_errors: RowErrorBackoff[Key] = RowErrorBackoff("Job %s, whose lease has expired, cannot be claimed again")
+        self._grace = ReclaimGracePeriod(RECLAIMABLE, using=settings.using)
+        self._row_errors: RowErrorBackoff[LeaseKey] = RowErrorBackoff("Job %s, whose lease has expired, cannot be claimed again")
         self._expired: list[ExpiredJob] = []
-        self._isolated_lease: Key | None = None
+        self._isolated_lease: LeaseKey | None = None
         self._scan_at = 0.0
         self._needs_rescan = False  # The latest scan or reclaim failed, so expired jobs may remain.
 
@@ -264,8 +264,8 @@ class Reclaimer:
         self._scan_at = time.monotonic() + self._settings.reclaim_seconds * random.uniform(0.8, 1.0)
         self._expired, self._needs_rescan = [], True
         skipped = [*self._registry.keys(), *self._row_errors.get_skipped_rows()]
-        keys = self._grace.over({**self._selector.scope(), **left_alone(skipped)})
-        if (seconds := self._grace.next_in) is not None:
+        keys = self._grace.find_leases_past_grace({**self._selector.scope(), **build_exclusion_params(skipped)})
+        if (seconds := self._grace.seconds_until_next_scan) is not None:
             self._scan_within(seconds)
         if keys:
             self._expired = self._classify(keys)
@@ -288,14 +288,14 @@ class Reclaimer:
         if len(leases) < min(limit, len(jobs)):
             # The others were renewed, reclaimed by another worker, or locked. The next scan shows which.
             handled_ids = {job.key[0] for job in jobs}
-            self._scan_within(AFTER_LOCK_SECONDS)
+            self._scan_within(GRACE_AFTER_LOCK_SECONDS)
         self._expired = [job for job in self._expired if job.key[0] not in handled_ids]
         if leases and jobs[0].needs_isolation:
             self._isolated_lease = leases[0].key
         self._report_reclaimed(leases)
         return leases
 
-    def record_finished(self, outcomes: Sequence[Ending]) -> None:
+    def record_finished(self, outcomes: Sequence[AttemptOutcome]) -> None:
         """If the job that is suspected of crashing workers has finished, allow the next such job to be
         reclaimed.
         """
@@ -307,7 +307,7 @@ class Reclaimer:
         if self._expired:
             self._expired, self._needs_rescan = [], True
             self._scan_within(0)
-        self._grace.note_outage()
+        self._grace.record_outage()
 
     @property
     def has_reclaimable_jobs(self) -> bool:
@@ -322,7 +322,7 @@ class Reclaimer:
     @property
     def grace_seconds(self) -> float | None:
         """The seconds until the next grace period ends, or None if no expired job is in one."""
-        return self._grace.next_in
+        return self._grace.seconds_until_next_scan
 
     def _scan_within(self, seconds: float) -> None:
         self._scan_at = min(self._scan_at, time.monotonic() + seconds)
@@ -336,7 +336,7 @@ class Reclaimer:
         batch = takewhile(lambda job: get_restrictions(job) == get_restrictions(jobs[0]), jobs)
         return list(islice(batch, MAX_RECLAIM_CANDIDATES))
 
-    def _classify(self, keys: Sequence[Key]) -> list[ExpiredJob]:
+    def _classify(self, keys: Sequence[LeaseKey]) -> list[ExpiredJob]:
         # Raw, so that the IDs are one parameter and the statement is prepared once. It uses the primary key of the
         # jobs and the foreign key index of the failures, and locks no rows.
         sql = """
@@ -353,11 +353,11 @@ class Reclaimer:
             cursor.execute(sql, [list(keys_by_id)])
             return [ExpiredJob(keys_by_id[job_id], *flags) for job_id, *flags in cursor.fetchall()]
 
-    def _reclaim_rows(self, keys: Sequence[Key], limit: int) -> list[Lease]:
+    def _reclaim_rows(self, keys: Sequence[LeaseKey], limit: int) -> list[Lease]:
         settings = self._settings
         leases: list[Lease] = []
 
-        def reclaim_part(part: Sequence[Key]) -> None:
+        def reclaim_part(part: Sequence[LeaseKey]) -> None:
             with atomic_with_lock_timeout(settings.using):
                 batch = reclaim(
                     **self._selector.scope(),

@@ -15,9 +15,9 @@ from django.db import DatabaseError, transaction
 from ..constants import State, Verdict
 from ..db.errors import MAX_TRACKED_ROWS, RowErrorBackoff, first_line, is_lock_timeout, is_outage, retry_conflicts
 from ..db.notify import notify_after_commit
-from ..jobs.finish import Accepted, end, end_singly, settle
-from ..jobs.lease import Key, Lease
-from ..jobs.outcomes import Ending, Settled
+from ..jobs.finish import AcceptedWrites, save_outcomes, save_outcomes_individually, resolve_write_results
+from ..jobs.lease import LeaseKey, Lease
+from ..jobs.outcomes import AttemptOutcome, WriteResult
 from ..log import log_extra, logger
 from ..policies.limits import Admission, Admitting, admit
 from ..policies.workflows import Asked, Following, Released, release
@@ -52,7 +52,7 @@ class Dispatcher:
         self._table_locked_until = 0.0
         self._log_table_lock_at = 0.0
 
-    def dispatch(self, outcomes: list[Ending], size: ClaimSize) -> DispatchResult:
+    def dispatch(self, outcomes: list[AttemptOutcome], size: ClaimSize) -> DispatchResult:
         """Save `outcomes`, unblock the jobs that were waiting, and claim up to `size.limit` jobs.
 
         If a row makes the transaction fail, repeat the work in smaller transactions so that the other jobs proceed.
@@ -63,13 +63,13 @@ class Dispatcher:
         if not outcomes and not size.limit and not limit_keys and not dependents:
             return DispatchResult([], {})
         if time.monotonic() < self._table_locked_until:
-            outcomes = [outcome for outcome in outcomes if not outcome.leaves_record]
+            outcomes = [outcome for outcome in outcomes if not outcome.has_failure_or_event]
         try:
             result, workflow_result, limit_result = retry_conflicts(
                 lambda: self._run_transaction(outcomes, dependents, limit_keys, size)
             )
         except DatabaseError as error:
-            if is_lock_timeout(error) and any(outcome.leaves_record for outcome in outcomes):
+            if is_lock_timeout(error) and any(outcome.has_failure_or_event for outcome in outcomes):
                 self.record_table_lock(error)
                 return self.dispatch(outcomes, size)
             if is_outage(error):
@@ -83,11 +83,11 @@ class Dispatcher:
         return result
 
     def _run_transaction(
-        self, outcomes: list[Ending], dependents: Asked | None, limit_keys: list[str], size: ClaimSize
+        self, outcomes: list[AttemptOutcome], dependents: Asked | None, limit_keys: list[str], size: ClaimSize
     ) -> tuple[DispatchResult, Released | None, Admission | None]:
         """Return the transaction's result, and the jobs that workflows and limits unblocked in it."""
         with transaction.atomic(using=self._using):
-            accepted = end(outcomes, using=self._using)
+            accepted = save_outcomes(outcomes, using=self._using)
             workflow_result = None
             if dependents is not None:
                 workflow_result = release(dependents.ended, children=dependents.children, using=self._using)
@@ -106,11 +106,11 @@ class Dispatcher:
         return DispatchResult(leases, accepted, is_plain), workflow_result, limit_result
 
     def _run_separate_transactions(
-        self, outcomes: list[Ending], dependents: Asked | None, limit_keys: list[str], size: ClaimSize
+        self, outcomes: list[AttemptOutcome], dependents: Asked | None, limit_keys: list[str], size: ClaimSize
     ) -> DispatchResult:
         """Isolate the row that made the combined transaction fail. Claim only if there are no outcomes to save."""
         if outcomes:
-            accepted = end_singly(outcomes, using=self._using, refused=self._unsaved.new_errors)
+            accepted = save_outcomes_individually(outcomes, using=self._using, errors=self._unsaved.new_errors)
             result = DispatchResult([], accepted)
         else:
             result = DispatchResult(self._claimer.claim_in_parts(size.free_slots), {})
@@ -119,12 +119,12 @@ class Dispatcher:
             self._workflows.look_apart(dependents)
         return result
 
-    def handle_accepted(self, outcomes: list[Ending], accepted: Accepted) -> int:
+    def handle_accepted(self, outcomes: list[AttemptOutcome], accepted: AcceptedWrites) -> int:
         """Report the accepted outcomes, and return how many of these jobs were released without starting."""
         saved = [outcome for outcome in outcomes if outcome.lease.key in accepted]
-        return self._finalize(settle(saved, accepted, using=self._using))
+        return self._finalize(resolve_write_results(saved, accepted, using=self._using))
 
-    def handle_unaccepted(self, outcomes: list[Ending], accepted: Accepted, *, is_stopping: bool) -> int:
+    def handle_unaccepted(self, outcomes: list[AttemptOutcome], accepted: AcceptedWrites, *, is_stopping: bool) -> int:
         """Resolve the other outcomes, and return how many of these jobs were released without starting.
 
         The job's row shows whether an outcome was rejected or had already been saved. An outcome that cannot be
@@ -132,23 +132,23 @@ class Dispatcher:
         """
         unaccepted = [outcome for outcome in outcomes if outcome.lease.key not in accepted]
         try:
-            results = settle(unaccepted, accepted, using=self._using, of_jobs=True)
+            results = resolve_write_results(unaccepted, accepted, using=self._using, from_worker=True)
         except BaseException:
             self._registry.requeue_outcomes(unaccepted)
             raise
-        unresolved = [result.ending for result in results if result.busy]
+        unresolved = [result.outcome for result in results if result.busy]
         self._registry.requeue_outcomes(self._unsaved.set_aside(unresolved, is_stopping=is_stopping))
         return self._finalize([result for result in results if not result.busy])
 
-    def _finalize(self, results: Sequence[Settled]) -> int:
+    def _finalize(self, results: Sequence[WriteResult]) -> int:
         """Drop the leases, report the results, and return how many jobs were released without starting."""
-        self._registry.remove([result.ending.lease for result in results])
+        self._registry.remove([result.outcome.lease for result in results])
         saved_verdicts = (Verdict.ACCEPTED, Verdict.ALREADY_ACCEPTED)
         if saved := [result for result in results if result.verdict in saved_verdicts]:
             self._reporter.report_outcomes(saved)
             self._workflows.hear(saved)
         self._registry.stats.record_outcomes(results)
-        return sum(result.ending.is_released_unstarted for result in results)
+        return sum(result.outcome.is_released_unstarted for result in results)
 
     def cancel_dependents(self) -> None:
         """Cancel the dependents of failed and cancelled jobs, or unblock those that allow a failure."""
@@ -188,7 +188,7 @@ class DispatchResult(NamedTuple):
     """
 
     leases: list[Lease]
-    accepted: Accepted
+    accepted: AcceptedWrites
     is_plain: bool = False
 
 
@@ -201,9 +201,9 @@ class UnsavedOutcomes:
 
     def __init__(self, registry: LeaseRegistry) -> None:
         self._registry = registry
-        self._outcomes: dict[Key, Ending] = {}
-        self._backoff: RowErrorBackoff[Key] = RowErrorBackoff("Could not save the outcome of job %s")
-        self.new_errors: dict[Key, DatabaseError] = {}  # Filled by end_singly(), consumed by set_aside().
+        self._outcomes: dict[LeaseKey, AttemptOutcome] = {}
+        self._backoff: RowErrorBackoff[LeaseKey] = RowErrorBackoff("Could not save the outcome of job %s")
+        self.new_errors: dict[LeaseKey, DatabaseError] = {}  # Filled by end_singly(), consumed by set_aside().
 
     def __len__(self) -> int:
         return len(self._outcomes)
@@ -218,7 +218,7 @@ class UnsavedOutcomes:
             due = due[:UNSAVED_RETRY_BATCH_SIZE]
         self._registry.requeue_outcomes([self._outcomes.pop(key) for key in due])
 
-    def set_aside(self, outcomes: Sequence[Ending], *, is_stopping: bool) -> list[Ending]:
+    def set_aside(self, outcomes: Sequence[AttemptOutcome], *, is_stopping: bool) -> list[AttemptOutcome]:
         """Keep the outcomes that have an entry in `new_errors`, and return the others."""
         if not self.new_errors:
             return list(outcomes)
@@ -232,7 +232,7 @@ class UnsavedOutcomes:
         self.new_errors = {}
         return others
 
-    def _abandon(self, outcome: Ending) -> None:
+    def _abandon(self, outcome: AttemptOutcome) -> None:
         self._registry.remove([outcome.lease])
         logger.warning(
             "Could not save the outcome of job %s. Its lease will no longer be renewed.",

@@ -47,11 +47,11 @@ from ..exceptions import (
     unwrap_control_exception,
 )
 from ..jobs.context import JobContext
-from ..jobs.fence import Block, completing
-from ..jobs.lease import Holding, Lease
-from ..jobs.outcomes import Ending
-from ..jobs.reporting import is_start_received, tell_failed, tell_started
-from ..jobs.results import result_of_lease, unchecked
+from ..jobs.fence import TransactionBlock, completion_block
+from ..jobs.lease import ClaimedJob, Lease
+from ..jobs.outcomes import AttemptOutcome
+from ..jobs.reporting import has_task_started_receivers, log_permanent_failure, send_task_started
+from ..jobs.results import result_from_lease, copy_task_unvalidated
 from ..log import log_extra, logger, escape_unprintable
 from ..models import Event, Failure, Job
 from ..models.querysets import ClockTimestamp
@@ -108,7 +108,7 @@ class JobExecutor:
         self,
         options: Options,
         *,
-        on_options: Callable[[Holding], object],
+        on_options: Callable[[ClaimedJob], object],
         on_unknown: Callable[[str, str], object] | None = None,
     ) -> None:
         self.unknown_tasks = UnknownTasks()
@@ -124,7 +124,7 @@ class JobExecutor:
         # None, the check is made for each job.
         self.should_report_start: bool | None = None
 
-    def run(self, job: Holding) -> Ending | None:
+    def run(self, job: ClaimedJob) -> AttemptOutcome | None:
         """Run a claimed job and return its outcome. Never raises.
 
         Return None if there is no outcome to save, for example because a fenced write was rejected and the
@@ -135,27 +135,27 @@ class JobExecutor:
         """
         return Context().run(self._run, job)
 
-    def _run(self, job: Holding) -> Ending | None:
-        if job.trust.cancel_requested or not job.may_start:
-            return Ending.released(job.lease)
+    def _run(self, job: ClaimedJob) -> AttemptOutcome | None:
+        if job.lease_state.cancel_requested or not job.may_start:
+            return AttemptOutcome.released(job.lease)
         if job.has_expired:
-            return Ending.expired(job.lease)
+            return AttemptOutcome.expired(job.lease)
         if tracing.active_tracer is not None:
             return tracing.active_tracer.run(self._run_attempt, job)
         return self._run_attempt(job)
 
-    def _run_attempt(self, job: Holding) -> Ending | None:
+    def _run_attempt(self, job: ClaimedJob) -> AttemptOutcome | None:
         lease = job.lease
         try:
             function = None if self.should_report_start is not False else self._functions.get(lease.task)
             if function is not None and not may_have_overrides(lease.payload):
-                CURRENT_TRACKER.set(job.sessions)
+                CURRENT_TRACKER.set(job.connections)
                 run = job.run
                 run.started = time.monotonic()
                 args, kwargs = decode_payload(lease.payload)
                 value = function(*args, **kwargs)
                 if value is None and not run.completed:
-                    return Ending(lease, time.monotonic() - run.started)
+                    return AttemptOutcome(lease, time.monotonic() - run.started)
                 return _build_success_outcome(job, value)
             task = self._start_attempt(job)
             return _build_success_outcome(job, _call_task(task, job))
@@ -164,11 +164,11 @@ class JobExecutor:
             clear_traceback_locals(error)
             return outcome
 
-    def is_known_as_async(self, job: Holding) -> bool:
+    def is_known_as_async(self, job: ClaimedJob) -> bool:
         """Return whether the job's task is already cached as async, without importing it."""
         return self._is_async_by_path.get(job.lease.task, False)
 
-    def is_async(self, job: Holding) -> bool:
+    def is_async(self, job: ClaimedJob) -> bool:
         """Return whether the job's task is a coroutine function. Return False if it cannot be imported."""
         cached = self._is_async_by_path.get(job.lease.task)
         if cached is not None:
@@ -180,20 +180,20 @@ class JobExecutor:
         self._is_async_by_path[job.lease.task] = is_coroutine
         return is_coroutine
 
-    async def arun(self, job: Holding) -> Ending | None:
+    async def arun(self, job: ClaimedJob) -> AttemptOutcome | None:
         """Run an async job on the current event loop and return its outcome. See `run()`."""
         if not job.may_start:
-            return Ending.released(job.lease)
+            return AttemptOutcome.released(job.lease)
         if job.has_expired:
-            return Ending.expired(job.lease)
+            return AttemptOutcome.expired(job.lease)
         if tracing.active_tracer is not None:
             return await tracing.active_tracer.arun(self._arun_attempt, job)
         return await self._arun_attempt(job)
 
-    async def _arun_attempt(self, job: Holding) -> Ending | None:
+    async def _arun_attempt(self, job: ClaimedJob) -> AttemptOutcome | None:
         try:
             # A signal receiver may query the database, which Django forbids on an event loop.
-            if is_start_received():
+            if has_task_started_receivers():
                 task = await sync_to_async(self._start_attempt)(job)
             else:
                 task = self._start_attempt(job)
@@ -201,17 +201,17 @@ class JobExecutor:
         except BaseException as error:
             return self._handle_exception(error, job)
 
-    def _start_attempt(self, job: Holding) -> Task:
-        CURRENT_TRACKER.set(job.sessions)
+    def _start_attempt(self, job: ClaimedJob) -> Task:
+        CURRENT_TRACKER.set(job.connections)
         task = self._loader.load_task(job)
         self._apply_task_options(job, task)
         if self.should_report_start is not False:
-            tell_started(job.lease, task)
+            send_task_started(job.lease, task)
         if not (task.takes_context or _is_transactional(task) or self._functions.get(job.lease.task)):
             self._cache_task_function(job, task)
         return task
 
-    def _cache_task_function(self, job: Holding, task: Task) -> None:
+    def _cache_task_function(self, job: ClaimedJob, task: Task) -> None:
         """Cache the function of a sync task without options, so that later jobs can call it directly."""
         run, lease = job.run, job.lease
         has_options = run.timeout or run.backoff or run.no_retry_on or lease.is_strict
@@ -219,7 +219,7 @@ class JobExecutor:
         if is_direct_call and not has_options and getattr(task, "lease", None) is None:
             self._functions[lease.task] = task.func
 
-    def _handle_exception(self, error: BaseException, job: Holding) -> Ending | None:
+    def _handle_exception(self, error: BaseException, job: ClaimedJob) -> AttemptOutcome | None:
         """Return the outcome of an attempt that raised `error`, and log it if the failure is permanent."""
         lease = job.lease
         if job.run.completed:  # The job has already committed its completion.
@@ -230,26 +230,26 @@ class JobExecutor:
                 exc_info=get_loggable_exception(error, text),
                 extra=log_extra("raised_after_completion", lease),
             )
-            return Ending.of_itself(job)
+            return AttemptOutcome.from_completed_job(job)
         try:
             outcome = self._classify_exception(unwrap_control_exception(error), job)
         # Any attribute access on the exception, even isinstance(), can run the job's code.
         except BaseException:
             outcome = (
-                None if job.fate.abandoned else self._build_failure(error, job, FailureKind.ERROR)
+                None if job.outcome_flags.abandoned else self._build_failure(error, job, FailureKind.ERROR)
             )
-        if outcome is None or outcome.state != State.FAILED or job.may_be_lost or job.fate.ended:
+        if outcome is None or outcome.state != State.FAILED or job.may_be_lost or job.outcome_flags.decided:
             return outcome  # Logged after the outcome is saved.
         # Logged here, where the context that the job gave to a tool like Sentry still applies.
-        tell_failed(outcome)
-        return outcome._replace(is_told=True)
+        log_permanent_failure(outcome)
+        return outcome._replace(is_logged=True)
 
-    def _classify_exception(self, error: BaseException, job: Holding) -> Ending | None:
+    def _classify_exception(self, error: BaseException, job: ClaimedJob) -> AttemptOutcome | None:
         """Return the outcome for `error`, or None if there is no outcome to save."""
         lease = job.lease
         if isinstance(error, LeaseLost) and error.verdict and error.job_id == lease.job_id:
             return None  # The rejection is already recorded.
-        if job.fate.abandoned:
+        if job.outcome_flags.abandoned:
             return None  # The worker has already submitted an outcome, such as a timeout.
         if should_wait_for_connection(error, job):
             return postpone_without_connection(error, lease)
@@ -262,7 +262,7 @@ class JobExecutor:
             error, job.run.no_retry_on = error.cause, (BaseException,)
         return self._build_error_outcome(error, job)
 
-    def build_timeout_outcome(self, job: Holding) -> Ending:
+    def build_timeout_outcome(self, job: ClaimedJob) -> AttemptOutcome:
         """Return the outcome of a job that exceeded its timeout: a failure, unless it had already completed."""
         if job.run.completed:
             logger.warning(
@@ -270,15 +270,15 @@ class JobExecutor:
                 *(job.lease.job_id, job.lease.task, job.run.timeout),
                 extra=log_extra("timed_out_after_completion", job.lease),
             )
-            return Ending.of_itself(job)
+            return AttemptOutcome.from_completed_job(job)
         error = JobTimeout(f"the job ran for longer than its timeout of {job.run.timeout:g} s")
         return self._build_error_outcome(error, job)
 
-    def build_crash_outcome(self, job: Holding, reason: str) -> Ending:
+    def build_crash_outcome(self, job: ClaimedJob, reason: str) -> AttemptOutcome:
         """Return a failed outcome for a job whose process died, with `reason` as the error message."""
         return self._build_error_outcome(JobCrashed(reason), job)
 
-    def _apply_task_options(self, job: Holding, task: Task) -> None:
+    def _apply_task_options(self, job: ClaimedJob, task: Task) -> None:
         """Apply the task's lease, fencing, timeout and retry options. The next heartbeat saves a changed
         lease.
         """
@@ -286,7 +286,7 @@ class JobExecutor:
         duration, fencing, timeout = lease.duration, self._options.fencing, self._options.timeout
         if isinstance(task, PgTask):
             overrides = decode_worker_overrides(lease.payload)  # Empty for almost every job.
-            options: Any = unchecked(task, **overrides) if overrides else task
+            options: Any = copy_task_unvalidated(task, **overrides) if overrides else task
             duration = options.lease or duration
             if options.fencing is not None and options.fencing in Fencing.values:
                 fencing = Fencing(options.fencing)
@@ -299,15 +299,15 @@ class JobExecutor:
             return
         self._on_options(job)
 
-    def _build_error_outcome(self, error: BaseException, job: Holding) -> Ending:
+    def _build_error_outcome(self, error: BaseException, job: ClaimedJob) -> AttemptOutcome:
         lease = job.lease
         if isinstance(error, Snooze) and isinstance(getattr(error, "delay", None), timedelta):
-            return Ending.snoozed(lease, error.delay)
+            return AttemptOutcome.snoozed(lease, error.delay)
         if error is job.run.conflict:
             return postpone_after_conflict(lease, error)
         kind = FailureKind.ERROR
         if isinstance(error, JobCancelled) or (
-            isinstance(error, CancelledError) and job.trust.cancel_requested
+            isinstance(error, CancelledError) and job.lease_state.cancel_requested
         ):
             kind = FailureKind.CANCELLED
         elif isinstance(error, JobTimeout):
@@ -316,7 +316,7 @@ class JobExecutor:
             kind = FailureKind.CRASHED
         return self._build_failure(error, job, kind)
 
-    def _build_failure(self, error: BaseException, job: Holding, kind: FailureKind) -> Ending:
+    def _build_failure(self, error: BaseException, job: ClaimedJob, kind: FailureKind) -> AttemptOutcome:
         """Return a failed outcome with its retry delay. Never raises, whatever `error` overrides."""
         lease = job.lease
         delay = next_delay(
@@ -332,22 +332,22 @@ class JobExecutor:
         cause = get_builtin_attribute(error, "__cause__")
         if issubclass(type(error), Retry) and cause is not None:
             error = cause
-        outcome = Ending.failed(lease, render_exception(error), delay, kind, error)
+        outcome = AttemptOutcome.failed(lease, render_exception(error), delay, kind, error)
         return outcome._replace(seconds=job.run.seconds)
 
 
-def _build_success_outcome(job: Holding, value: Any) -> Ending:
+def _build_success_outcome(job: ClaimedJob, value: Any) -> AttemptOutcome:
     if job.run.completed:
-        return Ending.of_itself(job)
-    return Ending.done(job.lease, encode_result(value), job.run.seconds)
+        return AttemptOutcome.from_completed_job(job)
+    return AttemptOutcome.done(job.lease, encode_result(value), job.run.seconds)
 
 
-def _prepare_arguments(task: Task, job: Holding) -> tuple[list[Any], dict[str, Any]]:
+def _prepare_arguments(task: Task, job: ClaimedJob) -> tuple[list[Any], dict[str, Any]]:
     job.run.started = time.monotonic()
     args, kwargs = job.lease.arguments()
     if task.takes_context:
-        result = partial(result_of_lease, job.lease, status=TaskResultStatus.RUNNING, task=task)
-        args = [JobContext(task_result=result, holding=job), *args]
+        result = partial(result_from_lease, job.lease, status=TaskResultStatus.RUNNING, task=task)
+        args = [JobContext(task_result=result, claimed_job=job), *args]
     return args, kwargs
 
 
@@ -355,12 +355,12 @@ def _is_transactional(task: Task) -> bool:
     return isinstance(task, PgTask) and task.transactional
 
 
-def _call_task(task: Task, job: Holding) -> Any:
+def _call_task(task: Task, job: ClaimedJob) -> Any:
     args, kwargs = _prepare_arguments(task, job)
     if not _is_transactional(task):
         return _call_sync(task, args, kwargs)
     # The task and its fenced completion share one transaction, which locks the job's row throughout.
-    with completing(job) as completion:
+    with completion_block(job) as completion:
         completion.result = _call_sync(task, args, kwargs)
     return None
 
@@ -384,11 +384,11 @@ def _call_sync(task: Task, args: list[Any], kwargs: dict[str, Any]) -> Any:
     return value
 
 
-async def _acall_task(task: Task, job: Holding) -> Any:
+async def _acall_task(task: Task, job: ClaimedJob) -> Any:
     args, kwargs = _prepare_arguments(task, job)
     if not _is_transactional(task):
         return await task.func(*args, **kwargs)
-    async with Block(lambda: completing(job)) as completion:
+    async with TransactionBlock(lambda: completion_block(job)) as completion:
         completion.result = await task.func(*args, **kwargs)
     return None
 
@@ -407,13 +407,13 @@ class TaskLoader:
     `on_options` is called with the job when the TIMEOUT setting starts to apply to an import.
     """
 
-    def __init__(self, options: Options, *, on_options: Callable[[Holding], object]) -> None:
+    def __init__(self, options: Options, *, on_options: Callable[[ClaimedJob], object]) -> None:
         self._options = options
         self._on_options = on_options
         self._tasks: dict[str, Task] = {}
         self._import_failures: dict[str, tuple[BaseException, float]] = {}  # The error and its time.
 
-    def load_task(self, job: Holding) -> Task:
+    def load_task(self, job: ClaimedJob) -> Task:
         """Return the job's task. Raises TaskNotFound if the import fails but could succeed in another worker."""
         path = job.lease.task
         task = self._tasks.get(path)
@@ -421,7 +421,7 @@ class TaskLoader:
             task = self._tasks[path] = self._import_task(path, job)
         return task
 
-    def _import_task(self, path: str, job: Holding) -> Task:
+    def _import_task(self, path: str, job: ClaimedJob) -> Task:
         """Import a task. The TIMEOUT setting applies, because the task's own timeout is not known yet."""
         if not is_dotted_path(path):  # The column can contain any text, and no worker can import an invalid path.
             raise ImportError(f"{path!r} is not a valid task path")
@@ -508,7 +508,7 @@ def describe_import_error(error: BaseException) -> str:
     return f"{type(error).__name__}: {first_line(error)}{location}"
 
 
-def postpone_unknown_task(lease: Lease, reason: str, *, grace: timedelta, using: str) -> Ending | None:
+def postpone_unknown_task(lease: Lease, reason: str, *, grace: timedelta, using: str) -> AttemptOutcome | None:
     """Return an outcome that postpones a job with an unknown task, without using an attempt.
 
     Return None if the task has been unknown for `grace` or longer. An event records the start of that period.
@@ -523,7 +523,7 @@ def postpone_unknown_task(lease: Lease, reason: str, *, grace: timedelta, using:
     if elapsed >= grace:
         return None
     delay = min(max(elapsed / 4, UNKNOWN_TASK_MIN_DELAY), UNKNOWN_TASK_MAX_DELAY) * random.uniform(1, 1.5)
-    outcome = Ending.put_off(lease, delay, reason, EventKind.UNKNOWN_TASK)
+    outcome = AttemptOutcome.postponed(lease, delay, reason, EventKind.UNKNOWN_TASK)
     return outcome if since is None else outcome._replace(event=None, note="")
 
 
@@ -545,7 +545,7 @@ def _get_unknown_task_age(lease: Lease, using: str) -> timedelta | None:
     return since
 
 
-def postpone_after_conflict(lease: Lease, error: BaseException) -> Ending:
+def postpone_after_conflict(lease: Lease, error: BaseException) -> AttemptOutcome:
     """Log that a transaction conflict rolled the job back, and return an outcome that postpones the job."""
     reason = first_line(error)
     logger.info(
@@ -554,15 +554,15 @@ def postpone_after_conflict(lease: Lease, error: BaseException) -> Ending:
         extra=log_extra("conflict", lease),
     )
     delay = timedelta(seconds=random.uniform(*CONFLICT_DELAY_SECONDS))
-    return Ending.put_off(lease, delay, reason, EventKind.CONFLICT)
+    return AttemptOutcome.postponed(lease, delay, reason, EventKind.CONFLICT)
 
 
-def should_wait_for_connection(error: BaseException, job: Holding) -> bool:
+def should_wait_for_connection(error: BaseException, job: ClaimedJob) -> bool:
     """Return whether to postpone the job because it could not open its first database connection.
 
     The number of releases is limited, so that a permanent problem is eventually reported as a failure.
     """
-    lease, sessions = job.lease, job.sessions
+    lease, sessions = job.lease, job.connections
     return (
         is_connect_failure(error)
         and sessions is not None
@@ -571,7 +571,7 @@ def should_wait_for_connection(error: BaseException, job: Holding) -> bool:
     )
 
 
-def postpone_without_connection(error: BaseException, lease: Lease) -> Ending:
+def postpone_without_connection(error: BaseException, lease: Lease) -> AttemptOutcome:
     """Log that no database connection was available, and return an outcome that postpones the job."""
     delay = timedelta(seconds=random.uniform(*NO_CONNECTION_DELAY_SECONDS))
     reason = f"no database connection available: {first_line(error)}"
@@ -580,7 +580,7 @@ def postpone_without_connection(error: BaseException, lease: Lease) -> Ending:
         *(lease.job_id, lease.task, reason, delay.total_seconds()),
         extra=log_extra("connection_unavailable", lease),
     )
-    return Ending.put_off(lease, delay, reason)
+    return AttemptOutcome.postponed(lease, delay, reason)
 
 
 def are_threads_greenlets() -> bool:

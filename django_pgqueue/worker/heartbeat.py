@@ -20,10 +20,10 @@ from .. import constants
 from ..constants import State
 from ..db.connections import atomic_with_lock_timeout
 from ..db.errors import RowErrorBackoff, first_line, bisect_on_error, is_lock_timeout, is_outage
-from ..jobs.claim import push
-from ..jobs.lease import Holding, Key, uptime
-from ..jobs.progress import Report, write
-from ..jobs.rejections import RejectedWrite, record
+from ..jobs.claim import extend_leases
+from ..jobs.lease import ClaimedJob, LeaseKey, uptime
+from ..jobs.progress import ProgressReport, save_progress
+from ..jobs.rejections import RejectedWrite, record_rejections
 from ..log import log_extra, logger, escape_unprintable
 from ..models import Job, Worker
 from ..monitoring.stats import Histogram
@@ -64,7 +64,7 @@ class Heartbeat:
         using: str,
         name: str,
         interval_seconds: float,
-        get_jobs: Callable[[], list[Holding]],
+        get_jobs: Callable[[], list[ClaimedJob]],
         get_worker_row: Callable[[], dict[str, Any]],
         on_cancelled: Callable[[], object] = lambda: None,
         on_drain: Callable[[], object] = lambda: None,
@@ -84,10 +84,10 @@ class Heartbeat:
         self.service = ServiceThread("heartbeat", name=name, using=using, lease=lease, connect_timeout=connect_timeout)
         # Used only by the heartbeat thread: jobs whose row is locked and whose lease expires before the next
         # heartbeat, and rejected renewals that are not saved yet.
-        self._expiring_locked_jobs: list[Holding] = []
+        self._expiring_locked_jobs: list[ClaimedJob] = []
         self._unsaved_rejections: list[RejectedWrite] = []
         self._has_logged_register_error = False
-        self._row_errors: RowErrorBackoff[Key] = RowErrorBackoff("The lease of job %s cannot be renewed")
+        self._row_errors: RowErrorBackoff[LeaseKey] = RowErrorBackoff("The lease of job %s cannot be renewed")
 
     def run(self) -> None:
         """Send heartbeats until stopped, then delete the worker's row."""
@@ -165,65 +165,65 @@ class Heartbeat:
                 return
         self.service.wait(max(beat_at - time.monotonic(), 0.0))
 
-    def _renew_leases(self, jobs: list[Holding]) -> None:
+    def _renew_leases(self, jobs: list[ClaimedJob]) -> None:
         jobs_by_key = {
             job.lease.key: job
             for job in jobs
-            if not (job.trust.lost or job.run.completed)
+            if not (job.lease_state.lost or job.run.completed)
         }
         sent_at = uptime()
-        result = push([job.lease for job in jobs_by_key.values()], using=self._using)
+        result = extend_leases([job.lease for job in jobs_by_key.values()], using=self._using)
         for failed_key, error in result.errors.items():
             self._row_errors.record_error(failed_key, error)
         for key in result.renewed:
             if self._margins is not None:
-                self._margins.add(jobs_by_key[key].share_left(sent_at))
-            jobs_by_key[key].renewed(sent_at=sent_at)
+                self._margins.add(jobs_by_key[key].lease_fraction_left(sent_at))
+            jobs_by_key[key].record_renewal(sent_at=sent_at)
         for key in result.busy:
-            jobs_by_key[key].found_locked(sent_at=sent_at)
+            jobs_by_key[key].record_locked_row(sent_at=sent_at)
         next_renewal_at = sent_at + self._interval + LOCKED_RETRY_SECONDS
-        self._expiring_locked_jobs = [jobs_by_key[key] for key in result.busy if jobs_by_key[key].runs_out(next_renewal_at)]
+        self._expiring_locked_jobs = [jobs_by_key[key] for key in result.busy if jobs_by_key[key].lease_expires_before(next_renewal_at)]
         for key in result.cancel_requested:
-            jobs_by_key[key].trust.cancel_requested = True
+            jobs_by_key[key].lease_state.cancel_requested = True
         if result.cancel_requested:
             self._on_cancelled()
         for rejection in result.lost:
-            if rejection.state_left == State.DONE:
-                jobs_by_key[rejection.key].found_ended()
+            if rejection.resulting_state == State.DONE:
+                jobs_by_key[rejection.key].record_completion_seen()
         lost = [rejection for rejection in result.lost if not _has_finished(jobs_by_key[rejection.key], rejection)]
         self._unsaved_rejections += lost
         for rejection in lost:
             self._mark_lease_lost(jobs_by_key[rejection.key])
 
-    def _write_progress(self, jobs: list[Holding]) -> None:
+    def _write_progress(self, jobs: list[ClaimedJob]) -> None:
         """Save the progress that jobs reported since the last heartbeat. Locked rows wait for the next
         heartbeat.
         """
         unsaved = {
             job.lease.key: (job, progress)
             for job in jobs
-            if (progress := job.untold_progress) and not (job.trust.lost or job.is_over)
+            if (progress := job.unsaved_progress) and not (job.lease_state.lost or job.is_finishing)
         }
-        written: set[Key] = set()
+        written: set[LeaseKey] = set()
 
-        def write_part(part: Sequence[Report]) -> None:
-            written.update(write(part, using=self._using))
+        def write_part(part: Sequence[ProgressReport]) -> None:
+            written.update(save_progress(part, using=self._using))
 
-        def discard_report(report: Report, error: DatabaseError) -> None:
+        def discard_report(report: ProgressReport, error: DatabaseError) -> None:
             written.add(report[0].key)  # An error, for example in a trigger, must not affect any job.
 
         bisect_on_error(write_part, [(job.lease, progress) for job, progress in unsaved.values()], discard_report)
         for job, progress in [unsaved[key] for key in written]:
-            job.trust.progress = progress
+            job.lease_state.progress = progress
 
     def _save_rejections(self) -> None:
         """Save the rejected renewals. If the rejection table is locked, keep them for the next heartbeat."""
         with skip_if_locked():
-            record(self._unsaved_rejections, using=self._using, wait=False)
+            record_rejections(self._unsaved_rejections, using=self._using, wait=False)
             self._unsaved_rejections = []
 
-    def _mark_lease_lost(self, job: Holding) -> None:
-        job.trust.lost = True
+    def _mark_lease_lost(self, job: ClaimedJob) -> None:
+        job.lease_state.lost = True
         lease = job.lease
         logger.warning(
             "Job %s (%s): generation %s has lost its lease; the job keeps running, but its fenced writes will be rejected",
@@ -252,9 +252,9 @@ class Heartbeat:
         return (job.lease.duration.total_seconds() for job in self._get_jobs())
 
 
-def _has_finished(job: Holding, rejection: RejectedWrite) -> bool:
+def _has_finished(job: ClaimedJob, rejection: RejectedWrite) -> bool:
     """Return whether a renewal was rejected only because the job's outcome is saved or is about to be saved."""
-    return job.is_over or rejection.state_left == State.DONE
+    return job.is_finishing or rejection.resulting_state == State.DONE
 
 
 @contextmanager

@@ -6,8 +6,8 @@ import threading
 from collections import deque
 from collections.abc import Sequence
 
-from ..jobs.lease import Holding, Key, Lease
-from ..jobs.outcomes import Ending
+from ..jobs.lease import ClaimedJob, LeaseKey, Lease
+from ..jobs.outcomes import AttemptOutcome
 from ..monitoring.stats import StatsCollector
 
 
@@ -22,9 +22,9 @@ class LeaseRegistry:
 
     def __init__(self, wake: threading.Event) -> None:
         self._lock = threading.Lock()  # Protects `_jobs`, which the loop writes and other threads read.
-        self._jobs: dict[Key, Holding] = {}
-        self._unfinished: dict[Holding, None] = {}  # The thread that removes a job sets its outcome.
-        self._outcomes: deque[Ending] = deque()  # Appended by any thread, consumed by the loop.
+        self._jobs: dict[LeaseKey, ClaimedJob] = {}
+        self._unfinished: dict[ClaimedJob, None] = {}  # The thread that removes a job sets its outcome.
+        self._outcomes: deque[AttemptOutcome] = deque()  # Appended by any thread, consumed by the loop.
         self._wake = wake
         self.stats = StatsCollector()
 
@@ -34,7 +34,7 @@ class LeaseRegistry:
     def __contains__(self, key: object) -> bool:
         return key in self._jobs
 
-    def add(self, jobs: list[Holding]) -> list[Holding]:
+    def add(self, jobs: list[ClaimedJob]) -> list[ClaimedJob]:
         """Register newly claimed jobs and return them."""
         with self._lock:
             self._jobs.update({job.lease[:3]: job for job in jobs})
@@ -47,17 +47,17 @@ class LeaseRegistry:
             for lease in leases:
                 self._jobs.pop(lease[:3], None)
 
-    def keys(self) -> list[Key]:
+    def keys(self) -> list[LeaseKey]:
         """Return the keys of the registered leases."""
         with self._lock:
             return list(self._jobs)
 
-    def get_jobs(self) -> list[Holding]:
+    def get_jobs(self) -> list[ClaimedJob]:
         """Return a snapshot of the claimed jobs."""
         with self._lock:
             return list(self._jobs.values())
 
-    def submit_outcome(self, job: Holding, outcome: Ending | None) -> bool:
+    def submit_outcome(self, job: ClaimedJob, outcome: AttemptOutcome | None) -> bool:
         """Queue a job's outcome for the loop to save, or drop the lease if `outcome` is None.
 
         Return False if the job already has an outcome.
@@ -66,23 +66,23 @@ class LeaseRegistry:
             del self._unfinished[job]  # Atomic, so only one of two racing threads succeeds.
         except KeyError:
             return False
-        job.fate.ended = True
+        job.outcome_flags.decided = True
         if outcome is None:
             self.remove([job.lease])
             self.stats.record_rejection(job.lease)
         else:
             if job.run.progress is not None:
-                outcome = outcome._replace(progress=job.untold_progress)
+                outcome = outcome._replace(progress=job.unsaved_progress)
             self._outcomes.append(outcome)
         if not self._wake.is_set():
             self._wake.set()
         return True
 
-    def take_outcomes(self) -> list[Ending]:
+    def take_outcomes(self) -> list[AttemptOutcome]:
         """Remove and return the outcomes that are waiting to be saved. Only the loop thread may call this."""
         return [self._outcomes.popleft() for _ in range(len(self._outcomes))]
 
-    def requeue_outcomes(self, outcomes: Sequence[Ending]) -> None:
+    def requeue_outcomes(self, outcomes: Sequence[AttemptOutcome]) -> None:
         """Put unsaved outcomes back at the front of the queue, to be retried with the same fencing token."""
         self._outcomes.extendleft(reversed(outcomes))
 

@@ -19,8 +19,8 @@ from ..db.errors import first_line, is_outage
 from ..db.notify import CANCELLED, CHANNELS, QUEUE_CHANGED
 from ..db.sql import CLAIM_TIME
 from ..exceptions import JobCancelled
-from ..jobs.lease import Holding, columns
-from ..jobs.outcomes import Ending
+from ..jobs.lease import ClaimedJob, build_lease_params
+from ..jobs.outcomes import AttemptOutcome
 from ..log import log_extra, logger
 from ..policies.limits import Admitting
 from ..serialization import render_exception
@@ -207,8 +207,8 @@ class CancellationHandler:
         self._pool = pool
         self._check_requested = threading.Event()  # Set by any thread.
         # Used only by the loop thread. The values indicate whether the cancellation is forced.
-        self._pending: dict[Holding, bool] = {}
-        self._delivered: dict[Holding, bool] = {}
+        self._pending: dict[ClaimedJob, bool] = {}
+        self._delivered: dict[ClaimedJob, bool] = {}
 
     def request_check(self) -> None:
         """Check for cancellation requests in the loop's next iteration. Any thread may call this."""
@@ -238,15 +238,15 @@ class CancellationHandler:
         if not jobs_by_key:
             return
         with connections[self._using].cursor() as cursor:
-            cursor.execute(CANCEL_REQUESTS_SQL, columns([item.lease for item in jobs_by_key.values()]))
+            cursor.execute(CANCEL_REQUESTS_SQL, build_lease_params([item.lease for item in jobs_by_key.values()]))
             rows = cursor.fetchall()
         for *key, forced in rows:
             job = jobs_by_key.get((key[0], key[1], key[2]))
             if job is not None and self._delivered.get(job) not in (True, forced):
-                job.trust.cancel_requested = True
+                job.lease_state.cancel_requested = True
                 self._pending[job] = forced
 
-    def _deliver_cancellation(self, job: Holding, *, forced: bool) -> bool:
+    def _deliver_cancellation(self, job: ClaimedJob, *, forced: bool) -> bool:
         """Cancel the job through the pool. Return False if the cancellation has to be retried later."""
         if job.run.committing_since is not None:
             return False  # A commit cannot be interrupted. Retry in case the job continues afterwards.
@@ -262,20 +262,20 @@ class CancellationHandler:
         )
         if status == CancelStatus.DEQUEUED:
             # The row has a cancellation request, so releasing the job cancels it instead of making it ready.
-            self._registry.submit_outcome(job, Ending.released(lease))
+            self._registry.submit_outcome(job, AttemptOutcome.released(lease))
         elif status == CancelStatus.INTERRUPTED:
             self._registry.submit_outcome(job, _build_cancelled_outcome(job))
         return True
 
 
-def _has_finished(job: Holding) -> bool:
-    return job.fate.ended or job.run.completed
+def _has_finished(job: ClaimedJob) -> bool:
+    return job.outcome_flags.decided or job.run.completed
 
 
-def _build_cancelled_outcome(job: Holding) -> Ending:
+def _build_cancelled_outcome(job: ClaimedJob) -> AttemptOutcome:
     """Return the outcome of an interrupted job: cancelled, unless it had already committed its completion."""
     if job.run.completed:
-        return Ending.of_itself(job)
+        return AttemptOutcome.from_completed_job(job)
     error = JobCancelled(job.lease.job_id)
-    outcome = Ending.failed(job.lease, render_exception(error), None, FailureKind.CANCELLED, error)
+    outcome = AttemptOutcome.failed(job.lease, render_exception(error), None, FailureKind.CANCELLED, error)
     return outcome._replace(seconds=job.run.seconds)

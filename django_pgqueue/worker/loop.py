@@ -18,10 +18,10 @@ from django.db import DatabaseError, OperationalError
 from ..constants import State
 from ..db.errors import first_line, is_conflict, is_lock_timeout
 from ..db.readiness import find_database_problem
-from ..jobs.claim import AFTER_LOCK_SECONDS
-from ..jobs.lease import Holding, Lease, uptime
-from ..jobs.outcomes import Ending
-from ..jobs.reporting import is_start_heard
+from ..jobs.claim import GRACE_AFTER_LOCK_SECONDS
+from ..jobs.lease import ClaimedJob, Lease, uptime
+from ..jobs.outcomes import AttemptOutcome
+from ..jobs.reporting import needs_task_started_signal
 from ..log import log_extra, logger
 from ..maintenance.expire import ExhaustedJobFinalizer
 from ..maintenance.promote import JobPromoter
@@ -184,12 +184,12 @@ class WorkerLoop:
         self._check_timeouts_at = now + TIMEOUT_CHECK_SECONDS
         self._has_jobs_with_timeout = False
         for job in self._registry.get_jobs():
-            if job.is_overdue:
+            if job.has_timed_out:
                 self._registry.submit_outcome(job, self._executor.build_timeout_outcome(job))
                 self._pool.abandon(job)
-            elif job.is_found_ended:
+            elif job.is_stuck_after_completion:
                 # The job committed its own completion, but its thread is still waiting for the response.
-                self._registry.submit_outcome(job, Ending.done(job.lease))
+                self._registry.submit_outcome(job, AttemptOutcome.done(job.lease))
                 self._pool.abandon(job)
             if job.run.timeout is not None:
                 self._has_jobs_with_timeout = True
@@ -280,7 +280,7 @@ class WorkerLoop:
         self._handle_dispatch_result(outcomes, result, sent_at)
         return bool(result.leases or result.accepted)
 
-    def _handle_dispatch_result(self, outcomes: list[Ending], result: DispatchResult, sent_at: float) -> None:
+    def _handle_dispatch_result(self, outcomes: list[AttemptOutcome], result: DispatchResult, sent_at: float) -> None:
         self._capacity.may_gather = result.is_plain
         if any(outcome.delay is not None and outcome.delay < self._settings.interval for outcome in outcomes):
             self._wake_maintenance(State.SCHEDULED)  # A job is due before the next poll for scheduled jobs.
@@ -365,15 +365,15 @@ class WorkerLoop:
             leases = sorted(leases, key=self._claimer.requires_free_slot, reverse=True)
             self._capacity.reset_prefetch()
         self._claimer.record_committed_claims(leases)
-        self._executor.should_report_start = is_start_heard()
+        self._executor.should_report_start = needs_task_started_signal()
         self._pool.submit(self._register_leases(leases, sent_at))
 
-    def _register_leases(self, leases: Sequence[Lease], sent_at: float) -> list[Holding]:
+    def _register_leases(self, leases: Sequence[Lease], sent_at: float) -> list[ClaimedJob]:
         """Count new leases and add them to the registry. `sent_at` is the `uptime()` before their claim."""
         self._capacity.claimed += len(leases)
         using = self._settings.using
         return self._registry.add(
-            [Holding(lease, sent_at=sent_at, stopping=self._stopping, using=using) for lease in leases]
+            [ClaimedJob(lease, sent_at=sent_at, stopping=self._stopping, using=using) for lease in leases]
         )
 
     @contextmanager
@@ -455,7 +455,7 @@ class GracefulShutdown:
     def release_unstarted_jobs(self) -> None:
         """Release the jobs that have not started."""
         for job in self._pool.take_unstarted():
-            self._registry.submit_outcome(job, Ending.released(job.lease))
+            self._registry.submit_outcome(job, AttemptOutcome.released(job.lease))
 
     def seconds_left(self, minimum: float) -> float | None:
         """Return the seconds until the shutdown timeout, at least `minimum`, or None if no timeout is pending."""
@@ -467,10 +467,10 @@ class GracefulShutdown:
         for job in self._registry.get_jobs():
             lease = job.lease
             if job.run.completed:  # The job has called complete() and is only cleaning up.
-                self._registry.submit_outcome(job, Ending.of_itself(job))
+                self._registry.submit_outcome(job, AttemptOutcome.from_completed_job(job))
             elif job.run.started is None:
-                self._registry.submit_outcome(job, Ending.released(lease))
-            elif self._registry.submit_outcome(job, Ending.released(lease, started=True, note=STILL_RUNNING)):
+                self._registry.submit_outcome(job, AttemptOutcome.released(lease))
+            elif self._registry.submit_outcome(job, AttemptOutcome.released(lease, started=True, note=STILL_RUNNING)):
                 logger.warning(
                     "Job %s (%s): %s; released to run again",
                     lease.job_id,
@@ -510,7 +510,7 @@ class BatchExitCheck:
         self._finalizer = ExhaustedJobFinalizer(
             using=using,
             held=registry.keys,
-            grace=AFTER_LOCK_SECONDS,
+            grace=GRACE_AFTER_LOCK_SECONDS,
             on_limits_freed=limits.hear,
             on_finished=registry.stats.record_terminated_jobs,
         )

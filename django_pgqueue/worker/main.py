@@ -18,7 +18,7 @@ from typing import Any
 from django.db import connections
 
 from ..db.sessions import configure_worker_connections
-from ..jobs.lease import Holding
+from ..jobs.lease import ClaimedJob
 from ..log import log_extra, logger, get_console_log_levels
 from ..signals import SIGNAL_DISPATCHER
 from .cleanup import IDLE_CONNECTIONS
@@ -257,8 +257,8 @@ class Worker:
             self._heartbeat.service.disconnect_if_stuck(heartbeat_timeout)
             self._maintenance.service.disconnect_if_stuck()
             for job in self._registry.get_jobs():
-                job.look_if_stuck()
-                if job.is_found_ended:
+                job.check_for_stuck_commit()
+                if job.is_stuck_after_completion:
                     self._loop_service.wakeup.set()
 
     def _enforce_abandoned_thread_limit(self) -> None:
@@ -295,7 +295,7 @@ class Worker:
             logging.shutdown()
             os._exit(128 + os_signals.last)
 
-    def _on_task_options(self, job: Holding) -> None:
+    def _on_task_options(self, job: ClaimedJob) -> None:
         if job.lease.duration != self.settings.lease:
             self._watchdog.wake()
             self._heartbeat.wake()

@@ -19,8 +19,8 @@ from django.db import OperationalError
 from .. import constants
 from ..constants import State
 from ..db.errors import is_lock_timeout, retry_conflicts
-from ..jobs.claim import AFTER_LOCK_SECONDS
-from ..jobs.lease import Key
+from ..jobs.claim import GRACE_AFTER_LOCK_SECONDS
+from ..jobs.lease import LeaseKey
 from ..log import log_extra, logger
 from ..maintenance.expire import ExhaustedJobFinalizer, JobExpirer
 from ..maintenance.promote import JobPromoter
@@ -137,7 +137,7 @@ class MaintenanceRunner:
 def build_maintenance_steps(
     settings: WorkerSettings,
     *,
-    get_lease_keys: Callable[[], Collection[Key]],
+    get_lease_keys: Callable[[], Collection[LeaseKey]],
     stats: StatsCollector,
     on_jobs_ready: Callable[[], object],
     on_limit_capacity: Callable[..., object],
@@ -154,7 +154,7 @@ def build_maintenance_steps(
     """
     options, using = settings.options, settings.using
     finalizer = ExhaustedJobFinalizer(
-        using=using, held=get_lease_keys, grace=AFTER_LOCK_SECONDS, on_limits_freed=on_limit_capacity, on_finished=stats.record_terminated_jobs
+        using=using, held=get_lease_keys, grace=GRACE_AFTER_LOCK_SECONDS, on_limits_freed=on_limit_capacity, on_finished=stats.record_terminated_jobs
     )
     rules = get_all_retention_rules(options, settings.backend, lease=settings.lease)
     pruner = JobPruner(using=using, rules=rules)

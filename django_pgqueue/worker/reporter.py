@@ -10,8 +10,8 @@ from django.db import close_old_connections
 
 from ..constants import State
 from ..db.connections import configure_thread_connections
-from ..jobs.outcomes import Settled
-from ..jobs.reporting import has_line, is_done_written, is_end_heard, tell_end, tell_settled
+from ..jobs.outcomes import WriteResult
+from ..jobs.reporting import should_log_outcome, is_success_logging_enabled, needs_finish_signals, log_outcome, send_finish_signals
 from .service import ServiceThread
 
 
@@ -24,28 +24,28 @@ class Reporter:
     receivers, which are user code, in its child processes.
     """
 
-    def __init__(self, *, name: str, delegate: Callable[[Settled], object] | None = None) -> None:
+    def __init__(self, *, name: str, delegate: Callable[[WriteResult], object] | None = None) -> None:
         self.service = ServiceThread("reporter")
         self._name = name
         self._delegate = delegate
         # None stops the thread.
         self._queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
 
-    def report_outcomes(self, accepted: Sequence[Settled]) -> None:
+    def report_outcomes(self, accepted: Sequence[WriteResult]) -> None:
         """Queue the log messages and signals for saved outcomes, skipping those without a handler or
         receiver.
         """
         # Checked once, because most jobs succeed.
-        log_done, signal_done = is_done_written(), is_end_heard(State.DONE)
-        to_log = [result for result in accepted if (log_done if result.state == State.DONE else has_line(result))]
+        log_done, signal_done = is_success_logging_enabled(), needs_finish_signals(State.DONE)
+        to_log = [result for result in accepted if (log_done if result.state == State.DONE else should_log_outcome(result))]
         if to_log:
             self._queue.put(partial(_log_outcomes, to_log))
         for result in accepted:
-            if signal_done if result.state == State.DONE else is_end_heard(result.state):
+            if signal_done if result.state == State.DONE else needs_finish_signals(result.state):
                 if self._delegate is not None:
                     self._delegate(result)
                 else:
-                    self._queue.put(partial(tell_settled, result))
+                    self._queue.put(partial(send_finish_signals, result))
 
     def send(self, signal: Callable[[], None]) -> None:
         """Queue a callable that sends a signal, without blocking the calling thread."""
@@ -64,7 +64,7 @@ class Reporter:
                 close_old_connections()
 
 
-def _log_outcomes(results: Sequence[Settled]) -> None:
+def _log_outcomes(results: Sequence[WriteResult]) -> None:
     """Log a batch of outcomes. Queueing each one separately would cost more than logging it."""
     for result in results:
-        tell_end(result)
+        log_outcome(result)

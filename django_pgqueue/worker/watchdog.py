@@ -19,7 +19,7 @@ from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
-from ..jobs.lease import Holding
+from ..jobs.lease import ClaimedJob
 from ..log import log_extra, logger
 from .service import ServiceThread
 
@@ -36,7 +36,7 @@ class WatchdogClient:
     worker's longest lease, because every lease has expired after a stall of that length.
     """
 
-    def __init__(self, *, worker: str, lease: timedelta, get_jobs: Callable[[], list[Holding]]) -> None:
+    def __init__(self, *, worker: str, lease: timedelta, get_jobs: Callable[[], list[ClaimedJob]]) -> None:
         self.service = ServiceThread("watchdog")
         self._worker = worker
         self._lease = lease

@@ -118,7 +118,7 @@ def filler(context: JobContext, seconds: float) -> None:
 
 
 def _begin(context: JobContext) -> None:
-    facts.note_start(context.job_id, context.generation, context.holding.lease.worker)
+    facts.note_start(context.job_id, context.generation, context.claimed_job.lease.worker)
 
 
 def _reach(context: JobContext, point: str, gate: str | None, seconds: float) -> None:
@@ -133,5 +133,5 @@ def _effect(context: JobContext, kind: str) -> None:
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO lab_effects (job_id, generation, kind, worker) VALUES (%s, %s, %s, %s)",
-            [context.job_id, context.generation, kind, context.holding.lease.worker],
+            [context.job_id, context.generation, kind, context.claimed_job.lease.worker],
         )

@@ -10,7 +10,7 @@ from django.utils import timezone
 
 from django_pgqueue import consumer
 from django_pgqueue.constants import EventKind
-from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job, Rejection
 from django_pgqueue.operations import transitions
 from tests.support.tools import claim_one, end_batch, new_job, reclaimed
@@ -96,7 +96,7 @@ def test_a_reclaim_has_the_time_of_the_lost_lease(boss: Client, make_job: MakeJo
 def test_events_say_why_a_job_was_claimed_again(boss: Client) -> None:
     """Real writes in their real order; claims between, whose time nobody kept, stand behind what led to them."""
     job_id = new_job()
-    stopped = Ending.released(claim_one("box-1"), started=True, note="still running at the shutdown timeout")
+    stopped = AttemptOutcome.released(claim_one("box-1"), started=True, note="still running at the shutdown timeout")
     end_batch([stopped])
     consumer.release(claim_one("box-2"), delay=timedelta(hours=1))
     transitions.run_now(job_id, by="anna")
@@ -140,7 +140,7 @@ def test_a_waiting_job_that_is_cancelled_is_told_so_once_and_in_order(boss: Clie
 def test_the_timeline_says_that_a_worker_did_not_know_the_task_and_why(boss: Client) -> None:
     job_id = new_job()
     why = "ModuleNotFoundError: No module named 'shop.new'"
-    end_batch([Ending.put_off(claim_one("A"), timedelta(seconds=1), why, EventKind.UNKNOWN_TASK)])
+    end_batch([AttemptOutcome.postponed(claim_one("A"), timedelta(seconds=1), why, EventKind.UNKNOWN_TASK)])
     page = boss.get(f"{JOBS}{job_id}/change/")
     assert "Unknown task, generation 1" in events(page)
     assert "No module named" in page.content.decode()

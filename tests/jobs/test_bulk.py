@@ -15,8 +15,8 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue import task
 from django_pgqueue.compat import TaskResultStatus, task_enqueued
 from django_pgqueue.exceptions import InvalidPayload
-from django_pgqueue.jobs.bulk import BATCH, enqueue_many
-from django_pgqueue.jobs.enqueue import Request
+from django_pgqueue.jobs.bulk import MAX_BATCH_JOBS, enqueue_many
+from django_pgqueue.jobs.enqueue import EnqueueRequest
 from django_pgqueue.models import Job
 from testproject.shop.models import Order
 
@@ -38,14 +38,14 @@ def payloads() -> list[dict[str, object]]:
 
 
 def test_the_results_are_aligned_with_the_input_and_the_jobs_in_its_order():
-    calls = [(number, f"text {number}") for number in range(3 * BATCH // 2)]  # more than one statement
+    calls = [(number, f"text {number}") for number in range(3 * MAX_BATCH_JOBS // 2)]  # more than one statement
     results = add.enqueue_many(calls)
     assert len(results) == len(calls)
     ids = [int(result_id) for result_id in results.ids]
     assert ids == sorted(ids)
     found = dict(Job.objects.values_list("id", "payload"))
     assert [found[job_id]["args"] for job_id in ids] == [list(call) for call in calls]
-    for index in (0, 1, BATCH - 1, BATCH, len(calls) - 1, -1):
+    for index in (0, 1, MAX_BATCH_JOBS - 1, MAX_BATCH_JOBS, len(calls) - 1, -1):
         assert results[index].args == list(calls[index])
         assert int(results[index].id) == ids[index]
 
@@ -90,7 +90,7 @@ def test_one_call_without_its_list_is_refused(call):
 
 def test_a_few_thousand_take_one_round_trip_for_their_ids_and_one_copy():
     with CaptureQueriesContext(connection) as queries:
-        add.enqueue_many(range(2 * BATCH))
+        add.enqueue_many(range(2 * MAX_BATCH_JOBS))
     statements = [query["sql"] for query in queries if "nextval" in query["sql"] or "INSERT" in query["sql"]]
     assert len(statements) == 2  # COPY is not among what Django captures
 
@@ -103,7 +103,7 @@ def test_texts_with_every_special_character_of_copy_arrive_as_they_are():
 
 def test_a_task_a_queue_and_a_backend_with_such_characters_do_too():
     strange = "a\\t\tb\n\\N"
-    request = Request(
+    request = EnqueueRequest(
         task=strange,
         payload="",
         queue=strange,
@@ -143,8 +143,8 @@ def test_what_the_database_refuses_is_djangos_error_and_rolls_back_only_the_call
 def test_an_item_that_cannot_be_stored_names_its_argument_and_rolls_back_only_the_call():
     with transaction.atomic():
         Order.objects.create(number="the caller's own", amount=1)
-        with pytest.raises(InvalidPayload, match=rf"^calls\[{BATCH}\]: .*args\[1\]\['when'\] is a datetime"):
-            add.enqueue_many([(number, 0) for number in range(BATCH)] + [(1, {"when": datetime.now(UTC)})])
+        with pytest.raises(InvalidPayload, match=rf"^calls\[{MAX_BATCH_JOBS}\]: .*args\[1\]\['when'\] is a datetime"):
+            add.enqueue_many([(number, 0) for number in range(MAX_BATCH_JOBS)] + [(1, {"when": datetime.now(UTC)})])
         kept = add.enqueue(1)
     assert Order.objects.count() == 1
     assert [str(job.pk) for job in Job.objects.all()] == [kept.id]
@@ -152,7 +152,7 @@ def test_an_item_that_cannot_be_stored_names_its_argument_and_rolls_back_only_th
 
 def test_an_iterable_that_raises_halfway_leaves_nothing():
     def calls() -> Iterator[int]:
-        yield from range(BATCH + 1)
+        yield from range(MAX_BATCH_JOBS + 1)
         raise LookupError("the source is gone")
 
     with pytest.raises(LookupError):
@@ -191,7 +191,7 @@ def test_a_generator_of_200_000_is_never_in_memory_as_a_whole():
         results = add.enqueue_many(calls())
         assert len(results) == Job.objects.count() == count
         transaction.set_rollback(True)
-    assert max(blocks) - blocks[0] < 20 * BATCH
+    assert max(blocks) - blocks[0] < 20 * MAX_BATCH_JOBS
 
 
 def test_the_tasks_options_hold_for_each():

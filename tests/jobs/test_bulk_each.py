@@ -11,9 +11,9 @@ from django.db import transaction
 from django_pgqueue import task
 from django_pgqueue.compat import InvalidTask, task_enqueued
 from django_pgqueue.jobs import bulk
-from django_pgqueue.jobs.bulk import BATCH, enqueue_each, enqueue_many
+from django_pgqueue.jobs.bulk import MAX_BATCH_JOBS, enqueue_each, enqueue_many
 from django_pgqueue.jobs.claim import claim
-from django_pgqueue.jobs.enqueue import Request
+from django_pgqueue.jobs.enqueue import EnqueueRequest
 from django_pgqueue.models import Event, Job
 from django_pgqueue.tasks.limits import Limit, Rate
 
@@ -66,7 +66,7 @@ def test_no_key_is_no_key() -> None:
 
 def test_the_ids_follow_the_calls_not_the_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     """So jobs of one priority are claimed in the order of the calls."""
-    monkeypatch.setattr(bulk, "BATCH", 3)
+    monkeypatch.setattr(bulk, "MAX_BATCH_JOBS", 3)
     ids = list(bill.enqueue_many([9, 1, 8, 2, 7, 3, 6, 4]).ids)
     assert ids == sorted(ids)
 
@@ -76,8 +76,8 @@ def test_the_last_of_several_replaces_and_a_running_holder_stands(monkeypatch: p
     claim(worker="A")
     waiting = bill.enqueue(2, "old")
     replacing = bill.using(on_duplicate="replace", priority=7, run_after=timedelta(hours=1))
-    for size in (BATCH, 2):
-        monkeypatch.setattr(bulk, "BATCH", size)
+    for size in (MAX_BATCH_JOBS, 2):
+        monkeypatch.setattr(bulk, "MAX_BATCH_JOBS", size)
         results = replacing.enqueue_many([(1, "x"), (2, "first"), (2, "last"), (3, "first"), (3, "last")])
         assert [result.args[1] for result in results] == ["running", "last", "last", "last", "last"]
         assert [results[0].id, results[1].id] == [running.id, waiting.id]
@@ -141,7 +141,7 @@ def test_nothing_to_enqueue_is_nothing() -> None:
 
 
 def test_copy_is_refused_what_it_would_leave_out() -> None:
-    request = Request(
+    request = EnqueueRequest(
         task="t", payload="{}", queue="default", priority=0, max_attempts=1, backend="default", unique_key="k"
     )
     with pytest.raises(ValueError, match="is not plain"):

@@ -8,12 +8,12 @@ import pytest
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue.jobs.bulk import enqueue_various
-from django_pgqueue.jobs.enqueue import Request, enqueue
+from django_pgqueue.jobs.bulk import enqueue_mixed_jobs
+from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.models import Job
 
 pytestmark = pytest.mark.django_db(transaction=True)
-PLAIN = Request(
+PLAIN = EnqueueRequest(
     task="t.a", payload='{"args":[1],"kwargs":{}}', queue="q", priority=1, max_attempts=2, backend="b"
 )
 
@@ -27,7 +27,7 @@ def test_each_has_all_of_its_own_and_comes_back_in_order() -> None:
         PLAIN._replace(queue='a "queue", {with} marks\\', has_dependents=True),
     ]
     with CaptureQueriesContext(connection) as queries, transaction.atomic():
-        jobs = enqueue_various(requests, using="default")
+        jobs = enqueue_mixed_jobs(requests, using="default")
     assert len([each for each in queries if "INSERT" in each["sql"]]) == 1
     rows = Job.objects.in_bulk([job.job_id for job in jobs])
     found = [rows[job.job_id] for job in jobs]
@@ -49,11 +49,11 @@ def test_each_has_all_of_its_own_and_comes_back_in_order() -> None:
 def test_a_live_job_stands_for_one_with_its_key() -> None:
     keyed = PLAIN._replace(unique_key="k")
     there = enqueue(keyed)
-    first, second, third = enqueue_various([PLAIN, keyed, PLAIN._replace(task="t.c")], using="default")
+    first, second, third = enqueue_mixed_jobs([PLAIN, keyed, PLAIN._replace(task="t.c")], using="default")
     assert (second.job_id, second.existing) == (there.job_id, True)
     assert not first.existing and not third.existing
     assert Job.objects.get(pk=third.job_id).task == "t.c"
 
 
 def test_of_nothing_there_is_nothing() -> None:
-    assert enqueue_various([], using="default") == []
+    assert enqueue_mixed_jobs([], using="default") == []

@@ -77,7 +77,7 @@ def test_a_queue_of_any_name_is_itself_and_no_pattern(name):
     """Neither LIKE nor array syntax nor formatting touches a name. Report 124."""
     new_job(queue="other")
     job_id = new_job(queue=name)
-    assert set(claim.ready_queues(using="default")) == {"other", name}
+    assert set(claim.get_ready_queues(using="default")) == {"other", name}
     assert claimed_ids(queues=[name], limit=10) == [job_id]
 
 
@@ -205,7 +205,7 @@ def test_a_row_at_the_last_generation_is_left_alone_and_stops_no_other():
 
 
 def claim_again(job_id):
-    (lease,) = claim.orphans(worker="A", known=(), lease=timedelta(seconds=30), using="default")
+    (lease,) = claim.find_orphaned_leases(worker="A", known=(), lease=timedelta(seconds=30), using="default")
     assert lease.job_id == job_id
     assert lease.generation == MAX_GENERATION
     return lease
@@ -259,7 +259,7 @@ def test_no_more_than_one_round_trip_claims_and_one_renews(django_assert_num_que
     with django_assert_num_queries(1):
         claim.renew(held)
     with django_assert_num_queries(3), transaction.atomic():
-        finish.end([outcomes.Ending.done(lease) for lease in held], using="default")
+        finish.save_outcomes([outcomes.AttemptOutcome.done(lease) for lease in held], using="default")
 
 
 @pytest.fixture
@@ -307,11 +307,11 @@ def test_a_claim_whose_reply_was_lost_is_known_by_the_workers_id(at: str) -> Non
     find = {"worker": "A", "known": (), "lease": timedelta(seconds=30), "using": "default"}
     with bad_line(at=at, marker="UPDATE django_pgqueue_job"), pytest.raises(OperationalError):
         claim.claim(worker="A")
-    found = claim.orphans(**find)
+    found = claim.find_orphaned_leases(**find)
     assert [item.key[:2] for item in found] == ([(Job.objects.get().pk, 1)] if at == "reply" else [])
     if at == "request":
         claim.claim(worker="B")  # the same number, and not this worker's
-        assert claim.orphans(**find) == []
+        assert claim.find_orphaned_leases(**find) == []
 
 
 @pytest.mark.django_db(transaction=True)

@@ -26,9 +26,9 @@ def test_a_context_says_which_job_which_claim_and_which_run_this_is():
     job_id = new_job()
     first = context_of(claim_one())
     assert (first.job_id, first.generation, first.attempt) == (job_id, 1, 1)
-    second = context_of(reclaimed(first.holding.lease))
+    second = context_of(reclaimed(first.claimed_job.lease))
     assert (second.job_id, second.generation, second.attempt) == (job_id, 2, 2)
-    consumer.release(second.holding.lease)
+    consumer.release(second.claimed_job.lease)
     third = context_of(claim_one())
     assert (third.generation, third.attempt) == (3, 2)  # the run that was given back does not count
 
@@ -68,11 +68,11 @@ def test_an_id_that_is_used_again_after_a_restore_has_another_key():
 def test_a_job_is_told_once_its_worker_has_learned_that_the_lease_is_lost():
     new_job()
     context = context_of(claim_one("A"))
-    with beating(context.holding):
+    with beating(context.claimed_job):
         context.check()
         assert context.lease_lost is False
         with transaction.atomic():  # no beat comes between the expiry and the reclaim
-            reclaimed(context.holding.lease)
+            reclaimed(context.claimed_job.lease)
         until(lambda: context.lease_lost, "the heartbeat has learned of it", within=PATIENCE)
     with pytest.raises(LeaseLost) as caught:
         context.check()
@@ -83,21 +83,21 @@ def test_a_job_is_told_once_its_worker_has_learned_that_the_lease_is_lost():
 def test_unrenewed_lease_counts_as_lost():
     new_job()
     context = context_of(claim_one(lease=timedelta(seconds=30)))
-    holding = context.holding
-    holding.renewed(sent_at=uptime() - 31)
+    holding = context.claimed_job
+    holding.record_renewal(sent_at=uptime() - 31)
     assert context.lease_lost
     with pytest.raises(LeaseLost):
         context.check()
-    holding.renewed(sent_at=uptime())  # "unknown" was not "lost": the database says it still is ours
+    holding.record_renewal(sent_at=uptime())  # "unknown" was not "lost": the database says it still is ours
     context.check()
 
 
 def test_a_job_is_told_that_its_cancellation_was_requested_and_stays_the_owner():
     new_job()
     context = context_of(claim_one())
-    with beating(context.holding):
+    with beating(context.claimed_job):
         assert transitions.cancel(context.job_id).message == "cancellation requested"
-        until(lambda: context.holding.trust.cancel_requested, "the heartbeat has seen it", within=PATIENCE)
+        until(lambda: context.claimed_job.lease_state.cancel_requested, "the heartbeat has seen it", within=PATIENCE)
         with pytest.raises(JobCancelled) as caught:
             context.check()
     assert caught.value.job_id == context.job_id
@@ -108,7 +108,7 @@ def test_a_job_is_told_that_its_cancellation_was_requested_and_stays_the_owner()
 def test_a_lost_lease_is_told_before_a_requested_cancellation():
     new_job()
     context = context_of(claim_one())
-    context.holding.trust.cancel_requested = context.holding.trust.lost = True
+    context.claimed_job.lease_state.cancel_requested = context.claimed_job.lease_state.lost = True
     with pytest.raises(LeaseLost):
         context.check()
 
@@ -117,7 +117,7 @@ def test_a_job_can_see_that_its_worker_is_stopping():
     new_job()
     context = context_of(claim_one())
     assert context.should_stop is False
-    context.holding.stopping.set()
+    context.claimed_job.stopping.set()
     assert context.should_stop is True
 
 
@@ -125,7 +125,7 @@ def test_what_is_left_of_the_time_limit_is_never_negative_and_counts_from_the_ca
     new_job()
     context = context_of(claim_one())
     assert (context.remaining, context.deadline) == (None, None)
-    run = context.holding.run
+    run = context.claimed_job.run
     run.timeout = 60.0
     assert context.remaining == timedelta(seconds=60)  # its function has not been called
     run.started = time.monotonic() - 50

@@ -38,7 +38,7 @@ def context():
 
 def again(context):
     """Return the context of the next attempt, after a failure of this one."""
-    consumer.fail(context.holding.lease, ValueError(), delay=timedelta(0))
+    consumer.fail(context.claimed_job.lease, ValueError(), delay=timedelta(0))
     return context_of(claim_one("B"))
 
 
@@ -98,7 +98,7 @@ def test_an_effect_that_raises_is_not_kept_and_is_called_again(context):
 def test_an_effect_whose_job_moved_on_during_the_call_is_not_kept_and_says_so(move, context):
     moved, verdict = MOVES[move]
     with pytest.raises(LeaseLost) as caught:
-        context.once("mail", lambda: str(moved(context.holding.lease)))
+        context.once("mail", lambda: str(moved(context.claimed_job.lease)))
     assert caught.value.verdict == verdict
     assert not Effect.objects.exists()
     rejection = only_rejection(context.job_id)
@@ -107,7 +107,7 @@ def test_an_effect_whose_job_moved_on_during_the_call_is_not_kept_and_says_so(mo
 
 def test_the_successors_saved_result_is_not_overwritten_by_the_stale_attempt(context):
     def slow():
-        newer = context_of(reclaimed(context.holding.lease))
+        newer = context_of(reclaimed(context.claimed_job.lease))
         assert newer.once("mail", lambda: "the successor's") == "the successor's"
         return "stale"
 
@@ -119,7 +119,7 @@ def test_the_successors_saved_result_is_not_overwritten_by_the_stale_attempt(con
 @pytest.mark.parametrize("saved", [False, True])
 def test_a_stale_attempt_calls_nothing_and_gets_nothing(saved, context):
     """What it would find under its job's id may be another job's, and whoever owns the job will have the effect."""
-    newer = context_of(reclaimed(context.holding.lease))
+    newer = context_of(reclaimed(context.claimed_job.lease))
     if saved:
         newer.once("mail", lambda: "sent")
     with pytest.raises(LeaseLost):
@@ -129,7 +129,7 @@ def test_a_stale_attempt_calls_nothing_and_gets_nothing(saved, context):
 
 @pytest.mark.parametrize("end", [lambda lease: consumer.fail(lease, ValueError()), consumer.release])
 def test_an_attempt_whose_claim_has_ended_calls_nothing(end, context):
-    end(context.holding.lease)
+    end(context.claimed_job.lease)
     with pytest.raises(LeaseLost):
         context.once("charge", pytest.fail)
     assert only_rejection(context.job_id).verdict == "not_running"
@@ -140,7 +140,7 @@ def test_the_saved_result_of_a_job_that_has_the_id_of_a_lost_one_is_not_the_lost
     Job.objects.all().delete()
     Job.objects.create(pk=context.job_id, task="another")
     newer = context_of(claim_one("B"))
-    assert newer.holding.lease.key[:2] == context.holding.lease.key[:2]
+    assert newer.claimed_job.lease.key[:2] == context.claimed_job.lease.key[:2]
     assert newer.once("render", lambda: "of the new job") == "of the new job"
     with pytest.raises(LeaseLost):
         context.once("render", pytest.fail)
@@ -255,7 +255,7 @@ def test_the_effect_runs_outside_any_transaction(context):
 
 def test_the_saved_effects_survive_an_operators_retry_and_go_with_the_job(context):
     context.once("mail", lambda: "sent")
-    consumer.fail(context.holding.lease, ValueError())
+    consumer.fail(context.claimed_job.lease, ValueError())
     transitions.retry(context.job_id)
     assert context_of(claim_one("B")).once("mail", pytest.fail) == "sent"
     assert json.dumps(Effect.objects.get().result) == '"sent"'
@@ -274,7 +274,7 @@ def test_an_effect_is_had_once_and_its_result_kept(kind, context):
 
     func = send if kind == "function" else asend
     first = async_to_sync(context.aonce)("mail", func, 7)
-    newer = context_of(reclaimed(context.holding.lease))
+    newer = context_of(reclaimed(context.claimed_job.lease))
     assert async_to_sync(newer.aonce)("mail", func, 8) == first == [7]
     assert newer.once("mail", pytest.fail) == [7]
     assert calls == [7]
@@ -282,7 +282,7 @@ def test_an_effect_is_had_once_and_its_result_kept(kind, context):
 
 def test_an_effect_whose_job_moved_on_during_the_call_is_refused(context):
     async def send():
-        await sync_to_async(reclaimed)(context.holding.lease)
+        await sync_to_async(reclaimed)(context.claimed_job.lease)
 
     with pytest.raises(LeaseLost):
         async_to_sync(context.aonce)("mail", send)

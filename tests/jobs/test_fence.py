@@ -51,7 +51,7 @@ def test_the_owners_block_commits(block, context):
 def test_the_block_of_a_worker_whose_job_has_moved_on_is_not_even_entered(block, move, context):
     """The write is refused, says why, and leaves exactly one record of it. Report 27."""
     moved, verdict = MOVES[move]
-    moved(context.holding.lease)
+    moved(context.claimed_job.lease)
     before = list(Job.objects.values())
     with pytest.raises(LeaseLost) as caught, getattr(context, block)():
         pytest.fail("the block was entered")
@@ -67,7 +67,7 @@ def test_the_block_of_a_worker_whose_job_has_moved_on_is_not_even_entered(block,
 
 
 def test_a_refused_fences_rejection_outlives_the_callers_rollback_and_takes_the_callers_writes_along(context):
-    reclaimed(context.holding.lease)
+    reclaimed(context.claimed_job.lease)
     with pytest.raises(LeaseLost), transaction.atomic():
         write("before")
         with context.fence():
@@ -77,7 +77,7 @@ def test_a_refused_fences_rejection_outlives_the_callers_rollback_and_takes_the_
 
 
 def test_a_caller_that_catches_the_refusal_keeps_its_own_transaction(context):
-    reclaimed(context.holding.lease)
+    reclaimed(context.claimed_job.lease)
     with transaction.atomic():
         write("before")
         with pytest.raises(LeaseLost), context.fence():
@@ -140,7 +140,7 @@ def test_an_expired_lease_that_nobody_reclaimed_still_writes_under_token_fencing
 
 @both_blocks
 def test_strict_fencing_refuses_an_expired_lease_although_nobody_reclaimed_it(block, context):
-    context = context_of(context.holding.lease._replace(fencing="strict"))
+    context = context_of(context.claimed_job.lease._replace(fencing="strict"))
     with context.fence():
         write()
     expire(context.job_id)
@@ -169,7 +169,7 @@ def test_a_fence_may_stand_in_another_and_in_a_completion(context):
 
 
 def test_a_refusal_is_one_warning_line_without_a_traceback(context, caplog):
-    reclaimed(context.holding.lease)
+    reclaimed(context.claimed_job.lease)
     with caplog.at_level(logging.DEBUG, "django_pgqueue"), pytest.raises(LeaseLost), context.fence():
         pass
     (record,) = [item for item in caplog.records if item.name == "django_pgqueue"]
@@ -184,16 +184,16 @@ def test_outcomes_written_around_the_fence_by_the_worker_are_what_the_row_says(c
     """A job that fenced some writes and then failed keeps them, and fails."""
     with context.fence():
         write()
-    consumer.fail(context.holding.lease, ValueError("later"))
+    consumer.fail(context.claimed_job.lease, ValueError("later"))
     assert numbers() == {"1"}
     assert row(context.job_id).state == "failed"
 
 
 def test_a_task_that_gives_up_inside_a_fence_that_it_holds_keeps_its_lease(context):
     """The worker has not heard from the database for a lease, so `check()` raises; but the row says who owns it."""
-    context.holding.trust.deadline = 0.0
+    context.claimed_job.lease_state.deadline = 0.0
     with pytest.raises(LeaseLost) as caught, context.fence():
         context.check()
     assert caught.value.verdict == ""
-    assert context.holding.trust.lost is False  # or no heartbeat would renew it any more
+    assert context.claimed_job.lease_state.lost is False  # or no heartbeat would renew it any more
     assert not Rejection.objects.exists()

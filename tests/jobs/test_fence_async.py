@@ -68,14 +68,14 @@ def test_the_result_is_set_on_what_the_completion_yields(context):
 
     body()
     assert row(context.job_id).result == [1, 2]
-    assert context.holding.run.completed
+    assert context.claimed_job.run.completed
 
 
 @both_blocks
 @pytest.mark.parametrize("move", MOVES)
 def test_the_block_of_a_worker_whose_job_has_moved_on_is_not_entered(block, move, context):
     moved, verdict = MOVES[move]
-    moved(context.holding.lease)
+    moved(context.claimed_job.lease)
 
     @async_to_sync
     async def body():
@@ -130,7 +130,7 @@ def test_a_block_that_is_cancelled_on_its_way_in_is_no_transaction_around_the_re
         asyncio.run(body(other.rollback))
     assert numbers() == {"1"}
     assert row(context.job_id).state == "running"
-    assert not (context.holding.run.closing or context.holding.run.fenced)
+    assert not (context.claimed_job.run.completing or context.claimed_job.run.fenced)
 
 
 def test_a_completion_that_is_cancelled_during_its_commit_is_known(context, monkeypatch):
@@ -144,7 +144,7 @@ def test_a_completion_that_is_cancelled_during_its_commit_is_known(context, monk
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
-            assert context.holding.run.completed
+            assert context.claimed_job.run.completed
             await sync_to_async(close_all_connections)()
 
     async def complete():

@@ -156,7 +156,7 @@ def test_a_block_that_is_to_be_rolled_back_does_not_complete_its_job(spoil, cont
     ):
         write()
         spoil()
-    assert context.holding.run.completed is False
+    assert context.claimed_job.run.completed is False
     assert seen_by_others(context.job_id) == ("running", 0)
 
 
@@ -168,7 +168,7 @@ def test_a_block_whose_transaction_was_ended_in_sql_does_not_complete_its_job(wo
     ):
         write()
         connection.cursor().execute(word)
-    assert context.holding.run.completed is False
+    assert context.claimed_job.run.completed is False
     assert row(context.job_id).state == "running"
 
 
@@ -257,8 +257,8 @@ def ending_of(one, *args):
     ending = JobExecutor(Options(), on_options=lambda _: None).run(holding)
     if ending is not None:
         with transaction.atomic():
-            accepted = jobs_finish.end([ending], using="default")
-        (reply,) = jobs_finish.settle([ending], accepted, using="default")
+            accepted = jobs_finish.save_outcomes([ending], using="default")
+        (reply,) = jobs_finish.resolve_write_results([ending], accepted, using="default")
         return row(holding.lease.job_id), reply.verdict
     return row(holding.lease.job_id), None
 
@@ -332,12 +332,12 @@ def test_a_completion_whose_reply_was_lost_is_settled_by_reading_the_row(context
         with context.complete("once"):
             write()
         assert trap.caught.is_set()
-        assert context.holding.run.completed is True
+        assert context.claimed_job.run.completed is True
     assert seen_by_others(context.job_id) == ("done", 1)
     assert row(context.job_id).result == "once"
     assert not Rejection.objects.exists()
     # What the worker then sends for it is answered, and changes nothing.
-    assert consumer.complete(context.holding.lease, "once") == Verdict.ALREADY_ACCEPTED
+    assert consumer.complete(context.claimed_job.lease, "once") == Verdict.ALREADY_ACCEPTED
 
 
 def test_a_completion_that_never_reached_the_server_has_not_happened(context):
@@ -345,7 +345,7 @@ def test_a_completion_that_never_reached_the_server_has_not_happened(context):
         with pytest.raises(OperationalError), context.complete("never"):
             write()
         assert trap.caught.is_set()
-    assert context.holding.run.completed is False
+    assert context.claimed_job.run.completed is False
     assert seen_by_others(context.job_id) == ("running", 0)
     assert not Rejection.objects.exists()
     with context.complete("at last"):  # the same generation, sent again
@@ -363,17 +363,17 @@ def test_after_the_lost_reply_a_server_that_is_away_is_asked_until_it_answers_or
         asked.append(args)
         if len(asked) == 3:
             monkeypatch.undo()
-            context.holding.fate.ended = given_up
+            context.claimed_job.outcome_flags.decided = given_up
         raise OperationalError("the server is away")
 
-    monkeypatch.setattr(fence, "ASK_AGAIN_SECONDS", 0.01)
+    monkeypatch.setattr(fence, "RECONNECT_INTERVAL_SECONDS", 0.01)
     with bad_line(at="reply"):
-        monkeypatch.setattr(fence, "sort_out", away)
+        monkeypatch.setattr(fence, "classify_failed_writes", away)
         with pytest.raises(OperationalError) if given_up else nullcontext(), context.complete("once"):
             write()
     assert len(asked) == 3
-    assert context.holding.run.completed is not given_up
-    assert consumer.complete(context.holding.lease, "once") == Verdict.ALREADY_ACCEPTED
+    assert context.claimed_job.run.completed is not given_up
+    assert consumer.complete(context.claimed_job.lease, "once") == Verdict.ALREADY_ACCEPTED
     assert seen_by_others(context.job_id) == ("done", 1)
 
 

@@ -9,7 +9,7 @@ from psycopg import sql
 from django_pgqueue import task
 from django_pgqueue.exceptions import CrossDatabaseWrite
 from django_pgqueue.jobs import claim
-from django_pgqueue.jobs.fence import is_read
+from django_pgqueue.jobs.fence import is_read_only_sql
 from django_pgqueue.models import Failure, Job
 from testproject.shop.models import Order
 from tests.jobs.test_fence import both_blocks, numbers, write
@@ -149,8 +149,8 @@ def test_a_write_in_disguise_is_refused(statement, context):
 
 
 def test_the_begin_that_django_sends_to_sqlite_is_no_write():
-    assert is_read("BEGIN")
-    assert not is_read("BEGIN; DELETE FROM shop_order")
+    assert is_read_only_sql("BEGIN")
+    assert not is_read_only_sql("BEGIN; DELETE FROM shop_order")
 
 
 @task(transactional=True, max_attempts=5)

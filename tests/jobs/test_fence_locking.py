@@ -11,7 +11,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import LeaseLost, task
 from django_pgqueue.jobs import claim, store
-from django_pgqueue.jobs.fence import MOST_CONFLICTS
+from django_pgqueue.jobs.fence import MAX_UNCOUNTED_CONFLICTS
 from django_pgqueue.models import Event, Failure, Job, Rejection
 from testproject.lab.waiting import until
 from testproject.shop.models import Order
@@ -155,11 +155,11 @@ def test_a_short_fence_sends_no_statement_for_the_lease():
 def test_a_heartbeat_does_not_give_up_a_strict_lease_that_runs_out_under_its_own_fence():
     """In a parent of processes nothing else tells of the fence."""
     context = short_lease()
-    beats = context_of(context.holding.lease)
-    with beating(beats.holding), context.fence():
+    beats = context_of(context.claimed_job.lease)
+    with beating(beats.claimed_job), context.fence():
         outlast(context)
-        seen = beats.holding.trust.deadline
-        until(lambda: beats.holding.trust.deadline > seen, "the heart has beaten")
+        seen = beats.claimed_job.lease_state.deadline
+        until(lambda: beats.claimed_job.lease_state.deadline > seen, "the heart has beaten")
         assert not beats.lease_lost
     assert not Rejection.objects.exists()
 
@@ -167,7 +167,7 @@ def test_a_heartbeat_does_not_give_up_a_strict_lease_that_runs_out_under_its_own
 def test_a_strict_lease_that_has_expired_in_nobodys_hands_is_lost():
     context = short_lease()
     outlast(context)
-    assert [reply.verdict for reply in claim.renew([context.holding.lease]).lost] == ["expired"]
+    assert [reply.verdict for reply in claim.renew([context.claimed_job.lease]).lost] == ["expired"]
 
 
 @pytest.mark.parametrize("block", ["fence", "complete"])
@@ -265,9 +265,9 @@ def test_after_many_conflicts_in_a_row_the_next_one_is_a_failed_attempt():
     job_id = int(write_in_a_transaction.enqueue().id)
     with conflicting("shop_order", times=1000):
         job = work_off(job_id)
-    assert (job.state, job.attempts, job.generation) == ("failed", 1, MOST_CONFLICTS + 1)
+    assert (job.state, job.attempts, job.generation) == ("failed", 1, MAX_UNCOUNTED_CONFLICTS + 1)
     assert Failure.objects.get().exception_class == "django.db.utils.OperationalError"
-    assert Event.objects.filter(kind="conflict").count() == MOST_CONFLICTS
+    assert Event.objects.filter(kind="conflict").count() == MAX_UNCOUNTED_CONFLICTS
 
 
 @task(max_attempts=1)
@@ -315,5 +315,5 @@ def test_an_expired_lease_is_renewed_only_for_its_own_claim():
     expire(lease.job_id)
     (newer,) = claim.reclaim(worker="B")
     before = row(lease.job_id).lease_until
-    store.renew_held(lease, using="default")
+    store.renew_locked_lease(lease, using="default")
     assert row(newer.job_id).lease_until == before

@@ -135,7 +135,7 @@ def test_a_job_that_ends_in_spite_of_a_requested_cancellation_has_ended_so(endin
 def test_an_owner_that_confirms_a_cancellation_leaves_a_failure_of_that_kind(lease):
     transitions.cancel(lease.job_id)
     error = serialization.render_exception(ValueError("told to stop"))
-    (reply,) = end_batch([outcomes.Ending.failed(lease, error, None, "cancelled")])
+    (reply,) = end_batch([outcomes.AttemptOutcome.failed(lease, error, None, "cancelled")])
     assert (reply.verdict, reply.state) == ("accepted", "cancelled")
     assert Failure.objects.get().kind == "cancelled"
 

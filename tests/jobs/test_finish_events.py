@@ -10,7 +10,7 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue import consumer, serialization
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim, finish
-from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.operations import transitions
 from tests.support.tools import claim_one, end_batch, new_jobs, reclaimed, row
@@ -27,7 +27,7 @@ def events() -> list[tuple[int, int, str, str, str]]:
 
 
 def given_back(lease):
-    return Ending.released(lease, started=True, note="the worker stops")
+    return AttemptOutcome.released(lease, started=True, note="the worker stops")
 
 
 def test_a_release_after_the_start_leaves_one_event(lease):
@@ -41,7 +41,7 @@ def test_a_release_after_the_start_leaves_one_event(lease):
 def test_what_is_given_back_after_it_had_begun_is_due_from_then_on(lease):
     """Else a job that ran for an hour would count as late once its worker stops; one that has not begun was due."""
     due = row(lease.job_id).run_after
-    end_batch([Ending.released(lease)])
+    end_batch([AttemptOutcome.released(lease)])
     assert row(lease.job_id).run_after == due
     newer = claim_one("B")
     end_batch([given_back(newer)])
@@ -50,7 +50,7 @@ def test_what_is_given_back_after_it_had_begun_is_due_from_then_on(lease):
 
 def test_a_release_of_an_unrun_job_leaves_none(lease):
     """Neither a worker's nor a consumer's."""
-    end_batch([Ending.released(lease)])
+    end_batch([AttemptOutcome.released(lease)])
     assert release(claim_one("B")) == Verdict.ACCEPTED
     assert events() == []
 
@@ -62,7 +62,7 @@ def test_a_consumer_says_whether_what_it_gives_back_had_begun(lease):
 
 def test_a_snooze_leaves_one_that_says_for_how_long(lease):
     """A release with a delay is one too."""
-    end_batch([Ending.snoozed(lease, HOUR)])
+    end_batch([AttemptOutcome.snoozed(lease, HOUR)])
     transitions.run_now(lease.job_id)
     consumer.release(claim_one("B"), delay=timedelta(seconds=90))
     assert [event for event in events() if event[2] != "run_now"] == [
@@ -77,7 +77,7 @@ def test_other_endings_leave_none(ending, lease):
     assert events() == []
 
 
-@pytest.mark.parametrize("ending", [given_back, lambda lease: Ending.snoozed(lease, HOUR)])
+@pytest.mark.parametrize("ending", [given_back, lambda lease: AttemptOutcome.snoozed(lease, HOUR)])
 def test_a_refused_or_repeated_one_leaves_none(ending, lease):
     newer = reclaimed(lease)
     assert [reply.verdict for reply in end_batch([ending(lease)])] == ["superseded"]
@@ -110,10 +110,10 @@ def test_a_consumer_hears_of_an_event_that_cannot_be_written_and_still_has_its_l
 
 
 REFUSED = {
-    "snoozed": (lambda lease: Ending.snoozed(lease, HOUR), "event", "scheduled"),
+    "snoozed": (lambda lease: AttemptOutcome.snoozed(lease, HOUR), "event", "scheduled"),
     "given back": (given_back, "event", "ready"),
-    "failed for now": (lambda lease: Ending.failed(lease, TEXT, HOUR), "failure", "scheduled"),
-    "failed": (lambda lease: Ending.failed(lease, TEXT, None), "failure", "failed"),
+    "failed for now": (lambda lease: AttemptOutcome.failed(lease, TEXT, HOUR), "failure", "scheduled"),
+    "failed": (lambda lease: AttemptOutcome.failed(lease, TEXT, None), "failure", "failed"),
 }
 
 
@@ -132,7 +132,7 @@ def test_a_record_that_cannot_be_kept_decides_nothing_about_its_job(how, refusal
             f"CREATE TRIGGER refuse BEFORE INSERT ON django_pgqueue_{table} FOR EACH ROW EXECUTE FUNCTION refuse()"
         )
     try:
-        accepted = finish.end_singly([ending_of(batch[0]), Ending.done(batch[1])], using="default")
+        accepted = finish.save_outcomes_individually([ending_of(batch[0]), AttemptOutcome.done(batch[1])], using="default")
     finally:
         with connection.cursor() as cursor:
             cursor.execute(f"DROP TRIGGER refuse ON django_pgqueue_{table}; DROP FUNCTION refuse()")
@@ -145,12 +145,12 @@ def test_of_a_failure_whose_text_cannot_be_kept_a_constant_one_is_and_the_job_ru
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_failure ADD CONSTRAINT short CHECK (length(message) < 60)")
     try:
-        finish.end_singly([Ending.failed(lease, replace(TEXT, message="x" * 60), HOUR)], using="default")
+        finish.save_outcomes_individually([AttemptOutcome.failed(lease, replace(TEXT, message="x" * 60), HOUR)], using="default")
     finally:
         with connection.cursor() as cursor:
             cursor.execute("ALTER TABLE django_pgqueue_failure DROP CONSTRAINT short")
     assert row(lease.job_id).state == "scheduled"
-    assert Failure.objects.get().message == finish.UNSTORABLE.message
+    assert Failure.objects.get().message == finish.OUTCOME_NOT_SAVED_ERROR.message
 
 
 def test_in_a_batch_each_has_its_own_and_one_statement_is_for_all():
@@ -158,15 +158,15 @@ def test_in_a_batch_each_has_its_own_and_one_statement_is_for_all():
     batch = claim.claim(worker="A", limit=6)
     newer = reclaimed(batch[5], "B")
     endings = [
-        Ending.done(batch[0]),
+        AttemptOutcome.done(batch[0]),
         given_back(batch[1]),
-        Ending.released(batch[2]),
-        Ending.snoozed(batch[3], HOUR),
-        Ending.failed(batch[4], finish.UNSTORABLE, None),
+        AttemptOutcome.released(batch[2]),
+        AttemptOutcome.snoozed(batch[3], HOUR),
+        AttemptOutcome.failed(batch[4], finish.OUTCOME_NOT_SAVED_ERROR, None),
         given_back(batch[5]),
     ]
     with CaptureQueriesContext(connection) as captured, transaction.atomic():
-        assert len(finish.end(endings, using="default")) == 5
+        assert len(finish.save_outcomes(endings, using="default")) == 5
     inserts = [query["sql"] for query in captured if "INSERT" in query["sql"]]
     assert len([sql for sql in inserts if "django_pgqueue_event" in sql]) == 1
     assert [event[:3] for event in events()] == [
@@ -180,9 +180,9 @@ def test_in_a_batch_each_has_its_own_and_one_statement_is_for_all():
 def test_a_batch_without_any_costs_no_statement():
     new_jobs(3)
     batch = claim.claim(worker="A", limit=3)
-    endings = [Ending.done(batch[0]), Ending.done(batch[1], '"x"'), Ending.released(batch[2])]
+    endings = [AttemptOutcome.done(batch[0]), AttemptOutcome.done(batch[1], '"x"'), AttemptOutcome.released(batch[2])]
     with transaction.atomic(), CaptureQueriesContext(connection) as captured:
-        assert len(finish.end(endings, using="default")) == 3
+        assert len(finish.save_outcomes(endings, using="default")) == 3
     assert len(captured) == 1
 
 

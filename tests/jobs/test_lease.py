@@ -13,10 +13,10 @@ from django.utils import timezone
 from django_pgqueue import JobContext, consumer
 from django_pgqueue.compat import TaskResultStatus
 from django_pgqueue.jobs import claim
-from django_pgqueue.jobs.enqueue import Request
-from django_pgqueue.jobs.lease import Lease, columns, left_alone
-from django_pgqueue.jobs.outcomes import Ending, Settled
-from django_pgqueue.jobs.results import result_of_lease
+from django_pgqueue.jobs.enqueue import EnqueueRequest
+from django_pgqueue.jobs.lease import Lease, build_lease_params, build_exclusion_params
+from django_pgqueue.jobs.outcomes import AttemptOutcome, WriteResult
+from django_pgqueue.jobs.results import result_from_lease
 from django_pgqueue.models import Job
 from django_pgqueue.serialization import render_exception
 from django_pgqueue.worker.pools.ipc import JobCompletedMessage, OutcomeMessage, RunJobsMessage
@@ -68,7 +68,7 @@ def test_each_field_of_a_claimed_lease_is_the_column_of_its_name(job: Job) -> No
 
 def test_a_claim_a_reclaim_and_the_search_for_orphans_return_the_same_columns(job: Job) -> None:
     (claimed,) = claim.claim(worker="me", lease=MINUTE)
-    (orphan,) = claim.orphans(worker="me", known=(), lease=MINUTE, using="default")
+    (orphan,) = claim.find_orphaned_leases(worker="me", known=(), lease=MINUTE, using="default")
     assert claimed.waited is not None and orphan.waited is None  # only a claim ends a wait
     assert orphan == claimed._replace(waited=None)
     Job.objects.update(lease_until=timezone.now() - MINUTE)
@@ -79,17 +79,17 @@ def test_a_claim_a_reclaim_and_the_search_for_orphans_return_the_same_columns(jo
 
 def test_statements_take_leases_and_keys_as_columns(job: Job) -> None:
     (lease,) = claim.claim(worker="me")
-    assert columns([lease, lease]) == {
+    assert build_lease_params([lease, lease]) == {
         "ids": f"{{{job.pk},{job.pk}}}",
         "generations": "{12,12}",
         "claims": f"{{{lease.claimed},{lease.claimed}}}",
     }
-    assert left_alone({lease.key}) == {
+    assert build_exclusion_params({lease.key}) == {
         "held_ids": f"{{{job.pk}}}",
         "held_generations": "{12}",
         "held_claims": f"{{{lease.claimed}}}",
     }
-    assert left_alone([])["held_ids"] == "{}"
+    assert build_exclusion_params([])["held_ids"] == "{}"
 
 
 @pytest.mark.parametrize("zone", ["UTC", "Europe/Berlin"])
@@ -107,7 +107,7 @@ def test_the_time_of_a_claim_comes_back_to_the_microsecond_also_while_a_clock_is
         cursor.execute(
             "UPDATE django_pgqueue_job SET last_attempted_at = %s::timestamptz", [second.isoformat()]
         )
-    (found,) = claim.orphans(worker="me", known={lease.key}, lease=MINUTE, using="default")
+    (found,) = claim.find_orphaned_leases(worker="me", known={lease.key}, lease=MINUTE, using="default")
     assert found.claimed == int(second.timestamp()) * 1_000_000 + 123457
     assert found.claimed_at == (second if use_tz else second.astimezone(ZoneInfo(zone)).replace(tzinfo=None))
     assert claim.renew([found]).renewed == {found.key}
@@ -120,20 +120,20 @@ def test_nothing_that_holds_a_lease_shows_its_payload_or_what_came_of_it() -> No
     secret = "hunter2"
     lease = claimed_from("default")._replace(payload=f'{{"args": ["{secret}"], "kwargs": {{}}}}')
     error = render_exception(ValueError(secret))
-    done, failed = Ending.done(lease, f'"{secret}"'), Ending.failed(lease, error, None)
-    request = Request(
+    done, failed = AttemptOutcome.done(lease, f'"{secret}"'), AttemptOutcome.failed(lease, error, None)
+    request = EnqueueRequest(
         task="t", payload=lease.payload, queue="default", priority=0, max_attempts=1, backend="default"
     )
     shown = [
         lease,
         done,
         failed,
-        Settled(ending=done),
+        WriteResult(outcome=done),
         RunJobsMessage(leases=[lease], sent_at=0.0, start_deadline=0.0),
         OutcomeMessage.from_outcome(lease.key, failed, 0.0, {}),
         JobCompletedMessage(key=lease.key, result=f'"{secret}"', finished_at=None),
         hold(lease),
-        JobContext(task_result=result_of_lease(lease, status=TaskResultStatus.RUNNING), holding=hold(lease)),
+        JobContext(task_result=result_from_lease(lease, status=TaskResultStatus.RUNNING), claimed_job=hold(lease)),
         request,
     ]
     assert [item for item in map(repr, shown) if secret in item] == []

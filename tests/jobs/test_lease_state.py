@@ -39,14 +39,14 @@ def nothing() -> None:
 @pytest.mark.django_db(transaction=True)
 def test_a_job_can_be_overdue_inside_its_own_completion_and_after_it_and_is_done_then() -> None:
     """The body of a transactional task is inside it; and whatever goes on after it keeps a slot. Report 135."""
-    from django_pgqueue.jobs.fence import completing
+    from django_pgqueue.jobs.fence import completion_block
 
     nothing.enqueue()
     holding = hold(claim_one())
     holding.run.timeout, holding.run.started = 0.0, 0.0
-    with completing(holding):
-        assert holding.is_overdue
-    assert holding.is_overdue
+    with completion_block(holding):
+        assert holding.has_timed_out
+    assert holding.has_timed_out
     ending = JobExecutor(Options(), on_options=lambda _: None).build_timeout_outcome(holding)
     assert ending.finished_at == Job.objects.get().finished_at is not None
     assert ending.state == Job.objects.get().state == "done"

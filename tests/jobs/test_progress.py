@@ -14,9 +14,9 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue import consumer
 from django_pgqueue.compat import task_backends
 from django_pgqueue.jobs import claim, finish
-from django_pgqueue.jobs.lease import Holding
-from django_pgqueue.jobs.outcomes import Ending
-from django_pgqueue.jobs.progress import MAX_NOTE, Progress, progress_of, reported
+from django_pgqueue.jobs.lease import ClaimedJob
+from django_pgqueue.jobs.outcomes import AttemptOutcome
+from django_pgqueue.jobs.progress import MAX_NOTE_LENGTH, Progress, get_job_progress, validate_progress
 from django_pgqueue.operations import transitions
 from django_pgqueue.worker.heartbeat import Heartbeat
 from testproject.lab.waiting import until
@@ -27,10 +27,10 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def said(job_id: int) -> Progress | None:
-    return progress_of(row(job_id))
+    return get_job_progress(row(job_id))
 
 
-def beat_once(*holdings: Holding) -> None:
+def beat_once(*holdings: ClaimedJob) -> None:
     """Do what a beat does for progress, on this thread."""
     heart = Heartbeat(using="default", name="test", interval_seconds=1, get_jobs=list, get_worker_row=dict)
     heart._write_progress(list(holdings))
@@ -41,7 +41,7 @@ def test_what_a_job_says_is_in_its_result_with_the_next_heartbeat() -> None:
     context = context_of(claim_one())
     result: Any = task_backends["default"].get_result(str(job_id))
     assert result.progress is None
-    with beating(context.holding):
+    with beating(context.claimed_job):
         context.progress(0.4, "rows read")
         until(lambda: result.refresh() or result.progress, "the row has it", within=PATIENCE)
         assert result.progress == (0.4, "rows read") == (result.progress.fraction, result.progress.note)
@@ -52,7 +52,7 @@ def test_what_a_job_says_is_in_its_result_with_the_next_heartbeat() -> None:
 def test_a_beat_sends_one_statement_for_all_that_is_new_and_none_if_nothing_is() -> None:
     new_jobs(5)
     contexts = [context_of(lease) for lease in claim.claim(worker="A", limit=5)]
-    holdings = [context.holding for context in contexts]
+    holdings = [context.claimed_job for context in contexts]
     with CaptureQueriesContext(connection) as asked:
         beat_once(*holdings)
     assert len(asked) == 0
@@ -75,21 +75,21 @@ def test_a_locked_row_waits_for_the_next_beat_and_holds_up_no_other() -> None:
     free.progress(0.2)
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked.job_id])
-        beat_once(locked.holding, free.holding)
+        beat_once(locked.claimed_job, free.claimed_job)
         assert (said(locked.job_id), said(free.job_id)) == (None, (0.2, ""))
-    beat_once(locked.holding, free.holding)
+    beat_once(locked.claimed_job, free.claimed_job)
     assert said(locked.job_id) == (0.1, "")
 
 
 @pytest.mark.parametrize("fraction", [-0.01, 1.01, 40, math.nan, math.inf, Decimal("nan"), "1", None])
 def test_what_is_no_share_of_a_whole_is_refused_with_the_cure(fraction: Any) -> None:
     with pytest.raises(ValueError, match=r"must be from 0 to 1, not .*: divide what is done by the whole"):
-        reported(fraction)
+        validate_progress(fraction)
 
 
 def test_a_sum_of_shares_that_ends_beyond_the_whole_is_the_whole() -> None:
-    assert reported(1.0000000000000002).fraction == 1.0
-    assert reported(-1e-17).fraction == 0.0
+    assert validate_progress(1.0000000000000002).fraction == 1.0
+    assert validate_progress(-1e-17).fraction == 0.0
 
 
 @pytest.mark.parametrize("note", ["x" * 1_000_000, "a\x00b", "half \ud800 a pair", "50 % „gelesen“"])
@@ -97,20 +97,20 @@ def test_no_note_fails_a_job(note: str) -> None:
     job_id = new_job()
     context = context_of(claim_one())
     context.progress(0.5, note)
-    beat_once(context.holding)
+    beat_once(context.claimed_job)
     kept = said(job_id)
-    assert kept is not None and 0 < len(kept.note) <= MAX_NOTE
+    assert kept is not None and 0 < len(kept.note) <= MAX_NOTE_LENGTH
     assert kept.note[:1] == note[:1]
 
 
 def test_a_job_that_has_moved_on_is_left_alone() -> None:
     job_id = new_job()
     stale = context_of(claim_one("A"))
-    newer = context_of(reclaimed(stale.holding.lease))
+    newer = context_of(reclaimed(stale.claimed_job.lease))
     newer.progress(0.2)
-    beat_once(newer.holding)
+    beat_once(newer.claimed_job)
     stale.progress(0.9)
-    beat_once(stale.holding)
+    beat_once(stale.claimed_job)
     assert said(job_id) == (0.2, "")
 
 
@@ -118,10 +118,10 @@ def test_a_new_attempt_starts_anew_and_until_then_the_last_word_is_kept() -> Non
     job_id = new_job()
     context = context_of(claim_one())
     context.progress(0.7, "of the upload")
-    ending = Ending.failed(context.holding.lease, finish.UNSTORABLE, timedelta(0))._replace(
-        progress=context.holding.untold_progress
+    ending = AttemptOutcome.failed(context.claimed_job.lease, finish.OUTCOME_NOT_SAVED_ERROR, timedelta(0))._replace(
+        progress=context.claimed_job.unsaved_progress
     )
-    finish.end([ending], using="default", wait=True)
+    finish.save_outcomes([ending], using="default", wait=True)
     assert (row(job_id).state, said(job_id)) == ("ready", (0.7, "of the upload"))
     lease = claim_one()
     assert said(job_id) is None
@@ -150,10 +150,10 @@ def test_a_database_that_refuses_it_fails_no_job() -> None:
     try:
         for context in contexts:
             context.progress(0.5)
-        beat_once(*[context.holding for context in contexts])
+        beat_once(*[context.claimed_job for context in contexts])
         assert (said(refused), said(other)) == (None, (0.5, ""))
-        ending = Ending.done(contexts[0].holding.lease)._replace(progress=Progress(1.0))
-        finish.end_singly([ending], using="default")
+        ending = AttemptOutcome.done(contexts[0].claimed_job.lease)._replace(progress=Progress(1.0))
+        finish.save_outcomes_individually([ending], using="default")
         assert (row(refused).state, said(refused)) == ("done", None)
     finally:
         with connection.cursor() as cursor:
@@ -164,4 +164,4 @@ def test_a_database_that_refuses_it_fails_no_job() -> None:
     "column", [{"fraction": 0.4}, [1], "x", {"generation": 0, "fraction": "a", "note": ""}]
 )
 def test_what_plain_sql_has_written_there_is_no_progress(column: Any) -> None:
-    assert progress_of(row(new_job(progress=column))) is None
+    assert get_job_progress(row(new_job(progress=column))) is None

@@ -169,7 +169,7 @@ def test_a_refused_heartbeat_is_a_lost_lease_and_told_as_that_once(lease, told, 
     try:
         reclaimed(lease)
         with caplog.at_level(logging.DEBUG, "django_pgqueue"), beating(holding):
-            until(lambda: holding.trust.lost, "the heartbeat has learned of it", within=PATIENCE)
+            until(lambda: holding.lease_state.lost, "the heartbeat has learned of it", within=PATIENCE)
             until(lambda: lost, "receivers were told", within=PATIENCE)
     finally:
         lease_lost.disconnect(receive)

@@ -116,8 +116,8 @@ def test_a_batch_gives_each_its_own_verdict():
     release(ended)
     row(gone.job_id).delete()
 
-    asked = [outcomes.Ending.done(item) for item in (gone, ended, late, moved, twice, good)]
-    replies = {reply.ending.lease.job_id: str(reply.verdict) for reply in end_batch(asked)}
+    asked = [outcomes.AttemptOutcome.done(item) for item in (gone, ended, late, moved, twice, good)]
+    replies = {reply.outcome.lease.job_id: str(reply.verdict) for reply in end_batch(asked)}
     assert [replies[job_id] for job_id in ids] == [
         "accepted",
         "already_accepted",

@@ -14,8 +14,8 @@ from django_pgqueue import Backoff, JobContext, task
 from django_pgqueue.compat import TASKS_PACKAGE, task_finished
 from django_pgqueue.constants import State
 from django_pgqueue.jobs import claim
-from django_pgqueue.jobs.outcomes import Ending, Settled
-from django_pgqueue.jobs.reporting import has_line
+from django_pgqueue.jobs.outcomes import AttemptOutcome, WriteResult
+from django_pgqueue.jobs.reporting import should_log_outcome
 from django_pgqueue.maintenance.expire import ExhaustedJobFinalizer
 from django_pgqueue.models import Job
 from tests.support.tools import claim_one, new_job
@@ -56,7 +56,7 @@ def fail_once_it_has_failed(context: JobContext) -> None:
     with transaction.atomic():  # or this worker's heartbeat may renew it in between
         Job.objects.filter(pk=context.job_id).update(lease_until="2000-01-01T00:00Z")
         assert ExhaustedJobFinalizer(using="default").run_once() == 1
-    context.holding.trust.lost = True
+    context.claimed_job.lease_state.lost = True
     raise LookupError("too late")
 
 
@@ -121,11 +121,11 @@ def test_a_job_that_is_done_is_one_line_with_its_duration(heard) -> None:
 
 def test_a_job_that_is_done_makes_no_line_that_nobody_reads(caplog) -> None:
     new_job()
-    done = Settled(ending=Ending.done(claim_one("A")), state=State.DONE)
+    done = WriteResult(outcome=AttemptOutcome.done(claim_one("A")), state=State.DONE)
     with caplog.at_level(logging.INFO, "django_pgqueue"):
-        assert has_line(done)
+        assert should_log_outcome(done)
         with caplog.at_level(logging.WARNING, "django_pgqueue.jobs"):
-            assert not has_line(done)
+            assert not should_log_outcome(done)
 
 
 def test_without_a_line_of_the_queues_own_that_of_django_appears(caplog) -> None:

@@ -18,7 +18,7 @@ from django_pgqueue.compat import TaskResultStatus, task_enqueued, task_finished
 from django_pgqueue.constants import Action, FailureKind, State, Verdict
 from django_pgqueue.consumer import complete
 from django_pgqueue.jobs.claim import claim
-from django_pgqueue.jobs.reporting import tell_spent
+from django_pgqueue.jobs.reporting import send_terminated_job_signals
 from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.signals import completion_rejected, job_failed
@@ -131,7 +131,7 @@ def test_a_job_whose_arguments_python_cannot_read_is_told_of_as_any_other(
         claim(worker="w-1")
         Job.objects.update(lease_until="2000-01-01T00:00Z")
         (spent,) = finalize_exhausted_jobs()
-        tell_spent(spent, using="default")
+        send_terminated_job_signals(spent, using="default")
     else:
         run_worker()
     assert [name for name, _, _ in told] == (["finished"] if lost else ["started", "finished"])

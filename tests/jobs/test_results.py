@@ -17,7 +17,7 @@ from django_pgqueue.compat import TASKS_PACKAGE, TaskResult, TaskResultStatus, t
 from django_pgqueue.constants import State, Verdict
 from django_pgqueue.consumer import complete, fail, release
 from django_pgqueue.jobs.claim import claim
-from django_pgqueue.jobs.results import result_of_lease, sender_of
+from django_pgqueue.jobs.results import result_from_lease, get_signal_sender
 from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.operations.transitions import cancel, retry
@@ -77,7 +77,7 @@ def test_a_result_that_is_read_back_equals_the_one_of_its_enqueue(changes: dict[
 
     Job.objects.update(state="ready", run_after="2020-01-01T00:00Z")
     (lease,) = claim(worker=WORKER)
-    seen_by_the_job = result_of_lease(lease, status=TaskResultStatus.RUNNING, task=succeed).task
+    seen_by_the_job = result_from_lease(lease, status=TaskResultStatus.RUNNING, task=succeed).task
     assert (seen_by_the_job.run_after, seen_by_the_job.run_in) == (task.run_after, task.run_in)
     fail(lease, ValueError("no"), delay=timedelta(days=1))
     assert succeed.get_result(result.id).task == task
@@ -321,14 +321,14 @@ def test_old_jobs_run_and_rows_of_a_newer_version_are_left_alone() -> None:
 
 def test_the_sender_of_an_alias_follows_the_settings() -> None:
     """A receiver in a test under other settings hears of the backend that these name."""
-    assert sender_of("default") is PgQueueBackend
+    assert get_signal_sender("default") is PgQueueBackend
     tasks = {"default": {"BACKEND": f"{TASKS_PACKAGE}.backends.dummy.DummyBackend"}}
     with override_settings(TASKS=tasks):
-        sender = sender_of("default")
+        sender = get_signal_sender("default")
         assert sender is type(task_backends["default"])
         assert sender is not PgQueueBackend
-        assert sender_of("gone") is None
-    assert sender_of("default") is PgQueueBackend
+        assert get_signal_sender("gone") is None
+    assert get_signal_sender("default") is PgQueueBackend
 
 
 @pytest.mark.django_db
@@ -352,7 +352,7 @@ def test_objects_built_without_init_have_every_dataclass_field(task_exists: bool
         Job.objects.update(task=f"{__name__}.removed")
     (lease,) = claim(worker=WORKER)
     fetched = task_backends["default"].get_result(enqueued.id)
-    running = result_of_lease(lease, status=TaskResultStatus.RUNNING, task=succeed if task_exists else None)
+    running = result_from_lease(lease, status=TaskResultStatus.RUNNING, task=succeed if task_exists else None)
     for result in (enqueued, fetched, running):
         for instance in (result, result.task):
             assert [field.name for field in fields(instance) if not hasattr(instance, field.name)] == []

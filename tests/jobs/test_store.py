@@ -107,7 +107,7 @@ def test_a_completed_job_costs_four_round_trips_with_its_own_write_and_the_clean
 
 
 def test_a_lost_lease_is_refused_as_on_any_session(contexts: list[JobContext]) -> None:
-    newer = reclaimed(contexts[1].holding.lease)
+    newer = reclaimed(contexts[1].claimed_job.lease)
     first, _ = run(finish(contexts[0]), lambda: pytest.raises(LeaseLost, finish(contexts[1])).value.verdict)
     assert first == 2
     assert ended(contexts[:2]) == [DONE, ("running", False)]
@@ -119,7 +119,7 @@ def test_the_result_and_the_time_are_those_of_the_row(contexts: list[JobContext]
     run(finish(contexts[0], result=result))
     job = row(contexts[0].job_id)
     assert (job.result, job.lease_until) == (result, None)
-    assert contexts[0].holding.run.finished_at == job.finished_at
+    assert contexts[0].claimed_job.run.finished_at == job.finished_at
 
 
 @pytest.mark.parametrize(("at", "expected"), [("reply", DONE), ("request", ("running", False))])
@@ -139,7 +139,7 @@ def test_a_commit_whose_reply_was_lost_is_settled_by_the_row(
     run(lose, finish(contexts[1]))
     assert kept == [2]
     assert ended(contexts[:2]) == [expected, DONE]
-    assert contexts[0].holding.run.completed is (at == "reply")
+    assert contexts[0].claimed_job.run.completed is (at == "reply")
 
 
 @pytest.mark.parametrize("encoding", ["LATIN1", "SJIS"])
@@ -200,7 +200,7 @@ def test_a_block_that_was_committed_in_sql_cannot_write_for_a_job_that_has_moved
     def lose() -> None:
         with pytest.raises(LeaseLost) as caught, contexts[1].complete():
             ask("COMMIT")
-            InThread(lambda: reclaimed(contexts[1].holding.lease)).result()
+            InThread(lambda: reclaimed(contexts[1].claimed_job.lease)).result()
             Order.objects.create(number=str(contexts[1].job_id), amount=1)
         assert caught.value.verdict == "superseded"
 
@@ -246,15 +246,15 @@ def test_raw_rollback_in_nested_fence_commits_nothing(contexts: list[JobContext]
 def test_fence_is_rejected_if_job_is_reclaimed_after_raw_commit(contexts: list[JobContext]) -> None:
     with pytest.raises(LeaseLost), contexts[0].fence():
         ask("COMMIT")
-        InThread(lambda: reclaimed(contexts[0].holding.lease)).result()
+        InThread(lambda: reclaimed(contexts[0].claimed_job.lease)).result()
         Order.objects.create(number="1", amount=1)
     assert not Order.objects.exists()
     assert Rejection.objects.get().verdict == "superseded"
 
 
 def test_lost_reply_to_the_row_lock_does_not_block_the_retry(contexts: list[JobContext]) -> None:
-    contexts[0].holding.sessions = ConnectionTracker()
-    hold = store.hold
+    contexts[0].claimed_job.connections = ConnectionTracker()
+    hold = store.lock_job
 
     def lose_reply(*args: Any) -> None:
         patched.side_effect = hold
@@ -266,14 +266,14 @@ def test_lost_reply_to_the_row_lock_does_not_block_the_retry(contexts: list[JobC
             os.dup2(unconnected.fileno(), descriptor)
         ask("SELECT 1")
 
-    with ExitStack() as cleanup, mock.patch.object(store, "hold", side_effect=lose_reply) as patched:
+    with ExitStack() as cleanup, mock.patch.object(store, "lock_job", side_effect=lose_reply) as patched:
         run(finish(contexts[0]))
     assert patched.call_count == 2
     assert ended(contexts[:1]) == [DONE]
 
 
 def test_lock_timeout_on_entry_is_not_retried(contexts: list[JobContext]) -> None:
-    contexts[0].holding.sessions = ConnectionTracker()
+    contexts[0].claimed_job.connections = ConnectionTracker()
 
     def job() -> None:
         with pytest.raises(OperationalError, match="lock timeout"):
@@ -331,13 +331,13 @@ def test_a_block_that_makes_the_server_forget_them_is_a_conflict_once_and_then_w
     contexts: list[JobContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its transaction is lost, and nothing of it happened."""
-    monkeypatch.setattr(store, "_forgetful", set())
+    monkeypatch.setattr(store, "_tasks_that_deallocate", set())
     forget = finish(contexts[1], inside="DEALLOCATE ALL")
 
     def lose() -> bool:
         with pytest.raises(ProgrammingError) as caught:
             forget()
-        return is_conflict(caught.value) and contexts[1].holding.run.conflict is caught.value
+        return is_conflict(caught.value) and contexts[1].claimed_job.run.conflict is caught.value
 
     assert run(finish(contexts[0]), lose, lambda: ended(contexts[1:2]), forget)[1:3] == [
         True,

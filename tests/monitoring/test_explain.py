@@ -9,7 +9,7 @@ from django.utils import timezone
 
 from django_pgqueue import chain, consumer, operations, task
 from django_pgqueue.constants import EventKind
-from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, LimitState, Worker
 from tests.support.history import said
 from tests.support.tools import claim_one, end_batch, expire, new_job
@@ -49,7 +49,7 @@ def test_a_blocked_job_names_its_prerequisite_or_its_limit() -> None:
 def test_a_job_whose_task_no_worker_knows_says_so() -> None:
     job_id = new_job()
     end_batch(
-        [Ending.put_off(claim_one(), timedelta(hours=1), "No module named 'x'", EventKind.UNKNOWN_TASK)]
+        [AttemptOutcome.postponed(claim_one(), timedelta(hours=1), "No module named 'x'", EventKind.UNKNOWN_TASK)]
     )
     assert said(job_id)[0] == "No worker that claimed the job since T could find its task: No module named 'x'."
 

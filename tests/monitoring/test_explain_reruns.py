@@ -8,7 +8,7 @@ import pytest
 
 from django_pgqueue import consumer, operations
 from django_pgqueue.constants import EventKind
-from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job
 from tests.support.history import said
 from tests.support.tools import claim_one, end_batch, new_job, reclaimed
@@ -66,7 +66,7 @@ def test_a_retry_by_the_policy_is_told_from_one_by_a_person() -> None:
 )
 def test_a_job_that_was_given_back_says_why(event: EventKind, why: str) -> None:
     job_id = new_job()
-    end_batch([Ending.put_off(claim_one(), timedelta(hours=1), "why", event)])
+    end_batch([AttemptOutcome.postponed(claim_one(), timedelta(hours=1), "why", event)])
     operations.run_now(job_id, by="ben")
     claim_one()
     assert why in said(job_id)[0]

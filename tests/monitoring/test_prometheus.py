@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim
-from django_pgqueue.jobs.outcomes import Ending, Settled
+from django_pgqueue.jobs.outcomes import AttemptOutcome, WriteResult
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring import prometheus
 from django_pgqueue.monitoring.overview import overview
@@ -47,9 +47,9 @@ def value(family: Metric, suffix: str = "", **labels: str) -> float:
     return found.value
 
 
-def done(attempt: int, queue: str = "q", seconds: float = 0.2) -> Settled:
+def done(attempt: int, queue: str = "q", seconds: float = 0.2) -> WriteResult:
     lease = claimed_from(queue)._replace(attempt=attempt)
-    return Settled(ending=Ending.done(lease, seconds=seconds), verdict=Verdict.ACCEPTED, state="done")
+    return WriteResult(outcome=AttemptOutcome.done(lease, seconds=seconds), verdict=Verdict.ACCEPTED, state="done")
 
 
 # Of a worker

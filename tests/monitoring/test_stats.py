@@ -15,7 +15,7 @@ from django.db.models.functions import Now
 from django_pgqueue.constants import State, Verdict
 from django_pgqueue.db.connections import atomic_with_lock_timeout
 from django_pgqueue.jobs.lease import Lease
-from django_pgqueue.jobs.outcomes import Ending, Settled
+from django_pgqueue.jobs.outcomes import AttemptOutcome, WriteResult
 from django_pgqueue.models import JobStats, StatsFlush
 from django_pgqueue.monitoring import stats
 from django_pgqueue.monitoring.stats import (
@@ -42,8 +42,8 @@ def totals(**filters: Any) -> dict[str, int]:
     return JobStats.objects.filter(**filters).aggregate(**{name: Sum(name) for name in names})
 
 
-def accepted(ending: Ending, state: State) -> Settled:
-    return Settled(ending=ending, verdict=Verdict.ACCEPTED, state=str(state))
+def accepted(ending: AttemptOutcome, state: State) -> WriteResult:
+    return WriteResult(outcome=ending, verdict=Verdict.ACCEPTED, state=str(state))
 
 
 def test_each_end_of_an_attempt_is_counted_as_what_became_of_the_job() -> None:
@@ -51,14 +51,14 @@ def test_each_end_of_an_attempt_is_counted_as_what_became_of_the_job() -> None:
     soon = timedelta(seconds=1)
     counting.record_outcomes(
         [
-            accepted(Ending.done(held, seconds=0.2), State.DONE),
-            accepted(Ending.failed(held, ERROR, None), State.FAILED),
-            accepted(Ending.failed(held, ERROR, soon), State.SCHEDULED),
-            accepted(Ending.failed(held, ERROR, soon), State.FAILED),  # no attempt was left
-            accepted(Ending.released(held), State.READY),
-            accepted(Ending.snoozed(held, soon), State.SCHEDULED),
-            accepted(Ending.snoozed(held, soon), State.CANCELLED),
-            Settled(ending=Ending.done(held), verdict=Verdict.SUPERSEDED),
+            accepted(AttemptOutcome.done(held, seconds=0.2), State.DONE),
+            accepted(AttemptOutcome.failed(held, ERROR, None), State.FAILED),
+            accepted(AttemptOutcome.failed(held, ERROR, soon), State.SCHEDULED),
+            accepted(AttemptOutcome.failed(held, ERROR, soon), State.FAILED),  # no attempt was left
+            accepted(AttemptOutcome.released(held), State.READY),
+            accepted(AttemptOutcome.snoozed(held, soon), State.SCHEDULED),
+            accepted(AttemptOutcome.snoozed(held, soon), State.CANCELLED),
+            WriteResult(outcome=AttemptOutcome.done(held), verdict=Verdict.SUPERSEDED),
         ]
     )
     counting.record_rejection(held)

@@ -89,7 +89,7 @@ def lose(context: JobContext) -> None:
 
 @task(takes_context=True)
 def overrun(context: JobContext) -> None:
-    context.holding.fate.abandoned = True
+    context.claimed_job.outcome_flags.abandoned = True
     raise JobTimeout
 
 

@@ -11,7 +11,7 @@ from django_pgqueue.constants import FINISHED_STATES, MAX_ACTOR, UNFINISHED_STAT
 from django_pgqueue.consumer import fail
 from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.jobs.claim import claim
-from django_pgqueue.jobs.enqueue import Request, enqueue
+from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.operations import transitions
@@ -272,7 +272,7 @@ def test_run_now_ends_a_wait_for_a_retry_too_and_keeps_the_used_attempts():
     assert (lease.generation, lease.attempt) == (2, 2)
 
 
-KEYED = Request(
+KEYED = EnqueueRequest(
     task="shop.tasks.nothing",
     payload='{"args": [], "kwargs": {}}',
     queue="default",

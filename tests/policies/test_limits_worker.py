@@ -8,7 +8,7 @@ import pytest
 from django.db import connection, transaction
 
 from django_pgqueue.jobs.lease import Lease
-from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Job, LimitState
 from django_pgqueue.policies import limits
 from django_pgqueue.policies.limits import Admission, Admitting, admit
@@ -22,7 +22,7 @@ def block(*keys: str) -> None:
         new_job(state="blocked", limit_key=key, limit_concurrency=1)
 
 
-def exchange(keeper: Admitting, *endings: Ending) -> Admission | None:
+def exchange(keeper: Admitting, *endings: AttemptOutcome) -> Admission | None:
     """Do what an exchange does with the keys; None if there are none."""
     keys = keeper.due(endings)
     if not keys:
@@ -36,7 +36,7 @@ def exchange(keeper: Admitting, *endings: Ending) -> Admission | None:
 def test_jobs_without_a_limit_cost_no_statement(lease: Lease, django_assert_num_queries) -> None:
     keeper = Admitting(using="default")
     with django_assert_num_queries(0):
-        assert keeper.due([]) == keeper.due([Ending.done(lease)]) == []
+        assert keeper.due([]) == keeper.due([AttemptOutcome.done(lease)]) == []
     assert keeper.again_in is None
     assert not keeper.is_owed()
 
@@ -49,7 +49,7 @@ def test_the_end_of_a_job_asks_its_key_once() -> None:
     assert exchange(keeper) is None
     lease = claim_one()
     Job.objects.filter(pk=lease.job_id).update(state="done", lease_until=None)
-    assert len(exchange(keeper, Ending.done(lease)).jobs) == 1
+    assert len(exchange(keeper, AttemptOutcome.done(lease)).jobs) == 1
     assert exchange(keeper) is None
 
 

@@ -400,7 +400,7 @@ def test_of_many_children_so_many_are_released_in_one_look_and_the_others_in_the
     chain(add.s(1), group(add.s(n) for n in range(12))).enqueue()
     lease = claim_one()
     with transaction.atomic():
-        finish.end([outcomes.Ending.done(lease)], using="default")
+        finish.save_outcomes([outcomes.AttemptOutcome.done(lease)], using="default")
         look = release([lease.job_id], limit=5, using="default")
         assert (len(look.ready), len(look.again)) == (5, 7)
     look = release(children=look.again, limit=5, using="default")
@@ -414,5 +414,5 @@ def test_nothing_waits_for_a_job_of_a_plain_task(django_assert_num_queries: Call
     lease = claim_one()
     assert lease.has_dependents is None
     with django_assert_num_queries(3), transaction.atomic():
-        finish.end([outcomes.Ending.done(lease)], using="default")
+        finish.save_outcomes([outcomes.AttemptOutcome.done(lease)], using="default")
     assert states() == [State.DONE]

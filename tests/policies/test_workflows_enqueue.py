@@ -6,11 +6,11 @@ import pytest
 
 from django_pgqueue import chain, group, task
 from django_pgqueue.compat import InvalidTask
-from django_pgqueue.jobs.enqueue import Request
+from django_pgqueue.jobs.enqueue import EnqueueRequest
 from django_pgqueue.models import Job, Prerequisite
 from django_pgqueue.policies.workflows import Link, check_links, enqueue_workflow, joints
 
-REQUEST = Request(
+REQUEST = EnqueueRequest(
     task="tasks.send", payload="{}", queue="default", priority=0, max_attempts=1, backend="default"
 )
 

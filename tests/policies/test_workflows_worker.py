@@ -9,7 +9,7 @@ from django_pgqueue import chain, consumer, group, task
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import finish
 from django_pgqueue.jobs.lease import Lease
-from django_pgqueue.jobs.outcomes import Ending, Settled
+from django_pgqueue.jobs.outcomes import AttemptOutcome, WriteResult
 from django_pgqueue.models import Job
 from django_pgqueue.policies.workflows import Asked, Following, Released, release
 from django_pgqueue.worker.reporter import Reporter
@@ -28,11 +28,11 @@ def following() -> Following:
     return Following(using="default", send=Reporter(name="test").send)
 
 
-def exchange(following: Following, *endings: Ending) -> Released | None:
+def exchange(following: Following, *endings: AttemptOutcome) -> Released | None:
     """End these jobs and look at what waits for them, as an exchange does; None if there was nothing to look at."""
     asked = following.due(endings)
     with transaction.atomic():
-        finish.end(endings, using="default")
+        finish.save_outcomes(endings, using="default")
         released = asked and release(asked.ended, children=asked.children, using="default")
     if asked and released:
         following.note(asked, released)
@@ -44,7 +44,7 @@ def states() -> list[str]:
 
 
 def test_the_ends_of_plain_jobs_cost_nothing(following: Following, lease: Lease) -> None:
-    assert following.due([]) is following.due([Ending.done(lease)]) is None
+    assert following.due([]) is following.due([AttemptOutcome.done(lease)]) is None
     assert not following.is_owed
 
 
@@ -54,10 +54,10 @@ def test_a_child_that_still_needs_something_is_looked_at_once_more_after_the_com
     """Another worker may have ended the rest in the meantime: neither has seen the other's end."""
     *_, child = group(plain.s(), plain.s()).then(plain.s()).enqueue().ids
     first, second = claim_one(), claim_one()
-    exchange(following, Ending.done(first))
+    exchange(following, AttemptOutcome.done(first))
     assert (following.is_owed, states()) == (True, ["done", "running", "blocked"])
     with transaction.atomic():
-        finish.end([Ending.done(second)], using="default")  # the other worker's, which looks at nothing yet
+        finish.save_outcomes([AttemptOutcome.done(second)], using="default")  # the other worker's, which looks at nothing yet
     assert following.due([]) == Asked([], [child])
     exchange(following)
     assert (following.is_owed, states()) == (False, ["done", "done", "ready"])
@@ -65,10 +65,10 @@ def test_a_child_that_still_needs_something_is_looked_at_once_more_after_the_com
 
 def test_an_end_whose_reply_was_lost_is_made_up_for(following: Following) -> None:
     chain(plain.s(), plain.s()).enqueue()
-    ending = Ending.done(claim_one())
+    ending = AttemptOutcome.done(claim_one())
     with transaction.atomic():
-        finish.end([ending], using="default")
-    following.hear([Settled(ending, Verdict.ALREADY_ACCEPTED, "done")])
+        finish.save_outcomes([ending], using="default")
+    following.hear([WriteResult(ending, Verdict.ALREADY_ACCEPTED, "done")])
     assert following.is_owed
     exchange(following)
     assert (following.is_owed, states()) == (False, ["done", "ready"])
@@ -78,9 +78,9 @@ def test_what_needs_a_lost_job_is_cancelled_apart_from_the_exchange(following: F
     chain(plain.s(), plain.s(), plain.s()).enqueue()
     lease = claim_one()
     assert consumer.fail(lease, ValueError("no")) == Verdict.ACCEPTED
-    ending = Ending.done(lease)._replace(state="failed")
+    ending = AttemptOutcome.done(lease)._replace(state="failed")
     assert following.due([ending]) is None
-    following.hear([Settled(ending, Verdict.ACCEPTED, "failed")])
+    following.hear([WriteResult(ending, Verdict.ACCEPTED, "failed")])
     assert following.is_owed
     following.cancel()
     assert (following.is_owed, states()) == (False, ["failed", "cancelled", "cancelled"])

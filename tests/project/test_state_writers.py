@@ -100,16 +100,16 @@ def test_every_statement_that_writes_the_state_is_known_and_sent_by_the_core() -
     names = statements()
     assert names >= {
         "ENQUEUE",
-        "MANY_COPY",
+        "COPY_JOBS",
         "RECLAIM",
-        "END",
+        "SAVE_OUTCOMES",
         "FINALIZE_EXHAUSTED",
         "PROMOTE",
         "CANCEL",
         "RETRY",
     }
     assert names.isdisjoint(
-        {"RENEW", "OBSERVE", "ORPHANS", "NEXT_DUE", "READY_QUEUES", "SCHEDULE_STATUS", "PRUNE"}
+        {"RENEW", "SELECT_JOB_SNAPSHOTS", "SELECT_WORKER_LEASES", "NEXT_DUE", "READY_QUEUES", "SCHEDULE_STATUS", "PRUNE"}
     )
     sent = {
         what

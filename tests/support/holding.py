@@ -11,7 +11,7 @@ from django.db import connection, connections
 
 from django_pgqueue import consumer
 from django_pgqueue.jobs.context import JobContext
-from django_pgqueue.jobs.lease import Holding, Lease, uptime
+from django_pgqueue.jobs.lease import ClaimedJob, Lease, uptime
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job
 from django_pgqueue.operations import transitions
@@ -23,13 +23,13 @@ from tests.support.tools import PATIENCE, expire, reclaimed
 BEAT_SECONDS = 0.05
 
 
-def holding_of(lease: Lease, using: str = "default") -> Holding:
-    return Holding(lease, sent_at=uptime(), stopping=threading.Event(), using=using)
+def holding_of(lease: Lease, using: str = "default") -> ClaimedJob:
+    return ClaimedJob(lease, sent_at=uptime(), stopping=threading.Event(), using=using)
 
 
 def context_of(lease: Lease, using: str = "default") -> JobContext:
     """Return what the job of this lease gets as its first argument."""
-    return JobContext(task_result=None, holding=holding_of(lease, using))
+    return JobContext(task_result=None, claimed_job=holding_of(lease, using))
 
 
 def spend(lease: Lease) -> None:
@@ -57,7 +57,7 @@ MOVES: dict[str, tuple[Callable[[Lease], object], str]] = {
 
 
 @contextmanager
-def beating(*holdings: Holding, beat_seconds: float = BEAT_SECONDS) -> Iterator[Heartbeat]:
+def beating(*holdings: ClaimedJob, beat_seconds: float = BEAT_SECONDS) -> Iterator[Heartbeat]:
     """Let a worker's real heartbeat renew these leases, on a thread of its own."""
     heart = Heartbeat(
         using="default",

@@ -141,15 +141,15 @@ def at_once(*works: Callable[[], Any]) -> list[Any]:
     return [thread.result() for thread in threads]
 
 
-def end_batch(endings: list[outcomes.Ending]) -> list[outcomes.Settled]:
+def end_batch(endings: list[outcomes.AttemptOutcome]) -> list[outcomes.WriteResult]:
     """End these as a worker's loop does: a row that somebody has locked is asked for again."""
-    replies: list[outcomes.Settled] = []
+    replies: list[outcomes.WriteResult] = []
     while endings:
         with transaction.atomic():
-            accepted = finish.end(endings, using="default")
-        settled = finish.settle(endings, accepted, using="default")
+            accepted = finish.save_outcomes(endings, using="default")
+        settled = finish.resolve_write_results(endings, accepted, using="default")
         replies += [reply for reply in settled if not reply.busy]
-        endings = [reply.ending for reply in settled if reply.busy]
+        endings = [reply.outcome for reply in settled if reply.busy]
     return replies
 
 

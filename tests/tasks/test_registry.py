@@ -10,7 +10,7 @@ import pytest
 from django_pgqueue.compat import TaskResultDoesNotExist
 from django_pgqueue.conf import Options
 from django_pgqueue.exceptions import INTERRUPTIONS
-from django_pgqueue.jobs.results import JobError, result_of
+from django_pgqueue.jobs.results import JobError, result_from_job
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.tasks import registry
 from django_pgqueue.worker.executor import TaskLoader
@@ -55,7 +55,7 @@ def test_a_row_cannot_have_a_module_imported_that_is_not_the_projects(foreign: P
 def test_the_result_of_a_job_imports_nothing_foreign(foreign: Path) -> None:
     job = Job.objects.create(task="foreign_jobs.send")
     failure = Failure(job=job, generation=1, kind="error", exception_class="foreign_jobs.Broken")
-    result = result_of(job, [failure])
+    result = result_from_job(job, [failure])
     with pytest.raises(ImportError, match="TASK_MODULES"):
         result.errors[0].exception_class  # noqa: B018
     with pytest.raises((ImportError, TaskResultDoesNotExist)):

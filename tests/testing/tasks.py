@@ -151,7 +151,7 @@ async def in_one_async(number: str, error: bool = False) -> str:
 @task(takes_context=True)
 def lose(context: JobContext) -> None:
     """Lose the job, and write on in the middle of a transaction."""
-    consumer.release(context.holding.lease)
+    consumer.release(context.claimed_job.lease)
     with transaction.atomic():
         place("in the block")
         with context.fence():

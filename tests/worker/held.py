@@ -7,11 +7,11 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from django_pgqueue.constants import Fencing
-from django_pgqueue.jobs.lease import Holding, Lease, microseconds, uptime
+from django_pgqueue.jobs.lease import ClaimedJob, Lease, to_epoch_microseconds, uptime
 
 
-def hold(lease: Lease) -> Holding:
-    return Holding(lease, sent_at=uptime(), stopping=threading.Event(), using="default")
+def hold(lease: Lease) -> ClaimedJob:
+    return ClaimedJob(lease, sent_at=uptime(), stopping=threading.Event(), using="default")
 
 
 def claimed_from(queue: str) -> Lease:
@@ -33,7 +33,7 @@ def lease_of(**given: Any) -> Lease:
         "backend": "default",
         "payload": "{}",
         "worker": "w",
-        "enqueued": microseconds(datetime.now(UTC)),
+        "enqueued": to_epoch_microseconds(datetime.now(UTC)),
         "duration": timedelta(seconds=30),
         "fencing": Fencing.TOKEN,
     }

@@ -14,7 +14,7 @@ from django_pgqueue import consumer
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.lease import Lease
-from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.worker.claimer import Claimer, ClaimSize
 from django_pgqueue.worker.executor import UnknownTasks
 from django_pgqueue.worker.leases import LeaseRegistry
@@ -234,7 +234,7 @@ def test_jobs_that_lost_two_leases_are_held_one_at_a_time(clock) -> None:
     registry.add([hold(first)])
     assert not reclaim(claimer)
     assert not claimer.reclaimer.has_reclaimable_jobs  # Ready jobs may use the other slots.
-    claimer.reclaimer.record_finished([Ending.done(first)])
+    claimer.reclaimer.record_finished([AttemptOutcome.done(first)])
     assert claimer.reclaimer.has_reclaimable_jobs
     assert [lease.job_id for lease in (first, *reclaim(claimer))] == job_ids
 

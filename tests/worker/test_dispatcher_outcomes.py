@@ -8,7 +8,7 @@ import pytest
 
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs import finish
-from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.policies.limits import Admitting
 from django_pgqueue.worker.claimer import Claimer
 from django_pgqueue.worker.dispatcher import Dispatcher
@@ -38,12 +38,12 @@ class Stage:
             reporter=announcer,
         )
 
-    def take(self) -> Ending:
+    def take(self) -> AttemptOutcome:
         """Return the ending of a job that was claimed and has run."""
         new_job()
         holding = hold(claim_one())
         self.registry.add([holding])
-        self.registry.submit_outcome(holding, Ending.done(holding.lease))
+        self.registry.submit_outcome(holding, AttemptOutcome.done(holding.lease))
         (ending,) = self.registry.take_outcomes()
         return ending
 
@@ -51,7 +51,7 @@ class Stage:
 def test_a_lease_is_forgotten_once_its_end_is_accepted() -> None:
     stage = Stage()
     endings = [stage.take(), stage.take()]
-    accepted = finish.end(endings[:1], using="default")
+    accepted = finish.save_outcomes(endings[:1], using="default")
     assert stage.dispatcher.handle_accepted(endings, accepted) == 0
     assert stage.registry.keys() == [endings[1].lease.key]
 
@@ -60,7 +60,7 @@ def test_a_refused_end_is_forgotten_too_and_not_asked_again() -> None:
     stage = Stage()
     ending = stage.take()
     reclaimed(ending.lease)
-    accepted = finish.end([ending], using="default")
+    accepted = finish.save_outcomes([ending], using="default")
     assert stage.dispatcher.handle_unaccepted([ending], accepted, is_stopping=False) == 0
     assert (stage.registry.keys(), stage.registry.take_outcomes()) == ([], [])
 
@@ -70,7 +70,7 @@ def test_an_end_whose_row_is_locked_is_asked_again() -> None:
     ending = stage.take()
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [ending.lease.job_id])
-        accepted = finish.end([ending], using="default")
+        accepted = finish.save_outcomes([ending], using="default")
         stage.dispatcher.handle_unaccepted([ending], accepted, is_stopping=False)
     assert stage.registry.keys() == [ending.lease.key]
     assert stage.registry.take_outcomes() == [ending]

@@ -52,9 +52,9 @@ def test_a_job_that_is_cancelled_while_its_task_is_imported_does_not_begin() -> 
 
     nothing.enqueue()
     holding = hold(claim_one())
-    holding.trust.cancel_requested = True
+    holding.lease_state.cancel_requested = True
     ending = JobExecutor(Options(), on_options=lambda holding: None).run(holding)
-    assert ending is not None and ending.gives_back
+    assert ending is not None and ending.refunds_attempt
     assert holding.run.started is None
 
 

@@ -64,7 +64,7 @@ def test_a_child_process_counts_from_each_jobs_own_claim() -> None:
     """It is told one moment for all jobs that it is given together."""
     new_job(expires_at="2999-01-01T00:00Z")
     holding = holding_of(claim_one()._replace(expires_in=5.0))
-    assert holding.lease_since(holding.held_since - 3).expires_in == 8.0
+    assert holding.get_lease_relative_to(holding.held_since - 3).expires_in == 8.0
     plain = holding.lease._replace(expires_in=None)
     holding.lease = plain
-    assert holding.lease_since(0.0) is plain
+    assert holding.get_lease_relative_to(0.0) is plain

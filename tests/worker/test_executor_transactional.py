@@ -10,7 +10,7 @@ from django.db import connection, transaction
 from django_pgqueue import Backoff, task
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs import claim
-from django_pgqueue.jobs.lease import Holding
+from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.worker.executor import JobExecutor
 from testproject.shop.models import Order
@@ -88,7 +88,7 @@ def work():
     call_command("runworker", "--batch", verbosity=0)
 
 
-def run(holding: Holding):
+def run(holding: ClaimedJob):
     return JobExecutor(Options(), on_options=lambda _: None).run(holding)
 
 

@@ -13,7 +13,7 @@ from django.db.models import F
 from django_pgqueue.constants import UNFINISHED_STATES, EventKind, State
 from django_pgqueue.consumer import complete, fail, release
 from django_pgqueue.jobs import claim
-from django_pgqueue.jobs.finish import end
+from django_pgqueue.jobs.finish import save_outcomes
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.operations.transitions import retry
@@ -46,7 +46,7 @@ def look(lease: Lease, grace: timedelta = HOUR) -> bool:
     """Find the task of a claimed job unknown; return whether the job was given back."""
     ending = postpone_unknown_task(lease, "not here", grace=grace, using="default")
     if ending is not None:
-        assert end([ending], using="default", wait=True)
+        assert save_outcomes([ending], using="default", wait=True)
         move_on()
     return ending is not None
 

@@ -39,14 +39,14 @@ def test_a_heartbeat_that_meets_its_own_jobs_fence_neither_waits_nor_declares_it
     new_jobs(2)
     fenced, other = (context_of(lease) for lease in claim.claim(worker="A", limit=2, lease=lease_time))
     beats, longest = [], 0.0
-    with beating(fenced.holding, other.holding) as heart:
+    with beating(fenced.claimed_job, other.claimed_job) as heart:
         with getattr(fenced, block)():
             write()
             first = InThread(lambda: row(other.job_id).lease_until).result()
 
             def two_leases_later() -> bool:
                 nonlocal longest
-                beats.append(fenced.holding.trust.deadline)
+                beats.append(fenced.claimed_job.lease_state.deadline)
                 assert not fenced.lease_lost
                 assert not other.lease_lost
                 return other_session_sees(other.job_id) - first > 2 * lease_time
@@ -76,25 +76,25 @@ def test_a_heartbeat_leaves_no_rejection_for_jobs_that_complete_themselves():
     """Beats fall before, into and after the completions' commits."""
     new_jobs(60)
     contexts = [context_of(lease) for lease in claim.claim(worker="A", limit=60)]
-    with beating(*[context.holding for context in contexts], beat_seconds=0.001):
+    with beating(*[context.claimed_job for context in contexts], beat_seconds=0.001):
         for number, context in enumerate(contexts):
             with context.complete():
                 write(str(number))
     assert {job.state for job in Job.objects.all()} == {"done"}
     assert not Rejection.objects.exists()
-    assert [context.holding.trust.lost for context in contexts] == [False] * 60
+    assert [context.claimed_job.lease_state.lost for context in contexts] == [False] * 60
 
 
 def test_each_round_that_renews_a_job_to_be_cancelled_says_so():
     new_jobs(2)
     wanted, other = (context_of(lease) for lease in claim.claim(worker="A", limit=2))
     told = []
-    with beating(wanted.holding, other.holding) as heart:
-        heart._on_cancelled = lambda: told.append(wanted.holding.trust.cancel_requested)
-        first = other.holding.trust.deadline
-        until(lambda: other.holding.trust.deadline > first, "it beats", within=PATIENCE)
+    with beating(wanted.claimed_job, other.claimed_job) as heart:
+        heart._on_cancelled = lambda: told.append(wanted.claimed_job.lease_state.cancel_requested)
+        first = other.claimed_job.lease_state.deadline
+        until(lambda: other.claimed_job.lease_state.deadline > first, "it beats", within=PATIENCE)
         assert told == []
         transitions.cancel(wanted.job_id)
         until(lambda: len(told) > 1, "it says so again and again", within=PATIENCE)
     assert set(told) == {True}
-    assert not other.holding.trust.cancel_requested
+    assert not other.claimed_job.lease_state.cancel_requested

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.worker.leases import LeaseRegistry
 from tests.worker.held import claimed_from, hold
 
@@ -15,9 +15,9 @@ def test_of_two_endings_the_first_counts_and_only_one_is_written() -> None:
     holding = hold(claimed_from("q"))
     registry.add([holding])
     assert not registry.has_pending_outcomes
-    assert registry.submit_outcome(holding, Ending.done(holding.lease))
-    assert not registry.submit_outcome(holding, Ending.released(holding.lease))
-    assert (holding.fate.ended, woken.is_set(), len(registry)) == (True, True, 1)
+    assert registry.submit_outcome(holding, AttemptOutcome.done(holding.lease))
+    assert not registry.submit_outcome(holding, AttemptOutcome.released(holding.lease))
+    assert (holding.outcome_flags.decided, woken.is_set(), len(registry)) == (True, True, 1)
     (ending,) = registry.take_outcomes()
     assert ending.state == "done"
     assert registry.take_outcomes() == []
@@ -33,7 +33,7 @@ def test_of_many_threads_that_end_a_lease_at_once_one_has_the_say() -> None:
 
         def end(holding=holding, start=start, said=said) -> None:
             start.wait()
-            said.append(registry.submit_outcome(holding, Ending.done(holding.lease)))
+            said.append(registry.submit_outcome(holding, AttemptOutcome.done(holding.lease)))
 
         threads = [threading.Thread(target=end) for _ in range(4)]
         for thread in threads:
@@ -48,9 +48,9 @@ def test_an_ending_without_a_verdict_is_asked_again_before_those_that_came_later
     registry = LeaseRegistry(threading.Event())
     first, second = hold(claimed_from("a")), hold(claimed_from("b")._replace(job_id=2))
     registry.add([first, second])
-    registry.submit_outcome(first, Ending.done(first.lease))
+    registry.submit_outcome(first, AttemptOutcome.done(first.lease))
     taken = registry.take_outcomes()
-    registry.submit_outcome(second, Ending.done(second.lease))
+    registry.submit_outcome(second, AttemptOutcome.done(second.lease))
     registry.requeue_outcomes(taken)
     assert [ending.lease.queue for ending in registry.take_outcomes()] == ["a", "b"]
 
@@ -62,7 +62,7 @@ def test_a_lease_is_held_until_it_is_forgotten_and_one_without_an_ending_is_drop
     registry.submit_outcome(first, None)
     assert registry.keys() == [second.lease.key]
     assert not registry.has_pending_outcomes
-    registry.submit_outcome(second, Ending.done(second.lease))
+    registry.submit_outcome(second, AttemptOutcome.done(second.lease))
     assert registry.get_jobs() == [second]
     registry.remove([second.lease])
     assert (len(registry), registry.keys()) == (0, [])

@@ -12,8 +12,8 @@ from django.db import OperationalError, connection
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.jobs import finish
-from django_pgqueue.jobs.lease import Holding
-from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.jobs.lease import ClaimedJob
+from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Failure, Rejection
 from django_pgqueue.operations import transitions
 from django_pgqueue.worker.leases import LeaseRegistry
@@ -35,11 +35,11 @@ class Here:
         pool: Any = self
         self.cancelling = CancellationHandler(using="default", registry=self.registry, pool=pool)
 
-    def cancel(self, holding: Holding, *, forced: bool) -> CancelStatus:
+    def cancel(self, holding: ClaimedJob, *, forced: bool) -> CancelStatus:
         self.calls.append((holding.lease.job_id, forced))
         return self.answers.pop(0) if self.answers else CancelStatus.REQUESTED
 
-    def hold(self) -> Holding:
+    def hold(self) -> ClaimedJob:
         new_job()
         holding = holding_of(claim_one())
         self.registry.add([holding])
@@ -54,7 +54,7 @@ class Here:
     def write(self) -> None:
         """Write the endings that wait, as the next cycle does."""
         endings = self.registry.take_outcomes()
-        finish.settle(endings, finish.end(endings, using="default"), using="default", of_jobs=True)
+        finish.resolve_write_results(endings, finish.save_outcomes(endings, using="default"), using="default", from_worker=True)
 
 
 @pytest.fixture
@@ -62,7 +62,7 @@ def here() -> Iterator[Here]:
     return Here()
 
 
-def request(holding: Holding, *, by_force: bool = False) -> None:
+def request(holding: ClaimedJob, *, by_force: bool = False) -> None:
     transitions.cancel(holding.lease.job_id, force=by_force)
 
 
@@ -85,7 +85,7 @@ def test_one_statement_finds_those_that_are_to_be_cancelled_and_each_is_reached_
         here.cancelling.request_check()
         assert here.look() == 1
     assert here.calls == [(wanted.lease.job_id, False), (other.lease.job_id, True)]
-    assert [holding.trust.cancel_requested for holding in here.registry.get_jobs()] == [True, False, True]
+    assert [holding.lease_state.cancel_requested for holding in here.registry.get_jobs()] == [True, False, True]
     assert here.look() == 0
 
 
@@ -124,7 +124,7 @@ def test_a_job_that_has_ended_by_itself_is_left_alone_and_keeps_its_end(here: He
     ended, completed = here.hold(), here.hold()
     for holding in (ended, completed):
         request(holding, by_force=True)
-    here.registry.submit_outcome(ended, Ending.done(ended.lease))
+    here.registry.submit_outcome(ended, AttemptOutcome.done(ended.lease))
     completed.run.completed = True
     here.cancelling.request_check()
     here.look()
@@ -137,7 +137,7 @@ def test_one_that_ends_while_it_is_interrupted_has_the_end_that_came_first(here:
     holding = here.hold()
     request(holding, by_force=True)
     here.cancel = lambda holding, **given: (  # type: ignore[method-assign]
-        here.registry.submit_outcome(holding, Ending.done(holding.lease)) and CancelStatus.INTERRUPTED
+        here.registry.submit_outcome(holding, AttemptOutcome.done(holding.lease)) and CancelStatus.INTERRUPTED
     )
     here.cancelling.request_check()
     here.look()
@@ -152,7 +152,7 @@ def test_the_request_for_a_claim_that_another_worker_has_by_now_reaches_nobody_h
     request(stale, by_force=True)
     here.cancelling.request_check()
     assert here.look() == 1
-    assert (here.calls, stale.trust.cancel_requested) == ([], False)
+    assert (here.calls, stale.lease_state.cancel_requested) == ([], False)
 
 
 def test_an_interrupted_job_is_on_record_as_cancelled(here: Here, caplog: Any) -> None:

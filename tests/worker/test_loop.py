@@ -30,7 +30,7 @@ def test_an_ending_refused_by_a_read_only_server_is_not_stored_as_a_failure() ->
             raise
 
     with connection.execute_wrapper(read_only_at_first), pytest.raises(InternalError):
-        finish.end_singly([outcomes.Ending.done(lease, '"result"')], using="default")
+        finish.save_outcomes_individually([outcomes.AttemptOutcome.done(lease, '"result"')], using="default")
     assert len(refused) == 1
     assert is_outage(refused[0])
     job.refresh_from_db()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from django.db.models.functions import Now
 
-from django_pgqueue.jobs.claim import AFTER_LOCK_SECONDS
+from django_pgqueue.jobs.claim import GRACE_AFTER_LOCK_SECONDS
 from django_pgqueue.models import Job
 from django_pgqueue.worker.loop import BatchExitCheck
 from tests.support.tools import claim_one, new_job
@@ -28,5 +28,5 @@ def test_owners_of_spent_jobs_have_longer_after_an_outage(was_away: bool) -> Non
         check.record_outage()
     assert not check.may_exit()
     left = check._finalizer.get_next_delay()
-    assert left is not None and (left > AFTER_LOCK_SECONDS) == was_away
+    assert left is not None and (left > GRACE_AFTER_LOCK_SECONDS) == was_away
     assert Job.objects.get().state == "running"

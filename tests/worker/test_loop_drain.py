@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.loop import GracefulShutdown
 from tests.support.stage import Stage
@@ -153,7 +153,7 @@ def test_a_patient_drain_waits_for_jobs_and_not_for_what_cannot_be_written() -> 
     drain.defer_timeout()
     assert not drain.is_complete(during_outage=True)
     assert not drain.has_timed_out
-    registry.submit_outcome(holding, Ending.done(holding.lease))
+    registry.submit_outcome(holding, AttemptOutcome.done(holding.lease))
     assert drain.is_complete(during_outage=True)
     assert drain.has_timed_out
 

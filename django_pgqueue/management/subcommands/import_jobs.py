@@ -16,8 +16,8 @@ from ...backend import PgQueueBackend
 from ...conf import backend_aliases
 from ...db.connections import enable_autocommit
 from ...db.errors import first_line
-from ...jobs.bulk import enqueue_various
-from ...jobs.enqueue import Request
+from ...jobs.bulk import enqueue_mixed_jobs
+from ...jobs.enqueue import EnqueueRequest
 from ...log import escape_unprintable
 from ...serialization import decode_headers, encode_headers, normalize_arguments
 from ...tasks.arguments import check_call
@@ -128,7 +128,7 @@ class PreparedJob(NamedTuple):
     """A validated enqueue request and the backend that receives it."""
 
     backend: PgQueueBackend
-    request: Request
+    request: EnqueueRequest
 
 
 def get_source_rows(queues: Sequence[str] | None) -> models.QuerySet[Any]:
@@ -179,7 +179,7 @@ def _move_batch(batch: models.QuerySet[Any], result: ImportResult) -> None:
             # With two databases, the jobs commit before the source rows are deleted. A crash in between
             # can duplicate jobs but cannot lose them.
             with transaction.atomic(using=backend.database):
-                jobs = enqueue_various(requests, hint=backend.conf.listen, using=backend.database)
+                jobs = enqueue_mixed_jobs(requests, notify=backend.conf.listen, using=backend.database)
             result.existing += sum(job.existing for job in jobs)
         batch.filter(pk__in=list(prepared)).delete()
 

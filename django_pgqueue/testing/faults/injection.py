@@ -22,9 +22,9 @@ from psycopg.sql import Composable
 
 from ... import conf
 from ...compat import Task
-from ...jobs.context import JobContext, save, saved
-from ...jobs.fence import Block, completing, fenced, is_read
-from ...jobs.lease import Holding
+from ...jobs.context import JobContext, save_effect_result, load_effect_result
+from ...jobs.fence import TransactionBlock, completion_block, fenced_atomic, is_read_only_sql
+from ...jobs.lease import ClaimedJob
 from ..worker import InlineWorker
 
 _TRANSACTION_SAVEPOINT = "pgqueue_block"  # Must match the savepoint name in `testing.transactions`.
@@ -60,7 +60,7 @@ class FaultInjector:
     """
 
     def __init__(
-        self, task: Task, claimed_job: Holding, on_point: Callable[[InjectionPoint], bool], *, inject_after_writes: bool
+        self, task: Task, claimed_job: ClaimedJob, on_point: Callable[[InjectionPoint], bool], *, inject_after_writes: bool
     ) -> None:
         self._task = task
         self._inject_after_writes = inject_after_writes
@@ -103,7 +103,7 @@ class FaultInjector:
         """Visit the injection point before a `context.check()` call."""
         self._raise_if_crashed()
         if self._visit_injection_point("before", "context.check()", can_crash=not self._in_transaction):
-            self._claimed_job.trust.lost = True  # A real heartbeat would eventually detect this.
+            self._claimed_job.lease_state.lost = True  # A real heartbeat would eventually detect this.
 
     def before_outcome_saved(self) -> None:
         """Visit the final injection point, after the task returns and before its outcome is saved."""
@@ -134,7 +134,7 @@ class FaultInjector:
         text = _sql_to_string(sql)
         if text.startswith(_SAVEPOINT_COMMANDS):
             return execute(sql, params, many, context)
-        is_write = not is_read(text) or "advisory" in text
+        is_write = not is_read_only_sql(text) or "advisory" in text
         summary = " ".join(text.split())
         summary = summary if len(summary) <= _MAX_SQL_LENGTH else f"{summary[:_MAX_SQL_LENGTH]}…"
         if is_write or self._has_written:  # A read directly after a write may depend on that write.
@@ -197,7 +197,7 @@ def intercept_lease_checks() -> Iterator[None]:
     check = JobContext.check
 
     def intercepted_check(context: JobContext) -> None:
-        if injector := _active_injectors.get(id(context.holding)):
+        if injector := _active_injectors.get(id(context.claimed_job)):
             injector.before_lease_check()
         check(context)
 
@@ -208,7 +208,7 @@ def intercept_lease_checks() -> Iterator[None]:
 def _forbid_other_database_writes(
     execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]
 ) -> Any:
-    if not (is_read(text := _sql_to_string(sql)) or text.startswith(_SAVEPOINT_COMMANDS)):
+    if not (is_read_only_sql(text := _sql_to_string(sql)) or text.startswith(_SAVEPOINT_COMMANDS)):
         raise RuntimeError(
             f"The task writes to the database {context['connection'].alias!r}, but fault injection can roll "
             "back only the queue's database between runs. Mock that write in the test."
@@ -281,12 +281,12 @@ def _get_code_object(function: Any) -> CodeType:
 
 _TRANSACTIONAL = QueueApiCall("when the transactional task begins", "the transactional task")
 _API_CALLS = {
-    _get_code_object(saved): QueueApiCall("before `context.once()` looks for a saved result", "`context.once()`"),
-    _get_code_object(save): QueueApiCall("when `context.once()` saves the result", "`context.once()`"),
-    _get_code_object(completing): QueueApiCall("when `context.complete()` begins", "`with context.complete()`"),
-    _get_code_object(fenced): QueueApiCall("when `context.fence()` begins", "`with context.fence()`"),
+    _get_code_object(load_effect_result): QueueApiCall("before `context.once()` looks for a saved result", "`context.once()`"),
+    _get_code_object(save_effect_result): QueueApiCall("when `context.once()` saves the result", "`context.once()`"),
+    _get_code_object(completion_block): QueueApiCall("when `context.complete()` begins", "`with context.complete()`"),
+    _get_code_object(fenced_atomic): QueueApiCall("when `context.fence()` begins", "`with context.fence()`"),
 }
-_BLOCKS = {_get_code_object(Block.__enter__), _get_code_object(Block.__exit__)}
+_BLOCKS = {_get_code_object(TransactionBlock.__enter__), _get_code_object(TransactionBlock.__exit__)}
 
 
 def find_queue_api_call(stack: Sequence[CodeType]) -> QueueApiCall | None:
@@ -298,7 +298,7 @@ def find_queue_api_call(stack: Sequence[CodeType]) -> QueueApiCall | None:
     ]
     for code in package_frames:
         if code in _API_CALLS:
-            is_block = code is not _get_code_object(completing) or not _BLOCKS.isdisjoint(package_frames)
+            is_block = code is not _get_code_object(completion_block) or not _BLOCKS.isdisjoint(package_frames)
             return _API_CALLS[code] if is_block else _TRANSACTIONAL
     if package_frames and not package_frames[0].co_name.startswith("_"):
         name = f"`{package_frames[0].co_name}()`"

@@ -15,8 +15,8 @@ from ...compat import Task
 from ...constants import LEASE, UNFINISHED_STATES, State
 from ...db.routing import queue_database
 from ...jobs.claim import reclaim
-from ...jobs.enqueue import Request, enqueue
-from ...jobs.lease import Holding, uptime
+from ...jobs.enqueue import EnqueueRequest, enqueue
+from ...jobs.lease import ClaimedJob, uptime
 from ...log import jobs_logger, logger
 from ...models import Failure, Job
 from ...operations.transitions import run_now
@@ -87,7 +87,7 @@ class FaultFixture:
 
     def _enqueue(self) -> int:
         """Insert the job once, so that all runs share an idempotency key. Limits are irrelevant for one job."""
-        request = Request(
+        request = EnqueueRequest(
             task=self.task.module_path,
             payload=encode_normalized_payload(self._args, self._kwargs),
             queue=self.task.queue_name,
@@ -103,7 +103,7 @@ class FaultFixture:
                 .filter(task=request.task, unique_key=request.unique_key)
             )
             duplicates.update(unique_key=None)
-        return enqueue(request, hint=False, using=self.using).job_id
+        return enqueue(request, notify=False, using=self.using).job_id
 
     def _get_request_options(self) -> dict[str, Any]:
         """Return the options that affect the running task: headers, and the unique key if it enqueues itself."""
@@ -133,7 +133,7 @@ class FaultFixture:
             return ""
         return f"{failure.exception_class.rpartition('.')[2]}: {failure.message.partition(chr(10))[0]}"
 
-    def force_claim(self, worker: InlineWorker) -> Holding | None:
+    def force_claim(self, worker: InlineWorker) -> ClaimedJob | None:
         """Claim the job now, skipping any delay and expiring any current lease. Return None if it is
         finished.
         """
@@ -145,7 +145,7 @@ class FaultFixture:
         self._raw_connection.execute(_EXPIRE_LEASE_SQL, [self.job_id])
         sent_at = uptime()
         (lease,) = reclaim(worker=worker.id, among=[self.job_id], lease=LEASE.default, using=self.using)
-        return Holding(lease, sent_at=sent_at, stopping=worker.stopping, using=self.using)
+        return ClaimedJob(lease, sent_at=sent_at, stopping=worker.stopping, using=self.using)
 
     def run_attempt(self, worker: InlineWorker, on_point: InjectionCallback) -> bool:
         """Run one attempt and save its outcome, unless it crashes. Return False if the job was not claimable."""

@@ -14,8 +14,8 @@ from enum import Enum
 from typing import Protocol
 
 from ...db.sessions import ConnectionTracker
-from ...jobs.lease import Holding
-from ...jobs.outcomes import Ending
+from ...jobs.lease import ClaimedJob
+from ...jobs.outcomes import AttemptOutcome
 from ..cleanup import ConnectionCleaner
 from ..executor import JobExecutor
 
@@ -43,10 +43,10 @@ class Pool(Protocol):
     def free_slots(self) -> int:
         """The number of free slots, which is negative while jobs are waiting for a slot."""
 
-    def submit(self, jobs: Sequence[Holding]) -> None:
+    def submit(self, jobs: Sequence[ClaimedJob]) -> None:
         """Run these jobs as slots become free."""
 
-    def take_unstarted(self) -> list[Holding]:
+    def take_unstarted(self) -> list[ClaimedJob]:
         """Remove and return the jobs that have not started."""
 
     def take_duration_stats(self) -> tuple[int, float]:
@@ -58,10 +58,10 @@ class Pool(Protocol):
     def clean_up_stuck_jobs(self) -> list[str]:
         """Close the connections of abandoned jobs that still occupy a thread, and return their task paths."""
 
-    def abandon(self, job: Holding) -> None:
+    def abandon(self, job: ClaimedJob) -> None:
         """Interrupt a job that has timed out and free its slot. The caller has already decided its outcome."""
 
-    def cancel(self, job: Holding, *, forced: bool) -> CancelStatus:
+    def cancel(self, job: ClaimedJob, *, forced: bool) -> CancelStatus:
         """Cancel a job cooperatively where the pool supports that, or interrupt it if `forced` is true.
 
         No other job is affected. If the job has already finished, return DEFERRED. The caller must record the
@@ -92,12 +92,12 @@ class ThreadContext:
         self._pid = os.getpid()
         self.cleanup_error: Exception | None = None  # Once set, this thread must not run more jobs.
 
-    def run(self, job: Holding) -> tuple[Ending | None, float]:
+    def run(self, job: ClaimedJob) -> tuple[AttemptOutcome | None, float]:
         """Run a job and return its outcome and its duration in seconds.
 
         JobTimeout can propagate if the job is abandoned just as it finishes.
         """
-        job.sessions = self.sessions
+        job.connections = self.sessions
         outcome = self._executor.run(job)
         if os.getpid() != self._pid:
             os._exit(0)  # The task forked and the fork returned. It must not act as the worker.
@@ -122,7 +122,7 @@ def run_unguarded(role: str, body: Callable[[], None]) -> None:
     body()
 
 
-def close_stuck_job_connections(abandoned_at: Mapping[Holding, float]) -> list[str]:
+def close_stuck_job_connections(abandoned_at: Mapping[ClaimedJob, float]) -> list[str]:
     """Close the connections of jobs abandoned over STUCK_AFTER_SECONDS ago, and return their task paths.
 
     `abandoned_at` maps each job to the `time.monotonic()` value at which it was abandoned.
@@ -131,6 +131,6 @@ def close_stuck_job_connections(abandoned_at: Mapping[Holding, float]) -> list[s
         job for job, since in list(abandoned_at.items()) if time.monotonic() - since > STUCK_AFTER_SECONDS
     ]
     for job in stuck_jobs:
-        if job.sessions is not None:
-            job.sessions.close_abandoned()
+        if job.connections is not None:
+            job.connections.close_abandoned()
     return [job.lease.task for job in stuck_jobs]

@@ -23,11 +23,11 @@ from django.db import connections
 from ...conf import raw_options, read_options
 from ...db.sessions import configure_worker_connections
 from ...exceptions import JobCrashed, JobTimeout
-from ...jobs.lease import Holding, Key, Lease
-from ...jobs.outcomes import Ending, Settled
+from ...jobs.lease import ClaimedJob, LeaseKey, Lease
+from ...jobs.outcomes import AttemptOutcome, WriteResult
 from ...jobs.progress import Progress
-from ...jobs.rejections import RECORDED
-from ...jobs.reporting import is_start_heard, tell_settled
+from ...jobs.rejections import REJECTION_COUNTER
+from ...jobs.reporting import needs_task_started_signal, send_finish_signals
 from ...retry import strip_policy_callables
 from ..cleanup import IDLE_CONNECTIONS
 from ..executor import JobExecutor
@@ -67,11 +67,11 @@ class ChildJobRunner:
         self._pid = os.getpid()
         self._using = settings.using
         self._stopping = threading.Event()
-        self._jobs: dict[Key, Holding] = {}  # Written by both threads.
+        self._jobs: dict[LeaseKey, ClaimedJob] = {}  # Written by both threads.
         self._sent_progress: Progress | None = None  # Written under _send_lock.
         # Work for the main thread: a batch of jobs with its message, a saved outcome to send signals for, or
         # None to exit.
-        self._todo: queue.SimpleQueue[tuple[list[Holding], RunJobsMessage] | Settled | None] = queue.SimpleQueue()
+        self._todo: queue.SimpleQueue[tuple[list[ClaimedJob], RunJobsMessage] | WriteResult | None] = queue.SimpleQueue()
         options = read_options(settings.backend, raw_options(settings.backend))
         self._executor = JobExecutor(options, on_options=self._send_options, on_unknown=self._send_unknown_task)
         self._thread_context = ThreadContext(self._executor, name=settings.name)
@@ -81,22 +81,22 @@ class ChildJobRunner:
         threading.Thread(target=_run_or_exit, args=(self._listen,), name="pgqueue-parent", daemon=True).start()
         self._send(ControlMessage.READY)
         while (item := self._todo.get()) is not None:
-            if isinstance(item, Settled):
-                tell_settled(item)
+            if isinstance(item, WriteResult):
+                send_finish_signals(item)
                 self._thread_context.clean_connections()
             else:
                 self._run_batch(*item)
         self._thread_context.close()
 
-    def _run_batch(self, jobs: list[Holding], batch: RunJobsMessage) -> None:
-        self._executor.should_report_start = is_start_heard()
+    def _run_batch(self, jobs: list[ClaimedJob], batch: RunJobsMessage) -> None:
+        self._executor.should_report_start = needs_task_started_signal()
         for position, job in enumerate(jobs, batch.position):
             if self._try_start_job(job, position, batch.start_deadline):
                 self._run_job(job)
         if self._nothing_sent:
             self._send(ControlMessage.READY)
 
-    def _try_start_job(self, job: Holding, position: int, start_deadline: float) -> bool:
+    def _try_start_job(self, job: ClaimedJob, position: int, start_deadline: float) -> bool:
         """Record a job's start and return True, unless the parent has recalled it or its deadline has passed.
 
         The conditions are checked again after recording the start. The parent may reassign the job if it sees
@@ -116,16 +116,16 @@ class ChildJobRunner:
             self._send(JobReturnedMessage(key=key, start_deadline=start_deadline))
         return False
 
-    def _run_job(self, job: Holding) -> None:
+    def _run_job(self, job: ClaimedJob) -> None:
         self._nothing_sent = True
         outcome, seconds = self._thread_context.run(job)
         self._jobs.pop(job.lease.key, None)
-        is_plain_success = outcome == Ending.done(job.lease, seconds=seconds) and job.run.progress is None
-        nothing_to_report = self._nothing_sent and self._thread_context.cleanup_error is None and not RECORDED.counts()
+        is_plain_success = outcome == AttemptOutcome.done(job.lease, seconds=seconds) and job.run.progress is None
+        nothing_to_report = self._nothing_sent and self._thread_context.cleanup_error is None and not REJECTION_COUNTER.counts()
         if is_plain_success and nothing_to_report and self._counters.record_success(seconds):
             return
         self._send_progress(job)
-        self._send(OutcomeMessage.from_outcome(job.lease.key, outcome, seconds, RECORDED.take()))
+        self._send(OutcomeMessage.from_outcome(job.lease.key, outcome, seconds, REJECTION_COUNTER.pop_counts()))
         # Exit, so that another child runs the remaining jobs.
         if self._thread_context.cleanup_error is not None:
             raise self._thread_context.cleanup_error
@@ -135,7 +135,7 @@ class ChildJobRunner:
             self._nothing_sent = False
             self._channel.send(message)
 
-    def _send_progress(self, job: Holding) -> None:
+    def _send_progress(self, job: ClaimedJob) -> None:
         """Send a job's progress to the parent if it has changed. Both of the child's threads call this."""
         if job.run.progress is self._sent_progress:
             return
@@ -153,7 +153,7 @@ class ChildJobRunner:
                         self._handle_message(message)
                 self._counters.sample_memory()
                 for job in list(self._jobs.values()):
-                    job.look_if_stuck()
+                    job.check_for_stuck_commit()
                     self._send_progress(job)
         os._exit(1)  # The parent has exited. The jobs are reclaimed when their leases expire.
 
@@ -170,13 +170,13 @@ class ChildJobRunner:
             case _:
                 raise TypeError(f"Unexpected message from the parent process: {message!r:.200}")
 
-    def _register_job(self, lease: Lease, sent_at: float) -> Holding:
-        job = Holding(lease, sent_at=sent_at, stopping=self._stopping, using=self._using)
+    def _register_job(self, lease: Lease, sent_at: float) -> ClaimedJob:
+        job = ClaimedJob(lease, sent_at=sent_at, stopping=self._stopping, using=self._using)
         job.on_completed = self._send_completed
         self._jobs[lease.key] = job
         return job
 
-    def _send_completed(self, job: Holding) -> None:
+    def _send_completed(self, job: ClaimedJob) -> None:
         if os.getpid() == self._pid:
             with suppress(OSError):  # The parent has exited.
                 run = job.run
@@ -187,11 +187,11 @@ class ChildJobRunner:
             self._stopping.set()
         job = self._jobs.get(update.key)
         if job is not None:
-            job.trust.deadline = update.deadline
-            job.trust.lost = update.lost
-            job.trust.cancel_requested = update.cancel_requested
+            job.lease_state.deadline = update.deadline
+            job.lease_state.lost = update.lost
+            job.lease_state.cancel_requested = update.cancel_requested
 
-    def _send_options(self, job: Holding) -> None:
+    def _send_options(self, job: ClaimedJob) -> None:
         lease = job.lease
         self._send(
             TaskOptionsMessage(

@@ -27,8 +27,8 @@ from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 
 from ...db.connections import close_all_connections, discard_all_connections
 from ...db.sessions import CURRENT_TRACKER, ConnectionTracker
-from ...jobs.lease import Holding
-from ...jobs.outcomes import Ending
+from ...jobs.lease import ClaimedJob
+from ...jobs.outcomes import AttemptOutcome
 from ...log import log_extra, logger
 from ..cleanup import IDLE_CONNECTIONS, enable_reuse, close_leaked_atomic_blocks, release_connections, clear_traceback_locals
 from ..executor import JobExecutor
@@ -55,8 +55,8 @@ class AsyncJobRunner:
         self,
         executor: JobExecutor,
         *,
-        on_finished: Callable[[Holding, Ending | None], object],
-        on_postponed: Callable[[Holding, Ending], object] | None = None,
+        on_finished: Callable[[ClaimedJob, AttemptOutcome | None], object],
+        on_postponed: Callable[[ClaimedJob, AttemptOutcome], object] | None = None,
     ) -> None:
         self._executor = executor
         self._on_finished = on_finished
@@ -64,9 +64,9 @@ class AsyncJobRunner:
         self._lock = threading.Lock()  # Protects the attributes below.
         self._loop: EventLoopThread | None = None  # The loop that starts new jobs.
         self._loops: list[EventLoopThread] = []  # Includes retired loops that still have threads.
-        self.attempts: dict[Holding, _AsyncAttempt] = {}  # Jobs with a slot. Job threads read this.
+        self.attempts: dict[ClaimedJob, _AsyncAttempt] = {}  # Jobs with a slot. Job threads read this.
         self._reserved = 0  # Slots reserved for jobs that are not in `attempts` yet.
-        self._abandoned_at: dict[Holding, float] = {}
+        self._abandoned_at: dict[ClaimedJob, float] = {}
         # Reusing a connection costs a job a thread, so it is skipped for tasks whose jobs have never connected.
         self._uses_database: dict[str, bool] = {}
         self.finished_count = 0
@@ -98,25 +98,25 @@ class AsyncJobRunner:
         with self._lock:
             self._reserved -= 1
 
-    def add(self, job: Holding, *, is_reserved: bool = False) -> None:
+    def add(self, job: ClaimedJob, *, is_reserved: bool = False) -> None:
         """Assign a slot to an async job, using an earlier reservation if `is_reserved` is true."""
         with self._lock:
             self.attempts[job] = _AsyncAttempt()
             self._reserved -= is_reserved
 
-    def start(self, job: Holding) -> None:
+    def start(self, job: ClaimedJob) -> None:
         """Submit a job to the event loop. Its duration includes any time spent waiting for a blocked loop."""
         self.attempts[job].submitted_at = time.monotonic()
         self._submit_to_loop([job])
 
-    def abandon(self, job: Holding) -> bool:
+    def abandon(self, job: ClaimedJob) -> bool:
         """Cancel a job's coroutine and free its slot immediately, because the coroutine may ignore
         cancellation.
 
         Return False if the job is not running.
         """
         with self._lock:
-            job.fate.abandoned = True
+            job.outcome_flags.abandoned = True
             attempt = self.attempts.get(job)
             if attempt is None or attempt.loop is None or attempt.task is None:
                 return False
@@ -134,10 +134,10 @@ class AsyncJobRunner:
         if unstarted:
             self._submit_to_loop(unstarted)
         # Cancellation does not interrupt sync code that is waiting for the database.
-        job.cut_sessions(for_good=True)
+        job.interrupt_connections(permanently=True)
         return True
 
-    def cancel(self, job: Holding, *, forced: bool) -> CancelStatus:
+    def cancel(self, job: ClaimedJob, *, forced: bool) -> CancelStatus:
         """Cancel a job's coroutine. The job keeps its slot until it exits, unless `forced` abandons it.
 
         A coroutine that catches CancelledError keeps running, like a sync job that never calls `check()`.
@@ -168,7 +168,7 @@ class AsyncJobRunner:
         for loop in loops:
             loop.join(max(deadline - time.monotonic(), 0.0))
 
-    def _submit_to_loop(self, jobs: Iterable[Holding]) -> None:
+    def _submit_to_loop(self, jobs: Iterable[ClaimedJob]) -> None:
         """Schedule the jobs on the current event loop, or postpone them if no loop can be created."""
         try:
             loop = self._current_loop()
@@ -186,7 +186,7 @@ class AsyncJobRunner:
                 self._loops = [*(each for each in self._loops if each.has_running_threads), self._loop]
             return self._loop
 
-    def _postpone(self, job: Holding, error: Exception) -> None:
+    def _postpone(self, job: ClaimedJob, error: Exception) -> None:
         with self._lock:
             attempt = self.attempts.get(job)
             if attempt is None or attempt.loop is not None:
@@ -198,9 +198,9 @@ class AsyncJobRunner:
             *(lease.job_id, lease.task, error, NO_LOOP_DELAY.total_seconds()),
             extra=log_extra("job_postponed", lease),
         )
-        self._on_postponed(job, Ending.snoozed(lease, NO_LOOP_DELAY))
+        self._on_postponed(job, AttemptOutcome.snoozed(lease, NO_LOOP_DELAY))
 
-    def _start_on_loop(self, loop: EventLoopThread, job: Holding) -> None:
+    def _start_on_loop(self, loop: EventLoopThread, job: ClaimedJob) -> None:
         """Start a job on `loop`, unless the job has moved to another loop. This runs on the loop's thread."""
         with self._lock:
             attempt = self.attempts.get(job)
@@ -211,10 +211,10 @@ class AsyncJobRunner:
             self._run_job(job, attempt), on_done=partial(self._release_if_unstarted, job, attempt)
         )
 
-    async def _run_job(self, job: Holding, attempt: _AsyncAttempt) -> None:
+    async def _run_job(self, job: ClaimedJob, attempt: _AsyncAttempt) -> None:
         """Run one job. Its sync code, and therefore its connections, use a thread that no other job shares."""
         task, sessions = job.lease.task, ConnectionTracker()
-        outcome: Ending | None = None
+        outcome: AttemptOutcome | None = None
         try:
             async with ThreadSensitiveContext() as context:
                 # The job counts as started only after this await. Until then, it moves to a new event loop if
@@ -223,12 +223,12 @@ class AsyncJobRunner:
                     with suppress(RuntimeError):  # No thread can be started, but the job may not need one.
                         await sync_to_async(enable_reuse)(sessions)
                 with self._lock:
-                    if attempt.is_finished or job.trust.cancel_requested:
+                    if attempt.is_finished or job.lease_state.cancel_requested:
                         return  # The job has moved to another loop, or _release_if_unstarted() releases it.
                     attempt.has_started = True
                     # An eager task gets here before _start_on_loop() has stored it.
                     attempt.task = asyncio.current_task()
-                job.sessions = sessions
+                job.connections = sessions
                 outcome = await self._executor.arun(job)
                 attempt.is_cleaning_up = True
                 self._uses_database[task] = self._uses_database.get(task) or not sessions.never_connected
@@ -238,12 +238,12 @@ class AsyncJobRunner:
             if attempt.has_started:
                 self._finish_job(job, attempt, outcome)
 
-    def _release_if_unstarted(self, job: Holding, attempt: _AsyncAttempt) -> None:
+    def _release_if_unstarted(self, job: ClaimedJob, attempt: _AsyncAttempt) -> None:
         """Release a job whose coroutine was cancelled before it started, and so reported no outcome."""
         if not attempt.is_finished:
-            self._finish_job(job, attempt, Ending.released(job.lease))
+            self._finish_job(job, attempt, AttemptOutcome.released(job.lease))
 
-    def _finish_job(self, job: Holding, attempt: _AsyncAttempt, outcome: Ending | None) -> None:
+    def _finish_job(self, job: ClaimedJob, attempt: _AsyncAttempt, outcome: AttemptOutcome | None) -> None:
         attempt.is_finished = True
         with self._lock:
             if job in self._abandoned_at:
@@ -389,7 +389,7 @@ def _may_have_sync_thread(context: ThreadSensitiveContext) -> bool:
     return executors is None or context in executors
 
 
-def _clean_up_sync_thread(outcome: Ending | None) -> None:
+def _clean_up_sync_thread(outcome: AttemptOutcome | None) -> None:
     """Release or close the connections of the thread that ran an async job's sync code."""
     if outcome is not None and outcome.cause is not None:
         clear_traceback_locals(outcome.cause)

@@ -25,10 +25,10 @@ from typing import Any, NamedTuple
 
 from ...constants import Fencing
 from ...db.errors import first_line
-from ...jobs.lease import Holding, Key, Lease
-from ...jobs.outcomes import Ending, Settled
+from ...jobs.lease import ClaimedJob, LeaseKey, Lease
+from ...jobs.outcomes import AttemptOutcome, WriteResult
 from ...jobs.progress import Progress
-from ...jobs.rejections import RECORDED, ByVerdict
+from ...jobs.rejections import REJECTION_COUNTER, RejectionCounts
 from ...log import log_extra, logger
 from ...retry import Backoff
 from .spawn import MessageChannel, SharedCounters, RecycleLimits
@@ -56,19 +56,19 @@ class ChildProcess:
     def __init__(self, process: BaseProcess, channel: MessageChannel, counters: SharedCounters) -> None:
         self.process = process
         self.channel = channel
-        self.assigned: deque[Holding] = deque()
-        self._done: list[tuple[Holding, float]] = []  # Drained by take_done_jobs().
+        self.assigned: deque[ClaimedJob] = deque()
+        self._done: list[tuple[ClaimedJob, float]] = []  # Drained by take_done_jobs().
         self.ready = False  # Whether the child is believed to be responsive.
         self.has_been_ready = False
         self.spawned_at = self._silent_since = time.monotonic()
-        self.sent_updates: dict[Key, LeaseUpdate] = {}
+        self.sent_updates: dict[LeaseKey, LeaseUpdate] = {}
         self._counters = counters
         self._finished_count = 0
         self._assigned_count = 0  # The total over the child's lifetime.
         self._assigned_at = 0.0
         self._start_deadline = 0.0
         self._reassign_at = inf
-        self.killed_for: Holding | None = None
+        self.killed_for: ClaimedJob | None = None
         self.recycle_reason: str | None = None  # Set when the child is asked to exit.
         self.channel_error: BaseException | None = None
         self._outbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
@@ -93,9 +93,9 @@ class ChildProcess:
         for job in self.assigned:
             update = LeaseUpdate(
                 key=job.lease.key,
-                deadline=job.trust.deadline,
-                lost=job.trust.lost,
-                cancel_requested=job.trust.cancel_requested,
+                deadline=job.lease_state.deadline,
+                lost=job.lease_state.lost,
+                cancel_requested=job.lease_state.cancel_requested,
                 stopping=job.stopping.is_set(),
             )
             if update != self.sent_updates.get(update.key):
@@ -110,13 +110,13 @@ class ChildProcess:
             self._done.append((job, seconds))
             self._finished_count += 1
 
-    def take_done_jobs(self) -> list[tuple[Holding, float]]:
+    def take_done_jobs(self) -> list[tuple[ClaimedJob, float]]:
         """Return `(job, seconds)` for each success recorded in shared memory since the last call."""
         self.collect_done_jobs()
         done, self._done = self._done, []
         return done
 
-    def refresh_started_jobs(self) -> list[Holding]:
+    def refresh_started_jobs(self) -> list[ClaimedJob]:
         """Return the assigned jobs that the child has started (usually at most one), and set their start
         times.
         """
@@ -127,13 +127,13 @@ class ChildProcess:
                 job.run.started = self._counters.last_started_at
         return started
 
-    def assign_jobs(self, jobs: list[Holding]) -> None:
+    def assign_jobs(self, jobs: list[ClaimedJob]) -> None:
         """Send the child a batch of jobs to run in order."""
         self.assigned.extend(jobs)
         self._assigned_at = time.monotonic()
         self._reassign_at = self._start_deadline = self._assigned_at + JOB_START_TIMEOUT_SECONDS
         sent_at = min(job.held_since for job in jobs)
-        leases = [job.lease_since(sent_at) for job in jobs]
+        leases = [job.get_lease_relative_to(sent_at) for job in jobs]
         for lease in leases:  # The child derives this initial state itself, so it needs no update.
             until = sent_at + lease.duration.total_seconds()
             self.sent_updates[lease.key] = LeaseUpdate(lease.key, until, lost=False, cancel_requested=False, stopping=False)
@@ -157,7 +157,7 @@ class ChildProcess:
             self._reassign_at = now + RECALL_GRACE_SECONDS
         return max(self._reassign_at - now, 0.0)
 
-    def take_overdue_jobs(self) -> list[Holding]:
+    def take_overdue_jobs(self) -> list[ClaimedJob]:
         """Unassign and return the unstarted jobs that were recalled or have missed their start deadline.
 
         A child that is running no job after the deadline is marked as unresponsive.
@@ -174,7 +174,7 @@ class ChildProcess:
                 self.ready, self._silent_since = False, time.monotonic()
         return late
 
-    def take_returned_job(self, message: JobReturnedMessage) -> list[Holding]:
+    def take_returned_job(self, message: JobReturnedMessage) -> list[ClaimedJob]:
         """Unassign a job that the child declined to start. Return it in a list, unless already reassigned."""
         if message.start_deadline != self._start_deadline:
             return []
@@ -190,11 +190,11 @@ class ChildProcess:
         self.has_been_ready = True
         self.ready = self.recycle_reason is None
 
-    def record_job_finished(self, rejections: ByVerdict | None = None) -> None:
+    def record_job_finished(self, rejections: RejectionCounts | None = None) -> None:
         """Count a finished job, and add the child's rejected writes to the worker's statistics."""
         self._finished_count += 1
         if rejections:
-            RECORDED.add(rejections)
+            REJECTION_COUNTER.add(rejections)
 
     def jobs_until_recycle(self, limits: RecycleLimits) -> int:
         """Return how many more jobs the child may run before it is replaced."""
@@ -249,7 +249,7 @@ class ChildProcess:
         code = self.process.exitcode
         if self.killed_for is not None:
             lease = self.killed_for.lease
-            reason = "was cancelled" if self.killed_for.trust.cancel_requested else "timed out"
+            reason = "was cancelled" if self.killed_for.lease_state.cancel_requested else "timed out"
             logger.info(
                 "Killed a child process because job %s (%s) %s. Starting a replacement.",
                 *(lease.job_id, lease.task, reason),
@@ -317,7 +317,7 @@ class RunJobsMessage(NamedTuple):
 class LeaseUpdate(NamedTuple):
     """A message from the parent to a child with the current state of a job's lease."""
 
-    key: Key
+    key: LeaseKey
     deadline: float
     lost: bool
     cancel_requested: bool
@@ -328,7 +328,7 @@ class LeaseUpdate(NamedTuple):
 class SendSignalsMessage:
     """A request from the parent to a child to send the Django signals for a job's saved outcome."""
 
-    write_result: Settled
+    write_result: WriteResult
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -338,7 +338,7 @@ class JobReturnedMessage:
     `start_deadline` identifies the batch, because the job may have been assigned again since.
     """
 
-    key: Key
+    key: LeaseKey
     start_deadline: float
 
 
@@ -346,7 +346,7 @@ class JobReturnedMessage:
 class JobCompletedMessage:
     """A child's report that a job has committed its own completion. `result` is JSON text."""
 
-    key: Key
+    key: LeaseKey
     result: str | None = field(repr=False)
     finished_at: datetime | None
 
@@ -355,7 +355,7 @@ class JobCompletedMessage:
 class ProgressMessage:
     """A child's report of a running job's progress."""
 
-    key: Key
+    key: LeaseKey
     progress: Progress
 
 
@@ -367,7 +367,7 @@ class TaskOptionsMessage:
     only the errors that the parent reports: JobTimeout and JobCrashed.
     """
 
-    key: Key
+    key: LeaseKey
     since: float
     duration: timedelta
     fencing: Fencing
@@ -391,13 +391,13 @@ class OutcomeMessage(NamedTuple):
     previous report.
     """
 
-    key: Key
-    outcome: Ending | None
+    key: LeaseKey
+    outcome: AttemptOutcome | None
     seconds: float
-    rejections: ByVerdict
+    rejections: RejectionCounts
 
     @classmethod
-    def from_outcome(cls, key: Key, outcome: Ending | None, seconds: float, rejections: ByVerdict) -> OutcomeMessage:
+    def from_outcome(cls, key: LeaseKey, outcome: AttemptOutcome | None, seconds: float, rejections: RejectionCounts) -> OutcomeMessage:
         """Build the message, leaving out the outcome's exception object, which may not be picklable."""
         if outcome is not None and outcome.cause is not None:
             outcome = outcome._replace(cause=None)

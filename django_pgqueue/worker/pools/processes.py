@@ -20,8 +20,8 @@ from contextlib import suppress
 from multiprocessing.connection import wait
 from typing import Any
 
-from ...jobs.lease import Holding, uptime
-from ...jobs.outcomes import Ending, Settled
+from ...jobs.lease import ClaimedJob, uptime
+from ...jobs.outcomes import AttemptOutcome, WriteResult
 from ...log import log_extra, logger
 from ..executor import JobExecutor
 from .base import ThreadGuard, CancelStatus, run_unguarded
@@ -67,8 +67,8 @@ class ProcessPool:
         *,
         child: ChildSettings,
         executor: JobExecutor,
-        on_finished: Callable[[Holding, Ending | None], object],
-        on_options: Callable[[Holding], object],
+        on_finished: Callable[[ClaimedJob, AttemptOutcome | None], object],
+        on_options: Callable[[ClaimedJob], object],
         wake: Callable[[], object],
         recycle_limits: RecycleLimits = RecycleLimits(),  # noqa: B008 - immutable
         guard: ThreadGuard = run_unguarded,
@@ -81,9 +81,9 @@ class ProcessPool:
         self._wake = wake
         self._recycle_limits = recycle_limits
         self._lock = threading.RLock()  # Protects the state shared by the worker loop and the pool's thread.
-        self._waiting: deque[Holding] = deque()
+        self._waiting: deque[ClaimedJob] = deque()
         self._children: list[ChildProcess] = []
-        self._pending_signals: deque[Settled] = deque()
+        self._pending_signals: deque[WriteResult] = deque()
         self._finished_jobs = 0  # Reset by take_duration_stats(), as is the next attribute.
         self._finished_seconds = 0.0
         self._mean_seconds: float | None = None  # A moving average of job durations.
@@ -126,13 +126,13 @@ class ProcessPool:
             since += [job.held_since for child in self._children for job in list(child.assigned)[1:]]
             return uptime() - min(since) if since else 0.0
 
-    def submit(self, jobs: Sequence[Holding]) -> None:
+    def submit(self, jobs: Sequence[ClaimedJob]) -> None:
         """Run these jobs as children become free."""
         with self._lock:
             self._waiting.extend(jobs)
         self._wake_pool_thread()
 
-    def take_unstarted(self) -> list[Holding]:
+    def take_unstarted(self) -> list[ClaimedJob]:
         """Remove and return the jobs that have not been assigned to a child."""
         with self._lock:
             for child in self._children:
@@ -141,7 +141,7 @@ class ProcessPool:
             self._waiting.clear()
             return unstarted
 
-    def send_signals(self, write_result: Settled) -> None:
+    def send_signals(self, write_result: WriteResult) -> None:
         """Have an idle child send the Django signals for a job's saved outcome."""
         with self._lock:
             self._pending_signals.append(write_result)
@@ -153,17 +153,17 @@ class ProcessPool:
         """
         return []
 
-    def abandon(self, job: Holding) -> None:
+    def abandon(self, job: ClaimedJob) -> None:
         """Kill the child that is running the job. The caller has already decided the job's outcome."""
         with self._lock:
             for child in self._children:
                 child.collect_done_jobs()
                 if child.assigned and child.assigned[0] is job:
-                    job.fate.abandoned = True
+                    job.outcome_flags.abandoned = True
                     child.killed_for = job
                     child.process.kill()
 
-    def cancel(self, job: Holding, *, forced: bool) -> CancelStatus:
+    def cancel(self, job: ClaimedJob, *, forced: bool) -> CancelStatus:
         """Dequeue a waiting job, or kill the child that is running it, regardless of `forced`.
 
         Cancellation is deferred while the child has other assigned jobs, so that they are not affected.
@@ -292,7 +292,7 @@ class ProcessPool:
             case _:
                 raise TypeError(f"Unexpected message from a child process: {message!r:.200}")
 
-    def _update_running_job(self, job: Holding, message: JobCompletedMessage | ProgressMessage | TaskOptionsMessage) -> None:
+    def _update_running_job(self, job: ClaimedJob, message: JobCompletedMessage | ProgressMessage | TaskOptionsMessage) -> None:
         """Apply a child's message to the parent's copy of the job."""
         run = job.run
         match message:
@@ -315,7 +315,7 @@ class ProcessPool:
                 for _, seconds in done:
                     self._record_duration(seconds)
             for job, seconds in done:
-                self._on_finished(job, Ending.done(job.lease, seconds=seconds))
+                self._on_finished(job, AttemptOutcome.done(job.lease, seconds=seconds))
 
     def _handle_outcome(self, child: ChildProcess, message: OutcomeMessage) -> None:
         with self._lock:
@@ -348,20 +348,20 @@ class ProcessPool:
         self._wake()
 
     def _get_outcome_after_exit(
-        self, child: ChildProcess, job: Holding, reason: str, *, is_first: bool
-    ) -> Ending | None:
+        self, child: ChildProcess, job: ClaimedJob, reason: str, *, is_first: bool
+    ) -> AttemptOutcome | None:
         """Return the outcome of a job that a dead child had started, or None if it is already decided.
 
         `is_first` is true for the earliest job whose outcome the child did not report.
         """
         if job.run.completed:
-            return Ending.of_itself(job)
+            return AttemptOutcome.from_completed_job(job)
         if child.killed_for not in (None, job):
             note = "its process was killed to stop the previous job"
-            return Ending.released(job.lease, started=True, note=note)
+            return AttemptOutcome.released(job.lease, started=True, note=note)
         if not is_first:  # The first job's message was unreadable, so this job is not at fault.
-            return Ending.released(job.lease, started=True, note=reason)
-        return None if job.fate.abandoned else self._executor.build_crash_outcome(job, reason)
+            return AttemptOutcome.released(job.lease, started=True, note=reason)
+        return None if job.outcome_flags.abandoned else self._executor.build_crash_outcome(job, reason)
 
     def _record_duration(self, seconds: float) -> None:
         """Add a finished job to the statistics. The caller holds the lock."""

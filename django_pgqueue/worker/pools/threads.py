@@ -22,8 +22,8 @@ from functools import partial
 from queue import SimpleQueue
 
 from ...exceptions import INTERRUPTIONS, JobCancelled, JobTimeout
-from ...jobs.lease import Holding, uptime
-from ...jobs.outcomes import Ending
+from ...jobs.lease import ClaimedJob, uptime
+from ...jobs.outcomes import AttemptOutcome
 from ...log import log_extra, logger
 from ..executor import JobExecutor
 from .base import ThreadContext, ThreadGuard, CancelStatus, close_stuck_job_connections, run_unguarded
@@ -52,7 +52,7 @@ class ThreadPool:
         size: int,
         *,
         executor: JobExecutor,
-        on_finished: Callable[[Holding, Ending | None], object],
+        on_finished: Callable[[ClaimedJob, AttemptOutcome | None], object],
         name: str,
         guard: ThreadGuard = run_unguarded,
     ) -> None:
@@ -64,9 +64,9 @@ class ThreadPool:
         self._coroutines = AsyncJobRunner(
             executor, on_finished=self._on_async_job_finished, on_postponed=partial(self._on_async_job_finished, start_next=False)
         )
-        self._waiting: deque[Holding] = deque()  # The worker loop appends, and job threads pop.
+        self._waiting: deque[ClaimedJob] = deque()  # The worker loop appends, and job threads pop.
         self._jobs_are_short = False  # Based on recently finished jobs.
-        self._stuck: dict[Holding, float] = {}  # When each job that still occupies a thread was abandoned.
+        self._stuck: dict[ClaimedJob, float] = {}  # When each job that still occupies a thread was abandoned.
         self._last_totals = (0, 0.0)
         self._stopping = False  # written by the main thread, read by the job threads
         self._threads = [ThreadState(number, self._run_job_thread, guard) for number in range(size)]
@@ -125,13 +125,13 @@ class ThreadPool:
         """Close the connections of abandoned jobs that still occupy a thread, and return their task paths."""
         return [*close_stuck_job_connections(self._stuck), *self._coroutines.clean_up_stuck_jobs()]
 
-    def abandon(self, job: Holding) -> None:
+    def abandon(self, job: ClaimedJob) -> None:
         """Interrupt a job that has timed out, and replace its thread.
 
         JobTimeout is raised in the old thread when it next runs Python code. A thread that is blocked in a C
         call stays alive, but its fenced writes are rejected.
         """
-        if job.fate.abandoned:
+        if job.outcome_flags.abandoned:
             return
         state = self._find_job_thread(job)
         if state is not None:
@@ -139,7 +139,7 @@ class ThreadPool:
         elif self._coroutines.abandon(job):
             self._wake_threads(1)
 
-    def cancel(self, job: Holding, *, forced: bool) -> CancelStatus:
+    def cancel(self, job: ClaimedJob, *, forced: bool) -> CancelStatus:
         """Cancel a job cooperatively, or raise JobCancelled in its thread if `forced` is true.
 
         A waiting job is dequeued and an async job's coroutine is cancelled, regardless of `forced`.
@@ -157,23 +157,23 @@ class ThreadPool:
             return CancelStatus.REQUESTED
         return CancelStatus.INTERRUPTED if self._interrupt(state, job, JobCancelled) else CancelStatus.DEFERRED
 
-    def _find_job_thread(self, job: Holding) -> ThreadState | None:
+    def _find_job_thread(self, job: ClaimedJob) -> ThreadState | None:
         return next((state for state in self._threads if state.job is job), None)
 
-    def _interrupt(self, state: ThreadState, job: Holding, error: type[Exception]) -> bool:
+    def _interrupt(self, state: ThreadState, job: ClaimedJob, error: type[Exception]) -> bool:
         """Raise `error` in a job's thread and replace the thread. Return False if the job is no longer
         running.
         """
         with state.lock:  # Prevents the thread from moving on to another job.
             if state.job is not job:
                 return False
-            job.fate.abandoned = True
+            job.outcome_flags.abandoned = True
             self._stuck[job] = time.monotonic()
             ctypes.pythonapi.PyThreadState_SetAsyncExc(
                 ctypes.c_ulong(state.thread.ident or 0), ctypes.py_object(error)
             )
             # The exception cannot interrupt a database call, which would keep the thread and connection busy.
-            job.cut_sessions(for_good=True)
+            job.interrupt_connections(permanently=True)
         self._threads = [each for each in self._threads if each is not state]
         if start_error := self._start_missing_threads():
             logger.warning(
@@ -194,7 +194,7 @@ class ThreadPool:
             self._next_thread_number += 1
         return None
 
-    def submit(self, jobs: Sequence[Holding]) -> None:
+    def submit(self, jobs: Sequence[ClaimedJob]) -> None:
         """Run these jobs as threads become free."""
         self._waiting.extend(jobs)
         if not (self._jobs_are_short and any(state.busy for state in self._threads)):
@@ -218,7 +218,7 @@ class ThreadPool:
                 state.wakeups.put(None)
                 count -= 1
 
-    def take_unstarted(self) -> list[Holding]:
+    def take_unstarted(self) -> list[ClaimedJob]:
         """Remove and return the jobs that no thread has started."""
         unstarted = []
         with suppress(IndexError):
@@ -238,16 +238,16 @@ class ThreadPool:
 
     def _run_job_thread(self, state: ThreadState) -> None:
         context = ThreadContext(self._executor, name=f"{self._name} {state.number}")
-        job: Holding | None = None
+        job: ClaimedJob | None = None
         try:
             while (job := self._wait_for_job(state)) is not None:
-                job.sessions = context.sessions
+                job.connections = context.sessions
                 state.job = job  # Set this first: is_async() may import the task, which can time out.
                 is_async = self._executor.is_async(job)
                 if is_async:
                     with state.lock:
-                        state.job = job.sessions = None
-                if job.fate.abandoned:
+                        state.job = job.connections = None
+                if job.outcome_flags.abandoned:
                     break
                 if is_async:
                     self._coroutines.add(job)
@@ -267,7 +267,7 @@ class ThreadPool:
                 self._stuck.pop(job, None)
             context.close()
 
-    def _wait_for_job(self, state: ThreadState) -> Holding | None:
+    def _wait_for_job(self, state: ThreadState) -> ClaimedJob | None:
         """Block until a job is available and return it. Return None when the pool is stopping.
 
         The thread is marked busy before it dequeues the job, so that `free_slots` always counts the job.
@@ -285,7 +285,7 @@ class ThreadPool:
                 state.wakeup_pending = False
         return None
 
-    def _on_async_job_finished(self, job: Holding, outcome: Ending | None, *, start_next: bool = True) -> None:
+    def _on_async_job_finished(self, job: ClaimedJob, outcome: AttemptOutcome | None, *, start_next: bool = True) -> None:
         self._on_finished(job, outcome)
         try:
             next_job = self._waiting[0]
@@ -307,14 +307,14 @@ class ThreadPool:
             self._coroutines.add(next_job, is_reserved=True)
             self._coroutines.start(next_job)  # This avoids waking a job thread.
 
-    def _run_sync_job(self, context: ThreadContext, state: ThreadState, job: Holding) -> bool:
+    def _run_sync_job(self, context: ThreadContext, state: ThreadState, job: ClaimedJob) -> bool:
         """Run a job on this thread. Return False if the job was abandoned, in which case the thread must
         exit.
         """
         outcome, seconds = context.run(job)
         with state.lock:
             state.job = None  # The job can no longer be interrupted.
-            is_abandoned = job.fate.abandoned
+            is_abandoned = job.outcome_flags.abandoned
         if is_abandoned:
             return False
         state.finished_count += 1
@@ -343,7 +343,7 @@ class ThreadState:
         self.busy = False
         self.wakeups: SimpleQueue[None] = SimpleQueue()
         self.wakeup_pending = False
-        self.job: Holding | None = None
+        self.job: ClaimedJob | None = None
         self.finished_count = 0
         self.seconds = 0.0
         body = partial(serve, self)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from django_pgqueue.jobs.enqueue import Request
+from django_pgqueue.jobs.enqueue import EnqueueRequest
 from django_pgqueue.policies.workflows import Link, enqueue_workflow
 
 from .. import invariants, points
@@ -143,12 +143,12 @@ def killed_in_occurrence(stage: Stage) -> None:
     invariants.check(stage)
 
 
-def _step(task: str, *, max_attempts: int = 1000, **kwargs: object) -> Request:
+def _step(task: str, *, max_attempts: int = 1000, **kwargs: object) -> EnqueueRequest:
     payload = json.dumps({"args": [], "kwargs": kwargs})
-    return Request(f"{TASKS}.{task}", payload, "default", 0, max_attempts, "default")
+    return EnqueueRequest(f"{TASKS}.{task}", payload, "default", 0, max_attempts, "default")
 
 
-def _enqueue(stage: Stage, *links: list[Request], allow_failure: bool = False) -> list[int]:
+def _enqueue(stage: Stage, *links: list[EnqueueRequest], allow_failure: bool = False) -> list[int]:
     """Enqueue a flow; with `allow_failure` the last link runs whatever becomes of the one before."""
     flow = [Link(link, allow_failure and number == len(links)) for number, link in enumerate(links, 1)]
     ids = [*enqueue_workflow(flow, using=ALIAS).ids]

@@ -92,7 +92,7 @@ def lost_claim_commit(stage: Stage) -> None:
     stage.record.event("the claim is rolled back")
     second = _claim(stage, "B")
     stage.check("worker B gets the same generation", second.generation == first.generation, second.generation)
-    mine = claim.orphans(worker="worker-A", known=[], lease=second.duration, using=ALIAS)
+    mine = claim.find_orphaned_leases(worker="worker-A", known=[], lease=second.duration, using=ALIAS)
     stage.record.call("leases.orphans(worker='worker-A')", len(mine))
     stage.check("worker A, asking by its id, finds that it owns nothing", mine == [], len(mine))
 

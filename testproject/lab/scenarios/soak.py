@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from django_pgqueue.jobs.claim import AFTER_OUTAGE_SECONDS
+from django_pgqueue.jobs.claim import GRACE_AFTER_OUTAGE_SECONDS
 
 from .. import invariants
 from ..chaos import ABORTED, CONCURRENCY, MOST_SESSIONS, STRUCK, Chaos
@@ -210,7 +210,7 @@ class SoakRun:
             all_claim = all(seat.process.works and seat.process.id in claiming for seat in self._chaos.seats)
             if not (all_claim and self._stage.facts.value(ONLY_BACKLOG_IS_READY)):
                 unhealthy_at = time.monotonic()
-            return time.monotonic() - unhealthy_at > AFTER_OUTAGE_SECONDS
+            return time.monotonic() - unhealthy_at > GRACE_AFTER_OUTAGE_SECONDS
 
         self._wait_until(are_healthy, "every worker claims jobs again after the faults")
 

@@ -11,7 +11,7 @@ import pytest
 
 from django_pgqueue import consumer
 from django_pgqueue.jobs.context import JobContext
-from django_pgqueue.jobs.lease import Holding
+from django_pgqueue.jobs.lease import ClaimedJob
 from testproject.lab.article_worker import CLAIM, EFFECT, FENCED, RENEW, UNFENCED
 from testproject.lab.scenarios.article_sql import ATTEMPT_SCHEMA, ONE_JOB
 from testproject.lab.waiting import until
@@ -249,7 +249,7 @@ def test_the_idempotency_key_is_the_same_on_every_attempt_and_another_for_every_
     held = [claim_one("A"), claim_one("A")]
     held.append(reclaimed(held[0]))
     given = {"sent_at": 0.0, "stopping": threading.Event(), "using": "default"}
-    contexts = [JobContext(task_result=None, holding=Holding(lease, **given)) for lease in held]
+    contexts = [JobContext(task_result=None, claimed_job=ClaimedJob(lease, **given)) for lease in held]
     assert [context.generation for context in contexts] == [1, 1, 2]
     keys = [context.idempotency_key for context in contexts]
     assert keys[0] == keys[2] != keys[1]

@@ -81,7 +81,7 @@ def test_a_completion_of_a_generation_changes_0_or_1_rows():
     old = claim_one("A")
     newer = reclaimed(old)
     with transaction.atomic():
-        accepted = finish.end([outcomes.Ending.done(old), outcomes.Ending.done(newer)], using="default")
+        accepted = finish.save_outcomes([outcomes.AttemptOutcome.done(old), outcomes.AttemptOutcome.done(newer)], using="default")
     assert list(accepted) == [newer.key]
 
 
@@ -249,10 +249,10 @@ def test_a_claim_whose_reply_was_lost_is_found_by_its_worker_and_by_no_other():
     job_id = new_job()
     claim_one("A")  # the commit succeeded, and A never heard of it
     find = {"known": set(), "lease": timedelta(seconds=30), "using": "default"}
-    assert claim.orphans(worker="B", **find) == []
-    (found,) = claim.orphans(worker="A", **find)
+    assert claim.find_orphaned_leases(worker="B", **find) == []
+    (found,) = claim.find_orphaned_leases(worker="A", **find)
     assert found.key[:2] == (job_id, 1)
-    assert claim.orphans(worker="A", **{**find, "known": {found.key}}) == []
+    assert claim.find_orphaned_leases(worker="A", **{**find, "known": {found.key}}) == []
     assert consumer.complete(found) == Verdict.ACCEPTED
 
 

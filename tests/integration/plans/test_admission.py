@@ -43,7 +43,7 @@ def test_a_million_blocked_jobs_of_one_key_slow_nobody_down() -> None:
     for kept in (False, True):
         claim = explain(lambda: jobs_claim.claim(worker="A", queues=["default"]), using="default", kept=kept)
         assert claim.buffers <= 40, claim
-    assert explain(lambda: jobs_claim.ready_queues(using="default"), using="default").buffers <= 12
+    assert explain(lambda: jobs_claim.get_ready_queues(using="default"), using="default").buffers <= 12
 
     keys = blocked_keys(limit=500, using="default")
     assert keys[0] == "crowded"

@@ -57,8 +57,8 @@ def a_round(limit):
     """Do what a cycle of the loop does, with a reclaim; return the leases."""
     taken = claim.reclaim(worker="w", limit=limit) + claim.claim(worker="w", queues=["default"], limit=limit)
     with transaction.atomic():
-        finish.end([outcomes.Ending.done(lease) for lease in taken], using="default")
-        finish.end([outcomes.Ending.done(lease, "1") for lease in taken], using="default")
+        finish.save_outcomes([outcomes.AttemptOutcome.done(lease) for lease in taken], using="default")
+        finish.save_outcomes([outcomes.AttemptOutcome.done(lease, "1") for lease in taken], using="default")
     return taken
 
 
@@ -97,11 +97,11 @@ def test_many_claims_are_not_compared_each_with_each(work):
         cursor.execute("ANALYZE django_pgqueue_job")
     new_jobs(300)
     claimed = claim.claim(worker="w", limit=300)
-    endings = [outcomes.Ending.done(lease) for lease in claimed]
+    endings = [outcomes.AttemptOutcome.done(lease) for lease in claimed]
     works = {
-        "end plainly": lambda: finish.end(endings, using="default"),
-        "end": lambda: finish.end([outcomes.Ending.released(claimed[0]), *endings[1:]], using="default"),
-        "renew": lambda: claim.push(claimed, using="default"),
+        "end plainly": lambda: finish.save_outcomes(endings, using="default"),
+        "end": lambda: finish.save_outcomes([outcomes.AttemptOutcome.released(claimed[0]), *endings[1:]], using="default"),
+        "renew": lambda: claim.extend_leases(claimed, using="default"),
     }
     plan = explain(works[work], using="default", kept=True)
     assert plan.rows == 300
@@ -137,7 +137,7 @@ def test_a_lease_has_the_same_fields_either_way(settings, use_tz):
     assert enable_prepared_statements("default")
     with transaction.atomic():
         (kept,) = claim.claim(worker="w")
-        (found,) = claim.orphans(worker="w", known=(), lease=timedelta(seconds=30), using="default")
+        (found,) = claim.find_orphaned_leases(worker="w", known=(), lease=timedelta(seconds=30), using="default")
     assert (kept.job_id, kept.queue, kept.priority, kept.worker_ids) == (job_id, "q", 7, ["w"])
     assert plain.waited is not None and kept.waited is not None and kept.waited > plain.waited
     moving = {"started": None, "claimed": 0, "waited": 0.0}

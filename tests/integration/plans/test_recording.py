@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from django_pgqueue.jobs import claim, outcomes
-from django_pgqueue.jobs.finish import keep_records
+from django_pgqueue.jobs.finish import save_failures_and_events
 from django_pgqueue.serialization import render_exception
 from tests.integration.plans.explaining import explain
 from tests.support.tools import new_job
@@ -18,7 +18,7 @@ def test_the_records_of_a_batch_are_one_insert_that_reads_no_table() -> None:
     for _ in range(JOBS):
         new_job()
     error = render_exception(LookupError("no such order"))
-    ended = [outcomes.Ending.failed(lease, error, None) for lease in claim.claim(worker="w", limit=JOBS)]
-    plan = explain(lambda: keep_records(ended, using="default"), using="default")
+    ended = [outcomes.AttemptOutcome.failed(lease, error, None) for lease in claim.claim(worker="w", limit=JOBS)]
+    plan = explain(lambda: save_failures_and_events(ended, using="default"), using="default")
     assert {node["Node Type"] for node in plan.nodes()} == {"ModifyTable", "Function Scan"}
     assert plan.buffers < 10 * JOBS, plan

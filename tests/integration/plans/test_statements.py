@@ -23,11 +23,11 @@ from django.db import connection, connections
 from django_pgqueue.conf import Options
 from django_pgqueue.constants import LEASE
 from django_pgqueue.jobs import claim, finish, outcomes, rejections, store
-from django_pgqueue.jobs.claim import RECLAIMABLE, Grace
-from django_pgqueue.jobs.enqueue import Request, enqueue
-from django_pgqueue.jobs.lease import columns, left_alone, microseconds
-from django_pgqueue.jobs.progress import Progress, write
-from django_pgqueue.jobs.store import END_HELD
+from django_pgqueue.jobs.claim import RECLAIMABLE, ReclaimGracePeriod
+from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
+from django_pgqueue.jobs.lease import build_lease_params, build_exclusion_params, to_epoch_microseconds
+from django_pgqueue.jobs.progress import Progress, save_progress
+from django_pgqueue.jobs.store import COMPLETE_LOCKED_JOB
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.maintenance import prune
 from django_pgqueue.maintenance.expire import SELECT_EXHAUSTED, expire
@@ -84,8 +84,8 @@ def big_table(django_db_setup, django_db_blocker):
             cursor.execute("VACUUM (ANALYZE) django_pgqueue_job")
         for number in range(RUNNING // 100):  # as workers do, and each of them beats twice
             batch = claim.claim(worker=f"worker-{number % 20}", limit=100, lease=timedelta(days=1), using=BIG)
-            claim.push(batch, using=BIG)
-            claim.push(batch, using=BIG)
+            claim.extend_leases(batch, using=BIG)
+            claim.extend_leases(batch, using=BIG)
         with connections[BIG].cursor() as cursor:
             cursor.execute("VACUUM (ANALYZE) django_pgqueue_job")
     yield
@@ -122,7 +122,7 @@ def held(count, *, strict=False):
         lease_of(
             job_id=job.pk,
             generation=job.generation,
-            claimed=microseconds(job.last_attempted_at),
+            claimed=to_epoch_microseconds(job.last_attempted_at),
             worker=job.worker_ids[-1],
             fencing="strict" if strict else "token",
         )
@@ -198,7 +198,7 @@ def test_an_idle_claim_costs_a_few_buffers_per_queue(kept, measured):
 
 def test_the_names_of_all_queues_come_from_a_loose_index_scan(measured):
     """No DISTINCT over 200k ready jobs. Report 75."""
-    plan = plan_of(lambda: claim.ready_queues(using=BIG))
+    plan = plan_of(lambda: claim.get_ready_queues(using=BIG))
     measured["ready_queues, 3 queues"] = plan.buffers
     assert plan.rows == 3
     assert plan.buffers <= 24, plan
@@ -229,12 +229,12 @@ def test_the_running_jobs_of_a_queue_are_counted_among_those_that_run(measured):
 ERROR = ErrorText(exception_class="ValueError", message="wrong", traceback="")
 HOUR = timedelta(hours=1)
 ENDINGS = {
-    "complete plainly": outcomes.Ending.done,
-    "complete": lambda lease: outcomes.Ending.done(lease, '{"mail": 1}'),
-    "fail": lambda lease: outcomes.Ending.failed(lease, ERROR, None),
-    "fail and retry": lambda lease: outcomes.Ending.failed(lease, ERROR, HOUR),
-    "release": outcomes.Ending.released,
-    "snooze": lambda lease: outcomes.Ending.snoozed(lease, HOUR),
+    "complete plainly": outcomes.AttemptOutcome.done,
+    "complete": lambda lease: outcomes.AttemptOutcome.done(lease, '{"mail": 1}'),
+    "fail": lambda lease: outcomes.AttemptOutcome.failed(lease, ERROR, None),
+    "fail and retry": lambda lease: outcomes.AttemptOutcome.failed(lease, ERROR, HOUR),
+    "release": outcomes.AttemptOutcome.released,
+    "snooze": lambda lease: outcomes.AttemptOutcome.snoozed(lease, HOUR),
 }
 
 
@@ -256,7 +256,7 @@ ENDINGS = {
 def test_an_ending_finds_its_rows_by_primary_key(ending, count, budget, wait, kept, measured):
     """Constant work per completion; 20k running jobs cost it nothing. Report 76."""
     batch = [ENDINGS[ending](lease) for lease in held(count)]
-    plan = plan_of(lambda: finish.end(batch, using=BIG, wait=wait), kept=kept)
+    plan = plan_of(lambda: finish.save_outcomes(batch, using=BIG, wait=wait), kept=kept)
     measured[f"{ending} {count}"] = plan.buffers
     assert plan.rows == count
     assert plan.buffers <= budget * descents(), plan
@@ -269,7 +269,7 @@ def test_an_ending_finds_its_rows_by_primary_key(ending, count, budget, wait, ke
 @pytest.mark.parametrize("strict", [False, True], ids=["token", "strict"])
 def test_a_heartbeat_finds_its_rows_by_primary_key(count, budget, strict, measured):
     batch = held(count, strict=strict)
-    plan = plan_of(lambda: claim.push(batch, using=BIG))
+    plan = plan_of(lambda: claim.extend_leases(batch, using=BIG))
     measured[f"renew {count}"] = plan.buffers
     assert plan.rows == count
     assert plan.buffers <= budget * descents(), plan
@@ -282,7 +282,7 @@ def test_a_look_for_cancellations_finds_its_rows_by_primary_key(measured):
 
     def look() -> None:
         with connections[BIG].cursor() as cursor:
-            cursor.execute(CANCEL_REQUESTS_SQL, columns(batch))
+            cursor.execute(CANCEL_REQUESTS_SQL, build_lease_params(batch))
 
     plan = plan_of(look)
     measured["cancellations 50"] = plan.buffers
@@ -293,7 +293,7 @@ def test_a_look_for_cancellations_finds_its_rows_by_primary_key(measured):
 
 def test_a_fence_finds_its_row_by_primary_key(measured):
     (lease,) = held(1)
-    plan = plan_of(lambda: store.hold_plainly(lease, using=BIG))
+    plan = plan_of(lambda: store.lock_job_unprepared(lease, using=BIG))
     measured["hold"] = plan.buffers
     assert plan.rows == 1
     assert plan.buffers <= 10 * descents(), plan
@@ -307,7 +307,7 @@ def test_a_job_that_ends_itself_finds_its_row_by_primary_key(measured):
     def end() -> None:
         given = {"id": lease.job_id, "generation": lease.generation, "claimed": lease.claimed, "result": None}
         with connections[BIG].cursor() as cursor:
-            cursor.execute(END_HELD, {**given, "transaction_id": store.get_transaction_id(connections[BIG])})
+            cursor.execute(COMPLETE_LOCKED_JOB, {**given, "transaction_id": store.get_transaction_id(connections[BIG])})
 
     plan = plan_of(end)
     measured["end itself"] = plan.buffers
@@ -418,7 +418,7 @@ def test_pruning_reads_no_more_than_what_it_deletes(measured):
 def test_progress_is_written_to_the_rows_given_alone(measured):
     """The first word makes a row longer: within one transaction most go to another page, and into all indexes."""
     batch = claim.claim(worker="w", limit=50, using=BIG)
-    plan = plan_of(lambda: write([(lease, Progress(0.5, "rows read")) for lease in batch], using=BIG))
+    plan = plan_of(lambda: save_progress([(lease, Progress(0.5, "rows read")) for lease in batch], using=BIG))
     measured["progress 50"] = plan.buffers
     assert plan.rows == 50
     assert plan.buffers <= 50 * 20 * descents(), plan
@@ -430,12 +430,12 @@ PROBES = {
     "reclaim of queues": lambda: claim.reclaim(
         worker="w", queues=["rare"], excluded=["x"], limit=10, using=BIG
     ),
-    "reclaimable": lambda: Grace(RECLAIMABLE, using=BIG).over(
-        {"queues": None, "excluded": [], "limit": 10, **left_alone(())}
+    "reclaimable": lambda: ReclaimGracePeriod(RECLAIMABLE, using=BIG).find_leases_past_grace(
+        {"queues": None, "excluded": [], "limit": 10, **build_exclusion_params(())}
     ),
     "exhaust": lambda: maintenance_expire.finalize_exhausted_jobs(using=BIG),
-    "spent": lambda: Grace(SELECT_EXHAUSTED, using=BIG).over({"limit": 500, **left_alone(())}),
-    "orphans": lambda: claim.orphans(worker="worker-x", known=(), lease=LEASE.default, using=BIG),
+    "spent": lambda: ReclaimGracePeriod(SELECT_EXHAUSTED, using=BIG).find_leases_past_grace({"limit": 500, **build_exclusion_params(())}),
+    "orphans": lambda: claim.find_orphaned_leases(worker="worker-x", known=(), lease=LEASE.default, using=BIG),
 }
 
 
@@ -453,19 +453,19 @@ def test_a_probe_for_expired_jobs_reads_the_running_set_only(probe, kept, measur
 
 def test_what_refused_writes_look_at_is_found_by_primary_key(measured):
     batch = held(50)
-    plan = plan_of(lambda: rejections.sort_out(batch, "complete", using=BIG))
+    plan = plan_of(lambda: rejections.classify_failed_writes(batch, "complete", using=BIG))
     measured["observe 50"] = plan.buffers
     assert plan.buffers <= 400, plan
     assert "django_pgqueue_job_pkey" in plan.indexes
 
 
-REQUEST = Request(
+REQUEST = EnqueueRequest(
     task="t", payload="{}", queue="default", priority=0, max_attempts=1, backend="default", delay=HOUR
 )
 
 
 def test_an_enqueue_touches_a_handful_of_buffers(measured):
-    plan = plan_of(lambda: enqueue(REQUEST, hint=False, using=BIG))
+    plan = plan_of(lambda: enqueue(REQUEST, notify=False, using=BIG))
     measured["enqueue"] = plan.buffers
     assert plan.buffers <= 40, plan
     assert not plan.scans_the_table
@@ -529,7 +529,7 @@ def test_heartbeats_write_no_index():
         cursor.execute(look)
         before = cursor.fetchone()
         for _ in range(4):
-            assert len(claim.push(batch, using=BIG).renewed) == 500
+            assert len(claim.extend_leases(batch, using=BIG).renewed) == 500
         cursor.execute(look)
         updated, hot = (after - first for after, first in zip(cursor.fetchone(), before, strict=True))
     assert updated == 2000
@@ -546,7 +546,7 @@ def test_a_claim_under_an_old_snapshot_stays_cheap_with_the_position_hint(measur
         dump.execute("SELECT count(*) FROM django_pgqueue_failure")
         for _ in range(50):
             batch = claim.claim(worker="w", queues=["emails"], limit=100, using=BIG)
-            finish.end([outcomes.Ending.done(lease) for lease in batch], using=BIG)
+            finish.save_outcomes([outcomes.AttemptOutcome.done(lease) for lease in batch], using=BIG)
         position = max(lease.position for lease in batch)
         plain = plan_of(lambda: claim.claim(worker="w", queues=["emails"], using=BIG))
         hinted = plan_of(

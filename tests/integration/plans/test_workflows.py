@@ -10,7 +10,7 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import chain, group, task
-from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.policies.schedules import Fire
 from django_pgqueue.policies.workflows import WAITING, doom, release
 from tests.integration.plans.explaining import explain
@@ -78,7 +78,7 @@ def test_a_job_of_a_flow_is_ended_with_one_statement_more_and_what_follows_begin
         worker.exchange(1)
         worker.conclude()
         (holding,) = worker.running
-        worker.registry.submit_outcome(holding, Ending.done(holding.lease))
+        worker.registry.submit_outcome(holding, AttemptOutcome.done(holding.lease))
         with CaptureQueriesContext(connection) as queries:
             worker.exchange(1)
         counts.append(len(queries))

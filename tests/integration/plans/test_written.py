@@ -10,7 +10,7 @@ from __future__ import annotations
 import pytest
 
 from django_pgqueue.jobs import claim, finish, outcomes
-from django_pgqueue.jobs.enqueue import Request, enqueue
+from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from tests.integration.plans.explaining import Plan, explain
 
 ARGUMENTS = 600  # bytes, more than all else that is written
@@ -28,14 +28,14 @@ def test_neither_claim_nor_renewal_nor_end_writes_the_arguments_again() -> None:
 
 def written_by_one() -> dict[str, int]:
     payload = f'{{"args": ["{"x" * ARGUMENTS}"], "kwargs": {{}}}}'
-    one = Request(task="t", payload=payload, queue="default", priority=0, max_attempts=5, backend="default")
-    enqueue(one, hint=False, using="default")
+    one = EnqueueRequest(task="t", payload=payload, queue="default", priority=0, max_attempts=5, backend="default")
+    enqueue(one, notify=False, using="default")
     plans: dict[str, Plan] = {
         "claim": explain(lambda: claim.claim(worker="w", queues=["default"]), using="default")
     }
     held = claim.claim(worker="w", queues=["default"])
-    plans["renew"] = explain(lambda: claim.push(held, using="default"), using="default")
-    ending = [outcomes.Ending.done(lease) for lease in held]
-    plans["end"] = explain(lambda: finish.end(ending, using="default"), using="default")
+    plans["renew"] = explain(lambda: claim.extend_leases(held, using="default"), using="default")
+    ending = [outcomes.AttemptOutcome.done(lease) for lease in held]
+    plans["end"] = explain(lambda: finish.save_outcomes(ending, using="default"), using="default")
     assert {name: plan.rows for name, plan in plans.items()} == dict.fromkeys(plans, 1)
     return {name: plan.wal_bytes for name, plan in plans.items()}

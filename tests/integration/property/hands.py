@@ -5,8 +5,8 @@ from __future__ import annotations
 import threading
 
 from django_pgqueue.conf import Options
-from django_pgqueue.jobs.lease import Holding, Lease, uptime
-from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.jobs.lease import ClaimedJob, Lease, uptime
+from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.policies.limits import Admitting, blocked_keys
 from django_pgqueue.worker.claimer import Claimer, ClaimSize
 from django_pgqueue.worker.dispatcher import Dispatcher, DispatchResult
@@ -34,24 +34,24 @@ class Hands:
             limits=self._admitting,
             reporter=Reporter(name=name),
         )
-        self._sent: list[Ending] = []
+        self._sent: list[AttemptOutcome] = []
         self._got = DispatchResult([], {})
 
     @property
-    def running(self) -> list[Holding]:
+    def running(self) -> list[ClaimedJob]:
         """What it holds and has not ended."""
         ended = {ending.lease.key for ending in self._sent}
         return [
             holding
             for holding in self.registry.get_jobs()
-            if not holding.fate.ended and holding.lease.key not in ended
+            if not holding.outcome_flags.decided and holding.lease.key not in ended
         ]
 
     def hold(self, leases: list[Lease]) -> None:
         """Hold jobs that it has claimed."""
         stopping = threading.Event()
         self.registry.add(
-            [Holding(lease, sent_at=uptime(), stopping=stopping, using=USING) for lease in leases]
+            [ClaimedJob(lease, sent_at=uptime(), stopping=stopping, using=USING) for lease in leases]
         )
 
     def exchange(self, free: int) -> None:

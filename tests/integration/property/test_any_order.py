@@ -28,8 +28,8 @@ from django_pgqueue.constants import Action, FailureKind
 from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.jobs import finish as jobs_finish
 from django_pgqueue.jobs import outcomes
-from django_pgqueue.jobs.enqueue import Request, enqueue
-from django_pgqueue.jobs.lease import Key, Lease
+from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
+from django_pgqueue.jobs.lease import LeaseKey, Lease
 from django_pgqueue.maintenance import expire
 from django_pgqueue.maintenance.promote import promote
 from django_pgqueue.models import Failure, Rejection
@@ -173,7 +173,7 @@ class AnyOrder(RuleBasedStateMachine):
     ) -> None:
         if self.waits_for_lock(key):
             return
-        request = Request(
+        request = EnqueueRequest(
             task="shop.tasks.nothing",
             payload='{"args": [], "kwargs": {}}',
             queue=queue,
@@ -183,7 +183,7 @@ class AnyOrder(RuleBasedStateMachine):
             delay=HOUR if later else None,
             unique_key=key,
         )
-        new = self.on(number, lambda: enqueue(request, hint=False))
+        new = self.on(number, lambda: enqueue(request, notify=False))
         taken = key is not None and self.is_taken(key)
         assert new.existing is taken
         if taken:
@@ -292,7 +292,7 @@ class AnyOrder(RuleBasedStateMachine):
     @rule(number=sessions, picked=st.lists(picks, min_size=1, max_size=4), strict=st.booleans())
     def renew(self, number: int, picked: list[int], strict: bool) -> None:
         chosen = {item.key: (item, job) for item, job in map(self.pick_lease, picked)}
-        expected: dict[str, set[Key]] = {"renewed": set(), "busy": set(), "cancel": set()}
+        expected: dict[str, set[LeaseKey]] = {"renewed": set(), "busy": set(), "cancel": set()}
         lost = {}
         for key, (lease, job) in chosen.items():
             # A locked row that is still this generation's is neither renewed nor lost.
@@ -360,7 +360,7 @@ class AnyOrder(RuleBasedStateMachine):
             if how == "fence":
                 assert Row.objects.held_by(lease).select_for_update(no_key=True).values_list("pk")
             else:
-                assert jobs_finish.end([ending_of(lease, how)], using="default", wait=True)
+                assert jobs_finish.save_outcomes([ending_of(lease, how)], using="default", wait=True)
 
         holder.do(begin)
         self.holder, self.locked = holder, job.id
@@ -451,22 +451,22 @@ def fenced(lease: Lease, strict: bool) -> Lease:
     return lease._replace(fencing="strict") if strict else lease
 
 
-def ending_of(lease: Lease, how: str) -> outcomes.Ending:
+def ending_of(lease: Lease, how: str) -> outcomes.AttemptOutcome:
     text = serialization.render_exception(ValueError("boom"))
     match how:
         case "complete":
-            return outcomes.Ending.done(lease, f'{{"by": {lease.generation}}}')
+            return outcomes.AttemptOutcome.done(lease, f'{{"by": {lease.generation}}}')
         case "fail":
-            return outcomes.Ending.failed(lease, text, None)
+            return outcomes.AttemptOutcome.failed(lease, text, None)
         case "fail_later":
-            return outcomes.Ending.failed(lease, text, HOUR)
+            return outcomes.AttemptOutcome.failed(lease, text, HOUR)
         case "fail_now":
-            return outcomes.Ending.failed(lease, text, timedelta(0))
+            return outcomes.AttemptOutcome.failed(lease, text, timedelta(0))
         case "release":
-            return outcomes.Ending.released(lease)
+            return outcomes.AttemptOutcome.released(lease)
         case "snooze":
-            return outcomes.Ending.snoozed(lease, HOUR)
-    return outcomes.Ending.failed(lease, text, None, FailureKind.CANCELLED)
+            return outcomes.AttemptOutcome.snoozed(lease, HOUR)
+    return outcomes.AttemptOutcome.failed(lease, text, None, FailureKind.CANCELLED)
 
 
 WRITES: dict[str, Callable[[Lease], Any]] = {
@@ -479,7 +479,7 @@ WRITES: dict[str, Callable[[Lease], Any]] = {
 }
 
 
-def apply(job: Job, ending: outcomes.Ending) -> None:
+def apply(job: Job, ending: outcomes.AttemptOutcome) -> None:
     done = ending.action == Action.COMPLETE
     job.end(
         str(ending.action),
@@ -489,10 +489,10 @@ def apply(job: Job, ending: outcomes.Ending) -> None:
     )
 
 
-def end_in_batch(ending: outcomes.Ending) -> outcomes.Settled:
+def end_in_batch(ending: outcomes.AttemptOutcome) -> outcomes.WriteResult:
     with transaction.atomic():
-        accepted = jobs_finish.end([ending], using="default")
-    (reply,) = jobs_finish.settle([ending], accepted, using="default")
+        accepted = jobs_finish.save_outcomes([ending], using="default")
+    (reply,) = jobs_finish.resolve_write_results([ending], accepted, using="default")
     return reply
 
 

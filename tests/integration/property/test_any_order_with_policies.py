@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize, precondition, rule
 
 from django_pgqueue import consumer, operations
-from django_pgqueue.jobs.enqueue import Request, enqueue
+from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.maintenance.expire import expire
 from django_pgqueue.models import Job as Row
 from django_pgqueue.operations.transitions import operate_alone, rescheduling
@@ -76,7 +76,7 @@ class WithPolicies(AnyOrder):
         if self.waits_for_lock(key):
             return
         limit, until_start = drawn["limit"], bool(key and drawn["until_start"])
-        request = Request(
+        request = EnqueueRequest(
             task="shop.tasks.nothing",
             payload='{"args": [], "kwargs": {}}',
             queue=drawn["queue"],
@@ -91,7 +91,7 @@ class WithPolicies(AnyOrder):
             expires_in=HOUR if drawn["expires"] else None,
             replaces=bool(key and drawn["replaces"]) or None,
         )
-        new = self.on(number, lambda: enqueue(request, hint=False))
+        new = self.on(number, lambda: enqueue(request, notify=False))
         holder = next(
             (job for job in self.jobs.values() if key and job.unique_key == key and job.holds_key), None
         )

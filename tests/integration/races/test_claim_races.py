@@ -156,8 +156,8 @@ def test_eight_threads_on_2000_jobs_start_each_generation_of_a_job_exactly_once(
             started += [lease.key[:2] for lease in batch]
             # Every third first run is given back, so that generations and attempts part ways.
             back = [item for item in batch if item.job_id % 3 == 0 and item.generation == 1]
-            done = [outcomes.Ending.done(item) for item in batch if item not in back]
-            replies = end_batch([outcomes.Ending.released(item) for item in back] + done)
+            done = [outcomes.AttemptOutcome.done(item) for item in batch if item not in back]
+            replies = end_batch([outcomes.AttemptOutcome.released(item) for item in back] + done)
             assert {reply.verdict for reply in replies} == {Verdict.ACCEPTED}
         return started
 

@@ -133,16 +133,16 @@ def test_two_completions_of_one_generation_at_once_end_the_job_once(lease, commi
 def test_a_batch_does_not_stand_behind_one_locked_row():
     """The loop says "busy" of the locked one, and its later try is accepted. Report 19."""
     job_ids = new_jobs(3)
-    batch = [outcomes.Ending.done(item) for item in claim.claim(worker="A", limit=3)]
+    batch = [outcomes.AttemptOutcome.done(item) for item in claim.claim(worker="A", limit=3)]
     with session() as other:
         other.execute(LOCK, [job_ids[1]])
         with transaction.atomic():
-            accepted = finish.end(batch, using="default")
-        replies = {item.ending.lease.job_id: item for item in finish.settle(batch, accepted, using="default")}
+            accepted = finish.save_outcomes(batch, using="default")
+        replies = {item.outcome.lease.job_id: item for item in finish.resolve_write_results(batch, accepted, using="default")}
     assert [replies[job_id].verdict for job_id in job_ids] == [Verdict.ACCEPTED, None, Verdict.ACCEPTED]
     assert replies[job_ids[1]].busy
     assert not Rejection.objects.exists()
-    assert [item.verdict for item in end_batch([replies[job_ids[1]].ending])] == [Verdict.ACCEPTED]
+    assert [item.verdict for item in end_batch([replies[job_ids[1]].outcome])] == [Verdict.ACCEPTED]
 
 
 def test_of_two_reclaimed_and_racing_workers_exactly_one_ends_each_job():

@@ -9,7 +9,7 @@ import pytest
 from django_pgqueue import consumer, operations
 from django_pgqueue.constants import UNFINISHED_STATES, Verdict
 from django_pgqueue.jobs import claim
-from django_pgqueue.jobs.enqueue import Request, enqueue
+from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Event, Job
 from django_pgqueue.operations import transitions
@@ -47,7 +47,7 @@ def test_retries_of_many_and_new_jobs_with_the_same_keys_leave_one_live_job_each
 
     def enqueue_all() -> None:
         for number in reversed(range(ROUNDS)):
-            enqueue(Request(**given, max_attempts=1, backend="default", unique_key=f"k{number}"))
+            enqueue(EnqueueRequest(**given, max_attempts=1, backend="default", unique_key=f"k{number}"))
 
     changes, _ = at_once(lambda: operations.retry_many(Job.objects.filter(state="failed")), enqueue_all)
     assert changes.changed + sum(changes.skipped.values()) == ROUNDS

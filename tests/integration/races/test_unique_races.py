@@ -140,7 +140,7 @@ def test_whatever_happens_at_once_no_unique_key_is_violated_and_every_job_is_som
 def test_many_batches_with_the_same_keys_in_another_order_do_not_wait_for_each_other_for_ever(
     on_duplicate: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk, "BATCH", 5)
+    monkeypatch.setattr(bulk, "MAX_BATCH_JOBS", 5)
     many = until_end.using(on_duplicate=on_duplicate)
     for turn in range(5):
         keys = [1000 * turn + number for number in range(60)]

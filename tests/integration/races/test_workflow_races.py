@@ -10,9 +10,9 @@ from django.db import transaction
 
 from django_pgqueue import group, operations, task
 from django_pgqueue.jobs import claim
-from django_pgqueue.jobs.finish import end
+from django_pgqueue.jobs.finish import save_outcomes
 from django_pgqueue.jobs.lease import Lease
-from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Job
 from django_pgqueue.policies.workflows import Following, release
 from tests.support.tools import in_step
@@ -35,18 +35,18 @@ def worker_with(held: list[Lease]) -> Callable[[int], int]:
     """
     following = Following(using="default", send=None)  # type: ignore[arg-type]  # nothing is cancelled here
 
-    def exchange(endings: list[Ending]) -> int:
+    def exchange(endings: list[AttemptOutcome]) -> int:
         asked = following.due(endings)
         if asked is None:
             return 0
         with transaction.atomic():
-            assert len(end(endings, using="default")) == len(endings)
+            assert len(save_outcomes(endings, using="default")) == len(endings)
             released = release(asked.ended, children=asked.children, using="default")
         following.note(asked, released)
         return len(released.ready)
 
     def run(number: int) -> int:
-        count = exchange([Ending.done(held[number])])
+        count = exchange([AttemptOutcome.done(held[number])])
         while following.is_owed:
             count += exchange([])
         return count

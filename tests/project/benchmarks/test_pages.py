@@ -13,7 +13,7 @@ from benchmarks.report import markdown
 from benchmarks.results import Results
 from benchmarks.statements import name_of
 from django_pgqueue.jobs.claim import RECLAIM, RENEW, claim
-from django_pgqueue.jobs.finish import END
+from django_pgqueue.jobs.finish import SAVE_OUTCOMES
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
@@ -41,7 +41,7 @@ def test_samples_are_counted_by_the_last_function_of_a_stack() -> None:
     assert by_function(raw) == {"`end` in `b.py`": 7, "`run` in `a.py`": 1}
 
 
-@pytest.mark.parametrize(("name", "statement"), [("RECLAIM", RECLAIM), ("END", END), ("RENEW", RENEW)])
+@pytest.mark.parametrize(("name", "statement"), [("RECLAIM", RECLAIM), ("SAVE_OUTCOMES", SAVE_OUTCOMES), ("RENEW", RENEW)])
 def test_a_statement_is_known_by_the_name_that_it_has_here(name: str, statement: str) -> None:
     assert name_of(statement) == name
 

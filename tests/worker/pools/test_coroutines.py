@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from django_pgqueue.jobs.lease import Holding
+from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.worker.pools.coroutines import AsyncJobRunner
 from tests.support.stage import Stage
 from tests.worker.held import claimed_from, hold
@@ -76,7 +76,7 @@ def test_a_task_that_leaves_the_event_loop_does_not_end_it(caplog) -> None:
         raise SystemExit(3)
 
     class Leaving:
-        async def arun(self, holding: Holding) -> None:
+        async def arun(self, holding: ClaimedJob) -> None:
             if holding.run.timeout:
                 left = asyncio.get_running_loop().create_task(leave())
                 await asyncio.sleep(0.05)
@@ -84,7 +84,7 @@ def test_a_task_that_leaves_the_event_loop_does_not_end_it(caplog) -> None:
                     left.exception(), SystemExit
                 )  # else asyncio logs it whenever it is collected
 
-    over: queue.SimpleQueue[Holding] = queue.SimpleQueue()
+    over: queue.SimpleQueue[ClaimedJob] = queue.SimpleQueue()
     coroutines = AsyncJobRunner(Leaving(), on_finished=lambda holding, ending: over.put(holding))
     try:
         for leaves in (True, False):

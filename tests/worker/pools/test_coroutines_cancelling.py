@@ -15,8 +15,8 @@ from django.db import transaction
 from django_pgqueue import JobContext, task
 from django_pgqueue.conf import read_options
 from django_pgqueue.jobs import finish
-from django_pgqueue.jobs.lease import Holding
-from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.jobs.lease import ClaimedJob
+from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Job
 from django_pgqueue.worker.executor import JobExecutor
 from django_pgqueue.worker.pools import coroutines
@@ -85,11 +85,11 @@ async def leave_a_call_behind(context: JobContext) -> None:
 
 
 @pytest.fixture
-def over() -> Iterator[tuple[AsyncJobRunner, queue.SimpleQueue[Ending | None]]]:
+def over() -> Iterator[tuple[AsyncJobRunner, queue.SimpleQueue[AttemptOutcome | None]]]:
     """Give the coroutines of a worker, and what has ended there."""
     reached.clear()
     gate.clear()
-    ended: queue.SimpleQueue[Ending | None] = queue.SimpleQueue()
+    ended: queue.SimpleQueue[AttemptOutcome | None] = queue.SimpleQueue()
     execution = JobExecutor(read_options("default", {}), on_options=lambda holding: None)
     here = AsyncJobRunner(execution, on_finished=lambda holding, ending: ended.put(ending))
     yield here, ended
@@ -98,7 +98,7 @@ def over() -> Iterator[tuple[AsyncJobRunner, queue.SimpleQueue[Ending | None]]]:
     left.clear()
 
 
-def begin(here: AsyncJobRunner, name: str) -> Holding:
+def begin(here: AsyncJobRunner, name: str) -> ClaimedJob:
     new_job(task=f"{__name__}.{name}")
     holding = holding_of(claim_one())
     here.add(holding)
@@ -107,17 +107,17 @@ def begin(here: AsyncJobRunner, name: str) -> Holding:
     return holding
 
 
-def cancelled(over: Any, name: str) -> tuple[Ending | None, Job]:
+def cancelled(over: Any, name: str) -> tuple[AttemptOutcome | None, Job]:
     """Cancel a job once it has come to its wait; return how it ends, and its row after that."""
     here, ended = over
     holding = begin(here, name)
-    holding.trust.cancel_requested = True
+    holding.lease_state.cancel_requested = True
     assert here.cancel(holding, forced=False) == CancelStatus.COROUTINE_CANCELLED
     gate.set()
     ending = ended.get(timeout=SECONDS)
     with transaction.atomic():  # nobody holds the row any more
         Job.objects.select_for_update(nowait=True).get(pk=holding.lease.job_id)
-    finish.settle([ending], finish.end([ending], using="default"), using="default", of_jobs=True)
+    finish.resolve_write_results([ending], finish.save_outcomes([ending], using="default"), using="default", from_worker=True)
     return ending, row(holding.lease.job_id)
 
 
@@ -142,14 +142,14 @@ def test_one_that_has_completed_itself_stays_done(over: Any) -> None:
 
 def test_what_is_done_after_a_job_is_not_cancelled(over: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """It closes the connections of its synchronous parts, which may keep it waiting."""
-    through: list[Ending] = []
+    through: list[AttemptOutcome] = []
     leave = coroutines._clean_up_sync_thread
     monkeypatch.setattr(coroutines, "_clean_up_sync_thread", lambda ending: (leave(ending), through.append(ending)))
     here, ended = over
     holding = begin(here, "leave_a_call_behind")
     attempt = here.attempts[holding]
     until(lambda: attempt.is_cleaning_up, "its own code is through")
-    holding.trust.cancel_requested = True
+    holding.lease_state.cancel_requested = True
     here.cancel(holding, forced=False)
     for _ in range(10):  # rounds of the event loop, in which that has come to whatever it comes to
         passed = threading.Event()

@@ -14,8 +14,8 @@ import pytest
 from asgiref.sync import sync_to_async
 
 from django_pgqueue.constants import State
-from django_pgqueue.jobs.lease import Holding
-from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.jobs.lease import ClaimedJob
+from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.worker.pools import base, coroutines
 from django_pgqueue.worker.pools.coroutines import AsyncJobRunner
 from testproject.lab.waiting import until
@@ -28,23 +28,23 @@ class Place:
     """Coroutines whose jobs are functions, and what became of them."""
 
     def __init__(self) -> None:
-        self.bodies: dict[Holding, Body] = {}
-        self.begun: list[Holding] = []
-        self.over: queue.SimpleQueue[tuple[Holding, Ending | None]] = queue.SimpleQueue()
+        self.bodies: dict[ClaimedJob, Body] = {}
+        self.begun: list[ClaimedJob] = []
+        self.over: queue.SimpleQueue[tuple[ClaimedJob, AttemptOutcome | None]] = queue.SimpleQueue()
         self.coroutines = AsyncJobRunner(self, on_finished=lambda holding, ending: self.over.put((holding, ending)))
 
-    def start(self, body: Body) -> Holding:
+    def start(self, body: Body) -> ClaimedJob:
         holding = hold(claimed_from("q"))
         self.bodies[holding] = body
         self.coroutines.add(holding)
         self.coroutines.start(holding)
         return holding
 
-    def ended(self) -> tuple[Holding, Ending | None]:
+    def ended(self) -> tuple[ClaimedJob, AttemptOutcome | None]:
         """Return the next that ends."""
         return self.over.get(timeout=60)
 
-    async def arun(self, holding: Holding) -> None:
+    async def arun(self, holding: ClaimedJob) -> None:
         """Do what the coroutines ask of the execution."""
         self.begun.append(holding)
         try:
@@ -257,7 +257,7 @@ def test_a_job_that_is_cancelled_before_its_first_step_is_given_back(
     go.set()
     endings = dict(place.ended() for _ in range(2))
     assert place.begun == [canceller]
-    assert endings == {canceller: None, other: Ending.released(other.lease)}
+    assert endings == {canceller: None, other: AttemptOutcome.released(other.lease)}
     assert len(place.coroutines) == 0
 
 
@@ -273,7 +273,7 @@ def test_without_a_thread_for_a_loop_a_job_is_put_off_and_the_next_one_tries_aga
     holding, ending = place.ended()
     assert holding is refused
     assert ending is not None
-    assert (ending.state, ending.delay, ending.gives_back) == (State.SCHEDULED, timedelta(seconds=1), True)
+    assert (ending.state, ending.delay, ending.refunds_attempt) == (State.SCHEDULED, timedelta(seconds=1), True)
     assert len(place.coroutines) == 0
     after = place.start(nothing)
     assert place.ended()[0] is after

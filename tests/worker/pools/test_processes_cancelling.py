@@ -33,7 +33,7 @@ def test_a_child_is_killed_once_it_has_only_that_job(child: Any) -> None:
     one.member.assigned.pop()  # it was not begun in time, and went to another child
     assert pool.cancel(first, forced=False) == CancelStatus.INTERRUPTED
     assert killed == [one]
-    assert (first.fate.abandoned, behind.fate.abandoned) == (True, False)
+    assert (first.outcome_flags.abandoned, behind.outcome_flags.abandoned) == (True, False)
 
 
 def test_a_child_that_dies_of_a_cancellation_is_given_no_more_jobs(child: Any) -> None:

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from django_pgqueue.jobs.lease import Holding
-from django_pgqueue.jobs.outcomes import Ending
-from django_pgqueue.jobs.rejections import RECORDED
+from django_pgqueue.jobs.lease import ClaimedJob
+from django_pgqueue.jobs.outcomes import AttemptOutcome
+from django_pgqueue.jobs.rejections import REJECTION_COUNTER
 from django_pgqueue.worker.pools import ipc
 from django_pgqueue.worker.pools.ipc import ChildProcess, OutcomeMessage, JobReturnedMessage, RunJobsMessage, ControlMessage
 from django_pgqueue.worker.pools.processes import ProcessPool
@@ -33,9 +33,9 @@ def pool_of(size: int, ended: Any = None) -> ProcessPool:
     )
 
 
-def killed_for(victim: Holding, before: Holding) -> tuple[list[tuple[Holding, Ending | None]], list[Holding]]:
+def killed_for(victim: ClaimedJob, before: ClaimedJob) -> tuple[list[tuple[ClaimedJob, AttemptOutcome | None]], list[ClaimedJob]]:
     """Bury a child that was killed in the job before; return what the pool ends, and what it gives to another child."""
-    ended: list[tuple[Holding, Ending | None]] = []
+    ended: list[tuple[ClaimedJob, AttemptOutcome | None]] = []
     pool = pool_of(1, ended=lambda holding, ending: ended.append((holding, ending)))
     child: Any = SimpleNamespace(
         assigned=deque([victim]),
@@ -59,7 +59,7 @@ def test_a_job_that_may_have_begun_is_given_back_with_an_event() -> None:
     before, victim = hold(claimed_from("default")), hold(claimed_from("default"))
     victim.run.started = time.monotonic()
     note = "its process was killed to stop the previous job"
-    given_back = Ending.released(victim.lease, started=True, note=note)
+    given_back = AttemptOutcome.released(victim.lease, started=True, note=note)
     assert killed_for(victim, before) == ([(victim, given_back)], [])
 
 
@@ -159,7 +159,7 @@ def test_what_a_child_was_refused_counts_for_its_parent(child: Callable[[], Chil
     pool, member = pool_of(1, ended=lambda holding, ending: None), child().member
     held = hold(claimed_from("default"))
     member.assign_jobs([held])
-    before = RECORDED.counts().get(("fence", "superseded"), 0)
+    before = REJECTION_COUNTER.counts().get(("fence", "superseded"), 0)
     refused = {("fence", "superseded"): 2}
     pool._handle_message(member, OutcomeMessage.from_outcome(held.lease.key, None, 0.1, refused))
-    assert RECORDED.counts()["fence", "superseded"] == before + 2
+    assert REJECTION_COUNTER.counts()["fence", "superseded"] == before + 2

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from django_pgqueue.jobs.lease import Holding
-from django_pgqueue.jobs.outcomes import Ending
+from django_pgqueue.jobs.lease import ClaimedJob
+from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.worker.pools.ipc import RECALL_AFTER_SECONDS, JobReturnedMessage, ControlMessage
 from django_pgqueue.worker.pools.processes import ProcessPool
 from django_pgqueue.worker.pools.spawn import RESULT_BUFFER_SIZE, SharedCounters
@@ -20,10 +20,10 @@ from tests.worker.pools.test_processes_events import Child, child, pool_of
 from tests.worker.tools import start_processes
 
 __all__ = ["child"]  # the fixture
-Ended = list[tuple[Holding, Ending | None]]
+Ended = list[tuple[ClaimedJob, AttemptOutcome | None]]
 
 
-def given(one: Child, jobs: int) -> tuple[ProcessPool, list[Holding], Ended]:
+def given(one: Child, jobs: int) -> tuple[ProcessPool, list[ClaimedJob], Ended]:
     """Give a child short jobs at once; return the pool, the jobs, and the list of their ends."""
     ended: Ended = []
     pool = pool_of(1, ended=lambda holding, ending: ended.append((holding, ending)))
@@ -49,7 +49,7 @@ def test_jobs_that_are_just_done_end_without_a_word(child: Callable[[], Child]) 
         run_next(one, 0.25)
     one.member._counters.record_start()
     pool._report_done_jobs()
-    assert ended == [(job, Ending.done(job.lease, None, 0.25)) for job in jobs[:3]]
+    assert ended == [(job, AttemptOutcome.done(job.lease, None, 0.25)) for job in jobs[:3]]
     assert list(one.member.assigned) == jobs[3:]
     assert one.member.refresh_started_jobs() == [jobs[3]]
     assert jobs[3].run.started is not None

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from django_pgqueue.exceptions import JobTimeout
-from django_pgqueue.jobs.lease import Holding
+from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.worker.pools.threads import ThreadPool
 from testproject.lab.waiting import until
 from tests.support.stage import Stage
@@ -40,7 +40,7 @@ class Place:
         )
         self.pool.start()
 
-    def submit(self, *bodies: Callable[[], object], task: str = "sync") -> list[Holding]:
+    def submit(self, *bodies: Callable[[], object], task: str = "sync") -> list[ClaimedJob]:
         holdings = [holding_of(len(self.bodies) + number, task) for number in range(len(bodies))]
         self.bodies |= {holding.lease.job_id: body for holding, body in zip(holdings, bodies, strict=True)}
         self.pool.submit(holdings)
@@ -51,18 +51,18 @@ class Place:
 
     # What a pool asks of the execution.
 
-    def is_async(self, holding: Holding) -> bool:
+    def is_async(self, holding: ClaimedJob) -> bool:
         return holding.lease.task != "sync"
 
     is_known_as_async = is_async
 
-    def run(self, holding: Holding) -> None:
+    def run(self, holding: ClaimedJob) -> None:
         try:
             self.bodies[holding.lease.job_id]()
         except JobTimeout:
             return
 
-    async def arun(self, holding: Holding) -> None:
+    async def arun(self, holding: ClaimedJob) -> None:
         """Wait to be ended, whatever comes between; or end at once, or block the event loop once two are here."""
         if holding.lease.task == "blocking":
             if not self.ended:
@@ -80,7 +80,7 @@ class Place:
                 self.cancelled.append(holding.lease.job_id)
 
 
-def holding_of(number: int, task: str) -> Holding:
+def holding_of(number: int, task: str) -> ClaimedJob:
     return hold(lease_of(job_id=number, task=task))
 
 
@@ -166,7 +166,7 @@ def test_a_coroutine_that_a_thread_takes_in_the_moment_another_one_ends_is_not_l
     here.submit(lambda: None, task="async")
     here.short.add(2)
 
-    def look(holding: Holding) -> bool:
+    def look(holding: ClaimedJob) -> bool:
         """Answer the event loop only once a thread has taken the job that it asks about."""
         here.pool._wake_threads(1)
         here.wait(lambda: not here.pool._waiting, "a thread has taken it")
@@ -277,7 +277,7 @@ def test_a_job_that_is_given_up_leaves_its_slot_at_once_and_is_counted_once(plac
     assert started.wait(60)
     here.pool.abandon(holding)
     here.pool.abandon(holding)
-    assert (here.pool.free_slots, holding.fate.abandoned, here.pool.is_busy) == (1, True, True)
+    assert (here.pool.free_slots, holding.outcome_flags.abandoned, here.pool.is_busy) == (1, True, True)
     assert stubborn.wait(60)
 
     here.submit(lambda: None)

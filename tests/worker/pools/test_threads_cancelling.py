@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from django_pgqueue.exceptions import JobCancelled
-from django_pgqueue.jobs.lease import Holding
+from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.worker.pools.base import CancelStatus
 from tests.worker.pools.test_threads import Place
 
@@ -28,7 +28,7 @@ class Cancellable(Place):
         self.gate = threading.Event()
         super().__init__(size)
 
-    async def arun(self, holding: Holding) -> None:
+    async def arun(self, holding: ClaimedJob) -> None:
         """Wait for an hour, or for the gate without a word."""
         self.coroutines[holding.lease.job_id] = lambda: None
         if holding.lease.task == "blocking":
@@ -85,7 +85,7 @@ def test_a_sync_job_is_only_told_and_runs_on(place) -> None:
     assert here.pool.cancel(holding, forced=False) == CancelStatus.REQUESTED
     body.end.set()
     here.wait(lambda: here.ended == [0], "it has ended by itself")
-    assert (body.error, holding.fate.abandoned) == ("", False)
+    assert (body.error, holding.outcome_flags.abandoned) == ("", False)
 
 
 def test_by_force_it_is_interrupted_and_another_one_has_its_slot(place) -> None:
@@ -120,7 +120,7 @@ def test_the_next_job_on_the_same_thread_is_not_hit(place) -> None:
     assert here.pool.cancel(over, forced=True) == CancelStatus.DEFERRED
     body.end.set()
     here.wait(lambda: here.ended == [0, 1], "the second one has ended by itself")
-    assert (body.error, holding.fate.abandoned) == ("", False)
+    assert (body.error, holding.outcome_flags.abandoned) == ("", False)
 
 
 def test_nor_is_it_when_the_first_one_ends_at_that_very_moment(place, switching) -> None:
@@ -179,7 +179,7 @@ def test_a_coroutine_that_has_not_begun_never_does(place) -> None:
     behind, told = here.submit(lambda: None, lambda: None, task="async")
     here.wait(lambda: here.pool._coroutines.attempts.get(behind) is not None, "it waits for the loop")
     here.wait(lambda: here.pool.cancel(behind, forced=True) == CancelStatus.DEQUEUED, "it is taken back")
-    told.trust.cancel_requested = True  # by a heartbeat, before the loop could say so
+    told.lease_state.cancel_requested = True  # by a heartbeat, before the loop could say so
     here.gate.set()
     here.wait(lambda: here.ended == [0, told.lease.job_id], "the others have ended")
     here.wait(lambda: here.pool.free_slots == 3, "every slot is free")
