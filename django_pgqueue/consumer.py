@@ -27,7 +27,7 @@ from .serialization import encode_result, render_exception
 
 __all__ = ["Lease", "Renewal", "Verdict", "claim", "complete", "fail", "reclaim", "release", "renew"]
 
-# How often the blocking form looks again at a row that changed nothing and yet is still owned.
+# How many times to try a write that updates no row although the lease still owns the job.
 _MAX_SAVE_TRIES = 50
 
 
@@ -39,11 +39,30 @@ def claim(
     lease: timedelta = LEASE.default,
     using: str | None = None,
 ) -> list[Lease]:
-    """Claim up to `limit` ready jobs of `queues` (None: of every queue), as far as these are told to run any.
+    """Claim ready jobs, respecting queue pauses and queue concurrency limits.
 
-    Each claimed job gets the next generation and a lease of `lease` from the database's clock. Returned in the order of
-    the queues, best priority first, then by id; rows that another session has locked are skipped, so this is no global
-    FIFO. A queue's concurrency holds under READ COMMITTED, PostgreSQL's default.
+    Each job gets a new generation and a lease. Call `renew()` before the lease expires. Locked rows are
+    skipped, so jobs are not claimed in strict FIFO order. Queue concurrency limits require READ COMMITTED,
+    PostgreSQL's default isolation level.
+
+    Args:
+        worker: The ID of the claiming worker.
+        queues: The queue names, in the order to take jobs from them. Defaults to all queues.
+        limit: The maximum number of jobs.
+        lease: The lease duration, counted on the database clock.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The new leases. Within each queue, they are ordered by highest priority and then by job ID.
+
+    Raises:
+        DatabaseError: If the claim fails.
+
+    Example::
+
+        for lease in consumer.claim(worker="exporter-1", queues=["exports"]):
+            args, kwargs = lease.arguments()
+            consumer.complete(lease, export(*args, **kwargs))
     """
     using = queue_database(using)
     queue_settings = look_up(ready=queues is None, using=using)
@@ -98,10 +117,29 @@ def reclaim(
 
 
 def complete(lease: Lease, result: Any = None, *, using: str | None = None) -> Verdict:
-    """End the job as done. Inside a transaction, a rejection means that it must be rolled back.
+    """Mark a job as done if the lease still owns it, waiting for any lock on its row.
 
-    Waits for a session that holds the row, then decides on what the row says. Raises InvalidPayload if
-    JSON cannot hold `result`.
+    If you call this inside a transaction and the completion is rejected, roll the transaction back.
+
+    Args:
+        lease: The lease that `claim()` or `reclaim()` returned.
+        result: The job's result. It must be JSON-serializable.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The `Verdict`. Its `is_rejection` is true if the completion failed the fencing check.
+
+    Raises:
+        InvalidPayload: If `result` is not JSON-serializable.
+        DatabaseError: If the update fails.
+        RuntimeError: If concurrent changes to the job repeatedly prevent the update.
+
+    Example::
+
+        with transaction.atomic():
+            Receipt.objects.create(order_id=order_id)
+            if consumer.complete(lease).is_rejection:
+                transaction.set_rollback(True)
     """
     return _save_outcome(AttemptOutcome.done(lease, encode_result(result)), using)
 
@@ -109,16 +147,41 @@ def complete(lease: Lease, result: Any = None, *, using: str | None = None) -> V
 def fail(
     lease: Lease, error: BaseException, *, delay: timedelta | None = None, using: str | None = None
 ) -> Verdict:
-    """Record a failed attempt; the job runs again after `delay`, or has failed for good if that is None."""
+    """Record a failed attempt if the lease still owns the job, and optionally schedule a retry.
+
+    Args:
+        lease: The lease that `claim()` or `reclaim()` returned.
+        error: The exception to record.
+        delay: The time until the retry, if attempts remain. By default, the job fails permanently.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The `Verdict` of the fencing check.
+
+    Raises:
+        DatabaseError: If the update fails.
+        RuntimeError: If concurrent changes to the job repeatedly prevent the update.
+    """
     return _save_outcome(AttemptOutcome.failed(lease, render_exception(error), delay), using)
 
 
 def release(
     lease: Lease, *, delay: timedelta | None = None, started: bool = False, using: str | None = None
 ) -> Verdict:
-    """Give the job back with its attempt, at the same generation: ready at once, or scheduled after `delay`.
+    """Return a job to its queue without using up an attempt or changing its generation.
 
-    Say whether it may have `started`: then an event is kept, which explains the second start.
+    Args:
+        lease: The lease that `claim()` or `reclaim()` returned.
+        delay: How long to snooze the job. By default, it is ready immediately.
+        started: Whether the task may have started. If true, record a release event. Ignored with `delay`.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The `Verdict` of the fencing check.
+
+    Raises:
+        DatabaseError: If the update fails.
+        RuntimeError: If concurrent changes to the job repeatedly prevent the update.
     """
     outcome = AttemptOutcome.released(lease, started=started) if delay is None else AttemptOutcome.snoozed(lease, delay)
     return _save_outcome(outcome, using)
@@ -136,5 +199,6 @@ def _save_outcome(outcome: AttemptOutcome, using: str | None) -> Verdict:
         (write_result,) = resolve_write_results([outcome], accepted, using=using)
         if write_result.verdict is not None:
             return write_result.verdict
-        threading.Event().wait(0.01)  # the row changed between the two statements, and is ours again
-    raise RuntimeError(f"job {outcome.lease.job_id} was locked again and again")
+        # The row changed between the two statements, but the lease still owns it.
+        threading.Event().wait(0.01)
+    raise RuntimeError(f"Could not save the outcome of job {outcome.lease.job_id}: its row was repeatedly locked.")

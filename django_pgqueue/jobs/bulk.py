@@ -1,7 +1,7 @@
 """Insert many jobs in batches of limited size, for the backend, workflows and schedules.
 
 `enqueue_many()` uses `COPY` for jobs that differ only in their arguments. `enqueue_each()` also handles
-unique keys, limits and expiry times. `enqueue_various()` inserts unrelated jobs.
+unique keys, limits and expiry times. `enqueue_mixed_jobs()` inserts unrelated jobs.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ MAX_BATCH_JOBS = 2000
 MAX_BATCH_CHARS = 4 * 1024 * 1024
 
 
-# Many jobs that differ only in their arguments: COPY, which returns no ids, so they are taken from the sequence
-# beforehand (USAGE on it is needed, which the table's owner has). No lock.
+# Returns the initial state, the due time and the ID sequence for a bulk insert. COPY returns no IDs, so they
+# are allocated in advance. That requires USAGE on the sequence, which the table's owner has. Takes no lock.
 SELECT_BULK_DEFAULTS = f"""
     SELECT CASE WHEN due.at > statement_timestamp() THEN 'scheduled' ELSE 'ready' END, due.at::text,
            pg_get_serial_sequence('django_pgqueue_job', 'id')
@@ -57,13 +57,14 @@ COPY_JOBS_WITH_HEADERS = COPY_JOBS.replace("backend)", "backend, headers)")
 def enqueue_many(
     request: EnqueueRequest, payloads: Iterable[str], *, notify: bool = True, using: str | None = None
 ) -> array[int]:
-    """Insert a job like `request` for each payload, a few thousand per round trip; return their ids in order.
+    """Insert one job per payload with the options of `request`, and return the job IDs in order.
 
-    All or nothing, in the caller's transaction. Reads the payloads as it goes: memory is 8 bytes a job.
-    Raises ValueError for a request with a key, a limit or a time to expire: see `enqueue_each`.
+    The insert is atomic and runs in the caller's transaction. Payloads are streamed in batches, so only the
+    IDs (8 bytes per job) stay in memory. Raise ValueError if the request has a unique key, a limit or an
+    expiry time, which require `enqueue_each()`.
     """
     if not request._replace(run_after=None, delay=None, headers=None).has_no_options:
-        raise ValueError(f"{request} is not plain: give enqueue_each() one for each job")
+        raise ValueError(f"{request} has options that enqueue_many() does not support. Use enqueue_each() instead.")
     using = queue_database(using)
     connection = connections[using]
     params = request._asdict()
@@ -111,14 +112,14 @@ def _escape_copy_text(text: str) -> str:
 
 
 class BulkInsertResult(NamedTuple):
-    """The ids of the jobs in the order of the requests, and a 1 for each that stood there already."""
+    """The job IDs in request order. `existing` is 1 at each position where a duplicate job already existed."""
 
     ids: array[int]
     existing: bytearray
 
 
 class IndexedRequest(NamedTuple):
-    """A request, and where it stood among those that were given."""
+    """An enqueue request and its position in the caller's input, before sorting by unique key."""
 
     position: int
     request: EnqueueRequest
@@ -146,7 +147,10 @@ def enqueue_each(requests: Iterable[EnqueueRequest], *, notify: bool = True, usi
 
 
 def _enqueue_sorted(ordered: list[IndexedRequest], *, exclusive: bool, notify: bool, using: str) -> BulkInsertResult:
-    """Insert the sorted requests. Replacing jobs requires `alone`, which excludes other bulk calls for the task."""
+    """Insert jobs for requests that are sorted by unique key.
+
+    Replacing existing jobs requires `exclusive`, which blocks other bulk inserts for the same task.
+    """
     result = BulkInsertResult(array("q", bytes(8 * len(ordered))), bytearray(len(ordered)))
     states: set[str] = set()
     with transaction.atomic(using=using, savepoint=not exclusive):
@@ -158,10 +162,9 @@ def _enqueue_sorted(ordered: list[IndexedRequest], *, exclusive: bool, notify: b
     return result
 
 
-# Many that differ in their keys too, and leave out those whose unique key is held. They come sorted by it, over all
-# batches, and are inserted in that order: two sessions that take the same keys would else wait for each other for ever.
-# Where they replace, rows are locked before keys are taken: so such a call is `alone`, and waits for the others of its
-# task, until their commits, and they for it. Those that replace nothing do not wait for each other.
+# Bulk inserts acquire unique keys in sorted order, so they cannot deadlock and can share the task's advisory
+# lock. An insert that replaces jobs breaks this order, because it locks rows before it inserts keys. It
+# therefore takes the lock exclusively. The lock is held until the commit.
 LOCK_TASK_FOR_BULK_INSERT = """
     SELECT CASE WHEN %(alone)s THEN pg_advisory_xact_lock(hashtext('django_pgqueue'), hashtext(%(task)s))
                 ELSE pg_advisory_xact_lock_shared(hashtext('django_pgqueue'), hashtext(%(task)s)) END
@@ -184,10 +187,10 @@ def _prepare_bulk_insert(ordered: list[IndexedRequest], result: BulkInsertResult
 def _enqueue_batch(
     batch: list[IndexedRequest], result: BulkInsertResult, run_after: str, *, exclusive: bool, notify: bool, using: str
 ) -> set[str]:
-    """Insert a batch, or find who stands for its jobs; return the states of the new ones.
+    """Insert a batch of jobs, record duplicates in `result`, and return the states of the new jobs.
 
-    A holder that has come and gone since the first look has freed its key again. Then all of the batch is done anew:
-    to take that key now, behind greater ones, would be out of order.
+    If a conflicting job finishes before it can be looked up, its unique key is free again. The whole batch is
+    then rolled back and retried, because inserting that key out of order could deadlock.
     """
     for _ in range(MAX_INSERT_TRIES):
         with transaction.atomic(using=using):
@@ -215,7 +218,7 @@ INSERT_BATCH = f"""
 
 
 def _insert_batch(batch: list[IndexedRequest], result: BulkInsertResult, run_after: str, using: str) -> dict[int, str]:
-    """Insert those whose keys are free; return their ids and states."""
+    """Insert the jobs whose unique keys are not in use, and return their states by job ID."""
     if not batch:
         return {}
     params = build_batch_params([item.request for item in batch])
@@ -257,10 +260,10 @@ INSERT_MIXED_JOBS = f"""
 
 
 def enqueue_mixed_jobs(requests: Sequence[EnqueueRequest], *, notify: bool = True, using: str) -> list[EnqueuedJob]:
-    """Insert a job for each request in the caller's transaction; return them in order.
+    """Insert jobs with different tasks or options in the caller's transaction, and return them in order.
 
-    Those with a unique key take a statement each: a live job may stand for them. With `hint`, listening workers are
-    told after the commit, but not of those that wait for others.
+    Requests with a unique key are inserted individually, because they may be duplicates. If `notify` is true,
+    notify workers after the commit, except for batched jobs that wait for prerequisites.
     """
     jobs: dict[int, EnqueuedJob] = {}
     to_insert = []
@@ -282,7 +285,7 @@ def enqueue_mixed_jobs(requests: Sequence[EnqueueRequest], *, notify: bool = Tru
 
 
 def split_into_batches(items: Iterable[Item], get_size: Callable[[Item], int]) -> Iterator[list[Item]]:
-    """Divide jobs to be into batches, by the characters of their payloads."""
+    """Yield batches that end once they reach MAX_BATCH_JOBS items or MAX_BATCH_CHARS payload characters."""
     batch: list[Item] = []
     size = 0
     for item in items:

@@ -47,18 +47,20 @@ _IN_ONLY_IDS = RawSQL(
 # The compiled candidates queries. Compiling one takes longer than running it.
 _candidates_sql: dict[tuple[str, ...], str] = {}
 
-# In microseconds, and as Python can hold it: one row that plain SQL gave an infinite time must not stop every claim.
+# Timestamps in epoch microseconds, clamped to Python's datetime range. Otherwise a single row with an
+# infinite timestamp, written by raw SQL, would break every claim.
 _TIMESTAMP_COLUMNS = ", ".join(
     f"(date_part('epoch', GREATEST(LEAST({column}, '9999-12-30 00:00Z'), '0001-01-02 00:00Z'::timestamptz))"
     " * 1000000)::bigint"
     for column in ("j.enqueued_at", "j.started_at")
 )
-# The fields of a Lease, in their order. Only a job that was claimed before has other workers than this one.
+# The fields of Lease, in order. worker_ids is returned only if the job was claimed before.
 LEASE_COLUMNS = f"""j.id, j.generation, {CLAIM_TIME}, j.attempts, j.max_attempts, j.task, j.queue, j.priority, j.backend,
               j.payload::text, CASE WHEN cardinality(j.worker_ids) > 1 THEN j.worker_ids END, {_TIMESTAMP_COLUMNS},
               j.limit_key, j.headers::text,
               date_part('epoch', j.expires_at - statement_timestamp()), j.has_dependents"""
-# For how many seconds a job that is being claimed was due; NULL where its row does not tell, because it has run since.
+# The seconds between the job's due time and this claim. NULL if the job may already have run since
+# `run_after`.
 SECONDS_WAITED = """CASE WHEN j.generation = 1 OR j.run_after > j.started_at
                    THEN extract(epoch FROM statement_timestamp() - j.run_after)::float8 END"""
 # The assignments that count an attempt and record its worker. Only the last MAX_WORKER_IDS workers are kept: entry i
@@ -195,7 +197,7 @@ def get_ready_queues(*, using: str) -> list[str]:
         return [row[0] for row in cursor.fetchall()]
 
 
-# The minimum number of jobs that claim_in_parts() tries, to get past the rows that cannot be updated.
+# The minimum number of jobs that claim_skipping_bad_rows() tries, to get past the rows that cannot be updated.
 MIN_JOBS_TO_TRY = 100
 
 
@@ -212,7 +214,7 @@ def claim_skipping_bad_rows(
 ) -> list[Lease]:
     """Claim in smaller and smaller batches, to get past rows whose update fails (in a trigger, for example).
 
-    Each batch is a separate transaction. The IDs of the failing rows are added to `refused`. `get_capacity` is
+    Each batch is a separate transaction. The IDs of the failing rows are added to `row_errors`. `get_capacity` is
     called in each transaction and returns how many more jobs the queue may run. For the other arguments, see
     `claim()`.
     """
@@ -235,8 +237,8 @@ def claim_skipping_bad_rows(
     return leases
 
 
-# Running jobs whose present generation belongs to this worker: among them claims whose reply was lost. Index:
-# pgqueue_job_running; only after a failed claim. No lock: nobody else may touch a live lease.
+# Selects the running jobs that this worker claimed last. Runs only after a failed claim. No lock is needed,
+# because other workers cannot reclaim an unexpired lease. Index: pgqueue_job_running.
 SELECT_WORKER_LEASES = f"""
     SELECT {LEASE_COLUMNS}, NULL::float8
     FROM django_pgqueue_job AS j
@@ -246,10 +248,10 @@ SELECT_WORKER_LEASES = f"""
 
 
 def find_orphaned_leases(*, worker: str, known: Collection[LeaseKey], lease: timedelta, using: str) -> list[Lease]:
-    """Return the leases that this worker holds in the table and whose keys are not among the known ones.
+    """Return the leases that the database assigns to this worker but that are missing from `known`.
 
-    They are claims whose commit succeeded and whose reply was lost: the worker's id is unique to one run of a process.
-    Only the loop that claims may call this, and only between claims.
+    These come from claims that committed although the reply was lost. Worker IDs are unique per process run,
+    so they cannot belong to another process. Only the worker loop may call this, and only between claims.
     """
     held = _fetch_leases(SELECT_WORKER_LEASES, {"worker": worker}, worker, lease, using)
     return [item for item in held if item.key not in known]
@@ -264,10 +266,10 @@ EXCLUDE_OWN_LEASES = f"""
               SELECT * FROM unnest(%(held_ids)s::bigint[], %(held_generations)s::bigint[], %(held_claims)s::bigint[]))
 """
 
-# Reads the running set by pgqueue_job_running; at a low rate, because lease_until must stay out of every index
-# to keep heartbeats HOT. The lost attempt becomes a failure in the same statement. SKIP LOCKED: a row that its
-# owner is just renewing or ending is not expired. What the caller holds itself is left to its own heartbeat: after a
-# pause of the whole process its next renewal still finds the generation unchanged.
+# Scans all running jobs through pgqueue_job_running, so it runs infrequently. lease_until is not indexed, so
+# that heartbeats remain HOT updates. RECLAIM also records the lost attempt as a failure. SKIP LOCKED skips
+# jobs that their owner is renewing or finishing. The caller's own leases are excluded, so that its heartbeat
+# can still renew them after the whole process was paused.
 _RECLAIMABLE = f"""
         FROM django_pgqueue_job AS j
         WHERE j.state = 'running' AND j.lease_until < statement_timestamp() AND j.attempts < j.max_attempts
@@ -326,20 +328,22 @@ def reclaim(
     return sort_by_priority(_fetch_leases(RECLAIM, params, worker, lease, using))
 
 
-# What RECLAIM would take now. SHARE, which a lock of any writer excludes, SKIP LOCKED: what is locked is not free.
+# Selects the jobs that RECLAIM could claim now. FOR SHARE conflicts with every write lock, so rows that are
+# being written are skipped.
 RECLAIMABLE = f"""
     SELECT j.id, j.generation, {CLAIM_TIME} {_RECLAIMABLE} ORDER BY j.id FOR SHARE OF j SKIP LOCKED
 """
 
-# An owner that meets a locked row asks again every 50 ms; one whose database was away, after 2 s at most.
+# A lease owner retries a locked row every 50 ms, and reconnects within 2 seconds after an outage.
 GRACE_AFTER_LOCK_SECONDS = 0.5
 GRACE_AFTER_OUTAGE_SECONDS = 3.0
-# Where every statement is slow, jobs of workers that are gone shall be taken all the same.
+# Limit restarts of the grace period, so that jobs of dead workers are reclaimed even if every statement is
+# slow.
 MAX_GRACE_RESTARTS = 3
 
 
 class ReclaimGracePeriod:
-    """Remembers since when expired jobs could be had, and gives those that nobody has renewed in the meantime."""
+    """Delay reclaiming expired leases, so that their owners can renew them after a lock or a database outage."""
 
     def __init__(self, statement: str, *, using: str, seconds: float = GRACE_AFTER_LOCK_SECONDS) -> None:
         self._statement = statement
@@ -348,12 +352,12 @@ class ReclaimGracePeriod:
         self._grace_started_at: dict[LeaseKey, float] = {}
         self._keys_past_grace: set[LeaseKey] = set()
         self._in_outage = False
-        self._needs_rescan = False  # when it was away: they are to be looked for again
-        self._outage_count = 0  # since a look found nothing, or something whose grace was over
-        self._outage_grace_until = 0.0  # what is found before then is left to its owner until then
+        self._needs_rescan = False  # Expired leases were being tracked when the outage began.
+        self._outage_count = 0  # Reset when a scan finds no leases, or one past its grace period.
+        self._outage_grace_until = 0.0  # No grace period ends before this monotonic time.
 
     def record_outage(self) -> None:
-        """Note that no owner could renew: the database was away, or their table locked. What is found has more time."""
+        """Restart all grace periods, because a database outage or a table lock has prevented lease renewals."""
         if not self._in_outage and self._outage_count < MAX_GRACE_RESTARTS:
             self._outage_count += 1
             self._needs_rescan = bool(self._grace_started_at or self._keys_past_grace)
@@ -367,7 +371,8 @@ class ReclaimGracePeriod:
         """
         try:
             with atomic_with_lock_timeout(self._using), connections[self._using].cursor() as cursor:
-                cursor.execute("LOCK TABLE django_pgqueue_job IN ROW EXCLUSIVE MODE")  # as a renewal does
+                # Same lock as a renewal.
+                cursor.execute("LOCK TABLE django_pgqueue_job IN ROW EXCLUSIVE MODE")
                 cursor.execute(self._statement, params)
                 keys = cursor.fetchall()
         except OperationalError as error:
@@ -390,7 +395,7 @@ class ReclaimGracePeriod:
 
     @property
     def seconds_until_next_scan(self) -> float | None:
-        """In how many seconds the next grace is over, or may be; None if there is none."""
+        """The seconds until the next grace period may end, or None if no lease is in its grace period."""
         if not self._grace_started_at:
             return self._seconds if self._needs_rescan else None
         return max(min(self._grace_started_at.values()) + self._seconds - time.monotonic(), 0.0)
@@ -416,10 +421,20 @@ class Renewal:
 
 
 def renew(leases: Sequence[Lease], *, using: str | None = None) -> Renewal:
-    """Push these leases ahead by their own duration, in one statement that waits for nobody.
+    """Extend each lease by its duration, counted from now, without waiting for locked rows.
 
-    Only a claim that still owns its job is renewed; under strict fencing an expired lease is not.
-    Lost ones are recorded as rejections.
+    A lease is renewed only if it still owns its job. With strict fencing, it must also be unexpired. Each
+    lost lease is recorded as a `Rejection`.
+
+    Args:
+        leases: The leases to renew.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        A `Renewal` that lists the renewed, busy and lost leases.
+
+    Raises:
+        DatabaseError: If the database is unavailable, or the update fails inside the caller's transaction.
     """
     using = queue_database(using)
     renewal = extend_leases(leases, using=using)
@@ -428,7 +443,7 @@ def renew(leases: Sequence[Lease], *, using: str | None = None) -> Renewal:
 
 
 def extend_leases(leases: Sequence[Lease], *, using: str) -> Renewal:
-    """Do as `renew`, and leave it to the caller which of the lost ones were really errors."""
+    """Renew leases like `renew()`, but let the caller decide which lost leases to record as rejections."""
     ordered = sorted(leases, key=lambda lease: lease.job_id)
     if not ordered:
         return Renewal()
@@ -438,7 +453,7 @@ def extend_leases(leases: Sequence[Lease], *, using: str) -> Renewal:
     def extend_batch(batch: Sequence[Lease]) -> None:
         rows.extend(_execute_renewal(batch, using))
 
-    if connections[using].in_atomic_block:  # what the database refuses there spoils the caller's transaction
+    if connections[using].in_atomic_block:  # An error aborts the caller's transaction, so do not retry.
         extend_batch(ordered)
     else:
         bisect_on_error(extend_batch, ordered, lambda lease, error: errors.update({lease.key: error}))
@@ -465,8 +480,8 @@ LOCK_OWNED_JOBS = f"""held AS MATERIALIZED (
         ORDER BY j.id FOR NO KEY UPDATE OF j SKIP LOCKED
     )"""
 
-# Pushes leases ahead: exactly the claims given. Never waits: the job's own fence may hold its row.
-# A HOT update, because no index contains lease_until.
+# Extends the given leases. It never waits for a row lock, because the job's own fenced transaction may hold
+# it. This is a HOT update, because no index contains lease_until.
 RENEW = f"""
     WITH {LOCK_OWNED_JOBS}
     UPDATE django_pgqueue_job AS j SET lease_until = clock_timestamp() + w.lease
@@ -487,7 +502,10 @@ def _execute_renewal(leases: Sequence[Lease], using: str) -> list[Any]:
 
 
 def _treat_locked_rows_as_busy(rejections: list[RejectedWrite | None], using: str) -> list[RejectedWrite | None]:
-    """Take back the verdict `expired` on jobs whose rows are locked: by their own fences, maybe, which renew them."""
+    """Replace "expired" rejections with None if the job's row is locked.
+
+    The lock may belong to the job's own fenced transaction, which renews the lease before it commits.
+    """
     expired = [rejection.job_id for rejection in rejections if rejection and rejection.verdict == Verdict.EXPIRED]
     if not expired:
         return rejections

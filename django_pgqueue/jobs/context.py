@@ -46,9 +46,16 @@ _IDEMPOTENCY_KEY_NAMESPACE = uuid.UUID("5f0f2c34-5a43-4b7e-9d0f-0a8c3f3f6d11")
 
 
 class JobContext(TaskContext):
-    """What a running job knows of its lease, and how it writes under it.
+    """Information about the running job, and transactions that commit only while its worker owns it.
 
-    `task_result` may be a function that makes it: few tasks look at it, and it takes longer than a small write.
+    The worker creates the context and passes it as the first argument to a task with `takes_context=True`.
+
+    Example::
+
+        @task(takes_context=True)
+        def mark_paid(context, order_id):
+            with context.complete():
+                Order.objects.filter(pk=order_id).update(paid=True)
     """
 
     __slots__ = ("_result", "claimed_job")
@@ -57,13 +64,14 @@ class JobContext(TaskContext):
     _result: TaskResult | Callable[[], TaskResult]
 
     def __init__(self, *, task_result: TaskResult | Callable[[], TaskResult], claimed_job: ClaimedJob) -> None:
-        # Past what it inherits from, which is frozen.
+        # The base class is a frozen dataclass. `task_result` may be a factory, because few tasks use the
+        # result and building it takes longer than a small database write.
         object.__setattr__(self, "_result", task_result)
         object.__setattr__(self, "claimed_job", claimed_job)
 
     @property
     def task_result(self) -> TaskResult:  # type: ignore[override]
-        """The job as `django.tasks` describes it."""
+        """The `TaskResult` of the running job."""
         result = self._result
         if callable(result):
             result = result()
@@ -71,29 +79,31 @@ class JobContext(TaskContext):
         return result
 
     def __repr__(self) -> str:
-        """Name the claim, never the arguments."""
+        """Identify the job without exposing its arguments."""
         return f"<JobContext of {self.claimed_job.lease!r}>"
 
     @property
     def job_id(self) -> int:
-        """The job's id."""
+        """The job's ID."""
         return self.claimed_job.lease.job_id
 
     @property
     def generation(self) -> int:
-        """The fencing number of this claim: higher for every later claim of the job."""
+        """The fencing token of this attempt. It increases each time the job is claimed."""
         return self.claimed_job.lease.generation
 
     @property
     def attempt(self) -> int:
-        """Which run this is, 1 for the first; a run that was given back does not count."""
+        """The attempt number, starting at 1. Released and snoozed attempts are not counted."""
         return self.claimed_job.lease.attempt
 
     @property
     def idempotency_key(self) -> str:
-        """A key for outside receivers, the same on every attempt: derived from the job, never from the attempt.
+        """A UUID string that is the same for all attempts of this job, for deduplication by external
+        services.
 
-        It contains the time of the enqueue, so that an id that is used again after a restore gets another key.
+        The key is derived from the task, the job ID and the enqueue time, so an ID that is reused after a
+        database restore gets a different key.
         """
         lease = self.claimed_job.lease
         return str(
@@ -104,7 +114,7 @@ class JobContext(TaskContext):
 
     @property
     def headers(self) -> Mapping[str, Any]:
-        """What `using(headers=…)` gave the job, read-only; empty if nothing."""
+        """A read-only mapping of the headers set with `using(headers=...)`. Empty if the job has none."""
         return decode_headers(self.claimed_job.lease.headers)
 
     @property
@@ -118,32 +128,42 @@ class JobContext(TaskContext):
 
     @property
     def results(self) -> list[Any]:
-        """The results of the steps before this one in its flow, in their order, read now; empty outside a flow.
+        """The return values of the preceding workflow steps, in order. Empty if the job is not in a workflow.
 
-        None stands for a step that is not done, where this one runs all the same. In an async task write
-        `await context.aresults()`. Raises LookupError if a needed job was deleted, or is run again.
+        Each access queries the database, so use `await context.aresults()` in an async task. If this step
+        runs despite a failed prerequisite, that prerequisite's value is None.
+
+        Raises:
+            LookupError: If a prerequisite that had to succeed was deleted, or was retried and is not done.
         """
         return get_job_store(self.claimed_job).get_prerequisite_results(self.claimed_job)
 
     async def aresults(self) -> list[Any]:
-        """Return `results`."""
+        """Load `results` from an async task.
+
+        Returns:
+            The return values of the preceding workflow steps, in order.
+
+        Raises:
+            LookupError: If a prerequisite that had to succeed was deleted, or was retried and is not done.
+        """
         return await sync_to_async(lambda: self.results, thread_sensitive=True)()
 
     @property
     def remaining(self) -> timedelta | None:
-        """For how long the job may still run before its `timeout`, never negative; None without one.
+        """The time left before the job times out, or None if it has no timeout. Never negative.
 
-        Counted on the worker's monotonic clock from the moment its function was called, so no change of the time of day
-        moves it. `complete()` and a shutdown have no part in it.
+        The time is measured on the worker's monotonic clock from the call of the task function. System clock
+        changes, `complete()` and worker shutdown do not affect it.
         """
         timeout, seconds = self.claimed_job.run.timeout, self.claimed_job.run.seconds
         return None if timeout is None else timedelta(seconds=max(timeout - seconds, 0.0))
 
     @property
     def deadline(self) -> datetime | None:
-        """When `remaining` is over by this host's clock, an aware datetime in UTC; None without a timeout.
+        """The time at which the job times out, as an aware UTC datetime, or None if it has no timeout.
 
-        To be compared with `datetime.now(UTC)` here, or passed to a client. Two looks may differ by microseconds.
+        Each access adds `remaining` to this host's current time, so values can differ by microseconds.
         """
         remaining = self.remaining
         return None if remaining is None else datetime.now(UTC) + remaining
@@ -155,20 +175,34 @@ class JobContext(TaskContext):
 
     @property
     def should_stop(self) -> bool:
-        """Whether the worker is shutting down, so that a long job may tidy up and raise `Snooze`."""
+        """Whether the worker is shutting down. A long-running task can then clean up and raise `Snooze`."""
         return self.claimed_job.stopping.is_set()
 
     def check(self) -> None:
-        """Raise LeaseLost or JobCancelled as soon as the worker knows; for long jobs, between steps."""
+        """Raise an exception if the job was cancelled or lost its lease.
+
+        Call this between the steps of a long-running task. It does not query the database.
+
+        Raises:
+            LeaseLost: If the lease was lost, or has not been renewed for its whole duration.
+            JobCancelled: If the worker has received a cancellation request for the job.
+        """
         if self.claimed_job.may_be_lost:
             raise LeaseLost(self.job_id, self.generation)
         if self.claimed_job.lease_state.cancel_requested:
             raise JobCancelled(self.job_id)
 
     def progress(self, fraction: float, note: str = "") -> None:
-        """Say how far the job is, from 0 to 1, and what of; written with the next heartbeat, so call it at any rate.
+        """Report the job's progress.
 
-        A long note is cut. Raises ValueError for any other number.
+        The latest report is saved with the next heartbeat, so frequent calls are cheap.
+
+        Args:
+            fraction: The completed fraction of the work, from 0 to 1.
+            note: A description of the current step, truncated to 500 characters.
+
+        Raises:
+            ValueError: If `fraction` is not a number from 0 to 1.
         """
         self.claimed_job.run.progress = validate_progress(fraction, note)
 
@@ -188,6 +222,11 @@ class JobContext(TaskContext):
             JobCancelled: If the job is cancelled while waiting for the database.
             JobTimeout: If the job times out while waiting for the database.
             Snooze: If the worker starts to shut down while waiting for the database.
+
+        Example::
+
+            with context.fence():
+                Order.objects.filter(pk=order_id).update(status="packing")
         """
         return TransactionBlock(lambda: fence_block(self.claimed_job))
 
@@ -206,15 +245,38 @@ class JobContext(TaskContext):
         Raises:
             InvalidPayload: If the result is not JSON-serializable. The block is rolled back.
             RuntimeError: If the block is entered inside another transaction.
+
+        Example::
+
+            with context.complete() as completion:
+                completion.result = Receipt.objects.create(order_id=order_id).pk
         """
         return TransactionBlock(lambda: completion_block(self.claimed_job, result))
 
     def once(self, name: str, func: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Return the saved result of this job's effect `name`, or call `func` and save its result, fenced.
+        """Call a function and save its result, or return the result that this job has already saved.
 
-        At-least-once: a crash between the call and the save repeats the call, so pass the idempotency key to
-        the receiver. Raises LeaseLost and leaves a Rejection if the job has moved on during the call; RuntimeError,
-        before it, inside a transaction, which could roll the saved result back, and inside the same effect.
+        A crash between the call and the save repeats the call on the next attempt, so also pass
+        `idempotency_key` to the external service.
+
+        Args:
+            name: A name for the side effect that is unique within the job, 1 to 200 characters long.
+            func: The function to call. Its return value must be JSON-serializable.
+            *args: Positional arguments for `func`.
+            **kwargs: Keyword arguments for `func`.
+
+        Returns:
+            The return value of `func`, after a round trip through JSON.
+
+        Raises:
+            LeaseLost: If the worker no longer owns the job. A `Rejection` is recorded.
+            InvalidPayload: If the return value is not JSON-serializable.
+            RuntimeError: If a transaction is open, or a call with the same name is in progress.
+            ValueError: If `name` is empty or too long.
+
+        Example::
+
+            charge_id = context.once("charge", charge_card, order_id, key=context.idempotency_key)
         """
         result: R = run_effect_once(self.claimed_job, name, func, args, kwargs)
         return result
@@ -228,7 +290,23 @@ class JobContext(TaskContext):
     async def aonce(self, name: str, func: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
     async def aonce(self, name: str, func: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Run `once()` from an async task, with the same arguments. `func` may be a coroutine function."""
+        """Call a function and save its result from an async task. See `once()`.
+
+        Args:
+            name: A name for the side effect that is unique within the job, 1 to 200 characters long.
+            func: A coroutine function, or a regular function, which is called on the event loop.
+            *args: Positional arguments for `func`.
+            **kwargs: Keyword arguments for `func`.
+
+        Returns:
+            The new or previously saved return value of `func`, after a round trip through JSON.
+
+        Raises:
+            LeaseLost: If the worker no longer owns the job.
+            InvalidPayload: If the return value is not JSON-serializable.
+            RuntimeError: If a transaction is open, or a call with the same name is in progress.
+            ValueError: If `name` is empty or too long.
+        """
         with track_running_effect(self.claimed_job, name) as load_result:
             is_saved, result = await run_cancellable(load_result)
             if is_saved:
@@ -254,9 +332,10 @@ _running_effects_lock = threading.Lock()
 
 @contextmanager
 def track_running_effect(claimed_job: ClaimedJob, key: str) -> Iterator[Callable[[], tuple[bool, Any]]]:
-    """Keep this job from having the effect `key` twice at once; yield a function that says what is `saved` of it.
+    """Mark a `once()` call as in progress, and yield a function that loads its saved result.
 
-    That one raises RuntimeError if the effect is under way already, inside its own call or on another thread.
+    That function raises RuntimeError if no result is saved and the job is already running a call with the
+    same key, recursively or on another thread.
     """
     effect_id = (claimed_job.lease.key, key)
     with _running_effects_lock:
@@ -274,27 +353,28 @@ def _load_effect_or_reject_reentry(claimed_job: ClaimedJob, key: str, *, is_firs
     is_saved, result = retry_while_unavailable(claimed_job, partial(load_effect_result, claimed_job, key))
     if not is_saved and not is_first:
         raise RuntimeError(
-            f"once({key!r}) while the job is in once({key!r}) already, in the call itself or on another thread: the "
-            "effect would be had twice. Give each effect a name of its own, or call it without once() in there."
+            f"once({key!r}) is already in progress for this job, in an outer call or on another thread, so the "
+            "side effect would run twice. Use a different name for each side effect, or remove the inner once()."
         )
     return is_saved, result
 
 
 def load_effect_result(claimed_job: ClaimedJob, key: str) -> tuple[bool, Any]:
-    """Return (True, result) of an effect that this job has already had under `key`, else (False, None).
+    """Return (True, result) if the job has saved a `once()` result under `key`, otherwise (False, None).
 
-    Raises LeaseLost, and leaves a Rejection, if the job has moved on: nothing is called for a lost lease, and another
-    job may have got its id by now, and effects of its own. Raises RuntimeError where the result could not be kept.
+    Raise LeaseLost and record a Rejection if the worker no longer owns the job, so that the side effect does
+    not run. The lookup matches the claim as well as the job ID, because IDs can be reused after a failover.
+    Raise RuntimeError if the connection could not commit a new result immediately.
     """
     if not key or len(key) > MAX_EFFECT_KEY:
-        raise ValueError(f"the key of an effect must have 1 to {MAX_EFFECT_KEY} characters, not {key[:50]!r}")
+        raise ValueError(f"The name passed to once() must have 1 to {MAX_EFFECT_KEY} characters, got {key[:50]!r}.")
     connection = connections[claimed_job.using]
-    require_autocommit(connection)  # before the call: nothing of it could be kept
+    require_autocommit(connection)  # Fail before the side effect runs.
     require_no_transaction(
         connection,
         f"once({key!r})",
-        "the effect would have happened, and its saved result be gone. Call once() before the block (complete(), "
-        "fence(), atomic()), and not in a transactional task",
+        "A rollback would discard the saved result after the side effect has happened. Call once() outside "
+        "complete(), fence() and atomic(), and not in a transactional task",
     )
     is_saved, result, is_running = get_job_store(claimed_job).get_effect(claimed_job, key)
     if not is_saved and not is_running:
@@ -303,10 +383,10 @@ def load_effect_result(claimed_job: ClaimedJob, key: str) -> tuple[bool, Any]:
 
 
 def save_effect_result(claimed_job: ClaimedJob, key: str, value: Any) -> Any:
-    """Keep the result of an effect, if this lease still owns the job; return it as a later attempt will see it.
+    """Save the result of a `once()` call, and return it as later attempts will load it from JSON.
 
-    Raises LeaseLost, and leaves a Rejection, if the job has moved on; InvalidPayload for a result that JSON
-    cannot hold (the effect has happened, but will be repeated by a retry).
+    Raise LeaseLost and record a Rejection if the worker no longer owns the job. Raise InvalidPayload if the
+    value is not JSON-serializable, in which case a retry repeats the side effect.
     """
     text = encode_result(value)
     result = None if text is None else json.loads(text)

@@ -15,7 +15,8 @@ from ..db.notify import notify_after_commit
 from ..db.routing import queue_database
 from ..db.sql import HOLDS_UNIQUE_KEY
 
-# A key's holder may end between the refused insert and the look for it; then the key is free again.
+# The job that holds a unique key can finish between the conflicting insert and the lookup. The insert is then
+# retried.
 MAX_INSERT_TRIES = 100
 
 DUE_TIME = """(SELECT COALESCE(%(run_after)s::timestamptz, statement_timestamp() + %(delay)s::interval,
@@ -23,7 +24,7 @@ DUE_TIME = """(SELECT COALESCE(%(run_after)s::timestamptz, statement_timestamp()
 COLUMNS = """task, queue, priority, max_attempts, backend, run_after, state, expires_at, headers, unique_until_start,
                 has_dependents, awaits_prerequisites, payload, unique_key,
                 limit_key, limit_concurrency, limit_rate, limit_burst"""
-# The last of these, in which jobs enqueued together may differ: each is given as a list then.
+# The trailing COLUMNS, which can differ between the jobs of a bulk insert and are passed as arrays.
 PER_JOB_FIELDS = ("payload", "unique_key", "limit_key", "limit_concurrency", "limit_rate", "limit_burst")
 
 
@@ -38,7 +39,7 @@ def build_insert_values(
     has_dependents: str = "%(has_dependents)s::boolean",
     awaits_prerequisites: str = "%(awaits_prerequisites)s::boolean",
 ) -> str:
-    """Return what the columns are given; `own` is how the values are named in which jobs may differ."""
+    """Return the SQL expressions for COLUMNS. `field_template` formats the reference to each per-job field."""
     payload, *others = map(field_template.format, PER_JOB_FIELDS)
     return f"""%(task)s, %(queue)s, %(priority)s, %(max_attempts)s, %(backend)s, due.at,
                 CASE WHEN due.at > statement_timestamp() THEN 'scheduled'
@@ -50,15 +51,15 @@ def build_insert_values(
 
 RETURNING_NEW = "RETURNING id, state, enqueued_at"
 
-# Raw because the state depends on the database's clock; a job without a time is ready. No lock but its own row.
+# Raw SQL, because the initial state depends on the database clock. Locks only the new row.
 ENQUEUE = f"""
     INSERT INTO django_pgqueue_job ({COLUMNS}) SELECT {build_insert_values("%({})s")} FROM {DUE_TIME} {RETURNING_NEW}
 """
 
 SKIP_DUPLICATE_KEY = f"ON CONFLICT (task, unique_key) WHERE {HOLDS_UNIQUE_KEY} DO NOTHING"
 
-# The same for a job with a unique key: no row if a live job of its task holds the key. Waits for a transaction that has
-# inserted the key and not yet ended. Index: pgqueue_job_unique_key.
+# Like ENQUEUE, but inserts nothing if an unfinished job of the same task holds the unique key. Waits for any
+# open transaction that has inserted the key. Index: pgqueue_job_unique_key.
 ENQUEUE_UNIQUE = ENQUEUE.replace(RETURNING_NEW, f"{SKIP_DUPLICATE_KEY} {RETURNING_NEW}")
 
 
@@ -84,10 +85,10 @@ def enqueue(request: EnqueueRequest, *, notify: bool = True, using: str | None =
 
 
 class EnqueueRequest(NamedTuple):
-    """A job to be: `payload` and `headers` are JSON text.
+    """The column values for a job to enqueue. `payload` and `headers` are JSON text.
 
-    `run_after`, or `delay`, which is added to the database's clock, or neither. With `replaces` a waiting job that
-    holds the unique key becomes this one.
+    The job is due at `run_after`, after `delay` on the database clock, or immediately if neither is set. If
+    `replaces` is true, the request overwrites a waiting job with the same unique key.
     """
 
     task: str
@@ -99,7 +100,7 @@ class EnqueueRequest(NamedTuple):
     run_after: datetime | None = None
     delay: timedelta | None = None
     unique_key: str | None = None
-    unique_until_start: bool | None = None  # None or True: plain jobs pay nothing for it
+    unique_until_start: bool | None = None  # None or True, because NULL takes no space in the row.
     limit_key: str | None = None
     limit_concurrency: int | None = None
     limit_rate: float | None = None
@@ -107,19 +108,17 @@ class EnqueueRequest(NamedTuple):
     expires_in: timedelta | None = None
     headers: str | None = None
     replaces: bool | None = None
-    awaits_prerequisites: bool | None = (
-        None  # for its prerequisites, which are written in the same transaction
-    )
+    awaits_prerequisites: bool | None = None  # The prerequisites are inserted in the same transaction.
     has_dependents: bool | None = None
 
     @property
     def has_no_options(self) -> bool:
-        """Whether the job has only what every job has, and may run at once."""
+        """Whether all optional fields are unset, so that the job is ready immediately."""
         return self[_FIRST_OPTIONAL_FIELD:] == _NO_OPTIONS
 
     def __repr__(self) -> str:
-        """Name the task and its queue, never the arguments."""
-        return f"<Request for {self.task!r} in {self.queue!r}>"
+        """Identify the task and queue without exposing the arguments."""
+        return f"<EnqueueRequest for {self.task!r} in {self.queue!r}>"
 
 
 _FIRST_OPTIONAL_FIELD = EnqueueRequest._fields.index("run_after")
@@ -127,7 +126,9 @@ _NO_OPTIONS = (None,) * (len(EnqueueRequest._fields) - _FIRST_OPTIONAL_FIELD)
 
 
 class EnqueuedJob(NamedTuple):
-    """The row of a new job; `existing` if a live job with the same unique key stands for it instead."""
+    """The result of enqueueing a job. `existing` is true if an unfinished job already had the same unique
+    key.
+    """
 
     job_id: int
     state: str
@@ -136,15 +137,17 @@ class EnqueuedJob(NamedTuple):
 
 
 class ExclusiveLockRequired(Exception):
-    """Jobs would be replaced, and other calls are at work."""
+    """A bulk insert must restart with the exclusive advisory lock, because it has to replace expired
+    duplicates.
+    """
 
 
-# A job that waits and has expired stands for nobody: it will be cancelled, by a worker, once one runs.
+# A waiting job that has expired does not count as a duplicate, because maintenance will cancel it.
 _IS_EXPIRED = """state IN ('scheduled', 'blocked', 'ready') AND attempts = 0
               AND expires_at <= statement_timestamp()"""
 
-# The live jobs that hold these keys, and whether they have expired; where waiting ones are to be replaced, only running
-# ones. No lock.
+# Selects the unfinished jobs that hold these unique keys, and whether each has expired. If the request
+# replaces waiting jobs, only running jobs are selected. Takes no lock.
 SELECT_KEY_HOLDERS = f"""
     SELECT own.unique_key, held.*
     FROM unnest(%(unique_key)s::text[]) AS own (unique_key) CROSS JOIN LATERAL (
@@ -158,12 +161,15 @@ SELECT_KEY_HOLDERS = f"""
 def find_or_replace_duplicates(
     requests: Iterable[EnqueueRequest], *, exclusive: bool = True, notify: bool, using: str
 ) -> dict[str | None, EnqueuedJob]:
-    """Return, by unique key, the jobs that stand for these requests, which differ in nothing but `OWN`.
+    """Return the existing jobs that have the requests' unique keys, by key, replacing them where necessary.
 
-    Where they replace, waiting jobs become what is asked for; of several with one key, the last. So do those that have
-    expired, whoever asks, for they would be cancelled; of several with one key, the first. (For a step of a flow they
-    are cancelled now.) A key is missing that was freed meanwhile, or taken by another job that is to be replaced: ask
-    again for a new one. Raises HoldersExpired if any have and this is not done `alone`.
+    The requests may differ only in PER_JOB_FIELDS. If `replaces` is set, the last request for each key
+    overwrites a waiting job. An expired job would never run, so the first request for its key overwrites it
+    even without `replaces`. If that request is a workflow step, the expired job is cancelled instead.
+
+    A key is missing from the result if it is free, or was concurrently taken by a job that must be replaced.
+    The caller should then try the insert again. Raise ExclusiveLockRequired if an expired job must be
+    replaced and `exclusive` is false.
     """
     jobs_by_key: dict[str | None, EnqueuedJob] = {}
     requests = [request for request in requests if request.unique_key is not None]
@@ -188,12 +194,14 @@ def find_or_replace_duplicates(
     return jobs_by_key
 
 
-# Gives waiting jobs that hold these keys all that a new one is given, and the same id; to a request that replaces
-# nothing only those that have expired. Those that have begun lose what belongs to their old arguments: saved effects,
-# attempts, and by the time of the enqueue the idempotency key; they hold the key until their end, for one whose start
-# has freed it is none of these. Not ON CONFLICT DO UPDATE: that locks the row before it looks, and so waits for a
-# running job's fence. Locks in the order of the keys, as they are inserted; LATERAL, for then the index
-# pgqueue_job_unique_key is walked whatever the statistics say.
+# Overwrites the waiting jobs that hold these unique keys, keeping their IDs. Without `replaces`, only expired
+# jobs are overwritten. State that belongs to the old arguments is reset: saved effects, attempts and, through
+# enqueued_at, the idempotency key. A job that has started before keeps its key until it finishes; had
+# starting freed the key, the job would not match.
+#
+# ON CONFLICT DO UPDATE is unsuitable, because it locks the row before checking its condition and would wait
+# for a running job's fenced transaction. Rows are locked in key order, like inserts. LATERAL forces the use
+# of pgqueue_job_unique_key regardless of the table statistics.
 _REPLACEMENT_VALUES = build_insert_values(
     "own.{}",
     until_start="CASE WHEN own.started_at IS NULL THEN %(unique_until_start)s::boolean END",
@@ -221,7 +229,7 @@ REPLACE = f"""
     ), event AS (
         INSERT INTO django_pgqueue_event (job_id, generation, created_at, kind, actor, note)
         SELECT id, generation, clock_timestamp(), 'replaced', '',
-               CASE WHEN %(replaces)s::boolean THEN '' ELSE 'it had expired' END
+               CASE WHEN %(replaces)s::boolean THEN '' ELSE 'the previous job had expired' END
         FROM changed
     )
     SELECT unique_key, id, state, enqueued_at FROM changed
@@ -229,7 +237,7 @@ REPLACE = f"""
 
 
 def _replace_waiting_jobs(requests: Sequence[EnqueueRequest], *, notify: bool, using: str) -> dict[str | None, EnqueuedJob]:
-    """Let waiting jobs become what is asked for, by requests with a key each, in their order."""
+    """Overwrite the waiting jobs that have the requests' unique keys, and return the updated jobs by key."""
     with connections[using].cursor() as cursor:
         cursor.execute(REPLACE, build_batch_params(requests))
         jobs_by_key = _map_jobs_by_unique_key(cursor.fetchall())
@@ -238,8 +246,9 @@ def _replace_waiting_jobs(requests: Sequence[EnqueueRequest], *, notify: bool, u
     return jobs_by_key
 
 
-# One walk down pgqueue_job_expires, in which no plain job stands: two buffers if nothing is due. Those with an attempt
-# have begun once. Only a worker that died, or lost its job to an operator, leaves such a one there.
+# One scan of the partial index pgqueue_job_expires, which reads two buffers if no job has expired. Jobs with
+# an attempt have already started and do not expire. They stay in the index only if their worker died or an
+# operator revoked the lease.
 SELECT_EXPIRED_JOBS = """
         SELECT j.id FROM django_pgqueue_job AS j
         WHERE j.expires_at <= statement_timestamp() AND j.state IN ('scheduled', 'blocked', 'ready') AND j.attempts = 0
@@ -248,8 +257,9 @@ SELECT_EXPIRED_JOBS = """
         ORDER BY j.expires_at, j.id LIMIT %(limit)s
 """
 
-# Ends them with their events; a claim that was given back unbegun was no start. SKIP LOCKED: several workers share the
-# work, and a job that is just being claimed is its worker's to judge. Locks: these rows, until the commit.
+# Cancels expired jobs and records an event for each. started_at is cleared, because a claim that was released
+# unstarted is not a start. SKIP LOCKED lets workers share the work, and leaves a job that is being claimed
+# for its worker to check. The rows stay locked until the commit.
 EXPIRE = f"""
     WITH late AS MATERIALIZED ({SELECT_EXPIRED_JOBS} FOR UPDATE SKIP LOCKED), ended AS (
         UPDATE django_pgqueue_job AS j SET state = 'cancelled', started_at = NULL, finished_at = clock_timestamp()
@@ -258,31 +268,36 @@ EXPIRE = f"""
                   j.has_dependents, j.finished_at, j.expires_at
     ), event AS (
         INSERT INTO django_pgqueue_event (job_id, generation, created_at, kind, actor, note)
-        SELECT id, generation, finished_at, 'expired', '', 'not begun by ' || expires_at FROM ended
+        SELECT id, generation, finished_at, 'expired', '', 'not started by ' || expires_at FROM ended
     )
     SELECT id, generation, state, task, queue, backend, limit_key, has_dependents FROM ended
 """
 
 
 def _cancel_expired_jobs(ids: list[int], using: str) -> None:
-    """End jobs that have expired: a step of a flow cannot become one of them, for whom others may wait."""
+    """Cancel expired duplicates. A workflow step cannot reuse their rows, because other jobs may depend on
+    them.
+    """
     with connections[using].cursor() as cursor:
         cursor.execute(EXPIRE, {"limit": len(ids), "passed_over": [], "among": ids})
 
 
 def build_batch_params(requests: Sequence[EnqueueRequest]) -> dict[str, Any]:
-    """Return the parameters of many requests: those of the first, and lists of what each has of its own."""
+    """Return SQL parameters for a batch: the first request's values, with a list for each per-job field."""
     params = requests[0]._asdict()
     for name in PER_JOB_FIELDS:
         values = [getattr(request, name) for request in requests]
-        # NULL is as good as a list of them, and sooner written.
+        # unnest() pads a NULL array with NULLs, and NULL is faster to send.
         params[name] = values if any(value is not None for value in values) else None
     return params
 
 
 def make_key_contention_error(request: EnqueueRequest) -> RuntimeError:
-    """Return the error for a key that is never held when it is looked at, and never free when it is taken."""
-    return RuntimeError(f"a unique key of {request.task} was taken and freed again and again: {MAX_INSERT_TRIES} times")
+    """Return the error for an enqueue that ran out of retries because other jobs kept taking its unique key."""
+    return RuntimeError(
+        f"Could not enqueue {request.task} after {MAX_INSERT_TRIES} tries, because other jobs repeatedly "
+        "acquired and released its unique key."
+    )
 
 
 def _map_jobs_by_unique_key(rows: Iterable[Sequence[Any]]) -> dict[str | None, EnqueuedJob]:

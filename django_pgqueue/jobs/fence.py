@@ -1,8 +1,8 @@
 """The fenced completion inside a task: the transactions behind `context.complete()` and `context.fence()`.
 
-`fenced()` runs the transaction, `completing()` also marks the job as done, and `Block` adapts both for
-`async with`. Their SQL is in `jobs.store`. If a task returns or raises without completing its job, the worker
-saves the outcome with the fenced `UPDATE` in `jobs.finish`.
+`fenced_atomic()` runs the transaction, `completion_block()` also marks the job as done, and
+`TransactionBlock` adapts both for `async with`. Their SQL is in `jobs.store`. If a task returns or raises
+without completing its job, the worker saves the outcome with the fenced `UPDATE` in `jobs.finish`.
 
 A task's writes in these blocks commit only if its worker still owns the job. Writes to other databases raise
 an error, because the fence cannot protect them.
@@ -75,7 +75,7 @@ def fenced_atomic(claimed_job: ClaimedJob, action: Action) -> Iterator[int]:
             retry_while_unavailable(claimed_job, begin)
             stack.enter_context(forbid_cross_database_writes(claimed_job.using))
             yield fence.transaction_id
-            claimed_job.run.committing_since = time.monotonic()  # a timeout comes too late from here on
+            claimed_job.run.committing_since = time.monotonic()  # Suspends the job's timeout.
             # complete() compares the transaction ID in its UPDATE, and once() runs no task code in the block.
             if action == Action.FENCE:
                 fence.check_transaction()
@@ -96,7 +96,7 @@ def fenced_atomic(claimed_job: ClaimedJob, action: Action) -> Iterator[int]:
             raise record_rejected_write(claimed_job, action) from None
         raise
     except Exception as error:
-        if action != Action.EFFECT:  # what it was to keep has happened: that is no attempt without a trace
+        if action != Action.EFFECT:  # The side effect of once() has happened, so that attempt must count.
             fence.record_conflict(error)
         raise
     finally:
@@ -111,7 +111,9 @@ def fence_block(claimed_job: ClaimedJob) -> Iterator[None]:
 
 
 class Completion:
-    """What `complete()` yields: `result` may be set inside the block."""
+    """The object that `context.complete()` yields. Set `result` inside the block to save it as the job's
+    result.
+    """
 
     def __init__(self, result: Any = None) -> None:
         self.result = result
@@ -119,7 +121,7 @@ class Completion:
 
 @contextmanager
 def completion_block(claimed_job: ClaimedJob, result: Any = None) -> Iterator[Completion]:
-    """Run a `fenced()` transaction that also marks the job as done.
+    """Run a `fenced_atomic()` transaction that also marks the job as done.
 
     If the reply to COMMIT is lost, the job's row shows whether the transaction committed. Raise RuntimeError inside
     another transaction, and TransactionManagementError if the task ended the transaction or marked it for rollback.
@@ -141,27 +143,28 @@ def completion_block(claimed_job: ClaimedJob, result: Any = None) -> Iterator[Co
 
     if claimed_job.run.completing:
         raise RuntimeError(
-            "complete() inside a block that completes the job already: a transactional task, or another "
-            "complete(), ends the job by itself. Use fence() there."
+            "complete() cannot be used inside a transactional task or another complete() block, which already "
+            "completes the job. Use fence() instead."
         )
     require_no_transaction(
         connection,
         "complete()",
-        "the job would be done without what that one writes. Let complete() be the outermost block, which is a "
-        "transaction itself, and use fence() inside others",
+        "The outer transaction could roll back after the job is reported as done. Make complete() the outermost "
+        "block, or use fence() inside other transactions",
     )
     try:
         with fenced_atomic(claimed_job, Action.COMPLETE) as transaction_id:
             # The heartbeat ignores a lost lease while this is set, so it must not be set while waiting to connect.
             claimed_job.run.completing = True
-            # Before the block's own callbacks, which may raise: the commit counts, not what comes after it.
+            # Register this callback first, so that the completion is recorded even if a task's callback
+            # raises.
             connection.on_commit(mark_completed)
             pid = store.get_backend_pid(claimed_job)
             yield completion
             claimed_job.run.committing_since = time.monotonic()
             _raise_if_marked_for_rollback(connection)
             lease = claimed_job.lease
-            if lease.is_strict:  # it was judged when the row was locked: nobody has had it since
+            if lease.is_strict:  # Expiry was checked when the row was locked, and the lock is still held.
                 lease = lease._replace(fencing=Fencing.TOKEN)
             outcome = AttemptOutcome.done(lease, encode_result(completion.result))
             if claimed_job.unsaved_progress is not None:
@@ -181,12 +184,11 @@ def completion_block(claimed_job: ClaimedJob, result: Any = None) -> Iterator[Co
 
 
 def require_autocommit(connection: BaseDatabaseWrapper) -> None:
-    """Raise RuntimeError if the job has turned autocommit off: Django would never commit a block of its own."""
+    """Raise RuntimeError if the task has turned autocommit off, because atomic blocks would never commit."""
     if not (connection.get_autocommit() or (connection.in_atomic_block and connection.commit_on_exit)):
         raise RuntimeError(
-            f"autocommit is off on {connection.alias!r}: Django would never commit this block, nor its job's "
-            "completion. Leave it on in a job (transaction.set_autocommit(True)), and use transaction.atomic() for "
-            "what belongs together."
+            f"Cannot commit the job's writes, because autocommit is off on {connection.alias!r}. Call "
+            "transaction.set_autocommit(True), and use transaction.atomic() to group statements."
         )
 
 
@@ -194,23 +196,24 @@ def require_no_transaction(connection: BaseDatabaseWrapper, operation: str, expl
     """Raise RuntimeError inside a transaction, other than the one in which `TestCase` wraps a test."""
     if in_application_transaction(connection):
         raise RuntimeError(
-            f"{operation} inside a transaction on {connection.alias!r}, which may still roll back: {explanation}."
+            f"Cannot use {operation} inside a transaction on {connection.alias!r}. {explanation}."
         )
 
 
 def _raise_if_marked_for_rollback(connection: BaseDatabaseWrapper) -> None:
     if connection.needs_rollback:
         raise transaction.TransactionManagementError(
-            "this block cannot complete its job, because it is to be rolled back: by set_rollback(True), or after an "
-            "error of the database that was caught inside it. Raise an exception to give the block up, and put "
-            "transaction.atomic() around statements whose errors you catch."
+            "Cannot complete the job, because the transaction is marked for rollback by set_rollback(True) or by a "
+            "caught database error. Raise an exception to roll back, and put transaction.atomic() around "
+            "statements whose errors you catch."
         ) from connection.rollback_exc
 
 
 def record_rejected_write(claimed_job: ClaimedJob, action: Action) -> LeaseLost:
-    """Record a refused write, outside the transaction that was rolled back, and return what to raise.
+    """Record a rejected write outside the rolled-back transaction, and return the LeaseLost error to raise.
 
-    Of a lease that still owns its job nothing was refused: the task itself has given up, in the middle of a block.
+    If the lease still owns the job, the task aborted the block itself. Nothing is recorded, and the error has
+    no verdict.
     """
     lease = claimed_job.lease
     verdict = get_job_store(claimed_job).record_rejection(claimed_job, action)
@@ -225,9 +228,10 @@ def _make_lease_lost_error(lease: Lease, verdict: str = "") -> LeaseLost:
 
 
 def _was_committed(claimed_job: ClaimedJob, pid: int) -> bool:
-    """Ask the row, once the session that was to commit has surely ended; again and again while the database is away.
+    """Return whether the job's completion committed, after the reply to COMMIT was lost.
 
-    False also if the worker has given the job up meanwhile.
+    Make sure that the PostgreSQL backend `pid` has exited, then read the job's row. Retry while the database
+    is unavailable, and return False if the worker abandons the job first.
     """
     while not claimed_job.outcome_flags.decided:
         claimed_job.run.committing_since = time.monotonic()
@@ -242,10 +246,10 @@ def _was_committed(claimed_job: ClaimedJob, pid: int) -> bool:
 
 
 class TransactionEnded(Exception):
-    """The task ended a fenced block's transaction itself. `fenced()` converts this to a public exception."""
+    """The task ended a fenced block's transaction itself. `fenced_atomic()` converts this to a public exception."""
 
 
-# So many conflicts of one job in a row use up no attempt; the next one does.
+# The number of consecutive transaction conflicts that a job may have without using up an attempt.
 MAX_UNCOUNTED_CONFLICTS = 10
 
 
@@ -254,11 +258,11 @@ _BLOCK_CLAIMS: WeakKeyDictionary[transaction.Atomic, LeaseKey] = WeakKeyDictiona
 
 
 class FencedTransaction:
-    """One transaction (a savepoint in an open one) under the lock of the job's row.
+    """A transaction or savepoint that verifies the worker's claim and keeps the job's row locked.
 
-    No heartbeat can renew the lease meanwhile, so the block does it, if less than half of the lease is left at its end.
-    With `ends_job` there is nothing to renew once it has committed. Inside another block of the same job the row is
-    held already, and that one sees to the rest.
+    The lock blocks the heartbeat, so the transaction renews the lease itself if less than half of it remains
+    at the end. A commit with `completes_job` needs no renewal. When blocks for the same job are nested, the
+    outermost one handles the lock and the renewal.
     """
 
     def __init__(self, claimed_job: ClaimedJob, connection: BaseDatabaseWrapper, *, completes_job: bool) -> None:
@@ -270,7 +274,7 @@ class FencedTransaction:
         self._is_nested = bool(blocks)
         self._is_committed = False
         self.transaction_id = 0  # Set when this block locks the row.
-        self._expires: float | None = None  # in seconds of `uptime()`; None until the row is held
+        self._expires: float | None = None  # In `uptime()` seconds. None until the row is locked.
         self._renewed_at: float | None = None
         self._block = transaction.atomic(using=claimed_job.using)
         _BLOCK_CLAIMS[self._block] = claimed_job.lease.key
@@ -278,17 +282,17 @@ class FencedTransaction:
     def __enter__(self) -> None:
         """Begin the transaction and lock the row.
 
-        Raises LeaseLost if the job has moved on, or if a strict lease has expired by the time of the lock.
+        Raises LeaseLost if the worker no longer owns the job, or if the lease has expired under strict fencing.
         """
         if self._is_nested:
             self._begin()
-        else:  # under a stricter isolation level than READ COMMITTED a renewal in that moment is a conflict
+        else:  # Above READ COMMITTED, a concurrent renewal causes a serialization failure.
             retry_conflicts(self._begin)
 
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """End the transaction."""
+        """Commit the transaction, or roll it back if the block raised an exception."""
         self._block.__exit__(exc_type, error, traceback)
 
     def _begin(self) -> None:
@@ -300,7 +304,8 @@ class FencedTransaction:
             raise
 
     def _lock_job_row(self) -> None:
-        # First of the block's callbacks: a time limit holds for the others again, which may wait for anything.
+        # Register this callback first, so that the job's timeout applies again to the task's callbacks, which
+        # may block.
         self._connection.on_commit(self._on_commit)
         if self._is_inner:
             return
@@ -321,17 +326,21 @@ class FencedTransaction:
             raise TransactionEnded
 
     def prepare_commit(self) -> None:
-        """Renew the lease before the commit, if that is due. Raises TransactionManagementError if none would follow."""
+        """Renew the lease if necessary. Raise TransactionManagementError if an inner atomic block is still
+        open.
+        """
         if get_atomic_blocks(self._connection)[-1:] != [self._block]:
             raise transaction.TransactionManagementError(
-                "an atomic() that was entered inside this block is still open, as in a generator that has not come to "
-                "its end: Django would commit nothing. Leave it before the block ends."
+                "Cannot commit, because an inner atomic() block is still open, for example in an unfinished "
+                "generator. Exit it before the end of complete(), fence() or the transactional task."
             )
         if not self._completes_job and not self._connection.needs_rollback:
             self._renew_if_due()
 
     def clean_up(self) -> None:
-        """See to the lease once the block is over: one that was rolled back has renewed nothing."""
+        """Reset the job's transaction flags. After a rollback, which undoes any renewal, renew the lease if
+        due.
+        """
         self._claimed_job.run.committing_since = None
         if not self._is_inner:
             self._claimed_job.run.fenced = False
@@ -340,7 +349,10 @@ class FencedTransaction:
             self._renew_after_unlock()
 
     def record_conflict(self, error: BaseException) -> None:
-        """Note a conflict that has rolled the block back: the attempt does not count, unless there were too many."""
+        """Record a deadlock or serialization failure, so that it does not use up one of the job's attempts.
+
+        After MAX_UNCOUNTED_CONFLICTS consecutive conflicts, the attempt counts as usual.
+        """
         if self._is_nested or self._is_committed or not is_conflict(error):
             return
         lease, using = self._claimed_job.lease, self._claimed_job.using
@@ -356,10 +368,12 @@ class FencedTransaction:
         if self._renewed_at is not None:
             self._claimed_job.record_renewal(sent_at=self._renewed_at)
         if self._is_nested and not self._completes_job:
-            self._renew_after_unlock()  # the task's own transaction around it may have gone on for long
+            self._renew_after_unlock()  # The task's outer transaction may have held the lock much longer.
 
     def _renew_after_unlock(self) -> None:
-        """Renew the lease although the row was let go a moment ago; not if the job is over, or the session."""
+        """Renew the lease after the row lock is released, unless the job has finished or the connection is
+        closed.
+        """
         is_finished = self._claimed_job.outcome_flags.decided or self._claimed_job.run.completed
         if self._connection.connection is not None and not is_finished:
             with suppress(DatabaseError, InterfaceError):
@@ -379,18 +393,18 @@ class FencedTransaction:
 
 
 class TransactionBlock(Generic[T]):
-    """A context manager for `with`, and for `async with` in async tasks. Enter it once.
+    """A single-use transaction context manager that supports both `with` and `async with`.
 
-    Under `async with` the transaction is a thread's, which hears of no cancellation (`asyncio.timeout()`, an operator):
-    that waits for the thread. Else the task would go on inside a transaction which nobody commits, or end before it
-    knows that its own commit has ended the job.
+    With `async with`, the transaction runs on a thread, which asyncio cannot cancel. A cancellation therefore
+    waits for that thread. Otherwise the task could continue inside a transaction that never commits, or exit
+    without knowing that its commit completed the job.
     """
 
     def __init__(self, factory: Callable[[], AbstractContextManager[T]]) -> None:
         self._manager = factory()
         self._is_open = False
 
-    @async_unsafe("A block of the job's context in an async task is entered by `async with`, not by `with`.")
+    @async_unsafe("In an async task, enter context.fence() and context.complete() with `async with`, not `with`.")
     def __enter__(self) -> T:
         entered = self._manager.__enter__()
         self._is_open = True
@@ -419,12 +433,12 @@ class TransactionBlock(Generic[T]):
             raise
 
     async def _roll_back_after_cancel(self, error: CancelledError) -> None:
-        """Wait for what the thread is at, and roll back if the block is open then; also if cancelled once more."""
+        """Wait for the transaction's thread, then roll back if the block is open, even if cancelled again."""
         await shield(ensure_future(sync_to_async(self._roll_back, thread_sensitive=True)(error)))
 
     def _roll_back(self, error: CancelledError) -> None:
         if self._is_open:
-            with suppress(Exception, CancelledError):  # of a session that is gone, say
+            with suppress(Exception, CancelledError):  # The connection may be closed.
                 self.__exit__(CancelledError, error, error.__traceback__)
 
 
@@ -524,12 +538,14 @@ def _wait_before_retry(claimed_job: ClaimedJob, error: Exception) -> None:
 
 
 _CROSS_DATABASE_HINT = (
-    "Keep the business tables on the queue's alias, or write outside the block with the idempotency key."
+    "Keep these tables in the queue's database, or write outside the block with the idempotency key."
 )
 
 
 def forbid_cross_database_writes(using: str) -> AbstractContextManager[None]:
-    """Raise CrossDatabaseWrite for what the block would write to, or lock in, another database than `using`."""
+    """Return a context manager that raises CrossDatabaseWrite for writes or row locks outside database
+    `using`.
+    """
     other_aliases = [alias for alias in connections if alias != using]
     return _reject_writes(other_aliases, using) if other_aliases else nullcontext()
 
@@ -542,8 +558,8 @@ def _reject_writes(other_aliases: list[str], using: str) -> Iterator[None]:
         connection = context["connection"]
         if not is_read_only_sql(_get_sql_text(statement, connection.connection)):
             raise CrossDatabaseWrite(
-                f"a fenced block writes to the database {connection.alias!r}, but the queue is in {using!r}: "
-                f"the fence cannot guard that write. {_CROSS_DATABASE_HINT}"
+                f"A fenced transaction writes to the database {connection.alias!r}, but the queue is in {using!r}, "
+                f"so the write could not be rolled back if the lease is lost. {_CROSS_DATABASE_HINT}"
             )
         return execute(statement, params, many, context)
 
@@ -555,10 +571,11 @@ def _reject_writes(other_aliases: list[str], using: str) -> Iterator[None]:
         except TransactionManagementError as error:
             if "select_for_update" not in str(error):
                 raise
-            # Django says "outside of a transaction": there is one, but on the queue's alias alone.
+            # Django's "outside of a transaction" message would mislead: there is one, but only on the queue's
+            # database.
             raise CrossDatabaseWrite(
-                f"a fenced block locks rows (select_for_update) in another database than the queue's, {using!r}: "
-                f"the fence cannot guard what depends on that lock. {_CROSS_DATABASE_HINT}"
+                f"A fenced transaction locks rows (select_for_update) outside the queue's database, {using!r}, "
+                f"but it cannot hold locks in other databases. {_CROSS_DATABASE_HINT}"
             ) from error
 
 
@@ -568,18 +585,22 @@ def _get_sql_text(statement: Any, raw: Any) -> str:
     return statement.as_string(raw) if isinstance(statement, Composable) else str(statement)
 
 
-# What is no SQL: literals, quoted names, comments. A quote that has no end stays, and is no read.
+# Matches literals, quoted identifiers and comments. An unterminated quote is left in place and counts as a
+# write.
 _QUOTED = re.compile(
     r"""'(?:[^']|'')*'|"(?:[^"]|"")*"|`[^`]*`|(\$\w*\$).*?\1|--[^\n]*|/\*.*?\*/""",
     re.S,
 )
-# With SET, by which receivers of `connection_created` prepare a session that a read in the block has opened.
+# SET is allowed, because `connection_created` receivers use it when a read in the block opens a new
+# connection.
 _READ = re.compile(r"[\s(]*(?:SELECT|WITH|VALUES|TABLE|SHOW|EXPLAIN|BEGIN|SET)\b", re.I)
-# Wherever they stand: in a CTE, after another statement, FOR UPDATE, SELECT ... INTO, EXPLAIN ANALYZE.
+# Matches anywhere, to cover CTEs, multiple statements, FOR UPDATE, SELECT ... INTO and EXPLAIN ANALYZE.
 _WRITE = re.compile(r"\b(?:INSERT|UPDATE|DELETE|MERGE|INTO|CREATE|EXECUTE)\b|;\s*[^\s;]|['\"`]", re.I)
 
 
 def is_read_only_sql(statement: str) -> bool:
-    """Whether this can only read, as far as its words tell; a function that it calls may do anything."""
+    """Return whether an SQL statement is read-only according to its keywords. Writes in functions are not
+    detected.
+    """
     unquoted = _QUOTED.sub(" ", statement)
     return bool(_READ.match(unquoted)) and not _WRITE.search(unquoted)

@@ -1,7 +1,7 @@
 """Complete, fail or release claimed jobs with an `UPDATE` that checks the fencing token.
 
-The worker and `consumer` call `end()` to save outcomes with their failures and events. They then call
-`settle()`, which gives each outcome a verdict and records the rejected ones.
+The worker and `consumer` call `save_outcomes()` to save outcomes with their failures and events. They then
+call `resolve_write_results()`, which gives each outcome a verdict and records the rejected ones.
 
 For `context.complete()`, which commits a task's own writes with the completion, see `jobs.fence` (the
 transaction) and `jobs.store` (its SQL).
@@ -28,28 +28,33 @@ from .outcomes import AttemptOutcome, WriteResult
 from .progress import save_progress
 from .rejections import RejectedWrite, record_rejections, classify_failed_writes
 
-# The new state and the end of what was accepted.
+# The job's new state and finish time, for each lease whose outcome was saved.
 AcceptedWrites = dict[LeaseKey, tuple[str, datetime | None]]
 
 
 _NEXT_STATE = """CASE WHEN e.state NOT IN ('ready', 'scheduled') THEN e.state
                      WHEN j.cancel_requested_at IS NOT NULL THEN 'cancelled'
-                     WHEN j.attempts - e.gives_back::int >= j.max_attempts THEN 'failed'
-                     WHEN e.state = 'ready' AND NOT e.gives_back AND j.limit_key IS NOT NULL THEN 'blocked'
+                     WHEN j.attempts - e.refunds_attempt::int >= j.max_attempts THEN 'failed'
+                     WHEN e.state = 'ready' AND NOT e.refunds_attempt AND j.limit_key IS NOT NULL THEN 'blocked'
                      ELSE e.state END"""
 
-# Ends each claim (id, generation, its time) as asked, if it still owns its job. Locks in id order, then changes what is
-# locked: `j.id = ANY` in both parts, so that each is one walk down an index for the whole batch (pgqueue_job_running or
-# the primary key). {wait} is '' (wait for a locked row, as a fence must) or 'SKIP LOCKED' (a batch of a worker must not
-# stand behind one row). Strict fencing is asked again after the wait: the lease may have run out in it. A job whose
-# cancellation was requested ends as cancelled instead of waiting again, and one without attempts left as failed.
-# With a delay, be it nothing, a job is due that long after now; without one, since it was before.
-# One with a limit that shall run again at once needs another admission; given back, it keeps its place. One that is
-# cancelled with its attempt given back had expired when it was claimed: it has never started.
-# {endings} is one of the two below: what most batches consist of, jobs that are done, needs fewer parameters, and the
-# planner strikes out the rest. There an array of results that is too short, or empty, goes on with NULL.
+# Saves the outcome of each claim (ID, generation, claim time) that still owns its job.
+#
+# Rows are locked in ID order and then updated. Both steps use `j.id = ANY`, so each is one index scan for the
+# whole batch (pgqueue_job_running or the primary key). {wait} is empty to wait for locked rows, as a fenced
+# transaction must, or SKIP LOCKED, so that one row cannot stall a worker's batch. Strict fencing is checked
+# again after the lock, because the lease can expire during the wait.
+#
+# A job that would run again is cancelled if that was requested, and fails if it is out of attempts. A delay,
+# even of zero, sets the due time relative to now; NULL keeps it. A job with a limit is blocked again before
+# an immediate retry, but not when it is released. A cancellation that refunds the attempt means that the job
+# expired before it started, so started_at is cleared.
+#
+# {outcomes} is OUTCOME_ROWS, or SUCCESS_ROWS for the common batch in which all jobs succeeded. That needs
+# fewer parameters and lets the planner drop the other branches. A short or empty results array is padded with
+# NULL.
 SAVE_OUTCOMES = f"""
-    WITH ending (id, generation, claimed, state, strict, gives_back, delay, result) AS {{endings}},
+    WITH ending (id, generation, claimed, state, strict, refunds_attempt, delay, result) AS {{outcomes}},
     held AS MATERIALIZED (
         SELECT j.id
         FROM django_pgqueue_job AS j JOIN ending AS e
@@ -60,8 +65,8 @@ SAVE_OUTCOMES = f"""
     )
     UPDATE django_pgqueue_job AS j
     SET state = {_NEXT_STATE}, lease_until = NULL,
-        attempts = GREATEST(j.attempts - e.gives_back::int, 0),
-        started_at = CASE WHEN e.state = 'cancelled' AND e.gives_back THEN NULL ELSE j.started_at END,
+        attempts = GREATEST(j.attempts - e.refunds_attempt::int, 0),
+        started_at = CASE WHEN e.state = 'cancelled' AND e.refunds_attempt THEN NULL ELSE j.started_at END,
         run_after = CASE WHEN {_NEXT_STATE} IN ('ready', 'blocked', 'scheduled')
                          THEN COALESCE(clock_timestamp() + e.delay, j.run_after) ELSE j.run_after END,
         finished_at = CASE WHEN {_NEXT_STATE} IN ('ready', 'blocked', 'scheduled') THEN NULL ELSE clock_timestamp() END,
@@ -75,7 +80,7 @@ SAVE_OUTCOMES = f"""
 _OUTCOME_ARRAYS = (
     "%(states)s::text[]",
     "%(stricts)s::bool[]",
-    "%(gives_back)s::bool[]",
+    "%(refunds_attempt)s::bool[]",
     "%(delays)s::interval[]",
 )
 OUTCOME_ROWS = f"MATERIALIZED (SELECT * FROM {unnest_sql(*CLAIM_ARRAYS, *_OUTCOME_ARRAYS, '%(results)s::text[]')})"
@@ -84,18 +89,19 @@ SUCCESS_ROWS = f"""NOT MATERIALIZED (
         FROM {unnest_sql(*CLAIM_ARRAYS, "%(results)s::text[]")} AS e (id, generation, claimed, result)
         )"""
 _SAVE_STATEMENTS = {
-    (success_only, wait): SAVE_OUTCOMES.format(endings=SUCCESS_ROWS if success_only else OUTCOME_ROWS, wait="" if wait else "SKIP LOCKED")
+    (success_only, wait): SAVE_OUTCOMES.format(outcomes=SUCCESS_ROWS if success_only else OUTCOME_ROWS, wait="" if wait else "SKIP LOCKED")
     for success_only in (False, True)
     for wait in (False, True)
 }
 
 
 def save_outcomes(outcomes: Sequence[AttemptOutcome], *, using: str, wait: bool = False) -> AcceptedWrites:
-    """End these jobs in one statement and record their failures and events; return the accepted ones.
+    """Save attempt outcomes in one statement, record their failures and events, and return the accepted
+    writes.
 
-    With `wait` a locked row is waited for, else it is skipped, and a locked table of records is an error
-    (`db.errors.is_locked`). At most one ending per lease. The caller provides the transaction if failures or events are
-    among them, and settles the rest with `settle`.
+    With `wait`, wait for locked job rows. Otherwise skip them, and raise a lock error if the failure or event
+    table is locked. Pass at most one outcome per lease. The caller must open a transaction if any outcome has
+    a failure or an event, and call `resolve_write_results()` afterwards.
     """
     # A job that called complete() has already committed its outcome.
     accepted: AcceptedWrites = {
@@ -114,12 +120,12 @@ def save_outcomes(outcomes: Sequence[AttemptOutcome], *, using: str, wait: bool 
         params |= {
             "states": [str(item.state) for item in ordered],
             "stricts": [item.lease.is_strict for item in ordered],
-            "gives_back": [item.refunds_attempt for item in ordered],
+            "refunds_attempt": [item.refunds_attempt for item in ordered],
             "delays": [item.delay for item in ordered],
             "results": [item.result for item in ordered],
         }
         if reports := [(item.lease, item.progress) for item in ordered if item.progress]:
-            save_progress(reports, using=using)  # first: no row of an ended job is changed
+            save_progress(reports, using=using)  # Progress can be saved only while the job is running.
     with connections[using].cursor() as cursor:
         cursor.execute(_SAVE_STATEMENTS[success_only, wait], params)
         accepted |= {row[:3]: row[3:] for row in cursor.fetchall()}
@@ -133,7 +139,10 @@ def save_outcomes(outcomes: Sequence[AttemptOutcome], *, using: str, wait: bool 
 
 
 def _clear_expiry_of_started_jobs(outcomes: Sequence[AttemptOutcome], accepted: AcceptedWrites, using: str) -> None:
-    """Let jobs that have begun, and wait to run again, expire no more; apart, for few have a time for that."""
+    """Clear `expires_at` on jobs that have started and will run again.
+
+    This is a separate statement because few jobs have an expiry time.
+    """
     ids = [
         item.lease.job_id
         for item in outcomes
@@ -147,7 +156,7 @@ def _clear_expiry_of_started_jobs(outcomes: Sequence[AttemptOutcome], accepted: 
 
 
 def _build_success_params(outcomes: Sequence[AttemptOutcome]) -> dict[str, Any]:
-    """Return the parameters for jobs that are done."""
+    """Return the SQL parameters for a batch in which all jobs succeeded."""
     results = [item.result for item in outcomes]
     return {**build_lease_params([item.lease for item in outcomes]), "results": results if any(results) else []}
 
@@ -155,11 +164,11 @@ def _build_success_params(outcomes: Sequence[AttemptOutcome]) -> dict[str, Any]:
 def resolve_write_results(
     outcomes: Sequence[AttemptOutcome], accepted: AcceptedWrites, *, using: str, from_worker: bool = False
 ) -> list[WriteResult]:
-    """Give every ending its verdict, reading the rows of those that changed nothing; record the refused ones.
+    """Return a WriteResult for each outcome. Determine why unsaved outcomes were rejected, and record them.
 
-    `of_jobs`: they are a worker's, whose jobs may have completed themselves without a word of it reaching the worker.
-    Such a job is done, whatever was asked for it, and nothing was refused. A refused one is busy for as long as
-    somebody has locked the ledger: the worker does not wait there.
+    With `from_worker`, a job that is already done under the same claim counts as accepted whatever the
+    outcome, because the task may have called `complete()` without the worker knowing. A worker also does not
+    wait for a locked Rejection table: its rejected outcomes are reported as busy, to be retried.
     """
     write_results: list[WriteResult] = []
     unsaved: dict[Action, list[AttemptOutcome]] = {}
@@ -202,11 +211,11 @@ def resolve_write_results(
 def save_outcomes_individually(
     outcomes: Sequence[AttemptOutcome], *, using: str, errors: dict[LeaseKey, DatabaseError] | None = None
 ) -> AcceptedWrites:
-    """End one by one, each in its own transaction, after the database refused something of the batch.
+    """Save each outcome in its own transaction, after a database error in the batch.
 
-    What is refused again is left out bit by bit: a record that cannot be kept decides nothing about its job.
-    Raises DatabaseError in an outage or a conflict; also if the job's own row is refused, unless `refused` is given,
-    which then gets the lease's key and the first error.
+    An outcome that fails again is retried with less detail, so that an unsavable failure record or event
+    cannot keep its job running. Raise DatabaseError on an outage or a transaction conflict. If the job's own
+    row cannot be updated, add the first error to `errors`, or raise it if `errors` is None.
     """
     accepted: AcceptedWrites = {}
     for item in outcomes:
@@ -217,7 +226,7 @@ def save_outcomes_individually(
                 break
             except DatabaseError as error:
                 if is_lock_timeout(error):
-                    break  # another time
+                    break  # The caller retries later.
                 if is_outage(error):
                     raise
                 first_error = first_error or error
@@ -229,7 +238,7 @@ def save_outcomes_individually(
             continue
         if first_error is not None:
             logger.warning(
-                "Job %s (%s): something of its end could not be stored: %s",
+                "Job %s (%s): part of the attempt's outcome could not be stored: %s",
                 *(item.lease.job_id, item.lease.task, first_line(first_error)),
                 exc_info=first_error,
                 extra=log_extra("result_not_saved", item.lease),
@@ -245,7 +254,11 @@ OUTCOME_NOT_SAVED_ERROR = ErrorText(
 
 
 def _iter_fallback_outcomes(outcome: AttemptOutcome) -> Iterator[AttemptOutcome]:
-    """Give the ending; with a constant text for what it tells, failed if that was a result; and without a record."""
+    """Yield the outcome, then progressively simpler versions to try if the database cannot store it.
+
+    First drop the progress. Then replace the result or error with a fixed error, which fails a successful
+    job. Finally drop the failure record and the event.
+    """
     yield outcome
     if outcome.progress is not None:
         yield (outcome := outcome._replace(progress=None))
@@ -262,9 +275,9 @@ def _save_single_outcome(outcome: AttemptOutcome, using: str) -> AcceptedWrites:
         return save_outcomes([outcome], using=using)
 
 
-# Keeps the records of failed attempts. Raw, because the ORM takes longer for them than their jobs have run: it asks
-# each field of each row for its value. One text for all: as arrays of texts they take psycopg five times as long. Locks
-# no more than the foreign key does: the jobs' rows, which END has changed.
+# Inserts the records of failed attempts. Raw SQL, because the ORM's per-field processing takes longer than a
+# short job. The rows are sent as one JSON document, which psycopg handles five times faster than text arrays.
+# The foreign key locks only job rows that SAVE_OUTCOMES has already updated.
 RECORD_FAILURES = f"""
     INSERT INTO django_pgqueue_failure
         (job_id, generation, claimed_at, kind, task, worker, exception_class, message, traceback)
@@ -276,7 +289,7 @@ RECORD_FAILURES = f"""
 
 
 def save_failures_and_events(outcomes: Sequence[AttemptOutcome], *, using: str) -> None:
-    """Keep the failures and events of endings that were accepted, in the transaction of the caller."""
+    """Insert the Failure and Event rows for accepted outcomes, in the caller's transaction."""
     failures = [_build_failure_row(item) for item in outcomes if item.kind]
     if failures:
         with connections[using].cursor() as cursor:

@@ -1,6 +1,6 @@
 """A worker's time-limited ownership of a job.
 
-`Lease` is the immutable value that a claim returns. `Holding` is the mutable state that a worker's threads
+`Lease` is the immutable value that a claim returns. `ClaimedJob` is the mutable state that a worker's threads
 share for that lease. Each of its parts has a single kind of writer, so none needs a lock.
 """
 
@@ -29,10 +29,11 @@ if TYPE_CHECKING:
     from .progress import Progress
     from .store import JobStore
 
-# (job id, generation, the claim's own time in microseconds since 1970): what every fenced write presents. A server that
-# loses a committed claim (an asynchronous failover, a restore) gives the first two out again, for another claim.
+# (job ID, generation, claim time in epoch microseconds), which every fenced write checks. The time is needed
+# because a database that loses a committed claim, in an asynchronous failover or a restore, reuses the ID and
+# generation.
 LeaseKey = tuple[int, int, int]
-# (negated priority, id): where a job stands in the claim index of its queue.
+# (negated priority, job ID): a job's position in its queue's claim order.
 QueuePosition = tuple[int, int]
 QUEUE_START: QueuePosition = (-32768, 0)
 EMPTY_CURSOR: Mapping[str, QueuePosition] = MappingProxyType({})
@@ -40,17 +41,34 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Lease(NamedTuple):
-    """One claim of one job. `generation` is the fencing number that every later write must present.
+    """A worker's time-limited ownership of one job, as returned by a claim.
 
-    `claimed` is the claim's own time by the database's clock, `enqueued` and `started` (the first claim) are the job's:
-    in whole microseconds since 1970, for a naive datetime would not come back equal in the hour that a clock is set
-    back, and most jobs never need one. `payload` is the JSON text of the arguments, `workers` are those of the last
-    claims, None if this one is the first, `headers` is JSON text, `expires_in` the seconds after the claim in which the
-    job must have begun, `has_dependents` whether others wait for it, `waited` the seconds from when it was due to its
-    claim, where its row tells, `duration` how far a renewal pushes the lease ahead. A claim returns the fields in their
-    order, but for the last three, which the claimant knows.
+    Attributes:
+        job_id: The job's ID.
+        generation: The fencing token, which every later write checks.
+        claimed: The time of this claim on the database clock, in microseconds since 1970.
+        attempt: The attempt number, starting at 1.
+        max_attempts: The maximum number of attempts.
+        task: The task's dotted path.
+        queue: The queue name.
+        priority: The job's priority. Higher values are claimed first.
+        backend: The alias of the task backend.
+        payload: The task's arguments as JSON text. See `arguments()`.
+        workers: The worker IDs of the most recent claims, or None for the first claim.
+        enqueued: The enqueue time, in microseconds since 1970.
+        started: The time of the job's first claim, in microseconds since 1970.
+        limit_key: The key of the job's concurrency or rate limit, if any.
+        headers: The job's headers as JSON text, if any.
+        expires_in: The seconds after the claim within which the job must start, or None.
+        has_dependents: Whether other jobs wait for this job.
+        waited: The seconds between the job's due time and this claim, or None if unknown.
+        worker: The ID of the claiming worker.
+        duration: How long the lease lasts after each renewal.
+        fencing: The fencing mode. See `is_strict`.
     """
 
+    # The claim statement returns all but the last three fields, in this order. Times are integers because naive
+    # datetimes are ambiguous when daylight saving time ends, and most jobs never need the conversion.
     job_id: int
     generation: int
     claimed: int
@@ -74,22 +92,22 @@ class Lease(NamedTuple):
     fencing: Fencing
 
     def __repr__(self) -> str:
-        """Name the claim, never the payload: a traceback or a log may show this."""
+        """Identify the lease without exposing the job's arguments in logs and tracebacks."""
         return f"<Lease of job {self.job_id} ({self.task!r}), generation {self.generation}, worker {self.worker!r}>"
 
     @property
     def key(self) -> LeaseKey:
-        """What every later write presents."""
+        """The (job ID, generation, claim time) tuple that uniquely identifies this lease."""
         return self[:3]
 
     @property
     def worker_ids(self) -> list[str]:
-        """The workers of the last claims, this one's last."""
+        """The IDs of the workers that most recently claimed the job, ending with this lease's worker."""
         return [self.worker] if self.workers is None else self.workers
 
     @property
     def claimed_at(self) -> datetime:
-        """The claim's own time, aware or naive as Django's times are."""
+        """The time of this claim. The datetime is aware if `USE_TZ` is true."""
         return from_epoch_microseconds(self.claimed)
 
     @property
@@ -99,12 +117,12 @@ class Lease(NamedTuple):
 
     @property
     def started_at(self) -> datetime | None:
-        """When the job was claimed first."""
+        """When the job was first claimed."""
         return None if self.started is None else from_epoch_microseconds(self.started)
 
     @property
     def position(self) -> QueuePosition:
-        """Where the job stood in the claim index."""
+        """The job's position in its queue's claim order, as (negated priority, job ID)."""
         return -self.priority, self.job_id
 
     @property
@@ -114,11 +132,18 @@ class Lease(NamedTuple):
 
     @property
     def is_strict(self) -> bool:
-        """Whether a write after the lease has expired is refused although nobody has reclaimed the job."""
+        """Whether writes are rejected once the lease expires, even if no other worker has reclaimed the job."""
         return self.fencing == Fencing.STRICT
 
     def arguments(self) -> tuple[list[Any], dict[str, Any]]:
-        """Return the positional and keyword arguments of the job. Raises InvalidPayload for another shape."""
+        """Decode the task's arguments from the payload.
+
+        Returns:
+            An (args, kwargs) tuple.
+
+        Raises:
+            InvalidPayload: If the payload is malformed.
+        """
         return decode_payload(self.payload)
 
 
@@ -126,20 +151,20 @@ _PRIORITY = itemgetter(Lease._fields.index("priority"))
 
 
 def leases_from_rows(rows: Sequence[tuple[Any, ...]], worker: str, duration: timedelta) -> list[Lease]:
-    """Return what a claim came back with as leases of that worker, in no order."""
+    """Build a worker's leases from the rows that a claim statement returned."""
     claimant = (worker, duration, Fencing.TOKEN)
     return [Lease._make(row + claimant) for row in rows]
 
 
 def sort_by_priority(leases: list[Lease]) -> list[Lease]:
-    """Sort the leases by priority, then by id."""
-    leases.sort()  # their first field
+    """Sort the leases in place, highest priority first and then by job ID, and return them."""
+    leases.sort()  # By job ID, the first field.
     leases.sort(key=_PRIORITY, reverse=True)
     return leases
 
 
 def build_lease_params(leases: Sequence[Lease]) -> dict[str, Any]:
-    """Return the keys of leases as a statement takes them: `ids`, `generations` and `claims`."""
+    """Return the SQL array parameters that identify the leases: `ids`, `generations` and `claims`."""
     return {
         "ids": _format_bigint_array([lease[0] for lease in leases]),
         "generations": _format_bigint_array([lease[1] for lease in leases]),
@@ -148,7 +173,7 @@ def build_lease_params(leases: Sequence[Lease]) -> dict[str, Any]:
 
 
 def build_exclusion_params(keys: Collection[LeaseKey]) -> dict[str, Any]:
-    """Return the keys of jobs that a statement shall leave alone, as it takes them."""
+    """Return the SQL array parameters that exclude these leases from a scan for expired leases."""
     return {
         "held_ids": _format_bigint_array([key[0] for key in keys]),
         "held_generations": _format_bigint_array([key[1] for key in keys]),
@@ -157,106 +182,124 @@ def build_exclusion_params(keys: Collection[LeaseKey]) -> dict[str, Any]:
 
 
 def to_epoch_microseconds(at: datetime) -> int:
-    """Return a time as a lease carries it; a naive one is in the default time zone."""
+    """Convert a datetime to microseconds since 1970. A naive value is interpreted in the default time zone."""
     aware = at if at.tzinfo else timezone.make_aware(at, timezone.get_default_timezone())
     return (aware - EPOCH) // timedelta(microseconds=1)
 
 
 def from_epoch_microseconds(microseconds: int) -> datetime:
-    """Return the time that a lease carries so, aware or naive as Django's times are."""
+    """Convert microseconds since 1970 to a datetime, which is aware if `USE_TZ` is true."""
     at = EPOCH + timedelta(microseconds=microseconds)
     use_tz = timezone.now().tzinfo is not None
     return at if use_tz else timezone.make_naive(at, timezone.get_default_timezone())
 
 
 def _format_bigint_array(numbers: list[int]) -> str:
-    """Return the text of a bigint[]: psycopg takes ten times as long to make it of a list, for each job."""
+    """Return a PostgreSQL bigint[] literal. This is ten times faster than letting psycopg adapt a list."""
     return f"{{{','.join(map(str, numbers))}}}"
 
 
-# Leases run out while the host sleeps, and CLOCK_MONOTONIC stands still then (Linux).
+# Prefer CLOCK_BOOTTIME: on Linux, CLOCK_MONOTONIC stops during suspend, but leases still expire.
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def uptime() -> float:
-    """Return the seconds since the host was started, by which leases are counted; also those for which it slept."""
+    """Return the seconds since the host booted, including time in suspend. Lease deadlines use this clock."""
     return time.clock_gettime(_CLOCK)
 
 
 class LeaseState:
-    """What is known of the lease. Written by the heartbeat (in a child process by the thread that hears the parent).
+    """The worker's local view of a lease. Only the database can determine whether the lease is really lost.
 
-    `deadline` is in seconds of `uptime()`, counted from before the last successful renewal was sent: after it
-    the lease may have expired. Only the database decides whether it was really lost.
+    The heartbeat writes this state. In a child process, the thread that receives the parent's messages writes
+    it. `deadline` is the `uptime()` after which the lease may have expired, counted from just before the last
+    successful renewal was sent.
     """
 
-    # Of the class, as in the next two: most jobs are over before any of it changes, and pay for none.
-    lost = False  # read by the job's thread, and the one that tells a child; also set by a write of the job's own
-    cancel_requested = False  # read by the same; also set by the loop, after a hint
-    # Since when the row says that this claim has ended the job; read by the loop.
+    # Defaults are class attributes, as in RunState and OutcomeFlags, because most jobs never change them.
+    # The job's thread, and the thread that updates child processes, read the next two flags and `deadline`.
+    lost = False  # Also set when one of the task's own writes is rejected.
+    cancel_requested = False  # Also set by the worker loop after a notification.
+    # The monotonic time at which the heartbeat first saw the job done under this claim. Read by the worker loop.
     completion_seen_at: float | None = None
-    # What the row has of `Run.progress`; read by whoever ends the lease.
+    # The last saved value of `RunState.progress`. Read by the thread that finishes the attempt.
     progress: Progress | None = None
 
     def __init__(self, deadline: float) -> None:
-        self.deadline = deadline  # read by the job's thread, and by the one that tells a child
-        self.renewed_until = deadline  # the same, without what was only put off because the row was locked
+        self.deadline = deadline
+        self.renewed_until = deadline  # Like `deadline`, but not extended while the row is locked.
 
 
 class RunState:
-    """What its attempt has come to. Written by the job's thread (in a parent process by the one that hears children).
+    """The execution state of one attempt.
 
-    `timeout` is in seconds from `started`. `closing` is set while the job itself ends its lease, `committing_since`
-    (monotonic seconds) once a block of its own is through, `completed` once that has ended the job and is committed,
-    with `result` as JSON text, at `finished_at`. `backoff` and `no_retry_on` come from the task, once its code was
-    found; None is the backend's policy.
+    The job's thread writes this state. In a parent process, the thread that receives child messages writes
+    it.
+
+    Attributes:
+        started: The monotonic time at which the task started.
+        timeout: The time limit, in seconds from `started`.
+        completing: Whether the task is inside a `complete()` block.
+        fenced: Whether one of the task's fenced transactions has locked the job's row.
+        committing_since: The monotonic time at which a fenced transaction began to commit.
+        completed: Whether a `complete()` block has committed.
+        conflict: The transaction conflict that rolled back a fenced transaction without using up the attempt.
+        result: The result that `complete()` saved, as JSON text.
+        finished_at: The finish time that `complete()` saved, on the database clock.
+        backoff: The task's retry policy once it is imported. None means the backend's policy.
+        no_retry_on: The exception classes that the task does not retry.
+        progress: The task's latest progress report.
     """
 
-    started: float | None = None  # read by the loop, for the time limit
-    timeout: float | None = None  # read by the loop
-    completing = False  # read by the heartbeat
-    fenced = False  # a block of the job's own has its row; read by the same
-    # Read by the loop: a time limit comes too late from then on. Moved on by the watch, which cuts what is stuck.
+    started: float | None = None  # Read by the worker loop.
+    timeout: float | None = None  # Read by the worker loop.
+    completing = False  # Read by the heartbeat.
+    fenced = False  # Read by the heartbeat.
+    # The worker loop does not enforce the timeout while this is set. `check_for_stuck_commit()` advances it.
     committing_since: float | None = None
-    completed = False  # read by the loop and the heartbeat
-    # For which a block of its own was rolled back, so that the attempt does not count; read by the same thread.
+    completed = False  # Read by the worker loop and the heartbeat.
+    # Read only by the job's thread.
     conflict: BaseException | None = None
-    result: str | None = None  # read after `completed`
-    finished_at: datetime | None = None  # by the database's clock; read after `completed`
-    backoff: RetryPolicy | None = None  # read by whoever ends the attempt
-    no_retry_on: tuple[type[BaseException], ...] = ()  # read by the same
-    # The last that it has said; read by the heartbeat, and at the end.
+    result: str | None = None  # Valid once `completed` is set.
+    finished_at: datetime | None = None  # Valid once `completed` is set.
+    backoff: RetryPolicy | None = None  # Read by the thread that finishes the attempt.
+    no_retry_on: tuple[type[BaseException], ...] = ()  # Read together with `backoff`.
+    # Read by the heartbeat, and when the attempt finishes.
     progress: Progress | None = None
 
     @property
     def seconds(self) -> float:
-        """For how long the job's code has run, in seconds; 0 if it has not begun."""
+        """The seconds since the task started, or 0 if it has not started."""
         return time.monotonic() - self.started if self.started is not None else 0.0
 
 
 class OutcomeFlags:
-    """What was decided of it. Written by the loop; `ended` by whoever ends it first, as the registry says."""
+    """Whether the worker has abandoned an attempt, and whether the attempt's outcome has been decided.
 
-    abandoned = False  # its time has run out; read by the job's thread
-    decided = False  # an ending is on its way; read by the loop and the heartbeat
+    The worker loop sets `abandoned`. The first thread to report an outcome to the lease registry sets
+    `decided`.
+    """
+
+    abandoned = False  # The job has run out of time. Read by the job's thread.
+    decided = False  # An outcome is waiting to be saved. Read by the worker loop and the heartbeat.
 
 
-# A commit of a job's own, or an end that the heartbeat has found, of which its thread has no word for so long.
+# How long a job's thread may wait for the reply to its COMMIT before the worker checks the connection.
 STUCK_SECONDS = 20.0
 
 
 class ClaimedJob:
-    """A lease in this process and what is known of it.
+    """A job that this process has claimed: its lease, and the state that the worker's threads share for it.
 
-    `lease` is replaced by the job's thread once the task's own duration and fencing are known, and read by all.
-    `on_completed` is called once the job has ended its own lease. `sessions` are those of the thread it runs on,
-    which sets them, or its own.
+    The job's thread replaces `lease` once the task's lease duration and fencing mode are known.
+    `on_completed` is called after the task's `complete()` block commits. `connections` tracks the database
+    connections that the job uses, so that other threads can interrupt them.
     """
 
-    # Where the job has its row and its effects, if not in the queue's tables.
+    # An alternative store for jobs that are not in the database.
     store: ClassVar[JobStore | None] = None
     on_completed: Callable[[ClaimedJob], object] | None = None
-    # Made by whoever runs the job: most leases are held for a millisecond.
+    # Set only when the job runs, because most leases are held for about a millisecond.
     connections: ConnectionTracker | None = None
 
     def __init__(self, lease: Lease, *, sent_at: float, stopping: threading.Event, using: str) -> None:
@@ -269,20 +312,28 @@ class ClaimedJob:
         self.outcome_flags = OutcomeFlags()
 
     def record_renewal(self, *, sent_at: float) -> None:
-        """Note a renewal that was sent at `sent_at` (seconds of `uptime()`); for the heartbeat."""
+        """Extend the local lease deadline after a successful renewal sent at `sent_at`, in `uptime()`
+        seconds.
+        """
         self.lease_state.deadline = self.lease_state.renewed_until = sent_at + self.lease.duration.total_seconds()
         self.lease_state.lost = False
 
     def lease_fraction_left(self, at: float) -> float:
-        """Return which share of the lease is left at that second of `uptime()`; less than 0 once it has expired."""
+        """Return the fraction of the lease that remains at the `uptime()` value `at`. Negative after expiry."""
         return (self.lease_state.renewed_until - at) / self.lease.duration.total_seconds()
 
     def record_locked_row(self, *, sent_at: float) -> None:
-        """Note that the row could not be renewed then, nor be taken by anybody: it was locked; for the heartbeat."""
+        """Extend the local lease deadline when a row lock prevents renewal, because it also prevents a
+        reclaim.
+        """
         self.lease_state.deadline = sent_at + self.lease.duration.total_seconds()
 
     def lease_expires_before(self, by: float) -> bool:
-        """Whether a locked row's lease runs out by then. The job's own fence renews it before it lets go."""
+        """Return whether the lease expires before the `uptime()` value `by`.
+
+        Return False inside the job's own fenced transaction, which renews the lease before it unlocks the
+        row.
+        """
         return self.lease_state.renewed_until < by and not self.run.fenced
 
     @property
@@ -300,15 +351,15 @@ class ClaimedJob:
 
     @property
     def has_expired(self) -> bool:
-        """Whether the job was to begin by now, and has not: an earlier attempt would have begun it.
+        """Whether this is the job's first attempt and the deadline for starting it has passed.
 
-        Counted from before the claim was sent, and not by the time of day, which may be hours off here.
+        The time is measured from just before the claim was sent, because the host's wall clock may be wrong.
         """
         expires_in = self.lease.expires_in
         return expires_in is not None and self.lease.attempt == 1 and uptime() - self.held_since >= expires_in
 
     def get_lease_relative_to(self, held_since: float) -> Lease:
-        """Return the lease as it is for who counts from another moment."""
+        """Return the lease with `expires_in` adjusted to count from `held_since`, in `uptime()` seconds."""
         lease = self.lease
         if lease.expires_in is None:
             return lease
@@ -327,18 +378,20 @@ class ClaimedJob:
 
     @property
     def unsaved_progress(self) -> Progress | None:
-        """How far the job says that it is, if its row does not say so yet."""
+        """The task's latest progress report, or None if there is nothing new to save."""
         progress = self.run.progress
         return None if progress is self.lease_state.progress else progress
 
     def record_completion_seen(self) -> None:
-        """Note that the row says that this very claim has ended the job as done; for the heartbeat."""
+        """Record when the heartbeat first saw that the job is already done under this lease."""
         if self.lease_state.completion_seen_at is None:
             self.lease_state.completion_seen_at = time.monotonic()
 
     @property
     def is_stuck_after_completion(self) -> bool:
-        """Whether that was found long ago, and the job's thread has still not heard of it."""
+        """Whether the job has long been done in the database while its thread still waits for the reply to
+        COMMIT.
+        """
         since = self.lease_state.completion_seen_at
         return (
             since is not None
@@ -347,17 +400,20 @@ class ClaimedJob:
         )
 
     def check_for_stuck_commit(self) -> None:
-        """If a commit of its own does not return, look on a thread of its own whether the server is still at it."""
+        """If the task's COMMIT has taken more than STUCK_SECONDS, check its connection on a background
+        thread.
+        """
         since = self.run.committing_since
         if since is not None and time.monotonic() - since > STUCK_SECONDS:
             self.run.committing_since = time.monotonic()
-            with suppress(RuntimeError):  # no thread can be started now: the next look comes in as long again
-                threading.Thread(target=self._disconnect_if_stuck, name="pgqueue-look", daemon=True).start()
+            with suppress(RuntimeError):  # If no thread can be started, try again after STUCK_SECONDS.
+                threading.Thread(target=self._disconnect_if_stuck, name="pgqueue-commit-check", daemon=True).start()
 
     def _disconnect_if_stuck(self) -> None:
-        """Cut the job's sessions if the server waits, or has answered: its thread then asks the row.
+        """Disconnect the job if PostgreSQL is no longer executing its COMMIT.
 
-        While the server is away that is for TCP to find out, and the next look.
+        The job's thread then reconnects and checks whether the commit succeeded. If the database is
+        unreachable, rely on the TCP timeout or the next check.
         """
         lease = self.lease
         try:
@@ -366,20 +422,22 @@ class ClaimedJob:
         except (DatabaseError, InterfaceError):
             return
         if self.run.committing_since is None:
-            return  # it has come meanwhile
+            return  # The reply arrived during the check.
         logger.warning(
-            "Job %s (%s): the reply to its own commit has not come for %.0f s; cutting its session",
+            "Job %s (%s): no reply to COMMIT after %.0f s. Closing the job's database connections.",
             *(lease.job_id, lease.task, STUCK_SECONDS),
             extra=log_extra("commit_stuck", lease),
         )
         self.interrupt_connections()
 
     def interrupt_connections(self, *, permanently: bool = False) -> None:
-        """End a wait of the job's thread for a database: its blocked call returns with an error."""
+        """Shut down the job's database connections, so that a blocked query on its thread raises an error."""
         if self.connections is not None:
             self.connections.shut_down_sockets(permanently=permanently)
 
     @property
     def is_finishing(self) -> bool:
-        """Whether an ending of this lease is decided or under way: a refused renewal then means nothing."""
+        """Whether the attempt is finishing or has finished, in which case a rejected lease renewal is
+        expected.
+        """
         return self.outcome_flags.decided or self.run.completing or self.run.completed

@@ -13,15 +13,20 @@ from .progress import Progress
 
 
 class AttemptOutcome(NamedTuple):
-    """What shall become of a leased job: the state it goes to and what is kept of the attempt.
+    """How an attempt ended: the job's next state and the details to save.
 
-    `delay` is how long after it a job that runs again is due; None, as it was, is for one that has not begun.
-    `gives_back` returns the attempt; `result` is JSON text; `cause` is the exception itself, for receivers of signals;
-    `event` is kept with `note` if the ending is accepted.
-    `finished_at` is set if the job has ended itself: then that is committed, and nothing is left to write.
-    `seconds` is for how long it ran, `is_told` whether the log has a line of it already. `progress` is what the job has
-    said last and its row does not have.
-    A tuple, because every job makes one.
+    This is a tuple for speed, because every attempt creates one.
+
+    Attributes:
+        seconds: How long the task ran.
+        result: The return value as JSON text.
+        delay: The time until the job is due again. None keeps its due time.
+        refunds_attempt: Whether the attempt is exempt from `max_attempts`.
+        cause: The original exception, for signal receivers.
+        event: The event to record, with `note`, if the outcome is accepted.
+        finished_at: Set if the task has already committed the outcome with `complete()`.
+        is_logged: Whether the outcome has already been logged.
+        progress: The task's latest progress report, if it is not saved yet.
     """
 
     lease: Lease
@@ -41,12 +46,12 @@ class AttemptOutcome(NamedTuple):
     progress: Progress | None = None
 
     def __repr__(self) -> str:
-        """Name the job and its end, never its result or its error's text."""
-        return f"<Ending of {self.lease!r}: {self.action}, {self.state}>"
+        """Identify the job and outcome without exposing the result or the error message."""
+        return f"<AttemptOutcome of {self.lease!r}: {self.action}, {self.state}>"
 
     @property
     def has_failure_or_event(self) -> bool:
-        """Whether a failure or an event is kept of it."""
+        """Whether saving this outcome also inserts a Failure or Event row."""
         return self.kind is not None or self.event is not None
 
     @property
@@ -61,17 +66,17 @@ class AttemptOutcome(NamedTuple):
 
     @property
     def is_simple_success(self) -> bool:
-        """Whether the job is done, with nothing to write but that and its result; its lease may have expired."""
+        """Whether the job succeeded, has only its result to save, and does not use strict fencing."""
         return self[3:] == _SUCCESS_DEFAULTS and self.lease.fencing == Fencing.TOKEN
 
     @classmethod
     def done(cls, lease: Lease, result: str | None = None, seconds: float = 0.0) -> AttemptOutcome:
-        """Return the ending of a job that is done; `result` is JSON text or None."""
+        """Return the outcome of a successful attempt. `result` is JSON text or None."""
         return cls(lease, seconds, result)
 
     @classmethod
     def from_completed_job(cls, claimed_job: ClaimedJob) -> AttemptOutcome:
-        """Return the ending of a job that its own `complete()` has ended, whatever became of its row since."""
+        """Return the outcome that the task has already committed with `context.complete()`."""
         run = claimed_job.run
         return cls.done(claimed_job.lease, run.result, run.seconds)._replace(finished_at=run.finished_at)
 
@@ -84,7 +89,9 @@ class AttemptOutcome(NamedTuple):
         kind: FailureKind = FailureKind.ERROR,
         cause: BaseException | None = None,
     ) -> AttemptOutcome:
-        """Return the ending of a failed attempt: another one after `delay`, or none if that is None."""
+        """Return the outcome of a failed attempt. The job is retried after `delay`, or never if `delay` is
+        None.
+        """
         if kind == FailureKind.CANCELLED:
             state = State.CANCELLED
         elif delay is None:
@@ -98,7 +105,10 @@ class AttemptOutcome(NamedTuple):
 
     @classmethod
     def released(cls, lease: Lease, *, started: bool = False, note: str = "") -> AttemptOutcome:
-        """Return the ending that gives a job back, with its attempt; an event says why if it may have `started`."""
+        """Return an outcome that puts the job back in its queue without using up an attempt.
+
+        If the task may have `started`, an event with `note` is also recorded.
+        """
         return cls(
             lease=lease,
             action=Action.RELEASE,
@@ -113,24 +123,26 @@ class AttemptOutcome(NamedTuple):
     def postponed(
         cls, lease: Lease, delay: timedelta, note: str, event: EventKind = EventKind.RELEASED
     ) -> AttemptOutcome:
-        """Return the ending of a job that could not do its work: as `snoozed`, with an event that says why."""
+        """Return an outcome that reschedules the job without using up an attempt, and records `note` as the
+        reason.
+        """
         return cls.snoozed(lease, delay)._replace(event=event, note=note)
 
     @classmethod
     def expired(cls, lease: Lease) -> AttemptOutcome:
-        """Return the ending of a job that was claimed, and had not begun by the time it was given."""
+        """Return an outcome that cancels a claimed job because it expired before it started."""
         return cls(
             lease=lease,
             action=Action.RELEASE,
             state=State.CANCELLED,
             refunds_attempt=True,
             event=EventKind.EXPIRED,
-            note="claimed, and not begun in time",
+            note="claimed, but not started before its expiry time",
         )
 
     @classmethod
     def snoozed(cls, lease: Lease, delay: timedelta) -> AttemptOutcome:
-        """Return the ending that runs the job again after `delay` without using up the attempt."""
+        """Return an outcome that runs the job again after `delay` without using up the attempt."""
         delay = min(max(delay, timedelta(0)), RETRY_DELAY.maximum)
         return cls(
             lease=lease,
@@ -147,7 +159,7 @@ _SUCCESS_DEFAULTS = tuple(AttemptOutcome._field_defaults.values())[2:]
 
 
 class WriteResult(NamedTuple):
-    """The reply to one ending: its verdict, the state the job went to if accepted, or `busy` if its row was locked."""
+    """The result of saving an outcome: the fencing verdict and, if it was accepted, the job's new state."""
 
     outcome: AttemptOutcome
     verdict: Verdict | None = None
@@ -156,14 +168,14 @@ class WriteResult(NamedTuple):
 
     @property
     def busy(self) -> bool:
-        """Whether the row was locked by somebody: ask again with the same generation."""
+        """Whether a lock prevented the write, which should be retried with the same lease."""
         return self.verdict is None
 
 
 class TerminatedJob(NamedTuple):
-    """A job that ended by no worker's write, as when its last lease expired: the columns of EXHAUST.
+    """A job that maintenance failed or cancelled, for example because the lease of its last attempt expired.
 
-    `worker` had that lease, for `attempt`, which it began so many `seconds` before.
+    `worker` and `attempt` identify that attempt, and `seconds` is the time since it was claimed.
     """
 
     job_id: int
@@ -180,5 +192,7 @@ class TerminatedJob(NamedTuple):
 
     @classmethod
     def from_unstarted_row(cls, row: Sequence[Any]) -> TerminatedJob:
-        """Return one that was cancelled while it waited, from its first six fields and its last two."""
+        """Build an instance for a job that was cancelled while waiting, from a row without the attempt
+        fields.
+        """
         return cls(*row[:6])._replace(limit_key=row[6], has_dependents=row[7])

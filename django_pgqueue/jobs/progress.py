@@ -18,37 +18,36 @@ from .claim import LOCK_OWNED_JOBS
 from .lease import LeaseKey, Lease, build_lease_params
 
 MAX_NOTE_LENGTH = 500
-# A sum of shares may end a little beyond the whole.
+# Floating-point sums can fall slightly outside the range from 0 to 1.
 _ROUNDING_TOLERANCE = 1e-6
 
 
 class Progress(NamedTuple):
-    """How far a job is: `fraction` is from 0 to 1, `note` says what of."""
+    """A job's progress: the completed `fraction`, from 0 to 1, and a `note` that describes the current step."""
 
     fraction: float
     note: str = ""
 
 
-# Whose word, and what it was.
 ProgressReport = tuple[Lease, Progress]
 
 
 def validate_progress(fraction: float, note: str = "") -> Progress:
-    """Return what a job says, its note cut to MAX_NOTE characters. Raises ValueError for no share of a whole."""
+    """Return a Progress with the note truncated. Raise ValueError if `fraction` is not a number from 0 to 1."""
     try:
-        is_in_range = -_ROUNDING_TOLERANCE <= fraction <= 1 + _ROUNDING_TOLERANCE  # NaN is none
-    except (TypeError, ArithmeticError):  # a text; a Decimal's NaN
+        is_in_range = -_ROUNDING_TOLERANCE <= fraction <= 1 + _ROUNDING_TOLERANCE  # False for NaN.
+    except (TypeError, ArithmeticError):  # A string or Decimal("NaN"), for example.
         is_in_range = False
     if not is_in_range:
         raise ValueError(
-            f"progress must be from 0 to 1, not {fraction!r}: divide what is done by the whole, as in"
-            " context.progress(rows_read / all_rows)"
+            f"Progress must be from 0 to 1, got {fraction!r}. Divide the completed work by the total, as in"
+            " context.progress(rows_read / all_rows)."
         )
     return Progress(min(max(float(fraction), 0.0), 1.0), str(note)[:MAX_NOTE_LENGTH])
 
 
-# Writes how far the jobs of the claims given are: raw, because it is fenced as a renewal is, and as such never waits. A
-# HOT update, for no index has the column.
+# Saves progress with the same fencing check as a lease renewal, and likewise skips locked rows. This is a HOT
+# update, because no index contains the column.
 UPDATE_PROGRESS = f"""
     WITH {LOCK_OWNED_JOBS}
     UPDATE django_pgqueue_job AS j SET progress = w.progress::jsonb
@@ -60,9 +59,9 @@ UPDATE_PROGRESS = f"""
 
 
 def save_progress(reports: Sequence[ProgressReport], *, using: str) -> set[LeaseKey]:
-    """Write what these jobs have said, as far as the leases still own them; return whose rows have it now.
+    """Save progress reports in one statement, and return the keys of the leases whose jobs were updated.
 
-    One statement, which leaves out the rows that others have locked.
+    Lost leases and locked rows are skipped.
     """
     ordered = sorted(reports, key=lambda report: report[0].job_id)
     leases = [lease for lease, _ in ordered]
@@ -77,7 +76,7 @@ def save_progress(reports: Sequence[ProgressReport], *, using: str) -> set[Lease
 
 
 def get_job_progress(job: Job) -> Progress | None:
-    """Return what the job's last attempt has said; None if nothing, or for what plain SQL has written."""
+    """Return the progress of the job's latest attempt, or None if it is missing or malformed."""
     match job.progress:
         case {"generation": job.generation, "fraction": int() | float() as fraction, "note": str(note)}:
             return Progress(fraction, note)
@@ -85,7 +84,9 @@ def get_job_progress(job: Job) -> Progress | None:
 
 
 def serialize_progress(lease: Lease, progress: Progress) -> dict[str, Any]:
-    """Return what the job's row keeps of it: with the generation, so that a later claim does not pass for as far."""
+    """Return the JSON value for `Job.progress`. It includes the generation, so later attempts do not inherit
+    it.
+    """
     return {
         "generation": lease.generation,
         "fraction": progress.fraction,

@@ -26,7 +26,7 @@ from .lease import LeaseKey, Lease, build_lease_params
 
 
 def classify_failed_writes(leases: Sequence[Lease], action: Action, *, using: str) -> list[RejectedWrite | None]:
-    """Say of each lease whose write changed nothing how it was refused; None if it still owns its job."""
+    """Determine why each lease's write updated no row. An entry is None if the lease still owns its job."""
     if not leases:
         return []
     snapshots = fetch_job_snapshots(leases, using=using)
@@ -41,12 +41,13 @@ def _build_rejected_write(lease: Lease, action: Action, row: JobSnapshot | None)
 
 
 class JobSnapshot(NamedTuple):
-    """A job's row as it was when a write was refused: the columns of OBSERVE.
+    """The state of a job just after a write failed the fencing check. Durations use the database clock.
 
-    `claimed` is the time of the row's last claim as a lease carries it. `since_…` are by the database's clock.
-    `failed_as` is the kind of the failure that the writer's claim left, None if it left none; `given_to` the worker to
-    whom the row says that the writer's generation was given, None where it no longer tells; `was_retried` whether an
-    operator retried the job after it was done under that generation.
+    Attributes:
+        claimed: The time of the job's latest claim, in epoch microseconds.
+        failure_kind: The kind of failure recorded for the writer's claim, if any.
+        claimed_by: The worker that claimed the writer's generation, or None if it is no longer recorded.
+        was_retried: Whether an operator retried the job after it was done in the writer's generation.
     """
 
     job_id: int
@@ -63,7 +64,7 @@ class JobSnapshot(NamedTuple):
     was_retried: bool
 
     def matches_lease(self, lease: Lease) -> bool:
-        """Whether the row's last claim is that of `lease`."""
+        """Return whether `lease` comes from the job's latest claim."""
         return (self.generation, self.claimed) == (lease.generation, lease.claimed)
 
 
@@ -78,28 +79,28 @@ class RejectedWrite:
 
     @property
     def job_id(self) -> int:
-        """The job's id."""
+        """The job's ID."""
         return self.lease.job_id
 
     @property
     def generation(self) -> int:
-        """The writer's generation."""
+        """The fencing token that the write presented."""
         return self.lease.generation
 
     @property
     def key(self) -> LeaseKey:
-        """The key of the lease whose write it was."""
+        """The key of the lease that attempted the write."""
         return self.lease.key
 
     @property
     def resulting_state(self) -> str | None:
-        """The state that this claim left the job in, if the row still shows it."""
+        """The job's current state, or None if the job was deleted or claimed again."""
         snapshot = self.snapshot
         return snapshot.state if snapshot is not None and snapshot.matches_lease(self.lease) else None
 
     @property
     def late_by(self) -> timedelta | None:
-        """How long after the loss the write came; None where the row does not tell."""
+        """The time between the loss of the lease and the write, or None if it is unknown."""
         snapshot = self.snapshot
         if snapshot is None:
             return None
@@ -111,12 +112,11 @@ class RejectedWrite:
         return None if since is None else max(since, timedelta(0))
 
 
-# What the rows of refused writes say now; how long ago the lease ran out, the last claim was made and the job ended, by
-# this clock alone (in Python naive times repeat themselves in the hour that a clock is set back); as what the writer's
-# own claim is known to have failed; to whom its generation was given: NULL where the row no longer tells, '' if even
-# its first claim is a later one; and whether an operator retried a job that was done under it (of the newest events: a
-# job that snoozes for weeks has many). No lock. Primary key of the jobs, foreign key of the failures, index of the
-# events.
+# Selects a JobSnapshot for each claim. Durations are computed in SQL, because naive Python datetimes are
+# ambiguous when daylight saving time ends. The worker is NULL if worker_ids no longer covers the writer's
+# generation, and '' if even the job's first claim is later than the writer's. Only the newest events are
+# searched for a retry, because a job that snoozes for weeks has many. Takes no lock. Indexes: the job's
+# primary key, and the job ID of failures and events.
 SELECT_JOB_SNAPSHOTS = f"""
     SELECT asked.id, asked.generation, asked.claimed, j.generation, {CLAIM_TIME}, j.state, j.lease_until,
            j.finished_at, clock_timestamp() - j.lease_until, clock_timestamp() - j.last_attempted_at,
@@ -138,7 +138,7 @@ SELECT_JOB_SNAPSHOTS = f"""
 
 
 def fetch_job_snapshots(leases: Sequence[Lease], *, using: str) -> dict[LeaseKey, JobSnapshot]:
-    """Return what the rows of these leases say now, by their keys; one without a row is left out."""
+    """Return the current state of each lease's job, by lease key. Deleted jobs are omitted."""
     with connections[using].cursor() as cursor:
         cursor.execute(SELECT_JOB_SNAPSHOTS, build_lease_params(leases))
         rows = cursor.fetchall()
@@ -146,18 +146,19 @@ def fetch_job_snapshots(leases: Sequence[Lease], *, using: str) -> dict[LeaseKey
 
 
 def determine_verdict(snapshot: JobSnapshot | None, lease: Lease, action: Action) -> Verdict | None:
-    """Return the verdict on a write that changed no row; None if the writer still owns the job (it was locked).
+    """Return the reason why a write updated no row, or None if the lease is valid and the row was only
+    locked.
 
-    `already_accepted` needs that this same claim has ended the job that same way: then the reply to an earlier
-    commit was lost. A job that ended because the lease ran out was ended by nobody's write. A row whose generation
-    was given out again, after a failover that lost the writer's claim, belongs to that other claim.
+    ALREADY_ACCEPTED means that this claim has already saved the same kind of outcome, so the reply to that
+    commit was lost. A failure caused by lease expiry does not qualify. If a failover lost the claim and its
+    generation was reused, the job belongs to the new claim.
     """
     if snapshot is None:
         return Verdict.MISSING
     has_failed = snapshot.failure_kind not in (None, FailureKind.LEASE_EXPIRED)
     if snapshot.generation > lease.generation:
-        # Its own failure is on record, or it left none, not even for a lease that ran out, and so it gave the
-        # job back: another attempt has begun since, as it should.
+        # The job was claimed again, which is expected if this claim failed or released it. A failure leaves a
+        # record, and so does lease expiry, so a claim without a failure record must have released the job.
         was_released = (
             snapshot.failure_kind is None
             and snapshot.claimed_by in (None, lease.worker)
@@ -166,7 +167,7 @@ def determine_verdict(snapshot: JobSnapshot | None, lease: Lease, action: Action
         was_accepted = {Action.FAIL: has_failed, Action.RELEASE: was_released}.get(action, False)
         return Verdict.ALREADY_ACCEPTED if was_accepted else Verdict.SUPERSEDED
     if snapshot.generation < lease.generation:
-        return Verdict.NOT_RUNNING  # this claim was never committed, or the server has lost it
+        return Verdict.NOT_RUNNING  # The claim never committed, or was lost in a failover.
     if not snapshot.matches_lease(lease):
         return Verdict.SUPERSEDED
     if snapshot.state == State.RUNNING:
@@ -182,11 +183,11 @@ def determine_verdict(snapshot: JobSnapshot | None, lease: Lease, action: Action
 
 
 def record_rejections(rejections: Sequence[RejectedWrite], *, using: str, wait: bool = True) -> None:
-    """Keep refused writes as rows, in a transaction of their own, and tell who listens.
+    """Save Rejection rows in a separate transaction, log them, and send `completion_rejected`.
 
-    Raises only if the database is away, or, without `wait`, if somebody has locked the ledger (`db.errors.is_locked`):
-    then nothing was told either, and it is to be tried again. A ledger that refuses its rows (a trigger, a full table)
-    is logged as an error, and changes nothing for the job or its worker.
+    Raise an error only if the database is unavailable, or if the table is locked and `wait` is false. Nothing
+    is reported in that case, and the caller should retry. Other insert errors, such as from a trigger, are
+    logged and do not affect the job or the worker.
     """
     if not rejections:
         return
@@ -214,14 +215,14 @@ def record_rejections(rejections: Sequence[RejectedWrite], *, using: str, wait: 
         )
     REJECTION_COUNTER.add(Counter((str(item.action), str(item.verdict)) for item in rejections))
     for item in rejections:
-        if item.action != Action.RENEW:  # the heartbeat tells of a lost lease by itself
+        if item.action != Action.RENEW:  # The heartbeat reports lost leases itself.
             _report_rejection(item)
 
 
 def _report_rejection(item: RejectedWrite) -> None:
     fields = _get_rejection_fields(item)
     logger.warning(
-        "Job %(job_id)s (%(task)s): %(action)s by generation %(generation)s was refused (%(verdict)s; %(why)s)",
+        "Job %(job_id)s (%(task)s): '%(action)s' with fencing token %(generation)s was rejected (%(verdict)s; %(why)s)",
         {**fields, "task": item.lease.task, "why": _describe_rejection(item)},
         extra=log_extra("rejected", item.lease),
     )
@@ -231,9 +232,9 @@ def _report_rejection(item: RejectedWrite) -> None:
 def _describe_rejection(item: RejectedWrite) -> str:
     snapshot = item.snapshot
     if snapshot is None:
-        return "the job is gone"
+        return "the job no longer exists"
     if item.verdict == Verdict.SUPERSEDED and snapshot.generation == item.lease.generation:
-        return "the server has given this number to another claim"
+        return "the database reissued this fencing token to another claim"
     return f"the job is at generation {snapshot.generation}"
 
 
@@ -254,29 +255,29 @@ def _get_rejection_fields(item: RejectedWrite) -> dict[str, Any]:
     }
 
 
-# How many, by action and verdict.
+# The number of rejected writes by (action, verdict).
 RejectionCounts = Mapping[tuple[str, str], int]
 
 
 class RejectionCounter:
-    """How many writes of this process were refused since its start, or since `take`; for metrics. Thread-safe."""
+    """A thread-safe counter of this process's rejected writes, for metrics."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._counts: Counter[tuple[str, str]] = Counter()
 
     def add(self, rejections: RejectionCounts) -> None:
-        """Count these too."""
+        """Add rejection counts to the totals."""
         with self._lock:
             self._counts.update(rejections)
 
     def counts(self) -> RejectionCounts:
-        """Return what was counted."""
+        """Return a copy of the rejection counts by action and verdict."""
         with self._lock:
             return dict(self._counts)
 
     def pop_counts(self) -> RejectionCounts:
-        """Return what was counted, and begin anew."""
+        """Return the rejection counts and reset them to zero."""
         with self._lock:
             counts, self._counts = self._counts, Counter()
             return counts

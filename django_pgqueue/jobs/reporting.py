@@ -25,7 +25,7 @@ from .results import JobError, result_from_job, result_from_lease, get_signal_se
 
 
 def send_task_enqueued(sender: type, results: Iterable[TaskResult]) -> None:
-    """Tell of new jobs; their results are read only if somebody hears it."""
+    """Send `task_enqueued` for each job. `results` is consumed only if a receiver or log handler needs it."""
     if should_send_signal(task_enqueued, logging.DEBUG):
         for result in results:
             send_signal(task_enqueued, sender, task_result=result)
@@ -71,13 +71,14 @@ def send_finish_signals(write_result: WriteResult) -> None:
         try:
             if error is not None:
                 raise error
-        except BaseException:  # django.tasks sends its signal where sys.exc_info() is the job's exception
+        # Like django.tasks, send the signal while sys.exc_info() is the job's exception.
+        except BaseException:
             send_signal(task_finished, sender, task_result=result)
         else:
             send_signal(task_finished, sender, task_result=result)
         if write_result.state == State.FAILED:
             _send_job_failed(lease, write_result.outcome.kind)
-    except BaseException:  # whatever a task's module or its backend's settings do: the worker goes on
+    except BaseException:  # Errors from importing the task or loading its backend must not stop the worker.
         _log_signal_error(lease)
 
 
@@ -93,7 +94,7 @@ def send_terminated_job_signals(terminated: TerminatedJob, *, using: str) -> Non
             # Importing the task may be what killed its worker, and Django's log record needs only the path.
             result = result_from_job(job, job.failures.order_by("pk"), import_task=has_receivers(task_finished))
             send_signal(task_finished, get_signal_sender(terminated.backend), task_result=result)
-    except BaseException:  # a row that cannot be read, a module that raises: upkeep goes on
+    except BaseException:  # An unreadable row or a failing import must not stop maintenance.
         _log_signal_error(terminated)
 
 
@@ -108,7 +109,7 @@ def _build_task_result(write_result: WriteResult) -> TaskResult:
         if error
         else [],
         finished_at=write_result.finished_at,
-        # One that has held up its thread or ended its process may do so by its import.
+        # Do not import the task after a timeout or crash, which the import itself may have caused.
         task=(find_imported_task if outcome.kind in (FailureKind.TIMEOUT, FailureKind.CRASHED) else find_task_or_none)(
             outcome.lease.task
         ),
@@ -127,26 +128,26 @@ def _send_job_failed(job: Lease | TerminatedJob, kind: FailureKind | None) -> No
 
 def _log_signal_error(job: Lease | TerminatedJob) -> None:
     logger.exception(
-        "Job %s (%s): receivers of signals could not be told of its end",
+        "Job %s (%s): could not send the task_finished or job_failed signal",
         *(job.job_id, job.task),
         extra=log_extra("signal_send_failed", job),
     )
 
 
 def should_log_outcome(write_result: WriteResult) -> bool:
-    """Return whether the end has a line, and somebody reads it. Cheap for a job that is done."""
+    """Return whether an outcome still needs logging. Successful jobs are logged only if INFO is enabled."""
     if write_result.state == State.DONE:
         return is_success_logging_enabled()
     return not write_result.outcome.is_logged
 
 
 def is_success_logging_enabled() -> bool:
-    """Return whether anybody reads the lines of jobs that are done."""
+    """Return whether a log handler would receive the INFO records of successful jobs."""
     return would_be_logged(jobs_logger.logger, logging.INFO)
 
 
 def log_outcome(write_result: WriteResult) -> None:
-    """Write the line of an ending that was accepted. What a worker or a job gave back has none here."""
+    """Log a saved outcome. Released and snoozed jobs are not logged here."""
     outcome, lease = write_result.outcome, write_result.outcome.lease
     if write_result.state == State.DONE:
         jobs_logger.info(
@@ -167,7 +168,7 @@ def log_outcome(write_result: WriteResult) -> None:
     elif outcome.kind is not None:
         delay = outcome.delay or timedelta(0)
         logger.warning(
-            "Job %s (%s): attempt %s of %s failed: %s; again in %.1f s",
+            "Job %s (%s): attempt %s of %s failed: %s; retrying in %.1f s",
             *(lease.job_id, lease.task, lease.attempt, lease.max_attempts),
             *(_summarize_error(outcome), delay.total_seconds()),
             extra=_build_log_fields("attempt_failed", lease, outcome.seconds, kind=outcome.kind),
@@ -178,7 +179,7 @@ def log_permanent_failure(outcome: AttemptOutcome) -> None:
     """Log a permanent failure, with its traceback if there is one."""
     lease = outcome.lease
     logger.error(
-        "Job %s (%s): attempt %s of %s failed, for good: %s",
+        "Job %s (%s): attempt %s of %s failed permanently: %s",
         *(lease.job_id, lease.task, lease.attempt, lease.max_attempts, _summarize_error(outcome)),
         exc_info=get_loggable_exception(outcome.cause, outcome.error),
         exc_text=outcome.error and outcome.error.traceback,
@@ -187,35 +188,35 @@ def log_permanent_failure(outcome: AttemptOutcome) -> None:
 
 
 def log_exhausted_job(terminated: TerminatedJob) -> None:
-    """Write the line of a job that has ended because its last lease expired."""
+    """Log a job that failed or was cancelled because its last lease expired."""
     log_args = (terminated.job_id, terminated.task, terminated.worker or "?", terminated.attempt)
     if terminated.state == State.CANCELLED:
         logger.warning(
-            "Job %s (%s): cancelled on request, once the lease of worker %s for attempt %s had expired",
+            "Job %s (%s): cancelled on request after the lease of worker %s for attempt %s expired",
             *log_args,
             extra=_build_log_fields("cancelled", terminated, terminated.seconds),
         )
         return
     logger.error(
-        "Job %s (%s): failed for good: the lease of worker %s for attempt %s expired, and no attempt is left",
+        "Job %s (%s): failed permanently: the lease of worker %s for attempt %s expired, and no attempts remain",
         *log_args,
         extra=_build_log_fields("failed", terminated, terminated.seconds, kind=FailureKind.LEASE_EXPIRED),
     )
 
 
 def log_expired_job(job: Lease | TerminatedJob) -> None:
-    """Write the line of a job that has ended because it had not begun in time."""
+    """Log a job that was cancelled because it expired before it started."""
     logger.info(
-        "Job %s (%s): cancelled, for it had not begun before it expired",
+        "Job %s (%s): cancelled because it expired before it started",
         *(job.job_id, job.task),
         extra=log_extra("expired", job),
     )
 
 
 def log_prerequisite_failure(job: TerminatedJob) -> None:
-    """Write the line of a job that was cancelled because one that it needs is not done."""
+    """Log a job that was cancelled because one of its prerequisites did not succeed."""
     logger.warning(
-        "Job %s (%s): cancelled, for a job that it needs has failed, or was cancelled or deleted",
+        "Job %s (%s): cancelled because a prerequisite job failed, was cancelled or was deleted",
         *(job.job_id, job.task),
         extra=log_extra("prerequisite_failed", job),
     )
@@ -233,7 +234,7 @@ def _summarize_error(outcome: AttemptOutcome) -> str:
 
 
 def _build_log_fields(event: str, job: Lease | TerminatedJob, seconds: float, kind: FailureKind | None = None) -> dict[str, Any]:
-    """Return the fields of a line: `duration` is the seconds for which the attempt ran."""
+    """Return the `extra` fields for an attempt's log record. `duration` is in seconds."""
     fields = log_extra(event, job)
     fields["attempt"] = job.attempt
     fields["duration"] = round(seconds, 6)

@@ -58,37 +58,45 @@ class JobResult(TaskResult, Generic[R_co]):
     """The `TaskResult` that `enqueue()` returns, with methods to wait for the job and to cancel it.
 
     Like any `TaskResult`, it is a snapshot. Call `refresh()` to load the job's current status.
+
+    Example::
+
+        result = send_receipt.enqueue(order.pk)
+        result.wait(timeout=30)
+        print(result.status)
     """
 
-    __slots__ = ("_existing",)  # set where it is true
+    __slots__ = ("_existing",)  # Set only when true.
 
-    if TYPE_CHECKING:  # of the function, also for who has no stubs of Django
+    if TYPE_CHECKING:  # Expose the task's return type, even without django-stubs.
 
         @property
         def return_value(self) -> R_co: ...
 
     def __repr__(self) -> str:
-        """Name the job and its state, never the arguments."""
+        """Identify the job and its status without exposing its arguments."""
         return f"<JobResult {self.id}: {self.task.name} is {self.status}>"
 
     @property
     def attempts(self) -> int:
-        """How often the job was claimed."""
+        """The number of times the job has been claimed, including claims that were released or snoozed."""
         return getattr(self.worker_ids, "claims", len(self.worker_ids))
 
     @property
     def existing(self) -> bool:
-        """Whether this job was there already, and stands for the one that was to be enqueued with its unique key."""
+        """Whether `enqueue()` returned an existing job with the same unique key instead of creating one."""
         return getattr(self, "_existing", False)
 
     @property
     def progress(self) -> Progress | None:
-        """How far the job's last attempt said that it was, as `refresh()` found it; None if it has said nothing."""
+        """The latest attempt's progress (`fraction` and `note`) as of the last refresh, or None if it
+        reported none.
+        """
         return getattr(self.worker_ids, "progress", None)
 
     @property
     def headers(self) -> Mapping[str, Any]:
-        """What `using(headers=…)` gave the job, read-only; empty if nothing."""
+        """A read-only mapping of the headers set with `using(headers=...)`. Empty if the job has none."""
         return freeze_headers(getattr(self.task, "headers", None))
 
     @async_unsafe("In async code write `await result.acancel()`, not `result.cancel()`.")
@@ -105,16 +113,36 @@ class JobResult(TaskResult, Generic[R_co]):
         return _get_queue_backend(self.backend).cancel(self, force=force, by=by)
 
     async def acancel(self, *, force: bool = False, by: str = "") -> OperationResult:
-        """Do as `cancel`."""
+        """Cancel the job from async code, or ask it to stop if it is running.
+
+        Args:
+            force: Interrupt a running job, as a timeout does.
+            by: The actor to record in the job's events.
+
+        Returns:
+            An `OperationResult` that says what was done, or why the job could not be cancelled.
+        """
         return await sync_to_async(self.cancel)(force=force, by=by)
 
     @async_unsafe("In async code write `await result.await_()`, not `result.wait()`.")
     def wait(self, timeout: timedelta | float | None = None) -> Self:
-        """Return this result, refreshed, once the job has ended in whatever way; None waits for as long as it takes.
+        """Block until the job is done, failed or cancelled.
 
-        `timeout` is a timedelta or a number of seconds. Raises TimeoutError, which names the job's state;
-        RuntimeError inside the transaction that enqueued the job, where no worker can see it; and
-        TaskResultDoesNotExist if the job was deleted.
+        Args:
+            timeout: The maximum time to wait, as a timedelta or in seconds. By default, wait indefinitely.
+
+        Returns:
+            This result, refreshed.
+
+        Raises:
+            TimeoutError: If the job has not finished within `timeout`.
+            RuntimeError: If the current transaction enqueued or changed the job, or cannot see other commits.
+            TaskResultDoesNotExist: If the job was deleted.
+            TypeError: If `timeout` is not a timedelta, a number or None.
+
+        Example::
+
+            total = add.enqueue(1, 2).wait(timeout=10).return_value
         """
         poller = self._create_poller(timeout)
         while (pause := poller.poll()) is not None:
@@ -123,7 +151,22 @@ class JobResult(TaskResult, Generic[R_co]):
         return self
 
     async def await_(self, timeout: timedelta | float | None = None) -> Self:
-        """Do as `wait`, in a coroutine; with an underscore, for `await` is a word of Python's own."""
+        """Wait asynchronously until the job is done, failed or cancelled.
+
+        This is the async version of `wait()`. The name has an underscore because `await` is a keyword.
+
+        Args:
+            timeout: The maximum time to wait, as a timedelta or in seconds. By default, wait indefinitely.
+
+        Returns:
+            This result, refreshed.
+
+        Raises:
+            TimeoutError: If the job has not finished within `timeout`.
+            RuntimeError: If the current transaction enqueued or changed the job, or cannot see other commits.
+            TaskResultDoesNotExist: If the job was deleted.
+            TypeError: If `timeout` is not a timedelta, a number or None.
+        """
         poller = self._create_poller(timeout)
         while (pause := await sync_to_async(poller.poll)()) is not None:
             await asyncio.sleep(pause)
@@ -138,9 +181,10 @@ class JobResult(TaskResult, Generic[R_co]):
 
 
 class RecentWorkerIds(list[str]):
-    """The workers of a job's last claims; `claims` is the number of all.
+    """The IDs of the workers that most recently claimed a job.
 
-    With the job's `progress`, for `refresh()` copies a fixed list of fields, of which this is one.
+    The list also carries the total number of `claims` and the job's `progress`, because
+    `TaskResult.refresh()` copies only a fixed set of fields, which includes `worker_ids`.
     """
 
     def __init__(
@@ -152,7 +196,7 @@ class RecentWorkerIds(list[str]):
 
 
 def get_job_database(job: TaskResult | Job) -> str:
-    """Return the alias of the database that holds a job, by its backend."""
+    """Return the database alias that the job's task backend uses."""
     is_configured = job.backend in task_backends
     return queue_database(getattr(task_backends[job.backend], "database", None) if is_configured else None)
 
@@ -166,13 +210,17 @@ def _get_queue_backend(alias: str) -> PgQueueBackend:
 
 
 class JobError(TaskError):
-    """An error whose class is imported only from where a task may be: its path has come from a row."""
+    """A TaskError that restricts imports to task modules, because the exception's path comes from the
+    database.
+    """
 
     __slots__ = ()
 
     @property
     def exception_class(self) -> type[BaseException]:
-        """The class. Raises ImportError, naming TASK_MODULES, for one of a module that is not imported here."""
+        """The exception class. Raises ImportError if its module is neither imported nor allowed by
+        TASK_MODULES.
+        """
         found = import_allowed_path(self.exception_class_path)
         if not (isinstance(found, type) and issubclass(found, BaseException)):
             raise ValueError(f"{self.exception_class_path!r} does not reference a valid exception.")
@@ -197,9 +245,10 @@ def result_from_job(
     *,
     import_task: bool = True,
 ) -> TaskResult:
-    """Return the job as a TaskResult of that kind, with one TaskError per failed attempt.
+    """Build a `result_class` instance from a job's row, with one TaskError per failed attempt.
 
-    A state that a newer version wrote counts as not finished. See `task_of()` for `import_task`.
+    An unknown state, written by a newer version, is reported as READY. See `task_from_job()` for
+    `import_task`.
     """
     args, kwargs = get_payload_arguments(job.payload)
     return make_result(
@@ -226,7 +275,7 @@ def result_from_job(
 
 
 def result_from_lease(lease: Lease, *, task: Task | None = None, **extra_fields: Any) -> TaskResult:
-    """Return a leased job as a TaskResult without asking the database; `more` is as for `make_result`."""
+    """Build a TaskResult from a lease without a query. `extra_fields` are passed to `make_result()`."""
     payload = load_json_lenient(lease.payload)
     args, kwargs = get_payload_arguments(payload)
     changes = {
@@ -251,13 +300,14 @@ def result_from_lease(lease: Lease, *, task: Task | None = None, **extra_fields:
 
 
 def task_from_job(job: Job, *, import_task: bool = True) -> Task:
-    """Return the job's task as it was enqueued: with the job's queue, priority and time, unchecked.
+    """Return the job's task with the options it was enqueued with, without validating them.
 
     The task has a placeholder function if it no longer exists, or if `import_task` is false and its module has
     not been imported.
     """
     task = find_task_or_none(job.task) if import_task else find_imported_task(job.task)
-    # Without a time in its payload only plain SQL has scheduled a job; later the row's time is that of a retry.
+    # A job scheduled by raw SQL has no time in its payload. Use run_after, but only before the first claim,
+    # because retries overwrite it.
     run_after = job.run_after if job.state == State.SCHEDULED and not job.generation else None
     changes: dict[str, Any] = {
         "priority": job.priority,
@@ -275,9 +325,10 @@ def task_from_job(job: Job, *, import_task: bool = True) -> Task:
 
 
 def _get_unique_key_rule(job: Job, task: Task | None) -> KeyRule | None:
-    """Return the task's own rule if that makes the job's key: for other arguments it makes others.
+    """Return the task's `unique_key` template if it produces the job's key, otherwise the stored key.
 
-    Not if it is a function: whoever reads a row would run a user's code.
+    With the template, enqueueing the task with other arguments produces a different key. A callable is never
+    evaluated, so that reading a job does not run user code.
     """
     if isinstance(task, PgTask) and isinstance(task.unique_key, str):
         with suppress(InvalidTask):
@@ -296,7 +347,9 @@ def _get_backend_max_attempts(alias: str) -> int | None:
 
 
 def copy_task_unvalidated(task: Task | None, **changes: Any) -> Task:
-    """Copy a task with changes, without asking the backend whether it may be enqueued that way today."""
+    """Copy a task with changes, skipping backend validation, because settings may have changed since the
+    enqueue.
+    """
     cls = type(task) if task is not None else PgTask
     values = {}
     for item in fields(cls):
@@ -312,7 +365,7 @@ def copy_task_unvalidated(task: Task | None, **changes: Any) -> Task:
 
 def _make_placeholder_function(path: str) -> FunctionType:
     def placeholder(*args: Any, **kwargs: Any) -> None:
-        raise ImportError(f"the task {path} no longer exists")
+        raise ImportError(f"The task {path} no longer exists.")
 
     module, _, name = path.rpartition(".")
     placeholder.__module__, placeholder.__qualname__, placeholder.__name__ = module, name, name
@@ -321,7 +374,7 @@ def _make_placeholder_function(path: str) -> FunctionType:
 
 @lru_cache(maxsize=32)
 def get_signal_sender(alias: str) -> type | None:
-    """Return the backend class of an alias, the sender of the signals of `django.tasks`; None if it is gone."""
+    """Return the backend class to use as the sender of `django.tasks` signals, or None for an unknown alias."""
     return type(task_backends[alias]) if alias in task_backends else None
 
 
@@ -348,9 +401,9 @@ def make_result(
     result_class: type[JobResult[Any]] = JobResult,
     **extra_fields: Any,
 ) -> TaskResult:
-    """Return a TaskResult; `more` are its times, errors and workers, as far as there are any.
+    """Build a TaskResult. `extra_fields` can set its timestamps, errors and worker IDs.
 
-    The arguments are plain already: `django.tasks` would walk through them again.
+    The constructor is bypassed, because it would normalize arguments that are already JSON values.
     """
     values = {"task": task, "id": str(job_id), "status": status, "backend": task.backend}
     values |= {"args": args, "kwargs": kwargs, "_return_value": value, "errors": [], "worker_ids": []}
@@ -358,7 +411,7 @@ def make_result(
 
 
 def _create_without_init(cls: type[T], values: Mapping[str, Any]) -> T:
-    """Return a frozen dataclass of these values, as they are."""
+    """Create a frozen dataclass instance from field values, without calling `__init__()`."""
     instance = object.__new__(cls)
     for name, value in values.items():
         object.__setattr__(instance, name, value)
@@ -366,20 +419,20 @@ def _create_without_init(cls: type[T], values: Mapping[str, Any]) -> T:
 
 
 def mark_as_existing(result: TaskResult) -> TaskResult:
-    """Say of a result that its job was there already, and return it."""
+    """Mark a result as referring to an existing job with the same unique key, and return the result."""
     object.__setattr__(result, "_existing", True)
     return result
 
 
 class EnqueuedMany(Sequence[JobResult[R_co]]):
-    """The results of jobs that were enqueued together, in order; each is read when it is looked at.
+    """The results of a bulk enqueue, in order. Each result is loaded from the database when it is accessed.
 
-    In async code: `async for result in results`.
+    In async code, use `async for result in results`.
     """
 
     def __init__(self, ids: Sequence[int], existing: Sequence[int], get_result: Callable[[str], Any]) -> None:
         self._ids = ids
-        self._existing = existing  # a 1 for each job that was there already; empty if none was
+        self._existing = existing  # 1 for each job that already existed. May be empty if none did.
         self._get_result = get_result
 
     def __len__(self) -> int:
@@ -387,11 +440,15 @@ class EnqueuedMany(Sequence[JobResult[R_co]]):
 
     @property
     def ids(self) -> Sequence[int]:
-        """The ids of the jobs, in order."""
+        """The job IDs, in order."""
         return self._ids
 
     def new(self) -> Iterator[JobResult[R_co]]:
-        """Give the results of those that were not there already."""
+        """Iterate over the newly created jobs.
+
+        Returns:
+            An iterator of results that skips jobs that already existed with the same unique key.
+        """
         return (self[index] for index in range(len(self)) if not (self._existing and self._existing[index]))
 
     async def __aiter__(self) -> AsyncIterator[JobResult[R_co]]:
@@ -414,7 +471,7 @@ class EnqueuedMany(Sequence[JobResult[R_co]]):
 
 
 class WorkflowResults(EnqueuedMany[Any]):
-    """The results of a flow's jobs in the order of its steps."""
+    """The results of a workflow's jobs, in step order."""
 
     @property
     def last(self) -> JobResult[Any]:
@@ -428,8 +485,9 @@ MAX_POLL_SECONDS = 1.0
 # Takes no lock. Index: primary key.
 POLL_STATE = "SELECT state, queue FROM django_pgqueue_job WHERE id = %(id)s"
 
-# Inside a transaction: whether the row as it is now is that transaction's own work, which nobody else sees, and whether
-# the transaction sees what others commit. `xmin` is the writer's number without its epoch, that of a present one.
+# Also returns whether the current transaction wrote the row, which is then invisible to workers, and whether
+# the transaction can see other commits. `xmin` is a 32-bit transaction ID, so its epoch is derived from the
+# current snapshot.
 _XMIN_OFFSET = "(xmin::text::bigint - newest + 2147483648 & 4294967295) - 2147483648"
 POLL_STATE_IN_TRANSACTION = f"""
     SELECT state, queue, CASE WHEN state IN ('scheduled', 'blocked', 'ready', 'running') THEN
@@ -441,7 +499,7 @@ POLL_STATE_IN_TRANSACTION = f"""
 
 
 class ResultPoller:
-    """Looks at one job until it has ended, for at most `timeout`, a timedelta or seconds; None is for ever."""
+    """Poll a job until it finishes. `timeout` is a timedelta, a number of seconds, or None for no limit."""
 
     def __init__(self, job_id: int, *, timeout: timedelta | float | None, using: str) -> None:
         self._job_id = job_id
@@ -451,17 +509,17 @@ class ResultPoller:
         self._pause = FIRST_POLL_SECONDS
 
     def poll(self) -> float | None:
-        """Return after how many seconds to look again; None once the job has ended.
+        """Check the job's state. Return the seconds until the next poll, or None if the job has finished.
 
-        Raises TimeoutError, naming the state, when the time is over; RuntimeError if this transaction can never see the
-        end; TaskResultDoesNotExist if the job was deleted.
+        Raise TimeoutError after the timeout, TaskResultDoesNotExist if the job was deleted, and RuntimeError
+        if the current transaction could never see the job finish.
         """
         state, queue = self._fetch_state()
         if state in FINISHED_STATES:
             return None
         remaining = self._deadline - time.monotonic()
         if remaining <= 0:
-            hint = f"; does a worker serve its queue {queue!r}?" if state == State.READY else ""
+            hint = f". Check that a worker is running for queue {queue!r}." if state == State.READY else ""
             raise TimeoutError(
                 f"job {self._job_id} is still {state} after {self._timeout_seconds:g} s{hint}"
             )
@@ -485,18 +543,19 @@ class ResultPoller:
     def _check_transaction_visibility(self, is_uncommitted: bool, is_read_committed: bool) -> None:
         if is_uncommitted and in_test_transaction(connections[self._using]):
             raise RuntimeError(
-                f"job {self._job_id} was enqueued in the test case's own transaction, where no worker sees it: run it"
-                " with django_pgqueue.testing.run_jobs(), or use TransactionTestCase and a worker."
+                f"Cannot wait for job {self._job_id}: it was enqueued in the test case's own transaction, so workers"
+                " cannot see it. Run it with django_pgqueue.testing.run_jobs(), or use TransactionTestCase and a"
+                " worker."
             )
         if is_uncommitted:
             raise RuntimeError(
-                f"job {self._job_id} was enqueued or changed in this transaction on {self._using!r}, so no worker sees"
-                " it before the commit: wait after the transaction.atomic() block."
+                f"Cannot wait for job {self._job_id}: it was enqueued or changed in this transaction on"
+                f" {self._using!r}, so workers cannot see it yet. Call wait() after the transaction.atomic() block."
             )
         if not is_read_committed:
             raise RuntimeError(
-                f"this transaction on {self._using!r} sees the database as it was at its start, so it would never see"
-                f" the end of job {self._job_id}: wait outside of it."
+                f"Cannot wait for job {self._job_id}: the transaction on {self._using!r} does not use READ COMMITTED,"
+                " so it would never see the job finish. Call wait() outside the transaction."
             )
 
 

@@ -34,12 +34,12 @@ from .rejections import record_rejections, classify_failed_writes
 
 
 def get_job_store(claimed_job: ClaimedJob) -> JobStore:
-    """Return where the job of this lease has its row."""
+    """Return the store for a claimed job, which defaults to the database store."""
     return claimed_job.store or _DATABASE_STORE
 
 
 class JobStore:
-    """The rows of the queue's tables. A job that has none there brings others, as `Holding.rows`."""
+    """The database operations behind `JobContext`. In-memory jobs provide a subclass as `ClaimedJob.store`."""
 
     def lock_job(self, claimed_job: ClaimedJob, connection: BaseDatabaseWrapper) -> RowLock | None:
         """Lock the job's row. Return None if the claim is not current."""
@@ -50,7 +50,10 @@ class JobStore:
         return complete_job(outcome, connection, transaction_id)
 
     def record_rejection(self, claimed_job: ClaimedJob, action: Action) -> Verdict | None:
-        """Record that a write was refused, whatever transaction the caller is in; None if the lease owns the job."""
+        """Record a rejected write outside the caller's transaction, and return its verdict.
+
+        Return None if the lease still owns the job.
+        """
         with outside_transaction(claimed_job.using):
             (rejection,) = classify_failed_writes([claimed_job.lease], action, using=claimed_job.using)
             if rejection is None:
@@ -60,11 +63,11 @@ class JobStore:
             return rejection.verdict
 
     def get_backend_pid(self, claimed_job: ClaimedJob) -> int:
-        """Return the server process of the current transaction; 0 if no row could tell whether that was committed."""
+        """Return the PID of the connection's PostgreSQL backend, or 0 if this store cannot verify a commit."""
         return get_backend_pid(claimed_job.using)
 
     def get_effect(self, claimed_job: ClaimedJob, key: str) -> tuple[bool, Any, bool]:
-        """Return whether the job has had the effect, its result, and whether the lease owns a running job."""
+        """Look up a `once()` result. Return (is saved, result, whether the job still runs under this lease)."""
         known = FilteredRelation("effects", condition=Q(effects__key=key))
         job = Job.objects.using(claimed_job.using).last_claimed_by(claimed_job.lease).annotate(known=known)
         found = job.values_list("known__pk", "known__result", "state").first()
@@ -72,10 +75,10 @@ class JobStore:
         return effect is not None, result, state == State.RUNNING
 
     def get_prerequisite_results(self, claimed_job: ClaimedJob) -> list[Any]:
-        """Return the results of the jobs that this one needed, in order.
+        """Return the results of the job's workflow prerequisites, in order.
 
-        None stands for one that is not done, where any end was enough. Raises LookupError for one that was
-        needed done, and is gone or runs again.
+        The result is None for an unsuccessful prerequisite that was allowed to fail. Raise LookupError if any
+        other prerequisite was deleted or is no longer done.
         """
         prerequisites = Prerequisite.objects.using(claimed_job.using).filter(
             job_id=claimed_job.lease.job_id, position__gte=0
@@ -88,12 +91,12 @@ class JobStore:
         for job_id, allow_failure in dependencies:
             state, _ = found.get(job_id, (None, None))
             if not allow_failure and state != State.DONE:
-                reason = "was deleted" if state is None else f"was run again, and is {state}"
-                raise LookupError(f"job {job_id}, whose result this one needs, {reason}")
+                reason = "was deleted" if state is None else f"was retried and is now {state}"
+                raise LookupError(f"Cannot load the result of prerequisite job {job_id}, because it {reason}.")
         return [found[job_id][1] if job_id in found else None for job_id, _ in dependencies]
 
     def save_effect(self, claimed_job: ClaimedJob, key: str, result: Any) -> None:
-        """Keep the result of an effect, in the current transaction."""
+        """Save the result of a `once()` call in the current transaction."""
         lease = claimed_job.lease
         Effect.objects.using(claimed_job.using).create(
             job_id=lease.job_id, key=key, generation=lease.generation, result=result
@@ -125,9 +128,9 @@ LOCK_JOB = f"""
     SELECT lease_until - clock_timestamp(), pg_current_xact_id()::text::bigint FROM held
 """
 
-# Marks one job as done and returns the finish time in microseconds since 1970. Matches no row unless it runs in the
-# transaction in which HOLD locked the row. `finish.END`, which handles batches, takes several times as long.
-# Index: primary key.
+# Marks one job as done and returns the finish time in microseconds since 1970. Matches no row unless it runs
+# in the transaction in which LOCK_JOB locked the row. `finish.SAVE_OUTCOMES`, which handles batches, takes
+# several times as long. Index: primary key.
 COMPLETE_LOCKED_JOB = f"""
     WITH ending (id, generation, claimed, result) AS NOT MATERIALIZED (
         SELECT %(id)s::bigint, %(generation)s::bigint, %(claimed)s::bigint, %(result)s::jsonb
@@ -145,18 +148,19 @@ _NUMBERED_PARAMS = {"id": "$1", "generation": "$2", "claimed": "$3", "result": "
 
 _PREPARED_STATEMENTS = {
     "pgqueue_hold": f"SELECT date_part('epoch', lasts), xid FROM ({LOCK_JOB % _NUMBERED_PARAMS}) AS held (lasts, xid)",
-    # How many it has ended: less than one divided by that is an error, so that no COMMIT after it is done.
+    # If no row was updated, the division by zero prevents the COMMIT that is sent in the same round trip.
     "pgqueue_end": f"WITH ended (at) AS ({COMPLETE_LOCKED_JOB % _NUMBERED_PARAMS}) SELECT max(at), 1 / count(*) FROM ended",
 }
 _PLAN_PREPARED_STATEMENTS = (
     "EXPLAIN EXECUTE pgqueue_hold(0, 0, 0); EXPLAIN EXECUTE pgqueue_end(0, 0, 0, NULL, 0)"
 )
-# Tasks that make the server forget what it keeps in the middle of a block, which is lost by that.
+# Tasks whose completion failed because they deallocated the prepared statements inside the transaction. They
+# are completed with the unprepared statement from then on.
 _tasks_that_deallocate: set[str] = set()
 
 
 def lock_job(lease: Lease, connection: BaseDatabaseWrapper) -> RowLock | None:
-    """Lock the job's row like `hold_plainly()`, in the same round trip as BEGIN if possible."""
+    """Lock the job's row like `lock_job_unprepared()`, in the same round trip as BEGIN if possible."""
     raw: Any = connection.connection
     has_default_options = raw is not None and raw.isolation_level is raw.read_only is raw.deferrable is None
     if not (has_default_options and raw.pgconn.transaction_status == TransactionStatus.IDLE):
@@ -168,8 +172,9 @@ def lock_job(lease: Lease, connection: BaseDatabaseWrapper) -> RowLock | None:
                 if row.ntuples:
                     remaining = timedelta(seconds=float(row.get_value(0, 0) or 0))
                     return RowLock(remaining, int(row.get_value(0, 1) or 0))
-                # Or the table was rewritten while it waited for it: EXECUTE sees the rows of before that.
-            except InvalidSqlStatementName:  # the job has made the server forget it; nothing else is lost
+                # Check again: if the table was rewritten during the lock wait, EXECUTE used an outdated
+                # snapshot.
+            except InvalidSqlStatementName:  # The task deallocated it. The transaction is still empty.
                 raw.rollback()
     return lock_job_unprepared(lease, using=connection.alias)
 
@@ -196,7 +201,7 @@ def complete_job(outcome: AttemptOutcome, connection: BaseDatabaseWrapper, trans
     lease, raw = outcome.lease, connection.connection
     result = outcome.result
     is_outermost = not in_nested_block(connection)
-    is_ascii = result is None or result.isascii()  # so the same in any encoding that the job may have set
+    is_ascii = result is None or result.isascii()  # ASCII is valid in every client encoding.
     if is_outermost and is_ascii and lease.task not in _tasks_that_deallocate and ensure_prepared(raw, _PREPARED_STATEMENTS):
         with connection.wrap_database_errors:
             finished_at = _complete_and_commit(lease, result, raw, transaction_id)
@@ -225,16 +230,17 @@ def _complete_and_commit(lease: Lease, result: str | None, raw: RawConnection, t
         _tasks_that_deallocate.add(lease.task)
         raise
     except DivisionByZero as error:
-        if error.diag.context:  # that of a trigger
+        if error.diag.context:  # The error came from a trigger.
             raise
         return None
     return update_result.get_value(0, 0)
 
 
 def renew_locked_lease(lease: Lease, *, using: str) -> None:
-    """Push the lease of a job ahead whose row the caller holds, or held a moment ago: also one that has expired since.
+    """Renew the lease of a job whose row the caller has locked or has just unlocked.
 
-    Nobody could renew it meanwhile. Changes nothing if the job has moved on.
+    Even an expired lease is renewed, because the lock blocked the heartbeat. Do nothing if the lease no
+    longer owns the job.
     """
     duration = Value(lease.duration, DurationField())
     Job.objects.using(using).held_by(lease).update(lease_until=ClockTimestamp() + duration)

@@ -144,6 +144,6 @@ def test_copy_is_refused_what_it_would_leave_out() -> None:
     request = EnqueueRequest(
         task="t", payload="{}", queue="default", priority=0, max_attempts=1, backend="default", unique_key="k"
     )
-    with pytest.raises(ValueError, match="is not plain"):
+    with pytest.raises(ValueError, match="has options that enqueue_many"):
         enqueue_many(request, ["{}"])
     assert enqueue_each([request]).existing == b"\0"

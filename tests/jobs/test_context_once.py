@@ -166,7 +166,7 @@ BLOCKS = {
 def test_no_effect_is_had_inside_a_transaction_which_could_roll_its_result_back(once, block, context):
     call = context.once if once == "once" else async_to_sync(context.aonce)
     with (
-        pytest.raises(RuntimeError, match=r"once\('mail'\) inside a transaction.*before the block"),
+        pytest.raises(RuntimeError, match=r"once\('mail'\) inside a transaction.*outside complete"),
         BLOCKS[block](context),
     ):
         call("mail", pytest.fail)
@@ -182,7 +182,7 @@ def test_the_transaction_of_a_test_case_is_none_that_an_effect_minds(context):
 
 
 def test_an_effect_inside_itself_is_refused_before_it_is_had_twice(context):
-    with pytest.raises(RuntimeError, match=r"once\('mail'\) while the job is in once\('mail'\) already"):
+    with pytest.raises(RuntimeError, match=r"once\('mail'\) is already in progress for this job"):
         context.once("mail", lambda: context.once("mail", pytest.fail))
     assert not Effect.objects.exists()
     assert context.once("mail", lambda: context.once("log", lambda: "inner")) == "inner"

@@ -44,7 +44,7 @@ def test_a_plain_with_on_the_event_loop_says_what_to_write(block, context):
         with getattr(context, block)():
             raise AssertionError("it was entered")
 
-    with pytest.raises(SynchronousOnlyOperation, match="`async with`, not by `with`"):
+    with pytest.raises(SynchronousOnlyOperation, match="`async with`, not `with`"):
         body()
 
 

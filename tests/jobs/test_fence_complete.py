@@ -85,7 +85,7 @@ def test_a_second_completion_is_no_rejection_but_its_block_is_not_entered(contex
 
 
 def test_a_completion_inside_a_completion_is_a_mistake_that_is_named(context):
-    with pytest.raises(RuntimeError, match="ends the job by itself"), context.complete(1):
+    with pytest.raises(RuntimeError, match="already completes the job"), context.complete(1):
         write()
         with context.complete(2):
             pass
@@ -151,7 +151,7 @@ def swallow_an_error():
 @pytest.mark.parametrize("spoil", [partial(transaction.set_rollback, True), swallow_an_error])
 def test_a_block_that_is_to_be_rolled_back_does_not_complete_its_job(spoil, context):
     with (
-        pytest.raises(transaction.TransactionManagementError, match="cannot complete its job.*set_rollback"),
+        pytest.raises(transaction.TransactionManagementError, match="Cannot complete the job.*set_rollback"),
         context.complete(1),
     ):
         write()

@@ -166,4 +166,4 @@ def test_rows_locked_in_another_database_are_an_error_that_says_so_once():
     failure = Failure.objects.get()
     assert failure.exception_class == "django_pgqueue.exceptions.CrossDatabaseWrite"
     assert "select_for_update" in failure.message
-    assert "another database than the queue's, 'default'" in failure.message
+    assert "outside the queue's database, 'default'" in failure.message

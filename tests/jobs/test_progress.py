@@ -83,7 +83,7 @@ def test_a_locked_row_waits_for_the_next_beat_and_holds_up_no_other() -> None:
 
 @pytest.mark.parametrize("fraction", [-0.01, 1.01, 40, math.nan, math.inf, Decimal("nan"), "1", None])
 def test_what_is_no_share_of_a_whole_is_refused_with_the_cure(fraction: Any) -> None:
-    with pytest.raises(ValueError, match=r"must be from 0 to 1, not .*: divide what is done by the whole"):
+    with pytest.raises(ValueError, match=r"must be from 0 to 1, got .*\. Divide the completed work by the total"):
         validate_progress(fraction)
 
 

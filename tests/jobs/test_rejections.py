@@ -110,14 +110,14 @@ def test_the_log_has_one_warning_line_without_a_traceback_or_a_payload(write, le
     ("move", "why"),
     [
         (reclaimed, "superseded; the job is at generation 2"),
-        (forgotten, "superseded; the server has given this number to another claim"),
-        (lambda lease: Job.objects.all().delete(), "missing; the job is gone"),
+        (forgotten, "superseded; the database reissued this fencing token to another claim"),
+        (lambda lease: Job.objects.all().delete(), "missing; the job no longer exists"),
     ],
 )
 def test_the_line_says_in_words_what_was_found(move, why, lease, caplog):
     move(lease)
     complete(lease)
-    assert f"complete by generation 1 was refused ({why})" in caplog.text
+    assert f"'complete' with fencing token 1 was rejected ({why})" in caplog.text
 
 
 def test_a_receiver_that_raises_or_breaks_its_connection_changes_nothing(lease, told, caplog):

@@ -103,7 +103,7 @@ def test_an_attempt_that_is_tried_again_is_one_warning_that_says_when(heard) -> 
     run_worker()
     first, last = (record for record in heard.records if record.levelno >= logging.WARNING)
     assert (first.levelname, first.event, first.attempt) == ("WARNING", "attempt_failed", 1)
-    assert first.getMessage().endswith("attempt 1 of 2 failed: LookupError: not yet; again in 0.0 s")
+    assert first.getMessage().endswith("attempt 1 of 2 failed: LookupError: not yet; retrying in 0.0 s")
     assert (last.levelname, last.event, last.attempt) == ("ERROR", "failed", 2)
 
 

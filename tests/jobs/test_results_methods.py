@@ -52,7 +52,7 @@ def test_a_wait_ends_with_the_job_in_whatever_way() -> None:
 def test_a_wait_that_is_over_names_the_state_and_what_to_look_at() -> None:
     result = succeed.enqueue()
     with pytest.raises(
-        TimeoutError, match=r"still ready after 0\.05 s; does a worker serve its queue 'default'"
+        TimeoutError, match=r"still ready after 0\.05 s\. Check that a worker is running for queue 'default'"
     ):
         result.wait(timeout=0.05)
     claim_one()
@@ -72,12 +72,12 @@ def test_a_deleted_job_is_not_waited_for() -> None:
 def test_nobody_waits_for_what_no_worker_can_see() -> None:
     with transaction.atomic():
         result = succeed.enqueue()
-        with transaction.atomic(), pytest.raises(RuntimeError, match="no worker sees it before the commit"):
+        with transaction.atomic(), pytest.raises(RuntimeError, match="workers cannot see it yet"):
             result.wait()
         with transaction.atomic():
             nested = succeed.enqueue()
         with pytest.raises(
-            RuntimeError, match=f"job {nested.id} was enqueued or changed in this transaction"
+            RuntimeError, match=f"job {nested.id}: it was enqueued or changed in this transaction"
         ):
             nested.wait(timeout=5)
     with transaction.atomic(), pytest.raises(TimeoutError):  # of an earlier one it is allowed
@@ -94,7 +94,7 @@ def test_a_transaction_that_sees_no_news_waits_for_none() -> None:
     with transaction.atomic():
         with connection.cursor() as cursor:
             cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-        with pytest.raises(RuntimeError, match="sees the database as it was at its start"):
+        with pytest.raises(RuntimeError, match="does not use READ COMMITTED"):
             result.wait(timeout=5)
 
 

@@ -82,7 +82,7 @@ def test_an_expired_job_that_still_waits_stands_for_no_new_one() -> None:
     Job.objects.update(expires_at=PAST)
     second = write.enqueue("a", "new")
     assert (second.id, second.existing, second.args) == (first.id, True, ["a", "new"])
-    assert Event.objects.get().note == "it had expired"
+    assert Event.objects.get().note == "the previous job had expired"
     Job.objects.update(expires_at=PAST)
     many = write.enqueue_many([("b", 1), ("a", 2), ("a", 3)])
     assert [result.args for result in many] == [["b", 1], ["a", 2], ["a", 2]]

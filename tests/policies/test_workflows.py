@@ -393,7 +393,7 @@ def test_results_that_are_gone_are_an_error_and_not_a_none() -> None:
     Job.objects.filter(pk=int(last.id)).update(state="ready", awaits_prerequisites=None, max_attempts=1)
     run_worker()
     last.refresh()
-    assert f"job {first.id}, whose result this one needs, was deleted" in last.errors[-1].traceback
+    assert f"job {first.id}, because it was deleted" in last.errors[-1].traceback
 
 
 def test_of_many_children_so_many_are_released_in_one_look_and_the_others_in_the_next() -> None:

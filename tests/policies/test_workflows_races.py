@@ -82,7 +82,7 @@ def test_who_cancels_a_step_tells_of_those_that_are_cancelled_with_it(
 ) -> None:
     first, second = chain(add.s(1), add.s(2)).enqueue()
     operations.cancel(first)
-    assert f"Job {second.id} ({add.module_path}): cancelled, for a job that it needs" in caplog.text
+    assert f"Job {second.id} ({add.module_path}): cancelled because a prerequisite job" in caplog.text
 
 
 def test_the_result_of_a_job_that_is_run_again_is_an_error_and_not_a_none() -> None:
@@ -94,7 +94,7 @@ def test_the_result_of_a_job_that_is_run_again_is_an_error_and_not_a_none() -> N
     run_worker()
     assert states() == ["scheduled", "failed"]
     last.refresh()
-    assert f"job {first.id}, whose result this one needs, was run again" in last.errors[-1].traceback
+    assert f"job {first.id}, because it was retried" in last.errors[-1].traceback
 
 
 def test_many_that_are_cancelled_are_not_compared_with_each_other() -> None:

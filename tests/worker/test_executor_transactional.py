@@ -111,7 +111,7 @@ def test_an_error_rolls_the_whole_body_back_and_the_next_attempt_starts_from_not
 @pytest.mark.parametrize(
     "one",
     [charge_and_return_something_else, charge_and_swallow_an_error, acharge_and_fail, charge_and_complete],
-    ids=["unserialisable result", "aborted transaction", "async", "complete() inside"],
+    ids=["unserialisable result", "aborted transaction", "async", "complete() cannot be used inside"],
 )
 def test_however_the_body_fails_no_business_row_is_left(one):
     job_id = int(one.enqueue("1").id)

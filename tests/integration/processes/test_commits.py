@@ -29,7 +29,7 @@ def test_a_commit_is_not_cut_while_the_server_is_at_it(stage: Stage, block: str)
     stage.wait_state(job, "done")
     assert stage.brief(job) == ("done", 1, 1)
     assert stage.count("checked_late") == 1
-    assert "cutting its session" not in worker.output
+    assert "no reply to COMMIT" not in worker.output
 
 
 @pytest.mark.slow

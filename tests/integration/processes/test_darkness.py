@@ -163,7 +163,7 @@ def test_a_lost_reply_to_a_jobs_own_commit_is_settled_by_its_row_and_frees_the_s
     assert lonely.brief(job) == expected
     assert lonely.failures(job) == failures
     assert lonely.rejections(job) == []
-    assert worker.output.count("the reply to its own commit has not come") == 1
+    assert worker.output.count("no reply to COMMIT") == 1
     lonely.wait(lambda: len(lonely.sessions(worker, "job")) <= 2, "the dark session is ended")
 
 
@@ -180,7 +180,7 @@ def test_a_child_process_settles_a_lost_reply_to_its_jobs_own_commit_by_itself(
     lonely.wait_state(lonely.enqueue("mark"), "done", seconds=15)
     assert lonely.brief(job) == ("done", 1, 1)
     assert (lonely.failures(job), lonely.rejections(job)) == ([], [])
-    assert "the reply to its own commit has not come" in worker.output
+    assert "no reply to COMMIT" in worker.output
 
 
 @pytest.mark.slow
