@@ -203,7 +203,7 @@ class UnsavedOutcomes:
         self._registry = registry
         self._outcomes: dict[LeaseKey, AttemptOutcome] = {}
         self._backoff: RowErrorBackoff[LeaseKey] = RowErrorBackoff("Could not save the outcome of job %s")
-        self.new_errors: dict[LeaseKey, DatabaseError] = {}  # Filled by end_singly(), consumed by set_aside().
+        self.new_errors: dict[LeaseKey, DatabaseError] = {}  # Filled by Dispatcher, consumed by set_aside().
 
     def __len__(self) -> int:
         return len(self._outcomes)
