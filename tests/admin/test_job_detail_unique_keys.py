@@ -34,7 +34,7 @@ def test_after_a_refused_retry_the_page_leads_to_the_holder(boss: Client, make_j
     old, holder = make_job("failed", unique_key="k"), make_job("ready", unique_key="k")
     page = boss.post(f"{JOBS}{old.pk}/retry/", follow=True).content.decode()
     assert "another live job holds its unique key" in page
-    assert f'job <a href="{JOBS}{holder.pk}/change/">{holder.pk}</a> holds it now' in page
+    assert f'currently held by job <a href="{JOBS}{holder.pk}/change/">{holder.pk}</a>' in page
     assert "currently held by" not in text_of(boss, holder.pk)
 
 

@@ -188,7 +188,7 @@ def test_schedules_are_disabled_enabled_and_run_from_the_list(boss: Client) -> N
     job = Job.objects.get()
     assert "'gone' can make no job" in refused
     link = f'<a href="/admin/django_pgqueue/job/{job.pk}/change/">{job.pk}</a>'
-    assert done == f"Job {link} of nightly is enqueued."
+    assert done == f"Enqueued job {link} for schedule nightly."
     assert LogEntry.objects.filter(change_message=f"Run now: job {job.pk}").count() == 1
 
 
