@@ -27,7 +27,7 @@ def test_the_list_says_how_old_a_job_is_and_since_when(boss: Client, make_job: M
     assert cells(page, waiting)["age"].startswith("waiting 5 min")
     assert cells(page, due)["age"] == "due in 2 h 0 min"
     assert cells(page, running)["age"].startswith("running 1 min 1")
-    assert cells(page, ended)["age"] == "ended 2 d 3 h ago"
+    assert cells(page, ended)["age"] == "finished 2 d 3 h ago"
 
 
 def test_the_list_shows_attempts_generation_lease_and_the_last_worker(
