@@ -41,7 +41,7 @@ def sync_schedules_after_migrate(
     is_backwards = any(backwards for _migration, backwards in plan)
     if is_backwards or using not in queue_databases() or connections[using].vendor != "postgresql":
         return
-    from .log import log_extra, logger, escape_unprintable
+    from .log import escape_unprintable, log_extra, logger
     from .operations import sync_schedules
 
     if apps is not None and "schedule" not in apps.all_models["django_pgqueue"]:

@@ -25,7 +25,7 @@ from .constants import parse_id
 from .db.routing import routed_database
 from .exceptions import InvalidPayload
 from .monitoring.tracing import traced
-from .serialization import encode_headers, encode_payload, normalize_arguments, encode_normalized_payload
+from .serialization import encode_headers, encode_normalized_payload, encode_payload, normalize_arguments
 from .tasks.arguments import build_key, unpack_call
 from .tasks.base import PgTask, check_import_path, check_task, encode_overrides
 from .tasks.limits import get_limit_rule
@@ -94,7 +94,7 @@ class PgQueueBackend(BaseTaskBackend):
             InvalidPayload: If an argument cannot be stored as JSON. No query has run at that point.
         """
         from .jobs.reporting import send_task_enqueued
-        from .jobs.results import make_result, result_from_job, mark_as_existing, copy_task_unvalidated
+        from .jobs.results import copy_task_unvalidated, make_result, mark_as_existing, result_from_job
 
         self.validate_task(task)
         normalized_args, normalized_kwargs = normalize_arguments(args, kwargs)
@@ -202,7 +202,9 @@ class PgQueueBackend(BaseTaskBackend):
 
     def build_request(self, task: Task, args: list[Any], kwargs: dict[str, Any]) -> EnqueueRequest:
         """Build the enqueue request for a validated task, with arguments normalized by `plain_arguments()`."""
-        request = self._build_base_request(task, encode_normalized_payload(args, kwargs, **get_payload_options(task)))
+        request = self._build_base_request(
+            task, encode_normalized_payload(args, kwargs, **get_payload_options(task))
+        )
         if isinstance(task, PgTask) and not task.has_no_policies_or_headers:
             return request._replace(**get_policy_fields(task, args, kwargs))
         return request
@@ -278,9 +280,7 @@ class PgQueueBackend(BaseTaskBackend):
         return job, Failure.objects.using(self.database).filter(job_id=job.pk).order_by("id")
 
 
-def _map_calls(
-    calls: Iterable[Any], convert: Callable[[Sequence[Any], Mapping[str, Any]], T]
-) -> Iterator[T]:
+def _map_calls(calls: Iterable[Any], convert: Callable[[Sequence[Any], Mapping[str, Any]], T]) -> Iterator[T]:
     """Yield `convert(args, kwargs)` for each call, adding the call's index to any validation error."""
     for index, call in enumerate(calls):
         try:
@@ -289,7 +289,9 @@ def _map_calls(
             raise type(error)(f"calls[{index}]: {error}") from None
 
 
-def get_policy_fields(task: PgTask[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+def get_policy_fields(
+    task: PgTask[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> dict[str, Any]:
     """Return the enqueue request fields for a call's unique key, limit and expiry time."""
     key = None if task.unique_key is None else build_key(task.unique_key, task, args, kwargs)
     limit = get_limit_rule(task, args, kwargs)

@@ -21,7 +21,15 @@ from django.core.management import find_commands
 from django.db import connections, models, router
 
 from . import constants
-from .conf import Options, backend_aliases, is_debug, get_backend_queues, get_queues_setting_error, raw_options, read_options
+from .conf import (
+    Options,
+    backend_aliases,
+    get_backend_queues,
+    get_queues_setting_error,
+    is_debug,
+    raw_options,
+    read_options,
+)
 from .db.connections import is_direct_connection, server_encoding
 from .db.readiness import find_database_problem
 from .db.routing import queue_database, queue_databases
@@ -29,7 +37,9 @@ from .db.sessions import find_undersized_pools
 
 APP = "django_pgqueue"
 
-_APP_MISSING_MESSAGE = "TASKS[%(alias)r] stores its jobs in the tables of %(app)s, which is not in INSTALLED_APPS."
+_APP_MISSING_MESSAGE = (
+    "TASKS[%(alias)r] stores its jobs in the tables of %(app)s, which is not in INSTALLED_APPS."
+)
 _APP_MISSING_HINT = "Add %(app)r to INSTALLED_APPS, and run manage.py migrate."
 
 # If this module is first imported after setup, for example by a view, Django may already have collected its
@@ -63,7 +73,13 @@ _ISOLATION = "default_transaction_isolation"
 def check_queue(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Check the backends in TASKS, related settings and the imported tasks, without querying the database."""
     if problem := get_tasks_framework_error():
-        return [Error(problem, hint="Run pip install django-tasks, or upgrade to Django 6.", id="django_pgqueue.E007")]
+        return [
+            Error(
+                problem,
+                hint="Run pip install django-tasks, or upgrade to Django 6.",
+                id="django_pgqueue.E007",
+            )
+        ]
     is_installed = apps.is_installed(APP)
     if not is_installed and (django.VERSION >= (6, 0) or apps.is_installed("django_tasks")):
         return []  # The Tasks framework calls PgQueueBackend.check(), which reports the missing app.
@@ -171,7 +187,10 @@ def check_backend(alias: str) -> list[CheckMessage]:
     if messages := check_settings(alias):
         return messages
     options = read_options(alias, raw_options(alias))
-    return [*_check_database(alias, queue_database(options.database)), *_check_retention_queues(alias, options)]
+    return [
+        *_check_database(alias, queue_database(options.database)),
+        *_check_retention_queues(alias, options),
+    ]
 
 
 def check_settings(alias: str) -> list[CheckMessage]:
@@ -179,7 +198,9 @@ def check_settings(alias: str) -> list[CheckMessage]:
     messages: list[CheckMessage] = []
     if not apps.is_installed(APP):
         params = {"alias": alias, "app": APP}
-        messages.append(Error(_APP_MISSING_MESSAGE % params, hint=_APP_MISSING_HINT % params, id="django_pgqueue.E005"))
+        messages.append(
+            Error(_APP_MISSING_MESSAGE % params, hint=_APP_MISSING_HINT % params, id="django_pgqueue.E005")
+        )
     try:
         read_options(alias, raw_options(alias))
     except ImproperlyConfigured as error:
@@ -242,7 +263,9 @@ def _check_routers(alias: str, database: str) -> Iterator[CheckMessage]:
             )
             return
     write_database = router.db_for_write(job)
-    if write_database != database and not (job._meta.can_migrate(write_database) and router.allow_migrate_model(write_database, job)):
+    if write_database != database and not (
+        job._meta.can_migrate(write_database) and router.allow_migrate_model(write_database, job)
+    ):
         text = (
             "No router in DATABASE_ROUTERS sends the models of %(app)s to DATABASES[%(database)r], which holds the"
             " jobs of TASKS[%(alias)r]. As a result, dumpdata and queries without using() go to"
@@ -252,7 +275,9 @@ def _check_routers(alias: str, database: str) -> Iterator[CheckMessage]:
             "Add a router that for the app label %(app)r returns %(database)r from db_for_read() and"
             " db_for_write(), and db == %(database)r from allow_migrate()."
         )
-        yield Warning(text % {**params, "asked": write_database}, hint=hint % params, id="django_pgqueue.W003")
+        yield Warning(
+            text % {**params, "asked": write_database}, hint=hint % params, id="django_pgqueue.W003"
+        )
 
 
 def _get_denying_router(database: str, model: type[models.Model]) -> str:
@@ -388,9 +413,7 @@ def _check_server(using: str) -> Iterator[CheckMessage]:
         )
     server = _fetch_server_config(using)
     if not is_direct_connection(using) and (missing := _get_missing_role_settings(server)):
-        alter = " ".join(
-            f"ALTER ROLE {server.role} SET {name} = {value};" for name, value in missing.items()
-        )
+        alter = " ".join(f"ALTER ROLE {server.role} SET {name} = {value};" for name, value in missing.items())
         text = (
             "%(where)s is behind a pooler, so workers cannot configure their connections, and the role %(role)s"
             " lacks settings that they rely on: %(settings)s."
@@ -425,7 +448,9 @@ def _check_server_settings(database_label: str, server: ServerConfig) -> Iterato
             id="django_pgqueue.W015",
         )
     disabled = [name for name in _AUTOVACUUM if settings.get(name) == "off"]
-    if disabled := disabled or [f"autovacuum_enabled of {table}" for table in server.tables_without_autovacuum]:
+    if disabled := disabled or [
+        f"autovacuum_enabled of {table}" for table in server.tables_without_autovacuum
+    ]:
         text = (
             "Autovacuum is disabled for queue tables in %(where)s (%(off)s). Dead rows will accumulate and"
             " make claiming jobs progressively slower."
@@ -440,9 +465,7 @@ def _check_server_settings(database_label: str, server: ServerConfig) -> Iterato
     ]
     if short_timeouts:
         limits = ", ".join(f"{name} = {settings[name]} ms" for name in short_timeouts)
-        text = (
-            "The role %(role)s in %(where)s has timeouts short enough to interrupt a worker's own queries: %(limits)s."
-        )
+        text = "The role %(role)s in %(where)s has timeouts short enough to interrupt a worker's own queries: %(limits)s."
         hint = "Use a separate role for workers, or run %(statement)s."
         yield Warning(
             text % {**params, "limits": limits},

@@ -97,7 +97,9 @@ class Options:
     def retention_queue_names(self) -> set[str]:
         """The names of the queues that have their own retention period in a KEEP_* option."""
         values = [getattr(self, name) for name in _RETENTION_OPTIONS]
-        return {queue for retention in values if isinstance(retention, Mapping) for queue in retention} - {ALL_QUEUES}
+        return {queue for retention in values if isinstance(retention, Mapping) for queue in retention} - {
+            ALL_QUEUES
+        }
 
     def _iter_errors(self) -> Iterator[str]:
         for name, bound in _DURATIONS.items():
@@ -147,7 +149,9 @@ def _iter_retention_errors(name: str, value: object, bound: constants.Bound) -> 
                 f"{name} must have queue names as keys, or {ALL_QUEUES!r} for all other queues, not {queue!r}"
             )
         elif retention is not None:  # None keeps jobs indefinitely.
-            yield from _iter_duration_errors(f"{name}[{queue!r}]" if by_queue is value else name, retention, bound)
+            yield from _iter_duration_errors(
+                f"{name}[{queue!r}]" if by_queue is value else name, retention, bound
+            )
 
 
 def read_options(alias: str, raw: Mapping[str, Any]) -> Options:

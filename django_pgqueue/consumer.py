@@ -18,8 +18,8 @@ from .db.notify import notify_after_commit
 from .db.routing import queue_database
 from .jobs.claim import Renewal, renew
 from .jobs.claim import reclaim as reclaim_expired
-from .jobs.finish import save_outcomes, resolve_write_results
-from .jobs.lease import LeaseKey, Lease
+from .jobs.finish import resolve_write_results, save_outcomes
+from .jobs.lease import Lease, LeaseKey
 from .jobs.outcomes import AttemptOutcome
 from .policies.queues import claim_as_told, look_up
 from .policies.workflows import follow_after_commit
@@ -183,7 +183,11 @@ def release(
         DatabaseError: If the update fails.
         RuntimeError: If concurrent changes to the job repeatedly prevent the update.
     """
-    outcome = AttemptOutcome.released(lease, started=started) if delay is None else AttemptOutcome.snoozed(lease, delay)
+    outcome = (
+        AttemptOutcome.released(lease, started=started)
+        if delay is None
+        else AttemptOutcome.snoozed(lease, delay)
+    )
     return _save_outcome(outcome, using)
 
 
@@ -201,4 +205,6 @@ def _save_outcome(outcome: AttemptOutcome, using: str | None) -> Verdict:
             return write_result.verdict
         # The row changed between the two statements, but the lease still owns it.
         threading.Event().wait(0.01)
-    raise RuntimeError(f"Could not save the outcome of job {outcome.lease.job_id}: its row was repeatedly locked.")
+    raise RuntimeError(
+        f"Could not save the outcome of job {outcome.lease.job_id}: its row was repeatedly locked."
+    )

@@ -169,7 +169,9 @@ def _is_backoff_or_function(value: object) -> bool:
     return isinstance(value, Backoff) or callable(value) and not isinstance(value, type)
 
 
-def _iter_matching_rules(exception_class: type[BaseException], policies: Sequence[RetryPolicy | None]) -> Iterator[RetryRule]:
+def _iter_matching_rules(
+    exception_class: type[BaseException], policies: Sequence[RetryPolicy | None]
+) -> Iterator[RetryRule]:
     """Yield each policy's rule for an exception class, if it has one. In a dictionary, the closest base class
     wins.
     """

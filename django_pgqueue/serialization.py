@@ -92,7 +92,9 @@ def decode_payload(text: str) -> tuple[list[Any], dict[str, Any]]:
         and payload.get("kwargs", kwargs) is kwargs
     ):
         return args, kwargs
-    raise InvalidPayload(f'the payload must be {{"args": [...], "kwargs": {{...}}}}, not {_describe_payload_types(payload)}')
+    raise InvalidPayload(
+        f'the payload must be {{"args": [...], "kwargs": {{...}}}}, not {_describe_payload_types(payload)}'
+    )
 
 
 _JSON_NAMES = {
@@ -240,7 +242,11 @@ class _NormalizationError(Exception):
         full_path = path + "".join(reversed(self.path_segments))
         return self.kind(
             self.text.replace(
-                "{}", full_path if len(full_path) <= MAX_ERROR_PATH_CHARS else f"{full_path[:MAX_ERROR_PATH_CHARS]}…", 1
+                "{}",
+                full_path
+                if len(full_path) <= MAX_ERROR_PATH_CHARS
+                else f"{full_path[:MAX_ERROR_PATH_CHARS]}…",
+                1,
             )
         )
 
@@ -283,7 +289,10 @@ def _normalize_value(value: Any, depth: int) -> Any:
             if len(value) > MAX_ITEMS:
                 raise _NormalizationError(f"{{}} has more than {MAX_ITEMS} items; pass a reference instead")
             return _normalize_list(value, depth)
-    raise _NormalizationError(f"Unsupported type: {type(value)}: {{}} is a {get_class_path(value)}; {_SUPPORTED_TYPES_HINT}", UnsupportedType)
+    raise _NormalizationError(
+        f"Unsupported type: {type(value)}: {{}} is a {get_class_path(value)}; {_SUPPORTED_TYPES_HINT}",
+        UnsupportedType,
+    )
 
 
 def _normalize_list(value: Sequence[Any], depth: int) -> list[Any]:
@@ -337,7 +346,9 @@ def _normalize_key(key: Any) -> str:
 
 
 def _raise_unsupported_key(key: Any, reason: str) -> NoReturn:
-    raise _NormalizationError(f"{reason}: {{}} has the key {key!r}; JSON keys are str, not {get_class_path(key)}", UnsupportedType)
+    raise _NormalizationError(
+        f"{reason}: {{}} has the key {key!r}; JSON keys are str, not {get_class_path(key)}", UnsupportedType
+    )
 
 
 def _check_depth(depth: int) -> None:
@@ -394,7 +405,9 @@ def encode_headers(headers: object) -> str:
     does not reveal header values.
     """
     if not isinstance(headers, Mapping):
-        raise InvalidPayload(f"headers must be a dict, such as {{'tenant': 42}}, not a {get_class_path(headers)}")
+        raise InvalidPayload(
+            f"headers must be a dict, such as {{'tenant': 42}}, not a {get_class_path(headers)}"
+        )
     text = encode(headers, "headers")
     size = len(text.encode())
     if size > MAX_HEADERS_BYTES:
@@ -443,7 +456,9 @@ def render_exception(error: BaseException) -> ErrorText:
     traceback = _render_safely(lambda: format_traceback(error), MAX_TRACEBACK_CHARS)
     is_fallback = UNRENDERABLE in (name, message, traceback)
     if traceback == UNRENDERABLE:
-        traceback = _render_safely(lambda: f"{format_plain_stack(error)}{name}: {message}\n", MAX_TRACEBACK_CHARS)
+        traceback = _render_safely(
+            lambda: f"{format_plain_stack(error)}{name}: {message}\n", MAX_TRACEBACK_CHARS
+        )
     return ErrorText(exception_class=name, message=message, traceback=traceback, is_fallback=is_fallback)
 
 

@@ -62,7 +62,9 @@ class MetricsView(View):
             ImproperlyConfigured: If `token` is an empty string or `prometheus_client` is not installed.
         """
         if initkwargs.get("token", cls.token) == "":
-            raise ImproperlyConfigured("The token of MetricsView is empty. Set a token, or omit it to allow only staff users.")
+            raise ImproperlyConfigured(
+                "The token of MetricsView is empty. Set a token, or omit it to allow only staff users."
+            )
         if find_spec("prometheus_client") is None:
             raise ImproperlyConfigured(
                 "MetricsView needs prometheus_client: pip install 'django-pgqueue-leases[metrics]'"
@@ -80,7 +82,9 @@ class MetricsView(View):
         """
         if not self._is_authorized(request):
             text = "Send the token (Authorization: Bearer …), or log in as a staff user who can view jobs.\n"
-            return HttpResponse(text, status=401, content_type=TEXT_CONTENT_TYPE, headers={"WWW-Authenticate": "Bearer"})
+            return HttpResponse(
+                text, status=401, content_type=TEXT_CONTENT_TYPE, headers={"WWW-Authenticate": "Bearer"}
+            )
         # Imported here because it takes up to 100 ms, and most web processes never serve metrics.
         from .monitoring.prometheus import QueueMetrics, render_metrics
 
@@ -93,7 +97,9 @@ class MetricsView(View):
 
     def _is_authorized(self, request: HttpRequest) -> bool:
         authorization = request.headers.get("Authorization", "")
-        if self.token is not None and secrets.compare_digest(authorization.encode(), f"Bearer {self.token}".encode()):
+        if self.token is not None and secrets.compare_digest(
+            authorization.encode(), f"Bearer {self.token}".encode()
+        ):
             return True
         user = getattr(request, "user", None)
         return user is not None and user.is_active and user.is_staff and user.has_perm(PERMISSION)

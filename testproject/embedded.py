@@ -48,7 +48,11 @@ def database_url(folder: Path, configured_url: str = "") -> str:
     Raises:
         ImproperlyConfigured: If the embedded server cannot be started.
     """
-    if configured_url and quote(str(folder)) not in configured_url and _get_external_prefix(folder) not in configured_url:
+    if (
+        configured_url
+        and quote(str(folder)) not in configured_url
+        and _get_external_prefix(folder) not in configured_url
+    ):
         return configured_url
     if _find_postgres_bindir() is None:
         raise ImproperlyConfigured(PROGRAMS_MISSING)

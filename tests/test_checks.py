@@ -238,7 +238,8 @@ def test_a_missing_router_is_a_warning_where_queries_go_to_a_database_without_th
     (message,) = ours()
     assert (message.id, message.level) == ("django_pgqueue.W003", checks.WARNING)
     assert (
-        "to DATABASES['other']" in message.msg and "DATABASES['default'], where the tables do not" in message.msg
+        "to DATABASES['other']" in message.msg
+        and "DATABASES['default'], where the tables do not" in message.msg
     )
     assert "db == 'other' from allow_migrate()" in message.hint
 

@@ -8,7 +8,13 @@ from django.core.exceptions import ImproperlyConfigured
 
 from django_pgqueue import Backoff
 from django_pgqueue.backend import PgQueueBackend
-from django_pgqueue.conf import Options, backend_aliases, get_backend_queues, get_queues_setting_error, read_options
+from django_pgqueue.conf import (
+    Options,
+    backend_aliases,
+    get_backend_queues,
+    get_queues_setting_error,
+    read_options,
+)
 
 SECOND = timedelta(seconds=1)
 
@@ -123,9 +129,9 @@ def test_a_heartbeat_that_could_lose_a_healthy_lease_is_refused(beat: int) -> No
 def test_the_heartbeat_follows_the_lease() -> None:
     """Report 16."""
     assert Options(lease=timedelta(seconds=3)).effective_heartbeat_interval == SECOND
-    assert Options(lease=timedelta(seconds=30), heartbeat_interval=timedelta(seconds=15)).effective_heartbeat_interval == timedelta(
-        seconds=15
-    )
+    assert Options(
+        lease=timedelta(seconds=30), heartbeat_interval=timedelta(seconds=15)
+    ).effective_heartbeat_interval == timedelta(seconds=15)
 
 
 def test_only_the_backends_of_this_package_are_its_own(settings) -> None:

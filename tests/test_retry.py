@@ -258,7 +258,11 @@ def test_what_a_child_process_tells_of_a_policy_has_no_code_in_it():
     """The parent decides after a death, and must not run, nor even unpickle, what is the user's."""
     deaths = (JobTimeout, JobCrashed)
     assert strip_policy_callables(SLOW, deaths) is SLOW
-    assert strip_policy_callables(None, deaths) is strip_policy_callables(lambda attempt, error: HOUR, deaths) is None
+    assert (
+        strip_policy_callables(None, deaths)
+        is strip_policy_callables(lambda attempt, error: HOUR, deaths)
+        is None
+    )
     policy = {JobTimeout: None, Exception: SLOW, ValueError: STEADY}
     assert strip_policy_callables(policy, deaths) == {JobTimeout: None, JobCrashed: SLOW}
     assert strip_policy_callables({JobTimeout: lambda attempt, error: HOUR, OSError: None}, deaths) == {}

@@ -27,10 +27,10 @@ from django_pgqueue.serialization import (
     MAX_MESSAGE_CHARS,
     MAX_PAYLOAD_BYTES,
     MAX_TRACEBACK_CHARS,
-    get_payload_arguments,
     decode_payload,
     encode_payload,
     encode_result,
+    get_payload_arguments,
     normalize_arguments,
     render_exception,
     sanitize_text,
@@ -190,7 +190,9 @@ def test_a_keyword_that_is_no_text_is_refused():
 
 def test_two_keys_that_json_makes_one_are_refused():
     """One of the two values would be lost without a word."""
-    with pytest.raises(InvalidPayload, match=r"args\[0\]\['a'\] has two keys that become the same string in JSON"):
+    with pytest.raises(
+        InvalidPayload, match=r"args\[0\]\['a'\] has two keys that become the same string in JSON"
+    ):
         encode_payload([{"a": {1: "one", "1": "another"}}], {})
 
 
@@ -207,7 +209,9 @@ def test_a_sequence_that_could_not_be_stored_is_refused_before_it_is_read():
 @pytest.mark.parametrize("number", [math.nan, math.inf, -math.inf])
 def test_numbers_that_json_does_not_have_are_refused(number):
     """Python writes them, PostgreSQL refuses them. Report 32."""
-    with pytest.raises(InvalidPayload, match=r"args\[0\]\['x'\] is (nan|inf|-inf), which JSON cannot represent"):
+    with pytest.raises(
+        InvalidPayload, match=r"args\[0\]\['x'\] is (nan|inf|-inf), which JSON cannot represent"
+    ):
         encode_payload([{"x": number}], {})
     with pytest.raises(InvalidPayload, match="the return value"):
         encode_result({"x": number})

@@ -98,7 +98,9 @@ REVOKE_LEASE = JobAction(
     ),
     operation=transitions.REVOKING_LEASE,
 )
-JOB_ACTIONS = {job_action.name: job_action for job_action in (RETRY, CANCEL, RUN_NOW, RESCHEDULE, MOVE, REVOKE_LEASE)}
+JOB_ACTIONS = {
+    job_action.name: job_action for job_action in (RETRY, CANCEL, RUN_NOW, RESCHEDULE, MOVE, REVOKE_LEASE)
+}
 
 
 @admin.action(permissions=["retry"], description=gettext_lazy("Retry selected finished jobs"))
@@ -166,15 +168,21 @@ def perform_action(
     operation = operation or job_action.operation
     assert operation is not None
     generation = parse_id(request.POST.get("seen_generation", ""))
-    expected_generations = confirmation.get_confirmed_jobs(request) if generation is None else dict.fromkeys(job_ids, generation)
-    results, unprocessed = apply_operation(operation, job_ids, by=request.user.get_username(), expected_generations=expected_generations)
+    expected_generations = (
+        confirmation.get_confirmed_jobs(request) if generation is None else dict.fromkeys(job_ids, generation)
+    )
+    results, unprocessed = apply_operation(
+        operation, job_ids, by=request.user.get_username(), expected_generations=expected_generations
+    )
     changed_ids = [job_id for job_id, result in results.items() if result.accepted]
     log_admin_action(request, job_action, changed_ids)
     report_results(request, job_action, results, unprocessed)
     return len(changed_ids)
 
 
-def job_button_view(job_admin: Any, request: HttpRequest, job_id: int, *, job_action: JobAction) -> HttpResponse:
+def job_button_view(
+    job_admin: Any, request: HttpRequest, job_id: int, *, job_action: JobAction
+) -> HttpResponse:
     """Handle the POST request from an action button on a job's detail page."""
     if request.method != "POST":
         return HttpResponseNotAllowed(["POST"])
@@ -182,14 +190,18 @@ def job_button_view(job_admin: Any, request: HttpRequest, job_id: int, *, job_ac
         raise PermissionDenied
     job_ids = list(job_admin.get_queryset(request).filter(pk=job_id).values_list("pk", flat=True))
     detail_url = job_admin.with_preserved_filters(request, display.admin_url("job_change", job_id))
-    return _confirm_and_perform(job_admin, request, job_action, job_ids, back_url=detail_url) or HttpResponseRedirect(detail_url)
+    return _confirm_and_perform(
+        job_admin, request, job_action, job_ids, back_url=detail_url
+    ) or HttpResponseRedirect(detail_url)
 
 
 def _run_list_action(
     job_admin: Any, request: HttpRequest, job_action: JobAction, queryset: QuerySet[Any], action: str
 ) -> HttpResponse | None:
     ids = get_selected_ids(request, job_admin.get_queryset(request), queryset)
-    return _confirm_and_perform(job_admin, request, job_action, ids, back_url=request.get_full_path(), action=action)
+    return _confirm_and_perform(
+        job_admin, request, job_action, ids, back_url=request.get_full_path(), action=action
+    )
 
 
 def _confirm_and_perform(
@@ -216,7 +228,9 @@ def _confirm_and_perform(
         form = form_class(request.POST if form_class.base_fields.keys() & request.POST.keys() else None)
         if not form.is_valid():
             return render_page(form=form)
-        if perform_action(request, job_action, ids, operation=form.get_operation()) and (warning := form.get_warning()):
+        if perform_action(request, job_action, ids, operation=form.get_operation()) and (
+            warning := form.get_warning()
+        ):
             messages.warning(request, warning)
         return None
     if not confirmation.is_confirmed(request):
@@ -282,7 +296,11 @@ def apply_operation(
     deadline = time.monotonic() + time_limit.total_seconds()
     jobs = Job.objects.using(using).filter(pk__in=job_ids).order_by("pk")
     generations = dict(jobs.values_list("pk", "generation"))
-    generations |= {job_id: generation for job_id, generation in (expected_generations or {}).items() if job_id in generations}
+    generations |= {
+        job_id: generation
+        for job_id, generation in (expected_generations or {}).items()
+        if job_id in generations
+    }
     until_deadline = takewhile(lambda _: time.monotonic() < deadline, generations.items())
     results: dict[int, OperationResult] = {}
     for batch in operate_on(operation, until_deadline, by=by, using=using, within=LOCK_TIMEOUT):

@@ -60,7 +60,9 @@ class ReadOnlyAdmin(ModelAdmin):
     def urls(self) -> list[URLPattern]:
         """The URL patterns, wrapped to validate IDs and to keep generated links on this admin site."""
         site = self.admin_site.name
-        return [display.wrap_url_pattern(pattern, site, is_valid_pk=self.is_valid_pk) for pattern in super().urls]
+        return [
+            display.wrap_url_pattern(pattern, site, is_valid_pk=self.is_valid_pk) for pattern in super().urls
+        ]
 
     def is_valid_pk(self, text: str) -> bool:
         """Return whether `text` can be used in a primary key lookup without causing a database error."""
@@ -98,7 +100,9 @@ class ReadOnlyAdmin(ModelAdmin):
 
     def get_page_objects(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
         """Fetch the objects for one change list page in a single query, in the order of `ids`."""
-        rows_by_pk = {row.pk: row for row in self.annotate_for_list(self.get_queryset(request).filter(pk__in=ids))}
+        rows_by_pk = {
+            row.pk: row for row in self.annotate_for_list(self.get_queryset(request).filter(pk__in=ids))
+        }
         return [rows_by_pk[pk] for pk in ids if pk in rows_by_pk]  # Skip rows that were deleted concurrently.
 
     def annotate_for_list(self, queryset: QuerySet[Any]) -> QuerySet[Any]:

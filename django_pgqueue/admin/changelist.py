@@ -65,7 +65,11 @@ class BoundedChangeList(ChangeList):
 
     def get_ordering(self, request: HttpRequest, queryset: QuerySet[Any]) -> list[Any]:
         """Return the ordering that an index supports, ignoring any ordering in the query string."""
-        self.index_scans = self.model_admin.get_index_scans(self._get_active_filters()) if self._has_no_search_or_cursor() else ()
+        self.index_scans = (
+            self.model_admin.get_index_scans(self._get_active_filters())
+            if self._has_no_search_or_cursor()
+            else ()
+        )
         if self.index_scans:
             return list(self.index_scans[0].order if len(self.index_scans) == 1 else OLDEST_FIRST)
         return list(self.model_admin.ordering)
@@ -139,7 +143,9 @@ class BoundedChangeList(ChangeList):
     @property
     def result_count_text(self) -> str:
         """The formatted number of matches, followed by "+" if the list is truncated."""
-        return f"{format_number(self.result_count)}+" if self.is_truncated else format_number(self.result_count)
+        return (
+            f"{format_number(self.result_count)}+" if self.is_truncated else format_number(self.result_count)
+        )
 
     @property
     def for_pagination(self) -> Any:
@@ -184,7 +190,9 @@ class BoundedChangeList(ChangeList):
         condition, has_more, index_rows_scanned = Q(), False, 0
         for scan in self.index_scans:
             max_rows = min(MAX_LISTED_ROWS, scan.max_rows or MAX_LISTED_ROWS)
-            scan_condition, is_longer = scan.first_rows_condition(self.root_queryset, self._get_active_filters(), max_rows + (max_rows == MAX_LISTED_ROWS))
+            scan_condition, is_longer = scan.first_rows_condition(
+                self.root_queryset, self._get_active_filters(), max_rows + (max_rows == MAX_LISTED_ROWS)
+            )
             condition |= scan_condition
             has_more |= is_longer
             index_rows_scanned += max_rows
@@ -222,12 +230,18 @@ class IndexScan:
     max_rows: int | None = None
     ordering_note: Any = gettext_lazy("The jobs that will run next are listed first.")
 
-    def first_rows_condition(self, jobs: QuerySet[Any], active_filters: Mapping[str, str], count: int) -> tuple[Q, bool]:
+    def first_rows_condition(
+        self, jobs: QuerySet[Any], active_filters: Mapping[str, str], count: int
+    ) -> tuple[Q, bool]:
         """Return a condition that selects the first `count` index entries, and whether more exist.
 
         Without this bound, a filter that matches few rows would scan the whole index.
         """
-        condition = self.condition & Q(**{self.leading_column: active_filters[self.leading_column]}) if self.leading_column in active_filters else self.condition
+        condition = (
+            self.condition & Q(**{self.leading_column: active_filters[self.leading_column]})
+            if self.leading_column in active_filters
+            else self.condition
+        )
         if self.is_small:
             return condition, False
         end = jobs.filter(condition).order_by(*self.order).values_list(*self.order)[count:].first()

@@ -80,7 +80,9 @@ class MoveForm(forms.Form):
         queue = self.cleaned_data["queue"]
         if not queue or queue_has_worker(queue, using=queue_database()):
             return ""
-        return _("No worker is serving queue %(queue)s. The jobs will wait until a worker is available.") % {"queue": queue}
+        return _("No worker is serving queue %(queue)s. The jobs will wait until a worker is available.") % {
+            "queue": queue
+        }
 
 
 # The forms of the actions that take parameters, by action name.
@@ -100,7 +102,9 @@ def is_select_across(request: HttpRequest) -> bool:
 def get_confirmed_jobs(request: HttpRequest) -> dict[int, int]:
     """Return `{job_id: generation}` from the submitted confirmation page, or an empty dict."""
     try:
-        id_deltas, generations = signing.loads(request.POST.get(CONFIRMED_JOBS_FIELD, ""), salt=CONFIRMED_JOBS_FIELD)
+        id_deltas, generations = signing.loads(
+            request.POST.get(CONFIRMED_JOBS_FIELD, ""), salt=CONFIRMED_JOBS_FIELD
+        )
     except signing.BadSignature:
         return {}
     return dict(zip(accumulate(id_deltas), generations, strict=True))
@@ -110,7 +114,9 @@ def _encode_job_generations(generations: Mapping[int, int]) -> str:
     """Encode job IDs and generations as a compact signed string for a hidden form field."""
     ids = sorted(generations)
     id_deltas = [job_id - previous_id for previous_id, job_id in pairwise([0, *ids])]
-    return signing.dumps([id_deltas, [generations[job_id] for job_id in ids]], salt=CONFIRMED_JOBS_FIELD, compress=True)
+    return signing.dumps(
+        [id_deltas, [generations[job_id] for job_id in ids]], salt=CONFIRMED_JOBS_FIELD, compress=True
+    )
 
 
 def done_jobs_warning(job_ids: list[int]) -> str:

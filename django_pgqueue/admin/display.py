@@ -30,7 +30,7 @@ from ..constants import WAITING_STATES, State
 from ..formatting import clamp_for_display, format_duration
 from ..jobs.progress import get_job_progress
 from ..monitoring import history
-from ..monitoring.history import ObjectReference, SentencePart, Sentence
+from ..monitoring.history import ObjectReference, Sentence, SentencePart
 
 EMPTY_VALUE = "-"
 MAX_WORKER_NAME_CHARS = 40
@@ -120,7 +120,9 @@ def render_worker_name(name: str | None, *, url: str = "") -> str:
     if not name:
         return EMPTY_VALUE
     return format_html(
-        '<span class="pgqueue-worker" title="{}">{}</span>', name[:500], render_link(url, truncate(name, MAX_WORKER_NAME_CHARS))
+        '<span class="pgqueue-worker" title="{}">{}</span>',
+        name[:500],
+        render_link(url, truncate(name, MAX_WORKER_NAME_CHARS)),
     )
 
 
@@ -153,7 +155,9 @@ def job_link(row: Any) -> str:
 @admin.display(description=gettext_lazy("time"))
 def created_ago(row: Any) -> str:
     """Show how long ago the row was created, according to the database clock."""
-    return render_time(row.created_at, _("%(age)s ago") % {"age": format_duration(row.clock - row.created_at)})
+    return render_time(
+        row.created_at, _("%(age)s ago") % {"age": format_duration(row.clock - row.created_at)}
+    )
 
 
 @admin.display(description=gettext_lazy("task"))
@@ -232,7 +236,8 @@ def lease(job: Any) -> str:
     if remaining.total_seconds() >= 0:
         return _("%(time)s left") % {"time": format_duration(remaining)}
     return format_html(
-        '<span class="pgqueue-late">{}</span>', _("expired %(time)s ago") % {"time": format_duration(remaining)}
+        '<span class="pgqueue-late">{}</span>',
+        _("expired %(time)s ago") % {"time": format_duration(remaining)},
     )
 
 
@@ -257,7 +262,9 @@ def render_sentence(part: SentencePart) -> str:
     """Render a sentence from a job's history, or one of its placeholder values, as HTML."""
     if isinstance(part, Sentence):
         placeholders: dict[str, Any] = {name: render_sentence(each) for name, each in part.parts.items()}
-        return format_html(part.template, **placeholders) if placeholders else conditional_escape(part.template)
+        return (
+            format_html(part.template, **placeholders) if placeholders else conditional_escape(part.template)
+        )
     if isinstance(part, tuple):
         return format_html_join("; ", "{}", ((render_sentence(each),) for each in part))
     if isinstance(part, datetime):

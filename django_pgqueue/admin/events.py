@@ -13,7 +13,7 @@ from ..constants import EventKind
 from ..models import Event
 from . import display
 from .base import JobRecordAdmin
-from .filters import BeforeIdFilter, JobFilter, PeriodFilter, ChoiceFilter
+from .filters import BeforeIdFilter, ChoiceFilter, JobFilter, PeriodFilter
 
 MAX_NOTE_CHARS = 200
 

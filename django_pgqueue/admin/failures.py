@@ -25,7 +25,16 @@ from ..models import Failure
 from ..monitoring.status import FailureGroup, fetch_failed_job_ids, fetch_failure_groups, format_failure_cause
 from . import actions, confirmation, display
 from .base import JobRecordAdmin
-from .filters import BEFORE_PARAM, PERIODS, BeforeIdFilter, JobFilter, RecentValuesFilter, PeriodFilter, TaskFilter, ChoiceFilter
+from .filters import (
+    BEFORE_PARAM,
+    PERIODS,
+    BeforeIdFilter,
+    ChoiceFilter,
+    JobFilter,
+    PeriodFilter,
+    RecentValuesFilter,
+    TaskFilter,
+)
 
 MAX_TRACEBACK_CHARS = 100_000
 
@@ -62,7 +71,9 @@ def message(failure: Any) -> str:
 @admin.display(description=_("traceback"))
 def traceback(failure: Any) -> str:
     """Show the traceback. The length limit only affects rows that were not written by a worker."""
-    return format_html('<pre class="pgqueue-pre">{}</pre>', display.truncate(failure.traceback, MAX_TRACEBACK_CHARS))
+    return format_html(
+        '<pre class="pgqueue-pre">{}</pre>', display.truncate(failure.traceback, MAX_TRACEBACK_CHARS)
+    )
 
 
 @admin.display(description=_("message"))
@@ -198,7 +209,9 @@ def failure_groups_view(failure_admin: Any, request: HttpRequest) -> HttpRespons
     if not failure_admin.has_view_permission(request):
         raise PermissionDenied
     query_range = FailureQueryRange.from_request(request)
-    groups, count = fetch_failure_groups(query_range.duration, max_groups=MAX_GROUPS, **query_range.query_kwargs)
+    groups, count = fetch_failure_groups(
+        query_range.duration, max_groups=MAX_GROUPS, **query_range.query_kwargs
+    )
     failed = fetch_failed_job_ids(query_range.duration, **query_range.query_kwargs) if groups else {}
     clock = Failure.objects.using(queue_database()).order_by("-pk").values_list(Now(), flat=True).first()
     group_filters = {name: request.GET[name] for name in GROUP_FIELDS if name in request.GET}
@@ -218,10 +231,13 @@ def failure_groups_view(failure_admin: Any, request: HttpRequest) -> HttpRespons
         "title": gettext("Failures by cause"),
         "rows": rows,
         "periods": [
-            (text, _build_groups_url(request, over=name), name == query_range.period) for name, (_s, text) in PERIODS.items()
+            (text, _build_groups_url(request, over=name), name == query_range.period)
+            for name, (_s, text) in PERIODS.items()
         ],
         "all_url": _build_groups_url(request, **dict.fromkeys(GROUP_FIELDS)) if group_filters else "",
-        "older_url": _build_groups_url(request, before=_get_oldest_scanned_id(query_range)) if count >= MAX_GROUPED_FAILURES else "",
+        "older_url": _build_groups_url(request, before=_get_oldest_scanned_id(query_range))
+        if count >= MAX_GROUPED_FAILURES
+        else "",
         "max_failures": MAX_GROUPED_FAILURES,
         "can_retry": can_retry(request),
         "opts": failure_admin.opts,
@@ -238,7 +254,9 @@ def retry_group_view(failure_admin: Any, request: HttpRequest) -> HttpResponse:
         raise PermissionDenied
     query_range = FailureQueryRange.from_request(request)
     task, exception_class, kind = (request.GET.get(name, "") for name in GROUP_FIELDS)
-    ids = fetch_failed_job_ids(query_range.duration, **query_range.query_kwargs).get((task, exception_class, kind), [])
+    ids = fetch_failed_job_ids(query_range.duration, **query_range.query_kwargs).get(
+        (task, exception_class, kind), []
+    )
     if confirmed := confirmation.get_confirmed_jobs(request):
         ids = [job_id for job_id in ids if job_id in confirmed]
     back_url = display.admin_url("failure_groups")
@@ -273,16 +291,27 @@ def can_retry(request: HttpRequest) -> bool:
     return display.can_view("job") and actions.has_action_permission(request, actions.RETRY)
 
 
-def _build_group_row(request: HttpRequest, query_range: FailureQueryRange, group: FailureGroup, failed: int, clock: Any) -> FailureGroupRow:
+def _build_group_row(
+    request: HttpRequest, query_range: FailureQueryRange, group: FailureGroup, failed: int, clock: Any
+) -> FailureGroupRow:
     group_params = {name: getattr(group, name) for name in GROUP_FIELDS}
-    range_params = {PERIOD_PARAM: query_range.period} | ({BEFORE_PARAM: query_range.before} if query_range.before < MAX_ID else {})
+    range_params = {PERIOD_PARAM: query_range.period} | (
+        {BEFORE_PARAM: query_range.before} if query_range.before < MAX_ID else {}
+    )
     filters = {name: value for name, value in {**range_params, **group_params}.items() if value}
     return FailureGroupRow(
         group=group,
-        last_seen=display.render_time(group.at, gettext("%(age)s ago") % {"age": format_duration(clock - group.at)}),
+        last_seen=display.render_time(
+            group.at, gettext("%(age)s ago") % {"age": format_duration(clock - group.at)}
+        ),
         failed=failed,
         url=display.admin_url("failure_changelist", **filters),
-        retry_url=display.admin_url("failure_retry", **range_params, **group_params, **{PRESERVED_FILTERS_PARAM: request.GET.urlencode()}),
+        retry_url=display.admin_url(
+            "failure_retry",
+            **range_params,
+            **group_params,
+            **{PRESERVED_FILTERS_PARAM: request.GET.urlencode()},
+        ),
     )
 
 

@@ -26,9 +26,15 @@ from ..db.sql import HOLDS_UNIQUE_KEY
 from ..formatting import format_duration
 from ..models import Job
 from ..monitoring.explain import JobHistory, get_dependents, get_job_history
-from ..monitoring.history import MAX_HISTORY_ROWS, Attempt, AttemptStatus, fetch_annotated_job, format_timestamp
+from ..monitoring.history import (
+    MAX_HISTORY_ROWS,
+    Attempt,
+    AttemptStatus,
+    fetch_annotated_job,
+    format_timestamp,
+)
 from . import actions, display
-from .display import EMPTY_VALUE, admin_url, truncate, render_link, render_sentence
+from .display import EMPTY_VALUE, admin_url, render_link, render_sentence, truncate
 
 # JSON up to this size is displayed, possibly truncated. Larger values can only be downloaded.
 MAX_DISPLAY_BYTES = 1024 * 1024
@@ -85,7 +91,9 @@ def get_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[str, Any]:
             if name in history.has_more
         ],
         "max_records": MAX_HISTORY_ROWS,
-        "dependency_groups": [group for group in (history.prerequisites, get_dependents(job, using)) if group is not None],
+        "dependency_groups": [
+            group for group in (history.prerequisites, get_dependents(job, using)) if group is not None
+        ],
     }
 
 
@@ -286,7 +294,9 @@ class TimeAxis:
         intervals = list(pairwise(times))
         total = (self.end - self.start) or timedelta(microseconds=1)
         min_percent = min(MIN_BAR_PERCENT, 60 / max(len(intervals), 1))
-        self.is_to_scale = all((end - start) / total * 100 >= min_percent for start, end in spans if end > start)
+        self.is_to_scale = all(
+            (end - start) / total * 100 >= min_percent for start, end in spans if end > start
+        )
         reserved_widths = [
             0.0 if self.is_to_scale or not any(start <= at < end for start, end in spans) else min_percent
             for at, _until in intervals
@@ -319,11 +329,16 @@ def build_timeline_chart(history: JobHistory) -> TimelineChart | None:
     axis = TimeAxis([*rejections, *(at for span in (*spans, *waited) for at in span)], spans)
     if not attempts or axis.is_empty:
         return None
-    lanes = [_build_attempt_lane(attempt, history, axis, position) for position, attempt in enumerate(attempts, start=1)]
+    lanes = [
+        _build_attempt_lane(attempt, history, axis, position)
+        for position, attempt in enumerate(attempts, start=1)
+    ]
     return TimelineChart(
         height=LANE_PIXELS * (len(lanes) + 1),
         lanes=[
-            TimelineLane(label=_("Waiting"), top=0, bars=[axis.build_bar("waiting", *wait) for wait in waited]),
+            TimelineLane(
+                label=_("Waiting"), top=0, bars=[axis.build_bar("waiting", *wait) for wait in waited]
+            ),
             *lanes,
         ],
         start=format_timestamp(axis.start),

@@ -32,8 +32,8 @@ from .filters import (
     AgeFilter,
     BeforeIdFilter,
     LimitFilter,
-    QueueFilter,
     MultipleClaimsFilter,
+    QueueFilter,
     StateFilter,
     TaskFilter,
     WorkerFilter,
@@ -148,7 +148,9 @@ class JobAdmin(ReadOnlyAdmin):
         """Return the columns, omitting rejected completions if the user cannot view rejections."""
         columns = super().get_list_display(request)
         return [
-            name for name in columns if name is not display.rejected_completions or display.can_view("rejection")
+            name
+            for name in columns
+            if name is not display.rejected_completions or display.can_view("rejection")
         ]
 
     def annotate_for_list(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
@@ -174,7 +176,10 @@ class JobAdmin(ReadOnlyAdmin):
 
     def is_indexed_lookup(self, active_filters: Mapping[str, str], term: str) -> bool:
         """Return whether the request is for a job ID or for running jobs, both of which are indexed."""
-        is_running = "worker" in active_filters or active_filters.get("state") in (State.RUNNING, StateFilter.expired)
+        is_running = "worker" in active_filters or active_filters.get("state") in (
+            State.RUNNING,
+            StateFilter.expired,
+        )
         return parse_id(term.strip()) is not None or is_running
 
     def search_by_index(self, term: str) -> list[Any]:
@@ -205,7 +210,9 @@ class JobAdmin(ReadOnlyAdmin):
                 {
                     "label": job_action.label,
                     "name": job_action.name,
-                    "url": self.with_preserved_filters(request, display.admin_url(f"job_{job_action.name}", job.pk)),
+                    "url": self.with_preserved_filters(
+                        request, display.admin_url(f"job_{job_action.name}", job.pk)
+                    ),
                 }
                 for job_action in job_detail.get_available_actions(job)
                 if admin_actions.has_action_permission(request, job_action)
@@ -217,7 +224,9 @@ class JobAdmin(ReadOnlyAdmin):
         views = [
             path(
                 f"<int:job_id>/{job_action.name}/",
-                self.admin_site.admin_view(partial(admin_actions.job_button_view, self, job_action=job_action)),
+                self.admin_site.admin_view(
+                    partial(admin_actions.job_button_view, self, job_action=job_action)
+                ),
                 name=f"django_pgqueue_job_{job_action.name}",
             )
             for job_action in admin_actions.JOB_ACTIONS.values()
@@ -272,7 +281,12 @@ class JobAdmin(ReadOnlyAdmin):
     def get_deleted_objects(self, objs: Any, request: HttpRequest) -> Any:
         """Summarize a job for the delete confirmation page, counting its failures instead of listing them."""
         (job,) = objs
-        return admin_actions.describe_deleted_objects(job), {self.opts.verbose_name: 1}, set(), admin_actions.get_protected_objects(job)
+        return (
+            admin_actions.describe_deleted_objects(job),
+            {self.opts.verbose_name: 1},
+            set(),
+            admin_actions.get_protected_objects(job),
+        )
 
     def delete_model(self, request: HttpRequest, obj: Any) -> None:
         """Delete one job."""
@@ -283,14 +297,18 @@ class JobAdmin(ReadOnlyAdmin):
         try:
             return super().delete_view(request, object_id, extra_context)
         except IntegrityError:
-            self.message_user(request, _("The job cannot be deleted because other objects reference it."), messages.WARNING)
+            self.message_user(
+                request, _("The job cannot be deleted because other objects reference it."), messages.WARNING
+            )
             return HttpResponseRedirect(
                 self.with_preserved_filters(request, display.admin_url("job_change", object_id))
             )
         except OperationalError as error:
             if not is_lock_timeout(error):
                 raise
-            self.message_user(request, _("The job is locked by another transaction. Try again."), messages.WARNING)
+            self.message_user(
+                request, _("The job is locked by another transaction. Try again."), messages.WARNING
+            )
             return HttpResponseRedirect(
                 self.with_preserved_filters(request, display.admin_url("job_change", object_id))
             )

@@ -16,10 +16,10 @@ from ..constants import BURST, LIMIT_CONCURRENCY, RATE_COUNT, RATE_PER, State
 from ..db.routing import queue_database
 from ..formatting import format_duration
 from ..models import LimitState
-from ..monitoring.status import MAX_COUNTED_PER_LIMIT, limit_status, format_limit_rule
+from ..monitoring.status import MAX_COUNTED_PER_LIMIT, format_limit_rule, limit_status
 from ..operations.limits import change_limit
 from . import display
-from .base import ReadOnlyAdmin, HiddenInitialForm
+from .base import HiddenInitialForm, ReadOnlyAdmin
 from .filters import ChoiceFilter
 
 
@@ -109,7 +109,9 @@ class LimitForm(HiddenInitialForm):
         min_value=0,
         max_value=LIMIT_CONCURRENCY.maximum,
         required=False,
-        help_text=gettext_lazy("The maximum number of ready and running jobs; 0 blocks all further jobs. Leave blank to use the task's value."),
+        help_text=gettext_lazy(
+            "The maximum number of ready and running jobs; 0 blocks all further jobs. Leave blank to use the task's value."
+        ),
     )
     rate_override = forms.FloatField(
         label=gettext_lazy("Starts per second"),
@@ -123,7 +125,9 @@ class LimitForm(HiddenInitialForm):
         min_value=BURST.minimum,
         max_value=BURST.maximum,
         required=False,
-        help_text=gettext_lazy("The number of jobs that can start in a single burst. Leave blank to use the task's value."),
+        help_text=gettext_lazy(
+            "The number of jobs that can start in a single burst. Leave blank to use the task's value."
+        ),
     )
 
 

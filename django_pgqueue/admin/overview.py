@@ -44,7 +44,9 @@ CHART_WIDTH, CHART_HEIGHT = 600, 80
 def get_context(request: HttpRequest) -> dict[str, Any]:
     """Return the overview's template context, or an empty dict if the user can view no part of it."""
     display.set_current_request(request)
-    can_view = {model: display.can_view(model) for model in ("job", "failure", "rejection", "worker", "schedule")}
+    can_view = {
+        model: display.can_view(model) for model in ("job", "failure", "rejection", "worker", "schedule")
+    }
     if not any(can_view.values()):
         return {}
     using = queue_database()
@@ -53,7 +55,9 @@ def get_context(request: HttpRequest) -> dict[str, Any]:
         with atomic_with_statement_timeout(using, STATEMENT_TIMEOUT):
             data = overview(using=using)
             hour = _build_charts(HOUR, timedelta(minutes=1), data, using)
-            day = [] if REFRESH_PARAM in request.GET else _build_charts(DAY, timedelta(minutes=15), data, using)
+            day = (
+                [] if REFRESH_PARAM in request.GET else _build_charts(DAY, timedelta(minutes=15), data, using)
+            )
     except DatabaseError as error:
         return {"error": first_line(error)}
     return {
@@ -73,7 +77,8 @@ def get_context(request: HttpRequest) -> dict[str, Any]:
                 "blocked": format_capped_count(queue.status.blocked, MAX_COUNTED_BLOCKED_JOBS),
                 "scheduled": format_capped_count(queue.status.scheduled),
                 "variant": _get_badge_variant(queue.health),
-                "has_problem": queue.health in health.UNHEALTHY_STATUSES,  # The list of problems already shows the reason.
+                "has_problem": queue.health
+                in health.UNHEALTHY_STATUSES,  # The list of problems already shows the reason.
                 "url": admin_url("job_changelist", queue=queue.name),
             }
             for queue in data.queues
@@ -115,7 +120,8 @@ def _get_problem_url(problem: Problem, data: Overview) -> str:
             return admin_url("worker_changelist")
         case health.FAILURES:
             return next(
-                (_get_failure_group_url(group) for group in data.failures if group.task == problem.subject), ""
+                (_get_failure_group_url(group) for group in data.failures if group.task == problem.subject),
+                "",
             )
         case health.REJECTIONS:
             return admin_url("rejection_changelist", action="endings")
@@ -230,4 +236,6 @@ def build_stacked_chart(
                     )
                 )
     rows = tuple(ChartTableRow(since=since, values=tuple(values)) for since, values in reversed(points))
-    return Chart(title=title, names=names, variants=variants, bars=tuple(bars), rows=rows, max_value=max_value)
+    return Chart(
+        title=title, names=names, variants=variants, bars=tuple(bars), rows=rows, max_value=max_value
+    )

@@ -22,10 +22,16 @@ from ..db.routing import queue_database
 from ..formatting import clamp_for_display, format_duration
 from ..models import Queue
 from ..models.querysets import IS_PAUSED
-from ..monitoring.status import MAX_COUNTED_BLOCKED_JOBS, MAX_COUNTED_JOBS, QueueStatus, format_capped_count, queue_status
+from ..monitoring.status import (
+    MAX_COUNTED_BLOCKED_JOBS,
+    MAX_COUNTED_JOBS,
+    QueueStatus,
+    format_capped_count,
+    queue_status,
+)
 from ..operations.queues import pause_queue, resume_queue, set_queue_concurrency
 from . import display
-from .base import ReadOnlyAdmin, HiddenInitialForm
+from .base import HiddenInitialForm, ReadOnlyAdmin
 from .changelist import BoundedChangeList
 
 # An annotation for Job querysets.
@@ -69,13 +75,19 @@ def _job_count_column(job_state: State) -> Any:
         count = getattr(queue.status, job_state.value)
         url = display.admin_url("job_changelist", queue=queue.name, state=job_state.value)
         max_count = MAX_COUNTED_BLOCKED_JOBS if job_state == State.BLOCKED else MAX_COUNTED_JOBS
-        return display.render_link(url, format_capped_count(count, max_count), css_class="pgqueue-count") if count else "0"
+        return (
+            display.render_link(url, format_capped_count(count, max_count), css_class="pgqueue-count")
+            if count
+            else "0"
+        )
 
     render_count.__name__ = job_state.value
     return render_count
 
 
-COUNT_COLUMNS = [_job_count_column(job_state) for job_state in (State.READY, State.RUNNING, State.SCHEDULED, State.BLOCKED)]
+COUNT_COLUMNS = [
+    _job_count_column(job_state) for job_state in (State.READY, State.RUNNING, State.SCHEDULED, State.BLOCKED)
+]
 
 
 @admin.action(permissions=["change"], description=gettext_lazy("Pause selected queues"))
@@ -196,7 +208,9 @@ class QueueAdmin(ReadOnlyAdmin):
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
         """Return the named queue, even if it has no database row, or None if the name is unknown."""
         (status,) = queue_status([object_id], using=queue_database())
-        return queue_from_status(status) if status.is_known or status.has_pause or status.concurrency else None
+        return (
+            queue_from_status(status) if status.is_known or status.has_pause or status.concurrency else None
+        )
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
         """Pause or resume the queue and set its concurrency, according to the changed form fields."""
@@ -209,7 +223,9 @@ class QueueAdmin(ReadOnlyAdmin):
         if "concurrency" in form.changed_data:
             set_queue_concurrency(obj.name, cleaned_data["concurrency"])
 
-    def apply_to_selected(self, request: HttpRequest, operation: Callable[[str], QueueStatus], label: str) -> None:
+    def apply_to_selected(
+        self, request: HttpRequest, operation: Callable[[str], QueueStatus], label: str
+    ) -> None:
         """Apply an operation to each selected queue, showing an error for invalid queue names."""
         for queue in request.POST.getlist(ACTION_CHECKBOX_NAME):
             try:
@@ -223,9 +239,13 @@ class QueueAdmin(ReadOnlyAdmin):
         message = f"{label}: {name(queue)}."
         if queue.are_all_paused and not queue.has_pause:
             self.message_user(
-                request, _("%(message)s The pause on all queues still applies.") % {"message": message}, messages.WARNING
+                request,
+                _("%(message)s The pause on all queues still applies.") % {"message": message},
+                messages.WARNING,
             )
         elif not queue.is_known:
-            self.message_user(request, _("%(message)s This queue has no jobs.") % {"message": message}, messages.WARNING)
+            self.message_user(
+                request, _("%(message)s This queue has no jobs.") % {"message": message}, messages.WARNING
+            )
         else:
             self.message_user(request, message)

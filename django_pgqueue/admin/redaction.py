@@ -21,7 +21,9 @@ SECRET_NAME_RE = re.compile(
 QUANTITY_NAME_RE = re.compile(
     r"^_(?:max|min|num|number_of|total)_|_(?:count|limit|total|length|size|usage|budget)_$"
 )
-LOOKUP_KEY_RE = re.compile(r"_(?:primary|foreign|unique|idempotency|cache|sort|partition|group|object)_keys?(?=_)")
+LOOKUP_KEY_RE = re.compile(
+    r"_(?:primary|foreign|unique|idempotency|cache|sort|partition|group|object)_keys?(?=_)"
+)
 WORD_BOUNDARY_RE = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])|[\W_]+")
 # Matches the password in a URL. Anchoring at `://` keeps the search linear on long strings.
 URL_PASSWORD_RE = re.compile(r"(?<=://)([^\s/:@]*):[^\s/]*@")

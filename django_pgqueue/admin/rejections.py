@@ -15,7 +15,7 @@ from ..formatting import format_duration
 from ..models import Rejection
 from . import display
 from .base import JobRecordAdmin
-from .filters import BeforeIdFilter, JobFilter, PeriodFilter, ChoiceFilter
+from .filters import BeforeIdFilter, ChoiceFilter, JobFilter, PeriodFilter
 
 
 @admin.display(description=gettext_lazy("reason"))

@@ -25,7 +25,7 @@ from ..operations.schedules import LISTED_OCCURRENCES, change_schedule, check_sc
 from ..serialization import normalize_arguments
 from ..tasks.schedules import parse_schedule
 from . import confirmation, display
-from .base import ReadOnlyAdmin, HiddenInitialForm
+from .base import HiddenInitialForm, ReadOnlyAdmin
 from .filters import ChoiceFilter
 
 # The fields that are editable on every schedule, and on schedules that are not declared in code.
@@ -214,7 +214,9 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def get_fieldsets(self, request: HttpRequest, obj: Any = None) -> Any:
         """Return the task and timing fieldsets, preceded by the status for an existing schedule."""
         # Redact the arguments unless the user can edit them.
-        arguments = "arguments" if "arguments" in self._get_editable_fields(request, obj) else "redacted_arguments"
+        arguments = (
+            "arguments" if "arguments" in self._get_editable_fields(request, obj) else "redacted_arguments"
+        )
         task_fieldset = (None, {"fields": ["name", "task", arguments, "queue"]})
         timing_fieldset = (gettext_lazy("When"), {"fields": ["rule", "time_zone", *ALWAYS_EDITABLE_FIELDS]})
         if obj is None:
@@ -229,7 +231,9 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
         """Return the status fields and any fields that the user cannot edit on this schedule."""
-        fields = [field for _title, options in self.get_fieldsets(request, obj) for field in options["fields"]]
+        fields = [
+            field for _title, options in self.get_fieldsets(request, obj) for field in options["fields"]
+        ]
         editable = self._get_editable_fields(request, obj)
         return [field for field in fields if field not in editable]
 
@@ -270,7 +274,9 @@ class ScheduleAdmin(ReadOnlyAdmin):
         """Add the "Run now" button if the user has permission to run schedules."""
         schedule = kwargs.get("obj")
         if schedule is not None and self.has_run_permission(request):
-            context["run_url"] = self.with_preserved_filters(request, display.admin_url("schedule_run", schedule.pk))
+            context["run_url"] = self.with_preserved_filters(
+                request, display.admin_url("schedule_run", schedule.pk)
+            )
         return super().render_change_form(request, context, *args, **kwargs)
 
     def get_urls(self) -> list[URLPattern]:

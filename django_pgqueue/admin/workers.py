@@ -33,7 +33,9 @@ MAX_LISTED_JOBS = 50
 def status(worker: Any) -> str:
     """Show whether the worker is alive, draining or dead, based on when it last reported its status."""
     health = _get_health(worker)
-    variant = {WorkerHealth.ALIVE: "done", WorkerHealth.DRAINING: "scheduled", WorkerHealth.DEAD: "failed"}[health]
+    variant = {WorkerHealth.ALIVE: "done", WorkerHealth.DRAINING: "scheduled", WorkerHealth.DEAD: "failed"}[
+        health
+    ]
     label = str(health.label)
     if health == WorkerHealth.ALIVE and worker.drain_requested_at:
         variant, label = "scheduled", _("drain requested")
@@ -113,7 +115,19 @@ class WorkerAdmin(ReadOnlyAdmin):
     fieldsets = [
         (
             None,
-            {"fields": ["id", status, last_seen, uptime, "host", "process_id", queues, "slot_usage", "draining"]},
+            {
+                "fields": [
+                    "id",
+                    status,
+                    last_seen,
+                    uptime,
+                    "host",
+                    "process_id",
+                    queues,
+                    "slot_usage",
+                    "draining",
+                ]
+            },
         ),
         (gettext_lazy("Jobs"), {"fields": [current_jobs]}),
         (
@@ -178,7 +192,9 @@ class WorkerAdmin(ReadOnlyAdmin):
         if not (self.has_view_permission(request) and self.has_drain_permission(request)):
             raise PermissionDenied
         self.drain(request, [unquote(worker_id)])
-        return HttpResponseRedirect(self.with_preserved_filters(request, display.admin_url("worker_changelist")))
+        return HttpResponseRedirect(
+            self.with_preserved_filters(request, display.admin_url("worker_changelist"))
+        )
 
     def drain(self, request: HttpRequest, ids: Sequence[str]) -> None:
         """Request that the workers drain, record it in the admin history, and show the results."""
@@ -194,7 +210,9 @@ class WorkerAdmin(ReadOnlyAdmin):
         for message, worker_ids in ids_by_message.items():
             # Django capitalizes the first letter of each message, so a message must not start with an ID.
             text = ngettext("Worker %(ids)s: %(message)s", "Workers %(ids)s: %(message)s", len(worker_ids))
-            self.message_user(request, text % {"ids": display.truncate(", ".join(worker_ids), 500), "message": message})
+            self.message_user(
+                request, text % {"ids": display.truncate(", ".join(worker_ids), 500), "message": message}
+            )
 
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str

@@ -18,10 +18,12 @@ from psycopg.adapt import Loader
 from psycopg.pq import Format
 
 from .driver import StaleStatementRetryCursor
-from .sessions import STALE_PID_KEY, terminate_stale_backend, get_stale_backend_pid
+from .sessions import STALE_PID_KEY, get_stale_backend_pid, terminate_stale_backend
 
 
-def use_dedicated_connection(alias: str, *, name: str, connect_timeout: int | None = None) -> BaseDatabaseWrapper:
+def use_dedicated_connection(
+    alias: str, *, name: str, connect_timeout: int | None = None
+) -> BaseDatabaseWrapper:
     """Replace the current thread's connection to `alias` with an unpooled connection, and return it.
 
     Bypassing Django's pool ensures that a heartbeat never waits for a job's connection. Regardless of

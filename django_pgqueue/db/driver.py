@@ -137,12 +137,19 @@ class _InitialSessionState(NamedTuple):
 _INITIAL_STATES: WeakKeyDictionary[RawConnection, _InitialSessionState] = WeakKeyDictionary()
 
 
-def record_initial_state(raw: RawConnection, settings: Mapping[str, str], *, role: str | None, is_direct: bool) -> None:
+def record_initial_state(
+    raw: RawConnection, settings: Mapping[str, str], *, role: str | None, is_direct: bool
+) -> None:
     """Record the state of an unused connection, and the settings and role that each reset must restore."""
     can_prepare = is_direct and raw.prepare_threshold is None
     statements = _build_reset_sql(raw, settings, role, can_prepare=can_prepare)
     _INITIAL_STATES[raw] = _InitialSessionState(
-        _get_attributes(raw), AdaptersMap(raw.adapters), statements, set() if can_prepare else None, settings, role
+        _get_attributes(raw),
+        AdaptersMap(raw.adapters),
+        statements,
+        set() if can_prepare else None,
+        settings,
+        role,
     )
     ensure_prepared(raw, _RESET_PREPARED)
 
@@ -151,7 +158,9 @@ def _get_attributes(raw: RawConnection) -> tuple[object, ...]:
     return tuple(getattr(raw, name) for name in _ATTRIBUTES)
 
 
-def _build_reset_sql(raw: RawConnection, settings: Mapping[str, str], role: str | None, *, can_prepare: bool) -> bytes:
+def _build_reset_sql(
+    raw: RawConnection, settings: Mapping[str, str], role: str | None, *, can_prepare: bool
+) -> bytes:
     parts: list[Composable] = [_RESET_SESSION]
     parts += [SQL("SET {} = {}").format(Identifier(name), Literal(value)) for name, value in settings.items()]
     if role:
@@ -228,7 +237,9 @@ def reset_pooled_session(raw: RawConnection) -> None:
         return  # No job has used this connection.
     raw.autocommit = True
     if not reset_session(raw):
-        raise psycopg.OperationalError("The pooled connection's state could not be reset after a job used it.")
+        raise psycopg.OperationalError(
+            "The pooled connection's state could not be reset after a job used it."
+        )
 
 
 # Applies to the statements sent in the same query. Their plans are cached until a table is altered or

@@ -16,7 +16,7 @@ import psycopg
 from django.db import DatabaseError
 from django.db.utils import Error, InterfaceError, NotSupportedError, OperationalError
 
-from ..log import log_extra, logger, escape_unprintable
+from ..log import escape_unprintable, log_extra, logger
 from .driver import is_stale_statement_error
 
 T = TypeVar("T")
@@ -44,7 +44,9 @@ def is_conflict(error: BaseException) -> bool:
     # Reading attributes of a job's exception may raise.
     if not issubclass(type(error), Error | psycopg.Error):
         return False
-    return (sqlstate(error) or getattr(error, "sqlstate", None)) in _CONFLICTS or is_stale_statement_error(error)
+    return (sqlstate(error) or getattr(error, "sqlstate", None)) in _CONFLICTS or is_stale_statement_error(
+        error
+    )
 
 
 MAX_LINE_CHARS = 300
@@ -193,7 +195,9 @@ class RowErrorBackoff(Generic[RowKey]):
                 extra={**log_extra("row_update_failed"), "job_id": job_id},
             )
         delay = (
-            max(min(previous[1] * 2, MAX_BACKOFF_SECONDS), self._initial_delay) if previous else self._initial_delay
+            max(min(previous[1] * 2, MAX_BACKOFF_SECONDS), self._initial_delay)
+            if previous
+            else self._initial_delay
         )
         self._delays[key] = (time.monotonic() + delay, delay)
         if len(self._delays) > MAX_TRACKED_ROWS:

@@ -44,7 +44,9 @@ def notify_after_commit(state: str, *, using: str, key: str | None = None) -> No
     connection = connections[using]
     if not connection.in_atomic_block and (_is_throttled(using, channel) or not connection.get_autocommit()):
         return  # on_commit() is unavailable without autocommit. Polling finds the job.
-    connection.on_commit(_get_commit_callback(channel, using, key if state == State.BLOCKED else None), robust=True)
+    connection.on_commit(
+        _get_commit_callback(channel, using, key if state == State.BLOCKED else None), robust=True
+    )
 
 
 def notify_cancellation(*, using: str) -> None:

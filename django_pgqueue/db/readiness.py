@@ -57,9 +57,7 @@ def find_database_problem(using: str) -> str | None:
 
 
 def _format_privilege_error(role: str, using: str, grants: list[str]) -> str:
-    return (
-        f"The role {role} lacks privileges in database {using!r}. As the table owner, run: {'; '.join(grants)};"
-    )
+    return f"The role {role} lacks privileges in database {using!r}. As the table owner, run: {'; '.join(grants)};"
 
 
 def _build_grants(tables: list[TableStatus]) -> list[str]:
@@ -69,7 +67,8 @@ def _build_grants(tables: list[TableStatus]) -> list[str]:
         if table.missing_privileges and table.sql_name:
             tables_by_privileges[", ".join(table.missing_privileges)].append(table.sql_name)
     grants = [
-        f"GRANT {missing_privileges} ON {', '.join(names)} TO {tables[0].role}" for missing_privileges, names in tables_by_privileges.items()
+        f"GRANT {missing_privileges} ON {', '.join(names)} TO {tables[0].role}"
+        for missing_privileges, names in tables_by_privileges.items()
     ]
     return grants + [
         f"GRANT USAGE ON SEQUENCE {table.sequence} TO {table.role}" for table in tables if table.sequence

@@ -22,7 +22,13 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
 from ..log import log_extra, logger
-from .driver import RawConnection, install_pool_check, reset_pooled_session, record_initial_state, enable_stale_statement_retry
+from .driver import (
+    RawConnection,
+    enable_stale_statement_retry,
+    install_pool_check,
+    record_initial_state,
+    reset_pooled_session,
+)
 
 MIN_CLIENT_TIMEOUT = timedelta(seconds=10)
 MAX_CLIENT_TIMEOUT = timedelta(seconds=60)
@@ -67,7 +73,11 @@ def configure_worker_connections(*, lease: timedelta, name: str, slots: int = 1)
         if raw not in configured:
             configured.add(raw)
             current_name = str(connection.settings_dict["OPTIONS"].get("application_name", ""))
-            named_settings = settings if current_name.startswith("pgqueue ") else {**settings, "application_name": name[:63]}
+            named_settings = (
+                settings
+                if current_name.startswith("pgqueue ")
+                else {**settings, "application_name": name[:63]}
+            )
             applied = _set_supported_settings(raw, named_settings)
             enable_stale_statement_retry(raw)
             _record_state_if_reusable(connection, applied)
@@ -175,7 +185,9 @@ _SET_CONFIG = """
 def _set_config(raw: RawConnection, settings: Mapping[str, str]) -> bool:
     settings = {"application_name": raw.info.parameter_status("application_name") or "", **settings}
     with raw.cursor() as cursor:
-        cursor.execute(_SET_CONFIG, [list(settings), list(settings.values()), raw.info.backend_pid], prepare=False)
+        cursor.execute(
+            _SET_CONFIG, [list(settings), list(settings.values()), raw.info.backend_pid], prepare=False
+        )
         return bool(cursor.fetchall())
 
 
@@ -209,7 +221,11 @@ class ConnectionTracker:
             raws = [connection.connection for connection in self._opened]
         open_connections = [raw for raw in raws if raw is not None and not raw.closed]
         pids = [_BACKEND_PIDS[raw] for raw in open_connections if raw in _BACKEND_PIDS]
-        names = [raw.info.parameter_status("application_name") for raw in open_connections if raw not in _BACKEND_PIDS]
+        names = [
+            raw.info.parameter_status("application_name")
+            for raw in open_connections
+            if raw not in _BACKEND_PIDS
+        ]
         return pids, [name for name in names if name]
 
     def shut_down_sockets(self, *, permanently: bool = False) -> None:
@@ -304,7 +320,9 @@ def terminate_stale_backend(connection: BaseDatabaseWrapper, pid: int, *, timeou
             ).fetchone()
     except psycopg.errors.InsufficientPrivilege as error:
         logger.info(
-            "Could not terminate the backend of a lost database connection: %s", error, extra=log_extra("stale_connection")
+            "Could not terminate the backend of a lost database connection: %s",
+            error,
+            extra=log_extra("stale_connection"),
         )
         return
     if row is not None and row[0] == "waits":
@@ -353,7 +371,9 @@ def with_worker_pool_options(options: Mapping[str, Any], *, slots: int) -> dict[
     return {**options, "pool": {**pool_options, "reset": _chain_reset_callback(pool_options.get("reset"))}}
 
 
-def _chain_reset_callback(project_reset: Callable[[RawConnection], None] | None) -> Callable[[RawConnection], None]:
+def _chain_reset_callback(
+    project_reset: Callable[[RawConnection], None] | None,
+) -> Callable[[RawConnection], None]:
     if project_reset is None:
         return reset_pooled_session
 
@@ -395,7 +415,9 @@ class _DatabaseOptionsOverride:
                     wrapper: Any = connections[alias]
                     with suppress(ImproperlyConfigured):  # Raised again when the database is used.
                         wrapper.close_pool()  # A pool may have been opened during Django's startup.
-                    shared["OPTIONS"] = with_worker_pool_options({**KEEPALIVE_OPTIONS, **shared["OPTIONS"]}, slots=slots)
+                    shared["OPTIONS"] = with_worker_pool_options(
+                        {**KEEPALIVE_OPTIONS, **shared["OPTIONS"]}, slots=slots
+                    )
                     with suppress(ImproperlyConfigured):
                         install_pool_check(wrapper.copy().pool)
 

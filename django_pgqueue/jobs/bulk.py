@@ -19,19 +19,19 @@ from ..db.routing import queue_database
 from .enqueue import (
     COLUMNS,
     DUE_TIME,
+    MAX_INSERT_TRIES,
     PER_JOB_ARRAYS,
     PER_JOB_COLUMNS,
     RETURNING_NEW,
-    MAX_INSERT_TRIES,
     SKIP_DUPLICATE_KEY,
     EnqueuedJob,
-    ExclusiveLockRequired,
     EnqueueRequest,
+    ExclusiveLockRequired,
+    build_batch_params,
+    build_insert_values,
     enqueue,
     find_or_replace_duplicates,
-    build_insert_values,
     make_key_contention_error,
-    build_batch_params,
 )
 
 Item = TypeVar("Item")
@@ -64,7 +64,9 @@ def enqueue_many(
     expiry time, which require `enqueue_each()`.
     """
     if not request._replace(run_after=None, delay=None, headers=None).has_no_options:
-        raise ValueError(f"{request} has options that enqueue_many() does not support. Use enqueue_each() instead.")
+        raise ValueError(
+            f"{request} has options that enqueue_many() does not support. Use enqueue_each() instead."
+        )
     using = queue_database(using)
     connection = connections[using]
     params = request._asdict()
@@ -125,7 +127,9 @@ class IndexedRequest(NamedTuple):
     request: EnqueueRequest
 
 
-def enqueue_each(requests: Iterable[EnqueueRequest], *, notify: bool = True, using: str | None = None) -> BulkInsertResult:
+def enqueue_each(
+    requests: Iterable[EnqueueRequest], *, notify: bool = True, using: str | None = None
+) -> BulkInsertResult:
     """Insert a job for each request atomically, in the caller's transaction. All requests are held in memory.
 
     The requests may differ only in their payload, unique key and limit. A request whose unique key is already
@@ -141,12 +145,16 @@ def enqueue_each(requests: Iterable[EnqueueRequest], *, notify: bool = True, usi
         if not ordered:
             return BulkInsertResult(array("q"), bytearray())
         try:
-            return _enqueue_sorted(ordered, exclusive=bool(ordered[0].request.replaces), notify=notify, using=using)
+            return _enqueue_sorted(
+                ordered, exclusive=bool(ordered[0].request.replaces), notify=notify, using=using
+            )
         except ExclusiveLockRequired:
             return _enqueue_sorted(ordered, exclusive=True, notify=notify, using=using)
 
 
-def _enqueue_sorted(ordered: list[IndexedRequest], *, exclusive: bool, notify: bool, using: str) -> BulkInsertResult:
+def _enqueue_sorted(
+    ordered: list[IndexedRequest], *, exclusive: bool, notify: bool, using: str
+) -> BulkInsertResult:
     """Insert jobs for requests that are sorted by unique key.
 
     Replacing existing jobs requires `exclusive`, which blocks other bulk inserts for the same task.
@@ -156,7 +164,9 @@ def _enqueue_sorted(ordered: list[IndexedRequest], *, exclusive: bool, notify: b
     with transaction.atomic(using=using, savepoint=not exclusive):
         run_after = _prepare_bulk_insert(ordered, result, exclusive, using)
         for batch in split_into_batches(ordered, lambda item: len(item.request.payload)):
-            states |= _enqueue_batch(batch, result, run_after, exclusive=exclusive, notify=notify, using=using)
+            states |= _enqueue_batch(
+                batch, result, run_after, exclusive=exclusive, notify=notify, using=using
+            )
         for state in sorted(states) if notify else ():
             notify_after_commit(state, using=using)
     return result
@@ -171,7 +181,9 @@ LOCK_TASK_FOR_BULK_INSERT = """
 """
 
 
-def _prepare_bulk_insert(ordered: list[IndexedRequest], result: BulkInsertResult, exclusive: bool, using: str) -> str:
+def _prepare_bulk_insert(
+    ordered: list[IndexedRequest], result: BulkInsertResult, exclusive: bool, using: str
+) -> str:
     """Take the task's advisory lock, assign job IDs in the original order, and return the jobs' due time."""
     with connections[using].cursor() as cursor:
         cursor.execute(LOCK_TASK_FOR_BULK_INSERT, {"alone": exclusive, "task": ordered[0].request.task})
@@ -185,7 +197,13 @@ def _prepare_bulk_insert(ordered: list[IndexedRequest], result: BulkInsertResult
 
 
 def _enqueue_batch(
-    batch: list[IndexedRequest], result: BulkInsertResult, run_after: str, *, exclusive: bool, notify: bool, using: str
+    batch: list[IndexedRequest],
+    result: BulkInsertResult,
+    run_after: str,
+    *,
+    exclusive: bool,
+    notify: bool,
+    using: str,
 ) -> set[str]:
     """Insert a batch of jobs, record duplicates in `result`, and return the states of the new jobs.
 
@@ -194,15 +212,22 @@ def _enqueue_batch(
     """
     for _ in range(MAX_INSERT_TRIES):
         with transaction.atomic(using=using):
-            holders = find_or_replace_duplicates([item.request for item in batch], exclusive=exclusive, notify=notify, using=using)
+            holders = find_or_replace_duplicates(
+                [item.request for item in batch], exclusive=exclusive, notify=notify, using=using
+            )
             to_insert = [item for item in batch if item.request.unique_key not in holders]
             inserted = _insert_batch(to_insert, result, run_after, using)
             conflicting = [item for item in to_insert if result.ids[item.position] not in inserted]
-            holders |= find_or_replace_duplicates([item.request for item in conflicting], exclusive=exclusive, notify=notify, using=using)
+            holders |= find_or_replace_duplicates(
+                [item.request for item in conflicting], exclusive=exclusive, notify=notify, using=using
+            )
             if all(item.request.unique_key in holders for item in conflicting):
                 for position, request in batch:
                     if result.ids[position] not in inserted:
-                        result.ids[position], result.existing[position] = holders[request.unique_key].job_id, True
+                        result.ids[position], result.existing[position] = (
+                            holders[request.unique_key].job_id,
+                            True,
+                        )
                 return set(inserted.values())
             transaction.set_rollback(True, using=using)
     raise make_key_contention_error(batch[0].request)
@@ -217,7 +242,9 @@ INSERT_BATCH = f"""
 """
 
 
-def _insert_batch(batch: list[IndexedRequest], result: BulkInsertResult, run_after: str, using: str) -> dict[int, str]:
+def _insert_batch(
+    batch: list[IndexedRequest], result: BulkInsertResult, run_after: str, using: str
+) -> dict[int, str]:
     """Insert the jobs whose unique keys are not in use, and return their states by job ID."""
     if not batch:
         return {}
@@ -259,7 +286,9 @@ INSERT_MIXED_JOBS = f"""
 """
 
 
-def enqueue_mixed_jobs(requests: Sequence[EnqueueRequest], *, notify: bool = True, using: str) -> list[EnqueuedJob]:
+def enqueue_mixed_jobs(
+    requests: Sequence[EnqueueRequest], *, notify: bool = True, using: str
+) -> list[EnqueuedJob]:
     """Insert jobs with different tasks or options in the caller's transaction, and return them in order.
 
     Requests with a unique key are inserted individually, because they may be duplicates. If `notify` is true,

@@ -22,10 +22,20 @@ from ..constants import LEASE, MAX_GENERATION, MAX_WORKER_IDS, Action, Verdict
 from ..db.connections import atomic_with_lock_timeout
 from ..db.errors import RowErrorBackoff, bisect_on_error, is_lock_timeout
 from ..db.routing import queue_database
-from ..db.sql import CLAIM_TIME, CLAIM_ARRAYS, claimed_at_sql, fetch_all, unnest_sql
+from ..db.sql import CLAIM_ARRAYS, CLAIM_TIME, claimed_at_sql, fetch_all, unnest_sql
 from ..models import Job
-from .lease import EMPTY_CURSOR, QUEUE_START, LeaseKey, Lease, QueuePosition, sort_by_priority, build_lease_params, leases_from_rows, build_exclusion_params
-from .rejections import RejectedWrite, record_rejections, classify_failed_writes
+from .lease import (
+    EMPTY_CURSOR,
+    QUEUE_START,
+    Lease,
+    LeaseKey,
+    QueuePosition,
+    build_exclusion_params,
+    build_lease_params,
+    leases_from_rows,
+    sort_by_priority,
+)
+from .rejections import RejectedWrite, classify_failed_writes, record_rejections
 
 # Conditions on the claim's candidates. They refer to the "wanted" row and the parameters of the outer statement.
 _IN_QUEUE_AFTER_CURSOR = RawSQL(
@@ -247,7 +257,9 @@ SELECT_WORKER_LEASES = f"""
 """
 
 
-def find_orphaned_leases(*, worker: str, known: Collection[LeaseKey], lease: timedelta, using: str) -> list[Lease]:
+def find_orphaned_leases(
+    *, worker: str, known: Collection[LeaseKey], lease: timedelta, using: str
+) -> list[Lease]:
     """Return the leases that the database assigns to this worker but that are missing from `known`.
 
     These come from claims that committed although the reply was lost. Worker IDs are unique per process run,
@@ -385,7 +397,9 @@ class ReclaimGracePeriod:
             self._outage_grace_until = now + GRACE_AFTER_OUTAGE_SECONDS
             self._in_outage = False
         found_at = max(now, self._outage_grace_until - self._seconds)
-        found = {key: self._grace_started_at.get(key, found_at) for key in keys if key not in self._keys_past_grace}
+        found = {
+            key: self._grace_started_at.get(key, found_at) for key in keys if key not in self._keys_past_grace
+        }
         self._grace_started_at = {key: since for key, since in found.items() if now - since < self._seconds}
         past_grace = [key for key in keys if key not in self._grace_started_at]
         self._keys_past_grace = set(past_grace)
@@ -463,7 +477,9 @@ def extend_leases(leases: Sequence[Lease], *, using: str) -> Renewal:
     return Renewal(
         renewed=renewed,
         cancel_requested=frozenset((row[0], row[1], row[2]) for row in rows if row[3]),
-        busy=frozenset(lease.key for lease, rejection in zip(missing, rejections, strict=True) if rejection is None),
+        busy=frozenset(
+            lease.key for lease, rejection in zip(missing, rejections, strict=True) if rejection is None
+        ),
         lost=tuple(rejection for rejection in rejections if rejection),
         errors=errors,
     )
@@ -501,18 +517,24 @@ def _execute_renewal(leases: Sequence[Lease], using: str) -> list[Any]:
     return fetch_all(RENEW, params, using)
 
 
-def _treat_locked_rows_as_busy(rejections: list[RejectedWrite | None], using: str) -> list[RejectedWrite | None]:
+def _treat_locked_rows_as_busy(
+    rejections: list[RejectedWrite | None], using: str
+) -> list[RejectedWrite | None]:
     """Replace "expired" rejections with None if the job's row is locked.
 
     The lock may belong to the job's own fenced transaction, which renews the lease before it commits.
     """
-    expired = [rejection.job_id for rejection in rejections if rejection and rejection.verdict == Verdict.EXPIRED]
+    expired = [
+        rejection.job_id for rejection in rejections if rejection and rejection.verdict == Verdict.EXPIRED
+    ]
     if not expired:
         return rejections
     with transaction.atomic(using=using):
         jobs = Job.objects.using(using).expired().filter(pk__in=expired).order_by("pk")
         unlocked_ids = set(jobs.select_for_update(skip_locked=True, no_key=True).values_list("pk", flat=True))
     return [
-        None if rejection and rejection.verdict == Verdict.EXPIRED and rejection.job_id not in unlocked_ids else rejection
+        None
+        if rejection and rejection.verdict == Verdict.EXPIRED and rejection.job_id not in unlocked_ids
+        else rejection
         for rejection in rejections
     ]

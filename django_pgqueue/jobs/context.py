@@ -25,14 +25,14 @@ from ..db.errors import retry_conflicts
 from ..exceptions import JobCancelled, LeaseLost
 from ..serialization import decode_headers, encode_result
 from .fence import (
-    TransactionBlock,
     Completion,
+    TransactionBlock,
     completion_block,
     fence_block,
     fenced_atomic,
     record_rejected_write,
-    require_no_transaction,
     require_autocommit,
+    require_no_transaction,
     retry_while_unavailable,
     run_cancellable,
 )
@@ -63,7 +63,9 @@ class JobContext(TaskContext):
     claimed_job: ClaimedJob
     _result: TaskResult | Callable[[], TaskResult]
 
-    def __init__(self, *, task_result: TaskResult | Callable[[], TaskResult], claimed_job: ClaimedJob) -> None:
+    def __init__(
+        self, *, task_result: TaskResult | Callable[[], TaskResult], claimed_job: ClaimedJob
+    ) -> None:
         # The base class is a frozen dataclass. `task_result` may be a factory, because few tasks use the
         # result and building it takes longer than a small database write.
         object.__setattr__(self, "_result", task_result)
@@ -318,7 +320,9 @@ class JobContext(TaskContext):
 
 
 @async_unsafe("In an async task write `await context.aonce(...)`, not `context.once(...)`.")
-def run_effect_once(claimed_job: ClaimedJob, key: str, func: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+def run_effect_once(
+    claimed_job: ClaimedJob, key: str, func: Callable[..., Any], args: Any, kwargs: Any
+) -> Any:
     """Return the saved result of `key`, or call `func` outside any transaction and save what it returns."""
     with track_running_effect(claimed_job, key) as load_result:
         is_saved, result = load_result()
@@ -367,7 +371,9 @@ def load_effect_result(claimed_job: ClaimedJob, key: str) -> tuple[bool, Any]:
     Raise RuntimeError if the connection could not commit a new result immediately.
     """
     if not key or len(key) > MAX_EFFECT_KEY:
-        raise ValueError(f"The name passed to once() must have 1 to {MAX_EFFECT_KEY} characters, got {key[:50]!r}.")
+        raise ValueError(
+            f"The name passed to once() must have 1 to {MAX_EFFECT_KEY} characters, got {key[:50]!r}."
+        )
     connection = connections[claimed_job.using]
     require_autocommit(connection)  # Fail before the side effect runs.
     require_no_transaction(

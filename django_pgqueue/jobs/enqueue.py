@@ -184,12 +184,18 @@ def find_or_replace_duplicates(
             cursor.execute(SELECT_KEY_HOLDERS, build_batch_params(remaining))
             rows = cursor.fetchall()
         jobs_by_key |= _map_jobs_by_unique_key(row[:-1] for row in rows if not row[-1])
-        if (remaining[0].awaits_prerequisites or remaining[0].has_dependents) and any(row[-1] for row in rows):
+        if (remaining[0].awaits_prerequisites or remaining[0].has_dependents) and any(
+            row[-1] for row in rows
+        ):
             _cancel_expired_jobs([row[1] for row in rows if row[-1]], using)
         elif expired_keys := {row[0] for row in rows if row[-1]}:
             if not exclusive:
                 raise ExclusiveLockRequired
-            first = {request.unique_key: request for request in reversed(remaining) if request.unique_key in expired_keys}
+            first = {
+                request.unique_key: request
+                for request in reversed(remaining)
+                if request.unique_key in expired_keys
+            }
             jobs_by_key |= _replace_waiting_jobs([*reversed(first.values())], notify=notify, using=using)
     return jobs_by_key
 
@@ -236,7 +242,9 @@ REPLACE = f"""
 """
 
 
-def _replace_waiting_jobs(requests: Sequence[EnqueueRequest], *, notify: bool, using: str) -> dict[str | None, EnqueuedJob]:
+def _replace_waiting_jobs(
+    requests: Sequence[EnqueueRequest], *, notify: bool, using: str
+) -> dict[str | None, EnqueuedJob]:
     """Overwrite the waiting jobs that have the requests' unique keys, and return the updated jobs by key."""
     with connections[using].cursor() as cursor:
         cursor.execute(REPLACE, build_batch_params(requests))

@@ -34,9 +34,9 @@ from ..constants import Action, EventKind, Fencing, Verdict
 from ..db.connections import (
     force_close_connection,
     get_atomic_blocks,
+    get_backend_pid,
     in_application_transaction,
     replace_connection,
-    get_backend_pid,
 )
 from ..db.errors import first_line, is_conflict, is_unavailable, retry_conflicts, sqlstate
 from ..db.sessions import terminate_stale_backend
@@ -44,10 +44,10 @@ from ..exceptions import CrossDatabaseWrite, JobCancelled, JobTimeout, LeaseLost
 from ..log import log_extra, logger
 from ..models import Event
 from ..serialization import encode_result
-from .lease import ClaimedJob, LeaseKey, Lease, uptime
+from .lease import ClaimedJob, Lease, LeaseKey, uptime
 from .outcomes import AttemptOutcome
 from .rejections import classify_failed_writes
-from .store import get_transaction_id, renew_locked_lease, get_job_store
+from .store import get_job_store, get_transaction_id, renew_locked_lease
 
 T = TypeVar("T")
 
@@ -174,7 +174,9 @@ def completion_block(claimed_job: ClaimedJob, result: Any = None) -> Iterator[Co
                 raise TransactionEnded
             ((_, finished_at),) = accepted.values()
     except (OperationalError, InterfaceError) as error:
-        is_commit_unknown = outcome is not None and not (nested or claimed_job.run.completed or is_conflict(error))
+        is_commit_unknown = outcome is not None and not (
+            nested or claimed_job.run.completed or is_conflict(error)
+        )
         if not is_commit_unknown or not pid or not _was_committed(claimed_job, pid):
             raise
         mark_completed()
@@ -237,7 +239,9 @@ def _was_committed(claimed_job: ClaimedJob, pid: int) -> bool:
         claimed_job.run.committing_since = time.monotonic()
         try:
             replace_connection(claimed_job.using, pid)
-            (rejection,) = classify_failed_writes([claimed_job.lease], Action.COMPLETE, using=claimed_job.using)
+            (rejection,) = classify_failed_writes(
+                [claimed_job.lease], Action.COMPLETE, using=claimed_job.using
+            )
         except (OperationalError, InterfaceError):
             threading.Event().wait(RECONNECT_INTERVAL_SECONDS)
             continue
@@ -265,7 +269,9 @@ class FencedTransaction:
     outermost one handles the lock and the renewal.
     """
 
-    def __init__(self, claimed_job: ClaimedJob, connection: BaseDatabaseWrapper, *, completes_job: bool) -> None:
+    def __init__(
+        self, claimed_job: ClaimedJob, connection: BaseDatabaseWrapper, *, completes_job: bool
+    ) -> None:
         self._claimed_job = claimed_job
         self._completes_job = completes_job
         self._connection = connection
@@ -290,7 +296,10 @@ class FencedTransaction:
             retry_conflicts(self._begin)
 
     def __exit__(
-        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
     ) -> None:
         """Commit the transaction, or roll it back if the block raised an exception."""
         self._block.__exit__(exc_type, error, traceback)
@@ -404,14 +413,19 @@ class TransactionBlock(Generic[T]):
         self._manager = factory()
         self._is_open = False
 
-    @async_unsafe("In an async task, enter context.fence() and context.complete() with `async with`, not `with`.")
+    @async_unsafe(
+        "In an async task, enter context.fence() and context.complete() with `async with`, not `with`."
+    )
     def __enter__(self) -> T:
         entered = self._manager.__enter__()
         self._is_open = True
         return entered
 
     def __exit__(
-        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
     ) -> bool | None:
         self._is_open = False
         return self._manager.__exit__(exc_type, error, traceback)
@@ -424,7 +438,10 @@ class TransactionBlock(Generic[T]):
             raise
 
     async def __aexit__(
-        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
     ) -> bool | None:
         try:
             return await sync_to_async(self.__exit__, thread_sensitive=True)(exc_type, error, traceback)
@@ -532,7 +549,9 @@ def _wait_before_retry(claimed_job: ClaimedJob, error: Exception) -> None:
     if claimed_job.lease_state.lost:
         raise _make_lease_lost_error(claimed_job.lease) from error
     if claimed_job.has_timed_out:
-        raise JobTimeout(f"the job ran for longer than its timeout of {claimed_job.run.timeout:g} s") from error
+        raise JobTimeout(
+            f"the job ran for longer than its timeout of {claimed_job.run.timeout:g} s"
+        ) from error
     if claimed_job.stopping.is_set():
         raise Snooze(timedelta(0)) from error
 

@@ -26,7 +26,7 @@ from ..serialization import ErrorText
 from .lease import LeaseKey, build_lease_params
 from .outcomes import AttemptOutcome, WriteResult
 from .progress import save_progress
-from .rejections import RejectedWrite, record_rejections, classify_failed_writes
+from .rejections import RejectedWrite, classify_failed_writes, record_rejections
 
 # The job's new state and finish time, for each lease whose outcome was saved.
 AcceptedWrites = dict[LeaseKey, tuple[str, datetime | None]]
@@ -83,13 +83,17 @@ _OUTCOME_ARRAYS = (
     "%(refunds_attempt)s::bool[]",
     "%(delays)s::interval[]",
 )
-OUTCOME_ROWS = f"MATERIALIZED (SELECT * FROM {unnest_sql(*CLAIM_ARRAYS, *_OUTCOME_ARRAYS, '%(results)s::text[]')})"
+OUTCOME_ROWS = (
+    f"MATERIALIZED (SELECT * FROM {unnest_sql(*CLAIM_ARRAYS, *_OUTCOME_ARRAYS, '%(results)s::text[]')})"
+)
 SUCCESS_ROWS = f"""NOT MATERIALIZED (
         SELECT id, generation, claimed, 'done'::text, false, false, NULL::interval, result
         FROM {unnest_sql(*CLAIM_ARRAYS, "%(results)s::text[]")} AS e (id, generation, claimed, result)
         )"""
 _SAVE_STATEMENTS = {
-    (success_only, wait): SAVE_OUTCOMES.format(outcomes=SUCCESS_ROWS if success_only else OUTCOME_ROWS, wait="" if wait else "SKIP LOCKED")
+    (success_only, wait): SAVE_OUTCOMES.format(
+        outcomes=SUCCESS_ROWS if success_only else OUTCOME_ROWS, wait="" if wait else "SKIP LOCKED"
+    )
     for success_only in (False, True)
     for wait in (False, True)
 }
@@ -115,7 +119,11 @@ def save_outcomes(outcomes: Sequence[AttemptOutcome], *, using: str, wait: bool 
     if not ordered:
         return accepted
     success_only = all(item.is_simple_success for item in ordered)
-    params = _build_success_params(ordered) if success_only else build_lease_params([item.lease for item in ordered])
+    params = (
+        _build_success_params(ordered)
+        if success_only
+        else build_lease_params([item.lease for item in ordered])
+    )
     if not success_only:
         params |= {
             "states": [str(item.state) for item in ordered],
@@ -138,7 +146,9 @@ def save_outcomes(outcomes: Sequence[AttemptOutcome], *, using: str, wait: bool 
     return accepted
 
 
-def _clear_expiry_of_started_jobs(outcomes: Sequence[AttemptOutcome], accepted: AcceptedWrites, using: str) -> None:
+def _clear_expiry_of_started_jobs(
+    outcomes: Sequence[AttemptOutcome], accepted: AcceptedWrites, using: str
+) -> None:
     """Clear `expires_at` on jobs that have started and will run again.
 
     This is a separate statement because few jobs have an expiry time.
@@ -158,7 +168,10 @@ def _clear_expiry_of_started_jobs(outcomes: Sequence[AttemptOutcome], accepted: 
 def _build_success_params(outcomes: Sequence[AttemptOutcome]) -> dict[str, Any]:
     """Return the SQL parameters for a batch in which all jobs succeeded."""
     results = [item.result for item in outcomes]
-    return {**build_lease_params([item.lease for item in outcomes]), "results": results if any(results) else []}
+    return {
+        **build_lease_params([item.lease for item in outcomes]),
+        "results": results if any(results) else [],
+    }
 
 
 def resolve_write_results(
@@ -193,9 +206,13 @@ def resolve_write_results(
                 outcome, verdict = AttemptOutcome.done(item.lease), Verdict.ALREADY_ACCEPTED
             elif verdict.is_rejection:
                 rejections[item.lease.key] = rejection
-            finished_at = rejection.snapshot.finished_at if rejection.resulting_state and rejection.snapshot else None
+            finished_at = (
+                rejection.snapshot.finished_at if rejection.resulting_state and rejection.snapshot else None
+            )
             write_results.append(
-                WriteResult(outcome=outcome, verdict=verdict, state=rejection.resulting_state, finished_at=finished_at)
+                WriteResult(
+                    outcome=outcome, verdict=verdict, state=rejection.resulting_state, finished_at=finished_at
+                )
             )
     try:
         record_rejections(list(rejections.values()), using=using, wait=not from_worker)
@@ -203,7 +220,8 @@ def resolve_write_results(
         if not is_lock_timeout(error):
             raise
         return [
-            WriteResult(outcome=reply.outcome) if reply.outcome.lease.key in rejections else reply for reply in write_results
+            WriteResult(outcome=reply.outcome) if reply.outcome.lease.key in rejections else reply
+            for reply in write_results
         ]
     return write_results
 

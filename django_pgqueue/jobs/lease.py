@@ -315,7 +315,9 @@ class ClaimedJob:
         """Extend the local lease deadline after a successful renewal sent at `sent_at`, in `uptime()`
         seconds.
         """
-        self.lease_state.deadline = self.lease_state.renewed_until = sent_at + self.lease.duration.total_seconds()
+        self.lease_state.deadline = self.lease_state.renewed_until = (
+            sent_at + self.lease.duration.total_seconds()
+        )
         self.lease_state.lost = False
 
     def lease_fraction_left(self, at: float) -> float:
@@ -407,7 +409,9 @@ class ClaimedJob:
         if since is not None and time.monotonic() - since > STUCK_SECONDS:
             self.run.committing_since = time.monotonic()
             with suppress(RuntimeError):  # If no thread can be started, try again after STUCK_SECONDS.
-                threading.Thread(target=self._disconnect_if_stuck, name="pgqueue-commit-check", daemon=True).start()
+                threading.Thread(
+                    target=self._disconnect_if_stuck, name="pgqueue-commit-check", daemon=True
+                ).start()
 
     def _disconnect_if_stuck(self) -> None:
         """Disconnect the job if PostgreSQL is no longer executing its COMMIT.
@@ -417,7 +421,9 @@ class ClaimedJob:
         """
         lease = self.lease
         try:
-            if self.connections is None or has_active_query(self.using, *self.connections.get_backend_identifiers()):
+            if self.connections is None or has_active_query(
+                self.using, *self.connections.get_backend_identifiers()
+            ):
                 return
         except (DatabaseError, InterfaceError):
             return

@@ -15,7 +15,7 @@ from ..db.sql import CLAIM_ARRAYS, claimed_at_sql, unnest_sql
 from ..models import Job
 from ..serialization import sanitize_text
 from .claim import LOCK_OWNED_JOBS
-from .lease import LeaseKey, Lease, build_lease_params
+from .lease import Lease, LeaseKey, build_lease_params
 
 MAX_NOTE_LENGTH = 500
 # Floating-point sums can fall slightly outside the range from 0 to 1.

@@ -15,17 +15,19 @@ from typing import Any, NamedTuple
 from django.db import connections
 
 from ..constants import WAITING_STATES, Action, FailureKind, State, Verdict
-from ..db.connections import outside_transaction, atomic_with_lock_timeout
+from ..db.connections import atomic_with_lock_timeout, outside_transaction
 from ..db.errors import first_line, is_outage
 from ..db.sql import CLAIM_TIME, claimed_at_sql
 from ..log import log_extra, logger
 from ..models import Rejection
 from ..models.querysets import FromEpochMicroseconds
 from ..signals import completion_rejected, send_signal
-from .lease import LeaseKey, Lease, build_lease_params
+from .lease import Lease, LeaseKey, build_lease_params
 
 
-def classify_failed_writes(leases: Sequence[Lease], action: Action, *, using: str) -> list[RejectedWrite | None]:
+def classify_failed_writes(
+    leases: Sequence[Lease], action: Action, *, using: str
+) -> list[RejectedWrite | None]:
     """Determine why each lease's write updated no row. An entry is None if the lease still owns its job."""
     if not leases:
         return []

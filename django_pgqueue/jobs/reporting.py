@@ -14,14 +14,14 @@ from typing import Any
 
 from ..compat import Task, TaskResult, TaskResultStatus, task_enqueued, task_finished, task_started
 from ..constants import EventKind, FailureKind, State
-from ..log import log_extra, would_be_logged, jobs_logger, logger
+from ..log import jobs_logger, log_extra, logger, would_be_logged
 from ..models import Job
 from ..serialization import get_loggable_exception
-from ..signals import has_receivers, should_send_signal, job_failed, send_signal
+from ..signals import has_receivers, job_failed, send_signal, should_send_signal
 from ..tasks.registry import find_imported_task, find_task_or_none
 from .lease import Lease
-from .outcomes import AttemptOutcome, WriteResult, TerminatedJob
-from .results import JobError, result_from_job, result_from_lease, get_signal_sender
+from .outcomes import AttemptOutcome, TerminatedJob, WriteResult
+from .results import JobError, get_signal_sender, result_from_job, result_from_lease
 
 
 def send_task_enqueued(sender: type, results: Iterable[TaskResult]) -> None:
@@ -92,7 +92,9 @@ def send_terminated_job_signals(terminated: TerminatedJob, *, using: str) -> Non
         job = Job.objects.using(using).filter(pk=terminated.job_id, state=terminated.state).first()
         if job is not None:
             # Importing the task may be what killed its worker, and Django's log record needs only the path.
-            result = result_from_job(job, job.failures.order_by("pk"), import_task=has_receivers(task_finished))
+            result = result_from_job(
+                job, job.failures.order_by("pk"), import_task=has_receivers(task_finished)
+            )
             send_signal(task_finished, get_signal_sender(terminated.backend), task_result=result)
     except BaseException:  # An unreadable row or a failing import must not stop maintenance.
         _log_signal_error(terminated)
@@ -110,9 +112,11 @@ def _build_task_result(write_result: WriteResult) -> TaskResult:
         else [],
         finished_at=write_result.finished_at,
         # Do not import the task after a timeout or crash, which the import itself may have caused.
-        task=(find_imported_task if outcome.kind in (FailureKind.TIMEOUT, FailureKind.CRASHED) else find_task_or_none)(
-            outcome.lease.task
-        ),
+        task=(
+            find_imported_task
+            if outcome.kind in (FailureKind.TIMEOUT, FailureKind.CRASHED)
+            else find_task_or_none
+        )(outcome.lease.task),
     )
 
 
@@ -233,7 +237,9 @@ def _summarize_error(outcome: AttemptOutcome) -> str:
     return f"{name}: {first_line}" if first_line else name
 
 
-def _build_log_fields(event: str, job: Lease | TerminatedJob, seconds: float, kind: FailureKind | None = None) -> dict[str, Any]:
+def _build_log_fields(
+    event: str, job: Lease | TerminatedJob, seconds: float, kind: FailureKind | None = None
+) -> dict[str, Any]:
     """Return the `extra` fields for an attempt's log record. `duration` is in seconds."""
     fields = log_extra(event, job)
     fields["attempt"] = job.attempt

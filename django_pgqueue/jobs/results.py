@@ -39,10 +39,10 @@ from ..constants import FINISHED_STATES, State, parse_id
 from ..db.connections import in_test_transaction
 from ..db.routing import queue_database
 from ..models import Failure, Job
-from ..serialization import get_payload_arguments, load_json_lenient, freeze_headers, get_payload_timing
+from ..serialization import freeze_headers, get_payload_arguments, get_payload_timing, load_json_lenient
 from ..tasks.arguments import KeyRule, build_key
 from ..tasks.base import PgTask, decode_overrides
-from ..tasks.registry import import_allowed_path, find_imported_task, find_task_or_none
+from ..tasks.registry import find_imported_task, find_task_or_none, import_allowed_path
 from .lease import Lease
 from .progress import Progress, get_job_progress
 
@@ -287,7 +287,9 @@ def result_from_lease(lease: Lease, *, task: Task | None = None, **extra_fields:
         **decode_overrides(payload),
     }
     return make_result(
-        copy_task_unvalidated(task, **changes) if task else copy_task_unvalidated(None, func=_make_placeholder_function(lease.task), **changes),
+        copy_task_unvalidated(task, **changes)
+        if task
+        else copy_task_unvalidated(None, func=_make_placeholder_function(lease.task), **changes),
         lease.job_id,
         args,
         kwargs,
@@ -319,9 +321,15 @@ def task_from_job(job: Job, *, import_task: bool = True) -> Task:
         **(get_payload_timing(job.payload) or {"run_after": run_after, "run_in": None}),
         **decode_overrides(job.payload),
     }
-    if not isinstance(task, PgTask) or job.max_attempts != (task.max_attempts or _get_backend_max_attempts(job.backend)):
+    if not isinstance(task, PgTask) or job.max_attempts != (
+        task.max_attempts or _get_backend_max_attempts(job.backend)
+    ):
         changes["max_attempts"] = job.max_attempts
-    return copy_task_unvalidated(task, **changes) if task else copy_task_unvalidated(None, func=_make_placeholder_function(job.task), **changes)
+    return (
+        copy_task_unvalidated(task, **changes)
+        if task
+        else copy_task_unvalidated(None, func=_make_placeholder_function(job.task), **changes)
+    )
 
 
 def _get_unique_key_rule(job: Job, task: Task | None) -> KeyRule | None:
@@ -520,9 +528,7 @@ class ResultPoller:
         remaining = self._deadline - time.monotonic()
         if remaining <= 0:
             hint = f". Check that a worker is running for queue {queue!r}." if state == State.READY else ""
-            raise TimeoutError(
-                f"job {self._job_id} is still {state} after {self._timeout_seconds:g} s{hint}"
-            )
+            raise TimeoutError(f"job {self._job_id} is still {state} after {self._timeout_seconds:g} s{hint}")
         pause, self._pause = self._pause, min(self._pause * 1.5, MAX_POLL_SECONDS)
         return min(pause, remaining)
 

@@ -21,8 +21,8 @@ from psycopg.pq import Escaping, TransactionStatus
 from psycopg.rows import tuple_row
 
 from ..constants import Action, State, Verdict
-from ..db.connections import outside_transaction, in_nested_block, get_backend_pid
-from ..db.driver import RawConnection, execute_raw, execute_raw_all, ensure_prepared
+from ..db.connections import get_backend_pid, in_nested_block, outside_transaction
+from ..db.driver import RawConnection, ensure_prepared, execute_raw, execute_raw_all
 from ..db.sql import claimed_at_sql
 from ..models import Effect, Job, Prerequisite
 from ..models.querysets import ClockTimestamp
@@ -30,7 +30,7 @@ from . import finish
 from .finish import AcceptedWrites
 from .lease import ClaimedJob, Lease, from_epoch_microseconds
 from .outcomes import AttemptOutcome
-from .rejections import record_rejections, classify_failed_writes
+from .rejections import classify_failed_writes, record_rejections
 
 
 def get_job_store(claimed_job: ClaimedJob) -> JobStore:
@@ -45,7 +45,9 @@ class JobStore:
         """Lock the job's row. Return None if the claim is not current."""
         return lock_job(claimed_job.lease, connection)
 
-    def complete_job(self, outcome: AttemptOutcome, connection: BaseDatabaseWrapper, transaction_id: int) -> AcceptedWrites:
+    def complete_job(
+        self, outcome: AttemptOutcome, connection: BaseDatabaseWrapper, transaction_id: int
+    ) -> AcceptedWrites:
         """Mark the job as done, provided that the connection is still in transaction `transaction_id`."""
         return complete_job(outcome, connection, transaction_id)
 
@@ -92,7 +94,9 @@ class JobStore:
             state, _ = found.get(job_id, (None, None))
             if not allow_failure and state != State.DONE:
                 reason = "was deleted" if state is None else f"was retried and is now {state}"
-                raise LookupError(f"Cannot load the result of prerequisite job {job_id}, because it {reason}.")
+                raise LookupError(
+                    f"Cannot load the result of prerequisite job {job_id}, because it {reason}."
+                )
         return [found[job_id][1] if job_id in found else None for job_id, _ in dependencies]
 
     def save_effect(self, claimed_job: ClaimedJob, key: str, result: Any) -> None:
@@ -188,7 +192,9 @@ def lock_job_unprepared(lease: Lease, *, using: str) -> RowLock | None:
     return None if row is None else RowLock(*row)
 
 
-def complete_job(outcome: AttemptOutcome, connection: BaseDatabaseWrapper, transaction_id: int) -> AcceptedWrites:
+def complete_job(
+    outcome: AttemptOutcome, connection: BaseDatabaseWrapper, transaction_id: int
+) -> AcceptedWrites:
     """Mark a job as done in the transaction that locked its row.
 
     The result is empty if the claim is not current or the connection is no longer in transaction `transaction_id`.
@@ -202,7 +208,12 @@ def complete_job(outcome: AttemptOutcome, connection: BaseDatabaseWrapper, trans
     result = outcome.result
     is_outermost = not in_nested_block(connection)
     is_ascii = result is None or result.isascii()  # ASCII is valid in every client encoding.
-    if is_outermost and is_ascii and lease.task not in _tasks_that_deallocate and ensure_prepared(raw, _PREPARED_STATEMENTS):
+    if (
+        is_outermost
+        and is_ascii
+        and lease.task not in _tasks_that_deallocate
+        and ensure_prepared(raw, _PREPARED_STATEMENTS)
+    ):
         with connection.wrap_database_errors:
             finished_at = _complete_and_commit(lease, result, raw, transaction_id)
     else:
@@ -219,12 +230,15 @@ def complete_job(outcome: AttemptOutcome, connection: BaseDatabaseWrapper, trans
     return {} if finished_at is None else {lease.key: (State.DONE, from_epoch_microseconds(int(finished_at)))}
 
 
-def _complete_and_commit(lease: Lease, result: str | None, raw: RawConnection, transaction_id: int) -> bytes | None:
+def _complete_and_commit(
+    lease: Lease, result: str | None, raw: RawConnection, transaction_id: int
+) -> bytes | None:
     """Complete the job, commit, and return the finish time. If no row matches, commit nothing and return None."""
     result_literal = b"NULL" if result is None else Escaping(raw.pgconn).escape_literal(result.encode())
     try:
         update_result, _ = execute_raw_all(
-            raw, b"EXECUTE pgqueue_end(%d, %d, %d, %b, %d); COMMIT" % (*lease.key, result_literal, transaction_id)
+            raw,
+            b"EXECUTE pgqueue_end(%d, %d, %d, %b, %d); COMMIT" % (*lease.key, result_literal, transaction_id),
         )
     except InvalidSqlStatementName:
         _tasks_that_deallocate.add(lease.task)

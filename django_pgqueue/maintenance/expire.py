@@ -18,7 +18,7 @@ from ..db.errors import RowErrorBackoff, bisect_on_error, is_outage
 from ..db.routing import queue_database
 from ..db.sql import CLAIM_TIME, fetch_all
 from ..jobs import reporting
-from ..jobs.claim import JOB_ID_FILTER, EXCLUDE_OWN_LEASES, ReclaimGracePeriod
+from ..jobs.claim import EXCLUDE_OWN_LEASES, JOB_ID_FILTER, ReclaimGracePeriod
 from ..jobs.enqueue import EXPIRE, SELECT_EXPIRED_JOBS
 from ..jobs.lease import LeaseKey, build_exclusion_params
 from ..jobs.outcomes import TerminatedJob
@@ -122,7 +122,11 @@ def finalize_exhausted_jobs(
     skipped, because the caller is running those jobs and may still renew them. If `job_ids` is given, only
     those jobs are considered.
     """
-    params = {"limit": limit, "among": None if job_ids is None else list(job_ids), **build_exclusion_params(held)}
+    params = {
+        "limit": limit,
+        "among": None if job_ids is None else list(job_ids),
+        **build_exclusion_params(held),
+    }
     with connections[queue_database(using)].cursor() as cursor:
         cursor.execute(FINALIZE_EXHAUSTED, params)
         return [TerminatedJob(*row) for row in cursor.fetchall()]
@@ -168,16 +172,24 @@ class ExhaustedJobFinalizer:
 
         def finalize(part: Sequence[LeaseKey]) -> None:
             with atomic_with_lock_timeout(self.using):
-                finished.extend(finalize_exhausted_jobs(held=held, job_ids=[key[0] for key in part], using=self.using))
+                finished.extend(
+                    finalize_exhausted_jobs(held=held, job_ids=[key[0] for key in part], using=self.using)
+                )
 
-        bisect_on_error(finalize, self._grace.find_leases_past_grace({"limit": EXHAUST_BATCH, **build_exclusion_params(held)}), self.row_errors.record_error)
+        bisect_on_error(
+            finalize,
+            self._grace.find_leases_past_grace({"limit": EXHAUST_BATCH, **build_exclusion_params(held)}),
+            self.row_errors.record_error,
+        )
         for job in finished:
             reporting.log_exhausted_job(job)
             reporting.send_terminated_job_signals(job, using=self.using)
         follow_and_tell(finished, using=self.using)
         if self.on_finished is not None and finished:
             self.on_finished(finished)
-        if self.on_limits_freed is not None and (keys := {job.limit_key for job in finished if job.limit_key is not None}):
+        if self.on_limits_freed is not None and (
+            keys := {job.limit_key for job in finished if job.limit_key is not None}
+        ):
             self.on_limits_freed(list(keys))
         return len(finished)
 

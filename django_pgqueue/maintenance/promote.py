@@ -67,7 +67,9 @@ class JobPromoter:
 
     using: str
     on_blocked: Callable[[Sequence[str]], object] | None = None
-    row_errors: RowErrorBackoff[int] = field(default_factory=lambda: RowErrorBackoff("Job %s is due and cannot become ready"))
+    row_errors: RowErrorBackoff[int] = field(
+        default_factory=lambda: RowErrorBackoff("Job %s is due and cannot become ready")
+    )
 
     def run_once(self, limit: int = 1000) -> int:
         """Promote one batch of due jobs, and return the number promoted."""

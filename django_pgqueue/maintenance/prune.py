@@ -19,7 +19,7 @@ from django.db import DatabaseError, connections
 from ..conf import ALL_QUEUES, Options, backend_aliases, raw_options, read_options
 from ..constants import FINISHED_STATES, State
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import RowErrorBackoff, first_line, bisect_on_error, is_lock_timeout, is_outage
+from ..db.errors import RowErrorBackoff, bisect_on_error, first_line, is_lock_timeout, is_outage
 from ..log import log_extra, logger
 from ..models import Event, Job, Rejection
 
@@ -167,7 +167,10 @@ class JobPruner:
     def _prune_workers(self) -> None:
         """Delete the rows of workers not seen for a day, ignoring lock timeouts and errors from triggers."""
         try:
-            with atomic_with_lock_timeout(self.using, wait=self.wait), connections[self.using].cursor() as cursor:
+            with (
+                atomic_with_lock_timeout(self.using, wait=self.wait),
+                connections[self.using].cursor() as cursor,
+            ):
                 cursor.execute(PRUNE_WORKERS)
         except DatabaseError as error:
             if is_outage(error) and not is_lock_timeout(error):
@@ -186,7 +189,12 @@ class JobPruner:
                 raise
             self._exclude_referenced_jobs(error)
         return delete_page(
-            params, self._build_statement(), table=JOB_TABLE, row_errors=self.row_errors, using=self.using, wait=self.wait
+            params,
+            self._build_statement(),
+            table=JOB_TABLE,
+            row_errors=self.row_errors,
+            using=self.using,
+            wait=self.wait,
         )
 
     def _build_statement(self) -> str:
@@ -264,7 +272,9 @@ class RecordPruner:
     after: int = 0
     wait: bool = False  # Whether to wait for locks.
     row_errors: RowErrorBackoff[int] = field(
-        default_factory=lambda: RowErrorBackoff("The record with id %s cannot be pruned", delay=ROW_BACKOFF_SECONDS)
+        default_factory=lambda: RowErrorBackoff(
+            "The record with id %s cannot be pruned", delay=ROW_BACKOFF_SECONDS
+        )
     )
 
     def run_once(self) -> int:
@@ -347,7 +357,13 @@ MAX_ROW_ERRORS = 100
 
 
 def delete_page(
-    params: dict[str, Any], statement: str, *, table: str, row_errors: RowErrorBackoff[int], using: str, wait: bool
+    params: dict[str, Any],
+    statement: str,
+    *,
+    table: str,
+    row_errors: RowErrorBackoff[int],
+    using: str,
+    wait: bool,
 ) -> PrunedPage:
     """Prune one page. After a database error, bisect the page to skip the rows that cannot be deleted.
 
@@ -404,7 +420,9 @@ class RetentionRule(NamedTuple):
     keep: timedelta
 
 
-def get_retention_rules(options: Options, backend: str = "", *, minimum: timedelta = timedelta(0)) -> list[RetentionRule]:
+def get_retention_rules(
+    options: Options, backend: str = "", *, minimum: timedelta = timedelta(0)
+) -> list[RetentionRule]:
     """Build the retention rules from a backend's options. No retention period is shorter than `minimum`."""
     options_by_state: dict[State, Any] = {
         State.DONE: options.keep_done,
@@ -414,7 +432,9 @@ def get_retention_rules(options: Options, backend: str = "", *, minimum: timedel
     retention = {state: dict(_iter_queue_retention(options_by_state[state])) for state in FINISHED_STATES}
     rules = []
     for queue in sorted({ALL_QUEUES, *(name for times in retention.values() for name in times)}):
-        times = {state: retention[state].get(queue, retention[state][ALL_QUEUES]) for state in FINISHED_STATES}
+        times = {
+            state: retention[state].get(queue, retention[state][ALL_QUEUES]) for state in FINISHED_STATES
+        }
         times = {state: max(minimum, keep) for state, keep in times.items()}
         rules += [RetentionRule(backend, queue, str(state), keep) for state, keep in times.items()]
         rules.append(RetentionRule(backend, queue, UNFINISHED, min(times.values())))
@@ -432,7 +452,11 @@ def get_all_retention_rules(worker_options: Options, alias: str, *, lease: timed
         if other != alias:
             backends[other] = read_options(other, raw_options(other))
     minimum = max(MIN_RETENTION, lease, *(options.lease for options in backends.values()))
-    return [rule for name, options in backends.items() for rule in get_retention_rules(options, name, minimum=minimum)]
+    return [
+        rule
+        for name, options in backends.items()
+        for rule in get_retention_rules(options, name, minimum=minimum)
+    ]
 
 
 def get_record_retention(rules: Sequence[RetentionRule]) -> timedelta | None:
@@ -453,7 +477,9 @@ def rules_to_params(rules: Sequence[RetentionRule]) -> dict[str, Any]:
     }
 
 
-def _iter_queue_retention(option: timedelta | None | Mapping[str, timedelta | None]) -> Iterator[tuple[str, timedelta]]:
+def _iter_queue_retention(
+    option: timedelta | None | Mapping[str, timedelta | None],
+) -> Iterator[tuple[str, timedelta]]:
     by_queue = option if isinstance(option, Mapping) else {ALL_QUEUES: option}
     for queue, keep in by_queue.items():
         yield queue, FOREVER if keep is None else keep

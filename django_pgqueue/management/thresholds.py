@@ -13,7 +13,7 @@ from django.core.management.base import CommandParser
 from django.utils import translation
 
 from ..constants import FAILURE_THRESHOLD, HEALTH_THRESHOLD, STATUS_TIMEOUT
-from ..db.connections import use_dedicated_connection, close_all_connections, atomic_with_statement_timeout
+from ..db.connections import atomic_with_statement_timeout, close_all_connections, use_dedicated_connection
 from ..db.sessions import shut_down_socket
 from ..monitoring.health import Thresholds
 from ..monitoring.overview import Overview, overview
@@ -77,7 +77,9 @@ def fetch_overview(
     def run_queries() -> None:
         try:
             open_connections.append(
-                use_dedicated_connection(using, name="pgqueue status", connect_timeout=math.ceil(timeout.total_seconds()))
+                use_dedicated_connection(
+                    using, name="pgqueue status", connect_timeout=math.ceil(timeout.total_seconds())
+                )
             )
             with atomic_with_statement_timeout(using, timeout), translation.override(None):
                 result = overview(queues, thresholds=thresholds, using=using)

@@ -22,22 +22,22 @@ from ..models.querysets import IS_PAUSED
 from .history import (
     Attempt,
     AttemptRejection,
-    HistoryEntry,
-    ObjectReference,
     AttemptStatus,
-    SentencePart,
+    HistoryEntry,
     JobRecords,
+    ObjectReference,
     Sentence,
+    SentencePart,
     build_attempts,
-    get_attempt_end_event,
     build_history_entries,
-    get_generation_events,
-    get_attempt_failure,
-    parse_lease_expiry,
     fetch_job_records,
+    get_attempt_end_event,
+    get_attempt_failure,
+    get_generation_events,
     get_wait_start,
+    parse_lease_expiry,
 )
-from .status import MAX_COUNTED_PER_LIMIT, limit_status, fetch_workers
+from .status import MAX_COUNTED_PER_LIMIT, fetch_workers, limit_status
 
 # If a job has been ready for longer than this, explain why no worker has claimed it.
 EXPECTED_CLAIM_DELAY = timedelta(seconds=10)
@@ -111,7 +111,9 @@ def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool,
     )
 
 
-def explain_current_state(records: JobRecords, prerequisites: RelatedJobList | None, using: str) -> tuple[Sentence, ...]:
+def explain_current_state(
+    records: JobRecords, prerequisites: RelatedJobList | None, using: str
+) -> tuple[Sentence, ...]:
     """Describe the job's current state, including any prerequisite, limit or pause that delays it."""
     job = records.job
     blocker = describe_blocking_prerequisite(job, prerequisites, records.failures)
@@ -132,7 +134,9 @@ def _describe_state(records: JobRecords, using: str) -> Iterator[Sentence]:
             yield from _describe_running_job(records)
         case State.DONE if job.finished_at and job.last_attempted_at:
             duration = format_duration(job.finished_at - job.last_attempted_at)
-            yield _make_sentence(_("Done at {at}, {time} after it was claimed."), at=job.finished_at, time=duration)
+            yield _make_sentence(
+                _("Done at {at}, {time} after it was claimed."), at=job.finished_at, time=duration
+            )
         case State.FAILED:
             yield _describe_failed_job(records)
         case State.CANCELLED:
@@ -141,7 +145,9 @@ def _describe_state(records: JobRecords, using: str) -> Iterator[Sentence]:
 
 def _describe_waiting_job(records: JobRecords, using: str) -> Iterator[Sentence]:
     job = records.job
-    last_event = next((event for event in reversed(records.events) if event.generation == job.generation), None)
+    last_event = next(
+        (event for event in reversed(records.events) if event.generation == job.generation), None
+    )
     if last_event is not None and last_event.kind == EventKind.UNKNOWN_TASK:
         yield _make_sentence(
             _("No worker that claimed the job since {at} could find its task: {note}."),
@@ -155,7 +161,9 @@ def _describe_waiting_job(records: JobRecords, using: str) -> Iterator[Sentence]
             time=format_duration(job.run_after - job.clock),
         )
     elif job.state == State.SCHEDULED:
-        yield _make_sentence(_("Was due at {at}; waiting for a worker to mark it as ready."), at=job.run_after)
+        yield _make_sentence(
+            _("Was due at {at}; waiting for a worker to mark it as ready."), at=job.run_after
+        )
     else:
         yield _describe_ready_job(job, using)
 
@@ -183,7 +191,9 @@ def _describe_running_job(records: JobRecords) -> Iterator[Sentence]:
     yield _make_sentence(template, worker=worker, until=job.lease_until)
     if job.cancel_requested_at:
         actor, _note = _get_last_actor_and_note(records, EventKind.CANCEL_REQUESTED)
-        template = _("{who} requested cancellation at {at}. The task will see the request when it next checks.")
+        template = _(
+            "{who} requested cancellation at {at}. The task will see the request when it next checks."
+        )
         yield _make_sentence(template, who=actor, at=job.cancel_requested_at)
 
 
@@ -217,9 +227,13 @@ def _describe_cancelled_job(records: JobRecords) -> Sentence:
     if any(failure.kind == FailureKind.PREREQUISITE for failure in records.failures):
         return _make_sentence(_("Cancelled at {at}: a prerequisite did not succeed."), at=at)
     if not records.can_view_failures:
-        return _make_sentence(_("Cancelled at {at}; showing the reason requires permission to view failures."), at=at)
+        return _make_sentence(
+            _("Cancelled at {at}; showing the reason requires permission to view failures."), at=at
+        )
     if not records.can_view_events:
-        return _make_sentence(_("Cancelled at {at}; showing the reason requires permission to view events."), at=at)
+        return _make_sentence(
+            _("Cancelled at {at}; showing the reason requires permission to view events."), at=at
+        )
     return _make_sentence(_("Cancelled at {at}; the reason was not recorded."), at=at)
 
 
@@ -247,7 +261,9 @@ def _describe_blocking_limit(key: str, using: str) -> Sentence:
     if limit.next_token_in is not None:
         template = _("blocked: rate limit {limit} allows the next job in {time}")
         return _make_sentence(template, limit=reference, time=format_duration(limit.next_token_in))
-    return _make_sentence(_("blocked: limit {limit} has free capacity and unblocks jobs in priority order"), limit=reference)
+    return _make_sentence(
+        _("blocked: limit {limit} has free capacity and unblocks jobs in priority order"), limit=reference
+    )
 
 
 def _describe_queue_pauses(job: Any, using: str) -> Iterator[Sentence]:
@@ -258,7 +274,9 @@ def _describe_queue_pauses(job: Any, using: str) -> Iterator[Sentence]:
             template = _("All queues were paused by {who} at {at}.")
         else:
             template = _("Queue {queue} was paused by {who} at {at}.")
-        yield _make_sentence(template, queue=name, who=queue.paused_by or _("an unknown user"), at=queue.paused_at or "?")
+        yield _make_sentence(
+            template, queue=name, who=queue.paused_by or _("an unknown user"), at=queue.paused_at or "?"
+        )
         if queue.resume_at:
             yield _make_sentence(_("Processing resumes at {at}."), at=queue.resume_at)
 
@@ -275,15 +293,26 @@ def explain_repeated_claims(records: JobRecords, attempts: Sequence[Attempt]) ->
     """
     claims = records.job.generation
     earlier_attempts = [attempt for attempt in attempts if attempt.generation < claims]
-    listed_attempts = earlier_attempts if len(earlier_attempts) <= MAX_LISTED_REASONS else earlier_attempts[-1:]
+    listed_attempts = (
+        earlier_attempts if len(earlier_attempts) <= MAX_LISTED_REASONS else earlier_attempts[-1:]
+    )
     sentences = []
     if claims > 1 and earlier_attempts:
-        clauses = tuple(clause for attempt in listed_attempts for clause in _explain_attempt(records, attempt))
-        all_started = len(attempts) == claims and all(_task_code_started(records, attempt) for attempt in attempts)
+        clauses = tuple(
+            clause for attempt in listed_attempts for clause in _explain_attempt(records, attempt)
+        )
+        all_started = len(attempts) == claims and all(
+            _task_code_started(records, attempt) for attempt in attempts
+        )
         parts: dict[str, SentencePart] = {"count": str(claims), "why": clauses}
         if len(earlier_attempts) > MAX_LISTED_REASONS:
-            parts |= {"reasons": _format_reason_counts(records, earlier_attempts), "shown": str(len(earlier_attempts))}
-        sentences.append(Sentence(template=_get_headline_template(all_started, claims, len(earlier_attempts)), parts=parts))
+            parts |= {
+                "reasons": _format_reason_counts(records, earlier_attempts),
+                "shown": str(len(earlier_attempts)),
+            }
+        sentences.append(
+            Sentence(template=_get_headline_template(all_started, claims, len(earlier_attempts)), parts=parts)
+        )
     rejections = [
         (rejection, attempt)
         for attempt in attempts
@@ -357,7 +386,10 @@ def _explain_attempt(records: JobRecords, attempt: Attempt) -> Iterator[Sentence
 
 def _describe_attempt_outcome(records: JobRecords, attempt: Attempt) -> Sentence:
     generation = str(attempt.generation)
-    failure, event = get_attempt_failure(records, attempt.generation), get_attempt_end_event(records, attempt.generation)
+    failure, event = (
+        get_attempt_failure(records, attempt.generation),
+        get_attempt_end_event(records, attempt.generation),
+    )
     if failure is not None and failure.kind == FailureKind.LEASE_EXPIRED:
         expired_at = parse_lease_expiry(failure)
         template = (
@@ -365,7 +397,9 @@ def _describe_attempt_outcome(records: JobRecords, attempt: Attempt) -> Sentence
             if expired_at
             else _("the lease of generation {generation} was found expired at {at}")
         )
-        return Sentence(template=template, parts={"generation": generation, "at": expired_at or failure.created_at})
+        return Sentence(
+            template=template, parts={"generation": generation, "at": expired_at or failure.created_at}
+        )
     if failure is not None:
         parts = {"generation": generation, "at": failure.created_at, "why": get_failure_name(failure)}
         # A manual retry resets the attempt count.
@@ -377,7 +411,10 @@ def _describe_attempt_outcome(records: JobRecords, attempt: Attempt) -> Sentence
         )
         return Sentence(template=template, parts=parts)
     if event is not None:
-        return Sentence(template=_get_release_template(event), parts={"generation": generation, **_get_event_placeholders(event)})
+        return Sentence(
+            template=_get_release_template(event),
+            parts={"generation": generation, **_get_event_placeholders(event)},
+        )
     templates = {
         AttemptStatus.DONE: _("generation {generation} was done"),
         AttemptStatus.FAILED: _("generation {generation} failed"),
@@ -426,12 +463,18 @@ def _describe_job_changes(records: JobRecords, generation: int) -> Iterator[Sent
 
 
 def _get_event_placeholders(event: Any) -> dict[str, str | datetime]:
-    return {"who": event.actor or _("an unknown user"), "at": event.created_at, "note": event.note_start or "-"}
+    return {
+        "who": event.actor or _("an unknown user"),
+        "at": event.created_at,
+        "note": event.note_start or "-",
+    }
 
 
 def _get_main_rejection(attempt: Attempt) -> AttemptRejection | None:
     """Return the attempt's rejected completion or failure, falling back to its first rejected write."""
-    rejected_outcomes = [rejection for rejection in attempt.rejections if rejection.action in _OUTCOME_ACTIONS]
+    rejected_outcomes = [
+        rejection for rejection in attempt.rejections if rejection.action in _OUTCOME_ACTIONS
+    ]
     return next(iter(rejected_outcomes or attempt.rejections), None)
 
 
@@ -540,20 +583,30 @@ def get_dependents(job: Any, using: str) -> RelatedJobList | None:
     return _fetch_related_jobs(_("Prerequisite of"), rows.values_list("job_id", "allow_failure"), using)
 
 
-def _fetch_related_jobs(title: str, rows: QuerySet[Any, tuple[int, bool | None]], using: str) -> RelatedJobList:
+def _fetch_related_jobs(
+    title: str, rows: QuerySet[Any, tuple[int, bool | None]], using: str
+) -> RelatedJobList:
     dependencies = list(rows[: MAX_FETCHED_RELATED_JOBS + 1])
-    allow_failures = {job_id: bool(allow_failure) for job_id, allow_failure in dependencies[:MAX_FETCHED_RELATED_JOBS]}
+    allow_failures = {
+        job_id: bool(allow_failure) for job_id, allow_failure in dependencies[:MAX_FETCHED_RELATED_JOBS]
+    }
     jobs = Job.objects.using(using).filter(pk__in=allow_failures).values_list("pk", "task", "state")
     details_by_id = {job_id: (task, state) for job_id, task, state in jobs}
     related_jobs = []
     for job_id in sorted(allow_failures):
         task, state = details_by_id.get(job_id, ("", ""))
-        related_jobs.append(RelatedJob(job_id=job_id, allow_failure=allow_failures[job_id], task=task, state=state))
+        related_jobs.append(
+            RelatedJob(job_id=job_id, allow_failure=allow_failures[job_id], task=task, state=state)
+        )
     related_jobs.sort(key=lambda each: (not each.is_failed_prerequisite, not each.is_unfinished))
-    return RelatedJobList(title=title, jobs=related_jobs, has_more=len(dependencies) > MAX_FETCHED_RELATED_JOBS)
+    return RelatedJobList(
+        title=title, jobs=related_jobs, has_more=len(dependencies) > MAX_FETCHED_RELATED_JOBS
+    )
 
 
-def describe_blocking_prerequisite(job: Any, prerequisites: RelatedJobList | None, failures: Iterable[Any]) -> Sentence | None:
+def describe_blocking_prerequisite(
+    job: Any, prerequisites: RelatedJobList | None, failures: Iterable[Any]
+) -> Sentence | None:
     """Describe the prerequisite that blocks the job or caused its cancellation. Return None if neither
     applies.
     """
@@ -561,12 +614,16 @@ def describe_blocking_prerequisite(job: Any, prerequisites: RelatedJobList | Non
         return None
     if job.state == State.BLOCKED:
         if unfinished := [each for each in prerequisites.jobs if each.is_unfinished]:
-            return Sentence(template=_("blocked: waiting for job {job}"), parts={"job": unfinished[0].reference})
+            return Sentence(
+                template=_("blocked: waiting for job {job}"), parts={"job": unfinished[0].reference}
+            )
         if prerequisites.has_more:
             return Sentence(template=_("blocked: waiting for other jobs"))
         return Sentence(template=_("blocked: waiting for a worker to recheck its prerequisites"))
     if job.state == State.CANCELLED and any(failure.kind == FailureKind.PREREQUISITE for failure in failures):
         if failed := [each for each in prerequisites.jobs if each.is_failed_prerequisite]:
-            return Sentence(template=_("cancelled: it depends on job {job}"), parts={"job": failed[0].reference})
+            return Sentence(
+                template=_("cancelled: it depends on job {job}"), parts={"job": failed[0].reference}
+            )
         return Sentence(template=_("cancelled: a prerequisite did not succeed"))
     return None

@@ -14,7 +14,7 @@ from django.utils.translation import gettext_lazy, gettext_noop, ngettext
 from ..constants import FailureKind
 from ..formatting import format_duration
 from .stats import RecentStats
-from .status import FailureGroup, WorkerHealth, QueueStatus, WorkerStatus, format_capped_count
+from .status import FailureGroup, QueueStatus, WorkerHealth, WorkerStatus, format_capped_count
 
 
 class QueueHealth(TextChoices):
@@ -79,7 +79,9 @@ def classify_queue_health(
             "the oldest job has been due for %(time)s, and no job was claimed recently"
         ) % {"time": format_duration(due_age)}
     if due and due_age > thresholds.behind_after:
-        return QueueHealth.BEHIND, _("the oldest job has been due for %(time)s") % {"time": format_duration(due_age)}
+        return QueueHealth.BEHIND, _("the oldest job has been due for %(time)s") % {
+            "time": format_duration(due_age)
+        }
     if due or queue.running:
         return QueueHealth.BUSY, _("%(due)s due, %(running)s running") % {
             "due": format_capped_count(due),
@@ -108,7 +110,9 @@ def _describe_pause(queue: QueueStatus, wildcard_status: QueueStatus | None) -> 
     paused_queue, parts = queue, []
     if not queue.has_pause:
         paused_queue, parts = wildcard_status or queue, [_("every queue is paused")]
-    parts.append(_("by %(who)s") % {"who": paused_queue.paused_by} if paused_queue.paused_by else _("by an operator"))
+    parts.append(
+        _("by %(who)s") % {"who": paused_queue.paused_by} if paused_queue.paused_by else _("by an operator")
+    )
     if paused_queue.paused_at is not None:
         parts.append(_("%(time)s ago") % {"time": format_duration(queue.at - paused_queue.paused_at)})
     if paused_queue.resume_at is not None:
@@ -137,7 +141,10 @@ def _describe_expired_leases(queue: QueueStatus) -> str:
         "the leases of %(count)s jobs have expired, the first %(time)s ago, and no worker has reclaimed them",
         queue.expired,
     )
-    return text % {"count": format_capped_count(queue.expired), "time": format_duration(queue.expired_for or timedelta(0))}
+    return text % {
+        "count": format_capped_count(queue.expired),
+        "time": format_duration(queue.expired_for or timedelta(0)),
+    }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -180,7 +187,9 @@ class Rerun:
         if not self.is_rejected:
             text = _("generation %(generation)s did not finish before its lease expired")
             return text % {"generation": self.generation}
-        text = _("generation %(generation)s was superseded by generation %(current)s, and its completion was rejected")
+        text = _(
+            "generation %(generation)s was superseded by generation %(current)s, and its completion was rejected"
+        )
         reason = text % {"generation": self.generation, "current": self.current_generation}
         return (
             reason
@@ -295,7 +304,9 @@ def find_queue_problems(
         if queue.health == QueueHealth.UNSERVED and no_worker_alive:
             continue
         if queue.health in UNHEALTHY_STATUSES:
-            is_late = queue.health == QueueHealth.UNSERVED and _get_longest_delay(queue) > thresholds.behind_after
+            is_late = (
+                queue.health == QueueHealth.UNSERVED and _get_longest_delay(queue) > thresholds.behind_after
+            )
             is_critical = is_late or queue.health == QueueHealth.STUCK
             text = _("Queue %(queue)s: %(health)s, %(reason)s")
             yield Problem(
@@ -360,14 +371,20 @@ def find_failure_problems(groups: Sequence[FailureGroup], thresholds: Thresholds
             )
 
 
-def find_worker_problems(workers: Sequence[WorkerStatus], at: datetime, *, has_orphaned_jobs: bool) -> Iterator[Problem]:
+def find_worker_problems(
+    workers: Sequence[WorkerStatus], at: datetime, *, has_orphaned_jobs: bool
+) -> Iterator[Problem]:
     """Yield a single warning for all workers that recently stopped sending heartbeats.
 
     `has_orphaned_jobs` means that jobs need to be reclaimed, now or when their leases expire. Dead workers
     are then reported for an hour instead of DEAD_WORKER_REPORT_PERIOD.
     """
     report_period = HOUR if has_orphaned_jobs else DEAD_WORKER_REPORT_PERIOD
-    dead = [worker for worker in workers if worker.health == WorkerHealth.DEAD and at - worker.seen_at <= report_period]
+    dead = [
+        worker
+        for worker in workers
+        if worker.health == WorkerHealth.DEAD and at - worker.seen_at <= report_period
+    ]
     if dead:
         text = ngettext(
             "%(count)s worker stopped sending heartbeats %(time)s ago: %(names)s",
@@ -389,7 +406,9 @@ def find_worker_problems(workers: Sequence[WorkerStatus], at: datetime, *, has_o
         )
 
 
-def find_snapshot_problems(snapshot: OldestSnapshot, at: datetime, thresholds: Thresholds) -> Iterator[Problem]:
+def find_snapshot_problems(
+    snapshot: OldestSnapshot, at: datetime, thresholds: Thresholds
+) -> Iterator[Problem]:
     """Yield a warning if the oldest database snapshot has been held too long, which slows down claims."""
     if snapshot.since is None:
         is_old = snapshot.transactions >= OLD_SNAPSHOT_TRANSACTIONS
@@ -398,9 +417,7 @@ def find_snapshot_problems(snapshot: OldestSnapshot, at: datetime, thresholds: T
         is_old = at - snapshot.since > thresholds.snapshot_after
         age = format_duration(at - snapshot.since)
     if is_old:
-        text = _(
-            "The %(holder)s %(name)s has held back VACUUM for %(time)s, which slows down claims"
-        )
+        text = _("The %(holder)s %(name)s has held back VACUUM for %(time)s, which slows down claims")
         yield Problem(
             severity=Severity.WARNING,
             kind=SNAPSHOT,

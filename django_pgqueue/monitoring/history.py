@@ -218,10 +218,13 @@ def fetch_annotated_job(job_id: int, *, using: str, **extra_annotations: Any) ->
 
 
 def _fetch_failures(job_id: int, using: str) -> list[Any]:
-    rows = _select_newest_rows(Failure.objects.using(using).filter(job_id=job_id), Failure.objects.using(using))
+    rows = _select_newest_rows(
+        Failure.objects.using(using).filter(job_id=job_id), Failure.objects.using(using)
+    )
     return list(
         rows.defer("message", "traceback").annotate(
-            message_start=Left("message", MAX_MESSAGE_CHARS), traceback_end=Right("traceback", MAX_TRACEBACK_CHARS)
+            message_start=Left("message", MAX_MESSAGE_CHARS),
+            traceback_end=Right("traceback", MAX_TRACEBACK_CHARS),
         )
     )
 
@@ -244,9 +247,13 @@ def _select_newest_rows(job_rows: QuerySet[Any], all_rows: QuerySet[Any]) -> Que
 
 def _fetch_events(job_id: int, using: str) -> list[Any]:
     rows = (
-        Event.objects.using(using).filter(job_id=job_id, created_at__gte=_enqueued_at_subquery(job_id)).order_by("-pk")
+        Event.objects.using(using)
+        .filter(job_id=job_id, created_at__gte=_enqueued_at_subquery(job_id))
+        .order_by("-pk")
     )
-    return list(rows.defer("note").annotate(note_start=Left("note", MAX_MESSAGE_CHARS))[: MAX_HISTORY_ROWS + 1])
+    return list(
+        rows.defer("note").annotate(note_start=Left("note", MAX_MESSAGE_CHARS))[: MAX_HISTORY_ROWS + 1]
+    )
 
 
 def _enqueued_at_subquery(job_id: int) -> QuerySet[Any, Any]:
@@ -353,7 +360,9 @@ def _iter_candidate_claim_times(records: JobRecords, generation: int) -> Iterato
         if item.current_generation == generation:
             yield item.seen_claimed_at
     previous_failure = get_attempt_failure(records, generation - 1)
-    is_retried = any(event.kind == EventKind.RETRIED for event in get_generation_events(records, generation - 1))
+    is_retried = any(
+        event.kind == EventKind.RETRIED for event in get_generation_events(records, generation - 1)
+    )
     if previous_failure is not None and previous_failure.kind == FailureKind.LEASE_EXPIRED and not is_retried:
         yield previous_failure.created_at  # The reclaim itself recorded this failure.
     # If the job expired before it started and was then retried, started_at belongs to a later claim.
@@ -398,8 +407,12 @@ def build_history_entries(records: JobRecords, attempts: Sequence[Attempt]) -> t
     job, claims = records.job, records.job.generation
     last_record_at: dict[int, datetime] = {}
     for record in (*records.failures, *records.events):
-        last_record_at[record.generation] = max(record.created_at, last_record_at.get(record.generation, record.created_at))
-    keyed_entries: list[tuple[datetime, int, int, HistoryEntry]] = [(job.enqueued_at, 0, 0, _build_enqueue_entry(job))]
+        last_record_at[record.generation] = max(
+            record.created_at, last_record_at.get(record.generation, record.created_at)
+        )
+    keyed_entries: list[tuple[datetime, int, int, HistoryEntry]] = [
+        (job.enqueued_at, 0, 0, _build_enqueue_entry(job))
+    ]
     sort_time = job.enqueued_at
     if claims > len(attempts):
         keyed_entries.append((sort_time, 1, 0, _build_omitted_attempts_entry(claims - len(attempts))))
@@ -407,9 +420,15 @@ def build_history_entries(records: JobRecords, attempts: Sequence[Attempt]) -> t
         generation = attempt.generation
         sort_time = max(sort_time, attempt.claimed_at or last_record_at.get(generation - 1, sort_time))
         keyed_entries.append((sort_time, 3, generation, _build_claim_entry(attempt)))
-    keyed_entries += [(item.created_at, 2, item.generation, _build_failure_entry(item)) for item in records.failures]
-    keyed_entries += [(item.created_at, 5, item.pk, _build_rejection_entry(item)) for item in records.rejections]
-    keyed_entries += [(item.created_at, 2, item.generation, _build_event_entry(item)) for item in records.events]
+    keyed_entries += [
+        (item.created_at, 2, item.generation, _build_failure_entry(item)) for item in records.failures
+    ]
+    keyed_entries += [
+        (item.created_at, 5, item.pk, _build_rejection_entry(item)) for item in records.rejections
+    ]
+    keyed_entries += [
+        (item.created_at, 2, item.generation, _build_event_entry(item)) for item in records.events
+    ]
     if job.cancel_requested_at and not _has_cancel_request_event(records.events, job.cancel_requested_at):
         keyed_entries.append((job.cancel_requested_at, 4, 0, _build_cancel_request_entry(job)))
     if job.state not in UNFINISHED_STATES:
@@ -509,4 +528,6 @@ def _build_finish_entry(job: Any) -> HistoryEntry:
     is_known_state = job.state in State.values
     label = State(job.state).label if is_known_state else job.state
     category = job.state if is_known_state else "plain"
-    return HistoryEntry(at=job.finished_at, category=category, title=_("Finished as %(state)s") % {"state": label})
+    return HistoryEntry(
+        at=job.finished_at, category=category, title=_("Finished as %(state)s") % {"state": label}
+    )

@@ -14,7 +14,7 @@ from ..constants import ALL_QUEUES
 from ..db.routing import queue_database
 from ..models import Schedule
 from . import health
-from .health import Problem, QueueOverview, Rerun, OldestSnapshot, Thresholds, classify_queue_health
+from .health import OldestSnapshot, Problem, QueueOverview, Rerun, Thresholds, classify_queue_health
 from .stats import RecentStats, fetch_recent_stats
 from .status import (
     MAX_LISTED_QUEUES,
@@ -23,8 +23,8 @@ from .status import (
     WorkerStatus,
     dead_workers_own_jobs,
     fetch_failure_groups,
-    queue_status,
     fetch_workers,
+    queue_status,
 )
 
 HOUR = timedelta(hours=1)
@@ -97,7 +97,11 @@ def overview(
     for _name, status in sorted(statuses.items()):
         hour_stats = hour.get(status.name, RecentStats(period=HOUR))
         queue_health, reason = classify_queue_health(
-            status, recent_stats=hour_stats, workers=worker_statuses, thresholds=thresholds, wildcard_status=wildcard_status
+            status,
+            recent_stats=hour_stats,
+            workers=worker_statuses,
+            thresholds=thresholds,
+            wildcard_status=wildcard_status,
         )
         queues.append(
             QueueOverview(
@@ -111,7 +115,9 @@ def overview(
         )
     failures, scanned_failures = fetch_failure_groups(HOUR, using=using)
     snapshot = _fetch_oldest_snapshot(using)
-    invalid_schedules = Schedule.objects.using(using).exclude(error="").order_by("name").values_list("name", "error")
+    invalid_schedules = (
+        Schedule.objects.using(using).exclude(error="").order_by("name").values_list("name", "error")
+    )
     has_orphaned_jobs = any(status.expired for status in statuses.values()) or dead_workers_own_jobs(
         worker_statuses, using=using
     )

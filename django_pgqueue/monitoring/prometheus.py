@@ -19,7 +19,15 @@ from ..constants import Action, Verdict
 from ..jobs.rejections import REJECTION_COUNTER
 from .health import QueueOverview
 from .overview import Overview
-from .stats import DURATION_BOUNDS, MAX_TRACKED_ATTEMPTS, OVERFLOW_KEY, TaskCounters, StatsCollector, CountersByTask, Histogram
+from .stats import (
+    DURATION_BOUNDS,
+    MAX_TRACKED_ATTEMPTS,
+    OVERFLOW_KEY,
+    CountersByTask,
+    Histogram,
+    StatsCollector,
+    TaskCounters,
+)
 
 # Limits label cardinality. Each (queue, task) pair has about 30 series; further pairs share OVERFLOW_LABEL.
 MAX_LABEL_SETS = 200
@@ -100,7 +108,9 @@ class QueueMetrics(Collector):
             "pgqueue_problems", "Problems reported by the health check.", labels=("severity",)
         )
         for severity in ("critical", "warning"):
-            problems.add_metric((severity,), sum(problem.severity == severity for problem in overview.problems))
+            problems.add_metric(
+                (severity,), sum(problem.severity == severity for problem in overview.problems)
+            )
         yield problems
         since = overview.snapshot.since
         yield GaugeMetricFamily(
@@ -189,7 +199,11 @@ def _build_task_metrics(groups: CountersByLabels) -> Iterator[Metric]:
         for outcome in OUTCOMES:
             attempts.add_metric((*labels, outcome), sum(getattr(count, outcome) for count in counts))
         total = sum(count.run_seconds for count in counts)
-        runs.add_metric(labels, _build_cumulative_buckets(DURATION_BOUNDS, [count.run_histogram for count in counts]), total)
+        runs.add_metric(
+            labels,
+            _build_cumulative_buckets(DURATION_BOUNDS, [count.run_histogram for count in counts]),
+            total,
+        )
     yield from (claimed, reclaimed, attempts, runs)
 
 
@@ -202,9 +216,17 @@ def _build_queue_metrics(groups: CountersByLabels) -> Iterator[Metric]:
     )
     for labels, counts in groups.items():
         total = sum(count.wait_seconds for count in counts)
-        waits.add_metric(labels, _build_cumulative_buckets(DURATION_BOUNDS, [count.wait_histogram for count in counts]), total)
+        waits.add_metric(
+            labels,
+            _build_cumulative_buckets(DURATION_BOUNDS, [count.wait_histogram for count in counts]),
+            total,
+        )
         total = sum(count.attempts_sum for count in counts)
-        attempts.add_metric(labels, _build_cumulative_buckets(ATTEMPT_BUCKET_BOUNDS, [count.attempts for count in counts]), total)
+        attempts.add_metric(
+            labels,
+            _build_cumulative_buckets(ATTEMPT_BUCKET_BOUNDS, [count.attempts for count in counts]),
+            total,
+        )
     yield from (waits, attempts)
 
 
@@ -213,7 +235,9 @@ def _build_histogram_metric(name: str, text: str, histogram: Histogram) -> Metri
     return HistogramMetricFamily(name, text, buckets=buckets, sum_value=histogram.total)
 
 
-def _build_cumulative_buckets(bounds: Iterable[float], counts: Sequence[Sequence[int]]) -> list[tuple[str, float]]:
+def _build_cumulative_buckets(
+    bounds: Iterable[float], counts: Sequence[Sequence[int]]
+) -> list[tuple[str, float]]:
     """Sum the histograms and return the cumulative `(upper bound, count)` buckets that Prometheus expects."""
     names = [*map(str, bounds), "+Inf"]
     sums = accumulate(sum(column) for column in zip(*counts, strict=True))

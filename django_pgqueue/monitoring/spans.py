@@ -53,7 +53,9 @@ class OpenTelemetryTracer:
         if not args or not self._is_recording():
             return call(*args, **kwargs)
         target, *rest = args
-        with self._start_span("enqueue", SpanKind.PRODUCER, lambda: {"attributes": _get_enqueue_attributes(target)}) as span:
+        with self._start_span(
+            "enqueue", SpanKind.PRODUCER, lambda: {"attributes": _get_enqueue_attributes(target)}
+        ) as span:
             with self._suppress_tracing_errors():
                 target = _inject_trace_context(target, span)
             results = call(target, *rest, **kwargs)
@@ -61,9 +63,13 @@ class OpenTelemetryTracer:
                 span.set_attributes(_get_result_attributes(results))
         return results
 
-    def run(self, attempt: Callable[[ClaimedJob], AttemptOutcome | None], claimed_job: ClaimedJob) -> AttemptOutcome | None:
+    def run(
+        self, attempt: Callable[[ClaimedJob], AttemptOutcome | None], claimed_job: ClaimedJob
+    ) -> AttemptOutcome | None:
         """Run an attempt in a consumer span, which is the current span for the task's code."""
-        with self._start_span("run", SpanKind.CONSUMER, lambda: self._get_attempt_span_options(claimed_job.lease)) as span:
+        with self._start_span(
+            "run", SpanKind.CONSUMER, lambda: self._get_attempt_span_options(claimed_job.lease)
+        ) as span:
             outcome = attempt(claimed_job)
             with self._suppress_tracing_errors():
                 _record_outcome(span, outcome, claimed_job)
@@ -73,7 +79,9 @@ class OpenTelemetryTracer:
         self, attempt: Callable[[ClaimedJob], Awaitable[AttemptOutcome | None]], claimed_job: ClaimedJob
     ) -> AttemptOutcome | None:
         """Run an attempt of an async task in a consumer span."""
-        with self._start_span("run", SpanKind.CONSUMER, lambda: self._get_attempt_span_options(claimed_job.lease)) as span:
+        with self._start_span(
+            "run", SpanKind.CONSUMER, lambda: self._get_attempt_span_options(claimed_job.lease)
+        ) as span:
             outcome = await attempt(claimed_job)
             with self._suppress_tracing_errors():
                 _record_outcome(span, outcome, claimed_job)
@@ -87,7 +95,9 @@ class OpenTelemetryTracer:
                 force_flush(FLUSH_TIMEOUT_MS)
 
     @contextmanager
-    def _start_span(self, operation: str, kind: SpanKind, get_options: Callable[[], dict[str, Any]]) -> Iterator[Span]:
+    def _start_span(
+        self, operation: str, kind: SpanKind, get_options: Callable[[], dict[str, Any]]
+    ) -> Iterator[Span]:
         """Start a span and make it current for the block. Yield a no-op span if it cannot be created.
 
         Only an exception's type is recorded, because its message and traceback can contain task arguments.
@@ -196,7 +206,9 @@ def _inject_trace_context(target: Any, span: Span) -> Any:
         return traced_tasks[id(target)]
     return Workflow(
         tuple(
-            stage._replace(steps=tuple(replace(step, task=traced_tasks[id(step.task)]) for step in stage.steps))
+            stage._replace(
+                steps=tuple(replace(step, task=traced_tasks[id(step.task)]) for step in stage.steps)
+            )
             for stage in target.stages
         )
     )
@@ -235,4 +247,8 @@ def _record_error(span: Span, name: str) -> None:
 
 
 def _get_exception_name(exception_class: type[BaseException]) -> str:
-    return exception_class.__qualname__ if exception_class.__module__ == "builtins" else f"{exception_class.__module__}.{exception_class.__qualname__}"
+    return (
+        exception_class.__qualname__
+        if exception_class.__module__ == "builtins"
+        else f"{exception_class.__module__}.{exception_class.__qualname__}"
+    )

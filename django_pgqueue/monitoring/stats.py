@@ -20,7 +20,7 @@ from ..constants import State
 from ..db.connections import atomic_with_lock_timeout
 from ..db.errors import first_line, is_lock_timeout, is_outage
 from ..jobs.lease import Lease
-from ..jobs.outcomes import AttemptOutcome, WriteResult, TerminatedJob
+from ..jobs.outcomes import AttemptOutcome, TerminatedJob, WriteResult
 from ..log import log_extra, logger
 
 # The number of (queue, task) pairs that a worker counts separately. Further pairs share OVERFLOW_KEY.
@@ -31,7 +31,11 @@ MAX_TRACKED_ATTEMPTS = 10
 # Bucket bounds for the fraction of a lease that remained at renewal.
 RENEWAL_MARGIN_BOUNDS = (0.0, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9)
 DONE = str(State.DONE)
-COUNTER_BY_FINAL_STATE: dict[str | None, str] = {State.DONE: "done", State.FAILED: "failed", State.CANCELLED: "cancelled"}
+COUNTER_BY_FINAL_STATE: dict[str | None, str] = {
+    State.DONE: "done",
+    State.FAILED: "failed",
+    State.CANCELLED: "cancelled",
+}
 
 # The upper bounds of the duration buckets, in seconds. One extra bucket counts longer durations.
 DURATION_BOUNDS = (
@@ -94,7 +98,10 @@ class TaskCounters:
     @property
     def attempts(self) -> list[int]:
         """A histogram of finished jobs by number of attempts, from one to MAX_TRACKED_ATTEMPTS or more."""
-        return [self.done + self.failed + self.cancelled - sum(self.multi_attempt_histogram), *self.multi_attempt_histogram]
+        return [
+            self.done + self.failed + self.cancelled - sum(self.multi_attempt_histogram),
+            *self.multi_attempt_histogram,
+        ]
 
     @property
     def attempts_sum(self) -> int:

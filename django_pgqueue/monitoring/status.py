@@ -370,7 +370,12 @@ FAILURE_GROUPS = """
 
 
 def fetch_failure_groups(
-    period: timedelta, *, using: str, max_failures: int = MAX_SCANNED_ROWS, max_groups: int = MAX_FAILURE_GROUPS, before: int = MAX_ID
+    period: timedelta,
+    *,
+    using: str,
+    max_failures: int = MAX_SCANNED_ROWS,
+    max_groups: int = MAX_FAILURE_GROUPS,
+    before: int = MAX_ID,
 ) -> tuple[list[FailureGroup], int]:
     """Return the failure groups of the most recent `period`, largest first, and the total number of failures.
 

@@ -49,7 +49,8 @@ class PgQueueInstrumentor:
         """
         if find_spec("opentelemetry") is None:
             raise ModuleNotFoundError(
-                "Tracing requires OpenTelemetry: pip install 'django-pgqueue-leases[otel]'", name="opentelemetry"
+                "Tracing requires OpenTelemetry: pip install 'django-pgqueue-leases[otel]'",
+                name="opentelemetry",
             )
         from .spans import OpenTelemetryTracer  # imports OpenTelemetry
 
@@ -73,7 +74,9 @@ class Tracer(Protocol):
     def enqueue(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Trace an enqueue call, adding the trace context to the task or workflow in `args[0]`."""
 
-    def run(self, attempt: Callable[[ClaimedJob], AttemptOutcome | None], claimed_job: ClaimedJob) -> AttemptOutcome | None:
+    def run(
+        self, attempt: Callable[[ClaimedJob], AttemptOutcome | None], claimed_job: ClaimedJob
+    ) -> AttemptOutcome | None:
         """Run and trace one attempt of a synchronous task."""
 
     async def arun(

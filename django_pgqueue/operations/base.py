@@ -123,7 +123,9 @@ def named(job: JobName, using: str | None) -> tuple[int | None, str]:
     """
     if isinstance(job, Job):
         read_from = job._state.db  # which may be a replica
-        return job.pk, using or (read_from if read_from in {*queue_databases()} else None) or get_job_database(job)
+        return job.pk, using or (
+            read_from if read_from in {*queue_databases()} else None
+        ) or get_job_database(job)
     if isinstance(job, bool) or not isinstance(job, (int, str, cast(type, TaskResult))):
         raise TypeError(f"a job is named by its id, its result or its row, not by {job!r:.100}")
     if isinstance(job, int | str):

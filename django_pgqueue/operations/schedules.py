@@ -24,12 +24,18 @@ from ..exceptions import INTERRUPTIONS
 from ..jobs.enqueue import EnqueueRequest, enqueue
 from ..jobs.lease import EPOCH
 from ..jobs.reporting import send_task_enqueued
-from ..jobs.results import get_job_database, result_from_job, mark_as_existing
+from ..jobs.results import get_job_database, mark_as_existing, result_from_job
 from ..models import Event, Failure, Job, Schedule
 from ..policies.schedules import EPOCH_MICROS, MICROSECOND, MISSED_AFTER, request_for
 from ..serialization import sanitize_text
-from ..tasks.registry import discover_tasks, find_task, is_outside_project, find_task_or_none
-from ..tasks.schedules import ScheduleDeclaration, ScheduleRule, get_declared_schedules, last_occurrences, parse_schedule
+from ..tasks.registry import discover_tasks, find_task, find_task_or_none, is_outside_project
+from ..tasks.schedules import (
+    ScheduleDeclaration,
+    ScheduleRule,
+    get_declared_schedules,
+    last_occurrences,
+    parse_schedule,
+)
 
 LISTED_OCCURRENCES = 5
 # Stored in Schedule.error when a schedule's declaration has been removed.
@@ -275,7 +281,9 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
     known = {*rows.filter(declared__isnull=False).values_list("task", flat=True)}
     # Some may be declared in modules that nothing has imported here.
     has_all = not discover_tasks(*{task.rpartition(".")[0] for task in known})
-    said = {each.name: _as_said(each) for each in get_declared_schedules().values() if _database(each) == using}
+    said = {
+        each.name: _as_said(each) for each in get_declared_schedules().values() if _database(each) == using
+    }
     if not (known or said):
         return SyncResult()
     names: dict[str, list[str]] = {"added": [], "changed": [], "disabled": [], "enabled": [], "kept": []}

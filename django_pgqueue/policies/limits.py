@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from django.db import DatabaseError, connections, transaction
 
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import first_line, bisect_on_error, is_lock_timeout
+from ..db.errors import bisect_on_error, first_line, is_lock_timeout
 from ..db.sql import fetch_all
 from ..jobs.lease import QueuePosition
 from ..jobs.outcomes import AttemptOutcome

@@ -20,14 +20,14 @@ from django.db import DatabaseError, connections, transaction
 from ..compat import InvalidTask, Task, TaskResult, TaskResultDoesNotExist
 from ..constants import CatchUp, Overlap
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import first_line, bisect_on_error, is_lock_timeout, is_outage
+from ..db.errors import bisect_on_error, first_line, is_lock_timeout, is_outage
 from ..exceptions import InvalidPayload
 from ..jobs.bulk import enqueue_mixed_jobs
 from ..jobs.enqueue import EnqueuedJob, EnqueueRequest
 from ..jobs.lease import EPOCH
 from ..jobs.reporting import send_task_enqueued
 from ..log import log_extra, logger
-from ..serialization import get_payload_arguments, encode_headers, load_json_lenient
+from ..serialization import encode_headers, get_payload_arguments, load_json_lenient
 from ..tasks.arguments import check_call
 from ..tasks.registry import find_task
 from ..tasks.schedules import last_occurrences, parse_schedule
@@ -239,7 +239,9 @@ class Fire:
             )
         if plan.task is not None:
             backend: Any = plan.task.get_backend()
-            send_task_enqueued(type(backend), _still_there(backend, (job for job in jobs if not job.existing)))
+            send_task_enqueued(
+                type(backend), _still_there(backend, (job for job in jobs if not job.existing))
+            )
 
 
 def _still_there(backend: Any, jobs: Iterable[EnqueuedJob]) -> Iterator[TaskResult]:
@@ -308,7 +310,9 @@ def request_for(schedule: Any, task: Task, occurrence: datetime | None) -> Enque
 
     `schedule` is a row, or what was read of it. Raises as `task.enqueue` does.
     """
-    given = load_json_lenient(schedule.arguments) if isinstance(schedule.arguments, str) else schedule.arguments
+    given = (
+        load_json_lenient(schedule.arguments) if isinstance(schedule.arguments, str) else schedule.arguments
+    )
     args, kwargs = get_payload_arguments(given)
     if schedule.queue:
         task = task.using(queue_name=schedule.queue)

@@ -28,13 +28,15 @@ from ..jobs import reporting
 from ..jobs.bulk import BulkInsertResult, enqueue_each, enqueue_many, enqueue_mixed_jobs
 from ..jobs.enqueue import PER_JOB_FIELDS, EnqueueRequest, enqueue
 from ..jobs.lease import QueuePosition
-from ..jobs.outcomes import AttemptOutcome, WriteResult, TerminatedJob
+from ..jobs.outcomes import AttemptOutcome, TerminatedJob, WriteResult
 
 # What one flow may need in all: each is a row.
 MOST_NEEDS = 1_000_000
 
 
-def enqueue_workflow(links: Sequence[Link], *, hint: bool = True, using: str | None = None) -> BulkInsertResult:
+def enqueue_workflow(
+    links: Sequence[Link], *, hint: bool = True, using: str | None = None
+) -> BulkInsertResult:
     """Insert a job for each request, and what it needs, in one transaction, or in the caller's; return them in order.
 
     Where a live job holds a unique key, it stands for the step: what follows waits for it, it waits for nobody new.
@@ -128,7 +130,9 @@ def _insert(line: Sequence[EnqueueRequest], *, hint: bool, using: str) -> BulkIn
             new = BulkInsertResult(array("q", [one.job_id]), bytearray([one.existing]))
         elif all(request.has_no_options for request in requests):
             payloads = [request.payload for request in requests]
-            new = BulkInsertResult(enqueue_many(common, payloads, notify=tells, using=using), bytearray(len(payloads)))
+            new = BulkInsertResult(
+                enqueue_many(common, payloads, notify=tells, using=using), bytearray(len(payloads))
+            )
         else:
             new = enqueue_each(requests, notify=tells, using=using)
         for place, job_id, is_existing in zip(places, new.ids, new.existing, strict=True):

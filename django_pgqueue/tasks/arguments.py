@@ -27,7 +27,9 @@ def check_call(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> No
 
 
 @lru_cache(maxsize=4096)
-def _bind_arguments(func: Callable[..., Any], takes_context: bool, arg_count: int, keywords: tuple[str, ...]) -> None:
+def _bind_arguments(
+    func: Callable[..., Any], takes_context: bool, arg_count: int, keywords: tuple[str, ...]
+) -> None:
     """Bind placeholder values, so that a bulk enqueue checks each shape of call only once."""
     signature = get_task_signature(func, takes_context)
     if signature is None:
@@ -123,7 +125,9 @@ def check_key_template(option: str, rule: object, task: Task) -> None:
         named = _named_parameters(task)
         if name in named:
             continue
-        hint = f"use a function of the job's arguments, such as {option}=lambda order_id: f'order-{{order_id}}'"
+        hint = (
+            f"use a function of the job's arguments, such as {option}=lambda order_id: f'order-{{order_id}}'"
+        )
         available = f"available: {', '.join(named)}" if named else "no named parameters were found"
         raise InvalidTask(
             f"{option}={rule!r}: {{{name}}} is not a parameter of {task.name} ({available}). For other keys, {hint}."
@@ -134,7 +138,9 @@ def _named_parameters(task: Task) -> list[str]:
     """Return the names of the task's parameters, or an empty list if a decorator hides its signature."""
     signature = get_task_signature(task.func, task.takes_context)
     return (
-        [] if signature is None else [item.name for item in signature.parameters.values() if _is_named_parameter(item)]
+        []
+        if signature is None
+        else [item.name for item in signature.parameters.values() if _is_named_parameter(item)]
     )
 
 

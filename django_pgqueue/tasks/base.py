@@ -49,10 +49,10 @@ from ..constants import (
 )
 from ..exceptions import InvalidPayload
 from ..retry import Backoff, RetryPolicy, get_retry_policy_error
-from ..serialization import encode_headers, merge_headers, load_json_lenient, sanitize_text
+from ..serialization import encode_headers, load_json_lenient, merge_headers, sanitize_text
 from .arguments import KeyRule, check_call, check_key_template, iter_validated_calls
 from .limits import Limit, Rate, check_concurrency_and_rate, register_shared_limit
-from .registry import validate_aliases, register_aliases
+from .registry import register_aliases, validate_aliases
 from .schedules import Cron, Every, normalize_schedules, register_schedules
 from .workflows import Step
 
@@ -211,7 +211,9 @@ class PgTask(Task, Generic[P, R_co]):
             changes.update(run_in=run_after, run_after=None)
         elif run_after is not None:
             changes.update(run_after=run_after, run_in=None)
-        changes["overridden"] = tuple(name for name in JOB_OVERRIDES if name in changes or name in self.overridden)
+        changes["overridden"] = tuple(
+            name for name in JOB_OVERRIDES if name in changes or name in self.overridden
+        )
         return replace(self, **changes)
 
     def s(self, *args: P.args, **kwargs: P.kwargs) -> Step:
@@ -320,7 +322,9 @@ class PgTask(Task, Generic[P, R_co]):
 
         def __getattr__(self, name):
             if name in _CELERY_EQUIVALENTS:
-                raise AttributeError(f"Tasks have no {name}() method. Use {self.name}.{_CELERY_EQUIVALENTS[name]}")
+                raise AttributeError(
+                    f"Tasks have no {name}() method. Use {self.name}.{_CELERY_EQUIVALENTS[name]}"
+                )
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
 
@@ -531,7 +535,9 @@ def may_have_overrides(payload: str) -> bool:
 
 def decode_worker_overrides(payload: str) -> dict[str, Any]:
     """Return the lease, backoff and timeout overrides stored in a payload's JSON text."""
-    return decode_overrides(load_json_lenient(payload), WORKER_OVERRIDES) if may_have_overrides(payload) else {}
+    return (
+        decode_overrides(load_json_lenient(payload), WORKER_OVERRIDES) if may_have_overrides(payload) else {}
+    )
 
 
 def decode_overrides(payload: object, names: Sequence[str] = JOB_OVERRIDES) -> dict[str, Any]:
@@ -638,7 +644,9 @@ def _check_length(name: str, value: object, limit: int) -> None:
     if not isinstance(value, str) or not value:
         raise InvalidTask(f"{name} must be a non-empty string, not {value!r}.")
     if len(value) > limit or sanitize_text(value, limit) != value:
-        raise InvalidTask(f"{name} must be at most {limit} characters without NUL or surrogates, not {value[:60]!r}….")
+        raise InvalidTask(
+            f"{name} must be at most {limit} characters without NUL or surrogates, not {value[:60]!r}…."
+        )
 
 
 def _check_pgqueue_options(task: PgTask[..., Any]) -> None:

@@ -131,7 +131,9 @@ def check_concurrency_and_rate(concurrency: object, rate: object) -> None:
     if concurrency is not None:
         _check_integer("concurrency", concurrency, LIMIT_CONCURRENCY)
     if rate is not None and not isinstance(rate, Rate):
-        raise TypeError(f"rate must be a Rate, not {rate!r:.100}. For example, use Rate(100, per=timedelta(minutes=1)).")
+        raise TypeError(
+            f"rate must be a Rate, not {rate!r:.100}. For example, use Rate(100, per=timedelta(minutes=1))."
+        )
 
 
 def register_shared_limit(path: str, limit: object) -> None:

@@ -192,7 +192,9 @@ def _build_declaration(task: Task, schedule: Cron | Every) -> ScheduleDeclaratio
         _args, kwargs = normalize_arguments((), schedule.kwargs)
     except (TypeError, ValueError) as error:
         raise InvalidTask(f"The schedule {name} is invalid: {str(error).rstrip('.')}.") from None
-    return ScheduleDeclaration(name, task.module_path, rule, time_zone, kwargs, schedule.catch_up, schedule.overlap)
+    return ScheduleDeclaration(
+        name, task.module_path, rule, time_zone, kwargs, schedule.catch_up, schedule.overlap
+    )
 
 
 def _get_rule_and_time_zone(schedule: Cron | Every) -> tuple[str, str]:
@@ -277,14 +279,14 @@ class ScheduleRule:
         Raise ValueError if `moment` is naive or there is no later occurrence within the range of `datetime`.
         """
         if moment.utcoffset() is None:
-            raise ValueError(
-                f"Finding the next occurrence requires an aware datetime, not {moment!r}."
-            )
+            raise ValueError(f"Finding the next occurrence requires an aware datetime, not {moment!r}.")
         try:
             start = moment.astimezone(UTC)
             if self.interval is not None:
                 return start + self.interval
-            occurrence = self._next_fixed_time(start) if self._has_fixed_times else self._next_wall_clock_match(start)
+            occurrence = (
+                self._next_fixed_time(start) if self._has_fixed_times else self._next_wall_clock_match(start)
+            )
         except (OverflowError, ValueError):  # The result is outside the range of datetime.
             occurrence = None
         if occurrence is None:
@@ -350,7 +352,9 @@ def last_occurrences(rule: ScheduleRule, first: datetime, now: datetime, max_cou
     window = timedelta(hours=1)
     while True:
         start = max(first - _SECOND, now - window)
-        occurrences = deque(takewhile(lambda occurrence: occurrence <= now, rule.occurrences(start)), maxlen=max_count)
+        occurrences = deque(
+            takewhile(lambda occurrence: occurrence <= now, rule.occurrences(start)), maxlen=max_count
+        )
         if len(occurrences) == max_count or start < first:
             return [*occurrences]
         # Widen the window based on the frequency seen so far. Cap the growth, since earlier occurrences may

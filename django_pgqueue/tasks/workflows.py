@@ -31,7 +31,9 @@ class Step:
 
     def __post_init__(self) -> None:
         if not is_task(self.task):
-            raise TypeError(f"A step requires a task, not {self.task!r:.100}. Decorate the function with @task.")
+            raise TypeError(
+                f"A step requires a task, not {self.task!r:.100}. Decorate the function with @task."
+            )
         check_call(self.task, self.args, self.kwargs)
 
     def then(self, *parts: Part, on_failure: OnFailure = "cancel") -> Workflow:
@@ -161,7 +163,9 @@ def chain(*parts: Part, on_failure: OnFailure = "cancel") -> Workflow:
             return Workflow((WorkflowStage((part,)),))
         if isinstance(part, Workflow):
             return part
-        raise TypeError(f"chain() accepts steps, such as task.s(1), and workflows, not {_describe_invalid_step(part)}")
+        raise TypeError(
+            f"chain() accepts steps, such as task.s(1), and workflows, not {_describe_invalid_step(part)}"
+        )
     if not parts:
         raise ValueError("a chain needs at least one step")
     return chain(parts[0]).then(*parts[1:], on_failure=on_failure)

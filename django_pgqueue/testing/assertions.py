@@ -13,7 +13,7 @@ from ..db.routing import queue_database
 from ..jobs.results import result_from_job
 from ..models import Job
 from ..models.querysets import JobQuerySet
-from ..serialization import get_payload_arguments, normalize_json, get_payload_timing
+from ..serialization import get_payload_arguments, get_payload_timing, normalize_json
 from ..tasks.arguments import build_key
 from ..tasks.base import JOB_OVERRIDES, PgTask, decode_overrides
 from ..tasks.limits import get_limit_rule
@@ -75,7 +75,9 @@ def assert_enqueued(task: Task, *args: Any, using: str | None = None, **kwargs: 
     __tracebackhide__ = True
     for job in _iter_matching_jobs(task, args, kwargs, using):
         return result_from_job(job)
-    raise AssertionError(f"No waiting job matches {_format_expected_job(task, args, kwargs)}\n{_describe_existing_jobs(task, using)}")
+    raise AssertionError(
+        f"No waiting job matches {_format_expected_job(task, args, kwargs)}\n{_describe_existing_jobs(task, using)}"
+    )
 
 
 def assert_not_enqueued(task: Task, *args: Any, using: str | None = None, **kwargs: Any) -> None:
@@ -97,7 +99,9 @@ def assert_not_enqueued(task: Task, *args: Any, using: str | None = None, **kwar
     __tracebackhide__ = True
     matches = list(_iter_matching_jobs(task, args, kwargs, using))
     if matches:
-        raise AssertionError(f"Found {len(matches)} unexpected job(s) matching {_format_expected_job(task, args, kwargs)}\n{_format_jobs(matches)}")
+        raise AssertionError(
+            f"Found {len(matches)} unexpected job(s) matching {_format_expected_job(task, args, kwargs)}\n{_format_jobs(matches)}"
+        )
 
 
 def _iter_waiting_jobs(
@@ -113,11 +117,15 @@ def _iter_waiting_jobs(
             yield job
 
 
-def _iter_matching_jobs(task: Task, args: tuple[Any, ...], kwargs: dict[str, Any], using: str | None) -> Iterator[Job]:
+def _iter_matching_jobs(
+    task: Task, args: tuple[Any, ...], kwargs: dict[str, Any], using: str | None
+) -> Iterator[Job]:
     if not is_task(task):
         raise TypeError(f"Expected a function decorated with @task, got {task!r}.")
     expected = _bind_arguments(
-        task, [_normalize_argument(value) for value in args], {name: _normalize_argument(value) for name, value in kwargs.items()}
+        task,
+        [_normalize_argument(value) for value in args],
+        {name: _normalize_argument(value) for name, value in kwargs.items()},
     )
     for job in _iter_waiting_jobs(task, None, using, {}):
         if not (args or kwargs) or _bind_arguments(task, *get_payload_arguments(job.payload)) == expected:
@@ -205,7 +213,9 @@ def _matches_run_time(job: Job, expected: datetime | timedelta) -> bool:
     if expected in times.values():
         return True
     timestamp = job.enqueued_at + expected if isinstance(expected, timedelta) else expected
-    return abs(job.run_after - timestamp) < RUN_AFTER_TOLERANCE and not (isinstance(expected, timedelta) and times.get("run_in"))
+    return abs(job.run_after - timestamp) < RUN_AFTER_TOLERANCE and not (
+        isinstance(expected, timedelta) and times.get("run_in")
+    )
 
 
 def _format_expected_job(task: Task, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
@@ -230,9 +240,7 @@ def _format_jobs(jobs: Iterable[Job]) -> str:
     lines = []
     for job in job_list[:MAX_JOBS_SHOWN]:
         args, kwargs = get_payload_arguments(job.payload)
-        line = (
-            f"  {job.state:<9} {format_call(job.task, args, kwargs)}, queue {job.queue!r}, priority {job.priority}"
-        )
+        line = f"  {job.state:<9} {format_call(job.task, args, kwargs)}, queue {job.queue!r}, priority {job.priority}"
         if job.state == State.SCHEDULED:
             line += f", at {_format_datetime(job.run_after)}"
         lines.append(line + _format_optional_fields(job))

@@ -126,7 +126,9 @@ class ImmediateBackend(PgQueueBackend):
         from ..jobs.bulk import BulkInsertResult  # imports models
 
         jobs = [self._insert(request) for request in [*requests]]
-        return BulkInsertResult(array("q", [job.job_id for job in jobs]), bytearray(job.existing for job in jobs))
+        return BulkInsertResult(
+            array("q", [job.job_id for job in jobs]), bytearray(job.existing for job in jobs)
+        )
 
     def _insert_workflow(self, stages: Sequence[Link]) -> BulkInsertResult:
         from ..policies.workflows import (
@@ -141,8 +143,12 @@ class ImmediateBackend(PgQueueBackend):
         check_links(stages)
         inserted = self._insert_each(request for stage in stages for request in stage.requests)
         for dependencies in joints(stages):
-            prerequisite_jobs = [job for index in dependencies.needs if (job := JOBS.get(inserted.ids[index]))]
-            prerequisites = MemoryPrerequisites(prerequisite_jobs, dependencies.allow_failure, dependencies.has_results)
+            prerequisite_jobs = [
+                job for index in dependencies.needs if (job := JOBS.get(inserted.ids[index]))
+            ]
+            prerequisites = MemoryPrerequisites(
+                prerequisite_jobs, dependencies.allow_failure, dependencies.has_results
+            )
             for index in dependencies.places:
                 if not inserted.existing[index] and (job := JOBS.get(inserted.ids[index])):
                     job.prerequisites = prerequisites

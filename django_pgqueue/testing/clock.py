@@ -105,7 +105,11 @@ class DueJobSelector:
             if not self.until_idle:
                 break
         with exclude_from_query_count(self.using):
-            expired_ids = [job_id for job_id, remaining in self._get_expiry_times().items() if remaining <= (self.until or NOW)]
+            expired_ids = [
+                job_id
+                for job_id, remaining in self._get_expiry_times().items()
+                if remaining <= (self.until or NOW)
+            ]
             force_expire_jobs(expired_ids, using=self.using)
 
     def _load_due_jobs(self) -> None:
@@ -120,7 +124,9 @@ class DueJobSelector:
         self._dependents = {pk: state == State.BLOCKED for pk, state in dependents.values_list("pk", "state")}
         self._last_job_id = self._get_last_job_id()
         self._expiry_times = self._get_expiry_times()
-        self._due_heap = sorted(self._filter_due_jobs(self.get_waiting_jobs().filter(awaits_prerequisites=None)))
+        self._due_heap = sorted(
+            self._filter_due_jobs(self.get_waiting_jobs().filter(awaits_prerequisites=None))
+        )
 
     def _filter_due_jobs(self, jobs: JobQuerySet, after: timedelta = NOW) -> Iterator[DueJob]:
         """Yield a `DueJob` for each job that is due in the time window, with `after` as the earliest due
@@ -130,7 +136,11 @@ class DueJobSelector:
         rows = jobs.annotate(left=F("run_after") - Now())
         names = ("pk", "priority", "queue", "state", "limit_key", "generation", "left")
         for job_id, priority, queue, state, limit_key, generation, remaining in rows.values_list(*names):
-            at = max(self._time_offsets.get(job_id, NOW) + max(remaining, NOW), time_until_resume(queue, paused), after)
+            at = max(
+                self._time_offsets.get(job_id, NOW) + max(remaining, NOW),
+                time_until_resume(queue, paused),
+                after,
+            )
             if job_id not in self.released_ids and self._is_in_time_window(at, is_postponed=generation > 0):
                 yield DueJob(at, -priority, job_id, queue, None if state == State.READY else limit_key)
 
@@ -164,7 +174,11 @@ class DueJobSelector:
         if due_job.limit_key is None:
             return due_job
         at = self._limits.try_unblock(due_job.job_id, due_job.limit_key, due_job.at)
-        return due_job._replace(at=at) if at is not None and self._is_in_time_window(at, is_postponed=True) else None
+        return (
+            due_job._replace(at=at)
+            if at is not None and self._is_in_time_window(at, is_postponed=True)
+            else None
+        )
 
     def _get_expiry_times(self) -> dict[int, timedelta]:
         return {
@@ -180,7 +194,9 @@ class DueJobSelector:
         if self.until is None or not self.until_idle:
             return
         newest = self._get_last_job_id()
-        self._time_offsets |= dict.fromkeys([due_job.job_id, *range(self._last_job_id + 1, newest + 1)], due_job.at)
+        self._time_offsets |= dict.fromkeys(
+            [due_job.job_id, *range(self._last_job_id + 1, newest + 1)], due_job.at
+        )
         self._last_job_id = newest
 
     def unblock_dependents(self, due_job: DueJob) -> None:
@@ -330,7 +346,9 @@ class LimitSimulator:
         seconds = (at - (previous or timedelta(0))).total_seconds()
         with transaction.atomic(using=self._using, savepoint=False):
             with connections[self._using].cursor() as cursor:
-                cursor.execute(_ADVANCE_RATE_CLOCK_SQL, {"key": key, "seconds": seconds, "is_first": previous is None})
+                cursor.execute(
+                    _ADVANCE_RATE_CLOCK_SQL, {"key": key, "seconds": seconds, "is_first": previous is None}
+                )
             result = admit([key], using=self._using)
         self._unblocked_ids.update(job_id for _, (_, job_id) in result.jobs)
         self._next_token.pop(key, None)
@@ -339,14 +357,19 @@ class LimitSimulator:
 
     def close(self) -> None:
         """Let the frozen token buckets refill in real time again."""
-        stopped = LimitState.objects.using(self._using).filter(key__in=self._checked_at, refilled_at__gt=Now())
+        stopped = LimitState.objects.using(self._using).filter(
+            key__in=self._checked_at, refilled_at__gt=Now()
+        )
         stopped.update(refilled_at=Now())
 
 
 def get_queue_pauses(*, using: str) -> QueuePauses:
     """Return the time until each paused queue resumes. The key `*` applies to all queues."""
     paused = Queue.objects.using(using).filter(paused_at__isnull=False).annotate(left=F("resume_at") - Now())
-    resume_times = {name: NEVER if remaining is None else remaining for name, remaining in paused.values_list("name", "left")}
+    resume_times = {
+        name: NEVER if remaining is None else remaining
+        for name, remaining in paused.values_list("name", "left")
+    }
     return {name: remaining for name, remaining in resume_times.items() if remaining > timedelta(0)}
 
 

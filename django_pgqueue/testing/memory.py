@@ -30,16 +30,16 @@ from ..jobs import reporting
 from ..jobs.enqueue import EnqueuedJob, EnqueueRequest
 from ..jobs.finish import AcceptedWrites
 from ..jobs.lease import ClaimedJob, Lease, LeaseState, to_epoch_microseconds
-from ..jobs.outcomes import AttemptOutcome, WriteResult, TerminatedJob
+from ..jobs.outcomes import AttemptOutcome, TerminatedJob, WriteResult
 from ..jobs.progress import serialize_progress
-from ..jobs.results import JobResult, ResultPoller, result_from_job, get_signal_sender
-from ..jobs.store import RowLock, JobStore, get_transaction_id
+from ..jobs.results import JobResult, ResultPoller, get_signal_sender, result_from_job
+from ..jobs.store import JobStore, RowLock, get_transaction_id
 from ..log import log_extra, logger
 from ..operations.base import GONE, OperationResult, changed, wrong_state
 from ..serialization import ErrorText
 from ..worker.executor import JobExecutor
 from .transactions import tolerate_constraint_violations
-from .worker import run_claimed_job, report_write_result
+from .worker import report_write_result, run_claimed_job
 
 # A job that snoozes until some condition is met would loop forever, because nothing changes between its
 # attempts.
@@ -73,7 +73,10 @@ class MemoryQueue:
             if request.replaces and duplicate.state != State.RUNNING:
                 duplicate.apply_request(request)
             return EnqueuedJob(
-                job_id=duplicate.job_id, state=duplicate.state, enqueued_at=duplicate.enqueued_at, existing=True
+                job_id=duplicate.job_id,
+                state=duplicate.state,
+                enqueued_at=duplicate.enqueued_at,
+                existing=True,
             )
         job = JOBS.add(request, options=options, using=using, parent=self._running)
         self._unfinished.append(job)
@@ -88,7 +91,14 @@ class MemoryQueue:
         if request.unique_key is None:
             return None
         key = (request.task, request.unique_key)
-        return next((job for job in self._unfinished if (job.task, job.unique_key) == key and job.reserves_unique_key), None)
+        return next(
+            (
+                job
+                for job in self._unfinished
+                if (job.task, job.unique_key) == key and job.reserves_unique_key
+            ),
+            None,
+        )
 
     def _commit(self, job: MemoryJob) -> None:
         self._uncommitted.remove(job)
@@ -148,7 +158,9 @@ class MemoryQueue:
 
     def _run_attempt(self, job: MemoryJob) -> None:
         executor = JobExecutor(job.options, on_options=lambda claimed_job: None)
-        claimed_job = MemoryClaimedJob(job.claim(), sent_at=math.inf, stopping=threading.Event(), using=job.using)
+        claimed_job = MemoryClaimedJob(
+            job.claim(), sent_at=math.inf, stopping=threading.Event(), using=job.using
+        )
         job.lease_state = claimed_job.lease_state
         outcome = run_claimed_job(executor, claimed_job)
         if outcome is not None:
@@ -162,7 +174,9 @@ class MemoryQueue:
 
 def _report_cancelled_dependent(job: MemoryJob) -> None:
     """Log and send `task_finished` for a job that was cancelled because a prerequisite failed."""
-    reporting.log_prerequisite_failure(TerminatedJob(job.pk, job.generation, job.state, job.task, job.queue, job.backend))
+    reporting.log_prerequisite_failure(
+        TerminatedJob(job.pk, job.generation, job.state, job.task, job.queue, job.backend)
+    )
     if signals.has_receivers(task_finished):
         row: Any = job
         result = result_from_job(row, row.failures, MemoryResult)
@@ -425,9 +439,13 @@ class MemoryJobStore(JobStore):
 
     def lock_job(self, claimed_job: ClaimedJob, connection: BaseDatabaseWrapper) -> RowLock | None:
         """Return a lock whose lease never needs renewal, or None if the job is already completed."""
-        return None if claimed_job.run.completed else RowLock(_UNLIMITED_LEASE, get_transaction_id(connection))
+        return (
+            None if claimed_job.run.completed else RowLock(_UNLIMITED_LEASE, get_transaction_id(connection))
+        )
 
-    def complete_job(self, outcome: AttemptOutcome, connection: BaseDatabaseWrapper, transaction_id: int) -> AcceptedWrites:
+    def complete_job(
+        self, outcome: AttemptOutcome, connection: BaseDatabaseWrapper, transaction_id: int
+    ) -> AcceptedWrites:
         """Accept the completion, provided that the connection is still in transaction `transaction_id`."""
         if get_transaction_id(connection) != transaction_id:
             return {}

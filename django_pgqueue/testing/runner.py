@@ -22,7 +22,15 @@ from ..db.routing import queue_database
 from ..jobs.lease import ClaimedJob
 from ..jobs.outcomes import WriteResult
 from ..serialization import get_payload_arguments, load_json_lenient, render_exception
-from .clock import DueJobSelector, DueJob, validate_queue_name, time_until_resume, get_queue_pauses, time_until, get_on_commit_warning
+from .clock import (
+    DueJob,
+    DueJobSelector,
+    get_on_commit_warning,
+    get_queue_pauses,
+    time_until,
+    time_until_resume,
+    validate_queue_name,
+)
 from .worker import InlineWorker, exclude_from_query_count
 
 DEFAULT_TIMEOUT = timedelta(seconds=60)
@@ -76,7 +84,9 @@ def run_jobs(
     worker = InlineWorker(using=using)
     attempts: list[Attempt] = []
     with exclude_from_query_count(using):
-        selector = DueJobSelector(using=using, queue=queue, until=time_until(at, using=using), until_idle=until_idle)
+        selector = DueJobSelector(
+            using=using, queue=queue, until=time_until(at, using=using), until_idle=until_idle
+        )
     with selector:
         for due_job in selector.iter_due_jobs():
             if time.monotonic() > deadline:
@@ -140,7 +150,11 @@ def _run_due_job(worker: InlineWorker, selector: DueJobSelector, due_job: DueJob
         selector.released_ids.add(due_job.job_id)
     with exclude_from_query_count(selector.using):
         selector.record_attempt(due_job)
-        if claimed_job.lease.has_dependents and write_result is not None and write_result.state in FINISHED_STATES:
+        if (
+            claimed_job.lease.has_dependents
+            and write_result is not None
+            and write_result.state in FINISHED_STATES
+        ):
             selector.unblock_dependents(due_job)
     return attempt
 
@@ -179,7 +193,9 @@ def _explain_no_attempts(selector: DueJobSelector) -> str:
         return f"{len(paused_rows)} job(s) waiting in paused queues: {names}"
     remaining, limit_key, _ = next(row for row in rows if row not in paused_rows)
     if remaining > timedelta(0) or limit_key is None:
-        return f"{len(rows)} job(s) waiting. The next is due in {remaining}. Use run_jobs(at=…) to skip ahead."
+        return (
+            f"{len(rows)} job(s) waiting. The next is due in {remaining}. Use run_jobs(at=…) to skip ahead."
+        )
     return (
         f"{len(rows)} job(s) waiting. The next is blocked by the limit {limit_key!r}. For a rate limit, "
         "use run_jobs(at=…) to skip ahead."
@@ -265,9 +281,13 @@ class Attempt:
             kwargs=kwargs,
             number=lease.attempt,
             outcome=outcome,
-            value=json.loads(attempt_outcome.result) if attempt_outcome is not None and attempt_outcome.result is not None else None,
+            value=json.loads(attempt_outcome.result)
+            if attempt_outcome is not None and attempt_outcome.result is not None
+            else None,
             error=attempt_outcome.cause if attempt_outcome is not None else None,
-            delay=(attempt_outcome.delay or timedelta(0)) if attempt_outcome is not None and runs_again else None,
+            delay=(attempt_outcome.delay or timedelta(0))
+            if attempt_outcome is not None and runs_again
+            else None,
             note=attempt_outcome.note if attempt_outcome is not None and outcome == Outcome.RELEASED else "",
         )
 
@@ -351,7 +371,9 @@ class Attempts(Sequence[Attempt]):
 
 def format_call(task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> str:
     """Format a task and its arguments as a Python call, such as `shop.tasks.send(42)`."""
-    arguments = [truncated_repr(value) for value in args] + [f"{name}={truncated_repr(value)}" for name, value in kwargs.items()]
+    arguments = [truncated_repr(value) for value in args] + [
+        f"{name}={truncated_repr(value)}" for name, value in kwargs.items()
+    ]
     return f"{task}({', '.join(arguments)})"
 
 

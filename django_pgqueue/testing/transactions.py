@@ -88,7 +88,9 @@ def _reset_connection_on_exit(connection: BaseDatabaseWrapper) -> Iterator[None]
     """Reset the connection on exit if the block changed session settings or created temporary tables."""
     session_changed = False
 
-    def detect_session_changes(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
+    def detect_session_changes(
+        execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any
+    ) -> Any:
         nonlocal session_changed
         session_changed = session_changed or may_change_session_state(sql)
         return execute(sql, params, many, context)
@@ -99,7 +101,9 @@ def _reset_connection_on_exit(connection: BaseDatabaseWrapper) -> Iterator[None]
     finally:
         _reset_dirty_connection(connection.alias)
         if session_changed and connection.vendor == "postgresql":
-            force_close_connection(connections[connection.alias])  # Keep the wrapper, which the test runner owns.
+            force_close_connection(
+                connections[connection.alias]
+            )  # Keep the wrapper, which the test runner owns.
 
 
 def _reset_dirty_connection(alias: str) -> None:
@@ -149,7 +153,9 @@ class _AutocommitEmulator:
             patches["_start_transaction_under_autocommit"] = self._begin
         with (
             patch.multiple(connection, **patches),
-            patch.object(connection, OUTSIDE_TRANSACTION_HOOK, self._emulate_independent_transaction, create=True),
+            patch.object(
+                connection, OUTSIDE_TRANSACTION_HOOK, self._emulate_independent_transaction, create=True
+            ),
             connection.execute_wrapper(self._execute),
         ):
             try:
@@ -326,7 +332,9 @@ _CREATE_TEMP_TABLE = re.compile(
 def may_change_session_state(sql: Any) -> bool:
     """Return whether a statement may change a setting or create a temporary table beyond its transaction."""
     text = sql.as_string(None) if isinstance(sql, Composable) else sql
-    if not isinstance(text, str) or not (_CREATE_TEMP_TABLE.match(text) or _SET.match(text) or _SET_CONFIG.search(text)):
+    if not isinstance(text, str) or not (
+        _CREATE_TEMP_TABLE.match(text) or _SET.match(text) or _SET_CONFIG.search(text)
+    ):
         return False
     return not _IS_LOCAL.match(text)
 
@@ -344,7 +352,11 @@ class SessionCleanup:
         text = sql.as_string(self._connection) if isinstance(sql, Composable) else sql
         if not isinstance(text, str) or self._connection.info.transaction_status == TransactionStatus.INERROR:
             return
-        undo = [statement for name in _parse_changed_settings(text, params) for statement in self._get_restore_setting_sql(name)]
+        undo = [
+            statement
+            for name in _parse_changed_settings(text, params)
+            for statement in self._get_restore_setting_sql(name)
+        ]
         if table := _CREATE_TEMP_TABLE.match(text):
             undo.append(f"DROP TABLE IF EXISTS pg_temp.{table[1]}")
         if undo:

@@ -22,13 +22,13 @@ from psycopg.pq import TransactionStatus
 from ..conf import Options, backend_aliases, raw_options, read_options
 from ..db.errors import is_outage
 from ..jobs.claim import claim
-from ..jobs.finish import AcceptedWrites, save_outcomes, save_outcomes_individually, resolve_write_results
+from ..jobs.finish import AcceptedWrites, resolve_write_results, save_outcomes, save_outcomes_individually
 from ..jobs.lease import ClaimedJob, LeaseState, uptime
 from ..jobs.outcomes import AttemptOutcome, WriteResult
-from ..jobs.reporting import should_log_outcome, needs_finish_signals, log_outcome, send_finish_signals
+from ..jobs.reporting import log_outcome, needs_finish_signals, send_finish_signals, should_log_outcome
 from ..worker.executor import JobExecutor
 from ..worker.options import generate_worker_id
-from .transactions import emulate_autocommit, check_deferred_constraints
+from .transactions import check_deferred_constraints, emulate_autocommit
 
 # These exceptions end only the attempt. Others, such as KeyboardInterrupt, pytest.fail() and test timeouts,
 # propagate to the test.
@@ -59,7 +59,8 @@ class InlineWorker:
         self._default_alias = "default" if "default" in options else next(iter(options))
         self._lease = options[self._default_alias].lease
         self._executors = {
-            alias: JobExecutor(backend_options, on_options=lambda claimed_job: None) for alias, backend_options in options.items()
+            alias: JobExecutor(backend_options, on_options=lambda claimed_job: None)
+            for alias, backend_options in options.items()
         }
 
     def process_job(self, job_id: int) -> WriteResult | None:
@@ -88,12 +89,16 @@ class InlineWorker:
 
     def run(self, claimed_job: ClaimedJob) -> AttemptOutcome | None:
         """Run a claimed job and return its outcome, or None if a fenced write in the task was rejected."""
-        return run_claimed_job(self._executors.get(claimed_job.lease.backend, self._executors[self._default_alias]), claimed_job)
+        return run_claimed_job(
+            self._executors.get(claimed_job.lease.backend, self._executors[self._default_alias]), claimed_job
+        )
 
     def save_outcome(self, outcome: AttemptOutcome) -> WriteResult:
         """Save an attempt's outcome, log it and send the corresponding signals."""
         with exclude_from_query_count(self._using):
-            (write_result,) = resolve_write_results([outcome], self._write_outcome(outcome), using=self._using)
+            (write_result,) = resolve_write_results(
+                [outcome], self._write_outcome(outcome), using=self._using
+            )
         report_write_result(write_result)
         return write_result
 

@@ -20,8 +20,14 @@ from ..constants import MAX_GENERATION, PREFETCH, State
 from ..db.connections import atomic_with_lock_timeout
 from ..db.errors import MAX_TRACKED_ROWS, RowErrorBackoff, bisect_on_error, is_conflict, is_lock_timeout
 from ..db.notify import notify_after_commit
-from ..jobs.claim import GRACE_AFTER_LOCK_SECONDS, RECLAIMABLE, ReclaimGracePeriod, find_orphaned_leases, reclaim
-from ..jobs.lease import LeaseKey, Lease, QueuePosition, build_exclusion_params
+from ..jobs.claim import (
+    GRACE_AFTER_LOCK_SECONDS,
+    RECLAIMABLE,
+    ReclaimGracePeriod,
+    find_orphaned_leases,
+    reclaim,
+)
+from ..jobs.lease import Lease, LeaseKey, QueuePosition, build_exclusion_params
 from ..jobs.outcomes import AttemptOutcome
 from ..log import log_extra, logger
 from ..policies.queues import ClaimCursor, Selection, claim_as_told, claim_in_parts_as_told, full
@@ -62,7 +68,9 @@ HAS_DUE_JOBS_SQL = f"SELECT EXISTS ({_DUE_JOBS_SQL.format(state='ready')}) OR EX
 class Claimer:
     """Claims ready jobs for this worker, and finds claims that were lost in a database error."""
 
-    def __init__(self, settings: WorkerSettings, registry: LeaseRegistry, unknown_tasks: UnknownTasks) -> None:
+    def __init__(
+        self, settings: WorkerSettings, registry: LeaseRegistry, unknown_tasks: UnknownTasks
+    ) -> None:
         self._settings = settings
         self._registry = registry
         self._unknown_tasks = unknown_tasks
@@ -251,7 +259,9 @@ class Reclaimer:
         self._registry = registry
         self._selector = selector
         self._grace = ReclaimGracePeriod(RECLAIMABLE, using=settings.using)
-        self._row_errors: RowErrorBackoff[LeaseKey] = RowErrorBackoff("Job %s, whose lease has expired, cannot be claimed again")
+        self._row_errors: RowErrorBackoff[LeaseKey] = RowErrorBackoff(
+            "Job %s, whose lease has expired, cannot be claimed again"
+        )
         self._expired: list[ExpiredJob] = []
         self._isolated_lease: LeaseKey | None = None
         self._scan_at = 0.0
@@ -264,7 +274,9 @@ class Reclaimer:
         self._scan_at = time.monotonic() + self._settings.reclaim_seconds * random.uniform(0.8, 1.0)
         self._expired, self._needs_rescan = [], True
         skipped = [*self._registry.keys(), *self._row_errors.get_skipped_rows()]
-        keys = self._grace.find_leases_past_grace({**self._selector.scope(), **build_exclusion_params(skipped)})
+        keys = self._grace.find_leases_past_grace(
+            {**self._selector.scope(), **build_exclusion_params(skipped)}
+        )
         if (seconds := self._grace.seconds_until_next_scan) is not None:
             self._scan_within(seconds)
         if keys:
@@ -435,7 +447,9 @@ class Capacity:
 
     def wait_for_more_outcomes(self, stopping: threading.Event) -> None:
         """Wait briefly for more outcomes to save together, while prefetched jobs keep the slots busy."""
-        seconds = self._prefetch.estimate_seconds_until_claim(self._pool.free_slots) if self.may_gather else 0.0
+        seconds = (
+            self._prefetch.estimate_seconds_until_claim(self._pool.free_slots) if self.may_gather else 0.0
+        )
         if seconds > MIN_GATHER_SECONDS:
             stopping.wait(min(seconds, MAX_GATHER_SECONDS))
 

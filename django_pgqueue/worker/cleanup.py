@@ -32,8 +32,14 @@ from weakref import WeakSet
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from ..db.connections import close_all_connections, discard_connection, force_close_connection, is_dirty_or_broken, configure_thread_connections
-from ..db.driver import RawConnection, is_closed_or_readable, reset_session, ping_and_rename
+from ..db.connections import (
+    close_all_connections,
+    configure_thread_connections,
+    discard_connection,
+    force_close_connection,
+    is_dirty_or_broken,
+)
+from ..db.driver import RawConnection, is_closed_or_readable, ping_and_rename, reset_session
 from ..db.sessions import CONNECTOR, STALE_PID_KEY, ConnectionTracker
 from ..serialization import get_builtin_attribute, get_group_members
 
@@ -130,7 +136,10 @@ def clear_traceback_locals(error: BaseException) -> None:
             continue
         seen.add(id(current))
         traceback.clear_frames(get_builtin_attribute(current, "__traceback__"))
-        pending += [get_builtin_attribute(current, "__cause__"), get_builtin_attribute(current, "__context__")]
+        pending += [
+            get_builtin_attribute(current, "__cause__"),
+            get_builtin_attribute(current, "__context__"),
+        ]
         pending += get_group_members(current)
 
 

@@ -13,10 +13,17 @@ from typing import NamedTuple
 from django.db import DatabaseError, transaction
 
 from ..constants import State, Verdict
-from ..db.errors import MAX_TRACKED_ROWS, RowErrorBackoff, first_line, is_lock_timeout, is_outage, retry_conflicts
+from ..db.errors import (
+    MAX_TRACKED_ROWS,
+    RowErrorBackoff,
+    first_line,
+    is_lock_timeout,
+    is_outage,
+    retry_conflicts,
+)
 from ..db.notify import notify_after_commit
-from ..jobs.finish import AcceptedWrites, save_outcomes, save_outcomes_individually, resolve_write_results
-from ..jobs.lease import LeaseKey, Lease
+from ..jobs.finish import AcceptedWrites, resolve_write_results, save_outcomes, save_outcomes_individually
+from ..jobs.lease import Lease, LeaseKey
 from ..jobs.outcomes import AttemptOutcome, WriteResult
 from ..log import log_extra, logger
 from ..policies.limits import Admission, Admitting, admit
@@ -92,7 +99,10 @@ class Dispatcher:
             if dependents is not None:
                 workflow_result = release(dependents.ended, children=dependents.children, using=self._using)
             limit_result = admit(limit_keys, using=self._using) if limit_keys else None
-            unblocked = [*(workflow_result.ready if workflow_result else ()), *(limit_result.jobs if limit_result else ())]
+            unblocked = [
+                *(workflow_result.ready if workflow_result else ()),
+                *(limit_result.jobs if limit_result else ()),
+            ]
             if unblocked:
                 self._claimer.record_unblocked(unblocked)
             leases = self._claimer.claim(size)
@@ -110,7 +120,9 @@ class Dispatcher:
     ) -> DispatchResult:
         """Isolate the row that made the combined transaction fail. Claim only if there are no outcomes to save."""
         if outcomes:
-            accepted = save_outcomes_individually(outcomes, using=self._using, errors=self._unsaved.new_errors)
+            accepted = save_outcomes_individually(
+                outcomes, using=self._using, errors=self._unsaved.new_errors
+            )
             result = DispatchResult([], accepted)
         else:
             result = DispatchResult(self._claimer.claim_in_parts(size.free_slots), {})
@@ -124,7 +136,9 @@ class Dispatcher:
         saved = [outcome for outcome in outcomes if outcome.lease.key in accepted]
         return self._finalize(resolve_write_results(saved, accepted, using=self._using))
 
-    def handle_unaccepted(self, outcomes: list[AttemptOutcome], accepted: AcceptedWrites, *, is_stopping: bool) -> int:
+    def handle_unaccepted(
+        self, outcomes: list[AttemptOutcome], accepted: AcceptedWrites, *, is_stopping: bool
+    ) -> int:
         """Resolve the other outcomes, and return how many of these jobs were released without starting.
 
         The job's row shows whether an outcome was rejected or had already been saved. An outcome that cannot be

@@ -51,8 +51,8 @@ from ..jobs.fence import TransactionBlock, completion_block
 from ..jobs.lease import ClaimedJob, Lease
 from ..jobs.outcomes import AttemptOutcome
 from ..jobs.reporting import has_task_started_receivers, log_permanent_failure, send_task_started
-from ..jobs.results import result_from_lease, copy_task_unvalidated
-from ..log import log_extra, logger, escape_unprintable
+from ..jobs.results import copy_task_unvalidated, result_from_lease
+from ..log import escape_unprintable, log_extra, logger
 from ..models import Event, Failure, Job
 from ..models.querysets import ClockTimestamp
 from ..monitoring import tracing
@@ -423,7 +423,9 @@ class TaskLoader:
 
     def _import_task(self, path: str, job: ClaimedJob) -> Task:
         """Import a task. The TIMEOUT setting applies, because the task's own timeout is not known yet."""
-        if not is_dotted_path(path):  # The column can contain any text, and no worker can import an invalid path.
+        if not is_dotted_path(
+            path
+        ):  # The column can contain any text, and no worker can import an invalid path.
             raise ImportError(f"{path!r} is not a valid task path")
         error, failed_at = self._import_failures.get(path, (None, 0.0))
         if error is not None and time.monotonic() < failed_at + IMPORT_RETRY_SECONDS:
@@ -444,9 +446,7 @@ class TaskLoader:
         finally:
             run.started = None  # The import does not count towards the task's timeout.
         if are_threads_greenlets() and iscoroutinefunction(task.func):
-            raise RuntimeError(
-                f"{path} is async and cannot run under gevent. Start a worker without gevent."
-            )
+            raise RuntimeError(f"{path} is async and cannot run under gevent. Start a worker without gevent.")
         return task
 
     def _cache_import_failure(self, path: str, error: BaseException) -> None:
@@ -508,7 +508,9 @@ def describe_import_error(error: BaseException) -> str:
     return f"{type(error).__name__}: {first_line(error)}{location}"
 
 
-def postpone_unknown_task(lease: Lease, reason: str, *, grace: timedelta, using: str) -> AttemptOutcome | None:
+def postpone_unknown_task(
+    lease: Lease, reason: str, *, grace: timedelta, using: str
+) -> AttemptOutcome | None:
     """Return an outcome that postpones a job with an unknown task, without using an attempt.
 
     Return None if the task has been unknown for `grace` or longer. An event records the start of that period.

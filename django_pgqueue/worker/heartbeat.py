@@ -19,12 +19,12 @@ from django.db import DatabaseError, InterfaceError, OperationalError, connectio
 from .. import constants
 from ..constants import State
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import RowErrorBackoff, first_line, bisect_on_error, is_lock_timeout, is_outage
+from ..db.errors import RowErrorBackoff, bisect_on_error, first_line, is_lock_timeout, is_outage
 from ..jobs.claim import extend_leases
 from ..jobs.lease import ClaimedJob, LeaseKey, uptime
 from ..jobs.progress import ProgressReport, save_progress
 from ..jobs.rejections import RejectedWrite, record_rejections
-from ..log import log_extra, logger, escape_unprintable
+from ..log import escape_unprintable, log_extra, logger
 from ..models import Job, Worker
 from ..monitoring.stats import Histogram
 from ..signals import lease_lost, send_signal
@@ -80,8 +80,12 @@ class Heartbeat:
         self._drain_requested = False
         self._margins = margins
         self._lease_seconds = lease.total_seconds()
-        connect_timeout = max(math.ceil((self._lease_seconds - interval_seconds) / 3), MIN_CONNECT_TIMEOUT_SECONDS)
-        self.service = ServiceThread("heartbeat", name=name, using=using, lease=lease, connect_timeout=connect_timeout)
+        connect_timeout = max(
+            math.ceil((self._lease_seconds - interval_seconds) / 3), MIN_CONNECT_TIMEOUT_SECONDS
+        )
+        self.service = ServiceThread(
+            "heartbeat", name=name, using=using, lease=lease, connect_timeout=connect_timeout
+        )
         # Used only by the heartbeat thread: jobs whose row is locked and whose lease expires before the next
         # heartbeat, and rejected renewals that are not saved yet.
         self._expiring_locked_jobs: list[ClaimedJob] = []
@@ -166,11 +170,7 @@ class Heartbeat:
         self.service.wait(max(beat_at - time.monotonic(), 0.0))
 
     def _renew_leases(self, jobs: list[ClaimedJob]) -> None:
-        jobs_by_key = {
-            job.lease.key: job
-            for job in jobs
-            if not (job.lease_state.lost or job.run.completed)
-        }
+        jobs_by_key = {job.lease.key: job for job in jobs if not (job.lease_state.lost or job.run.completed)}
         sent_at = uptime()
         result = extend_leases([job.lease for job in jobs_by_key.values()], using=self._using)
         for failed_key, error in result.errors.items():
@@ -182,7 +182,9 @@ class Heartbeat:
         for key in result.busy:
             jobs_by_key[key].record_locked_row(sent_at=sent_at)
         next_renewal_at = sent_at + self._interval + LOCKED_RETRY_SECONDS
-        self._expiring_locked_jobs = [jobs_by_key[key] for key in result.busy if jobs_by_key[key].lease_expires_before(next_renewal_at)]
+        self._expiring_locked_jobs = [
+            jobs_by_key[key] for key in result.busy if jobs_by_key[key].lease_expires_before(next_renewal_at)
+        ]
         for key in result.cancel_requested:
             jobs_by_key[key].lease_state.cancel_requested = True
         if result.cancel_requested:
@@ -190,7 +192,9 @@ class Heartbeat:
         for rejection in result.lost:
             if rejection.resulting_state == State.DONE:
                 jobs_by_key[rejection.key].record_completion_seen()
-        lost = [rejection for rejection in result.lost if not _has_finished(jobs_by_key[rejection.key], rejection)]
+        lost = [
+            rejection for rejection in result.lost if not _has_finished(jobs_by_key[rejection.key], rejection)
+        ]
         self._unsaved_rejections += lost
         for rejection in lost:
             self._mark_lease_lost(jobs_by_key[rejection.key])
@@ -212,7 +216,9 @@ class Heartbeat:
         def discard_report(report: ProgressReport, error: DatabaseError) -> None:
             written.add(report[0].key)  # An error, for example in a trigger, must not affect any job.
 
-        bisect_on_error(write_part, [(job.lease, progress) for job, progress in unsaved.values()], discard_report)
+        bisect_on_error(
+            write_part, [(job.lease, progress) for job, progress in unsaved.values()], discard_report
+        )
         for job, progress in [unsaved[key] for key in written]:
             job.lease_state.progress = progress
 

@@ -6,7 +6,7 @@ import threading
 from collections import deque
 from collections.abc import Sequence
 
-from ..jobs.lease import ClaimedJob, LeaseKey, Lease
+from ..jobs.lease import ClaimedJob, Lease, LeaseKey
 from ..jobs.outcomes import AttemptOutcome
 from ..monitoring.stats import StatsCollector
 

@@ -27,7 +27,7 @@ from ..serialization import render_exception
 from .claimer import Claimer
 from .leases import LeaseRegistry
 from .options import WorkerSettings
-from .pools.base import Pool, CancelStatus
+from .pools.base import CancelStatus, Pool
 from .service import ServiceThread
 
 # A frozen connection delivers no notifications. Detect that early, even with a long poll interval.
@@ -105,7 +105,9 @@ class NotificationListener:
         else:
             self._collect_notifications(raw_connection)  # The last query may have received some.
             seconds = min(seconds, MAX_LISTEN_WAIT_SECONDS)
-            self._is_readable = not self._notifications and wakeup.wait_with_socket(raw_connection.pgconn.socket, seconds)
+            self._is_readable = not self._notifications and wakeup.wait_with_socket(
+                raw_connection.pgconn.socket, seconds
+            )
         has_work = self.has_pending_input or wakeup.is_set()
         wakeup.clear()
         return has_work
@@ -145,23 +147,37 @@ class NotificationListener:
         return is_for_loop
 
     def _start_listening(self, connection: BaseDatabaseWrapper, raw_connection: psycopg.Connection) -> None:
-        self._raw_connection, self._is_listening, self._is_readable, self._fatal_message = raw_connection, False, False, ""
+        self._raw_connection, self._is_listening, self._is_readable, self._fatal_message = (
+            raw_connection,
+            False,
+            False,
+            "",
+        )
         self._notifications.clear()
         if not self._service.is_direct:
             if not self._has_logged_pooler:
-                logger.info("Connection pooler detected. LISTEN is disabled, so the worker uses polling only.", extra=log_extra("not_listening"))
+                logger.info(
+                    "Connection pooler detected. LISTEN is disabled, so the worker uses polling only.",
+                    extra=log_extra("not_listening"),
+                )
             self._has_logged_pooler = True
             return
-        raw_connection.add_notify_handler(self._notifications.append)  # For notifications that arrive during a query.
+        raw_connection.add_notify_handler(
+            self._notifications.append
+        )  # For notifications that arrive during a query.
         raw_connection.add_notice_handler(self._handle_notice)
         try:
             with connection.wrap_database_errors:
-                execute_raw(raw_connection, "; ".join(f"LISTEN {channel}" for channel in self._handlers).encode())
+                execute_raw(
+                    raw_connection, "; ".join(f"LISTEN {channel}" for channel in self._handlers).encode()
+                )
         except DatabaseError as error:
             if is_outage(error):
                 raise
             logger.warning(
-                "LISTEN failed (%s). Falling back to polling.", first_line(error), extra=log_extra("listen_failed")
+                "LISTEN failed (%s). Falling back to polling.",
+                first_line(error),
+                extra=log_extra("listen_failed"),
             )
             return
         self._is_listening = True
@@ -234,11 +250,15 @@ class CancellationHandler:
 
     def _fetch_cancel_requests(self) -> None:
         jobs_by_key = {item.lease.key: item for item in self._registry.get_jobs() if not _has_finished(item)}
-        self._delivered = {item: forced for item, forced in self._delivered.items() if item.lease.key in jobs_by_key}
+        self._delivered = {
+            item: forced for item, forced in self._delivered.items() if item.lease.key in jobs_by_key
+        }
         if not jobs_by_key:
             return
         with connections[self._using].cursor() as cursor:
-            cursor.execute(CANCEL_REQUESTS_SQL, build_lease_params([item.lease for item in jobs_by_key.values()]))
+            cursor.execute(
+                CANCEL_REQUESTS_SQL, build_lease_params([item.lease for item in jobs_by_key.values()])
+            )
             rows = cursor.fetchall()
         for *key, forced in rows:
             job = jobs_by_key.get((key[0], key[1], key[2]))

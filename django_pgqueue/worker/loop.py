@@ -104,7 +104,9 @@ class WorkerLoop:
         self._poll = PollBackoff(settings.interval.total_seconds())
         self._outage = OutageTracker()
 
-        self._drain = GracefulShutdown(settings.shutdown_timeout.total_seconds(), registry=registry, pool=pool)
+        self._drain = GracefulShutdown(
+            settings.shutdown_timeout.total_seconds(), registry=registry, pool=pool
+        )
         self._batch_exit = BatchExitCheck(
             using=using,
             registry=registry,
@@ -174,7 +176,9 @@ class WorkerLoop:
         if not self._stopping.is_set() or not self._drain.is_complete(during_outage=self._outage.is_active):
             return False
         # Stay to unblock the jobs that were waiting for this worker's last jobs, if the database is available.
-        return self._outage.is_active or not (self._dispatcher.has_pending_dependents or self._limits.is_owed())
+        return self._outage.is_active or not (
+            self._dispatcher.has_pending_dependents or self._limits.is_owed()
+        )
 
     def _enforce_timeouts(self) -> None:
         """Abandon jobs that have exceeded their timeout. This runs no query, so it also works during an outage."""
@@ -205,7 +209,9 @@ class WorkerLoop:
                 self._batch_exit.record_outage()
             return
         if self._settings.batch and not self._has_connected:
-            self.startup_error = f"Could not connect to database {self._settings.using!r}: {first_line(error)}"
+            self.startup_error = (
+                f"Could not connect to database {self._settings.using!r}: {first_line(error)}"
+            )
             self._stopping.set()
             return
         self._claimer.record_database_error()
@@ -280,7 +286,9 @@ class WorkerLoop:
         self._handle_dispatch_result(outcomes, result, sent_at)
         return bool(result.leases or result.accepted)
 
-    def _handle_dispatch_result(self, outcomes: list[AttemptOutcome], result: DispatchResult, sent_at: float) -> None:
+    def _handle_dispatch_result(
+        self, outcomes: list[AttemptOutcome], result: DispatchResult, sent_at: float
+    ) -> None:
         self._capacity.may_gather = result.is_plain
         if any(outcome.delay is not None and outcome.delay < self._settings.interval for outcome in outcomes):
             self._wake_maintenance(State.SCHEDULED)  # A job is due before the next poll for scheduled jobs.
@@ -470,7 +478,9 @@ class GracefulShutdown:
                 self._registry.submit_outcome(job, AttemptOutcome.from_completed_job(job))
             elif job.run.started is None:
                 self._registry.submit_outcome(job, AttemptOutcome.released(lease))
-            elif self._registry.submit_outcome(job, AttemptOutcome.released(lease, started=True, note=STILL_RUNNING)):
+            elif self._registry.submit_outcome(
+                job, AttemptOutcome.released(lease, started=True, note=STILL_RUNNING)
+            ):
                 logger.warning(
                     "Job %s (%s): %s; released to run again",
                     lease.job_id,

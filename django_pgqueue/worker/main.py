@@ -19,7 +19,7 @@ from django.db import connections
 
 from ..db.sessions import configure_worker_connections
 from ..jobs.lease import ClaimedJob
-from ..log import log_extra, logger, get_console_log_levels
+from ..log import get_console_log_levels, log_extra, logger
 from ..signals import SIGNAL_DISPATCHER
 from .cleanup import IDLE_CONNECTIONS
 from .executor import JobExecutor
@@ -57,7 +57,11 @@ class Worker:
         self.settings = settings
         self._stopping = threading.Event()
         self._loop_service = ServiceThread(
-            "loop", name=settings.get_application_name("loop"), using=settings.using, lease=settings.lease, use_prepared_statements=True
+            "loop",
+            name=settings.get_application_name("loop"),
+            using=settings.using,
+            lease=settings.lease,
+            use_prepared_statements=True,
         )
         self._registry = LeaseRegistry(self._loop_service.wakeup)
         self._executor = JobExecutor(settings.options, on_options=self._on_task_options)
@@ -102,8 +106,12 @@ class Worker:
             stats=self._registry.stats,
             free=lambda: self._pool.free_slots,
         )
-        self._watchdog = WatchdogClient(worker=settings.id, lease=settings.lease, get_jobs=self._registry.get_jobs)
-        self._memory_monitor = MemoryMonitor(settings.max_memory if settings.pool == PoolKind.THREADS else None)
+        self._watchdog = WatchdogClient(
+            worker=settings.id, lease=settings.lease, get_jobs=self._registry.get_jobs
+        )
+        self._memory_monitor = MemoryMonitor(
+            settings.max_memory if settings.pool == PoolKind.THREADS else None
+        )
         self._endpoint_error: str | None = None  # For example, a port is already in use.
         self._has_failed = False  # Set by a failing thread, and read by the main thread at exit.
 
@@ -122,7 +130,9 @@ class Worker:
             self._endpoint_error = problem
             return EXIT_ERROR
         slots = settings.concurrency if settings.pool == PoolKind.THREADS else 1
-        sessions = configure_worker_connections(lease=settings.lease, name=settings.get_application_name("job"), slots=slots)
+        sessions = configure_worker_connections(
+            lease=settings.lease, name=settings.get_application_name("job"), slots=slots
+        )
         reuse = IDLE_CONNECTIONS.reusing(
             name=settings.get_application_name("job"), slots=slots, enabled=settings.options.reuse_connections
         )
@@ -337,7 +347,10 @@ class MemoryMonitor:
         is_early = age < EARLY_RECYCLE_SECONDS
         (logger.warning if is_early else logger.info)(
             "Exiting with code 0 after the running jobs finish, so that a supervisor can restart the worker: %s%s",
-            *(reason, f"; the limit was reached after only {age:.0f} s, so consider raising it" if is_early else ""),
+            *(
+                reason,
+                f"; the limit was reached after only {age:.0f} s, so consider raising it" if is_early else "",
+            ),
             extra=log_extra("recycled"),
         )
         return True

@@ -55,7 +55,12 @@ class MaintenanceRunner:
     """Runs each maintenance step when it is due, with jitter to reduce contention between workers."""
 
     def __init__(
-        self, *, using: str, name: str, timers: Sequence[StepTimer], lease: timedelta = constants.LEASE.default
+        self,
+        *,
+        using: str,
+        name: str,
+        timers: Sequence[StepTimer],
+        lease: timedelta = constants.LEASE.default,
     ) -> None:
         self.service = ServiceThread("maintenance", name=name, using=using, lease=lease)
         self._timers = timers
@@ -154,14 +159,25 @@ def build_maintenance_steps(
     """
     options, using = settings.options, settings.using
     finalizer = ExhaustedJobFinalizer(
-        using=using, held=get_lease_keys, grace=GRACE_AFTER_LOCK_SECONDS, on_limits_freed=on_limit_capacity, on_finished=stats.record_terminated_jobs
+        using=using,
+        held=get_lease_keys,
+        grace=GRACE_AFTER_LOCK_SECONDS,
+        on_limits_freed=on_limit_capacity,
+        on_finished=stats.record_terminated_jobs,
     )
     rules = get_all_retention_rules(options, settings.backend, lease=settings.lease)
     pruner = JobPruner(using=using, rules=rules)
     blocked_scanner, workflow_scanner = Sweep(using=using, found=on_limit_capacity), SweepFlows(using=using)
     timers = [
-        StepTimer(step=JobExpirer(using=using, on_limits_freed=on_limit_capacity), every_seconds=EXPIRE_SECONDS),
-        StepTimer(step=pruner, every_seconds=PRUNE_SECONDS, pause_factor=PRUNE_PAUSE_FACTOR, get_next_delay=pruner.get_next_delay),
+        StepTimer(
+            step=JobExpirer(using=using, on_limits_freed=on_limit_capacity), every_seconds=EXPIRE_SECONDS
+        ),
+        StepTimer(
+            step=pruner,
+            every_seconds=PRUNE_SECONDS,
+            pause_factor=PRUNE_PAUSE_FACTOR,
+            get_next_delay=pruner.get_next_delay,
+        ),
         StepTimer(step=PruneLimits(using=using), every_seconds=PRUNE_SECONDS),
         StepTimer(
             step=blocked_scanner,
@@ -171,7 +187,12 @@ def build_maintenance_steps(
             wake_on=State.BLOCKED,
             wake_delay=BLOCKED_SCAN_DELAY_SECONDS,
         ),
-        StepTimer(step=workflow_scanner, every_seconds=WORKFLOW_SCAN_SECONDS, repeat=False, get_next_delay=workflow_scanner.next_in),
+        StepTimer(
+            step=workflow_scanner,
+            every_seconds=WORKFLOW_SCAN_SECONDS,
+            repeat=False,
+            get_next_delay=workflow_scanner.next_in,
+        ),
         StepTimer(
             step=StatsFlusher(stats=stats, worker=settings.id, using=using),
             every_seconds=FLUSH_SECONDS,
@@ -193,7 +214,14 @@ def build_maintenance_steps(
         )
         poll = settings.interval.total_seconds()
         scheduler = Fire(using=using, within=2 * poll, grace=options.unknown_task_grace)
-        timers.append(StepTimer(step=scheduler, every_seconds=poll, on_progress=on_jobs_ready, get_next_delay=scheduler.next_in))
+        timers.append(
+            StepTimer(
+                step=scheduler,
+                every_seconds=poll,
+                on_progress=on_jobs_ready,
+                get_next_delay=scheduler.next_in,
+            )
+        )
         promoter = JobPromoter(using=using, on_blocked=partial(on_limit_capacity, is_new=True))
         timers.append(
             StepTimer(

@@ -115,7 +115,9 @@ class ShutdownSignalHandler:
     def _handle_signal(self, signum: int, frame: FrameType | None) -> None:
         self.received = True
         now = time.monotonic()
-        if signum != signal.SIGHUP and not (self.count == 1 and now - self._first_at < DUPLICATE_SIGNAL_SECONDS):
+        if signum != signal.SIGHUP and not (
+            self.count == 1 and now - self._first_at < DUPLICATE_SIGNAL_SECONDS
+        ):
             self._first_at = self._first_at or now
             self.count += 1
             self.last = signum

@@ -261,11 +261,15 @@ class ProbeRequestHandler(BaseHTTPRequestHandler):
     def _get_response(self) -> ProbeResponse:
         endpoint = self.server.routes.get(self.path.partition("?")[0])
         if endpoint is None:
-            return ProbeResponse(404, f"Not found. Available paths: {' and '.join(self.server.routes)}\n".encode())
+            return ProbeResponse(
+                404, f"Not found. Available paths: {' and '.join(self.server.routes)}\n".encode()
+            )
         try:
             return endpoint(self.headers.get("Accept", ""))
         except Exception:
-            logger.exception("The endpoint %s raised an exception", self.path, extra=log_extra("endpoint_failed"))
+            logger.exception(
+                "The endpoint %s raised an exception", self.path, extra=log_extra("endpoint_failed")
+            )
             return ProbeResponse(500, b"Internal server error. See the worker's log for details.\n")
 
     def log_message(self, format: str, *args: Any) -> None:

@@ -11,7 +11,13 @@ from django.db import close_old_connections
 from ..constants import State
 from ..db.connections import configure_thread_connections
 from ..jobs.outcomes import WriteResult
-from ..jobs.reporting import should_log_outcome, is_success_logging_enabled, needs_finish_signals, log_outcome, send_finish_signals
+from ..jobs.reporting import (
+    is_success_logging_enabled,
+    log_outcome,
+    needs_finish_signals,
+    send_finish_signals,
+    should_log_outcome,
+)
 from .service import ServiceThread
 
 
@@ -37,7 +43,11 @@ class Reporter:
         """
         # Checked once, because most jobs succeed.
         log_done, signal_done = is_success_logging_enabled(), needs_finish_signals(State.DONE)
-        to_log = [result for result in accepted if (log_done if result.state == State.DONE else should_log_outcome(result))]
+        to_log = [
+            result
+            for result in accepted
+            if (log_done if result.state == State.DONE else should_log_outcome(result))
+        ]
         if to_log:
             self._queue.put(partial(_log_outcomes, to_log))
         for result in accepted:

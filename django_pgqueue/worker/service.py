@@ -22,9 +22,21 @@ from django.db import DatabaseError, InterfaceError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import constants
-from ..db.connections import use_dedicated_connection, close_all_connections, discard_connection, enable_prepared_statements, get_backend_pid
+from ..db.connections import (
+    close_all_connections,
+    discard_connection,
+    enable_prepared_statements,
+    get_backend_pid,
+    use_dedicated_connection,
+)
 from ..db.errors import first_line, is_outage
-from ..db.sessions import shut_down_socket, terminate_stale_backend, apply_session_settings, set_idle_timeouts, get_keepalive_settings
+from ..db.sessions import (
+    apply_session_settings,
+    get_keepalive_settings,
+    set_idle_timeouts,
+    shut_down_socket,
+    terminate_stale_backend,
+)
 from ..log import log_extra, logger
 
 # A statement that takes longer than this is considered stuck. The worker's statements are normally far
@@ -98,7 +110,9 @@ class ServiceThread:
     def connection_scope(self) -> Iterator[None]:
         """Set up the current thread's dedicated connection, and close all its connections on exit."""
         if self._using:
-            self.connection = use_dedicated_connection(self._using, name=self._name, connect_timeout=self._connect_timeout)
+            self.connection = use_dedicated_connection(
+                self._using, name=self._name, connect_timeout=self._connect_timeout
+            )
         try:
             yield
         finally:
@@ -137,7 +151,9 @@ class ServiceThread:
             return
         connection.ensure_connection()
         with connection.wrap_database_errors:
-            self.is_direct = apply_session_settings(connection, {**get_keepalive_settings(self._lease), **ISOLATION})
+            self.is_direct = apply_session_settings(
+                connection, {**get_keepalive_settings(self._lease), **ISOLATION}
+            )
             if self.is_direct:
                 set_idle_timeouts(connection, self._lease)
                 if self._pid is not None:

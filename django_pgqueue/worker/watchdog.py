@@ -85,7 +85,8 @@ class WatchdogClient:
             return True  # A full pipe means that the watchdog is suspended and is not measuring.
         except OSError:
             logger.warning(
-                "The watchdog process has exited. Continuing without it.", extra=log_extra("watchdog_unavailable")
+                "The watchdog process has exited. Continuing without it.",
+                extra=log_extra("watchdog_unavailable"),
             )
             return False
         return True

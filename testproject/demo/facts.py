@@ -9,7 +9,9 @@ from .cast import OrderBatch, OrderOutcome
 from .mails import get_delivered_subjects, get_dropped_subjects, get_receipt_subject
 
 
-def verify_fenced_scenario(batch: OrderBatch, *, frozen: str, exit_codes: dict[str, int]) -> list[tuple[str, bool]]:
+def verify_fenced_scenario(
+    batch: OrderBatch, *, frozen: str, exit_codes: dict[str, int]
+) -> list[tuple[str, bool]]:
     """Return `(description, passed)` for each check of the fenced scenario. `frozen` is a worker ID."""
     return [*_check_orders(batch), *_check_frozen_job(batch, frozen), *_check_exit_codes(exit_codes)]
 
@@ -32,7 +34,8 @@ def _check_orders(batch: OrderBatch) -> Iterator[tuple[str, bool]]:
     )
     yield (
         "every customer received exactly one email",
-        [subject for subject in get_delivered_subjects(batch.folder) if subject in subjects] == sorted(subjects),
+        [subject for subject in get_delivered_subjects(batch.folder) if subject in subjects]
+        == sorted(subjects),
     )
 
 
@@ -46,7 +49,10 @@ def _check_frozen_job(batch: OrderBatch, frozen: str) -> Iterator[tuple[str, boo
         "the job was claimed by the frozen worker, then by a second worker",
         len(job.worker_ids) == 2 and job.worker_ids[0] == frozen != job.worker_ids[1],
     )
-    yield "the second worker saved the receipt", Receipt.objects.filter(job_id=job.pk, generation=2).count() == 1
+    yield (
+        "the second worker saved the receipt",
+        Receipt.objects.filter(job_id=job.pk, generation=2).count() == 1,
+    )
     yield (
         "the frozen worker's attempt is recorded as lease_expired",
         [(failure.kind, failure.generation) for failure in batch.failures().filter(job_id=job.pk)]
@@ -55,7 +61,13 @@ def _check_frozen_job(batch: OrderBatch, frozen: str) -> Iterator[tuple[str, boo
     yield (
         "only the stale completion of generation 1 was rejected, as superseded",
         [
-            (rejection.job_id, rejection.verdict, rejection.generation, rejection.current_generation, rejection.worker)
+            (
+                rejection.job_id,
+                rejection.verdict,
+                rejection.generation,
+                rejection.current_generation,
+                rejection.worker,
+            )
             for rejection in batch.rejected_completions()
         ]
         == [(job.pk, "superseded", 1, 2, frozen)],

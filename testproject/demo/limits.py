@@ -43,7 +43,9 @@ def defer_signals() -> Iterator[None]:
     """
     pending: list[int] = []
     deferred = (signal.SIGALRM, signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
-    previous_handlers = {signum: signal.signal(signum, lambda number, frame: pending.append(number)) for signum in deferred}
+    previous_handlers = {
+        signum: signal.signal(signum, lambda number, frame: pending.append(number)) for signum in deferred
+    }
     try:
         yield
     finally:
@@ -60,7 +62,5 @@ def exclusive_demo_lock() -> Iterator[None]:
         with lock_connection.cursor() as cursor:
             cursor.execute("SELECT pg_try_advisory_lock(hashtext('django_pgqueue demo'))")
             if cursor.fetchone() != (True,):
-                raise CommandError(
-                    "Another demo is running on this database. Wait for it to finish."
-                )
+                raise CommandError("Another demo is running on this database. Wait for it to finish.")
         yield

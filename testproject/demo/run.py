@@ -26,7 +26,13 @@ TIME_LIMIT = timedelta(seconds=50)
 def run(file: IO[str], *, orders: int) -> None:
     """Run the demo. Raise DemoFailed if a check fails, or CommandError if another demo is running."""
     folder = settings.SHOP_FILES / f"demo-{timezone.now():%Y%m%d-%H%M%S}"
-    with time_limit(TIME_LIMIT), exclusive_demo_lock(), DemoConsole(file) as screen, unfenced.create_queue_tables(), WorkerCluster(folder) as cluster:
+    with (
+        time_limit(TIME_LIMIT),
+        exclusive_demo_lock(),
+        DemoConsole(file) as screen,
+        unfenced.create_queue_tables(),
+        WorkerCluster(folder) as cluster,
+    ):
         cluster.start_unfenced()  # Workers take seconds to start, so overlap that with the migration.
         screen.print_step("migrating the database")
         call_command("migrate", verbosity=0, interactive=False)
@@ -38,7 +44,9 @@ def _run_both_scenarios(orders: list[Order], cluster: WorkerCluster, screen: Dem
     screen.print_heading("1. Without fencing: a hand-written queue with SKIP LOCKED and expiring leases")
     unfenced_outcome = contrast.run_unfenced_scenario(orders[0], cluster, screen)
 
-    screen.print_heading("2. With django_pgqueue: a fencing token lets only the latest claim complete the job")
+    screen.print_heading(
+        "2. With django_pgqueue: a fencing token lets only the latest claim complete the job"
+    )
     batch = enqueue_receipts(orders, cluster.folder)
     screen.print_step(f"enqueued {len(orders)} receipt jobs in one transaction")
     try:

@@ -29,7 +29,11 @@ class FencedScenario:
         frozen = self._freeze_job_owner()
         self._wait_for_reclaim()
         self._resume_worker(frozen)
-        self._wait(lambda: self.batch.count_done_jobs() == len(self.batch.orders), "every job is done", within=STARTUP_TIMEOUT)
+        self._wait(
+            lambda: self.batch.count_done_jobs() == len(self.batch.orders),
+            "every job is done",
+            within=STARTUP_TIMEOUT,
+        )
         return verify_fenced_scenario(self.batch, frozen=frozen, exit_codes=self._stop_workers())
 
     def _freeze_job_owner(self) -> str:
@@ -77,7 +81,9 @@ class FencedScenario:
         self.screen.print_step(f"SIGCONT: {name} resumes, emails its receipt, and reports the job done")
         self._wait(self.batch.rejected_completions().exists, "the stale completion is rejected and recorded")
         customer, receipts = self.batch.orders[0].customer, self.batch.outcome().receipts
-        self.screen.print_step(f"stale completion rejected: the fencing token is now 2; receipts for {customer}: {receipts}")
+        self.screen.print_step(
+            f"stale completion rejected: the fencing token is now 2; receipts for {customer}: {receipts}"
+        )
 
     def _stop_workers(self) -> dict[str, int]:
         workers = {name: self.cluster.workers[name] for name in FENCED}
@@ -94,16 +100,16 @@ class FencedScenario:
         for name in FENCED:
             if worker_id.startswith(name):
                 return name
-        raise DemoFailed(
-            f"unrelated worker {worker_id} claimed a demo job. Stop that worker and try again."
-        )
+        raise DemoFailed(f"unrelated worker {worker_id} claimed a demo job. Stop that worker and try again.")
 
     def _is_unlocked(self) -> bool:
         with transaction.atomic():
             row = Job.objects.select_for_update(skip_locked=True).filter(pk=self.batch.slow_job_id)
             return row.values_list("pk").first() is not None
 
-    def _wait(self, condition: Callable[[], object], description: str, within: timedelta = RECOVERY_TIMEOUT) -> None:
+    def _wait(
+        self, condition: Callable[[], object], description: str, within: timedelta = RECOVERY_TIMEOUT
+    ) -> None:
         self.cluster.wait(condition, description, within=within, on_poll=self._update_progress)
 
     def _update_progress(self) -> None:

@@ -199,7 +199,9 @@ def test_select_across_acts_on_no_more_than_the_list_says(
 def test_an_action_stops_in_time_and_says_how_many_it_did_not_reach(make_job: MakeJob) -> None:
     """Report 109."""
     jobs = [make_job("failed").pk for _ in range(3)]
-    replies, not_reached = actions.apply_operation(transitions.RETRYING, jobs, time_limit=timedelta(seconds=-1))
+    replies, not_reached = actions.apply_operation(
+        transitions.RETRYING, jobs, time_limit=timedelta(seconds=-1)
+    )
     assert (replies, not_reached) == ({}, 3)
 
 
@@ -266,7 +268,10 @@ def test_jobs_that_are_done_are_run_again_only_after_a_question(
     done, failed = make_job("done", generation=3), make_job("failed")
     data = {"action": "retry_jobs", "_selected_action": [done.pk, failed.pk]}
     page = text_of(boss.post(JOBS, data))
-    assert "Retry 2 jobs?" in page and "1 job has already succeeded. Retrying it will repeat its side effects." in page
+    assert (
+        "Retry 2 jobs?" in page
+        and "1 job has already succeeded. Retrying it will repeat its side effects." in page
+    )
     button = f"{JOBS}{done.pk}/retry/"
     asked = boss.post(button, {"seen_generation": "3"})
     assert "Retry 1 job?" in text_of(asked)

@@ -94,7 +94,9 @@ def test_a_row_that_a_running_job_holds_is_left_and_reported(
             "1 job not deleted: locked by another transaction; try again.",
         ]
         response = boss.post(f"{JOBS}{held.pk}/delete/", {"post": "yes"}, follow=True)
-        assert "The job is locked by another transaction. Try again." in map(str, response.context["messages"])
+        assert "The job is locked by another transaction. Try again." in map(
+            str, response.context["messages"]
+        )
     assert list(Job.objects.all()) == [held]
 
 
@@ -119,7 +121,9 @@ def test_a_job_that_only_the_database_knows_to_be_referred_to_is_left_and_said_s
         page = boss.post(f"{JOBS}{jobs[1].pk}/delete/", {"post": "yes"}, follow=True)
         assert "The job cannot be deleted because other objects reference it." in page.content.decode()
         said = " ".join(run_action(boss, "delete_selected", *jobs, post="yes"))
-        assert "2 jobs deleted" in said and "1 job not deleted: referenced by protected related objects" in said
+        assert (
+            "2 jobs deleted" in said and "1 job not deleted: referenced by protected related objects" in said
+        )
         assert list(Job.objects.all()) == [jobs[1]]
     finally:
         with connection.cursor() as cursor:

@@ -74,7 +74,8 @@ def test_only_who_may_see_all_is_told_that_nothing_is_wrong(client, staff, boss)
     Job.objects.create(task="app.tasks.waits", queue="reports")
     assert "No problems detected" not in boss.get(ADDRESS).content.decode()
     assert (
-        "No problems detected in the data you have permission to view</h2>" in staff("view_worker").get(ADDRESS).content.decode()
+        "No problems detected in the data you have permission to view</h2>"
+        in staff("view_worker").get(ADDRESS).content.decode()
     )
 
 

@@ -96,7 +96,9 @@ def test_a_reclaim_has_the_time_of_the_lost_lease(boss: Client, make_job: MakeJo
 def test_events_say_why_a_job_was_claimed_again(boss: Client) -> None:
     """Real writes in their real order; claims between, whose time nobody kept, stand behind what led to them."""
     job_id = new_job()
-    stopped = AttemptOutcome.released(claim_one("box-1"), started=True, note="still running at the shutdown timeout")
+    stopped = AttemptOutcome.released(
+        claim_one("box-1"), started=True, note="still running at the shutdown timeout"
+    )
     end_batch([stopped])
     consumer.release(claim_one("box-2"), delay=timedelta(hours=1))
     transitions.run_now(job_id, by="anna")

@@ -58,7 +58,9 @@ def test_the_list_has_the_same_queries_for_any_number_of_limits(boss: Client, bl
 
 def test_a_blocked_jobs_page_says_what_it_waits_for(boss: Client, blocked: Job) -> None:
     page = boss.get(f"{JOBS}{blocked.pk}/change/")
-    assert "blocked: 2 of 2 jobs allowed by limit shop.tasks.send:tenant/42 &lt;b&gt; are active" in text_of(page)
+    assert "blocked: 2 of 2 jobs allowed by limit shop.tasks.send:tenant/42 &lt;b&gt; are active" in text_of(
+        page
+    )
     assert f'href="{PAGE.replace(" ", "%20")}"' in page.content.decode()
     assert boss.get(PAGE).status_code == 200
     LimitState.objects.update(concurrency=9, rate=0.001, tokens=0, refilled_at=timezone.now())
@@ -68,7 +70,9 @@ def test_a_blocked_jobs_page_says_what_it_waits_for(boss: Client, blocked: Job) 
     LimitState.objects.update(rate=None)
     assert "has free capacity and unblocks jobs in priority order" in told(boss, blocked)
     LimitState.objects.all().delete()
-    assert "blocked: no worker has processed limit shop.tasks.send:tenant/42 &lt;b&gt; yet" in told(boss, blocked)
+    assert "blocked: no worker has processed limit shop.tasks.send:tenant/42 &lt;b&gt; yet" in told(
+        boss, blocked
+    )
     assert "blocked:" not in told(boss, Job.objects.filter(state="ready")[0])
 
 

@@ -42,7 +42,9 @@ def test_queues_without_a_row_are_listed_paused_and_resumed(
     page = client.get(QUEUES).content.decode()
     assert "all queues" in page and "emails" in page and "queue=emails&amp;state=ready" in page
     assert said(act(client, "pause_queues", "emails", "*")) == ["Paused: emails.", "Paused: all queues."]
-    assert said(act(client, "resume_queues", "emails")) == ["Resumed: emails. The pause on all queues still applies."]
+    assert said(act(client, "resume_queues", "emails")) == [
+        "Resumed: emails. The pause on all queues still applies."
+    ]
     assert is_paused("emails")
     act(client, "resume_queues", "*")
     assert not is_paused("emails")

@@ -62,4 +62,6 @@ def test_a_claim_of_the_same_number_is_told_apart_by_both_times(boss: Client, ma
     page = text_of(boss.get(f"{BASE}rejection/{rejection.pk}/change/"))
     assert "Claimed at:" in page
     assert "Claim time at rejection:" in page
-    assert "the fencing token had been reissued to another claim" in text_of(boss.get(f"{JOBS}{job.pk}/change/"))
+    assert "the fencing token had been reissued to another claim" in text_of(
+        boss.get(f"{JOBS}{job.pk}/change/")
+    )

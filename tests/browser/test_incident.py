@@ -22,9 +22,14 @@ def test_the_first_screen_answers_what_people_ask_at_night(night: Incident, visi
     visitor.open("/admin/django_pgqueue/")
     lines = visitor.page.evaluate(READABLE)
     answers = {
-        "Is a worker alive?": ["Workers: 2 alive, 1 draining, 1 dead", rf"stopped sending heartbeats.*{DEAD}"],
+        "Is a worker alive?": [
+            "Workers: 2 alive, 1 draining, 1 dead",
+            rf"stopped sending heartbeats.*{DEAD}",
+        ],
         "What is stuck?": [rf"{UNSERVED}.*unserved", rf"{STUCK}.*stuck.*3 jobs"],
-        "Why did it run twice?": [rf"Job {night.ran_twice}.*generation 1 was superseded by generation 2.*rejected"],
+        "Why did it run twice?": [
+            rf"Job {night.ran_twice}.*generation 1 was superseded by generation 2.*rejected"
+        ],
         "Which queue is behind?": [rf"{BEHIND}.*behind.*18 min"],
         "What failed in the last hour, and is it one kind?": [
             rf"{SAME_FAILURES}.*{SYNC}|{SYNC}.*{SAME_FAILURES}"

@@ -18,7 +18,7 @@ from django_pgqueue import JobContext, task
 from django_pgqueue.compat import Task
 from django_pgqueue.conf import Options
 from django_pgqueue.db import driver
-from django_pgqueue.db.connections import use_dedicated_connection, enable_prepared_statements
+from django_pgqueue.db.connections import enable_prepared_statements, use_dedicated_connection
 from django_pgqueue.db.driver import is_stale_statement_error
 from django_pgqueue.db.errors import is_conflict, retry_conflicts
 from django_pgqueue.models import Event, Failure, Job
@@ -304,7 +304,11 @@ def test_connection_is_not_reused_if_psycopg_lacks_a_private_attribute(name: str
 
 @pytest.mark.parametrize(
     ("before", "after"),
-    [({}, {}), ({"_check": print}, {"_check": print}), ({"_check": None}, {"_check": driver.check_pooled_connection})],
+    [
+        ({}, {}),
+        ({"_check": print}, {"_check": print}),
+        ({"_check": None}, {"_check": driver.check_pooled_connection}),
+    ],
 )
 def test_pool_check_is_installed_only_if_supported_and_unset(before: dict, after: dict) -> None:
     pool = SimpleNamespace(**before)

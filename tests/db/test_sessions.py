@@ -12,9 +12,17 @@ import pytest
 from django.db import OperationalError, connection, connections
 
 from django_pgqueue.db import sessions
-from django_pgqueue.db.connections import replace_connection, get_backend_pid
+from django_pgqueue.db.connections import get_backend_pid, replace_connection
 from django_pgqueue.db.errors import is_outage
-from django_pgqueue.db.sessions import KEEPALIVE_OPTIONS, CURRENT_TRACKER, ConnectionTracker, terminate_stale_backend, configure_worker_connections, get_keepalive_settings, get_client_timeout
+from django_pgqueue.db.sessions import (
+    CURRENT_TRACKER,
+    KEEPALIVE_OPTIONS,
+    ConnectionTracker,
+    configure_worker_connections,
+    get_client_timeout,
+    get_keepalive_settings,
+    terminate_stale_backend,
+)
 from django_pgqueue.worker.service import ServiceThread
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -103,7 +111,9 @@ def test_behind_a_pooler_nothing_is_set() -> None:
 def test_what_the_server_does_not_know_is_left_out_and_the_rest_is_set() -> None:
     """As `client_connection_check_interval` on a server that runs on Windows."""
     connection.ensure_connection()
-    assert sessions.apply_session_settings(connection, {"no_such_setting": "1", "client_connection_check_interval": "3000"})
+    assert sessions.apply_session_settings(
+        connection, {"no_such_setting": "1", "client_connection_check_interval": "3000"}
+    )
     assert show("client_connection_check_interval") == "3s"
 
 
@@ -146,7 +156,8 @@ def test_a_session_of_the_workers_own_may_not_be_left_in_a_transaction_and_a_str
         cursor.execute(f'ALTER DATABASE "{database}" SET {IDLE} = %s', [configured])
     try:
         assert (
-            opened(ServiceThread("tester", name="pgqueue w tester", using="default", lease=LEASE))[IDLE] == expected
+            opened(ServiceThread("tester", name="pgqueue w tester", using="default", lease=LEASE))[IDLE]
+            == expected
         )
     finally:
         with connection.cursor() as cursor:

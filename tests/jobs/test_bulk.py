@@ -38,7 +38,9 @@ def payloads() -> list[dict[str, object]]:
 
 
 def test_the_results_are_aligned_with_the_input_and_the_jobs_in_its_order():
-    calls = [(number, f"text {number}") for number in range(3 * MAX_BATCH_JOBS // 2)]  # more than one statement
+    calls = [
+        (number, f"text {number}") for number in range(3 * MAX_BATCH_JOBS // 2)
+    ]  # more than one statement
     results = add.enqueue_many(calls)
     assert len(results) == len(calls)
     ids = [int(result_id) for result_id in results.ids]
@@ -143,8 +145,12 @@ def test_what_the_database_refuses_is_djangos_error_and_rolls_back_only_the_call
 def test_an_item_that_cannot_be_stored_names_its_argument_and_rolls_back_only_the_call():
     with transaction.atomic():
         Order.objects.create(number="the caller's own", amount=1)
-        with pytest.raises(InvalidPayload, match=rf"^calls\[{MAX_BATCH_JOBS}\]: .*args\[1\]\['when'\] is a datetime"):
-            add.enqueue_many([(number, 0) for number in range(MAX_BATCH_JOBS)] + [(1, {"when": datetime.now(UTC)})])
+        with pytest.raises(
+            InvalidPayload, match=rf"^calls\[{MAX_BATCH_JOBS}\]: .*args\[1\]\['when'\] is a datetime"
+        ):
+            add.enqueue_many(
+                [(number, 0) for number in range(MAX_BATCH_JOBS)] + [(1, {"when": datetime.now(UTC)})]
+            )
         kept = add.enqueue(1)
     assert Order.objects.count() == 1
     assert [str(job.pk) for job in Job.objects.all()] == [kept.id]

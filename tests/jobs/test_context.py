@@ -97,7 +97,11 @@ def test_a_job_is_told_that_its_cancellation_was_requested_and_stays_the_owner()
     context = context_of(claim_one())
     with beating(context.claimed_job):
         assert transitions.cancel(context.job_id).message == "cancellation requested"
-        until(lambda: context.claimed_job.lease_state.cancel_requested, "the heartbeat has seen it", within=PATIENCE)
+        until(
+            lambda: context.claimed_job.lease_state.cancel_requested,
+            "the heartbeat has seen it",
+            within=PATIENCE,
+        )
         with pytest.raises(JobCancelled) as caught:
             context.check()
     assert caught.value.job_id == context.job_id

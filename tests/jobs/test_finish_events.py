@@ -132,7 +132,9 @@ def test_a_record_that_cannot_be_kept_decides_nothing_about_its_job(how, refusal
             f"CREATE TRIGGER refuse BEFORE INSERT ON django_pgqueue_{table} FOR EACH ROW EXECUTE FUNCTION refuse()"
         )
     try:
-        accepted = finish.save_outcomes_individually([ending_of(batch[0]), AttemptOutcome.done(batch[1])], using="default")
+        accepted = finish.save_outcomes_individually(
+            [ending_of(batch[0]), AttemptOutcome.done(batch[1])], using="default"
+        )
     finally:
         with connection.cursor() as cursor:
             cursor.execute(f"DROP TRIGGER refuse ON django_pgqueue_{table}; DROP FUNCTION refuse()")
@@ -145,7 +147,9 @@ def test_of_a_failure_whose_text_cannot_be_kept_a_constant_one_is_and_the_job_ru
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_failure ADD CONSTRAINT short CHECK (length(message) < 60)")
     try:
-        finish.save_outcomes_individually([AttemptOutcome.failed(lease, replace(TEXT, message="x" * 60), HOUR)], using="default")
+        finish.save_outcomes_individually(
+            [AttemptOutcome.failed(lease, replace(TEXT, message="x" * 60), HOUR)], using="default"
+        )
     finally:
         with connection.cursor() as cursor:
             cursor.execute("ALTER TABLE django_pgqueue_failure DROP CONSTRAINT short")
@@ -180,7 +184,11 @@ def test_in_a_batch_each_has_its_own_and_one_statement_is_for_all():
 def test_a_batch_without_any_costs_no_statement():
     new_jobs(3)
     batch = claim.claim(worker="A", limit=3)
-    endings = [AttemptOutcome.done(batch[0]), AttemptOutcome.done(batch[1], '"x"'), AttemptOutcome.released(batch[2])]
+    endings = [
+        AttemptOutcome.done(batch[0]),
+        AttemptOutcome.done(batch[1], '"x"'),
+        AttemptOutcome.released(batch[2]),
+    ]
     with transaction.atomic(), CaptureQueriesContext(connection) as captured:
         assert len(finish.save_outcomes(endings, using="default")) == 3
     assert len(captured) == 1

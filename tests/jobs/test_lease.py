@@ -14,7 +14,7 @@ from django_pgqueue import JobContext, consumer
 from django_pgqueue.compat import TaskResultStatus
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.enqueue import EnqueueRequest
-from django_pgqueue.jobs.lease import Lease, build_lease_params, build_exclusion_params
+from django_pgqueue.jobs.lease import Lease, build_exclusion_params, build_lease_params
 from django_pgqueue.jobs.outcomes import AttemptOutcome, WriteResult
 from django_pgqueue.jobs.results import result_from_lease
 from django_pgqueue.models import Job
@@ -133,7 +133,9 @@ def test_nothing_that_holds_a_lease_shows_its_payload_or_what_came_of_it() -> No
         OutcomeMessage.from_outcome(lease.key, failed, 0.0, {}),
         JobCompletedMessage(key=lease.key, result=f'"{secret}"', finished_at=None),
         hold(lease),
-        JobContext(task_result=result_from_lease(lease, status=TaskResultStatus.RUNNING), claimed_job=hold(lease)),
+        JobContext(
+            task_result=result_from_lease(lease, status=TaskResultStatus.RUNNING), claimed_job=hold(lease)
+        ),
         request,
     ]
     assert [item for item in map(repr, shown) if secret in item] == []

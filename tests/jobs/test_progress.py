@@ -83,7 +83,9 @@ def test_a_locked_row_waits_for_the_next_beat_and_holds_up_no_other() -> None:
 
 @pytest.mark.parametrize("fraction", [-0.01, 1.01, 40, math.nan, math.inf, Decimal("nan"), "1", None])
 def test_what_is_no_share_of_a_whole_is_refused_with_the_cure(fraction: Any) -> None:
-    with pytest.raises(ValueError, match=r"must be from 0 to 1, got .*\. Divide the completed work by the total"):
+    with pytest.raises(
+        ValueError, match=r"must be from 0 to 1, got .*\. Divide the completed work by the total"
+    ):
         validate_progress(fraction)
 
 
@@ -118,9 +120,9 @@ def test_a_new_attempt_starts_anew_and_until_then_the_last_word_is_kept() -> Non
     job_id = new_job()
     context = context_of(claim_one())
     context.progress(0.7, "of the upload")
-    ending = AttemptOutcome.failed(context.claimed_job.lease, finish.OUTCOME_NOT_SAVED_ERROR, timedelta(0))._replace(
-        progress=context.claimed_job.unsaved_progress
-    )
+    ending = AttemptOutcome.failed(
+        context.claimed_job.lease, finish.OUTCOME_NOT_SAVED_ERROR, timedelta(0)
+    )._replace(progress=context.claimed_job.unsaved_progress)
     finish.save_outcomes([ending], using="default", wait=True)
     assert (row(job_id).state, said(job_id)) == ("ready", (0.7, "of the upload"))
     lease = claim_one()

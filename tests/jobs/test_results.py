@@ -17,7 +17,7 @@ from django_pgqueue.compat import TASKS_PACKAGE, TaskResult, TaskResultStatus, t
 from django_pgqueue.constants import State, Verdict
 from django_pgqueue.consumer import complete, fail, release
 from django_pgqueue.jobs.claim import claim
-from django_pgqueue.jobs.results import result_from_lease, get_signal_sender
+from django_pgqueue.jobs.results import get_signal_sender, result_from_lease
 from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.operations.transitions import cancel, retry

@@ -10,7 +10,13 @@ from django.db.models.functions import Now
 
 from django_pgqueue import consumer
 from django_pgqueue.conf import Options
-from django_pgqueue.maintenance.prune import MIN_RETENTION, JobPruner, get_all_retention_rules, get_record_retention, get_retention_rules
+from django_pgqueue.maintenance.prune import (
+    MIN_RETENTION,
+    JobPruner,
+    get_all_retention_rules,
+    get_record_retention,
+    get_retention_rules,
+)
 from django_pgqueue.models import Job
 from tests.support.rows import DAY, ended, left, walk
 from tests.support.tools import claim_one, new_job
@@ -18,7 +24,10 @@ from tests.support.tools import claim_one, new_job
 
 def test_events_and_refused_writes_are_kept_as_long_as_any_failed_job() -> None:
     assert get_record_retention(get_retention_rules(Options())) == 14 * DAY
-    assert get_record_retention(get_retention_rules(Options(keep_failed={"emails": DAY, "*": 3 * DAY}))) == 3 * DAY
+    assert (
+        get_record_retention(get_retention_rules(Options(keep_failed={"emails": DAY, "*": 3 * DAY})))
+        == 3 * DAY
+    )
     assert get_record_retention(get_retention_rules(Options(keep_failed={"audit": None}))) is None
 
 
@@ -43,7 +52,10 @@ def test_a_job_kept_for_no_time_is_there_for_a_lease_so_that_its_end_can_be_aske
     options = Options(keep_done=timedelta(0), keep_failed=timedelta(0), keep_cancelled=timedelta(0))
     rules = get_all_retention_rules(options, "default", lease=timedelta(seconds=45))
     assert {rule.keep for rule in rules if not rule.backend} == {timedelta(seconds=45)}
-    assert min(rule.keep for rule in get_all_retention_rules(options, "default", lease=timedelta(0))) >= MIN_RETENTION
+    assert (
+        min(rule.keep for rule in get_all_retention_rules(options, "default", lease=timedelta(0)))
+        >= MIN_RETENTION
+    )
 
     job_id = new_job()
     lease = claim_one()

@@ -91,7 +91,9 @@ def sample_rows(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None
     ):
         fields = {"task": task, "rule": "0 3 * * *", "time_zone": "UTC", "last_run_at": Now(), **overrides}
         Schedule.objects.create(name=name, **fields)
-    snapshot = OldestSnapshot(holder="session", name="42", since=None, transactions=7, all_sessions_visible=False)
+    snapshot = OldestSnapshot(
+        holder="session", name="42", since=None, transactions=7, all_sessions_visible=False
+    )
     monkeypatch.setattr(overview, "_fetch_oldest_snapshot", lambda using: snapshot)
 
 

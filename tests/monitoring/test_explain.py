@@ -43,15 +43,23 @@ def test_a_blocked_job_names_its_prerequisite_or_its_limit() -> None:
     assert said(int(second.id)) == [f"blocked: waiting for job {first.id} (ready)"]
     LimitState.objects.create(key="k", concurrency=1)
     new_job(limit_key="k")
-    assert said(new_job(state="blocked", limit_key="k")) == ["blocked: 1 of 1 jobs allowed by limit k are active"]
+    assert said(new_job(state="blocked", limit_key="k")) == [
+        "blocked: 1 of 1 jobs allowed by limit k are active"
+    ]
 
 
 def test_a_job_whose_task_no_worker_knows_says_so() -> None:
     job_id = new_job()
     end_batch(
-        [AttemptOutcome.postponed(claim_one(), timedelta(hours=1), "No module named 'x'", EventKind.UNKNOWN_TASK)]
+        [
+            AttemptOutcome.postponed(
+                claim_one(), timedelta(hours=1), "No module named 'x'", EventKind.UNKNOWN_TASK
+            )
+        ]
     )
-    assert said(job_id)[0] == "No worker that claimed the job since T could find its task: No module named 'x'."
+    assert (
+        said(job_id)[0] == "No worker that claimed the job since T could find its task: No module named 'x'."
+    )
 
 
 def test_a_running_job_says_where_and_who_wants_it_to_stop() -> None:
@@ -59,7 +67,10 @@ def test_a_running_job_says_where_and_who_wants_it_to_stop() -> None:
     claim_one("box-1")
     assert said(job_id) == ["Running on box-1, whose lease expires at T unless it is renewed."]
     operations.cancel(job_id, by="anna")
-    assert said(job_id)[1] == "anna requested cancellation at T. The task will see the request when it next checks."
+    assert (
+        said(job_id)[1]
+        == "anna requested cancellation at T. The task will see the request when it next checks."
+    )
     expire(job_id)
     assert said(job_id)[0] == "Held by box-1, whose lease expired at T; no worker has reclaimed the job yet."
 

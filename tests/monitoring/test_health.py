@@ -17,7 +17,7 @@ from django_pgqueue.monitoring.health import (
     find_worker_problems,
 )
 from django_pgqueue.monitoring.stats import RecentStats
-from django_pgqueue.monitoring.status import MAX_COUNTED_JOBS, WorkerHealth, QueueStatus, WorkerStatus
+from django_pgqueue.monitoring.status import MAX_COUNTED_JOBS, QueueStatus, WorkerHealth, WorkerStatus
 
 NOW = datetime(2026, 3, 4, 5, 6, tzinfo=UTC)
 HOUR, MINUTE, SECOND = timedelta(hours=1), timedelta(minutes=1), timedelta(seconds=1)
@@ -66,7 +66,9 @@ def judged(
 ) -> QueueHealth:
     lately = RecentStats(period=HOUR, claimed_at=None if claimed is None else NOW - claimed)
     processes = [worker()] if workers is None else workers
-    return classify_queue_health(queue, recent_stats=lately, workers=processes, thresholds=Thresholds(**limits))[0]
+    return classify_queue_health(
+        queue, recent_stats=lately, workers=processes, thresholds=Thresholds(**limits)
+    )[0]
 
 
 @pytest.mark.parametrize(
@@ -114,7 +116,9 @@ def test_nobody_serves_a_queue_whose_jobs_no_living_worker_takes(other: dict[str
 
 def test_what_was_not_counted_to_its_end_is_not_told_as_a_number() -> None:
     many = status(running=MAX_COUNTED_JOBS + 1)
-    _, reason = classify_queue_health(many, recent_stats=RecentStats(period=HOUR), workers=[worker()], thresholds=Thresholds())
+    _, reason = classify_queue_health(
+        many, recent_stats=RecentStats(period=HOUR), workers=[worker()], thresholds=Thresholds()
+    )
     assert reason == f"0 due, {MAX_COUNTED_JOBS}+ running"
 
 
@@ -125,7 +129,9 @@ def test_jobs_for_later_and_those_that_a_draining_worker_runs_need_no_other_work
 
 def overview_of(found: QueueStatus, *workers: WorkerStatus) -> QueueOverview:
     lately = RecentStats(period=HOUR, claimed_at=NOW)
-    health, reason = classify_queue_health(found, recent_stats=lately, workers=workers, thresholds=Thresholds())
+    health, reason = classify_queue_health(
+        found, recent_stats=lately, workers=workers, thresholds=Thresholds()
+    )
     return QueueOverview(
         status=found, five_minutes=lately, hour=lately, served_by=(), health=health, reason=reason
     )
@@ -146,7 +152,11 @@ def test_the_queue_that_is_latest_is_the_first_problem() -> None:
         overview_of(status(name=str(minutes), ready=1, oldest_due_age=minutes * MINUTE), worker())
         for minutes in (7, 9, 8)
     ]
-    assert [problem.subject for problem in find_queue_problems(late, [worker()], Thresholds())] == ["9", "8", "7"]
+    assert [problem.subject for problem in find_queue_problems(late, [worker()], Thresholds())] == [
+        "9",
+        "8",
+        "7",
+    ]
 
 
 def test_a_dead_worker_is_a_problem_for_as_long_as_others_have_not_made_up_for_it() -> None:
@@ -158,7 +168,9 @@ def test_a_dead_worker_is_a_problem_for_as_long_as_others_have_not_made_up_for_i
     assert not [*find_worker_problems(dead[1:], NOW, has_orphaned_jobs=False)]
     (problem,) = find_worker_problems(dead[1:], NOW, has_orphaned_jobs=True)
     assert problem.subject == "0:20:00"
-    assert problem.hint.startswith("check the worker's log and host; its jobs will be reclaimed when their leases expire")
+    assert problem.hint.startswith(
+        "check the worker's log and host; its jobs will be reclaimed when their leases expire"
+    )
 
 
 def test_a_job_that_waits_for_a_slot_is_behind_and_not_stuck() -> None:

@@ -73,7 +73,9 @@ def test_a_dead_worker_is_missed_while_a_job_waits_for_its_lease() -> None:
     held = {"state": "running", "generation": 2, "attempts": 2, "lease_until": Now() + MINUTE}
     job = add_job(worker_ids=["w", "gone"], **held)
     (problem,) = operations.overview().problems
-    assert problem.hint.startswith("check the worker's log and host; its jobs will be reclaimed when their leases expire")
+    assert problem.hint.startswith(
+        "check the worker's log and host; its jobs will be reclaimed when their leases expire"
+    )
     Job.objects.filter(pk=job.pk).update(worker_ids=["gone", "w"])
     (problem,) = operations.overview().problems
     assert problem.hint.startswith("check the worker's log and host; it has no jobs left to reclaim")

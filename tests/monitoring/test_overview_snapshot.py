@@ -6,7 +6,12 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from django_pgqueue.monitoring.health import OLD_SNAPSHOT_TRANSACTIONS, OldestSnapshot, Thresholds, find_snapshot_problems
+from django_pgqueue.monitoring.health import (
+    OLD_SNAPSHOT_TRANSACTIONS,
+    OldestSnapshot,
+    Thresholds,
+    find_snapshot_problems,
+)
 from django_pgqueue.monitoring.overview import OLDEST_SNAPSHOT
 from testproject.lab.servers import Server
 from testproject.lab.waiting import until
@@ -79,7 +84,9 @@ def test_a_snapshot_is_a_problem_once_it_is_old(
     )
     found = [(problem.text, problem.hint) for problem in find_snapshot_problems(snapshot, NOW, Thresholds())]
     text = f"The slot left has held back VACUUM for {span}, which slows down claims"
-    assert found == ([(text, "release the snapshot: SELECT pg_drop_replication_slot('left')")] if span else [])
+    assert found == (
+        [(text, "release the snapshot: SELECT pg_drop_replication_slot('left')")] if span else []
+    )
 
 
 def test_nobody_s_snapshot_is_no_problem() -> None:

@@ -49,7 +49,9 @@ def value(family: Metric, suffix: str = "", **labels: str) -> float:
 
 def done(attempt: int, queue: str = "q", seconds: float = 0.2) -> WriteResult:
     lease = claimed_from(queue)._replace(attempt=attempt)
-    return WriteResult(outcome=AttemptOutcome.done(lease, seconds=seconds), verdict=Verdict.ACCEPTED, state="done")
+    return WriteResult(
+        outcome=AttemptOutcome.done(lease, seconds=seconds), verdict=Verdict.ACCEPTED, state="done"
+    )
 
 
 # Of a worker

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from django_pgqueue.monitoring.stats import DURATION_BOUNDS, BUCKET_COUNT, get_bucket_index, quantile
+from django_pgqueue.monitoring.stats import BUCKET_COUNT, DURATION_BOUNDS, get_bucket_index, quantile
 
 
 def test_a_time_is_in_the_first_bucket_whose_bound_it_does_not_exceed() -> None:

@@ -416,6 +416,9 @@ def test_the_last_attempt_of_a_lost_worker_frees_its_place():
     claim_one()
     expire(job)
     freed: list[str] = []
-    assert maintenance_expire.ExhaustedJobFinalizer(using="default", on_limits_freed=freed.extend).run_once() == 1
+    assert (
+        maintenance_expire.ExhaustedJobFinalizer(using="default", on_limits_freed=freed.extend).run_once()
+        == 1
+    )
     assert freed == ["key"]
     assert len(ask("key").jobs) == 1

@@ -57,7 +57,9 @@ def test_a_child_that_still_needs_something_is_looked_at_once_more_after_the_com
     exchange(following, AttemptOutcome.done(first))
     assert (following.is_owed, states()) == (True, ["done", "running", "blocked"])
     with transaction.atomic():
-        finish.save_outcomes([AttemptOutcome.done(second)], using="default")  # the other worker's, which looks at nothing yet
+        finish.save_outcomes(
+            [AttemptOutcome.done(second)], using="default"
+        )  # the other worker's, which looks at nothing yet
     assert following.due([]) == Asked([], [child])
     exchange(following)
     assert (following.is_owed, states()) == (False, ["done", "done", "ready"])

@@ -109,7 +109,15 @@ def test_every_statement_that_writes_the_state_is_known_and_sent_by_the_core() -
         "RETRY",
     }
     assert names.isdisjoint(
-        {"RENEW", "SELECT_JOB_SNAPSHOTS", "SELECT_WORKER_LEASES", "NEXT_DUE", "READY_QUEUES", "SCHEDULE_STATUS", "PRUNE"}
+        {
+            "RENEW",
+            "SELECT_JOB_SNAPSHOTS",
+            "SELECT_WORKER_LEASES",
+            "NEXT_DUE",
+            "READY_QUEUES",
+            "SCHEDULE_STATUS",
+            "PRUNE",
+        }
     )
     sent = {
         what

@@ -161,9 +161,7 @@ def test_a_task_of_the_program_itself_is_refused_with_the_cure(tmp_path: Path) -
         "except InvalidTask as error: print(error)\n"
     )
     said = run_python(f"import runpy; runpy.run_path({str(script)!r}, run_name='__main__')", tmp_path)
-    assert said.startswith(
-        "The task mail is defined in the main script or in a shell (__main__)"
-    )
+    assert said.startswith("The task mail is defined in the main script or in a shell (__main__)")
     assert "Move it to a module, such as the tasks.py of an app" in said
 
 

@@ -85,7 +85,10 @@ def test_a_job_with_a_limit_enters_as_blocked_with_its_rule() -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"limit": "a"}, r"^limit='a' has no effect on its own\. Also pass concurrency=… or rate=Rate\(…\) to @task"),
+        (
+            {"limit": "a"},
+            r"^limit='a' has no effect on its own\. Also pass concurrency=… or rate=Rate\(…\) to @task",
+        ),
         ({"limit": "", "concurrency": 1}, "^limit must be a non-empty string, not ''"),
         ({"limit": "x" * 256, "concurrency": 1}, "^limit must be at most 255 storable characters"),
         (
@@ -95,7 +98,10 @@ def test_a_job_with_a_limit_enters_as_blocked_with_its_rule() -> None:
         ({"concurrency": 0}, "^concurrency must be between 1 and 2147483647, not 0"),
         ({"concurrency": True}, "^concurrency must be an integer, not True"),
         ({"concurrency": "2"}, "^concurrency must be an integer, not '2'"),
-        ({"rate": 5}, r"^rate must be a Rate, not 5\. For example, use Rate\(100, per=timedelta\(minutes=1\)\)"),
+        (
+            {"rate": 5},
+            r"^rate must be a Rate, not 5\. For example, use Rate\(100, per=timedelta\(minutes=1\)\)",
+        ),
         ({"limit": BANK, "concurrency": 1}, "uses a shared Limit[.] Set concurrency and rate on the Limit"),
     ],
 )
@@ -128,7 +134,9 @@ def test_using_cannot_give_a_key_where_there_is_no_rule() -> None:
 
 
 def test_a_key_that_does_not_fit_beside_the_tasks_path_is_refused() -> None:
-    with pytest.raises(InvalidTask, match=r"has 279 characters including the task's path[.] The maximum is 255"):
+    with pytest.raises(
+        InvalidTask, match=r"has 279 characters including the task's path[.] The maximum is 255"
+    ):
         get_limit_rule(send.using(limit="x" * 250), (1,), {})
 
 
@@ -154,6 +162,9 @@ def test_one_shared_key_with_two_rules_is_an_error_of_the_system_check(monkeypat
     task(limit=Limit("bank-{tenant_id}", concurrency=5))(plain.func)
     (message,) = check_queue()
     assert message.id == "django_pgqueue.E013"
-    assert f"{HERE}.pay and {HERE}.plain share the limit 'bank-{{tenant_id}}' but configure it differently" in message.msg
+    assert (
+        f"{HERE}.pay and {HERE}.plain share the limit 'bank-{{tenant_id}}' but configure it differently"
+        in message.msg
+    )
     task(plain.func)
     assert check_queue() == []

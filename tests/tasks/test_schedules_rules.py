@@ -201,7 +201,8 @@ def test_a_29_february_comes_in_leap_years_only() -> None:
 
 
 NO_RULE = (
-    "is not a valid schedule. Use a cron expression (minute, hour, day, month and weekday)," " such as '0 3 * * *', or an interval"
+    "is not a valid schedule. Use a cron expression (minute, hour, day, month and weekday),"
+    " such as '0 3 * * *', or an interval"
 )
 
 

@@ -84,7 +84,8 @@ def test_a_backend_that_knows_no_flows_is_refused_with_the_cure(name: str, setti
     path = f"{TASKS_PACKAGE}.backends.{name.removesuffix('Backend').lower()}.{name}"
     settings.TASKS = {**copy.deepcopy(settings.TASKS), "default": {"BACKEND": path}}
     with pytest.raises(
-        InvalidTask, match=rf"{name} does not support workflows. .* must be django_pgqueue.backend.PgQueueBackend"
+        InvalidTask,
+        match=rf"{name} does not support workflows. .* must be django_pgqueue.backend.PgQueueBackend",
     ):
         chain(step(plain, 1), step(plain, 2)).enqueue()
 

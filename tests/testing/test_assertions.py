@@ -77,7 +77,9 @@ def test_a_failure_shows_what_there_is_instead() -> None:
         "  ready     tests.testing.tasks.order('b'), queue 'default', priority 3",
         "  ready     tests.testing.tasks.follow('x'), queue 'default', priority 0",
     ]
-    with pytest.raises(AssertionError, match=r"1 unexpected job\(s\) matching tests.testing.tasks.order\n  ready .*'b'"):
+    with pytest.raises(
+        AssertionError, match=r"1 unexpected job\(s\) matching tests.testing.tasks.order\n  ready .*'b'"
+    ):
         assert_not_enqueued(order)
     with pytest.raises(TypeError, match="decorated with @task, got 'order'"):
         assert_enqueued("order")  # type: ignore[arg-type]

@@ -100,7 +100,8 @@ def test_a_job_in_hand_elsewhere_holds_others_back() -> None:
     held = Job.objects.get(pk=stumble.enqueue(0).id)
     stumble.enqueue(3)
     Job.objects.filter(pk=held.pk).update(state=State.READY, queue="receipts")
-    assert "1 job(s) waiting. The next is blocked by the limit 'tests.testing.test_clock_limits.stumble:one'" in str(
-        run_jobs(queue="default", until_idle=True, at=MINUTE)
+    assert (
+        "1 job(s) waiting. The next is blocked by the limit 'tests.testing.test_clock_limits.stumble:one'"
+        in str(run_jobs(queue="default", until_idle=True, at=MINUTE))
     )
     assert [attempt.args for attempt in run_jobs()] == [[0], [3]]

@@ -18,7 +18,10 @@ HOUR = timedelta(hours=1)
 def test_a_paused_queue_is_left_alone_and_named() -> None:
     Queue.objects.create(name="receipts", paused_at=timezone.now())
     nothing.using(queue_name="receipts").enqueue()
-    assert str(run_jobs(until_idle=True, at=HOUR)) == "no job has run: 1 job(s) waiting in paused queues: 'receipts'"
+    assert (
+        str(run_jobs(until_idle=True, at=HOUR))
+        == "no job has run: 1 job(s) waiting in paused queues: 'receipts'"
+    )
     nothing.enqueue()
     assert len(run_jobs().done) == 1
     Queue.objects.update(paused_at=None)

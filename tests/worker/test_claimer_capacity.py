@@ -10,7 +10,9 @@ from django_pgqueue.worker.claimer import MAX_GATHER_SECONDS, Capacity
 
 def make_capacity(free: int, *, max_tasks: int | None = None, jobs: int = 0) -> tuple[Capacity, Any]:
     """Return it for a pool of four with so many free slots, whose last jobs took 10 ms each."""
-    pool = SimpleNamespace(free_slots=free, take_duration_stats=lambda: (jobs, jobs * 0.01), longest_wait=lambda: 0.0)
+    pool = SimpleNamespace(
+        free_slots=free, take_duration_stats=lambda: (jobs, jobs * 0.01), longest_wait=lambda: 0.0
+    )
     return Capacity(pool, slots=4, prefetch=500, max_tasks=max_tasks), pool  # type: ignore[arg-type]
 
 

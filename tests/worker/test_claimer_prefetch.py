@@ -65,11 +65,20 @@ def test_after_jobs_had_to_be_given_back_it_starts_again_from_nothing():
 
 def test_nothing_is_claimed_while_more_than_half_of_it_waits():
     prefetch = Prefetch(4)
-    assert (prefetch.get_claim_limit(4), prefetch.get_claim_limit(0), prefetch.get_claim_limit(-1)) == (4, 0, 0)
+    assert (prefetch.get_claim_limit(4), prefetch.get_claim_limit(0), prefetch.get_claim_limit(-1)) == (
+        4,
+        0,
+        0,
+    )
     prefetch.record_durations(100, 1.0)  # 10 ms each: 20 are claimed ahead
     assert prefetch.size == 20
     assert [prefetch.get_claim_limit(-waiting) for waiting in (0, 10, 11, 20)] == [20, 10, 0, 0]
-    assert [round(prefetch.estimate_seconds_until_claim(-waiting), 4) for waiting in (0, 10, 14, 20)] == [0, 0, 0.01, 0.025]
+    assert [round(prefetch.estimate_seconds_until_claim(-waiting), 4) for waiting in (0, 10, 14, 20)] == [
+        0,
+        0,
+        0.01,
+        0.025,
+    ]
 
 
 @pytest.mark.slow

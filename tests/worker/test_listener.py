@@ -36,7 +36,9 @@ class Loop:
         self.told: list[str] = []
         self.is_hinted = False
         loop: Any = self
-        self.service = ServiceThread("loop", name="a loop under test", using="default", use_prepared_statements=True)
+        self.service = ServiceThread(
+            "loop", name="a loop under test", using="default", use_prepared_statements=True
+        )
         self.hints = NotificationListener(
             WorkerSettings(using="default", options=Options(), **settings),
             self.service,
@@ -151,7 +153,9 @@ def test_a_hint_that_comes_beside_the_reply_to_a_statement_is_not_left_unread(be
         by_cursor()
 
     loop.cycle(hinted_meanwhile)
-    with mock.patch.object(loop.service.wakeup, "wait_with_socket", side_effect=AssertionError("it is read already")):
+    with mock.patch.object(
+        loop.service.wakeup, "wait_with_socket", side_effect=AssertionError("it is read already")
+    ):
         assert loop.hints.wait(LONG)
     assert loop.cycle() == ["jobs"]
 

@@ -54,7 +54,9 @@ class Here:
     def write(self) -> None:
         """Write the endings that wait, as the next cycle does."""
         endings = self.registry.take_outcomes()
-        finish.resolve_write_results(endings, finish.save_outcomes(endings, using="default"), using="default", from_worker=True)
+        finish.resolve_write_results(
+            endings, finish.save_outcomes(endings, using="default"), using="default", from_worker=True
+        )
 
 
 @pytest.fixture
@@ -85,7 +87,11 @@ def test_one_statement_finds_those_that_are_to_be_cancelled_and_each_is_reached_
         here.cancelling.request_check()
         assert here.look() == 1
     assert here.calls == [(wanted.lease.job_id, False), (other.lease.job_id, True)]
-    assert [holding.lease_state.cancel_requested for holding in here.registry.get_jobs()] == [True, False, True]
+    assert [holding.lease_state.cancel_requested for holding in here.registry.get_jobs()] == [
+        True,
+        False,
+        True,
+    ]
     assert here.look() == 0
 
 
@@ -170,7 +176,9 @@ def test_an_interrupted_job_is_on_record_as_cancelled(here: Here, caplog: Any) -
     assert f"cancellation of job {job.pk} was requested" in failure.message
     assert not Rejection.objects.exists()
     (line,) = [record for record in caplog.records if getattr(record, "event", "") == "cancelling"]
-    assert line.getMessage() == f"Job {job.pk} (shop.tasks.nothing) is being cancelled: the job was interrupted"
+    assert (
+        line.getMessage() == f"Job {job.pk} (shop.tasks.nothing) is being cancelled: the job was interrupted"
+    )
 
 
 def test_a_job_that_was_taken_back_is_cancelled_without_a_failure_and_without_an_attempt(here: Here) -> None:

@@ -22,7 +22,9 @@ def test_owners_of_spent_jobs_have_longer_after_an_outage(was_away: bool) -> Non
     claim_one("A")
     Job.objects.update(lease_until=Now() - timedelta(seconds=1))
     stub: Any = SimpleNamespace(reclaimer=SimpleNamespace(is_idle=True), hear=lambda *args, **kwargs: None)
-    registry: Any = SimpleNamespace(keys=tuple, stats=SimpleNamespace(record_terminated_jobs=lambda jobs: None))
+    registry: Any = SimpleNamespace(
+        keys=tuple, stats=SimpleNamespace(record_terminated_jobs=lambda jobs: None)
+    )
     check = BatchExitCheck(using="default", registry=registry, claimer=stub, limits=stub, on_table_lock=stub)
     if was_away:
         check.record_outage()

@@ -57,7 +57,10 @@ def test_a_worker_over_its_memory_waits_for_its_jobs_and_takes_no_more(
     assert list(Job.objects.order_by("id").values_list("state", "attempts")) == [("done", 1), ("ready", 0)]
     assert not Event.objects.exists()
     (line,) = [record for record in caplog.records if getattr(record, "event", "") == "recycled"]
-    assert "120 MB, more than --max-memory 100 (jobs so far: 1); the limit was reached after" in line.getMessage()
+    assert (
+        "120 MB, more than --max-memory 100 (jobs so far: 1); the limit was reached after"
+        in line.getMessage()
+    )
     assert line.levelname == "WARNING"
 
 

@@ -46,7 +46,9 @@ def has_ipv6() -> bool:
 @pytest.fixture
 def port(host: str) -> Iterator[Address]:
     """Give the address of a port with two pages."""
-    server = ProbeServer(Address(host, 0), {"/well": lambda accept: ProbeResponse(200, accept.encode()), "/ill": broken})
+    server = ProbeServer(
+        Address(host, 0), {"/well": lambda accept: ProbeResponse(200, accept.encode()), "/ill": broken}
+    )
     server.service.start(server.run)
     try:
         yield server.address

@@ -110,7 +110,9 @@ def test_a_service_is_busy_during_an_attempt_only(service: ServiceThread) -> Non
     assert service.busy_since is None
 
 
-def test_a_statement_that_does_not_return_is_cut(service: ServiceThread, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_statement_that_does_not_return_is_cut(
+    service: ServiceThread, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "STUCK_SECONDS", 0.3)
     over = threading.Event()
 

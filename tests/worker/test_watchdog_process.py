@@ -13,7 +13,15 @@ from collections.abc import Iterator
 import pytest
 
 from django_pgqueue.worker import watchdog_process
-from django_pgqueue.worker.watchdog_process import MIN_WAKEUPS_PER_TICK, TICK_SECONDS, GilStallTimer, abort_worker, sample_process, write_stderr, monitor_worker
+from django_pgqueue.worker.watchdog_process import (
+    MIN_WAKEUPS_PER_TICK,
+    TICK_SECONDS,
+    GilStallTimer,
+    abort_worker,
+    monitor_worker,
+    sample_process,
+    write_stderr,
+)
 
 RUNS, SLEEPS, ON_DISK = "R", "S", "D"
 WAITS = 50  # times a tick, at a switch interval of 5 ms
@@ -25,7 +33,9 @@ def silence_after(
     """Return the silence after so many ticks, in each of which the thread woke so often; `share` is that of a core."""
     silence = GilStallTimer(timeout=allowance, thread=1)
     for tick in range(ticks + 1):
-        silence.add_sample(wakeups=7 + tick * wakes, cpu_seconds=7.0 + tick * TICK_SECONDS * share, states=set(states))
+        silence.add_sample(
+            wakeups=7 + tick * wakes, cpu_seconds=7.0 + tick * TICK_SECONDS * share, states=set(states)
+        )
     return silence
 
 

@@ -13,7 +13,7 @@ from django.db import connections
 
 from ...conf import is_debug
 from ...db.sessions import find_undersized_pools
-from ...log import LogLevels, log_extra, logger, enable_console_logging
+from ...log import LogLevels, enable_console_logging, log_extra, logger
 from ...monitoring import tracing
 from ...tasks.registry import discover_tasks
 from ...worker.executor import are_threads_greenlets
@@ -60,7 +60,9 @@ class Command(QueueCommand):
         owns_process = getattr(self, "_called_from_command_line", False)
         if owns_process:
             gc.freeze()  # Exclude objects created at startup from future garbage collections.
-        exit_code = worker.run(use_watchdog=owns_process, on_started=lambda: self._print_banner(worker, options))
+        exit_code = worker.run(
+            use_watchdog=owns_process, on_started=lambda: self._print_banner(worker, options)
+        )
         if owns_process:
             # Non-daemon threads started by jobs would otherwise keep the process alive.
             schedule_forced_exit(THREAD_EXIT_TIMEOUT_SECONDS, exit_code)
@@ -102,7 +104,9 @@ class Command(QueueCommand):
                 "To run them, start the worker without monkey.patch_all().",
                 extra=log_extra("gevent_detected"),
             )
-        for alias, size in find_undersized_pools(settings.concurrency if settings.pool == PoolKind.THREADS else 1):
+        for alias, size in find_undersized_pools(
+            settings.concurrency if settings.pool == PoolKind.THREADS else 1
+        ):
             logger.warning(
                 "The pool of DATABASES[%r] allows %s connections, but the concurrency is %s. "
                 "Jobs may have to wait for a connection.",

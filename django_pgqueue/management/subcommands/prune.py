@@ -9,7 +9,14 @@ from django.core.management.base import CommandParser
 from django.db.models.functions import Now
 
 from ...db.connections import enable_autocommit
-from ...maintenance.prune import JobPruner, RecordPruner, RetentionRule, get_all_retention_rules, count_prunable_jobs, get_record_retention
+from ...maintenance.prune import (
+    JobPruner,
+    RecordPruner,
+    RetentionRule,
+    count_prunable_jobs,
+    get_all_retention_rules,
+    get_record_retention,
+)
 from ...models import Event, Rejection
 from ..base import (
     QueueCommand,
@@ -51,7 +58,9 @@ class Command(QueueCommand):
                 return
             jobs = _prune_all(JobPruner(using=using, rules=rules, wait=True))
             events, rejections = (
-                _prune_all(RecordPruner(records=model, using=using, keep=get_record_retention(rules), wait=True))
+                _prune_all(
+                    RecordPruner(records=model, using=using, keep=get_record_retention(rules), wait=True)
+                )
                 for model in RECORD_MODELS
             )
         if options["verbosity"]:
@@ -61,7 +70,9 @@ class Command(QueueCommand):
         counts = count_prunable_jobs(rules, using=using)
         for (state, queue), count in sorted(counts.items()):
             self.stdout.write(f"{count:>10} {state} in queue {queue}")
-        events, rejections = (_count_prunable(model, get_record_retention(rules), using) for model in RECORD_MODELS)
+        events, rejections = (
+            _count_prunable(model, get_record_retention(rules), using) for model in RECORD_MODELS
+        )
         self.stdout.write(f"Would delete {_format_totals(counts.total(), events, rejections)}.")
 
 

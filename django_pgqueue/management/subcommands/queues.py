@@ -115,7 +115,9 @@ class Command(QueueCommand):
             counts = [format_capped_count(count) for count in (queue.ready, queue.running, queue.scheduled)]
             counts.append(format_capped_count(queue.blocked, MAX_COUNTED_BLOCKED_JOBS))
             cells = ["" if queue.name == ALL_QUEUES else count for count in counts]
-            rows.append((*cells, str(queue.concurrency or ""), escape_unprintable(queue.name), _describe_pause(queue)))
+            rows.append(
+                (*cells, str(queue.concurrency or ""), escape_unprintable(queue.name), _describe_pause(queue))
+            )
         for line in format_table(rows):
             self.stdout.write(line)
 

@@ -20,9 +20,16 @@ from django.utils.formats import number_format
 from ...constants import STATUS_TIMEOUT, WATCH_INTERVAL
 from ...formatting import format_duration
 from ...log import escape_unprintable
-from ...monitoring.health import QueueHealth, QueueOverview, Severity, OldestSnapshot
+from ...monitoring.health import OldestSnapshot, QueueHealth, QueueOverview, Severity
 from ...monitoring.overview import Overview
-from ...monitoring.status import MAX_COUNTED_BLOCKED_JOBS, MAX_FAILURE_GROUPS, FailureGroup, WorkerHealth, WorkerStatus, format_capped_count
+from ...monitoring.status import (
+    MAX_COUNTED_BLOCKED_JOBS,
+    MAX_FAILURE_GROUPS,
+    FailureGroup,
+    WorkerHealth,
+    WorkerStatus,
+    format_capped_count,
+)
 from ..base import (
     QueueCommand,
     format_count,

@@ -86,7 +86,13 @@ class Command(QueueCommand):
             queues = format_queues(worker.queues, worker.excluded)
             running = f"{worker.running} of {worker.concurrency}"
             rows.append(
-                (state, running, format_datetime(worker.seen_at), escape_unprintable(queues), escape_unprintable(worker.id))
+                (
+                    state,
+                    running,
+                    format_datetime(worker.seen_at),
+                    escape_unprintable(queues),
+                    escape_unprintable(worker.id),
+                )
             )
         for line in format_table(rows):
             self.stdout.write(line)

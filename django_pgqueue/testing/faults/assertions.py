@@ -14,9 +14,9 @@ from typing import Any
 from ...compat import Task, get_signature, is_task
 from ...constants import State
 from ..worker import InlineWorker, get_options_by_backend
-from .injection import SimulatedCrash, InjectionPoint
+from .injection import InjectionPoint, SimulatedCrash
 from .runs import ATTEMPTS_PER_RUN, CompetingWorker, FaultFixture
-from .snapshots import EffectDifference, EffectTracker, EffectSnapshot
+from .snapshots import EffectDifference, EffectSnapshot, EffectTracker
 
 # Bounds for the default `max_points`. Tasks with many statements are slower, so they are tested at fewer
 # points.
@@ -183,14 +183,14 @@ def _select_points(points: Sequence[InjectionPoint], fault: str, at: str, max_po
     ]
     if len(candidates) <= max_points:
         return candidates
-    return [candidates[index * (len(candidates) - 1) // max(max_points - 1, 1)] for index in range(max_points)]
+    return [
+        candidates[index * (len(candidates) - 1) // max(max_points - 1, 1)] for index in range(max_points)
+    ]
 
 
 def _validate_arguments(task: object, faults: Collection[str], options: dict[str, Any]) -> None:
     if not is_task(task):
-        raise TypeError(
-            f"Expected a task as the first argument, got {task!r}. Is @task missing?"
-        )
+        raise TypeError(f"Expected a task as the first argument, got {task!r}. Is @task missing?")
     get_options_by_backend()
     if isinstance(faults, str) or not faults or not set(faults) <= FAULTS.keys():
         raise ValueError(f"faults must list one or more of {', '.join(map(repr, FAULTS))}, got {faults!r}.")
@@ -212,7 +212,10 @@ class IdempotencyChecker:
     def __init__(self, fixture: FaultFixture, *, observe: Callable[[], Any] | None, rows: bool) -> None:
         self._fixture = fixture
         self._path = fixture.task.module_path
-        self._worker, self._second_worker = InlineWorker(using=fixture.using), InlineWorker(using=fixture.using)
+        self._worker, self._second_worker = (
+            InlineWorker(using=fixture.using),
+            InlineWorker(using=fixture.using),
+        )
         self._tracker = EffectTracker(fixture.using, job_id=fixture.job_id, observe=observe, rows=rows)
         self._has_observer = observe is not None
         self._expected = self._tracker.initial
@@ -239,7 +242,9 @@ class IdempotencyChecker:
 
         Raise AssertionError if the job does not succeed or its effect differs from the baseline.
         """
-        competitor = CompetingWorker(self._fixture, self._second_worker, pause_at=number if fault == "run_twice" else None)
+        competitor = CompetingWorker(
+            self._fixture, self._second_worker, pause_at=number if fault == "run_twice" else None
+        )
         points_remaining = number
 
         def on_point(_: InjectionPoint) -> bool:
@@ -340,9 +345,14 @@ _MISSING_EXTERNAL_HINT = (
 )
 
 
-def format_fault_failure(path: str, fault: str, point: InjectionPoint, difference: EffectDifference, failure: str) -> str:
+def format_fault_failure(
+    path: str, fault: str, point: InjectionPoint, difference: EffectDifference, failure: str
+) -> str:
     """Build the assertion message from the fault, its location, the changed effect and any job failure."""
-    lines = [f"{path} {_FAILURE_SUMMARIES[bool(difference)]} after the fault {fault!r}.", f"At {point}: {FAULTS[fault]}."]
+    lines = [
+        f"{path} {_FAILURE_SUMMARIES[bool(difference)]} after the fault {fault!r}.",
+        f"At {point}: {FAULTS[fault]}.",
+    ]
     if difference.rows:
         lines.append(f"Database differences from a run without faults:\n{difference.rows}")
     if difference.value:

@@ -22,7 +22,7 @@ from psycopg.sql import Composable
 
 from ... import conf
 from ...compat import Task
-from ...jobs.context import JobContext, save_effect_result, load_effect_result
+from ...jobs.context import JobContext, load_effect_result, save_effect_result
 from ...jobs.fence import TransactionBlock, completion_block, fenced_atomic, is_read_only_sql
 from ...jobs.lease import ClaimedJob
 from ..worker import InlineWorker
@@ -60,7 +60,12 @@ class FaultInjector:
     """
 
     def __init__(
-        self, task: Task, claimed_job: ClaimedJob, on_point: Callable[[InjectionPoint], bool], *, inject_after_writes: bool
+        self,
+        task: Task,
+        claimed_job: ClaimedJob,
+        on_point: Callable[[InjectionPoint], bool],
+        *,
+        inject_after_writes: bool,
     ) -> None:
         self._task = task
         self._inject_after_writes = inject_after_writes
@@ -153,14 +158,20 @@ class FaultInjector:
         if self._inject_after_writes:
             self._visit_injection_point("after", operation, can_crash=True, allow_reclaim=False)
 
-    def _visit_injection_point(self, order: str, operation: str, *, can_crash: bool, allow_reclaim: bool = True) -> bool:
+    def _visit_injection_point(
+        self, order: str, operation: str, *, can_crash: bool, allow_reclaim: bool = True
+    ) -> bool:
         can_reclaim = allow_reclaim and not self._holds_locks and not self._claimed_job.run.completed
         if not (can_reclaim or can_crash):
             return False
         location, call = get_task_location(self._task)
         when = f"{order} {operation}"
         if call is not None:  # Name the API call, because its internal SQL is unfamiliar to the user.
-            when = call.start if order == "before" and operation != _COMMIT else f"{order} the end of {call.name}"
+            when = (
+                call.start
+                if order == "before" and operation != _COMMIT
+                else f"{order} the end of {call.name}"
+            )
         point = InjectionPoint(location=location, when=when, can_reclaim=can_reclaim, can_crash=can_crash)
         try:
             competitor_ran = self._on_point(point)
@@ -254,7 +265,9 @@ def get_task_location(task: Task) -> tuple[str, QueueApiCall | None]:
             return _format_location(frame.f_code.co_filename, frame.f_lineno), find_queue_api_call(stack)
         stack.append(frame.f_code)
         frame = frame.f_back
-    return _format_location(task.func.__code__.co_filename, task.func.__code__.co_firstlineno), find_queue_api_call(stack)
+    return _format_location(
+        task.func.__code__.co_filename, task.func.__code__.co_firstlineno
+    ), find_queue_api_call(stack)
 
 
 def get_last_line_location(task: Task) -> str:
@@ -281,9 +294,15 @@ def _get_code_object(function: Any) -> CodeType:
 
 _TRANSACTIONAL = QueueApiCall("when the transactional task begins", "the transactional task")
 _API_CALLS = {
-    _get_code_object(load_effect_result): QueueApiCall("before `context.once()` looks for a saved result", "`context.once()`"),
-    _get_code_object(save_effect_result): QueueApiCall("when `context.once()` saves the result", "`context.once()`"),
-    _get_code_object(completion_block): QueueApiCall("when `context.complete()` begins", "`with context.complete()`"),
+    _get_code_object(load_effect_result): QueueApiCall(
+        "before `context.once()` looks for a saved result", "`context.once()`"
+    ),
+    _get_code_object(save_effect_result): QueueApiCall(
+        "when `context.once()` saves the result", "`context.once()`"
+    ),
+    _get_code_object(completion_block): QueueApiCall(
+        "when `context.complete()` begins", "`with context.complete()`"
+    ),
     _get_code_object(fenced_atomic): QueueApiCall("when `context.fence()` begins", "`with context.fence()`"),
 }
 _BLOCKS = {_get_code_object(TransactionBlock.__enter__), _get_code_object(TransactionBlock.__exit__)}
@@ -298,7 +317,9 @@ def find_queue_api_call(stack: Sequence[CodeType]) -> QueueApiCall | None:
     ]
     for code in package_frames:
         if code in _API_CALLS:
-            is_block = code is not _get_code_object(completion_block) or not _BLOCKS.isdisjoint(package_frames)
+            is_block = code is not _get_code_object(completion_block) or not _BLOCKS.isdisjoint(
+                package_frames
+            )
             return _API_CALLS[code] if is_block else _TRANSACTIONAL
     if package_frames and not package_frames[0].co_name.startswith("_"):
         name = f"`{package_frames[0].co_name}()`"

@@ -20,11 +20,11 @@ from ...jobs.lease import ClaimedJob, uptime
 from ...log import jobs_logger, logger
 from ...models import Failure, Job
 from ...operations.transitions import run_now
-from ...serialization import encode_headers, normalize_arguments, encode_normalized_payload
+from ...serialization import encode_headers, encode_normalized_payload, normalize_arguments
 from ...tasks.arguments import build_key
 from ...tasks.base import PgTask
 from ..worker import InlineWorker
-from .injection import SimulatedCrash, InjectionPoint, FaultInjector, intercept_lease_checks
+from .injection import FaultInjector, InjectionPoint, SimulatedCrash, intercept_lease_checks
 
 # Detects a run that is blocked on an in-process lock, such as a threading.Lock, that the other run holds.
 STALL_TIMEOUT_SECONDS = 300.0
@@ -152,7 +152,9 @@ class FaultFixture:
         claimed_job = self.force_claim(worker)
         if claimed_job is None:
             return False
-        injector = FaultInjector(self.task, claimed_job, on_point, inject_after_writes=self.inject_after_writes)
+        injector = FaultInjector(
+            self.task, claimed_job, on_point, inject_after_writes=self.inject_after_writes
+        )
         with suppress(SimulatedCrash):
             with injector.intercept_queries():
                 outcome = worker.run(claimed_job)

@@ -174,19 +174,34 @@ class TableChangeTracker:
     def ignore_varying_columns(self, first: TableChanges, other: TableChanges) -> None:
         """Ignore columns that differ between two baseline runs, such as generated IDs and timestamps."""
         for table in first.keys() & other.keys():
-            first_columns, second_columns = _count_column_values(first[table].new), _count_column_values(other[table].new)
-            varying = {name for name in first_columns.keys() | second_columns.keys() if first_columns.get(name) != second_columns.get(name)}
+            first_columns, second_columns = (
+                _count_column_values(first[table].new),
+                _count_column_values(other[table].new),
+            )
+            varying = {
+                name
+                for name in first_columns.keys() | second_columns.keys()
+                if first_columns.get(name) != second_columns.get(name)
+            }
             self._varying_columns.setdefault(table, set()).update(varying)
 
     def difference(self, actual: TableChanges, expected: TableChanges) -> str:
         """Describe the unexpected, missing and changed rows. Return an empty string if the changes match."""
         lines: list[str] = []
         for table in sorted(actual.keys() | expected.keys()):
-            actual_change, expected_change = (self._drop_varying_columns(table, changes.get(table)) for changes in (actual, expected))
-            table_lines = _describe_row_differences(table, actual_change.new - expected_change.new, expected_change.new - actual_change.new)
+            actual_change, expected_change = (
+                self._drop_varying_columns(table, changes.get(table)) for changes in (actual, expected)
+            )
+            table_lines = _describe_row_differences(
+                table, actual_change.new - expected_change.new, expected_change.new - actual_change.new
+            )
             if not table_lines:  # Do not report an updated row again as a removed row.
-                table_lines += _format_rows(f"{table}, missing", actual_change.removed - expected_change.removed)
-                table_lines += _format_rows(f"{table}, not deleted", expected_change.removed - actual_change.removed)
+                table_lines += _format_rows(
+                    f"{table}, missing", actual_change.removed - expected_change.removed
+                )
+                table_lines += _format_rows(
+                    f"{table}, not deleted", expected_change.removed - actual_change.removed
+                )
             lines += table_lines
         return "\n".join(lines)
 
@@ -202,10 +217,15 @@ class TableChangeTracker:
         return TableChange(new=new, removed=change.removed)
 
     def _get_write_counts(self) -> Counter[str]:
-        return Counter(dict(self._raw_connection.cursor().execute(_WRITE_COUNTS_SQL, [list(_IGNORED_TABLES)]).fetchall()))
+        return Counter(
+            dict(self._raw_connection.cursor().execute(_WRITE_COUNTS_SQL, [list(_IGNORED_TABLES)]).fetchall())
+        )
 
     def _fetch_rows(self, table: str) -> Rows:
-        rows = [text for (text,) in self._raw_connection.cursor().execute(_TABLE_ROWS_SQL.format(table)).fetchall()]
+        rows = [
+            text
+            for (text,) in self._raw_connection.cursor().execute(_TABLE_ROWS_SQL.format(table)).fetchall()
+        ]
         if table.rpartition(".")[2] == Job._meta.db_table:
             rows = [text for text in rows if _parse_row(text)["id"] != self._job_id]
         return Counter(rows)
@@ -247,7 +267,9 @@ def _format_rows(label: str, rows: Rows) -> list[str]:
     if not rows:
         return []
     texts = [
-        truncate(", ".join(f"{name}={value!r}" for name, value in _parse_row(text).items() if value not in _EMPTY))
+        truncate(
+            ", ".join(f"{name}={value!r}" for name, value in _parse_row(text).items() if value not in _EMPTY)
+        )
         for text in rows.elements()
     ]
     more = f" and {len(texts) - _MAX_ROWS_SHOWN} more" if len(texts) > _MAX_ROWS_SHOWN else ""

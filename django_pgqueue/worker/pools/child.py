@@ -23,7 +23,7 @@ from django.db import connections
 from ...conf import raw_options, read_options
 from ...db.sessions import configure_worker_connections
 from ...exceptions import JobCrashed, JobTimeout
-from ...jobs.lease import ClaimedJob, LeaseKey, Lease
+from ...jobs.lease import ClaimedJob, Lease, LeaseKey
 from ...jobs.outcomes import AttemptOutcome, WriteResult
 from ...jobs.progress import Progress
 from ...jobs.rejections import REJECTION_COUNTER
@@ -31,9 +31,20 @@ from ...jobs.reporting import needs_task_started_signal, send_finish_signals
 from ...retry import strip_policy_callables
 from ..cleanup import IDLE_CONNECTIONS
 from ..executor import JobExecutor
-from ..os_signals import ignore_signal, get_handled_signals
+from ..os_signals import get_handled_signals, ignore_signal
 from .base import ThreadContext
-from .ipc import SendSignalsMessage, JobCompletedMessage, LeaseUpdate, TaskOptionsMessage, ProgressMessage, OutcomeMessage, JobReturnedMessage, RunJobsMessage, UnknownTaskMessage, ControlMessage
+from .ipc import (
+    ControlMessage,
+    JobCompletedMessage,
+    JobReturnedMessage,
+    LeaseUpdate,
+    OutcomeMessage,
+    ProgressMessage,
+    RunJobsMessage,
+    SendSignalsMessage,
+    TaskOptionsMessage,
+    UnknownTaskMessage,
+)
 from .spawn import ChildSettings, MessageChannel, SharedCounters
 
 WATCH_SECONDS = 1.0
@@ -71,14 +82,20 @@ class ChildJobRunner:
         self._sent_progress: Progress | None = None  # Written under _send_lock.
         # Work for the main thread: a batch of jobs with its message, a saved outcome to send signals for, or
         # None to exit.
-        self._todo: queue.SimpleQueue[tuple[list[ClaimedJob], RunJobsMessage] | WriteResult | None] = queue.SimpleQueue()
+        self._todo: queue.SimpleQueue[tuple[list[ClaimedJob], RunJobsMessage] | WriteResult | None] = (
+            queue.SimpleQueue()
+        )
         options = read_options(settings.backend, raw_options(settings.backend))
-        self._executor = JobExecutor(options, on_options=self._send_options, on_unknown=self._send_unknown_task)
+        self._executor = JobExecutor(
+            options, on_options=self._send_options, on_unknown=self._send_unknown_task
+        )
         self._thread_context = ThreadContext(self._executor, name=settings.name)
 
     def serve(self) -> None:
         """Run jobs until the parent sends STOP."""
-        threading.Thread(target=_run_or_exit, args=(self._listen,), name="pgqueue-parent", daemon=True).start()
+        threading.Thread(
+            target=_run_or_exit, args=(self._listen,), name="pgqueue-parent", daemon=True
+        ).start()
         self._send(ControlMessage.READY)
         while (item := self._todo.get()) is not None:
             if isinstance(item, WriteResult):
@@ -120,12 +137,20 @@ class ChildJobRunner:
         self._nothing_sent = True
         outcome, seconds = self._thread_context.run(job)
         self._jobs.pop(job.lease.key, None)
-        is_plain_success = outcome == AttemptOutcome.done(job.lease, seconds=seconds) and job.run.progress is None
-        nothing_to_report = self._nothing_sent and self._thread_context.cleanup_error is None and not REJECTION_COUNTER.counts()
+        is_plain_success = (
+            outcome == AttemptOutcome.done(job.lease, seconds=seconds) and job.run.progress is None
+        )
+        nothing_to_report = (
+            self._nothing_sent
+            and self._thread_context.cleanup_error is None
+            and not REJECTION_COUNTER.counts()
+        )
         if is_plain_success and nothing_to_report and self._counters.record_success(seconds):
             return
         self._send_progress(job)
-        self._send(OutcomeMessage.from_outcome(job.lease.key, outcome, seconds, REJECTION_COUNTER.pop_counts()))
+        self._send(
+            OutcomeMessage.from_outcome(job.lease.key, outcome, seconds, REJECTION_COUNTER.pop_counts())
+        )
         # Exit, so that another child runs the remaining jobs.
         if self._thread_context.cleanup_error is not None:
             raise self._thread_context.cleanup_error
@@ -160,7 +185,9 @@ class ChildJobRunner:
     def _handle_message(self, message: Any) -> None:
         match message:
             case RunJobsMessage():
-                self._todo.put(([self._register_job(lease, message.sent_at) for lease in message.leases], message))
+                self._todo.put(
+                    ([self._register_job(lease, message.sent_at) for lease in message.leases], message)
+                )
             case LeaseUpdate():
                 self._apply_lease_update(message)
             case SendSignalsMessage():
@@ -180,7 +207,9 @@ class ChildJobRunner:
         if os.getpid() == self._pid:
             with suppress(OSError):  # The parent has exited.
                 run = job.run
-                self._send(JobCompletedMessage(key=job.lease.key, result=run.result, finished_at=run.finished_at))
+                self._send(
+                    JobCompletedMessage(key=job.lease.key, result=run.result, finished_at=run.finished_at)
+                )
 
     def _apply_lease_update(self, update: LeaseUpdate) -> None:
         if update.stopping:
@@ -201,7 +230,9 @@ class ChildJobRunner:
                 fencing=lease.fencing,
                 timeout=job.run.timeout,
                 backoff=strip_policy_callables(job.run.backoff, PARENT_REPORTED_ERRORS),
-                no_retry_on=tuple(kind for kind in PARENT_REPORTED_ERRORS if issubclass(kind, job.run.no_retry_on)),
+                no_retry_on=tuple(
+                    kind for kind in PARENT_REPORTED_ERRORS if issubclass(kind, job.run.no_retry_on)
+                ),
             )
         )
 

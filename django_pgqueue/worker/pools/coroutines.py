@@ -30,7 +30,13 @@ from ...db.sessions import CURRENT_TRACKER, ConnectionTracker
 from ...jobs.lease import ClaimedJob
 from ...jobs.outcomes import AttemptOutcome
 from ...log import log_extra, logger
-from ..cleanup import IDLE_CONNECTIONS, enable_reuse, close_leaked_atomic_blocks, release_connections, clear_traceback_locals
+from ..cleanup import (
+    IDLE_CONNECTIONS,
+    clear_traceback_locals,
+    close_leaked_atomic_blocks,
+    enable_reuse,
+    release_connections,
+)
 from ..executor import JobExecutor
 from .base import STUCK_AFTER_SECONDS, CancelStatus, close_stuck_job_connections
 
@@ -86,7 +92,9 @@ class AsyncJobRunner:
         """Close the connections of abandoned jobs that still occupy a thread, and return their task paths."""
         with self._lock:
             abandoned_at, loops = dict(self._abandoned_at), list(self._loops)
-        return close_stuck_job_connections(abandoned_at) + [task for loop in loops for task in loop.get_stuck_tasks(STUCK_AFTER_SECONDS)]
+        return close_stuck_job_connections(abandoned_at) + [
+            task for loop in loops for task in loop.get_stuck_tasks(STUCK_AFTER_SECONDS)
+        ]
 
     def reserve_slot(self) -> None:
         """Reserve a slot before trying to take a waiting job, which a job thread may take first."""
@@ -124,7 +132,9 @@ class AsyncJobRunner:
             self._abandoned_at[job] = time.monotonic()
             if attempt.loop is self._loop:
                 self._loop = None
-            unstarted = [each for each, other in self.attempts.items() if other.submitted_at and not other.has_started]
+            unstarted = [
+                each for each, other in self.attempts.items() if other.submitted_at and not other.has_started
+            ]
             for each in unstarted:  # Includes jobs that the old loop has accepted but may never start.
                 self.attempts[each].is_finished = True
                 self.attempts[each] = _AsyncAttempt(self.attempts[each].submitted_at)
@@ -279,7 +289,9 @@ class EventLoopThread:
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
         self._executor_prefix = f"pgqueue-calls-{next(_LOOP_NUMBERS)}"
-        self._loop.set_default_executor(_ConnectionReleasingExecutor(thread_name_prefix=self._executor_prefix))
+        self._loop.set_default_executor(
+            _ConnectionReleasingExecutor(thread_name_prefix=self._executor_prefix)
+        )
         self.abandoned_tasks: list[str] = []  # Task paths, appended by the worker loop.
         self._closed_at: float | None = None
         # Only the event loop's thread uses the next three attributes.
@@ -302,7 +314,11 @@ class EventLoopThread:
         """Return the task paths of abandoned jobs that occupy executor threads `seconds` after the loop
         closed.
         """
-        if not self.abandoned_tasks or self._closed_at is None or time.monotonic() - self._closed_at <= seconds:
+        if (
+            not self.abandoned_tasks
+            or self._closed_at is None
+            or time.monotonic() - self._closed_at <= seconds
+        ):
             return []
         return self.abandoned_tasks[: self._count_executor_threads()]
 
@@ -312,7 +328,9 @@ class EventLoopThread:
             # A copy of the current context would keep the variables of a finished job alive.
             self._loop.call_soon_threadsafe(function, *args, context=Context())
 
-    def create_task(self, job: Coroutine[Any, Any, None], *, on_done: Callable[[], object]) -> asyncio.Task[None]:
+    def create_task(
+        self, job: Coroutine[Any, Any, None], *, on_done: Callable[[], object]
+    ) -> asyncio.Task[None]:
         """Run a coroutine as an asyncio task in an empty context. Call this on the loop's thread.
 
         On Python 3.12 and later, the task starts eagerly. `on_done` is always called, even if the task is
@@ -406,7 +424,9 @@ class _ConnectionReleasingExecutor(ThreadPoolExecutor):
         return super().submit(_call_and_release_connections, CURRENT_TRACKER.get(), function, *args, **kwargs)
 
 
-def _call_and_release_connections(sessions: ConnectionTracker | None, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def _call_and_release_connections(
+    sessions: ConnectionTracker | None, function: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
     try:
         enable_reuse(sessions)
         return function(*args, **kwargs)

@@ -25,13 +25,13 @@ from typing import Any, NamedTuple
 
 from ...constants import Fencing
 from ...db.errors import first_line
-from ...jobs.lease import ClaimedJob, LeaseKey, Lease
+from ...jobs.lease import ClaimedJob, Lease, LeaseKey
 from ...jobs.outcomes import AttemptOutcome, WriteResult
 from ...jobs.progress import Progress
 from ...jobs.rejections import REJECTION_COUNTER, RejectionCounts
 from ...log import log_extra, logger
 from ...retry import Backoff
-from .spawn import MessageChannel, SharedCounters, RecycleLimits
+from .spawn import MessageChannel, RecycleLimits, SharedCounters
 
 # A job that its child has not started within this time is reassigned. It may be queued behind a long job, or
 # the child may be unresponsive.
@@ -104,7 +104,9 @@ class ChildProcess:
 
     def collect_done_jobs(self) -> None:
         """Move jobs whose success is recorded in shared memory from `assigned` to the list of done jobs."""
-        while self.assigned and (seconds := self._counters.get_duration(self._finished_count + 1)) is not None:
+        while (
+            self.assigned and (seconds := self._counters.get_duration(self._finished_count + 1)) is not None
+        ):
             job = self.assigned.popleft()
             self.sent_updates.pop(job.lease.key, None)
             self._done.append((job, seconds))
@@ -136,8 +138,17 @@ class ChildProcess:
         leases = [job.get_lease_relative_to(sent_at) for job in jobs]
         for lease in leases:  # The child derives this initial state itself, so it needs no update.
             until = sent_at + lease.duration.total_seconds()
-            self.sent_updates[lease.key] = LeaseUpdate(lease.key, until, lost=False, cancel_requested=False, stopping=False)
-        self.send(RunJobsMessage(leases=leases, sent_at=sent_at, start_deadline=self._start_deadline, position=self._assigned_count + 1))
+            self.sent_updates[lease.key] = LeaseUpdate(
+                lease.key, until, lost=False, cancel_requested=False, stopping=False
+            )
+        self.send(
+            RunJobsMessage(
+                leases=leases,
+                sent_at=sent_at,
+                start_deadline=self._start_deadline,
+                position=self._assigned_count + 1,
+            )
+        )
         self._assigned_count += len(jobs)
 
     def recall_waiting_jobs(self, *, has_idle_child: bool) -> float:
@@ -207,7 +218,9 @@ class ChildProcess:
         """
         if not self.ready or self.assigned or self.killed_for:
             return
-        self.recycle_reason = limits.get_recycle_reason(memory=self._counters.memory, tasks=self._finished_count)
+        self.recycle_reason = limits.get_recycle_reason(
+            memory=self._counters.memory, tasks=self._finished_count
+        )
         if self.recycle_reason is not None:
             self.ready, self._silent_since = False, time.monotonic()
             self.send(ControlMessage.STOP)
@@ -397,7 +410,9 @@ class OutcomeMessage(NamedTuple):
     rejections: RejectionCounts
 
     @classmethod
-    def from_outcome(cls, key: LeaseKey, outcome: AttemptOutcome | None, seconds: float, rejections: RejectionCounts) -> OutcomeMessage:
+    def from_outcome(
+        cls, key: LeaseKey, outcome: AttemptOutcome | None, seconds: float, rejections: RejectionCounts
+    ) -> OutcomeMessage:
         """Build the message, leaving out the outcome's exception object, which may not be picklable."""
         if outcome is not None and outcome.cause is not None:
             outcome = outcome._replace(cause=None)

@@ -24,17 +24,17 @@ from ...jobs.lease import ClaimedJob, uptime
 from ...jobs.outcomes import AttemptOutcome, WriteResult
 from ...log import log_extra, logger
 from ..executor import JobExecutor
-from .base import ThreadGuard, CancelStatus, run_unguarded
+from .base import CancelStatus, ThreadGuard, run_unguarded
 from .ipc import (
-    SendSignalsMessage,
     ChildProcess,
-    JobCompletedMessage,
-    TaskOptionsMessage,
-    ProgressMessage,
-    OutcomeMessage,
-    JobReturnedMessage,
-    UnknownTaskMessage,
     ControlMessage,
+    JobCompletedMessage,
+    JobReturnedMessage,
+    OutcomeMessage,
+    ProgressMessage,
+    SendSignalsMessage,
+    TaskOptionsMessage,
+    UnknownTaskMessage,
 )
 from .spawn import ChildSettings, RecycleLimits, spawn
 
@@ -223,7 +223,9 @@ class ProcessPool:
                 self._children.append(ChildProcess(*spawn(self._child_settings)))
                 active += 1
             except (OSError, RuntimeError, MemoryError) as error:  # The system is out of resources.
-                logger.error("Could not start a child process (%s)", error, extra=log_extra("child_start_failed"))
+                logger.error(
+                    "Could not start a child process (%s)", error, extra=log_extra("child_start_failed")
+                )
                 self._respawn_backoff.postpone(MIN_LIFETIME_SECONDS)
 
     def _check_children(self) -> None:
@@ -236,7 +238,12 @@ class ProcessPool:
     def _recall_waiting_jobs(self) -> float:
         """Recall jobs queued behind long jobs if a child is idle. Return the seconds until the next check."""
         has_idle_child = any(child.is_idle for child in self._children)
-        return min([TICK_SECONDS, *[child.recall_waiting_jobs(has_idle_child=has_idle_child) for child in self._children]])
+        return min(
+            [
+                TICK_SECONDS,
+                *[child.recall_waiting_jobs(has_idle_child=has_idle_child) for child in self._children],
+            ]
+        )
 
     def _assign_work(self) -> None:
         idle = [child for child in self._children if child.is_idle]
@@ -245,7 +252,11 @@ class ProcessPool:
         for child in idle:
             if not self._waiting:
                 return
-            count = min(self._get_batch_size(len(idle)), len(self._waiting), child.jobs_until_recycle(self._recycle_limits))
+            count = min(
+                self._get_batch_size(len(idle)),
+                len(self._waiting),
+                child.jobs_until_recycle(self._recycle_limits),
+            )
             child.assign_jobs([self._waiting.popleft() for _ in range(count)])
 
     def _get_batch_size(self, idle: int) -> int:
@@ -292,7 +303,9 @@ class ProcessPool:
             case _:
                 raise TypeError(f"Unexpected message from a child process: {message!r:.200}")
 
-    def _update_running_job(self, job: ClaimedJob, message: JobCompletedMessage | ProgressMessage | TaskOptionsMessage) -> None:
+    def _update_running_job(
+        self, job: ClaimedJob, message: JobCompletedMessage | ProgressMessage | TaskOptionsMessage
+    ) -> None:
         """Apply a child's message to the parent's copy of the job."""
         run = job.run
         match message:

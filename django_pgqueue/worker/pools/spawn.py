@@ -72,7 +72,9 @@ def die_with_parent(parent: int) -> None:
             os._exit(1)  # The parent exited before the prctl() call.
 
 
-def _bootstrap_child(parent: int, sock: socket.socket, counters: SharedCounters, settings: dict[str, Any]) -> None:
+def _bootstrap_child(
+    parent: int, sock: socket.socket, counters: SharedCounters, settings: dict[str, Any]
+) -> None:
     die_with_parent(parent)
     # Restore the default start method for any processes that jobs start.
     multiprocessing.set_start_method(None, force=True)
@@ -161,7 +163,9 @@ class SharedCounters:
 
     def get_duration(self, number: int) -> float | None:
         """Return the duration in seconds of the child's `number`-th job, or None if no success is recorded."""
-        stored_number, microseconds = divmod(int(self._shared[4 + number % RESULT_BUFFER_SIZE]), _MAX_MICROSECONDS)
+        stored_number, microseconds = divmod(
+            int(self._shared[4 + number % RESULT_BUFFER_SIZE]), _MAX_MICROSECONDS
+        )
         return microseconds / 1e6 if stored_number == number else None
 
     def undo_start(self) -> None:

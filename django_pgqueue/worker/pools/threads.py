@@ -26,7 +26,7 @@ from ...jobs.lease import ClaimedJob, uptime
 from ...jobs.outcomes import AttemptOutcome
 from ...log import log_extra, logger
 from ..executor import JobExecutor
-from .base import ThreadContext, ThreadGuard, CancelStatus, close_stuck_job_connections, run_unguarded
+from .base import CancelStatus, ThreadContext, ThreadGuard, close_stuck_job_connections, run_unguarded
 from .coroutines import AsyncJobRunner
 
 ASYNC_STOP_TIMEOUT_SECONDS = 0.5
@@ -62,7 +62,9 @@ class ThreadPool:
         self._on_finished = on_finished
         self._name = name
         self._coroutines = AsyncJobRunner(
-            executor, on_finished=self._on_async_job_finished, on_postponed=partial(self._on_async_job_finished, start_next=False)
+            executor,
+            on_finished=self._on_async_job_finished,
+            on_postponed=partial(self._on_async_job_finished, start_next=False),
         )
         self._waiting: deque[ClaimedJob] = deque()  # The worker loop appends, and job threads pop.
         self._jobs_are_short = False  # Based on recently finished jobs.
@@ -71,7 +73,11 @@ class ThreadPool:
         self._stopping = False  # written by the main thread, read by the job threads
         self._threads = [ThreadState(number, self._run_job_thread, guard) for number in range(size)]
         self._next_thread_number = size
-        self._waker = IdleThreadWaker(count_finished=lambda: self._finished_count, count_runnable=self._count_runnable, wake_threads=self._wake_threads)
+        self._waker = IdleThreadWaker(
+            count_finished=lambda: self._finished_count,
+            count_runnable=self._count_runnable,
+            wake_threads=self._wake_threads,
+        )
 
     def start(self) -> None:
         """Start the threads."""
@@ -98,7 +104,10 @@ class ThreadPool:
         """
         if len(self._threads) < self._size:
             self._start_missing_threads()
-        totals = self._finished_count, self._coroutines.seconds + sum(state.seconds for state in self._threads)
+        totals = (
+            self._finished_count,
+            self._coroutines.seconds + sum(state.seconds for state in self._threads),
+        )
         before, self._last_totals = self._last_totals, totals
         finished_count, seconds = max(totals[0] - before[0], 0), max(totals[1] - before[1], 0.0)
         if finished_count:
@@ -155,7 +164,9 @@ class ThreadPool:
             return status
         if not forced:
             return CancelStatus.REQUESTED
-        return CancelStatus.INTERRUPTED if self._interrupt(state, job, JobCancelled) else CancelStatus.DEFERRED
+        return (
+            CancelStatus.INTERRUPTED if self._interrupt(state, job, JobCancelled) else CancelStatus.DEFERRED
+        )
 
     def _find_job_thread(self, job: ClaimedJob) -> ThreadState | None:
         return next((state for state in self._threads if state.job is job), None)
@@ -177,14 +188,19 @@ class ThreadPool:
         self._threads = [each for each in self._threads if each is not state]
         if start_error := self._start_missing_threads():
             logger.warning(
-                "Could not start a job thread (%s). Will retry.", start_error, extra=log_extra("thread_start_failed")
+                "Could not start a job thread (%s). Will retry.",
+                start_error,
+                extra=log_extra("thread_start_failed"),
             )
         return True
 
     def _start_missing_threads(self) -> RuntimeError | None:
         """Start threads until the pool is at full size. Return the error if a thread cannot be started."""
         while len(self._threads) < self._size:
-            before, state = self._threads, ThreadState(self._next_thread_number, self._run_job_thread, self._guard)
+            before, state = (
+                self._threads,
+                ThreadState(self._next_thread_number, self._run_job_thread, self._guard),
+            )
             self._threads = [*before, state]  # Add it first, because it may take a job immediately.
             try:
                 state.thread.start()
@@ -285,7 +301,9 @@ class ThreadPool:
                 state.wakeup_pending = False
         return None
 
-    def _on_async_job_finished(self, job: ClaimedJob, outcome: AttemptOutcome | None, *, start_next: bool = True) -> None:
+    def _on_async_job_finished(
+        self, job: ClaimedJob, outcome: AttemptOutcome | None, *, start_next: bool = True
+    ) -> None:
         self._on_finished(job, outcome)
         try:
             next_job = self._waiting[0]
@@ -335,7 +353,17 @@ class ThreadState:
     Putting an item in `wakeups` wakes the thread. `wakeup_pending` is true from then until it has woken.
     """
 
-    __slots__ = ("busy", "wakeups", "job", "wakeup_pending", "lock", "number", "finished_count", "seconds", "thread")
+    __slots__ = (
+        "busy",
+        "wakeups",
+        "job",
+        "wakeup_pending",
+        "lock",
+        "number",
+        "finished_count",
+        "seconds",
+        "thread",
+    )
 
     def __init__(self, number: int, serve: Callable[[ThreadState], None], guard: ThreadGuard) -> None:
         self.number = number
@@ -362,7 +390,11 @@ class IdleThreadWaker:
     """
 
     def __init__(
-        self, *, count_finished: Callable[[], int], count_runnable: Callable[[], int], wake_threads: Callable[[int], object]
+        self,
+        *,
+        count_finished: Callable[[], int],
+        count_runnable: Callable[[], int],
+        wake_threads: Callable[[int], object],
     ) -> None:
         self._count_finished = count_finished
         self._count_runnable = count_runnable

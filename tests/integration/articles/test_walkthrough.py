@@ -81,7 +81,9 @@ def test_a_completion_of_a_generation_changes_0_or_1_rows():
     old = claim_one("A")
     newer = reclaimed(old)
     with transaction.atomic():
-        accepted = finish.save_outcomes([outcomes.AttemptOutcome.done(old), outcomes.AttemptOutcome.done(newer)], using="default")
+        accepted = finish.save_outcomes(
+            [outcomes.AttemptOutcome.done(old), outcomes.AttemptOutcome.done(newer)], using="default"
+        )
     assert list(accepted) == [newer.key]
 
 

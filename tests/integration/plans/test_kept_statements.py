@@ -100,7 +100,9 @@ def test_many_claims_are_not_compared_each_with_each(work):
     endings = [outcomes.AttemptOutcome.done(lease) for lease in claimed]
     works = {
         "end plainly": lambda: finish.save_outcomes(endings, using="default"),
-        "end": lambda: finish.save_outcomes([outcomes.AttemptOutcome.released(claimed[0]), *endings[1:]], using="default"),
+        "end": lambda: finish.save_outcomes(
+            [outcomes.AttemptOutcome.released(claimed[0]), *endings[1:]], using="default"
+        ),
         "renew": lambda: claim.extend_leases(claimed, using="default"),
     }
     plan = explain(works[work], using="default", kept=True)
@@ -137,7 +139,9 @@ def test_a_lease_has_the_same_fields_either_way(settings, use_tz):
     assert enable_prepared_statements("default")
     with transaction.atomic():
         (kept,) = claim.claim(worker="w")
-        (found,) = claim.find_orphaned_leases(worker="w", known=(), lease=timedelta(seconds=30), using="default")
+        (found,) = claim.find_orphaned_leases(
+            worker="w", known=(), lease=timedelta(seconds=30), using="default"
+        )
     assert (kept.job_id, kept.queue, kept.priority, kept.worker_ids) == (job_id, "q", 7, ["w"])
     assert plain.waited is not None and kept.waited is not None and kept.waited > plain.waited
     moving = {"started": None, "claimed": 0, "waited": 0.0}

@@ -18,7 +18,9 @@ def test_the_records_of_a_batch_are_one_insert_that_reads_no_table() -> None:
     for _ in range(JOBS):
         new_job()
     error = render_exception(LookupError("no such order"))
-    ended = [outcomes.AttemptOutcome.failed(lease, error, None) for lease in claim.claim(worker="w", limit=JOBS)]
+    ended = [
+        outcomes.AttemptOutcome.failed(lease, error, None) for lease in claim.claim(worker="w", limit=JOBS)
+    ]
     plan = explain(lambda: save_failures_and_events(ended, using="default"), using="default")
     assert {node["Node Type"] for node in plan.nodes()} == {"ModifyTable", "Function Scan"}
     assert plan.buffers < 10 * JOBS, plan

@@ -25,7 +25,7 @@ from django_pgqueue.constants import LEASE
 from django_pgqueue.jobs import claim, finish, outcomes, rejections, store
 from django_pgqueue.jobs.claim import RECLAIMABLE, ReclaimGracePeriod
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
-from django_pgqueue.jobs.lease import build_lease_params, build_exclusion_params, to_epoch_microseconds
+from django_pgqueue.jobs.lease import build_exclusion_params, build_lease_params, to_epoch_microseconds
 from django_pgqueue.jobs.progress import Progress, save_progress
 from django_pgqueue.jobs.store import COMPLETE_LOCKED_JOB
 from django_pgqueue.maintenance import expire as maintenance_expire
@@ -307,7 +307,9 @@ def test_a_job_that_ends_itself_finds_its_row_by_primary_key(measured):
     def end() -> None:
         given = {"id": lease.job_id, "generation": lease.generation, "claimed": lease.claimed, "result": None}
         with connections[BIG].cursor() as cursor:
-            cursor.execute(COMPLETE_LOCKED_JOB, {**given, "transaction_id": store.get_transaction_id(connections[BIG])})
+            cursor.execute(
+                COMPLETE_LOCKED_JOB, {**given, "transaction_id": store.get_transaction_id(connections[BIG])}
+            )
 
     plan = plan_of(end)
     measured["end itself"] = plan.buffers
@@ -434,8 +436,12 @@ PROBES = {
         {"queues": None, "excluded": [], "limit": 10, **build_exclusion_params(())}
     ),
     "exhaust": lambda: maintenance_expire.finalize_exhausted_jobs(using=BIG),
-    "spent": lambda: ReclaimGracePeriod(SELECT_EXHAUSTED, using=BIG).find_leases_past_grace({"limit": 500, **build_exclusion_params(())}),
-    "orphans": lambda: claim.find_orphaned_leases(worker="worker-x", known=(), lease=LEASE.default, using=BIG),
+    "spent": lambda: ReclaimGracePeriod(SELECT_EXHAUSTED, using=BIG).find_leases_past_grace(
+        {"limit": 500, **build_exclusion_params(())}
+    ),
+    "orphans": lambda: claim.find_orphaned_leases(
+        worker="worker-x", known=(), lease=LEASE.default, using=BIG
+    ),
 }
 
 

@@ -28,7 +28,9 @@ def test_neither_claim_nor_renewal_nor_end_writes_the_arguments_again() -> None:
 
 def written_by_one() -> dict[str, int]:
     payload = f'{{"args": ["{"x" * ARGUMENTS}"], "kwargs": {{}}}}'
-    one = EnqueueRequest(task="t", payload=payload, queue="default", priority=0, max_attempts=5, backend="default")
+    one = EnqueueRequest(
+        task="t", payload=payload, queue="default", priority=0, max_attempts=5, backend="default"
+    )
     enqueue(one, notify=False, using="default")
     plans: dict[str, Plan] = {
         "claim": explain(lambda: claim.claim(worker="w", queues=["default"]), using="default")

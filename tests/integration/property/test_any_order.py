@@ -29,7 +29,7 @@ from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.jobs import finish as jobs_finish
 from django_pgqueue.jobs import outcomes
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
-from django_pgqueue.jobs.lease import LeaseKey, Lease
+from django_pgqueue.jobs.lease import Lease, LeaseKey
 from django_pgqueue.maintenance import expire
 from django_pgqueue.maintenance.promote import promote
 from django_pgqueue.models import Failure, Rejection

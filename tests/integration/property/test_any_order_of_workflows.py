@@ -272,7 +272,9 @@ class AnyOrderOfFlows(RuleBasedStateMachine):
                 self.reclaim(worker)
                 self.exchange(worker, 20)
                 for holding in self.hands[worker].running:
-                    self.hands[worker].registry.submit_outcome(holding, outcomes.AttemptOutcome.done(holding.lease))
+                    self.hands[worker].registry.submit_outcome(
+                        holding, outcomes.AttemptOutcome.done(holding.lease)
+                    )
                 self.exchange(worker, 0)
             if sweeps:
                 self.sweep()

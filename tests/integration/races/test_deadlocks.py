@@ -40,7 +40,9 @@ def test_a_deadlock_between_two_queue_transactions_is_retried_and_each_happens_o
             with transaction.atomic():
                 find_deadlocks_soon()
                 error = render_exception(ValueError("once"))
-                finish.save_outcomes([outcomes.AttemptOutcome.failed(own, error, None)], using="default", wait=True)
+                finish.save_outcomes(
+                    [outcomes.AttemptOutcome.failed(own, error, None)], using="default", wait=True
+                )
                 if first_run:
                     met.wait(PATIENCE.total_seconds())
                 return transitions.cancel(other.job_id)
@@ -104,7 +106,9 @@ def test_batches_in_opposite_orders_do_not_deadlock():
                 claim.renew(batch)
                 with transaction.atomic():
                     find_deadlocks_soon()
-                    finish.save_outcomes([outcomes.AttemptOutcome.done(item) for item in batch], using="default", wait=True)
+                    finish.save_outcomes(
+                        [outcomes.AttemptOutcome.done(item) for item in batch], using="default", wait=True
+                    )
                     transaction.set_rollback(True)
 
         return work

@@ -41,7 +41,9 @@ def test_samples_are_counted_by_the_last_function_of_a_stack() -> None:
     assert by_function(raw) == {"`end` in `b.py`": 7, "`run` in `a.py`": 1}
 
 
-@pytest.mark.parametrize(("name", "statement"), [("RECLAIM", RECLAIM), ("SAVE_OUTCOMES", SAVE_OUTCOMES), ("RENEW", RENEW)])
+@pytest.mark.parametrize(
+    ("name", "statement"), [("RECLAIM", RECLAIM), ("SAVE_OUTCOMES", SAVE_OUTCOMES), ("RENEW", RENEW)]
+)
 def test_a_statement_is_known_by_the_name_that_it_has_here(name: str, statement: str) -> None:
     assert name_of(statement) == name
 

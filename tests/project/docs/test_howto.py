@@ -17,7 +17,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from django_pgqueue import JobResult, PgQueueInstrumentor, consumer, operations, task
 from django_pgqueue.admin.redaction import REDACTED
-from django_pgqueue.checks import _ROLE_TIMEOUTS, _ROLE_TCP_TIMEOUTS, _ISOLATION
+from django_pgqueue.checks import _ISOLATION, _ROLE_TCP_TIMEOUTS, _ROLE_TIMEOUTS
 from django_pgqueue.models import Job
 from django_pgqueue.signals import completion_rejected, job_failed
 from django_pgqueue.testing import assert_enqueued, run_jobs

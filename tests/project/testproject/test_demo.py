@@ -131,7 +131,10 @@ def test_the_demo_fails_and_says_what_when_refused_writes_are_not_kept(scratch, 
         )
     code, output = finish(manage("demo", "--orders", "2"))
     assert code == 1
-    assert "The demo failed: timed out after 8 s waiting until the stale completion is rejected and recorded" in output
+    assert (
+        "The demo failed: timed out after 8 s waiting until the stale completion is rejected and recorded"
+        in output
+    )
     assert_that_nothing_is_left(scratch)
 
 

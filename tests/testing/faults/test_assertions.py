@@ -100,7 +100,9 @@ def test_a_job_that_can_never_end_is_no_success(order: Order) -> None:
 def test_a_part_of_a_points_name_chooses_where_to_strike(order: Order) -> None:
     report = assert_idempotent(careful.updates_or_creates, order.pk, at="INSERT INTO")
     assert report.points_tested == 1 < len(report.points)
-    with pytest.raises(ValueError, match="no suitable point matches at='shop_invoice'. Injection points:\nfaults/careful.py"):
+    with pytest.raises(
+        ValueError, match="no suitable point matches at='shop_invoice'. Injection points:\nfaults/careful.py"
+    ):
         assert_idempotent(careful.updates_or_creates, order.pk, at="shop_invoice")
 
 
@@ -120,7 +122,9 @@ def test_nothing_is_left_of_a_proof(order: Order) -> None:
 
 def test_the_tests_own_function_says_what_counts(order: Order, settings: Any, tmp_path: Path) -> None:
     settings.SHOP_FILES = tmp_path
-    with pytest.raises(AssertionError, match="shop_rendering, unexpected"):  # one for each attempt, on purpose
+    with pytest.raises(
+        AssertionError, match="shop_rendering, unexpected"
+    ):  # one for each attempt, on purpose
         assert_idempotent(send_receipt, order.pk)
     crash(send_receipt, order.pk, observe=lambda: Receipt.objects.values_list("order", "pdf"), rows=False)
 
@@ -128,7 +132,9 @@ def test_the_tests_own_function_says_what_counts(order: Order, settings: Any, tm
 def test_an_effect_elsewhere_is_shown_by_its_keys(order: Order) -> None:
     observe = elsewhere.newly_received
     assert_idempotent(elsewhere.sends_with_the_key, order.pk, observe=observe)
-    with pytest.raises(AssertionError, match="a different effect on each run.*(?s:.*)context.idempotency_key"):
+    with pytest.raises(
+        AssertionError, match="a different effect on each run.*(?s:.*)context.idempotency_key"
+    ):
         assert_idempotent(elsewhere.sends_with_a_new_key, order.pk, observe=observe)
     with pytest.raises(
         AssertionError,

@@ -42,9 +42,7 @@ def test_mails_with_the_key_are_one_and_none_is_left(order: Order) -> None:
 
 
 def test_rows_of_a_function_have_the_cure_of_rows(order: Order) -> None:
-    with pytest.raises(
-        AssertionError, match=r"Hint: Put all writes in one `with context.complete\(\):`"
-    ):
+    with pytest.raises(AssertionError, match=r"Hint: Put all writes in one `with context.complete\(\):`"):
         crash(
             elsewhere.sends_with_the_key_and_writes_two_rows,
             order.pk,

@@ -117,7 +117,9 @@ def cancelled(over: Any, name: str) -> tuple[AttemptOutcome | None, Job]:
     ending = ended.get(timeout=SECONDS)
     with transaction.atomic():  # nobody holds the row any more
         Job.objects.select_for_update(nowait=True).get(pk=holding.lease.job_id)
-    finish.resolve_write_results([ending], finish.save_outcomes([ending], using="default"), using="default", from_worker=True)
+    finish.resolve_write_results(
+        [ending], finish.save_outcomes([ending], using="default"), using="default", from_worker=True
+    )
     return ending, row(holding.lease.job_id)
 
 
@@ -144,7 +146,9 @@ def test_what_is_done_after_a_job_is_not_cancelled(over: Any, monkeypatch: pytes
     """It closes the connections of its synchronous parts, which may keep it waiting."""
     through: list[AttemptOutcome] = []
     leave = coroutines._clean_up_sync_thread
-    monkeypatch.setattr(coroutines, "_clean_up_sync_thread", lambda ending: (leave(ending), through.append(ending)))
+    monkeypatch.setattr(
+        coroutines, "_clean_up_sync_thread", lambda ending: (leave(ending), through.append(ending))
+    )
     here, ended = over
     holding = begin(here, "leave_a_call_behind")
     attempt = here.attempts[holding]

@@ -31,7 +31,9 @@ class Place:
         self.bodies: dict[ClaimedJob, Body] = {}
         self.begun: list[ClaimedJob] = []
         self.over: queue.SimpleQueue[tuple[ClaimedJob, AttemptOutcome | None]] = queue.SimpleQueue()
-        self.coroutines = AsyncJobRunner(self, on_finished=lambda holding, ending: self.over.put((holding, ending)))
+        self.coroutines = AsyncJobRunner(
+            self, on_finished=lambda holding, ending: self.over.put((holding, ending))
+        )
 
     def start(self, body: Body) -> ClaimedJob:
         holding = hold(claimed_from("q"))
@@ -210,7 +212,9 @@ def test_what_a_job_that_never_comes_back_holds_is_counted_until_it_does(
         within=timedelta(seconds=60),
     )
     gate.set()
-    until(lambda: place.coroutines.clean_up_stuck_jobs() == [], "it has come back", within=timedelta(seconds=60))
+    until(
+        lambda: place.coroutines.clean_up_stuck_jobs() == [], "it has come back", within=timedelta(seconds=60)
+    )
 
 
 def test_a_job_that_stops_its_loop_stops_no_other_job(place: Place) -> None:
@@ -273,7 +277,11 @@ def test_without_a_thread_for_a_loop_a_job_is_put_off_and_the_next_one_tries_aga
     holding, ending = place.ended()
     assert holding is refused
     assert ending is not None
-    assert (ending.state, ending.delay, ending.refunds_attempt) == (State.SCHEDULED, timedelta(seconds=1), True)
+    assert (ending.state, ending.delay, ending.refunds_attempt) == (
+        State.SCHEDULED,
+        timedelta(seconds=1),
+        True,
+    )
     assert len(place.coroutines) == 0
     after = place.start(nothing)
     assert place.ended()[0] is after
@@ -291,7 +299,9 @@ def test_cleanup_is_skipped_only_if_asgiref_shows_that_the_job_has_no_thread(
         monkeypatch.setattr(coroutines, "SyncToAsync", object)
     job_threads: list[threading.Thread] = []
     cleanup_threads: list[threading.Thread] = []
-    monkeypatch.setattr(coroutines, "close_all_connections", lambda: cleanup_threads.append(threading.current_thread()))
+    monkeypatch.setattr(
+        coroutines, "close_all_connections", lambda: cleanup_threads.append(threading.current_thread())
+    )
 
     async def run_sync_code() -> None:
         job_threads.append(await sync_to_async(threading.current_thread)())

@@ -15,9 +15,15 @@ from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.jobs.rejections import REJECTION_COUNTER
 from django_pgqueue.worker.pools import ipc
-from django_pgqueue.worker.pools.ipc import ChildProcess, OutcomeMessage, JobReturnedMessage, RunJobsMessage, ControlMessage
+from django_pgqueue.worker.pools.ipc import (
+    ChildProcess,
+    ControlMessage,
+    JobReturnedMessage,
+    OutcomeMessage,
+    RunJobsMessage,
+)
 from django_pgqueue.worker.pools.processes import ProcessPool
-from django_pgqueue.worker.pools.spawn import MessageChannel, SharedCounters, RecycleLimits
+from django_pgqueue.worker.pools.spawn import MessageChannel, RecycleLimits, SharedCounters
 from testproject.lab.waiting import until
 from tests.worker.held import claimed_from, hold
 
@@ -33,7 +39,9 @@ def pool_of(size: int, ended: Any = None) -> ProcessPool:
     )
 
 
-def killed_for(victim: ClaimedJob, before: ClaimedJob) -> tuple[list[tuple[ClaimedJob, AttemptOutcome | None]], list[ClaimedJob]]:
+def killed_for(
+    victim: ClaimedJob, before: ClaimedJob
+) -> tuple[list[tuple[ClaimedJob, AttemptOutcome | None]], list[ClaimedJob]]:
     """Bury a child that was killed in the job before; return what the pool ends, and what it gives to another child."""
     ended: list[tuple[ClaimedJob, AttemptOutcome | None]] = []
     pool = pool_of(1, ended=lambda holding, ending: ended.append((holding, ending)))
@@ -125,13 +133,19 @@ def test_a_late_word_on_an_earlier_handing_over_does_not_give_the_job_to_two_chi
     pool._check_children()
     assert not one.member.assigned
     monkeypatch.setattr(ipc, "JOB_START_TIMEOUT_SECONDS", 60.0)
-    pool._handle_message(one.member, JobReturnedMessage(key=jobs[0].lease.key, start_deadline=first.start_deadline))
+    pool._handle_message(
+        one.member, JobReturnedMessage(key=jobs[0].lease.key, start_deadline=first.start_deadline)
+    )
     pool._assign_work()
     (second,) = one.runs()
     assert list(one.member.assigned) == jobs
-    pool._handle_message(one.member, JobReturnedMessage(key=jobs[1].lease.key, start_deadline=first.start_deadline))
+    pool._handle_message(
+        one.member, JobReturnedMessage(key=jobs[1].lease.key, start_deadline=first.start_deadline)
+    )
     assert list(one.member.assigned) == jobs
-    pool._handle_message(one.member, JobReturnedMessage(key=jobs[1].lease.key, start_deadline=second.start_deadline))
+    pool._handle_message(
+        one.member, JobReturnedMessage(key=jobs[1].lease.key, start_deadline=second.start_deadline)
+    )
     assert list(one.member.assigned) == jobs[:1]
     pool._children.append(other.member)
     pool._assign_work()

@@ -9,7 +9,7 @@ import pytest
 
 from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.jobs.outcomes import AttemptOutcome
-from django_pgqueue.worker.pools.ipc import RECALL_AFTER_SECONDS, JobReturnedMessage, ControlMessage
+from django_pgqueue.worker.pools.ipc import RECALL_AFTER_SECONDS, ControlMessage, JobReturnedMessage
 from django_pgqueue.worker.pools.processes import ProcessPool
 from django_pgqueue.worker.pools.spawn import RESULT_BUFFER_SIZE, SharedCounters
 from testproject.lab.waiting import until
@@ -103,7 +103,9 @@ def test_a_job_that_was_about_to_begin_as_it_was_asked_back_is_not_lost(child: C
     one.member._counters.recalled_through = 2
     assert one.member.refresh_started_jobs() == jobs[:1]
     one.member._counters.undo_start()
-    pool._handle_message(one.member, JobReturnedMessage(key=jobs[0].lease.key, start_deadline=run.start_deadline))
+    pool._handle_message(
+        one.member, JobReturnedMessage(key=jobs[0].lease.key, start_deadline=run.start_deadline)
+    )
     assert pool._waiting[0] is jobs[0]
     assert jobs[0].run.started is None
 

@@ -128,7 +128,9 @@ def test_short_jobs_run_on_one_thread_and_one_that_blocks_holds_up_none_of_the_o
     here.pool.take_duration_stats()  # short ones, it says
 
     with monkeypatch.context() as alone:
-        alone.setattr(here.pool._waker, "request_check", lambda: None)  # which wakes others if the first has no turn
+        alone.setattr(
+            here.pool._waker, "request_check", lambda: None
+        )  # which wakes others if the first has no turn
         here.submit(*[lambda: threads.add(threading.get_ident())] * 200)
         here.wait(lambda: len(here.ended) == 250, "all have ended")
     assert len(threads) == 1

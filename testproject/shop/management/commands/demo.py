@@ -10,7 +10,9 @@ class Command(BaseCommand):
     help = "Show what happens when a frozen worker resumes after losing its lease, without and with fencing."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--orders", type=int, default=12, help="Number of orders to create (default: 12).")
+        parser.add_argument(
+            "--orders", type=int, default=12, help="Number of orders to create (default: 12)."
+        )
 
     def handle(self, *args: Any, orders: int, **options: Any) -> None:
         try:
