@@ -66,7 +66,7 @@ def has_active_query(alias: str, pids: list[int], names: list[str]) -> bool:
     Call this on a temporary thread: it opens a new connection and then closes all of the thread's
     connections. Connection errors propagate.
     """
-    use_dedicated_connection(alias, name="pgqueue look")
+    use_dedicated_connection(alias, name="pgqueue activity check")
     try:
         with connections[alias].cursor() as cursor:
             cursor.execute(
@@ -297,7 +297,7 @@ def atomic_with_lock_timeout(alias: str, *, wait: bool = False) -> Iterator[None
 
 # The name of a connection attribute that overrides outside_transaction(). The testing tools set it on
 # connections that simulate a worker's.
-OUTSIDE_TRANSACTION_HOOK = "pgqueue_apart"
+OUTSIDE_TRANSACTION_HOOK = "pgqueue_outside_transaction"
 
 
 @contextmanager

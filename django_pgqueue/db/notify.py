@@ -23,7 +23,7 @@ CHANNELS: dict[str, str] = {
     State.SCHEDULED: "django_pgqueue_scheduled",
 }
 CANCELLED = "django_pgqueue_cancelled"
-QUEUE_CHANGED = "django_pgqueue_retold"
+QUEUE_CHANGED = "django_pgqueue_queue_changed"
 THROTTLE_SECONDS = 0.05
 
 _lock = threading.Lock()

@@ -85,7 +85,7 @@ _FROM_EXHAUSTED = f"""
                OR j.generation >= {MAX_GENERATION}) {EXCLUDE_OWN_LEASES}
 """
 FINALIZE_EXHAUSTED = f"""
-    WITH spent AS MATERIALIZED (
+    WITH exhausted AS MATERIALIZED (
         SELECT j.id, j.generation, COALESCE(j.worker_ids[cardinality(j.worker_ids)], '') AS worker, j.lease_until,
                j.task, j.last_attempted_at, j.cancel_requested_at IS NOT NULL AS cancelled,
                j.attempts, j.attempts >= j.max_attempts AS tried {_FROM_EXHAUSTED} {JOB_ID_FILTER}
@@ -98,14 +98,14 @@ FINALIZE_EXHAUSTED = f"""
                CASE WHEN cancelled THEN '; cancellation had been requested.'
                     WHEN NOT tried THEN '; the job has reached the maximum generation and cannot be claimed again.'
                     ELSE '; this was the last of ' || attempts || ' attempts.' END, ''
-        FROM spent
+        FROM exhausted
     )
     UPDATE django_pgqueue_job AS j
-    SET state = CASE WHEN spent.cancelled THEN 'cancelled' ELSE 'failed' END,
+    SET state = CASE WHEN exhausted.cancelled THEN 'cancelled' ELSE 'failed' END,
         lease_until = NULL, finished_at = clock_timestamp()
-    FROM spent WHERE j.id = spent.id
-    RETURNING j.id, j.generation, j.state, j.task, j.queue, j.backend, spent.worker, j.attempts,
-              extract(epoch FROM j.finished_at - spent.last_attempted_at)::float8, j.limit_key, j.has_dependents
+    FROM exhausted WHERE j.id = exhausted.id
+    RETURNING j.id, j.generation, j.state, j.task, j.queue, j.backend, exhausted.worker, j.attempts,
+              extract(epoch FROM j.finished_at - exhausted.last_attempted_at)::float8, j.limit_key, j.has_dependents
 """
 
 

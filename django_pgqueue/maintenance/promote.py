@@ -52,7 +52,7 @@ def _parse_delay(rows: list[Any]) -> float | None:
 
 
 # Excludes jobs that are being skipped after a failed update.
-_NOT_SKIPPED = f"{_SCHEDULED} AND NOT j.id = ANY (%(passed_over)s::bigint[])"
+_NOT_SKIPPED = f"{_SCHEDULED} AND NOT j.id = ANY (%(skipped_ids)s::bigint[])"
 
 SELECT_DUE_EXCLUDING = SELECT_DUE.replace(_SCHEDULED, _NOT_SKIPPED)
 PROMOTE_EXCLUDING = PROMOTE.replace(_SCHEDULED, _NOT_SKIPPED)
@@ -74,7 +74,7 @@ class JobPromoter:
     def run_once(self, limit: int = 1000) -> int:
         """Promote one batch of due jobs, and return the number promoted."""
         skipped_ids = self.row_errors.get_skipped_rows()
-        params = {"limit": limit, "passed_over": skipped_ids}
+        params = {"limit": limit, "skipped_ids": skipped_ids}
         try:
             promoted = fetch_all(PROMOTE_EXCLUDING if skipped_ids else PROMOTE, params, self.using)
         except DatabaseError as error:
@@ -90,7 +90,7 @@ class JobPromoter:
         """Return the seconds until the next scheduled job is due, or None if there is none."""
         skipped_ids = self.row_errors.get_skipped_rows()  # Skipped jobs would always appear due.
         statement = NEXT_DUE_EXCLUDING if skipped_ids else NEXT_DUE
-        return _parse_delay(fetch_all(statement, {"passed_over": skipped_ids}, self.using))
+        return _parse_delay(fetch_all(statement, {"skipped_ids": skipped_ids}, self.using))
 
     def _promote_valid_rows(self, params: dict[str, Any]) -> list[Any]:
         """Retry a failed batch, skipping the rows that cannot be updated."""

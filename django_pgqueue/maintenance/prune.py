@@ -48,22 +48,22 @@ _PAGE = "WHERE id > %(after)s"
 _PAGE_WITH_DUE_TIMES = f"""
     WITH page AS MATERIALIZED (
         SELECT id, backend, queue, enqueued_at,
-               CASE WHEN state IN ('done', 'failed', 'cancelled') THEN state ELSE 'live' END AS became,
+               CASE WHEN state IN ('done', 'failed', 'cancelled') THEN state ELSE 'live' END AS rule_state,
                CASE WHEN state IN ('done', 'failed', 'cancelled') THEN finished_at
                     WHEN state = 'scheduled' THEN run_after ELSE statement_timestamp() END AS since
         FROM django_pgqueue_job {_PAGE} ORDER BY id LIMIT %(limit)s
     ), kept AS MATERIALIZED (
-        SELECT backend, queue, became, (
+        SELECT backend, queue, rule_state, (
             SELECT rule.keep
             FROM unnest(%(rule_backends)s::text[], %(rule_queues)s::text[], %(rule_states)s::text[],
                         %(rule_keeps)s::interval[]) AS rule (backend, queue, state, keep)
-            WHERE rule.backend IN (met.backend, '') AND rule.queue IN (met.queue, '*') AND rule.state = met.became
+            WHERE rule.backend IN (met.backend, '') AND rule.queue IN (met.queue, '*') AND rule.state = met.rule_state
             ORDER BY rule.backend = '', rule.queue = '*' LIMIT 1) AS keep
-        FROM (SELECT DISTINCT backend, queue, became FROM page) AS met
+        FROM (SELECT DISTINCT backend, queue, rule_state FROM page) AS met
     ), aged AS MATERIALIZED (
-        SELECT id, queue, became, since + keep AS due FROM page JOIN kept USING (backend, queue, became)
+        SELECT id, queue, rule_state, since + keep AS due FROM page JOIN kept USING (backend, queue, rule_state)
     )"""
-_PAST_RETENTION = "became <> 'live' AND due < statement_timestamp()"
+_PAST_RETENTION = "rule_state <> 'live' AND due < statement_timestamp()"
 # Keep a job while a dependent job is unfinished, or could be retried and would need the result.
 _IS_NOT_NEEDED = """NOT EXISTS (
               SELECT FROM django_pgqueue_prerequisite AS p JOIN django_pgqueue_job AS d ON d.id = p.job_id
@@ -73,16 +73,16 @@ _IS_NOT_NEEDED = """NOT EXISTS (
 # Delete the page's jobs that are past retention, with their related rows. Only those jobs are locked, in id
 # order with SKIP LOCKED. Deleting by ctid saves a second index lookup per row. Returns the columns of
 # PrunedPage. {exclusions} holds any conditions that exclude jobs referenced by other tables.
-PRUNE = f"""{_PAGE_WITH_DUE_TIMES}, doomed AS MATERIALIZED (
+PRUNE = f"""{_PAGE_WITH_DUE_TIMES}, prunable AS MATERIALIZED (
         SELECT j.ctid AS place, j.id FROM django_pgqueue_job AS j
         WHERE j.id = ANY (ARRAY(SELECT id FROM aged WHERE {_PAST_RETENTION}))
-          AND j.state IN ('done', 'failed', 'cancelled') AND NOT j.id = ANY (%(passed_over)s::bigint[])
+          AND j.state IN ('done', 'failed', 'cancelled') AND NOT j.id = ANY (%(skipped_ids)s::bigint[])
           AND (j.has_dependents IS NULL OR {_IS_NOT_NEEDED.format("state")}) {{exclusions}}
         ORDER BY j.id FOR UPDATE SKIP LOCKED
-    ), failures AS (DELETE FROM django_pgqueue_failure WHERE job_id = ANY (ARRAY(SELECT id FROM doomed))),
-       effects AS (DELETE FROM django_pgqueue_effect WHERE job_id = ANY (ARRAY(SELECT id FROM doomed))),
-       needs AS (DELETE FROM django_pgqueue_prerequisite WHERE job_id = ANY (ARRAY(SELECT id FROM doomed))),
-       jobs AS (DELETE FROM django_pgqueue_job WHERE ctid = ANY (ARRAY(SELECT place FROM doomed)) RETURNING id)
+    ), failures AS (DELETE FROM django_pgqueue_failure WHERE job_id = ANY (ARRAY(SELECT id FROM prunable))),
+       effects AS (DELETE FROM django_pgqueue_effect WHERE job_id = ANY (ARRAY(SELECT id FROM prunable))),
+       needs AS (DELETE FROM django_pgqueue_prerequisite WHERE job_id = ANY (ARRAY(SELECT id FROM prunable))),
+       jobs AS (DELETE FROM django_pgqueue_job WHERE ctid = ANY (ARRAY(SELECT place FROM prunable)) RETURNING id)
     SELECT (SELECT count(*) FROM jobs), (SELECT max(id) FROM page), (SELECT count(*) FROM page),
            (SELECT max(enqueued_at) FROM page) < statement_timestamp() - %(shortest)s::interval,
            EXISTS (SELECT FROM aged WHERE due BETWEEN statement_timestamp()
@@ -179,7 +179,7 @@ class JobPruner:
     def _delete(self, params: dict[str, Any]) -> PrunedPage:
         try:
             return execute_prune(
-                {**params, "passed_over": self.row_errors.get_skipped_rows()},
+                {**params, "skipped_ids": self.row_errors.get_skipped_rows()},
                 self._build_statement(),
                 using=self.using,
                 wait=self.wait,
@@ -248,11 +248,11 @@ PRUNE_RECORDS = f"""
     WITH page AS MATERIALIZED (
         SELECT ctid AS place, id, created_at < statement_timestamp() - %(keep)s::interval AS is_old FROM {{records}}
         {_PAGE} ORDER BY id LIMIT %(limit)s
-    ), doomed AS MATERIALIZED (
+    ), prunable AS MATERIALIZED (
         SELECT ctid AS place FROM {{records}} WHERE ctid = ANY (ARRAY(
-            SELECT place FROM page WHERE is_old AND NOT id = ANY (%(passed_over)s::bigint[])))
+            SELECT place FROM page WHERE is_old AND NOT id = ANY (%(skipped_ids)s::bigint[])))
         FOR UPDATE SKIP LOCKED
-    ), gone AS (DELETE FROM {{records}} WHERE ctid = ANY (ARRAY(SELECT place FROM doomed)) RETURNING id)
+    ), gone AS (DELETE FROM {{records}} WHERE ctid = ANY (ARRAY(SELECT place FROM prunable)) RETURNING id)
     SELECT (SELECT count(*) FROM gone), max(id), count(*), bool_and(is_old) FROM page
 """
 
@@ -300,9 +300,9 @@ PREVIEW_PAGE = 10_000
 
 # Count the jobs that PRUNE would delete from a page, by state and queue. Takes no row locks.
 WOULD_PRUNE = f"""{_PAGE_WITH_DUE_TIMES}
-    SELECT became, queue, count(*) FILTER (WHERE {_PAST_RETENTION} AND {_IS_NOT_NEEDED.format("became")} {{exclusions}}),
+    SELECT rule_state, queue, count(*) FILTER (WHERE {_PAST_RETENTION} AND {_IS_NOT_NEEDED.format("rule_state")} {{exclusions}}),
            count(*), max(id)
-    FROM aged AS j GROUP BY became, queue
+    FROM aged AS j GROUP BY rule_state, queue
 """
 
 
@@ -370,7 +370,7 @@ def delete_page(
     If MAX_ROW_ERRORS is reached after some rows were deleted, `last_id` does not advance, so the next run
     retries the page.
     """
-    params = {**params, "passed_over": row_errors.get_skipped_rows()}
+    params = {**params, "skipped_ids": row_errors.get_skipped_rows()}
     try:
         return execute_prune(params, statement, using=using, wait=wait)
     except DatabaseError as error:

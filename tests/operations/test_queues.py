@@ -97,9 +97,9 @@ def test_what_can_be_no_number_or_no_time_is_refused() -> None:
 
 def test_listening_workers_are_told_after_the_commit() -> None:
     with connection.cursor() as cursor:
-        cursor.execute("LISTEN django_pgqueue_retold")
+        cursor.execute("LISTEN django_pgqueue_queue_changed")
         operations.pause_queue("emails")
         assert [each.channel for each in connection.connection.notifies(timeout=60, stop_after=1)] == [
-            "django_pgqueue_retold"
+            "django_pgqueue_queue_changed"
         ]
         cursor.execute("UNLISTEN *")

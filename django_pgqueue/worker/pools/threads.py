@@ -401,7 +401,7 @@ class IdleThreadWaker:
         self._wake_threads = wake_threads
         self._check_requested = threading.Event()
         self._stopping = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="pgqueue-usher", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="pgqueue-waker", daemon=True)
 
     def start(self) -> None:
         """Start the thread."""

@@ -13,7 +13,7 @@ def tell(stage: Stage, queue: str, **columns: object) -> None:
     changes = ", ".join(f"{name} = {value}" for name, value in columns.items())
     stage.sql("INSERT INTO django_pgqueue_queue (name) VALUES (%s) ON CONFLICT DO NOTHING", queue)
     stage.sql(f"UPDATE django_pgqueue_queue SET {changes} WHERE name = %s", queue)
-    stage.sql("NOTIFY django_pgqueue_retold")
+    stage.sql("NOTIFY django_pgqueue_queue_changed")
 
 
 def enqueue(stage: Stage, number: int, places: int, queue: str) -> None:
