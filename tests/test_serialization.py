@@ -282,7 +282,7 @@ def test_the_size_is_bounded_in_bytes_not_in_characters():
     """A stated limit with a clear error. Report 149."""
     assert len(encode_payload(["x" * (MAX_PAYLOAD_BYTES - 100)], {})) < MAX_PAYLOAD_BYTES
     for text in ("x" * MAX_PAYLOAD_BYTES, "é" * (MAX_PAYLOAD_BYTES // 2), "🙂" * (MAX_PAYLOAD_BYTES // 4)):
-        with pytest.raises(InvalidPayload, match=f"more than {MAX_PAYLOAD_BYTES}; pass a reference"):
+        with pytest.raises(InvalidPayload, match=f"exceed the limit of {MAX_PAYLOAD_BYTES}; pass a reference"):
             encode_payload([text], {})
         with pytest.raises(InvalidPayload, match="the return value"):
             encode_result(text)

@@ -76,7 +76,7 @@ def test_a_database_that_does_not_answer_is_no_error_of_the_site_s(monkeypatch: 
 
     monkeypatch.setattr(views, "overview", fail)
     answer = get(authorization="Bearer s3cret")
-    assert (answer.status_code, answer.content) == (503, b"The database does not answer.\n")
+    assert (answer.status_code, answer.content) == (503, b"The database is unavailable.\n")
 
 
 @pytest.mark.parametrize("hanging, status", [("default", 503), ("other", 200)])

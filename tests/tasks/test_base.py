@@ -234,8 +234,8 @@ def test_an_instant_that_no_worker_could_read_back_is_refused(run_after: datetim
 @pytest.mark.parametrize(
     ("habit", "cure"),
     [
-        ("delay", r"call add\.enqueue\(…\)"),
-        ("apply_async", r"call add\.using\(.*\)\.enqueue\(…\)"),
+        ("delay", r"Use add\.enqueue\(…\)"),
+        ("apply_async", r"Use add\.using\(.*\)\.enqueue\(…\)"),
         ("color", "'color'"),
     ],
 )

@@ -90,7 +90,7 @@ def test_a_job_with_a_limit_enters_as_blocked_with_its_rule() -> None:
             r"^limit='a' has no effect on its own\. Also pass concurrency=… or rate=Rate\(…\) to @task",
         ),
         ({"limit": "", "concurrency": 1}, "^limit must be a non-empty string, not ''"),
-        ({"limit": "x" * 256, "concurrency": 1}, "^limit must be at most 255 storable characters"),
+        ({"limit": "x" * 256, "concurrency": 1}, "^limit must be at most 255 characters without NUL or surrogates"),
         (
             {"limit": ["a"], "concurrency": 1},
             r"^limit must be a string, .* or a Limit, not \['a'\]\. A task can have only one",
@@ -115,10 +115,10 @@ def test_a_limit_out_of_its_domain_is_refused_where_the_task_is_defined(options:
     [
         (lambda: Rate(0), "^Rate count must be between 1 and"),
         (lambda: Rate(1.5), "^Rate count must be an integer, not 1.5"),  # type: ignore[arg-type]
-        (lambda: Rate(1, per=60), r"^Rate per must be a datetime.timedelta, not 60: write"),  # type: ignore[arg-type]
+        (lambda: Rate(1, per=60), r"^Rate per must be a datetime.timedelta, not 60[.] For example, use"),  # type: ignore[arg-type]
         (lambda: Rate(1, per=-MINUTE), "^Rate per must be between 0:00:00.001000 and"),
         (lambda: Rate(1, burst=0), "^Rate burst must be between 1 and"),
-        (lambda: Limit("a"), r"^Limit\('a'\) limits nothing"),
+        (lambda: Limit("a"), r"^Limit\('a'\) requires concurrency"),
         (lambda: Limit("", concurrency=1), "^Limit key must be a non-empty str"),
         (lambda: Limit("a", concurrency=0), "^concurrency must be between 1"),
     ],
@@ -129,7 +129,7 @@ def test_a_rate_or_limit_that_lets_nothing_start_cannot_be_made(make: Any, messa
 
 
 def test_using_cannot_give_a_key_where_there_is_no_rule() -> None:
-    with pytest.raises(InvalidTask, match="requires concurrency=… or rate="):
+    with pytest.raises(InvalidTask, match="has no effect on its own"):
         plain.using(limit="tenant-42")
 
 

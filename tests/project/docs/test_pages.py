@@ -56,7 +56,7 @@ def test_pages_named_in_package_exist(package_source: str) -> None:
 
 
 def test_reference_lists_every_log_event(package_source: str) -> None:
-    logged = set(re.findall(r'\b(?:log_extra|_facts|warn)\(\s*"(\w+)"', package_source))
+    logged = set(re.findall(r'\b(?:log_extra|_build_log_fields|log_failure)\(\s*"(\w+)"', package_source))
     section = (REFERENCE / "logs-and-metrics.md").read_text().partition("## Queue metrics")[0]
     first_cells = re.findall(r"^\| (`.*?) \|", section, re.MULTILINE)
     assert len(logged) > 30
