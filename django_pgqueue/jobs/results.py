@@ -99,7 +99,7 @@ class JobResult(TaskResult, Generic[R_co]):
         """A read-only mapping of the headers set with `using(headers=...)`. Empty if the job has none."""
         return freeze_headers(getattr(self.task, "headers", None))
 
-    @async_unsafe("In async code write `await result.acancel()`, not `result.cancel()`.")
+    @async_unsafe("In async code, use `await result.acancel()`, not `result.cancel()`.")
     def cancel(self, *, force: bool = False, by: str = "") -> OperationResult:
         """Cancel the job, or ask it to stop if it is running.
 
@@ -124,7 +124,7 @@ class JobResult(TaskResult, Generic[R_co]):
         """
         return await sync_to_async(self.cancel)(force=force, by=by)
 
-    @async_unsafe("In async code write `await result.await_()`, not `result.wait()`.")
+    @async_unsafe("In async code, use `await result.await_()`, not `result.wait()`.")
     def wait(self, timeout: timedelta | float | None = None) -> Self:
         """Block until the job is done, failed or cancelled.
 
