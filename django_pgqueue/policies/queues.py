@@ -100,7 +100,7 @@ def claim_as_told(
 def claim_in_parts_as_told(
     queues: Sequence[str], told: Told, *, limit: int, using: str, **options: Any
 ) -> list[Lease]:
-    """Call `jobs.claim.claim_in_parts()` for each queue, within its concurrency limit, for `limit` jobs in total."""
+    """Call `jobs.claim.claim_skipping_bad_rows()` for each queue, within its concurrency limit, for `limit` jobs in total."""
 
     def get_capacity(name: str) -> int:
         concurrency = lock([name], using=using)

@@ -307,7 +307,7 @@ DEPENDENTS = """CROSS JOIN LATERAL (
 # Cancels what needs one of these jobs, which have failed, or were cancelled or deleted; and what needs that, and so on.
 # With a failure that names the prerequisite. SKIP LOCKED, in id order: the sweep finds who was left out. UNION, for a
 # job may be reached in many ways. Shares the rows of these jobs: so a retry of one comes either before, and nothing is
-# cancelled for its sake, or after, and sees what was. The columns of Spent.
+# cancelled for its sake, or after, and sees what was. The columns of TerminatedJob.
 DOOM = f"""
     WITH RECURSIVE lost AS MATERIALIZED (
         SELECT n.id FROM django_pgqueue_job AS n WHERE n.id = ANY (%(ids)s::bigint[]) AND n.state IN {_ENDED_BADLY}

@@ -103,7 +103,7 @@ def test_the_log_has_one_warning_line_without_a_traceback_or_a_payload(write, le
     text = record.getMessage()
     assert "\n" not in text
     assert "hunter2" not in caplog.text
-    assert all(part in text for part in (f"Job {lease.job_id}", "generation 1", "superseded", "generation 2"))
+    assert all(part in text for part in (f"Job {lease.job_id}", "fencing token 1", "superseded", "generation 2"))
 
 
 @pytest.mark.parametrize(
