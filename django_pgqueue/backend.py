@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from .jobs.enqueue import EnqueuedJob, EnqueueRequest
     from .jobs.results import WorkflowResults
     from .operations.base import OperationResult
-    from .policies.workflows import Link
+    from .policies.workflows import WorkflowStage
     from .tasks.workflows import Workflow
 
 T = TypeVar("T")
@@ -225,8 +225,8 @@ class PgQueueBackend(BaseTaskBackend):
             headers=encode_headers(pg_task.headers) if pg_task and pg_task.headers else None,
         )
 
-    def _build_stages(self, workflow: Workflow) -> list[Link]:
-        from .policies.workflows import Link
+    def _build_stages(self, workflow: Workflow) -> list[WorkflowStage]:
+        from .policies.workflows import WorkflowStage
 
         backends: dict[Task, PgQueueBackend] = {}
         stages = []
@@ -237,7 +237,7 @@ class PgQueueBackend(BaseTaskBackend):
                     backends[step.task] = self._get_step_backend(step.task)
                 arguments = normalize_arguments(step.args, step.kwargs)
                 requests.append(backends[step.task].build_request(step.task, *arguments))
-            stages.append(Link(requests, stage.allow_failure))
+            stages.append(WorkflowStage(requests, stage.allow_failure))
         return stages
 
     def _get_step_backend(self, task: Task) -> PgQueueBackend:
@@ -265,7 +265,7 @@ class PgQueueBackend(BaseTaskBackend):
 
         return enqueue_each(requests, notify=self.conf.listen, using=self.database)
 
-    def _insert_workflow(self, stages: Sequence[Link]) -> BulkInsertResult:
+    def _insert_workflow(self, stages: Sequence[WorkflowStage]) -> BulkInsertResult:
         from .policies.workflows import enqueue_workflow
 
         return enqueue_workflow(stages, hint=self.conf.listen, using=self.database)

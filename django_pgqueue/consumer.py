@@ -21,8 +21,8 @@ from .jobs.claim import reclaim as reclaim_expired
 from .jobs.finish import resolve_write_results, save_outcomes
 from .jobs.lease import Lease, LeaseKey
 from .jobs.outcomes import AttemptOutcome
-from .policies.queues import claim_as_told, look_up
-from .policies.workflows import follow_after_commit
+from .policies.queues import claim_within_limits, load_queue_settings
+from .policies.workflows import resolve_dependents_on_commit
 from .serialization import encode_result, render_exception
 
 __all__ = ["Lease", "Renewal", "Verdict", "claim", "complete", "fail", "reclaim", "release", "renew"]
@@ -65,11 +65,11 @@ def claim(
             consumer.complete(lease, export(*args, **kwargs))
     """
     using = queue_database(using)
-    queue_settings = look_up(ready=queues is None, using=using)
-    names = queue_settings.open(sorted(queue_settings.ready) if queues is None else queues)
+    queue_settings = load_queue_settings(ready=queues is None, using=using)
+    names = queue_settings.exclude_paused(sorted(queue_settings.ready) if queues is None else queues)
     if not names or limit < 1:
         return []
-    return claim_as_told(
+    return claim_within_limits(
         names, queue_settings, limit=limit, free_slots=limit, worker=worker, lease=lease, using=using
     ).leases
 
@@ -102,7 +102,7 @@ def reclaim(
         DatabaseError: If the statement fails.
     """
     using = queue_database(using)
-    queue_settings = look_up(ready=False, using=using)
+    queue_settings = load_queue_settings(ready=False, using=using)
     if ALL_QUEUES in queue_settings.paused:
         return []
     return reclaim_expired(
@@ -199,7 +199,7 @@ def _save_outcome(outcome: AttemptOutcome, using: str | None) -> Verdict:
             if outcome.lease.limit_key is not None:
                 notify_after_commit(State.BLOCKED, using=using, key=outcome.lease.limit_key)
             if outcome.lease.has_dependents:
-                follow_after_commit([outcome.lease.job_id], using=using)
+                resolve_dependents_on_commit([outcome.lease.job_id], using=using)
         (write_result,) = resolve_write_results([outcome], accepted, using=using)
         if write_result.verdict is not None:
             return write_result.verdict

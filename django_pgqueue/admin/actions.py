@@ -31,8 +31,8 @@ from ..db.routing import queue_database
 from ..models import Failure, Job
 from ..operations import transitions
 from ..operations.base import OperationResult
-from ..operations.jobs import BATCH, REFERRED_TO, delete_batch
-from ..operations.transitions import Operation, lock_wait, operate_on
+from ..operations.jobs import DELETE_BATCH_SIZE, JOB_PROTECTED, delete_batch
+from ..operations.transitions import Operation, atomic_with_lock_timeout, apply_in_batches
 from . import confirmation, display
 from .changelist import MAX_LISTED_ROWS
 from .confirmation import get_confirmed_jobs
@@ -62,19 +62,19 @@ RETRY = JobAction(
     name="retry",
     label=gettext_lazy("Retry"),
     question=ngettext_lazy("Retry %(count)s job?", "Retry %(count)s jobs?", "count"),
-    operation=transitions.RETRYING,
+    operation=transitions.RETRY_OPERATION,
 )
 CANCEL = JobAction(
     name="cancel",
     label=gettext_lazy("Cancel"),
     question=ngettext_lazy("Cancel %(count)s job?", "Cancel %(count)s jobs?", "count"),
-    operation=transitions.cancelling(),
+    operation=transitions.build_cancel_operation(),
 )
 RUN_NOW = JobAction(
     name="run_now",
     label=gettext_lazy("Run now"),
     question=ngettext_lazy("Run %(count)s job now?", "Run %(count)s jobs now?", "count"),
-    operation=transitions.RUNNING_NOW,
+    operation=transitions.RUN_NOW_OPERATION,
 )
 RESCHEDULE = JobAction(
     name="reschedule",
@@ -96,7 +96,7 @@ REVOKE_LEASE = JobAction(
     question=ngettext_lazy(
         "Revoke the lease of %(count)s job?", "Revoke the leases of %(count)s jobs?", "count"
     ),
-    operation=transitions.REVOKING_LEASE,
+    operation=transitions.REVOKE_LEASE_OPERATION,
 )
 JOB_ACTIONS = {
     job_action.name: job_action for job_action in (RETRY, CANCEL, RUN_NOW, RESCHEDULE, MOVE, REVOKE_LEASE)
@@ -303,7 +303,7 @@ def apply_operation(
     }
     until_deadline = takewhile(lambda _: time.monotonic() < deadline, generations.items())
     results: dict[int, OperationResult] = {}
-    for batch in operate_on(operation, until_deadline, by=by, using=using, within=LOCK_TIMEOUT):
+    for batch in apply_in_batches(operation, until_deadline, by=by, using=using, within=LOCK_TIMEOUT):
         results.update(batch)
     return results, len(generations) - len(results)
 
@@ -375,14 +375,14 @@ def delete_jobs(
     """
     using, counts = queue_database(), DeletionCounts()
     deadline = time.monotonic() + time_limit.total_seconds()
-    for start in range(0, len(job_ids), BATCH):
-        batch = list(job_ids[start : start + BATCH])
+    for start in range(0, len(job_ids), DELETE_BATCH_SIZE):
+        batch = list(job_ids[start : start + DELETE_BATCH_SIZE])
         if time.monotonic() > deadline:
             counts.unprocessed += len(batch)
         else:
-            results = delete_batch(batch, using=using, running_too=True, records_too=False, before=before)
+            results = delete_batch(batch, using=using, include_running=True, include_history=False, before_delete=before)
             counts.jobs += sum(result.accepted for result in results.values())
-            counts.protected += sum(result is REFERRED_TO for result in results.values())
+            counts.protected += sum(result is JOB_PROTECTED for result in results.values())
             counts.locked += len(batch) - len(results)
     return counts
 
@@ -395,7 +395,7 @@ def delete_job(job: Any) -> None:
         IntegrityError: If a database constraint that Django does not manage prevents the deletion.
     """
     using = queue_database()
-    with lock_wait(using, LOCK_TIMEOUT):
+    with atomic_with_lock_timeout(using, LOCK_TIMEOUT):
         job.delete(using=using)
         connections[using].check_constraints()
 

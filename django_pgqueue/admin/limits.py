@@ -17,7 +17,7 @@ from ..db.routing import queue_database
 from ..formatting import format_duration
 from ..models import LimitState
 from ..monitoring.status import MAX_COUNTED_PER_LIMIT, format_limit_rule, limit_status
-from ..operations.limits import change_limit
+from ..operations.limits import save_limit_overrides
 from . import display
 from .base import HiddenInitialForm, ReadOnlyAdmin
 from .filters import ChoiceFilter
@@ -174,7 +174,7 @@ class LimitAdmin(ReadOnlyAdmin):
         """Save only the changed overrides, because workers update the other columns concurrently."""
         changes = {name: form.cleaned_data[name] for name in form.changed_data}
         if changes:
-            change_limit(obj.key, changes, by=request.user.get_username())
+            save_limit_overrides(obj.key, changes, by=request.user.get_username())
 
 
 def _attach_status(limits: list[Any]) -> list[Any]:

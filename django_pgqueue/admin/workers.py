@@ -22,7 +22,7 @@ from ..formatting import format_duration
 from ..models import Job, Worker
 from ..monitoring.history import LastArrayItem
 from ..monitoring.status import WorkerHealth, classify_worker_health
-from ..operations.workers import answer_of, drain_worker
+from ..operations.workers import get_drain_message, drain_worker
 from . import confirmation, display
 from .base import ReadOnlyAdmin
 
@@ -206,7 +206,7 @@ class WorkerAdmin(ReadOnlyAdmin):
                 ids_by_message[_("no longer registered.")].append(worker_id)
             else:
                 self.log_change(request, Worker(pk=worker.id), _("Drain"))
-                ids_by_message[answer_of(worker)].append(worker.id)
+                ids_by_message[get_drain_message(worker)].append(worker.id)
         for message, worker_ids in ids_by_message.items():
             # Django capitalizes the first letter of each message, so a message must not start with an ID.
             text = ngettext("Worker %(ids)s: %(message)s", "Workers %(ids)s: %(message)s", len(worker_ids))

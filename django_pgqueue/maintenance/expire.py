@@ -22,7 +22,7 @@ from ..jobs.claim import EXCLUDE_OWN_LEASES, JOB_ID_FILTER, ReclaimGracePeriod
 from ..jobs.enqueue import EXPIRE, SELECT_EXPIRED_JOBS
 from ..jobs.lease import LeaseKey, build_exclusion_params
 from ..jobs.outcomes import TerminatedJob
-from ..policies.workflows import follow_and_tell
+from ..policies.workflows import resolve_and_report_dependents
 
 EXPIRE_BATCH = 500
 EXHAUST_BATCH = 500
@@ -72,7 +72,7 @@ class JobExpirer:
         for job in jobs:
             reporting.log_expired_job(job)
             reporting.send_terminated_job_signals(job, using=self.using)
-        follow_and_tell(jobs, using=self.using)
+        resolve_and_report_dependents(jobs, using=self.using)
         return len(cancelled_rows)
 
 
@@ -184,7 +184,7 @@ class ExhaustedJobFinalizer:
         for job in finished:
             reporting.log_exhausted_job(job)
             reporting.send_terminated_job_signals(job, using=self.using)
-        follow_and_tell(finished, using=self.using)
+        resolve_and_report_dependents(finished, using=self.using)
         if self.on_finished is not None and finished:
             self.on_finished(finished)
         if self.on_limits_freed is not None and (

@@ -15,9 +15,9 @@ from ..constants import MAX_WORKER_IDS
 from ..db.connections import in_nested_block
 from ..db.routing import queue_database
 from ..db.sql import HOLDS_UNIQUE_KEY
-from ..policies.limits import WITH_ROOM
+from ..policies.limits import KEYS_WITH_CAPACITY
 from ..policies.queues import IS_PAUSED
-from ..policies.workflows import UNMET
+from ..policies.workflows import UNMET_PREREQUISITES
 
 MAX_REPORTED_IDS = 100
 
@@ -90,7 +90,7 @@ def _worker_active_since_sql(timestamp_sql: str) -> str:
 # tokens were available, the rule did not change, and no job with the key was claimed or finished. A workflow
 # job counts only if its prerequisites finished before that time.
 _LIMIT_STALL_CUTOFF = "(statement_timestamp() - interval '5 minutes')"
-_KEYS_WITH_CAPACITY_AT_CUTOFF = WITH_ROOM.replace(
+_KEYS_WITH_CAPACITY_AT_CUTOFF = KEYS_WITH_CAPACITY.replace(
     "%(keys)s::text[]", "ARRAY(SELECT limit_key::text FROM django_pgqueue_job WHERE state = 'blocked')"
 ).replace("statement_timestamp()", _LIMIT_STALL_CUTOFF)
 STALLED_LIMITS = f"""
@@ -126,8 +126,8 @@ _NO_UNFINISHED_PREREQUISITES = f"""
                               JOIN django_pgqueue_job AS n ON n.id = p.depends_on_id
                               WHERE p.job_id = j.id AND (n.finished_at IS NULL OR n.finished_at >= {_WORKFLOW_STALL_CUTOFF}))
               AND {_worker_active_since_sql(_WORKFLOW_STALL_CUTOFF)}"""
-STALLED_DEPENDENTS = f"{_NO_UNFINISHED_PREREQUISITES} AND NOT EXISTS ({UNMET})"
-ORPHANED_DEPENDENTS = f"{_NO_UNFINISHED_PREREQUISITES} AND EXISTS ({UNMET})"
+STALLED_DEPENDENTS = f"{_NO_UNFINISHED_PREREQUISITES} AND NOT EXISTS ({UNMET_PREREQUISITES})"
+ORPHANED_DEPENDENTS = f"{_NO_UNFINISHED_PREREQUISITES} AND EXISTS ({UNMET_PREREQUISITES})"
 
 # Match on the schedule's task, because a periodic job can pass its headers on to the jobs it enqueues.
 DUPLICATE_OCCURRENCES = """

@@ -18,7 +18,7 @@ from ..constants import ALL_QUEUES, MAX_ID, FailureKind
 from ..db.connections import without_jit
 from ..db.routing import queue_database
 from ..jobs.claim import READY_QUEUES
-from ..policies.limits import BLOCKED, IN_HAND, RULE
+from ..policies.limits import BLOCKED_JOB_KEY, ACTIVE_JOB_KEY, EFFECTIVE_LIMITS
 from ..policies.queues import IS_PAUSED
 
 # Caps that keep the status query cheap on a large table.
@@ -472,10 +472,10 @@ def format_rate(rate: float) -> str:
 # pgqueue_job_limited and pgqueue_job_blocked. Raw SQL caps the counts and shares the rule with the unblocking
 # query. Takes no row locks.
 LIMIT_STATUS = f"""
-    WITH {RULE}
+    WITH {EFFECTIVE_LIMITS}
     SELECT k.key, rule.concurrency, rule.rate, rule.burst,
-           (SELECT count(*) FROM (SELECT FROM django_pgqueue_job AS j WHERE {IN_HAND} = k.key LIMIT %(most)s) AS c),
-           (SELECT count(*) FROM (SELECT FROM django_pgqueue_job AS j WHERE {BLOCKED} = k.key LIMIT %(most)s) AS c),
+           (SELECT count(*) FROM (SELECT FROM django_pgqueue_job AS j WHERE {ACTIVE_JOB_KEY} = k.key LIMIT %(most)s) AS c),
+           (SELECT count(*) FROM (SELECT FROM django_pgqueue_job AS j WHERE {BLOCKED_JOB_KEY} = k.key LIMIT %(most)s) AS c),
            CASE WHEN rule.tokens < 1 THEN (1 - rule.tokens) / rule.rate * interval '1 second' END
     FROM unnest(%(keys)s::text[]) WITH ORDINALITY AS k (key, n) LEFT JOIN rule ON rule.key = k.key
     ORDER BY k.n

@@ -1,8 +1,8 @@
-"""What people and code do to jobs: cancel, retry, run now, reschedule, move, revoke, delete; to one, or to many.
+"""Inspect and manage jobs, queues, limits, schedules and workers.
 
-None raises for a job that has moved on meanwhile: the reply says how it fares. Each but delete leaves an event
-that says who did it. And what people tell limits, queues, schedules and workers: other numbers, a pause, a job now, to
-drain; and how all of it fares, as one value.
+Job operations act on one job or, with the `_many` suffix, on a queryset. A job in the wrong state does not
+raise an exception: the result explains why it was not changed. Every change to a job except deletion records
+an event with the actor's name.
 """
 
 from ..monitoring.health import Thresholds

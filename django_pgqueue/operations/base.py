@@ -18,7 +18,7 @@ from ..db.routing import queue_database, queue_databases
 from ..jobs.results import get_job_database
 from ..models import Job
 
-JobName: TypeAlias = "int | str | TaskResult | Job"
+JobReference: TypeAlias = "int | str | TaskResult | Job"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,19 +45,20 @@ class OperationResult:
 
 
 # Messages are in English, because programs compare them. They are marked for the admin, which translates them.
-GONE = OperationResult(accepted=False, message=gettext_noop("the job no longer exists"))
-# Held by a session of somebody else: in `context.fence()`, or for the whole run of a transactional task.
-IN_USE = OperationResult(accepted=False, message=gettext_noop("the job's row is in use; try again"))
+JOB_NOT_FOUND = OperationResult(accepted=False, message=gettext_noop("the job no longer exists"))
+# Another connection holds the row lock, for example in `context.fence()` or while running a transactional
+# task.
+JOB_LOCKED = OperationResult(accepted=False, message=gettext_noop("the job's row is in use; try again"))
 
 
-def changed(state: str) -> OperationResult:
-    """Say that the job is in `state` now; a running one was only asked to stop."""
+def changed_result(state: str) -> OperationResult:
+    """Return the result of an accepted operation. The state `running` means that cancellation was requested."""
     message = "cancellation requested" if state == State.RUNNING else str(state)
     return OperationResult(accepted=True, message=message, state=str(state))
 
 
-def refused(message: str, state: str, *, holder: int | None = None) -> OperationResult:
-    """Say why the job was left as it is."""
+def unchanged_result(message: str, state: str, *, holder: int | None = None) -> OperationResult:
+    """Return the result of an operation that left the job unchanged, with the reason in `message`."""
     return OperationResult(accepted=False, message=message, state=state, holder=holder)
 
 
@@ -72,9 +73,9 @@ _WRONG_STATE_MESSAGES: dict[str, str] = {
 }
 
 
-def wrong_state(state: str) -> OperationResult:
-    """Return the reply for an operation that does not apply to a job in `state`."""
-    return refused(_WRONG_STATE_MESSAGES.get(state, f"the job is {state}"), state)
+def wrong_state_result(state: str) -> OperationResult:
+    """Return the result for an operation that does not apply to a job in `state`."""
+    return unchanged_result(_WRONG_STATE_MESSAGES.get(state, f"the job is {state}"), state)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,60 +95,61 @@ class BulkResult:
     def __str__(self) -> str:
         text = "1 job changed" if self.changed == 1 else f"{self.changed} jobs changed"
         if self.outcomes:
-            text += f" ({', '.join(f'{count} {what}' for what, count in self.outcomes.items())})"
-        return "; ".join([text, *(f"{count} skipped: {why}" for why, count in self.skipped.items())])
+            text += f" ({', '.join(f'{count} {outcome}' for outcome, count in self.outcomes.items())})"
+        return "; ".join([text, *(f"{count} skipped: {reason}" for reason, count in self.skipped.items())])
 
 
-# What the reasons of most refusals begin with, and these numbers leave out.
-THE_JOB = "the job "
+# Removed from the reasons in BulkResult.skipped.
+REASON_PREFIX = "the job "
 
 
-def counted(replies: Iterable[OperationResult]) -> BulkResult:
-    """Count the replies; the most frequent come first."""
+def summarize_results(results: Iterable[OperationResult]) -> BulkResult:
+    """Count per-job results by message and return a `BulkResult`, with the most frequent messages first."""
     outcomes: Counter[str] = Counter()
     skipped: Counter[str] = Counter()
-    for reply in replies:
-        if reply.accepted:
-            outcomes[reply.message] += 1
+    for result in results:
+        if result.accepted:
+            outcomes[result.message] += 1
         else:
-            skipped[reply.message.removeprefix(THE_JOB)] += 1
+            skipped[result.message.removeprefix(REASON_PREFIX)] += 1
     return BulkResult(
         changed=outcomes.total(), skipped=dict(skipped.most_common()), outcomes=dict(outcomes.most_common())
     )
 
 
-def named(job: JobName, using: str | None) -> tuple[int | None, str]:
-    """Return the id of a job and the alias of its database; None for an id that no job can have.
+def resolve_job_reference(job: JobReference, using: str | None) -> tuple[int | None, str]:
+    """Return a job's ID and database alias. The ID is `None` if it is malformed or out of range.
 
-    Raises TypeError for what is neither an id, nor a result, nor a Job.
+    Raises `TypeError` unless `job` is an ID, a `TaskResult` or a `Job`.
     """
     if isinstance(job, Job):
-        read_from = job._state.db  # which may be a replica
+        read_from = job._state.db  # May be a replica.
         return job.pk, using or (
             read_from if read_from in {*queue_databases()} else None
         ) or get_job_database(job)
     if isinstance(job, bool) or not isinstance(job, (int, str, cast(type, TaskResult))):
-        raise TypeError(f"a job is named by its id, its result or its row, not by {job!r:.100}")
+        raise TypeError(f"Expected a job ID, TaskResult or Job instance, got {job!r:.100}.")
     if isinstance(job, int | str):
         return parse_id(job), queue_database(using)
     return parse_id(job.id), using or get_job_database(job)
 
 
-def database_of_all(jobs: QuerySet[Job, Any]) -> str:
-    """Return the alias of the database that holds the jobs of a queryset. Raises TypeError for anything else."""
+def get_queryset_database(jobs: QuerySet[Job, Any]) -> str:
+    """Return the database alias for writing to a queryset of jobs. Raise `TypeError` for any other value."""
     if not (isinstance(jobs, QuerySet) and issubclass(jobs.model, Job)):
         raise TypeError(
-            f"this takes a queryset of jobs, as Job.objects.filter(queue='emails'), not {jobs!r:.100}; for one job"
-            " there is the function without _many"
+            f"Expected a queryset of jobs, such as Job.objects.filter(queue='emails'), got {jobs!r:.100}."
+            " For a single job, use the function without the _many suffix."
         )
-    chosen: str | None = getattr(jobs, "_db", None)  # not `db`, where the routers read: that may be a replica
+    chosen: str | None = getattr(jobs, "_db", None)  # `jobs.db` could be a read replica.
     return chosen or queue_database()
 
 
-def time_given(run_after: datetime | timedelta, *, name: str = "run_after") -> datetime | timedelta:
-    """Return the time as the database takes it; a naive datetime is in the current time zone, as in `enqueue`.
+def validate_time(run_after: datetime | timedelta, *, name: str = "run_after") -> datetime | timedelta:
+    """Validate a datetime or timedelta, and convert a datetime to UTC. Naive values use the current time
+    zone.
 
-    Raises TypeError or ValueError, naming the value, for what is no time or too far away.
+    Raises `TypeError` for other types and `ValueError` for a value that is out of range.
     """
     if isinstance(run_after, timedelta):
         if not RUN_AFTER.contains(run_after):

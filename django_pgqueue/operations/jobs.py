@@ -26,33 +26,33 @@ from .. import conf
 from ..constants import ALL_QUEUES, PRIORITY, State
 from ..log import log_extra, logger
 from ..models import Event, Job, Prerequisite, Rejection
-from ..policies.workflows import follow_after_commit
+from ..policies.workflows import resolve_dependents_on_commit
 from .base import (
-    GONE,
-    IN_USE,
+    JOB_NOT_FOUND,
+    JOB_LOCKED,
     BulkResult,
-    JobName,
+    JobReference,
     OperationResult,
-    counted,
-    database_of_all,
-    named,
-    refused,
-    time_given,
+    summarize_results,
+    get_queryset_database,
+    resolve_job_reference,
+    unchanged_result,
+    validate_time,
 )
-from .queues import check_name
+from .queues import validate_queue_name
 from .transitions import (
     ANY_GENERATION,
     LOCK_WAIT,
-    RETRYING,
-    REVOKING_LEASE,
-    RUNNING_NOW,
+    RETRY_OPERATION,
+    REVOKE_LEASE_OPERATION,
+    RUN_NOW_OPERATION,
     Operation,
-    cancelling,
-    moving,
-    operate_alone,
-    operate_on,
-    rescheduling,
-    seen_in,
+    build_cancel_operation,
+    build_move_operation,
+    apply_to_job,
+    apply_in_batches,
+    build_reschedule_operation,
+    iter_job_generations,
 )
 
 if TYPE_CHECKING:
@@ -60,37 +60,98 @@ if TYPE_CHECKING:
 
 
 def cancel(
-    job: JobName, /, *, force: bool = False, by: str = "", using: str | None = None
+    job: JobReference, /, *, force: bool = False, by: str = "", using: str | None = None
 ) -> OperationResult:
-    """Cancel a waiting job, or ask a running one to stop: the reply says which it was.
+    """Cancel a waiting job, or request that a running job stop.
 
-    With `force` a running one is interrupted, as by a timeout, instead of being told at its next `context.check()`.
+    Args:
+        job: A job ID, `TaskResult` or `Job` instance.
+        force: Whether to interrupt a running job, as a timeout does. By default, the job stops at its next
+            `context.check()`.
+        by: The name to record in `Event.actor`.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        A result with the message `"cancelled"` or `"cancellation requested"`, or the reason why the job was
+        not changed.
+
+    Raises:
+        TypeError: If `job` has the wrong type.
+
+    Example:
+        `operations.cancel(42, by="alice")`
     """
-    return _operate(cancelling(force=force), job, by, using)
+    return _apply_to_reference(build_cancel_operation(force=force), job, by, using)
 
 
-def retry(job: JobName, /, *, by: str = "", using: str | None = None) -> OperationResult:
-    """Make an ended job ready again, with all its attempts; refused while another live job holds its unique key."""
-    return _operate(RETRYING, job, by, using)
+def retry(job: JobReference, /, *, by: str = "", using: str | None = None) -> OperationResult:
+    """Run a done, failed or cancelled job again, with its attempt count reset.
+
+    Dependent jobs that were cancelled because of this job are retried too. The job is not changed if another
+    unfinished job has its unique key.
+
+    Args:
+        job: A job ID, `TaskResult` or `Job` instance.
+        by: The name to record in `Event.actor`.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        Whether the job was changed and, if not, the reason.
+
+    Raises:
+        TypeError: If `job` has the wrong type.
+
+    Example:
+        `operations.retry(42, by="alice")`
+    """
+    return _apply_to_reference(RETRY_OPERATION, job, by, using)
 
 
-def run_now(job: JobName, /, *, by: str = "", using: str | None = None) -> OperationResult:
-    """Make a scheduled job ready at once, whether it waits for its time or to be tried again."""
-    return _operate(RUNNING_NOW, job, by, using)
+def run_now(job: JobReference, /, *, by: str = "", using: str | None = None) -> OperationResult:
+    """Make a scheduled job due immediately, skipping its delay or retry backoff. Limits and prerequisites
+    still apply.
+
+    Args:
+        job: A job ID, `TaskResult` or `Job` instance.
+        by: The name to record in `Event.actor`.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        Whether the job was changed and, if not, the reason.
+
+    Raises:
+        TypeError: If `job` has the wrong type.
+    """
+    return _apply_to_reference(RUN_NOW_OPERATION, job, by, using)
 
 
 def reschedule(
-    job: JobName, /, run_after: datetime | timedelta, *, by: str = "", using: str | None = None
+    job: JobReference, /, run_after: datetime | timedelta, *, by: str = "", using: str | None = None
 ) -> OperationResult:
-    """Let a waiting job run at another time: a datetime, or so long from now. Past times mean now.
+    """Change when a scheduled, blocked or ready job is due.
 
-    Raises TypeError or ValueError for what is no such time.
+    Args:
+        job: A job ID, `TaskResult` or `Job` instance.
+        run_after: A datetime, or a timedelta from now. A past datetime means immediately. A naive datetime
+            uses the current time zone.
+        by: The name to record in `Event.actor`.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        Whether the job was changed and, if not, the reason.
+
+    Raises:
+        TypeError: If `job` or `run_after` has the wrong type.
+        ValueError: If `run_after` is negative or out of range.
+
+    Example:
+        `operations.reschedule(42, timedelta(hours=1))`
     """
-    return _operate(rescheduling(time_given(run_after)), job, by, using)
+    return _apply_to_reference(build_reschedule_operation(validate_time(run_after)), job, by, using)
 
 
 def move(
-    job: JobName,
+    job: JobReference,
     /,
     *,
     queue: str | None = None,
@@ -98,15 +159,31 @@ def move(
     by: str = "",
     using: str | None = None,
 ) -> OperationResult:
-    """Move a waiting job to another queue, another priority (-100 to 100, higher runs first) or both.
+    """Change the queue or priority of a scheduled, blocked or ready job.
 
-    Raises TypeError or ValueError, naming the value, for what `enqueue` would refuse too.
+    Args:
+        job: A job ID, `TaskResult` or `Job` instance.
+        queue: The new queue name. `None` keeps the current queue.
+        priority: The new priority, from -100 to 100. Higher runs first. `None` keeps the current priority.
+        by: The name to record in `Event.actor`.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        Whether the job was changed and, if not, the reason.
+
+    Raises:
+        TypeError: If an argument has the wrong type, or both `queue` and `priority` are `None`.
+        ValueError: If `priority` is out of range, or `queue` is invalid or not allowed by the `TASKS`
+            setting.
+
+    Example:
+        `operations.move(42, queue="urgent", priority=10)`
     """
-    return _operate(place_given(queue, priority), job, by, using)
+    return _apply_to_reference(build_validated_move(queue, priority), job, by, using)
 
 
 def revoke_lease(
-    job: JobName, /, *, generation: int, by: str = "", using: str | None = None
+    job: JobReference, /, *, generation: int, by: str = "", using: str | None = None
 ) -> OperationResult:
     """Revoke the lease of a running job and make the job ready immediately.
 
@@ -121,175 +198,280 @@ def revoke_lease(
 
     Returns:
         Whether the lease was revoked and, if not, the reason.
+
+    Raises:
+        TypeError: If `job` has the wrong type.
     """
-    return _operate(REVOKING_LEASE, job, by, using, generation)
+    return _apply_to_reference(REVOKE_LEASE_OPERATION, job, by, using, generation)
 
 
-def _operate(
-    operation: Operation, job: JobName, by: str, using: str | None, generation: int = ANY_GENERATION
+def _apply_to_reference(
+    operation: Operation, job: JobReference, by: str, using: str | None, generation: int = ANY_GENERATION
 ) -> OperationResult:
-    job_id, using = named(job, using)
+    job_id, using = resolve_job_reference(job, using)
     if job_id is None:
-        return GONE
-    return operate_alone(operation, job_id, generation=generation, by=str(by), within=LOCK_WAIT, using=using)
+        return JOB_NOT_FOUND
+    return apply_to_job(operation, job_id, generation=generation, by=str(by), within=LOCK_WAIT, using=using)
 
 
 def cancel_many(jobs: Jobs, /, *, force: bool = False, by: str = "") -> BulkResult:
-    """Cancel these jobs where they wait, and ask them to stop where they run; see `cancel`."""
-    return _operate_many(cancelling(force=force), jobs, by)
+    """Cancel the waiting jobs in a queryset, and request that the running jobs stop.
+
+    Args:
+        jobs: A queryset of `Job`.
+        force: Whether to interrupt running jobs. See `cancel()`.
+        by: The name to record in `Event.actor`.
+
+    Returns:
+        The number of changed jobs, and the number of skipped jobs by reason.
+
+    Raises:
+        TypeError: If `jobs` is not a queryset of `Job`.
+    """
+    return _apply_to_queryset(build_cancel_operation(force=force), jobs, by)
 
 
 def retry_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
-    """Make these jobs ready again where they have ended; of several with one unique key, only the first."""
-    return _operate_many(RETRYING, jobs, by)
+    """Retry the finished jobs in a queryset. If several share a unique key, only the first is retried.
+
+    Args:
+        jobs: A queryset of `Job`.
+        by: The name to record in `Event.actor`.
+
+    Returns:
+        The number of changed jobs, and the number of skipped jobs by reason.
+
+    Raises:
+        TypeError: If `jobs` is not a queryset of `Job`.
+
+    Example:
+        `operations.retry_many(Job.objects.filter(state="failed", queue="emails"))`
+    """
+    return _apply_to_queryset(RETRY_OPERATION, jobs, by)
 
 
 def run_now_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
-    """Make these jobs ready at once where they are scheduled."""
-    return _operate_many(RUNNING_NOW, jobs, by)
+    """Make the scheduled jobs in a queryset due immediately. See `run_now()`.
+
+    Args:
+        jobs: A queryset of `Job`.
+        by: The name to record in `Event.actor`.
+
+    Returns:
+        The number of changed jobs, and the number of skipped jobs by reason.
+
+    Raises:
+        TypeError: If `jobs` is not a queryset of `Job`.
+    """
+    return _apply_to_queryset(RUN_NOW_OPERATION, jobs, by)
 
 
 def reschedule_many(jobs: Jobs, /, run_after: datetime | timedelta, *, by: str = "") -> BulkResult:
-    """Let these jobs run at another time where they wait; see `reschedule`."""
-    return _operate_many(rescheduling(time_given(run_after)), jobs, by)
+    """Change when the scheduled, blocked and ready jobs in a queryset are due.
+
+    Args:
+        jobs: A queryset of `Job`.
+        run_after: A datetime, or a timedelta from now. A past datetime means immediately. A naive datetime
+            uses the current time zone.
+        by: The name to record in `Event.actor`.
+
+    Returns:
+        The number of changed jobs, and the number of skipped jobs by reason.
+
+    Raises:
+        TypeError: If `jobs` or `run_after` has the wrong type.
+        ValueError: If `run_after` is negative or out of range.
+    """
+    return _apply_to_queryset(build_reschedule_operation(validate_time(run_after)), jobs, by)
 
 
 def move_many(
     jobs: Jobs, /, *, queue: str | None = None, priority: int | None = None, by: str = ""
 ) -> BulkResult:
-    """Move these jobs to another queue, another priority or both where they wait; see `move`."""
-    return _operate_many(place_given(queue, priority), jobs, by)
+    """Change the queue or priority of the scheduled, blocked and ready jobs in a queryset.
+
+    Args:
+        jobs: A queryset of `Job`.
+        queue: The new queue name. `None` keeps the current queue.
+        priority: The new priority, from -100 to 100. Higher runs first. `None` keeps the current priority.
+        by: The name to record in `Event.actor`.
+
+    Returns:
+        The number of changed jobs, and the number of skipped jobs by reason.
+
+    Raises:
+        TypeError: If an argument has the wrong type, or both `queue` and `priority` are `None`.
+        ValueError: If `priority` is out of range, or `queue` is invalid or not allowed by the `TASKS`
+            setting.
+    """
+    return _apply_to_queryset(build_validated_move(queue, priority), jobs, by)
 
 
 def revoke_lease_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
-    """Call `revoke_lease()` for each running job in `jobs`, with the generation read when it is selected."""
-    return _operate_many(REVOKING_LEASE, jobs, by)
+    """Revoke the leases of the running jobs in a queryset. See `revoke_lease()`.
+
+    A job that is claimed again after the queryset is evaluated is skipped.
+
+    Args:
+        jobs: A queryset of `Job`.
+        by: The name to record in `Event.actor`.
+
+    Returns:
+        The number of changed jobs, and the number of skipped jobs by reason.
+
+    Raises:
+        TypeError: If `jobs` is not a queryset of `Job`.
+    """
+    return _apply_to_queryset(REVOKE_LEASE_OPERATION, jobs, by)
 
 
-def _operate_many(operation: Operation, jobs: Jobs, by: str) -> BulkResult:
-    using = database_of_all(jobs)
-    batches = operate_on(operation, seen_in(jobs, using), by=str(by), using=using)
-    return counted(reply for batch in batches for reply in batch.values())
+def _apply_to_queryset(operation: Operation, jobs: Jobs, by: str) -> BulkResult:
+    using = get_queryset_database(jobs)
+    batches = apply_in_batches(operation, iter_job_generations(jobs, using), by=str(by), using=using)
+    return summarize_results(result for batch in batches for result in batch.values())
 
 
-BATCH = 500
-# Seconds before each look at the rows that others have locked.
-PAUSES = (0.0, 0.05, 0.2, 0.5, 1.0, 2.0)
+DELETE_BATCH_SIZE = 500
+# Seconds to wait before each deletion pass. Later passes retry the rows that were locked.
+LOCK_RETRY_DELAYS = (0.0, 0.05, 0.2, 0.5, 1.0, 2.0)
 DELETED = OperationResult(accepted=True, message="deleted")
-REFERRED_TO = refused("other rows refer to the job and forbid it", "")
-RUNNING = refused("the job is running: cancel it, and delete it once it has ended", State.RUNNING)
+JOB_PROTECTED = unchanged_result("a foreign key protects the job from deletion", "")
+JOB_RUNNING = unchanged_result("the job is running: cancel it, and delete it once it has ended", State.RUNNING)
 
 
-def delete(job: JobName, /, *, by: str = "", using: str | None = None) -> OperationResult:
-    """Delete a job that is not running, and all that the queue keeps of it."""
-    job_id, using = named(job, using)
+def delete(job: JobReference, /, *, by: str = "", using: str | None = None) -> OperationResult:
+    """Delete a job with its failures, effects, events and rejections. A running job is not deleted.
+
+    Args:
+        job: A job ID, `TaskResult` or `Job` instance.
+        by: The name to include in the log message.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        Whether the job was deleted and, if not, the reason.
+
+    Raises:
+        TypeError: If `job` has the wrong type.
+    """
+    job_id, using = resolve_job_reference(job, using)
     if job_id is None:
-        return GONE
-    (reply,) = _deleted([job_id], by, using)
-    return reply
+        return JOB_NOT_FOUND
+    (result,) = _delete_and_log([job_id], by, using)
+    return result
 
 
 def delete_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
-    """Delete these jobs where they are not running, and all that the queue keeps of them."""
-    using = database_of_all(jobs)
-    return counted(_deleted(array("q", (job_id for job_id, _ in seen_in(jobs, using))), by, using))
+    """Delete the jobs in a queryset with their related records, skipping running jobs. See `delete()`.
+
+    Args:
+        jobs: A queryset of `Job`.
+        by: The name to include in the log message.
+
+    Returns:
+        The number of changed jobs, and the number of skipped jobs by reason.
+
+    Raises:
+        TypeError: If `jobs` is not a queryset of `Job`.
+    """
+    using = get_queryset_database(jobs)
+    return summarize_results(_delete_and_log(array("q", (job_id for job_id, _ in iter_job_generations(jobs, using))), by, using))
 
 
-def _deleted(ids: Sequence[int], by: str, using: str) -> Iterator[OperationResult]:
+def _delete_and_log(ids: Sequence[int], by: str, using: str) -> Iterator[OperationResult]:
     count = 0
-    for replies in _in_batches(ids, using):
-        count += sum(reply.accepted for reply in replies.values())
-        yield from replies.values()
-    if count:  # no event is left that could say so
+    for results in _delete_in_batches(ids, using):
+        count += sum(result.accepted for result in results.values())
+        yield from results.values()
+    if count:  # The jobs' events are deleted too, so the log is the only record.
         logger.info("%s jobs deleted by %s", count, by or "?", extra=log_extra("jobs_deleted"))
 
 
-def _in_batches(ids: Sequence[int], using: str) -> Iterator[Mapping[int, OperationResult]]:
-    for pause in PAUSES:
+def _delete_in_batches(ids: Sequence[int], using: str) -> Iterator[Mapping[int, OperationResult]]:
+    for pause in LOCK_RETRY_DELAYS:
         threading.Event().wait(pause)
         locked: list[int] = []
-        for start in range(0, len(ids), BATCH):
-            batch = ids[start : start + BATCH]
-            replies = delete_batch(batch, using=using)
-            locked += (job_id for job_id in batch if job_id not in replies)
-            yield replies
+        for start in range(0, len(ids), DELETE_BATCH_SIZE):
+            batch = ids[start : start + DELETE_BATCH_SIZE]
+            results = delete_batch(batch, using=using)
+            locked += (job_id for job_id in batch if job_id not in results)
+            yield results
         if not locked:
             return
         ids = locked
-    yield dict.fromkeys(ids, IN_USE)
+    yield dict.fromkeys(ids, JOB_LOCKED)
 
 
 def delete_batch(
     ids: Iterable[int],
     *,
     using: str,
-    running_too: bool = False,
-    records_too: bool = True,
-    before: Callable[[Jobs], object] = lambda jobs: None,
+    include_running: bool = False,
+    include_history: bool = True,
+    before_delete: Callable[[Jobs], object] = lambda jobs: None,
 ) -> dict[int, OperationResult]:
-    """Delete these jobs in one transaction; one that others have locked has no reply.
+    """Delete jobs in one transaction and return the results by ID. Jobs whose rows are locked are omitted.
 
-    `before` is called with those that go, in the transaction. Locks are taken in id order. Without `records_too` events
-    and rejections stay, as they do when a job is pruned.
+    Rows are locked in ID order. `before_delete` is called inside the transaction with the jobs to delete.
+    Without `include_history`, events and rejections are kept, as they are when a job is pruned.
     """
     batch, jobs = list(ids), Job.objects.using(using)
     try:
         with transaction.atomic(using=using):
             rows = jobs.filter(pk__in=batch).order_by("pk").select_for_update(skip_locked=True)
-            held: dict[int, str] = {}
-            needed = set()
+            states: dict[int, str] = {}
+            prerequisite_ids = set()
             for pk, state, has_dependents in rows.values_list("pk", "state", "has_dependents"):
-                held[pk] = state
+                states[pk] = state
                 if has_dependents:
-                    needed.add(pk)
-            doomed = [pk for pk, state in held.items() if running_too or state != State.RUNNING]
-            going = jobs.filter(pk__in=doomed).only("pk", "task")
-            before(going)
-            going.delete()
-            Prerequisite.objects.using(using).filter(job_id__in=doomed).delete()
-            follow_after_commit(needed.intersection(doomed), using=using)
-            if records_too:
+                    prerequisite_ids.add(pk)
+            deletable_ids = [pk for pk, state in states.items() if include_running or state != State.RUNNING]
+            deletable = jobs.filter(pk__in=deletable_ids).only("pk", "task")
+            before_delete(deletable)
+            deletable.delete()
+            Prerequisite.objects.using(using).filter(job_id__in=deletable_ids).delete()
+            resolve_dependents_on_commit(prerequisite_ids.intersection(deletable_ids), using=using)
+            if include_history:
                 for records in (Event, Rejection):
-                    records.objects.using(using).filter(job_id__in=doomed).delete()
-            # Now: at the end of a transaction of the caller's it would be too late.
+                    records.objects.using(using).filter(job_id__in=deletable_ids).delete()
+            # Check deferred constraints now. At the commit of an outer transaction, the error could not be
+            # handled here.
             connections[using].check_constraints()
     except (ProtectedError, RestrictedError, IntegrityError):
         if len(batch) == 1:
-            return {batch[0]: REFERRED_TO}
-        more: dict[str, Any] = {"running_too": running_too, "records_too": records_too, "before": before}
+            return {batch[0]: JOB_PROTECTED}
+        options: dict[str, Any] = {"include_running": include_running, "include_history": include_history, "before_delete": before_delete}
         return {
-            pk: reply for job_id in batch for pk, reply in delete_batch([job_id], using=using, **more).items()
+            pk: result for job_id in batch for pk, result in delete_batch([job_id], using=using, **options).items()
         }
-    replies = dict.fromkeys(held, RUNNING) | dict.fromkeys(doomed, DELETED)
-    if rest := set(batch) - replies.keys():
-        replies |= dict.fromkeys(rest.difference(jobs.filter(pk__in=rest).values_list("pk", flat=True)), GONE)
-    return replies
+    results = dict.fromkeys(states, JOB_RUNNING) | dict.fromkeys(deletable_ids, DELETED)
+    if rest := set(batch) - results.keys():
+        results |= dict.fromkeys(rest.difference(jobs.filter(pk__in=rest).values_list("pk", flat=True)), JOB_NOT_FOUND)
+    return results
 
 
-def place_given(queue: str | None, priority: int | None) -> Operation:
-    """Return the operation that moves waiting jobs to this queue and this priority; None leaves it as it is.
+def build_validated_move(queue: str | None, priority: int | None) -> Operation:
+    """Validate a target queue and priority, and return the operation that moves jobs there.
 
-    Raises TypeError or ValueError, naming the value, if both are None, for what is none, and for a queue that no
-    backend in TASKS lists.
+    `None` keeps the current value. Raises `TypeError` or `ValueError` as described in `move()`.
     """
     if queue is None and priority is None:
-        raise TypeError("where to? Give a queue, a priority or both")
+        raise TypeError("Specify a queue, a priority, or both.")
     if queue is not None:
-        _check_queue(queue)
+        _check_target_queue(queue)
     if isinstance(priority, bool) or not isinstance(priority, int | None):
-        raise TypeError(f"priority must be a whole number, not {priority!r:.100}")
+        raise TypeError(f"priority must be an integer, not {priority!r:.100}")
     if priority is not None and not PRIORITY.contains(priority):
         raise ValueError(
             f"priority must be between {PRIORITY.minimum} and {PRIORITY.maximum}, not {priority}"
         )
-    return moving(queue=queue, priority=priority)
+    return build_move_operation(queue=queue, priority=priority)
 
 
-def _check_queue(queue: str) -> None:
-    check_name(queue)
+def _check_target_queue(queue: str) -> None:
+    validate_queue_name(queue)
     if queue == ALL_QUEUES:
-        raise ValueError("* is every queue: name the one that the jobs shall wait in")
+        raise ValueError("Jobs cannot be moved to *. Specify a single queue.")
     listed = [conf.get_backend_queues(alias) for alias in conf.backend_aliases()]
     if listed and not any(not names or queue in names for names in listed):
         known = ", ".join(sorted(set().union(*listed)))
-        raise ValueError(f"queue {queue!r} is not in QUEUES of TASKS, which has {known}: add it there")
+        raise ValueError(f"Queue {queue!r} is not listed under QUEUES in the TASKS setting. Choices are: {known}.")

@@ -1,7 +1,7 @@
-"""Limits: how they stand, and what people set instead of the rule that the jobs bring.
+"""Public operations that override the concurrency and rate limits declared by tasks.
 
-A limit is named by its key, as `pgqueue limits list` and the admin show it: `shop.tasks.send:tenant-42`, where the
-task's path stands before a key of its own, or the key alone if tasks share it.
+A limit is identified by its key, as shown by `pgqueue limits list` and the admin. A task's own key is
+prefixed with the task path, as in `shop.tasks.send:tenant-42`. A key shared between tasks has no prefix.
 """
 
 from __future__ import annotations
@@ -27,20 +27,32 @@ def set_limit(
     by: str = "",
     using: str | None = None,
 ) -> None:
-    """Let these numbers hold for a key, whatever its jobs bring, until `clear_limit`; what is None stays as it is.
+    """Override a concurrency or rate limit until `clear_limit()` is called. Ready and running jobs are not
+    affected.
 
-    A concurrency of 0 admits nothing more. Jobs in hand are left alone. Raises TypeError or ValueError, naming the
-    value, for what can be no limit.
+    Args:
+        key: The limit key, as shown by `pgqueue limits list`.
+        concurrency: The maximum number of ready or running jobs. With 0, no more jobs are unblocked. `None`
+            keeps the current value.
+        rate: The new rate limit. `None` keeps the current value.
+        by: The name to record in `LimitState.set_by`.
+        using: The database alias. Defaults to the queue's database.
+
+    Raises:
+        TypeError, ValueError: If an argument is invalid, or both `concurrency` and `rate` are `None`.
+
+    Example:
+        `operations.set_limit("shop.tasks.send:tenant-42", concurrency=2)`
     """
     _check_key(key)
     if concurrency is None and rate is None:
         raise ValueError(
-            "set_limit needs concurrency=… or rate=Rate(…); clear_limit(key) brings back the jobs' rule"
+            "Specify concurrency, rate, or both. To remove a limit's overrides, use clear_limit(key)."
         )
     changes: dict[str, Any] = {}
     if concurrency is not None:
         if isinstance(concurrency, bool) or not isinstance(concurrency, int):
-            raise TypeError(f"concurrency must be a whole number, not {concurrency!r:.100}")
+            raise TypeError(f"concurrency must be an integer, not {concurrency!r:.100}")
         if not 0 <= concurrency <= LIMIT_CONCURRENCY.maximum:
             raise ValueError(
                 f"concurrency must be between 0 and {LIMIT_CONCURRENCY.maximum}, not {concurrency}"
@@ -52,36 +64,46 @@ def set_limit(
                 f"rate must be a Rate, not {rate!r:.100}: write Rate(100, per=timedelta(minutes=1))"
             )
         changes |= {"rate_override": rate.per_second, "burst_override": float(rate.burst)}
-    change_limit(key, changes, by=by, using=using)
+    save_limit_overrides(key, changes, by=by, using=using)
 
 
 def clear_limit(key: str, /, *, by: str = "", using: str | None = None) -> bool:
-    """Let the rule of the jobs hold again for a key; return whether anything else had held."""
+    """Remove a limit's overrides, so that the limit declared by its tasks applies again.
+
+    Args:
+        key: The limit key, as shown by `pgqueue limits list`.
+        by: The name to record in `LimitState.set_by`.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        Whether the limit had any overrides.
+    """
     using = queue_database(using)
     limit = LimitState.objects.using(using).filter(pk=str(key)).first()
     if limit is None or not limit.has_overrides:
         return False
-    change_limit(limit.key, dict.fromkeys(LimitState.OVERRIDE_FIELDS), by=by, using=using)
+    save_limit_overrides(limit.key, dict.fromkeys(LimitState.OVERRIDE_FIELDS), by=by, using=using)
     return True
 
 
-def change_limit(key: str, changes: dict[str, Any], *, by: str, using: str | None = None) -> None:
-    """Write an operator's columns, only these: workers write the others meanwhile. Then let workers look at the key."""
+def save_limit_overrides(key: str, changes: dict[str, Any], *, by: str, using: str | None = None) -> None:
+    """Save a limit's overrides and notify workers. Columns that workers update concurrently are not written."""
     using = queue_database(using)
-    who = sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
+    actor = sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
     LimitState.objects.using(using).update_or_create(
         key=key,
-        defaults={**changes, "set_by": who, "set_at": Now()},
-        # As one that has been idle for long: the burst cuts it.
-        create_defaults={**changes, "set_by": who, "set_at": Now(), "tokens": BURST.maximum},
+        defaults={**changes, "set_by": actor, "set_at": Now()},
+        # Start with a full token bucket. The value is capped at the burst when it is read.
+        create_defaults={**changes, "set_by": actor, "set_at": Now(), "tokens": BURST.maximum},
     )
     notify_after_commit(State.BLOCKED, using=using, key=key)
 
 
 def _check_key(key: object) -> None:
     if not isinstance(key, str) or not key:
-        raise TypeError(f"a limit is named by its key, a non-empty str, not by {key!r:.100}")
+        raise TypeError(f"The limit key must be a non-empty string, got {key!r:.100}.")
     if len(key) > MAX_LIMIT_KEY or sanitize_text(key, MAX_LIMIT_KEY) != key:
         raise ValueError(
-            f"a limit's key has at most {MAX_LIMIT_KEY} storable characters, unlike {key[:60]!r}…"
+            f"The limit key must have at most {MAX_LIMIT_KEY} characters and no NUL or surrogate characters,"
+            f" got {key[:60]!r}."
         )

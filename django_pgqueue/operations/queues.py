@@ -1,7 +1,7 @@
-"""What people tell queues: to pause, to go on, how many of their jobs may run at once.
+"""Public operations that pause and resume queues and limit their concurrency.
 
-A queue is named as in `@task(queue_name=…)`, letter by letter: there are no wildcards, but `*` alone is every queue.
-Workers heed it within one poll, at once if they listen.
+Queue names must match `@task(queue_name=…)` exactly, except that `*` alone means all queues. Workers apply a
+change at their next poll, or immediately if they listen for notifications.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from ..db.routing import queue_database
 from ..models import Queue
 from ..monitoring.status import QueueStatus, queue_status
 from ..serialization import sanitize_text
-from .base import time_given
+from .base import validate_time
 
 
 def pause_queue(
@@ -39,10 +39,10 @@ def pause_queue(
     Raises:
         TypeError, ValueError: If `queue` or `until` is invalid.
     """
-    end = None if until is None else time_given(until, name="until")
+    end = None if until is None else validate_time(until, name="until")
     resume_at = Now() + Value(end, DurationField()) if isinstance(end, timedelta) else end
-    who = sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
-    return _tell(queue, using, paused_at=Now(), resume_at=resume_at, paused_by=who)
+    actor = sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
+    return _update_queue(queue, using, paused_at=Now(), resume_at=resume_at, paused_by=actor)
 
 
 def resume_queue(queue: str, /, *, using: str | None = None) -> QueueStatus:
@@ -58,7 +58,7 @@ def resume_queue(queue: str, /, *, using: str | None = None) -> QueueStatus:
     Raises:
         TypeError, ValueError: If `queue` is invalid.
     """
-    return _tell(queue, using, paused_at=None, resume_at=None, paused_by="")
+    return _update_queue(queue, using, paused_at=None, resume_at=None, paused_by="")
 
 
 def set_queue_concurrency(queue: str, concurrency: int | None, /, *, using: str | None = None) -> QueueStatus:
@@ -76,35 +76,36 @@ def set_queue_concurrency(queue: str, concurrency: int | None, /, *, using: str 
         TypeError, ValueError: If `queue` or `concurrency` is invalid.
     """
     if isinstance(concurrency, bool) or not isinstance(concurrency, int | None):
-        raise TypeError(f"concurrency must be a whole number or None, not {concurrency!r:.100}")
+        raise TypeError(f"concurrency must be an integer or None, not {concurrency!r:.100}")
     if concurrency is not None and not 1 <= concurrency <= LIMIT_CONCURRENCY.maximum:
         raise ValueError(
             f"concurrency must be between 1 and {LIMIT_CONCURRENCY.maximum}, not {concurrency};"
-            " to let none run, pause the queue"
+            " to stop jobs from starting, pause the queue"
         )
     if queue == ALL_QUEUES:
-        raise ValueError("a concurrency is for one queue, not for *: name it, or start fewer workers")
-    return _tell(queue, using, concurrency=concurrency)
+        raise ValueError("Concurrency can only be set for one queue at a time. Specify a queue name, not '*'.")
+    return _update_queue(queue, using, concurrency=concurrency)
 
 
-def _tell(queue: str, using: str | None, **columns: Any) -> QueueStatus:
+def _update_queue(queue: str, using: str | None, **columns: Any) -> QueueStatus:
     using = queue_database(using)
-    check_name(queue)
+    validate_queue_name(queue)
     Queue.objects.using(using).update_or_create(name=queue, defaults=columns)
     notify_queue_changed(using=using)
     (status,) = queue_status([queue], using=using)
     return status
 
 
-def check_name(queue: object) -> None:
-    """Raise TypeError or ValueError, naming the value, for what is no queue's name."""
+def validate_queue_name(queue: object) -> None:
+    """Raise `TypeError` or `ValueError` unless `queue` is a valid queue name or `"*"`."""
     if not isinstance(queue, str) or not queue:
-        raise TypeError(f"a queue is named by a non-empty str, not by {queue!r:.100}")
+        raise TypeError(f"The queue name must be a non-empty string, got {queue!r:.100}.")
     if ALL_QUEUES in queue and queue != ALL_QUEUES:
         raise ValueError(
-            f"{queue[:60]!r} is no queue's name: there are no wildcards, and * alone is every queue"
+            f"Invalid queue name {queue[:60]!r}: no wildcards are supported, except '*' alone for all queues."
         )
     if len(queue) > MAX_QUEUE_NAME or sanitize_text(queue, MAX_QUEUE_NAME) != queue:
         raise ValueError(
-            f"a queue's name has at most {MAX_QUEUE_NAME} storable characters, unlike {queue[:60]!r}"
+            f"The queue name must have at most {MAX_QUEUE_NAME} characters and no NUL or surrogate characters,"
+            f" got {queue[:60]!r}."
         )

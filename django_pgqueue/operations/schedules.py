@@ -26,7 +26,7 @@ from ..jobs.lease import EPOCH
 from ..jobs.reporting import send_task_enqueued
 from ..jobs.results import get_job_database, mark_as_existing, result_from_job
 from ..models import Event, Failure, Job, Schedule
-from ..policies.schedules import EPOCH_MICROS, MICROSECOND, MISSED_AFTER, request_for
+from ..policies.schedules import EPOCH_MICROS, MICROSECOND, MISSED_AFTER, build_schedule_request
 from ..serialization import sanitize_text
 from ..tasks.registry import discover_tasks, find_task, find_task_or_none, is_outside_project
 from ..tasks.schedules import (
@@ -39,7 +39,7 @@ from ..tasks.schedules import (
 
 LISTED_OCCURRENCES = 5
 # Stored in Schedule.error when a schedule's declaration has been removed.
-LEFT_CODE = "it has left the code: no task declares it any more"
+REMOVED_FROM_CODE_ERROR = "the schedule is no longer declared by any task"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,12 +61,19 @@ class ScheduleStatus:
     at: datetime
 
     def format_time(self, moment: datetime) -> str:
-        """Format an aware datetime in the schedule's time zone, with the UTC offset."""
+        """Format a datetime in the schedule's time zone.
+
+        Args:
+            moment: An aware datetime.
+
+        Returns:
+            The local time with its UTC offset, such as `"2026-10-25 02:30:00+01:00"`.
+        """
         return format_time(moment, self.zone)
 
     @property
     def is_from_code(self) -> bool:
-        """Whether a task declares it, or did."""
+        """Whether the schedule was created from a task's declaration, even one that has since been removed."""
         return self.schedule.declared is not None
 
     @property
@@ -85,8 +92,8 @@ def format_time(moment: datetime, zone: tzinfo) -> str:
     return moment.astimezone(zone).isoformat(" ", "seconds")
 
 
-# Schedules as people look at them, by name, all of them for NULL: with the state of their last job (its primary key).
-# Raw for the sake of the times. No lock.
+# The named schedules, or all for NULL, with the state of each last job (joined by primary key). Raw SQL, to
+# read the times as epoch microseconds. Takes no locks.
 SCHEDULE_STATUS = f"""
     SELECT s.*, j.state AS last_job_state, {EPOCH_MICROS.format("s.next_run_at")} AS next_at,
            {EPOCH_MICROS.format("s.last_run_at")} AS last_at, {EPOCH_MICROS.format("statement_timestamp()")} AS now
@@ -99,34 +106,55 @@ SCHEDULE_STATUS = f"""
 def schedule_status(
     names: Sequence[str] | None = None, /, *, occurrences: int = LISTED_OCCURRENCES, using: str | None = None
 ) -> list[ScheduleStatus]:
-    """Return how these schedules stand, or all, by name, each with so many of its next occurrences. One query."""
-    given = {"names": None if names is None else list(names)}
-    rows = Schedule.objects.using(queue_database(using)).raw(SCHEDULE_STATUS, given)
-    return [_status(row, occurrences) for row in rows]
+    """Return the status of schedules, using one query.
+
+    Args:
+        names: The schedule names. Defaults to all schedules. Unknown names are ignored.
+        occurrences: How many upcoming due times to include for each schedule.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The status of each schedule, ordered by name.
+    """
+    params = {"names": None if names is None else list(names)}
+    rows = Schedule.objects.using(queue_database(using)).raw(SCHEDULE_STATUS, params)
+    return [_build_status(row, occurrences) for row in rows]
 
 
 def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> TaskResult:
-    """Make a job of a schedule now, beside its occurrences, also if it is disabled; return its result.
+    """Enqueue an extra job for a schedule now, even if it is disabled. Its regular due times do not change.
 
-    A live job that holds its unique key stands for it, as in `enqueue`. Raises ValueError if there is no such schedule,
-    or if it can make no job, and says why.
+    Args:
+        name: The schedule name.
+        by: The name to record in `Event.actor`.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The result of the new job, or of the unfinished job that already has its unique key.
+
+    Raises:
+        ValueError: If the schedule does not exist, or its task or arguments are invalid.
+
+    Example:
+        `operations.run_schedule("shop.tasks.send_report", by="alice")`
     """
     using = queue_database(using)
-    task, request = _job_of(_found(name, using))
+    task, request = _build_job_request(_get_schedule(name, using))
     with transaction.atomic(using=using):
-        # As workers do it: first the schedule's row, then its job.
+        # Lock the schedule before inserting the job, in the same order as workers, to avoid deadlocks.
         rows = Schedule.objects.using(using).filter(name=name)
         rows.select_for_update(no_key=True).first()
         job = enqueue(request, using=using)
         rows.update(last_job_id=job.job_id)
         if not job.existing:
-            who = sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
+            actor = sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
             Event.objects.using(using).create(
-                job_id=job.job_id, generation=0, kind=EventKind.RUN_NOW, actor=who, note=f"schedule {name}"
+                job_id=job.job_id, generation=0, kind=EventKind.RUN_NOW, actor=actor, note=f"schedule {name}"
             )
-        # Here and now: the task's backend may look in another database, and after the commit the job may be deleted.
-        made = Job.objects.using(using).get(pk=job.job_id)
-        result = result_from_job(made, Failure.objects.using(using).filter(job_id=made.pk).order_by("id"))
+        # Read the job here: the task's backend may use another database, and the job may be deleted after the
+        # commit.
+        job_row = Job.objects.using(using).get(pk=job.job_id)
+        result = result_from_job(job_row, Failure.objects.using(using).filter(job_id=job_row.pk).order_by("id"))
     if job.existing:
         return mark_as_existing(result)
     send_task_enqueued(type(task.get_backend()), [result])
@@ -134,75 +162,95 @@ def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> Tas
 
 
 def enable_schedule(name: str, /, *, using: str | None = None) -> ScheduleStatus:
-    """Let a schedule go on, from its next occurrence on: none that has passed meanwhile gets a job.
+    """Enable a schedule from its next occurrence. Occurrences missed while it was disabled are skipped.
 
-    Raises ValueError if there is no such schedule.
+    Args:
+        name: The schedule name.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The schedule's updated status.
+
+    Raises:
+        ValueError: If the schedule does not exist.
     """
-    row = _found(name, queue_database(using))
-    if not row.enabled:  # else it would lose an occurrence that is just due
-        _tell(row, enabled=True, next_run_at=None, error="")
-    return _status_of(row)
+    row = _get_schedule(name, queue_database(using))
+    if not row.enabled:  # Resetting an enabled schedule could drop an occurrence that is due.
+        _update_schedule(row, enabled=True, next_run_at=None, error="")
+    return _load_status(row)
 
 
 def disable_schedule(name: str, /, *, using: str | None = None) -> ScheduleStatus:
-    """Let a schedule make no more jobs; those that it has made stay. Raises ValueError if there is no such schedule."""
-    row = _found(name, queue_database(using))
-    # With an error it would be one that had disabled itself, which goes on once the code has changed.
-    _tell(row, enabled=False, error="")
-    return _status_of(row)
+    """Stop a schedule from enqueueing jobs. Jobs that it has already enqueued are not affected.
+
+    Args:
+        name: The schedule name.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The schedule's updated status.
+
+    Raises:
+        ValueError: If the schedule does not exist.
+    """
+    row = _get_schedule(name, queue_database(using))
+    # Clear the error, or sync_schedules() would treat the schedule as automatically disabled and re-enable
+    # it.
+    _update_schedule(row, enabled=False, error="")
+    return _load_status(row)
 
 
 def change_schedule(row: Schedule, columns: dict[str, Any], /) -> None:
-    """Write what people have changed of a schedule, and nothing else: workers write the rest meanwhile.
+    """Save only the edited columns of a schedule, because workers update the others concurrently.
 
-    With another rule or time zone, and where it was disabled, it goes on from its next occurrence on.
+    Changing the rule or time zone, or re-enabling the schedule, restarts it from its next occurrence.
     """
     using = row._state.db
     with transaction.atomic(using=using):
         rows = Schedule.objects.using(using).filter(pk=row.pk)
         was_enabled = rows.select_for_update(no_key=True).values_list("enabled", flat=True).first()
-        is_begun_anew = columns.keys() & {"rule", "time_zone"} or (columns.get("enabled") and not was_enabled)
-        if is_begun_anew:
+        resets_next_run = columns.keys() & {"rule", "time_zone"} or (columns.get("enabled") and not was_enabled)
+        if resets_next_run:
             columns = {**columns, "next_run_at": None}
-        if columns.keys() - {"name", "catch_up", "overlap"}:  # these mend nothing
+        if columns.keys() - {"name", "catch_up", "overlap"}:  # Changing these fields cannot fix an error.
             columns = {**columns, "error": ""}
         rows.update(**columns)
 
 
 def check_schedule(row: Schedule, /) -> None:
-    """Raise ValueError, which says why, if a schedule can make no job."""
-    _job_of(row)
+    """Raise `ValueError` if the schedule's task cannot be imported or enqueued with its arguments."""
+    _build_job_request(row)
 
 
-def _tell(row: Schedule, **columns: Any) -> None:
+def _update_schedule(row: Schedule, **columns: Any) -> None:
     Schedule.objects.using(row._state.db).filter(pk=row.pk).update(**columns)
 
 
-def _status_of(row: Schedule) -> ScheduleStatus:
+def _load_status(row: Schedule) -> ScheduleStatus:
     (status,) = schedule_status([row.name], using=row._state.db)
     return status
 
 
-def _found(name: str, using: str) -> Schedule:
+def _get_schedule(name: str, using: str) -> Schedule:
     row = None
     if isinstance(name, str) and sanitize_text(name, len(name)) == name:
         row = Schedule.objects.using(using).filter(name=name).first()
     if row is None:
-        raise ValueError(f"there is no schedule {name!r:.210}: `manage.py pgqueue schedules list` lists them")
+        raise ValueError(f"There is no schedule {name!r:.210}. See `manage.py pgqueue schedules list`.")
     return row
 
 
-def _job_of(row: Schedule) -> tuple[Task, EnqueueRequest]:
+def _build_job_request(row: Schedule) -> tuple[Task, EnqueueRequest]:
     try:
         task = find_task(row.task)
-        return task, request_for(row, task, None)
+        return task, build_schedule_request(row, task, None)
     except INTERRUPTIONS:
         raise
-    except (Exception, SystemExit) as error:  # of a module of the project's, or a function that makes a key
-        raise ValueError(f"the schedule {row.name!r} can make no job: {first_line(error)}") from error
+    except (Exception, SystemExit) as error:  # Task modules and key functions can raise anything.
+        raise ValueError(f"Schedule {row.name!r} cannot enqueue a job: {first_line(error)}") from error
 
 
-def _status(row: Any, count: int) -> ScheduleStatus:
+def _build_status(row: Any, count: int) -> ScheduleStatus:
     now = EPOCH + row.now * MICROSECOND
     description = problem = ""
     occurrences: tuple[datetime, ...] = ()
@@ -227,7 +275,7 @@ def _status(row: Any, count: int) -> ScheduleStatus:
 
 
 def _next_occurrences(rule: ScheduleRule, next_at: int | None, now: datetime) -> Iterator[datetime]:
-    """Give the occurrences that are to come; first the one that it waits for, though others may have passed since."""
+    """Yield the stored next due time, even if it is overdue, followed by the schedule's future occurrences."""
     last = now
     if next_at is not None:
         first = EPOCH + next_at * MICROSECOND
@@ -250,71 +298,84 @@ class SyncResult:
     kept: tuple[str, ...] = ()
 
     def __bool__(self) -> bool:
-        """Whether there is anything to tell."""
-        return any(self._parts())
+        """Return whether the result lists any schedule."""
+        return any(self._iter_summary_parts())
 
     def __str__(self) -> str:
-        return "; ".join(self._parts()) or "nothing has changed"
+        return "; ".join(self._iter_summary_parts()) or "nothing has changed"
 
-    def _parts(self) -> Iterator[str]:
+    def _iter_summary_parts(self) -> Iterator[str]:
         for names, text in (
             (self.added, "added: %(names)s"),
             (self.changed, "changed: %(names)s"),
             (self.disabled, "disabled: %(names)s"),
             (self.enabled, "enabled: %(names)s"),
-            (self.kept, "left as they are, for a module of tasks cannot be imported: %(names)s"),
+            (self.kept, "unchanged because a task module cannot be imported: %(names)s"),
         ):
             if names:
                 yield text % {"names": ", ".join(names)}
 
 
 def sync_schedules(*, using: str | None = None) -> SyncResult:
-    """Write what the code says of its schedules to their rows, as far as it says something new.
+    """Save the schedules declared in code to the database.
 
-    What an operator has set stays until then. A schedule that has left the code is disabled, and enabled once it is
-    back; so is one that had disabled itself: new code may have mended it. One whose task's module is not of this
-    project is left to whoever has it. Raises ValueError, after the others are written, for the name of a schedule that
-    people have made.
+    A field is written only when its declaration changes, so an operator's edits last until then. A schedule
+    whose declaration was removed is disabled, and re-enabled if the declaration returns. A declared schedule
+    that was disabled by an error is re-enabled too, because new code may have fixed it. Schedules of other
+    projects that share the database are not changed.
+
+    Args:
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The names of the affected schedules, grouped by type of change.
+
+    Raises:
+        ValueError: If a declared schedule has the same name as a manually created one. The other schedules
+            are still saved.
     """
     using = queue_database(using)
     rows = Schedule.objects.using(using)
     known = {*rows.filter(declared__isnull=False).values_list("task", flat=True)}
-    # Some may be declared in modules that nothing has imported here.
-    has_all = not discover_tasks(*{task.rpartition(".")[0] for task in known})
-    said = {
-        each.name: _as_said(each) for each in get_declared_schedules().values() if _database(each) == using
+    # Schedules may be declared in modules that this process has not imported yet.
+    all_imported = not discover_tasks(*{task.rpartition(".")[0] for task in known})
+    declared_values = {
+        each.name: _get_declared_values(each) for each in get_declared_schedules().values() if _get_task_database(each) == using
     }
-    if not (known or said):
+    if not (known or declared_values):
         return SyncResult()
     names: dict[str, list[str]] = {"added": [], "changed": [], "disabled": [], "enabled": [], "kept": []}
-    taken = []
+    conflicts = []
     with transaction.atomic(using=using):
-        asked = rows.filter(Q(declared__isnull=False) | Q(name__in=said)).order_by("pk")
-        found = {row.name: row for row in asked.select_for_update(no_key=True)}
-        new = [Schedule(name=name, declared=said[name], **said[name]) for name in said if name not in found]
-        rows.bulk_create(new, ignore_conflicts=True)  # another sync may add the same at this moment
+        queryset = rows.filter(Q(declared__isnull=False) | Q(name__in=declared_values)).order_by("pk")
+        existing = {row.name: row for row in queryset.select_for_update(no_key=True)}
+        new = [Schedule(name=name, declared=declared_values[name], **declared_values[name]) for name in declared_values if name not in existing]
+        rows.bulk_create(new, ignore_conflicts=True)  # A concurrent sync may insert the same rows.
         names["added"] += [row.name for row in new]
-        for row in found.values():
+        for row in existing.values():
             if row.declared is None:
-                taken.append(row)
-            elif row.declared and row.name not in said and is_outside_project(row.task):
-                continue  # it may be in the code of another project, which shares the database
-            elif row.declared and row.name not in said and not has_all:
+                conflicts.append(row)
+            elif row.declared and row.name not in declared_values and is_outside_project(row.task):
+                continue  # Another project that shares the database may declare it.
+            elif row.declared and row.name not in declared_values and not all_imported:
                 names["kept"].append(row.name)
-            elif changes := _changes(row, said.get(row.name)):
+            elif changes := _get_sync_changes(row, declared_values.get(row.name)):
                 rows.filter(pk=row.pk).update(**changes)
-                names[_word(changes)].append(row.name)
-    if taken:
-        both = "; ".join(f"{row.name!r}, of {said[row.name]['task']} and of {row.task}" for row in taken)
-        raise ValueError(
-            f"schedules of the code have the names of others, which people have made: {both}. Give those of the code"
-            " another name=…, or delete the others"
+                names[_classify_change(changes)].append(row.name)
+    if conflicts:
+        details = "; ".join(
+            f"{row.name!r} (declared for {declared_values[row.name]['task']}, exists for {row.task})"
+            for row in conflicts
         )
-    return SyncResult(**{what: tuple(sorted(each)) for what, each in names.items()})
+        raise ValueError(
+            f"Schedule names declared in code conflict with manually created schedules: {details}."
+            " Set a different name in the declaration, or delete the existing schedule."
+        )
+    return SyncResult(**{change: tuple(sorted(each)) for change, each in names.items()})
 
 
-def _as_said(declaration: ScheduleDeclaration) -> dict[str, Any]:
-    """Return the columns that the code decides."""
+def _get_declared_values(declaration: ScheduleDeclaration) -> dict[str, Any]:
+    """Return the `Schedule` field values that a declaration in code specifies."""
     return {
         "task": declaration.task,
         "arguments": {"args": [], "kwargs": declaration.kwargs},
@@ -325,24 +386,26 @@ def _as_said(declaration: ScheduleDeclaration) -> dict[str, Any]:
     }
 
 
-def _database(declaration: ScheduleDeclaration) -> str:
-    """Return the alias of the database in which the task has its jobs."""
+def _get_task_database(declaration: ScheduleDeclaration) -> str:
+    """Return the alias of the database that stores the declared task's jobs."""
     task: Any = find_task_or_none(declaration.task)
     return queue_database() if task is None else get_job_database(task)
 
 
-def _changes(row: Schedule, said: dict[str, Any] | None) -> dict[str, Any]:
-    """Return the columns to write: what the code has not said before; None if it says nothing any more."""
+def _get_sync_changes(row: Schedule, declared_values: dict[str, Any] | None) -> dict[str, Any]:
+    """Return the schedule fields to update since the last sync. `declared_values` is `None` for a removed
+    declaration.
+    """
     before = row.declared or {}
-    if said is None:
+    if declared_values is None:
         if not before:
             return {}
-        # By an operator, who leaves no error: it stays so if it is back.
-        is_off = not row.enabled and not row.error
-        return {"declared": {}} if is_off else {"declared": {}, "enabled": False, "error": LEFT_CODE}
-    changes = {name: value for name, value in said.items() if before.get(name) != value}
+        # A schedule disabled by an operator has no error. It must stay disabled if the declaration returns.
+        manually_disabled = not row.enabled and not row.error
+        return {"declared": {}} if manually_disabled else {"declared": {}, "enabled": False, "error": REMOVED_FROM_CODE_ERROR}
+    changes = {name: value for name, value in declared_values.items() if before.get(name) != value}
     if changes:
-        changes["declared"] = said
+        changes["declared"] = declared_values
     if not row.enabled and row.error:
         changes |= {"enabled": True, "error": ""}
     if changes.keys() & {"rule", "time_zone", "enabled"}:
@@ -350,7 +413,7 @@ def _changes(row: Schedule, said: dict[str, Any] | None) -> dict[str, Any]:
     return changes
 
 
-def _word(changes: dict[str, Any]) -> str:
+def _classify_change(changes: dict[str, Any]) -> str:
     if "enabled" in changes:
         return "enabled" if changes["enabled"] else "disabled"
     return "changed"

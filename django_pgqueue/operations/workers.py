@@ -1,6 +1,6 @@
-"""What people ask of worker processes.
+"""Public operations that list workers and request their graceful shutdown.
 
-Nothing about ownership or recovery depends on what these say of themselves.
+Worker rows are informational. Job ownership and recovery do not depend on them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,14 @@ from ..serialization import sanitize_text
 
 
 def worker_status(*, using: str | None = None) -> list[WorkerStatus]:
-    """Return the workers of the last day, those that are there first."""
+    """Return the status of the workers seen in the last day.
+
+    Args:
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The status of each worker, most recently seen first.
+    """
     return fetch_workers(using=queue_database(using))
 
 
@@ -26,6 +33,9 @@ def queue_has_worker(queue: str, /, *, using: str | None = None) -> bool:
     Args:
         queue: The queue name.
         using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        `True` if at least one such worker exists.
     """
     return any(worker.serves(queue) for worker in worker_status(using=using))
 
@@ -46,29 +56,28 @@ def drain_worker(worker_id: str, /, *, by: str = "", using: str | None = None) -
     """
     using = queue_database(using)
     if not isinstance(worker_id, str) or sanitize_text(worker_id, len(worker_id)) != worker_id:
-        raise _unknown(worker_id)
-    asked = Worker.objects.using(using).filter(pk=worker_id, drain_requested_at=None)
-    asked.update(drain_requested_at=Now(), drain_requested_by=sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR))
+        raise _unknown_worker_error(worker_id)
+    queryset = Worker.objects.using(using).filter(pk=worker_id, drain_requested_at=None)
+    queryset.update(drain_requested_at=Now(), drain_requested_by=sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR))
     for status in fetch_workers(worker_id, using=using):
         return status
-    raise _unknown(worker_id)
+    raise _unknown_worker_error(worker_id)
 
 
-def answer_of(worker: WorkerStatus) -> str:
-    """Return what comes of a request to drain, for whoever made it."""
+def get_drain_message(worker: WorkerStatus) -> str:
+    """Return a translated message that explains how the worker will respond to a drain request."""
     if worker.health == WorkerHealth.DEAD:
         return _(
-            "not seen for longer than a lease lasts: drains only on coming back. The jobs of a dead worker run again by"
-            " themselves."
+            "no recent heartbeat. The worker will drain only if it reconnects. If it has died, its jobs are"
+            " reclaimed automatically."
         )
     return _(
-        "asked to drain: no new jobs from the next heartbeat on, and an end after the running ones. What a supervisor"
-        " starts instead is another worker, which works on."
+        "drain requested. At its next heartbeat, the worker will stop claiming jobs, finish its running jobs and"
+        " exit. A replacement started by a supervisor is not affected."
     )
 
 
-def _unknown(worker_id: object) -> ValueError:
+def _unknown_worker_error(worker_id: object) -> ValueError:
     return ValueError(
-        f"there is no worker {worker_id!r:.210}: it has ended, or its id is another one;"
-        " `manage.py pgqueue workers list` has them"
+        f"There is no worker {worker_id!r:.210}. It may have exited. See `manage.py pgqueue workers list`."
     )

@@ -1,10 +1,10 @@
 """Enforce concurrency and rate limits by deciding which blocked jobs become ready.
 
-The worker loop tracks the keys to check in `Admitting`. Maintenance scans for any that were missed.
+The worker loop tracks the keys to check in `LimitUnblocker`. Maintenance scans for any that were missed.
 
-Unblocking takes two statements, `LOCK` and `ADMIT`, in one READ COMMITTED transaction. The second sees
-everything that the previous holder of the lock committed. A single statement or a transaction-wide snapshot
-could exceed the limit.
+Unblocking takes two statements, `LOCK_LIMITS` and `UNBLOCK_JOBS`, in one READ COMMITTED transaction. The
+second sees everything that the previous holder of the lock committed. A single statement or a
+transaction-wide snapshot could exceed the limit.
 """
 
 from __future__ import annotations
@@ -25,52 +25,54 @@ from ..jobs.lease import QueuePosition
 from ..jobs.outcomes import AttemptOutcome
 from ..log import log_extra, logger
 
-# Keys in one transaction, so that it stays short.
-MOST_KEYS = 100
+# Caps the limit keys per transaction, to keep the transaction short.
+MAX_KEYS_PER_BATCH = 100
 
 
-class Admission(NamedTuple):
-    """What became of the keys that were asked.
+class UnblockResult(NamedTuple):
+    """The result of trying to unblock the jobs of several limit keys.
 
-    `jobs` are the admitted ones, each its queue and position; `again_in` says in how many seconds to ask a key again;
-    `locked` keys are somebody else's at the moment, who may not see what their caller has done; `unknown` ones have no
-    rule yet: see `write_rules`. Of the `unclaimed` ones as many jobs are ready as may come at once: there is room as
-    soon as somebody claims one.
+    Attributes:
+        jobs: The queue and position of each job that became ready.
+        recheck_in: The seconds after which to check a key again, by key.
+        locked: Keys locked by another transaction, which may not see the caller's changes.
+        unknown: Keys that have no stored rule yet. See `sync_limit_rules()`.
+        unclaimed: Keys with a full burst of ready jobs. Claiming a job frees capacity.
     """
 
     jobs: list[tuple[str, QueuePosition]]
-    again_in: dict[str, float]
+    recheck_in: dict[str, float]
     locked: list[str]
     unknown: list[str]
     unclaimed: tuple[str, ...] = ()
 
 
-# Takes the keys that nobody else has, in their order, until the commit; says of each that has a rule whether it was
-# had: one that only an operator has met says nothing of what its jobs will bring. Raw for the lock beside its answer.
-# Primary key.
-LOCK = """
-    WITH mine AS MATERIALIZED (
+# Lock the limit rows by primary key, in key order, skipping locked rows. For each key that has a rule, return
+# whether the lock was acquired. A row with only an operator's overrides has no rule yet. Raw SQL, because the
+# ORM cannot return both the locked and the skipped rows.
+LOCK_LIMITS = """
+    WITH acquired AS MATERIALIZED (
         SELECT key FROM django_pgqueue_limitstate WHERE key = ANY (%(keys)s::text[])
         ORDER BY key FOR NO KEY UPDATE SKIP LOCKED
     )
-    SELECT l.key, l.key = ANY (ARRAY(SELECT key FROM mine)) FROM django_pgqueue_limitstate AS l
+    SELECT l.key, l.key = ANY (ARRAY(SELECT key FROM acquired)) FROM django_pgqueue_limitstate AS l
     WHERE l.key = ANY (%(keys)s::text[]) AND num_nonnulls(l.job_id, l.concurrency, l.rate) > 0
 """
 
-# At most so many jobs of a key are admitted at once; whoever finds so many asks again.
-MOST_ADMITTED = 1000
-BLOCKED = "j.state = 'blocked' AND j.awaits_prerequisites IS NULL AND j.limit_key"
+# A key that reaches this cap in one statement is checked again immediately.
+MAX_UNBLOCKED_PER_KEY = 1000
+BLOCKED_JOB_KEY = "j.state = 'blocked' AND j.awaits_prerequisites IS NULL AND j.limit_key"
 
-IN_HAND = "j.state IN ('ready', 'running') AND j.limit_key"
+ACTIVE_JOB_KEY = "j.state IN ('ready', 'running') AND j.limit_key"
 
-_ELAPSED = "GREATEST(extract(epoch FROM statement_timestamp() - l.refilled_at), 0)"
+_SECONDS_SINCE_REFILL = "GREATEST(extract(epoch FROM statement_timestamp() - l.refilled_at), 0)"
 
-# The rules of the given keys, an operator's numbers first, and their tokens now. Without a concurrency at most the
-# burst waits as ready. LEAST passes NULL over, which stands for "no such limit".
-RULE = f"""
+# The limits of the given keys with overrides applied, and their current tokens. Without a concurrency limit,
+# the burst caps the number of ready jobs. NULL means "no limit", and LEAST ignores it.
+EFFECTIVE_LIMITS = f"""
     rule AS MATERIALIZED (
         SELECT l.key, r.concurrency, r.rate, r.burst, COALESCE(r.concurrency, r.burst) AS places,
-               LEAST(r.burst, l.tokens + r.rate * {_ELAPSED}) AS tokens
+               LEAST(r.burst, l.tokens + r.rate * {_SECONDS_SINCE_REFILL}) AS tokens
         FROM django_pgqueue_limitstate AS l
         CROSS JOIN LATERAL (SELECT COALESCE(l.concurrency_override, l.concurrency), COALESCE(l.rate_override, l.rate),
                                    COALESCE(l.burst_override, l.burst, 1)) AS given (concurrency, rate, burst)
@@ -80,116 +82,124 @@ RULE = f"""
     )
 """
 
-# How many jobs of these keys may become ready. Those in hand are counted by pgqueue_job_limited, up to the limit.
-_ROOM = f"""
-    {RULE}, room AS MATERIALIZED (
+# How many jobs of each key may become ready. Active jobs are counted with pgqueue_job_limited, up to the
+# limit.
+_CAPACITY = f"""
+    {EFFECTIVE_LIMITS}, capacity AS MATERIALIZED (
         SELECT rule.key, rule.concurrency, rule.rate, rule.tokens, rule.places - held.count AS places,
-               GREATEST(LEAST(rule.places - held.count, floor(rule.tokens + 0.000001), {MOST_ADMITTED}), 0)::int
+               GREATEST(LEAST(rule.places - held.count, floor(rule.tokens + 0.000001), {MAX_UNBLOCKED_PER_KEY}), 0)::int
                    AS count
         FROM rule CROSS JOIN LATERAL (
             SELECT count(*) FROM (
                 SELECT FROM django_pgqueue_job AS j
-                WHERE {IN_HAND} = rule.key AND (rule.concurrency IS NOT NULL OR j.state = 'ready')
+                WHERE {ACTIVE_JOB_KEY} = rule.key AND (rule.concurrency IS NOT NULL OR j.state = 'ready')
                 LIMIT LEAST(GREATEST(rule.places, 0), 1000000000)::bigint) AS counted
         ) AS held
     )
 """
 
-# Makes the best blocked jobs of the keys that LOCK has taken ready, and takes their tokens. A row for each of them, or
-# one for a key without any; with when to ask the key again, in seconds: at its next token, or at once if there were too
-# many, or if its burst is ready and not yet claimed. NULL: nobody is left, or a job in hand must end first, or somebody
-# has locked those who could come. Index: pgqueue_job_blocked, in its order. Locks the jobs, SKIP LOCKED.
-ADMIT = f"""
-    WITH {_ROOM}, picked AS MATERIALIZED (
-        SELECT best.id, room.key FROM room CROSS JOIN LATERAL (
-            SELECT j.id FROM django_pgqueue_job AS j WHERE {BLOCKED} = room.key
-            ORDER BY (-j.priority), j.id LIMIT room.count FOR UPDATE SKIP LOCKED) AS best
-        WHERE room.count > 0
+# Make the highest-priority blocked jobs ready and consume their tokens. LOCK_LIMITS must have locked the
+# keys. Reads pgqueue_job_blocked in index order and locks the jobs with SKIP LOCKED.
+#
+# Returns one row per unblocked job, or one for a key without any. The second column is the seconds until the
+# key's next check, normally when its next token is due. It is 0 if MAX_UNBLOCKED_PER_KEY was reached or a
+# full burst is still unclaimed. It is NULL if no blocked jobs remain, an active job must finish first, or the
+# candidate jobs are locked.
+UNBLOCK_JOBS = f"""
+    WITH {_CAPACITY}, picked AS MATERIALIZED (
+        SELECT best.id, capacity.key FROM capacity CROSS JOIN LATERAL (
+            SELECT j.id FROM django_pgqueue_job AS j WHERE {BLOCKED_JOB_KEY} = capacity.key
+            ORDER BY (-j.priority), j.id LIMIT capacity.count FOR UPDATE SKIP LOCKED) AS best
+        WHERE capacity.count > 0
     ), spent AS (
-        UPDATE django_pgqueue_limitstate AS l SET tokens = room.tokens - p.count, refilled_at = statement_timestamp()
-        FROM (SELECT key, count(*) FROM picked GROUP BY key) AS p JOIN room ON room.key = p.key
-        WHERE l.key = p.key AND room.rate IS NOT NULL
-    ), admitted AS (
+        UPDATE django_pgqueue_limitstate AS l SET tokens = capacity.tokens - p.count, refilled_at = statement_timestamp()
+        FROM (SELECT key, count(*) FROM picked GROUP BY key) AS p JOIN capacity ON capacity.key = p.key
+        WHERE l.key = p.key AND capacity.rate IS NOT NULL
+    ), unblocked AS (
         UPDATE django_pgqueue_job AS j SET state = 'ready'
         WHERE j.id = ANY (ARRAY(SELECT id FROM picked)) AND j.state = 'blocked'
         RETURNING j.id, j.priority, j.queue, j.limit_key
     )
-    SELECT room.key,
-           CASE WHEN room.concurrency IS NOT NULL AND room.places <= room.count
-                     OR room.count > 0 AND admitted.id IS NULL OR NOT EXISTS (
-                         SELECT FROM django_pgqueue_job AS j WHERE {BLOCKED} = room.key OFFSET room.count) THEN NULL
-                WHEN room.count = {MOST_ADMITTED} THEN 0
-                WHEN room.rate > 0 THEN GREATEST(LEAST(1 - (room.tokens - room.count), 1), 0) / room.rate
+    SELECT capacity.key,
+           CASE WHEN capacity.concurrency IS NOT NULL AND capacity.places <= capacity.count
+                     OR capacity.count > 0 AND unblocked.id IS NULL OR NOT EXISTS (
+                         SELECT FROM django_pgqueue_job AS j WHERE {BLOCKED_JOB_KEY} = capacity.key OFFSET capacity.count) THEN NULL
+                WHEN capacity.count = {MAX_UNBLOCKED_PER_KEY} THEN 0
+                WHEN capacity.rate > 0 THEN GREATEST(LEAST(1 - (capacity.tokens - capacity.count), 1), 0) / capacity.rate
            END::float8,
-           admitted.queue, -admitted.priority, admitted.id
-    FROM room LEFT JOIN admitted ON admitted.limit_key = room.key
+           unblocked.queue, -unblocked.priority, unblocked.id
+    FROM capacity LEFT JOIN unblocked ON unblocked.limit_key = capacity.key
 """
 
 
-def admit(keys: Sequence[str], *, using: str) -> Admission:
-    """Make the best blocked jobs of these keys ready, as far as there is room, in the caller's transaction.
+def unblock_jobs(keys: Sequence[str], *, using: str) -> UnblockResult:
+    """Make the highest-priority blocked jobs of these limit keys ready, up to each limit's capacity.
 
-    That must be in READ COMMITTED. At most MOST_KEYS. Whoever drops a key that was locked may leave it standing still.
+    Call this in a READ COMMITTED transaction with at most MAX_KEYS_PER_BATCH keys. The caller must retry keys
+    that are reported as locked, or their jobs may stay blocked until the next maintenance scan.
     """
-    had = dict(fetch_all(LOCK, {"keys": list(keys)}, using))
-    acquired_keys = [key for key, is_mine in had.items() if is_mine]
-    admitted = fetch_all(ADMIT, {"keys": acquired_keys}, using) if acquired_keys else []
+    lock_results = dict(fetch_all(LOCK_LIMITS, {"keys": list(keys)}, using))
+    acquired_keys = [key for key, is_acquired in lock_results.items() if is_acquired]
+    rows = fetch_all(UNBLOCK_JOBS, {"keys": acquired_keys}, using) if acquired_keys else []
     jobs: list[tuple[str, QueuePosition]] = []
-    again_in: dict[str, float] = {}
+    recheck_in: dict[str, float] = {}
     unclaimed: list[str] = []
-    for key, seconds, queue, priority, job_id in admitted:
+    for key, seconds, queue, priority, job_id in rows:
         if job_id is not None:
             jobs.append((queue, (priority, job_id)))
         elif seconds == 0:
             unclaimed.append(key)
             continue
         if seconds is not None:
-            again_in[key] = seconds
-    return Admission(
+            recheck_in[key] = seconds
+    return UnblockResult(
         jobs=jobs,
-        again_in=again_in,
-        locked=[key for key, is_mine in had.items() if not is_mine],
-        unknown=[key for key in keys if key not in had],
+        recheck_in=recheck_in,
+        locked=[key for key, is_acquired in lock_results.items() if not is_acquired],
+        unknown=[key for key in keys if key not in lock_results],
         unclaimed=tuple(unclaimed),
     )
 
 
-# The next keys with blocked jobs: a loose index scan of pgqueue_job_blocked, one probe a key. No lock.
+# The next keys with blocked jobs. A loose index scan of pgqueue_job_blocked, with one probe per key and no
+# locks.
 BLOCKED_KEYS = f"""
     WITH RECURSIVE keys AS (
         (SELECT j.limit_key AS key, 1 AS n FROM django_pgqueue_job AS j
-         WHERE {BLOCKED} >= %(after)s ORDER BY j.limit_key LIMIT 1)
+         WHERE {BLOCKED_JOB_KEY} >= %(after)s ORDER BY j.limit_key LIMIT 1)
         UNION ALL
         SELECT (SELECT j.limit_key FROM django_pgqueue_job AS j
-                WHERE {BLOCKED} > keys.key ORDER BY j.limit_key LIMIT 1), n + 1
+                WHERE {BLOCKED_JOB_KEY} > keys.key ORDER BY j.limit_key LIMIT 1), n + 1
         FROM keys WHERE keys.key IS NOT NULL AND n < %(limit)s
     )
     SELECT key FROM keys WHERE key IS NOT NULL
 """
 
 
-def blocked_keys(*, after: str = "", limit: int, using: str) -> list[str]:
-    """Return keys with blocked jobs in their order, from `after` on."""
+def get_blocked_keys(*, after: str = "", limit: int, using: str) -> list[str]:
+    """Return up to `limit` sorted limit keys that have blocked jobs, starting at `after` (inclusive)."""
     return [row[0] for row in fetch_all(BLOCKED_KEYS, {"after": after, "limit": limit}, using)]
 
 
-# Writes the rules of the given keys as the newest of their blocked jobs has them: its id is found by one probe for each
-# priority, and its time tells where ids have begun anew (TRUNCATE, a restore). Autocommit, and never in anybody's
-# transaction: until that one's end nobody could enqueue into a new key. The LIMIT keeps the planner from reading the
-# table. Locks only rows that change, in key order; SKIP LOCKED, for an exchange or an operator may have them.
-WRITE_RULES = f"""
+# Copy each key's rule from its newest blocked job, which is found with one index probe per priority.
+# enqueued_at is compared too, because IDs can restart after TRUNCATE or a restore. The LIMIT keeps the
+# planner from scanning the table.
+#
+# Run this in autocommit mode: an uncommitted row for a new key would block other inserts of that key. Only
+# changed rows are locked, in key order, with SKIP LOCKED because a worker or an operator may hold them.
+SYNC_LIMIT_RULES = f"""
     WITH newest AS MATERIALIZED (
         SELECT k.key, b.id, b.limit_concurrency AS concurrency, b.limit_rate AS rate, b.limit_burst AS burst,
                l.key IS NULL AS is_new
         FROM unnest(%(keys)s::text[]) AS k (key)
         CROSS JOIN LATERAL (SELECT j.* FROM django_pgqueue_job AS j WHERE j.id = (
             WITH RECURSIVE last AS (
-                (SELECT -j.priority AS priority, j.id FROM django_pgqueue_job AS j WHERE {BLOCKED} = k.key
+                (SELECT -j.priority AS priority, j.id FROM django_pgqueue_job AS j WHERE {BLOCKED_JOB_KEY} = k.key
                  ORDER BY (-j.priority) DESC, j.id DESC LIMIT 1)
                 UNION ALL
                 SELECT next.priority, next.id FROM last CROSS JOIN LATERAL (
                     SELECT -j.priority AS priority, j.id FROM django_pgqueue_job AS j
-                    WHERE {BLOCKED} = k.key AND (-j.priority) < last.priority
+                    WHERE {BLOCKED_JOB_KEY} = k.key AND (-j.priority) < last.priority
                     ORDER BY (-j.priority) DESC, j.id DESC LIMIT 1) AS next
             )
             SELECT max(id) FROM last) LIMIT 1) AS b
@@ -212,106 +222,111 @@ WRITE_RULES = f"""
 """
 
 
-def write_rules(keys: Sequence[str], *, using: str) -> list[str]:
+def sync_limit_rules(keys: Sequence[str], *, using: str) -> list[str]:
     """Copy each key's limit from its newest blocked job. Call this outside any transaction.
 
     Return the keys that were skipped because another open transaction is creating their row.
     """
     locked_keys: list[str] = []
 
-    def write(batch: Sequence[str]) -> None:
+    def sync_batch(batch: Sequence[str]) -> None:
         with atomic_with_lock_timeout(using), connections[using].cursor() as cursor:
-            cursor.execute(WRITE_RULES, {"keys": list(batch)})
+            cursor.execute(SYNC_LIMIT_RULES, {"keys": list(batch)})
 
-    bisect_on_error(write, keys, lambda key, error: locked_keys.append(key), split_on=is_lock_timeout)
+    bisect_on_error(sync_batch, keys, lambda key, error: locked_keys.append(key), split_on=is_lock_timeout)
     return locked_keys
 
 
-# Which of the given keys will have room within so many seconds if nobody else comes, and in how many, for a blocked job
-# of the given queues: pgqueue_job_blocked is read up to the first one. No lock.
-ROOM_SOON = f"""
-    WITH {_ROOM}, soon AS (
+# The keys that will have capacity for a blocked job of the given queues in at most `within` seconds, with the
+# delay. Assumes that no other job uses the capacity. Reads pgqueue_job_blocked up to the first match, without
+# locks.
+CAPACITY_DELAYS = f"""
+    WITH {_CAPACITY}, soon AS (
         SELECT key, CASE WHEN count > 0 THEN 0
                          WHEN places > 0 THEN GREATEST(1 - tokens, 0) / rate END::float8 AS seconds
-        FROM room
+        FROM capacity
     )
     SELECT key, seconds FROM soon WHERE seconds <= %(within)s AND EXISTS (
-        SELECT FROM django_pgqueue_job AS j WHERE {BLOCKED} = soon.key
+        SELECT FROM django_pgqueue_job AS j WHERE {BLOCKED_JOB_KEY} = soon.key
           AND (%(queues)s::text[] IS NULL OR j.queue = ANY (%(queues)s::text[]))
           AND j.queue <> ALL (%(excluded)s::text[]))
 """
 
 
-def room_soon(
+def get_capacity_delays(
     *, within: float, queues: Sequence[str] | None, excluded: Sequence[str], using: str
 ) -> dict[str, float]:
-    """Return limits that will let a blocked job of these queues in, and in how many seconds, `within` at most.
+    """Map limit keys to the seconds until they can unblock a job of these queues, omitting delays over
+    `within`.
 
-    Those of the first page of keys that has any; none if there is none. `queues`: None for all but the `excluded`.
+    The scan stops at the first page of keys with a match. `queues=None` selects all queues except `excluded`.
     """
-    sweep = Sweep(using=using, found=lambda _: None)
-    given = {"within": within, "queues": queues, "excluded": excluded}
-    while keys := sweep.next_page():
-        if soon := dict(fetch_all(ROOM_SOON, {"keys": keys, **given}, using)):
-            return soon
-        if not sweep.after:
+    scanner = BlockedJobScanner(using=using, on_capacity=lambda _: None)
+    params = {"within": within, "queues": queues, "excluded": excluded}
+    while keys := scanner.next_page():
+        if delays := dict(fetch_all(CAPACITY_DELAYS, {"keys": keys, **params}, using)):
+            return delays
+        if not scanner.after:
             break
     return {}
 
 
-PAGE = 500
-# Between two pages, after one with room and one without: many keys may be full for long.
+PAGE_SIZE = 500
+# The pauses after a page with and without free capacity. The second is longer, because many keys may stay
+# full.
 PAUSE_SECONDS = 0.05
 FULL_PAUSE_SECONDS = 0.2
 
-# Which of the given keys have room. No lock: only ADMIT decides.
-WITH_ROOM = f"WITH {_ROOM} SELECT key FROM room WHERE count > 0"
+# The given keys that have capacity. Takes no locks, so UNBLOCK_JOBS checks again.
+KEYS_WITH_CAPACITY = f"WITH {_CAPACITY} SELECT key FROM capacity WHERE count > 0"
 
 
 @dataclass(slots=True, kw_only=True)
-class Sweep:
-    """Walks the keys with blocked jobs, a page at a time: finds new ones, and those that a crash has left.
+class BlockedJobScanner:
+    """Scans limit keys with blocked jobs, one page at a time, to find new keys and keys missed after a crash.
 
-    `found` is told the keys that have room.
+    `on_capacity` is called with the keys that have free capacity.
     """
 
     using: str
-    found: Callable[[Sequence[str]], object]
-    page: int = PAGE
+    on_capacity: Callable[[Sequence[str]], object]
+    page_size: int = PAGE_SIZE
     after: str = ""
-    has_found: bool = False  # in the last page
+    found_capacity: bool = False  # Refers to the latest page.
 
     def run_once(self) -> int:
-        """Look at one page; return how many of its keys have room."""
-        self.has_found = False
+        """Scan one page of limit keys and return how many have free capacity."""
+        self.found_capacity = False
         keys = self.next_page()
         if not keys:
             return 0
-        with_room = [row[0] for row in fetch_all(WITH_ROOM, {"keys": keys}, self.using)]
-        if with_room:
-            self.has_found = True
-            self.found(with_room)
-        return len(with_room)
+        available_keys = [row[0] for row in fetch_all(KEYS_WITH_CAPACITY, {"keys": keys}, self.using)]
+        if available_keys:
+            self.found_capacity = True
+            self.on_capacity(available_keys)
+        return len(available_keys)
 
     def next_page(self) -> list[str]:
-        """Go on by a page; return its keys, whose rules are written. `after` is empty after the last one."""
-        keys = blocked_keys(after=self.after, limit=self.page, using=self.using)
-        self.after = keys[-1] if len(keys) == self.page else ""
+        """Return the next page of limit keys after syncing their rules. The last page resets the `after`
+        cursor.
+        """
+        keys = get_blocked_keys(after=self.after, limit=self.page_size, using=self.using)
+        self.after = keys[-1] if len(keys) == self.page_size else ""
         if keys:
-            write_rules(keys, using=self.using)
+            sync_limit_rules(keys, using=self.using)
         return keys
 
-    def next_in(self) -> float | None:
-        """Return in how many seconds to go on; None at the end of the walk: hints tell of new jobs."""
+    def get_next_delay(self) -> float | None:
+        """Return the seconds to wait before the next page, or `None` if the scan is complete."""
         if not self.after:
             return None
-        return PAUSE_SECONDS if self.has_found else FULL_PAUSE_SECONDS
+        return PAUSE_SECONDS if self.found_capacity else FULL_PAUSE_SECONDS
 
 
-# Deletes the rules of keys without jobs from one page of the primary key, once all their tokens are back: a new row
-# says the same then. An operator's stay, and young ones, which people may be looking at. Where the clock was set back,
-# tokens would not come until it is where it was: they are counted from now on. Returns how many were deleted, the last
-# key of the page and its size.
+# Delete unused limit rows from one page of the primary key. A row is unused if it has no jobs and a full
+# token bucket, so that a new row would be equivalent. Rows with overrides are kept, and so are recent rows,
+# which operators may be inspecting. A refilled_at in the future is reset, or setting the clock back would
+# stall the refill. Returns the number of deleted rows, the page's last key and its size.
 PRUNE_LIMITS = f"""
     WITH page AS MATERIALIZED (
         SELECT key FROM django_pgqueue_limitstate WHERE key >= %(after)s ORDER BY key LIMIT %(limit)s
@@ -321,15 +336,15 @@ PRUNE_LIMITS = f"""
           AND l.refilled_at < statement_timestamp() - interval '1 hour'
           AND l.concurrency_override IS NULL AND l.rate_override IS NULL AND l.burst_override IS NULL
           AND (l.rate IS NULL
-               OR l.tokens + l.rate * {_ELAPSED} >= COALESCE(l.burst, 1))
-          AND NOT EXISTS (SELECT FROM django_pgqueue_job AS j WHERE {BLOCKED} = l.key)
-          AND NOT EXISTS (SELECT FROM django_pgqueue_job AS j WHERE {IN_HAND} = l.key)
+               OR l.tokens + l.rate * {_SECONDS_SINCE_REFILL} >= COALESCE(l.burst, 1))
+          AND NOT EXISTS (SELECT FROM django_pgqueue_job AS j WHERE {BLOCKED_JOB_KEY} = l.key)
+          AND NOT EXISTS (SELECT FROM django_pgqueue_job AS j WHERE {ACTIVE_JOB_KEY} = l.key)
         ORDER BY l.key FOR UPDATE SKIP LOCKED
     ), ahead AS MATERIALIZED (
         SELECT l.key FROM django_pgqueue_limitstate AS l
         WHERE l.key = ANY (ARRAY(SELECT key FROM page)) AND l.refilled_at > statement_timestamp() + interval '1 second'
         ORDER BY l.key FOR NO KEY UPDATE SKIP LOCKED
-    ), counted_anew AS (
+    ), clock_reset AS (
         UPDATE django_pgqueue_limitstate SET refilled_at = statement_timestamp()
         WHERE key = ANY (ARRAY(SELECT key FROM ahead))
     ), gone AS (DELETE FROM django_pgqueue_limitstate WHERE key = ANY (ARRAY(SELECT key FROM idle)) RETURNING key)
@@ -338,151 +353,165 @@ PRUNE_LIMITS = f"""
 
 
 @dataclass(slots=True, kw_only=True)
-class PruneLimits:
-    """Walks the rules of all keys, a page at a time, and deletes those that nobody needs."""
+class LimitStatePruner:
+    """Deletes unused `LimitState` rows, one page at a time."""
 
     using: str
-    page: int = PAGE
+    page_size: int = PAGE_SIZE
     after: str = field(default="")
 
     def run_once(self) -> int:
-        """Look at one page; return how many rules were deleted."""
+        """Prune one page of `LimitState` rows and return how many were deleted."""
         ((deleted, last, size),) = fetch_all(
-            PRUNE_LIMITS, {"after": self.after, "limit": self.page}, self.using
+            PRUNE_LIMITS, {"after": self.after, "limit": self.page_size}, self.using
         )
-        self.after = last if size == self.page else ""
+        self.after = last if size == self.page_size else ""
         return int(deleted)
 
 
-# How soon to ask again for what is somebody else's now; ever later, for an outsider may keep it for long.
-LOCKED_SECONDS = 0.005
-LONGEST_LOCKED_SECONDS = 0.5
-# For how long to ask whether somebody has claimed a key's burst: nobody may want it, and a sweep will find the room.
+# The backoff range for retrying a locked key. The delay grows because other clients may hold long locks.
+MIN_LOCK_RETRY_SECONDS = 0.005
+MAX_LOCK_RETRY_SECONDS = 0.5
+# How long to keep polling a key whose burst is unclaimed. No worker may serve its queue, so BlockedJobScanner
+# handles it after that.
 UNCLAIMED_SECONDS = 2.0
-RULE_LOCKED_SECONDS = 0.25
-REFUSED_SECONDS = 60.0
-# A batch waits for a token that comes so soon; later ones are as jobs scheduled for later.
-LONGEST_FOR_BATCH_SECONDS = 60.0
-# For how long a worker that leaves asks keys that others have.
-LONGEST_OWED_SECONDS = 1.0
+RULE_RETRY_SECONDS = 0.25
+ERROR_RETRY_SECONDS = 60.0
+# With --batch, the worker waits this long for a rate limit token. Jobs that need longer count as scheduled.
+MAX_BATCH_WAIT_SECONDS = 60.0
+# How long a stopping worker keeps retrying locked keys.
+MAX_SHUTDOWN_DELAY_SECONDS = 1.0
 
 
-class Admitting:
-    """Keeps each key until it was asked while nobody else had it. Used by the loop only, but for `hear`."""
+class LimitUnblocker:
+    """Tracks which limit keys the worker must check for jobs to unblock, and when.
+
+    A key stays pending until a check acquires its lock. Only `request_unblock()` may be called outside the loop
+    thread.
+    """
 
     def __init__(self, *, using: str) -> None:
         self._using = using
-        self._heard: deque[tuple[str, bool]] = deque()  # by any thread
-        self._now: dict[str, None] = {}  # to be asked, oldest first
-        self._at: dict[str, float] = {}  # to be asked later, and when
-        # The same as a heap: an entry that `_at` does not know is void.
-        self._later: list[tuple[float, str]] = []
-        self._locked: set[str] = set()  # found so when they were last asked
-        self._since: dict[str, float] = {}  # when they were asked in vain first, for what is somebody else's
-        self._refused: set[str] = set()  # by the database, when they were last asked
-        self._new: set[str] = set()  # their rules may be new
-        self._leaves_at: float | None = None
+        self._requests: deque[tuple[str, bool]] = deque()  # Any thread may append.
+        self._due_keys: dict[str, None] = {}  # An ordered set, oldest first.
+        self._check_times: dict[str, float] = {}  # Monotonic times of future checks.
+        # A heap over `_check_times`. Entries that no longer match it are stale.
+        self._check_heap: list[tuple[float, str]] = []
+        self._locked: set[str] = set()  # Keys that were locked at their last check.
+        self._retrying_since: dict[str, float] = {}  # When each key was first found locked or unclaimed.
+        self._failed_keys: set[str] = set()  # Keys whose last check raised a database error.
+        self._unsynced_keys: set[str] = set()  # Keys whose rule may have changed.
+        self._shutdown_deadline: float | None = None
 
-    def hear(self, keys: Iterable[str], *, is_new: bool = False) -> None:
-        """Ask these keys soon; `is_new`: they may have a newer rule. For any thread."""
-        self._heard.extend((key, is_new) for key in keys)
+    def request_unblock(self, keys: Iterable[str], *, is_new: bool = False) -> None:
+        """Queue these limit keys for a check. With `is_new`, their rules are synced first. Thread-safe."""
+        self._requests.extend((key, is_new) for key in keys)
 
-    def due(self, endings: Sequence[AttemptOutcome]) -> list[str]:
-        """Return the keys to ask in the exchange that ends these jobs; their rules are written."""
-        for ending in endings:
-            if ending.lease.limit_key is not None:
-                self._now[ending.lease.limit_key] = None
-                self._since.pop(ending.lease.limit_key, None)
-        while self._heard:
-            key, is_new = self._heard.popleft()
-            self._now[key] = None
+    def get_due_keys(self, outcomes: Sequence[AttemptOutcome]) -> list[str]:
+        """Return the limit keys to check in the transaction that saves `outcomes`, after syncing any new
+        rules.
+        """
+        for outcome in outcomes:
+            if outcome.lease.limit_key is not None:
+                self._due_keys[outcome.lease.limit_key] = None
+                self._retrying_since.pop(outcome.lease.limit_key, None)
+        while self._requests:
+            key, is_new = self._requests.popleft()
+            self._due_keys[key] = None
             if is_new:
-                self._new.add(key)
-        while (at := self._next_at()) is not None and at <= time.monotonic():
-            self._now[heappop(self._later)[1]] = None
-        if not self._now:
+                self._unsynced_keys.add(key)
+        while (check_at := self._get_next_check_time()) is not None and check_at <= time.monotonic():
+            self._due_keys[heappop(self._check_heap)[1]] = None
+        if not self._due_keys:
             return []
-        keys = list(self._now)[:MOST_KEYS]
-        new = [key for key in keys if key in self._new]
-        locked = write_rules(new, using=self._using) if new else []
+        keys = list(self._due_keys)[:MAX_KEYS_PER_BATCH]
+        unsynced = [key for key in keys if key in self._unsynced_keys]
+        locked = sync_limit_rules(unsynced, using=self._using) if unsynced else []
         for key in locked:
-            self._ask_in(RULE_LOCKED_SECONDS, key)
+            self._schedule_check(RULE_RETRY_SECONDS, key)
         return [key for key in keys if key not in locked]
 
-    def note(self, keys: Sequence[str], admission: Admission) -> None:
-        """Note what became of these keys, once that is committed."""
+    def record_result(self, keys: Sequence[str], result: UnblockResult) -> None:
+        """Schedule the next checks of these limit keys according to `result`. Call this after the commit."""
         for key in keys:
-            self._now.pop(key, None)
-            self._at.pop(key, None)
+            self._due_keys.pop(key, None)
+            self._check_times.pop(key, None)
         self._locked.difference_update(keys)
-        self._locked.update(admission.locked)
-        self._refused.difference_update(keys)
-        for key in set(keys).difference(admission.locked, admission.unclaimed):
-            self._since.pop(key, None)
+        self._locked.update(result.locked)
+        self._failed_keys.difference_update(keys)
+        for key in set(keys).difference(result.locked, result.unclaimed):
+            self._retrying_since.pop(key, None)
         now = time.monotonic()
-        for key in (*admission.locked, *admission.unclaimed):
-            waited = now - self._since.setdefault(key, now)
-            if key in admission.locked or waited < UNCLAIMED_SECONDS:
-                self._ask_in(min(max(waited / 4, LOCKED_SECONDS), LONGEST_LOCKED_SECONDS), key)
+        for key in (*result.locked, *result.unclaimed):
+            waited = now - self._retrying_since.setdefault(key, now)
+            if key in result.locked or waited < UNCLAIMED_SECONDS:
+                self._schedule_check(min(max(waited / 4, MIN_LOCK_RETRY_SECONDS), MAX_LOCK_RETRY_SECONDS), key)
             else:
-                del self._since[key]
-        for key, seconds in admission.again_in.items():
-            self._ask_in(seconds, key)
-        unknown = set(admission.unknown) - self._new  # of the others no job is left that could tell the rule
-        self._new.difference_update(keys)
-        self._new.update(unknown)
-        self._now.update(dict.fromkeys(unknown))
+                del self._retrying_since[key]
+        for key, seconds in result.recheck_in.items():
+            self._schedule_check(seconds, key)
+        # A key that is still unknown after a sync has no blocked job to copy a rule from, so it is dropped.
+        unknown = set(result.unknown) - self._unsynced_keys
+        self._unsynced_keys.difference_update(keys)
+        self._unsynced_keys.update(unknown)
+        self._due_keys.update(dict.fromkeys(unknown))
 
-    def _ask_in(self, seconds: float, key: str) -> None:
-        self._now.pop(key, None)
-        self._at[key] = at = time.monotonic() + seconds
-        heappush(self._later, (at, key))
+    def _schedule_check(self, seconds: float, key: str) -> None:
+        self._due_keys.pop(key, None)
+        self._check_times[key] = check_at = time.monotonic() + seconds
+        heappush(self._check_heap, (check_at, key))
 
-    def ask_apart(self, keys: Sequence[str]) -> None:
-        """Ask these in transactions of their own: the database has refused an exchange, maybe for one of them."""
+    def unblock_separately(self, keys: Sequence[str]) -> None:
+        """Unblock jobs in separate transactions, to isolate a limit key that may have made the worker's batch
+        fail.
+        """
 
-        def ask(part: Sequence[str]) -> None:
+        def unblock_batch(batch: Sequence[str]) -> None:
             with transaction.atomic(using=self._using):
-                admission = admit(part, using=self._using)
-            self.note(part, admission)
+                result = unblock_jobs(batch, using=self._using)
+            self.record_result(batch, result)
 
-        bisect_on_error(ask, keys, self._note_refused)
+        bisect_on_error(unblock_batch, keys, self._handle_key_error)
 
-    def _note_refused(self, key: str, error: DatabaseError) -> None:
+    def _handle_key_error(self, key: str, error: DatabaseError) -> None:
         logger.error(
-            "Jobs with the limit %s cannot become ready: the database refuses it (%s). Trying again in %.0f s",
-            *(key, first_line(error), REFUSED_SECONDS),
+            "Could not unblock jobs with the limit key %s: %s. Retrying in %.0f s.",
+            *(key, first_line(error), ERROR_RETRY_SECONDS),
             extra=log_extra("unblock_failed"),
         )
-        self._refused.add(key)
-        self._ask_in(REFUSED_SECONDS, key)
+        self._failed_keys.add(key)
+        self._schedule_check(ERROR_RETRY_SECONDS, key)
 
-    def _next_at(self) -> float | None:
-        while self._later and self._at.get(self._later[0][1]) != self._later[0][0]:
-            heappop(self._later)
-        return self._later[0][0] if self._later else None
+    def _get_next_check_time(self) -> float | None:
+        while self._check_heap and self._check_times.get(self._check_heap[0][1]) != self._check_heap[0][0]:
+            heappop(self._check_heap)
+        return self._check_heap[0][0] if self._check_heap else None
 
     @property
-    def again_in(self) -> float | None:
-        """In how many seconds the next key is to be asked; None without one."""
-        if self._now or self._heard:
+    def recheck_in(self) -> float | None:
+        """The seconds until the next limit key is due for a check, or `None` if no key is pending."""
+        if self._due_keys or self._requests:
             return 0.0
-        at = self._next_at()
-        return None if at is None else max(at - time.monotonic(), 0.0)
+        check_at = self._get_next_check_time()
+        return None if check_at is None else max(check_at - time.monotonic(), 0.0)
 
-    def is_owed(self) -> bool:
-        """Whether to stay a moment, a second at most: somebody else may not have seen that the last jobs have ended."""
-        if not (self._now or self._locked):
+    def should_delay_shutdown(self) -> bool:
+        """Return whether a stopping worker should wait, for at most one second, to check its pending limit
+        keys.
+
+        The transaction that holds a key's lock may not have seen this worker's last jobs finish.
+        """
+        if not (self._due_keys or self._locked):
             return False
-        self._leaves_at = self._leaves_at or time.monotonic() + LONGEST_OWED_SECONDS
-        return time.monotonic() < self._leaves_at
+        self._shutdown_deadline = self._shutdown_deadline or time.monotonic() + MAX_SHUTDOWN_DELAY_SECONDS
+        return time.monotonic() < self._shutdown_deadline
 
     def get_unblock_delays(self, scope: Mapping[str, Any]) -> list[float]:
         """Return the seconds until each limit can unblock a job of these queues, and schedule a check for then.
 
         Limits that stay full for longer than --batch waits are omitted.
         """
-        soon = room_soon(within=LONGEST_FOR_BATCH_SECONDS, **scope, using=self._using)
-        for key in soon.keys() - self._refused - self._at.keys():
-            self._ask_in(soon[key], key)
-        return [seconds for key, seconds in soon.items() if key not in self._refused]
+        delays = get_capacity_delays(within=MAX_BATCH_WAIT_SECONDS, **scope, using=self._using)
+        for key in delays.keys() - self._failed_keys - self._check_times.keys():
+            self._schedule_check(delays[key], key)
+        return [seconds for key, seconds in delays.items() if key not in self._failed_keys]

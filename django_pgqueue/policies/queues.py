@@ -21,70 +21,74 @@ from ..jobs.lease import QUEUE_START, Lease, QueuePosition
 from ..log import log_extra, logger
 
 
-class Told(NamedTuple):
-    """What queues are told, as of one look-up: the paused ones (`*`: every queue), and those with a concurrency.
+class QueueSettings(NamedTuple):
+    """A snapshot of which queues are paused or have a concurrency limit.
 
-    `ready` are the names of those with ready jobs, if they were looked for.
+    `paused` contains `*` if all queues are paused. `ready` names the queues with ready jobs, if they were
+    requested.
     """
 
     ready: frozenset[str] = frozenset()
     paused: frozenset[str] = frozenset()
     limited: frozenset[str] = frozenset()
 
-    def open(self, names: Collection[str]) -> list[str]:
-        """Return those of `names` that are not paused."""
+    def exclude_paused(self, names: Collection[str]) -> list[str]:
+        """Return the given queue names without the paused queues."""
         return [] if ALL_QUEUES in self.paused else [name for name in names if name not in self.paused]
 
 
-class Taken(NamedTuple):
-    """What a claim came back with, and whether there may be more: a queue's row was locked, by another claim mostly."""
+class ClaimResult(NamedTuple):
+    """The leases acquired by a claim. `is_contended` means that a queue was skipped because its row was
+    locked.
+    """
 
     leases: list[Lease]
     is_contended: bool = False
 
 
-# By the database's clock, so that a pause ends at its time for all workers at once.
+# Uses the database clock, so that a timed pause expires for all workers simultaneously.
 IS_PAUSED = "q.paused_at IS NOT NULL AND (q.resume_at IS NULL OR q.resume_at > statement_timestamp())"
 
-# Raw, as the ORM has no FULL JOIN: one look-up says which queues have ready jobs, and what each queue is told, also one
-# without any, whose expired jobs may have to be left alone. Reads all of the small table, by no index. No lock.
-READY_AND_TOLD = f"""
+# The queues with ready jobs, and the settings of all queues. A paused queue matters even without ready jobs,
+# because its expired leases must not be reclaimed. Raw SQL, because the ORM has no FULL JOIN. Scans the small
+# queue table without locks.
+READY_QUEUES_AND_SETTINGS = f"""
     SELECT COALESCE(ready.queue, q.name), ready.queue IS NOT NULL, COALESCE({IS_PAUSED}, false),
            q.concurrency IS NOT NULL
     FROM ({READY_QUEUES}) AS ready FULL JOIN django_pgqueue_queue AS q ON q.name = ready.queue
 """
-# The same for a worker that has its queues by name, and need not look for ready jobs.
-TOLD = f"SELECT q.name, false, {IS_PAUSED}, q.concurrency IS NOT NULL FROM django_pgqueue_queue AS q"
+# The same columns for a worker with explicit queue names, which does not need to discover queues.
+QUEUE_SETTINGS = f"SELECT q.name, false, {IS_PAUSED}, q.concurrency IS NOT NULL FROM django_pgqueue_queue AS q"
 
 
-def look_up(*, ready: bool, using: str) -> Told:
-    """Return what queues are told and, with `ready`, which have ready jobs; one statement, without a lock."""
+def load_queue_settings(*, ready: bool, using: str) -> QueueSettings:
+    """Read the queue settings in one query without locks. With `ready`, also find the queues with ready jobs."""
     with connections[using].cursor() as cursor:
-        cursor.execute(READY_AND_TOLD if ready else TOLD)
+        cursor.execute(READY_QUEUES_AND_SETTINGS if ready else QUEUE_SETTINGS)
         rows = cursor.fetchall()
-    return Told(*(frozenset(row[0] for row in rows if row[column]) for column in (1, 2, 3)))
+    return QueueSettings(*(frozenset(row[0] for row in rows if row[column]) for column in (1, 2, 3)))
 
 
-def claim_as_told(
-    queues: Sequence[str], told: Told, *, limit: int, free_slots: int, using: str, **options: Any
-) -> Taken:
+def claim_within_limits(
+    queues: Sequence[str], queue_settings: QueueSettings, *, limit: int, free_slots: int, using: str, **options: Any
+) -> ClaimResult:
     """Claim up to `limit` ready jobs from unpaused queues, within each queue's concurrency limit.
 
     Jobs of a limited queue are claimed only for `free_slots`: a prefetched job would count against the limit
     while another worker could be running it. `options` are passed to `jobs.claim.claim()`.
     """
-    limited = [name for name in queues if name in told.limited]
-    unlimited = [name for name in queues if name not in told.limited]
+    limited = [name for name in queues if name in queue_settings.limited]
+    unlimited = [name for name in queues if name not in queue_settings.limited]
     if not limited:
-        return Taken(claim(queues=queues, limit=limit, free_slots=free_slots, using=using, **options))
+        return ClaimResult(claim(queues=queues, limit=limit, free_slots=free_slots, using=using, **options))
     claimed: list[Lease] = []
     with transaction.atomic(using=using, savepoint=False):
-        concurrency = lock(limited, using=using)
+        concurrency = lock_limited_queues(limited, using=using)
         for name in queues:
             if len(claimed) >= limit:
                 break
             slots = max(free_slots - len(claimed), 0)
-            if name in concurrency and (capacity := room(name, concurrency[name], using=using)) > 0:
+            if name in concurrency and (capacity := get_queue_capacity(name, concurrency[name], using=using)) > 0:
                 batch = claim(queues=[name], limit=min(capacity, slots), using=using, **options)
                 if batch or (not free_slots and name in get_ready_queues(using=using)):
                     # Prefetching from other queues would keep the next free slot from this one.
@@ -94,49 +98,50 @@ def claim_as_told(
                 claimed += claim(
                     queues=unlimited, limit=limit - len(claimed), free_slots=slots, using=using, **options
                 )
-    return Taken(claimed, is_contended=len(concurrency) < len(limited))
+    return ClaimResult(claimed, is_contended=len(concurrency) < len(limited))
 
 
-def claim_in_parts_as_told(
-    queues: Sequence[str], told: Told, *, limit: int, using: str, **options: Any
+def claim_in_parts_within_limits(
+    queues: Sequence[str], queue_settings: QueueSettings, *, limit: int, using: str, **options: Any
 ) -> list[Lease]:
     """Call `jobs.claim.claim_skipping_bad_rows()` for each queue, within its concurrency limit, for `limit` jobs in total."""
 
     def get_capacity(name: str) -> int:
-        concurrency = lock([name], using=using)
-        return room(name, concurrency[name], using=using) if concurrency else 0
+        concurrency = lock_limited_queues([name], using=using)
+        return get_queue_capacity(name, concurrency[name], using=using) if concurrency else 0
 
     claimed: list[Lease] = []
     for name in queues:
         claimed += claim_skipping_bad_rows(
             queue=name,
             limit=limit - len(claimed),
-            get_capacity=partial(get_capacity, name) if name in told.limited else None,
+            get_capacity=partial(get_capacity, name) if name in queue_settings.limited else None,
             using=using,
             **options,
         )
     return claimed
 
 
-# Before a claim from queues with a concurrency: whoever has the row may claim. Waits for nobody; a queue whose row is
-# locked is not returned. Primary key. The locks are held until the claim's commit, and no job's row needs one.
-LOCK_LIMITED = """
+# Serialize claims from queues that have a concurrency limit: only the holder of the queue's row lock may
+# claim. Uses the primary key and skips locked rows. The locks last until the claim commits and do not block
+# writes to jobs.
+LOCK_LIMITED_QUEUES = """
     SELECT q.name, q.concurrency FROM django_pgqueue_queue AS q
     WHERE q.name = ANY (%(names)s::text[]) AND q.concurrency IS NOT NULL
     ORDER BY q.name FOR NO KEY UPDATE SKIP LOCKED
 """
 
 
-def lock(names: Sequence[str], *, using: str) -> dict[str, int]:
-    """Lock those of these queues that nobody else has locked; return their concurrencies. In a transaction."""
+def lock_limited_queues(names: Sequence[str], *, using: str) -> dict[str, int]:
+    """Lock these queues in the caller's transaction and return their concurrency limits. Skip locked rows."""
     with connections[using].cursor() as cursor:
-        cursor.execute(LOCK_LIMITED, {"names": list(names)})
+        cursor.execute(LOCK_LIMITED_QUEUES, {"names": list(names)})
         return dict(cursor.fetchall())
 
 
-# After the lock and in a statement of its own, which sees what the last holder has claimed; under READ COMMITTED.
-# pgqueue_job_running, which no queue leads: a full queue is counted soon, one with room costs a walk through all that
-# runs. An index for it would cost every claim and every end of plain jobs.
+# Must be a separate statement after the lock, so that under READ COMMITTED it sees the previous holder's
+# claims. pgqueue_job_running is not ordered by queue, so counting a queue that is not full scans all running
+# jobs. A dedicated index would slow down every claim and completion.
 COUNT_RUNNING = """
     SELECT count(*) FROM (
         SELECT FROM django_pgqueue_job AS j WHERE j.state = 'running' AND j.queue = %(name)s LIMIT %(most)s
@@ -144,61 +149,66 @@ COUNT_RUNNING = """
 """
 
 
-def room(name: str, concurrency: int, *, using: str) -> int:
-    """Return how many more jobs of a queue may run, whose row the caller has locked."""
+def get_queue_capacity(name: str, concurrency: int, *, using: str) -> int:
+    """Return how many more jobs may run in a queue. The caller must hold the queue's row lock."""
     with connections[using].cursor() as cursor:
         cursor.execute(COUNT_RUNNING, {"name": name, "most": concurrency})
         return concurrency - int(cursor.fetchone()[0])
 
 
-def full(names: Collection[str], *, using: str) -> set[str]:
-    """Return those of these queues whose places are all taken; none from which somebody claims at this moment."""
+def get_full_queues(names: Collection[str], *, using: str) -> set[str]:
+    """Return the given queues that are at their concurrency limit, omitting queues locked by a concurrent
+    claim.
+    """
     with transaction.atomic(using=using, savepoint=False):
-        free = lock(sorted(names), using=using)
-        return {name for name, most in free.items() if room(name, most, using=using) <= 0}
+        limits = lock_limited_queues(sorted(names), using=using)
+        return {name for name, limit in limits.items() if get_queue_capacity(name, limit, using=using) <= 0}
 
 
 CACHE_SECONDS = 1.0
 
 
-class Selection:
-    """The worker's queues that are not paused, rotated from claim to claim, so that a full one cannot starve another.
+class QueueSelector:
+    """Selects the worker's unpaused queues and rotates them between claims, so that no queue starves another.
 
-    Without names given, they are those of all queues that have ready jobs. What queues are told is looked up with that,
-    at most once a second while jobs are being found; without names given also before every idle poll. But the first
-    claim after a hint asks the queues that had jobs last, without waiting for a look-up. Never two of them in turn, or
-    hints could hide a queue.
+    Without explicit names, all queues with ready jobs are selected. The selection is cached for one second
+    and, without explicit names, also refreshed before every idle poll.
+
+    To reduce latency, the first claim after a notification skips the refresh and uses the queues that last
+    had jobs. This never happens twice in a row, or frequent notifications could hide a queue.
     """
 
     def __init__(self, names: Sequence[str] | None, excluded: frozenset[str], *, using: str) -> None:
         self._names = None if names is None else [name for name in names if name not in excluded]
         self._excluded = excluded
         self._using = using
-        self.told = Told()
+        self.queue_settings = QueueSettings()
         self._queues: list[str] = []
         self._turn = ""  # The queue that came first in the latest claim.
         self._repeat_turn = False
-        self._known_until = 0.0
-        self._last: list[str] = []
-        self._hinted = False  # written by any thread, read by the loop, as the next
-        self._is_retold = True
-        self._went_ahead = False
-        self._has_pause = False
+        self._cache_expires_at = 0.0
+        self._last_claimed_queues: list[str] = []
+        self._notified = False  # Any thread may set this flag and the next. The loop thread reads them.
+        self._settings_changed = True
+        self._skipped_refresh = False
+        self._newly_paused = False
 
-    def hint(self, *, retold: bool = False) -> None:
-        """Take note that there may be jobs where there were none or, with `retold`, that queues were told something."""
-        self._is_retold = self._is_retold or retold
-        self._hinted = True
+    def handle_notification(self, *, settings_changed: bool = False) -> None:
+        """Record that new jobs may be ready or, with `settings_changed`, that queue settings must be
+        reloaded.
+        """
+        self._settings_changed = self._settings_changed or settings_changed
+        self._notified = True
 
-    def queues(self) -> list[str]:
+    def get_next_queues(self) -> list[str]:
         """Return the queue names for the next claim, starting with the queue whose turn it is."""
-        hinted, self._hinted = self._hinted, False
+        notified, self._notified = self._notified, False
         repeat, self._repeat_turn = self._repeat_turn, False
-        if self._is_old:
-            if hinted and self._last and not (self._went_ahead or self._is_retold or repeat):
-                self._went_ahead = True
-                return self._last
-            self._look_up()
+        if self._is_stale:
+            if notified and self._last_claimed_queues and not (self._skipped_refresh or self._settings_changed or repeat):
+                self._skipped_refresh = True
+                return self._last_claimed_queues
+            self._refresh()
         first = (bisect_left if repeat else bisect_right)(self._queues, self._turn)
         names = self._queues[first:] + self._queues[:first]
         if names:
@@ -209,55 +219,59 @@ class Selection:
         """Start the next claim with the same queue as the latest one."""
         self._repeat_turn = True
 
-    def scope(self) -> dict[str, Any]:
-        """Return which queues are the worker's and not paused, as statements are given them: `queues`, `excluded`."""
-        if self._is_old:
-            self._look_up()
+    def get_queue_filter(self) -> dict[str, Any]:
+        """Return the SQL parameters `queues` and `excluded`, which select the worker's unpaused queues."""
+        if self._is_stale:
+            self._refresh()
         names = None if self._names is None else list(self._names)
-        paused = self.told.paused
+        paused = self.queue_settings.paused
         return {"queues": [] if ALL_QUEUES in paused else names, "excluded": sorted(self._excluded | paused)}
 
-    def take_pause(self) -> bool:
-        """Return whether a queue of the worker's was paused since the last call: jobs not begun shall be given back."""
-        has_pause, self._has_pause = self._has_pause, False
-        return has_pause
+    def consume_pause_flag(self) -> bool:
+        """Return whether one of the worker's queues was paused since the last call, so unstarted jobs need
+        releasing.
+        """
+        newly_paused, self._newly_paused = self._newly_paused, False
+        return newly_paused
 
-    def claimed(self, leases: Sequence[Lease], asked: int) -> None:
-        """Record the result of a claim for `asked` jobs. After a partial batch, the queues are looked up again."""
+    def record_claim(self, leases: Sequence[Lease], requested: int) -> None:
+        """Record the result of a claim for `requested` jobs. A partial batch invalidates the cached queue
+        names.
+        """
         if self._names is not None:
             return
         if leases:
-            self._last = list({lease.queue: None for lease in leases})
-        if len(leases) < asked:
-            self._known_until = 0.0
+            self._last_claimed_queues = list({lease.queue: None for lease in leases})
+        if len(leases) < requested:
+            self._cache_expires_at = 0.0
 
     @property
-    def _is_old(self) -> bool:
-        return self._is_retold or time.monotonic() >= self._known_until
+    def _is_stale(self) -> bool:
+        return self._settings_changed or time.monotonic() >= self._cache_expires_at
 
-    def _look_up(self) -> None:
-        self._went_ahead = self._is_retold = False
-        told = look_up(ready=self._names is None, using=self._using)
-        self._note_paused(told.paused)
-        self.told = told
-        self._queues = sorted(told.open(told.ready - self._excluded if self._names is None else self._names))
-        self._last = told.open(self._last)
-        self._known_until = time.monotonic() + CACHE_SECONDS
+    def _refresh(self) -> None:
+        self._skipped_refresh = self._settings_changed = False
+        queue_settings = load_queue_settings(ready=self._names is None, using=self._using)
+        self._record_pause_changes(queue_settings.paused)
+        self.queue_settings = queue_settings
+        self._queues = sorted(queue_settings.exclude_paused(queue_settings.ready - self._excluded if self._names is None else self._names))
+        self._last_claimed_queues = queue_settings.exclude_paused(self._last_claimed_queues)
+        self._cache_expires_at = time.monotonic() + CACHE_SECONDS
 
-    def _note_paused(self, paused: frozenset[str]) -> None:
-        """Say which of the worker's queues are paused now, and which no more; at its start too."""
-        before, now = self._own(self.told.paused), self._own(paused)
+    def _record_pause_changes(self, paused: frozenset[str]) -> None:
+        """Log which of the worker's queues were paused or resumed, and flag any new pause."""
+        before, now = self._filter_served_queues(self.queue_settings.paused), self._filter_served_queues(paused)
         if now - before:
-            self._has_pause = True
-            logger.info("Paused, jobs wait there: %s", _shown(now - before), extra=log_extra("queues_paused"))
+            self._newly_paused = True
+            logger.info("Paused claiming jobs from %s", _format_queue_names(now - before), extra=log_extra("queues_paused"))
         if before - now:
-            logger.info("Paused no more: %s", _shown(before - now), extra=log_extra("queues_resumed"))
+            logger.info("Resumed claiming jobs from %s", _format_queue_names(before - now), extra=log_extra("queues_resumed"))
 
-    def _own(self, names: frozenset[str]) -> frozenset[str]:
+    def _filter_served_queues(self, names: frozenset[str]) -> frozenset[str]:
         return names - self._excluded if self._names is None else names & {*self._names, ALL_QUEUES}
 
 
-def _shown(names: frozenset[str]) -> str:
+def _format_queue_names(names: frozenset[str]) -> str:
     return ", ".join("every queue" if name == ALL_QUEUES else f"queue {name}" for name in sorted(names))
 
 

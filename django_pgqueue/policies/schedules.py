@@ -1,7 +1,8 @@
 """Enqueue a job for each due occurrence of a cron or interval schedule.
 
-Every worker runs `Fire` on its maintenance thread. There is no leader, and only the database's clock is used.
-Times are passed as microseconds since the epoch, because local times can be ambiguous when `USE_TZ` is off.
+Every worker runs `Scheduler` on its maintenance thread. There is no leader, and only the database's clock is
+used. Times are passed as microseconds since the epoch, because local times can be ambiguous when `USE_TZ` is
+off.
 """
 
 from __future__ import annotations
@@ -32,35 +33,35 @@ from ..tasks.arguments import check_call
 from ..tasks.registry import find_task
 from ..tasks.schedules import last_occurrences, parse_schedule
 
-MOST_OCCURRENCES = 1000
+MAX_OCCURRENCES = 1000
 # An occurrence counts as missed only after this delay, so that a worker restart does not skip it.
 MISSED_AFTER = timedelta(minutes=1)
 MICROSECOND = timedelta(microseconds=1)
 
-MOST_DUE = 100
-# How soon to look again at a schedule that could make no job here: another worker may know its task.
-LEFT_SECONDS = 30.0
-LOCKED_SECONDS = 0.5
+MAX_DUE_SCHEDULES = 100
+# How long this worker skips a schedule after failing to enqueue its job. Another worker may have the task.
+ERROR_RETRY_SECONDS = 30.0
+LOCK_RETRY_SECONDS = 0.5
 
 
 EPOCH_MICROS = "(extract(epoch FROM {}) * 1000000)::bigint"
 
-# Select schedules that are due within `soon` or have no next_run_at yet, with the version of the
-# row, and the time by this clock. Index pgqueue_schedule_due: two buffers if there is none. No lock: what their jobs
-# are is worked out first, and that may be a project's own code.
-DUE = f"""
+# Select schedules that are due within `soon` or have no next_run_at yet, with the row version and the
+# database time. Uses pgqueue_schedule_due, and reads two buffers if nothing is due. Takes no locks, because
+# building the jobs comes first and may run project code.
+DUE_SCHEDULES = f"""
     SELECT s.id, s.xmin::text, s.name, s.task, s.arguments::text, s.rule, s.time_zone, s.queue, s.catch_up, s.overlap,
            s.error, {EPOCH_MICROS.format("s.last_run_at")}, {EPOCH_MICROS.format("s.next_run_at")},
            {EPOCH_MICROS.format("statement_timestamp()")}
     FROM django_pgqueue_schedule AS s
     WHERE s.enabled AND (s.next_run_at IS NULL OR s.next_run_at <= statement_timestamp() + %(soon)s::interval)
-      AND NOT s.id = ANY (%(passed_over)s::bigint[])
+      AND NOT s.id = ANY (%(skipped_ids)s::bigint[])
     ORDER BY s.next_run_at NULLS FIRST, s.id LIMIT %(limit)s
 """
 
-# Takes schedules until the commit, if they are still as they were read: whoever comes second finds another version, and
-# fires nothing. Says whether the last job lives. SKIP LOCKED, in id order.
-TAKE = """
+# Lock the schedules whose row version is unchanged, in ID order with SKIP LOCKED. A second worker finds a
+# newer version and enqueues nothing. Also returns whether each schedule's last job is unfinished.
+LOCK_SCHEDULES = """
     SELECT s.id, EXISTS (SELECT FROM django_pgqueue_job AS j WHERE j.id = s.last_job_id
                          AND j.state IN ('scheduled', 'blocked', 'ready', 'running'))
     FROM django_pgqueue_schedule AS s
@@ -69,194 +70,202 @@ TAKE = """
     ORDER BY s.id FOR NO KEY UPDATE OF s SKIP LOCKED
 """
 
-_AT = "timestamptz 'epoch' + {} * interval '1 microsecond'"
+_FROM_MICROS = "timestamptz 'epoch' + {} * interval '1 microsecond'"
 
-# Moves schedules that were taken on to their next occurrences. Without a job, the last one stays.
-ADVANCE = f"""
+# Advance the locked schedules to their next occurrence. last_job_id is kept if no job was enqueued.
+ADVANCE_SCHEDULES = f"""
     UPDATE django_pgqueue_schedule AS s
-    SET next_run_at = {_AT.format("f.following")}, last_run_at = COALESCE({_AT.format("f.occurrence")}, s.last_run_at),
+    SET next_run_at = {_FROM_MICROS.format("f.following")}, last_run_at = COALESCE({_FROM_MICROS.format("f.occurrence")}, s.last_run_at),
         last_job_id = COALESCE(f.job_id, s.last_job_id), error = ''
     FROM unnest(%(ids)s::bigint[], %(occurrences)s::bigint[], %(followings)s::bigint[], %(jobs)s::bigint[])
         AS f (id, occurrence, following, job_id)
     WHERE s.id = f.id
 """
 
-# Says why a schedule makes no job, if it is still as it was read; disables it where that would not change by itself.
-NOTE_ERROR = """
+# Store a schedule's error if the row version is unchanged. A permanent error also disables the schedule.
+RECORD_ERROR = """
     UPDATE django_pgqueue_schedule SET error = %(error)s, enabled = NOT %(is_broken)s
     WHERE id = %(id)s AND xmin::text = %(version)s
 """
 
 
 @dataclass(slots=True, kw_only=True)
-class Fire:
-    """Makes the jobs of the occurrences that are due; `within` is how far ahead it looks for the next one, in seconds.
+class Scheduler:
+    """Enqueues jobs for the due occurrences of periodic tasks.
 
-    `grace` is how long to wait for a worker that can enqueue the task before disabling the schedule.
+    `within` is how many seconds ahead to search for the next occurrence. `grace` is how long to wait for a
+    worker that can enqueue the task before disabling the schedule.
     """
 
     using: str
     within: float = 2.0
     grace: timedelta = timedelta(hours=1)
-    _left: dict[int, float] = field(default_factory=dict)  # until when schedules are left to others
+    _skip_until: dict[int, float] = field(default_factory=dict)  # Monotonic times, by schedule ID.
     # When this worker first failed to enqueue each schedule's task and occurrence. If the occurrence changes,
-    # a worker with other code has made the job, or somebody has mended or enabled the schedule.
-    _unfit: dict[int, tuple[tuple[str, int | None], float]] = field(default_factory=dict)
-    _next_in: float | None = None
+    # a worker with other code enqueued the job, or an operator fixed or enabled the schedule.
+    _mismatches: dict[int, tuple[tuple[str, int | None], float]] = field(default_factory=dict)
+    _next_delay: float | None = None
 
     def run_once(self) -> int:
-        """Enqueue the jobs of up to MOST_DUE schedules, and return how many schedules advanced.
+        """Enqueue the jobs of up to MAX_DUE_SCHEDULES schedules, and return how many schedules advanced.
 
-        After MOST_OCCURRENCES jobs, the remaining schedules wait for the next call, so that other maintenance can run.
+        After MAX_OCCURRENCES jobs, the remaining schedules wait for the next call, so that other maintenance
+        can run.
         """
         plans = None
         while plans is None:
-            plans = self._plans()
-        fired: list[Fired] = []
+            plans = self._plan_due_schedules()
+        executed: list[ExecutedPlan] = []
         bisect_on_error(
-            lambda part: fired.extend(self._fire(part)),
+            lambda part: executed.extend(self._execute_plans(part)),
             plans,
-            self._postpone,
+            self._postpone_schedule,
             split_on=lambda error: is_lock_timeout(error) or not is_outage(error),
         )
-        for plan, jobs in fired:
-            self._tell(plan, jobs)
-        return len(fired)
+        for plan, jobs in executed:
+            self._report_enqueued(plan, jobs)
+        return len(executed)
 
-    def _plans(self) -> list[Plan] | None:
-        """Work out what those that are due longest are to do; None if that is nothing, and there are more."""
-        seen = self._due()
-        now = EPOCH + seen[0].now * MICROSECOND if seen else EPOCH
-        plans: list[Plan] = []
-        occurrences, self._next_in = 0, None
-        for each in seen:
-            if each.next_run_at is not None and each.next_run_at > each.now:
-                self._next_in = (each.next_run_at - each.now) / 1e6
+    def _plan_due_schedules(self) -> list[SchedulePlan] | None:
+        """Plan the jobs of due schedules, most overdue first. Return `None` if a full page failed and more
+        may be due.
+        """
+        schedules = self._fetch_due_schedules()
+        now = EPOCH + schedules[0].now * MICROSECOND if schedules else EPOCH
+        plans: list[SchedulePlan] = []
+        occurrences, self._next_delay = 0, None
+        for schedule in schedules:
+            if schedule.next_run_at is not None and schedule.next_run_at > schedule.now:
+                self._next_delay = (schedule.next_run_at - schedule.now) / 1e6
                 return plans
-            if occurrences >= MOST_OCCURRENCES:
+            if occurrences >= MAX_OCCURRENCES:
                 return plans
-            if (plan := self._planned(each, now)) is not None:
+            if (plan := self._try_plan_schedule(schedule, now)) is not None:
                 plans.append(plan)
                 occurrences += len(plan.occurrences)
-        return plans if plans or len(seen) < MOST_DUE else None
+        return plans if plans or len(schedules) < MAX_DUE_SCHEDULES else None
 
-    def next_in(self) -> float | None:
-        """Return in how many seconds the next occurrence is due; None if it is not within `within`."""
-        return self._next_in
+    def get_next_delay(self) -> float | None:
+        """Return the seconds until the next occurrence, or `None` if none is due in the next `within`
+        seconds.
+        """
+        return self._next_delay
 
-    def _due(self) -> list[Seen]:
+    def _fetch_due_schedules(self) -> list[DueSchedule]:
         now = time.monotonic()
-        self._left = {key: until for key, until in self._left.items() if until > now}
-        given: dict[str, Any] = {
+        self._skip_until = {key: until for key, until in self._skip_until.items() if until > now}
+        params: dict[str, Any] = {
             "soon": timedelta(seconds=self.within),
-            "passed_over": list(self._left),
-            "limit": MOST_DUE,
+            "skipped_ids": list(self._skip_until),
+            "limit": MAX_DUE_SCHEDULES,
         }
         with connections[self.using].cursor() as cursor:
-            cursor.execute(DUE, given)
-            return [Seen(*row) for row in cursor.fetchall()]
+            cursor.execute(DUE_SCHEDULES, params)
+            return [DueSchedule(*row) for row in cursor.fetchall()]
 
-    def _planned(self, seen: Seen, now: datetime) -> Plan | None:
-        """Work out what a due schedule is to do; None if it cannot do it here, which is on record then."""
+    def _try_plan_schedule(self, schedule: DueSchedule, now: datetime) -> SchedulePlan | None:
+        """Plan the jobs of a due schedule. On failure, record the error on the schedule and return `None`."""
         try:
-            return planned(seen, now)
-        except Broken as error:
-            self._leave(seen, str(error), is_broken=True)
-        except Unfit as error:
-            waiting, since = (seen.task, seen.next_run_at), time.monotonic()
-            if (known := self._unfit.get(seen.id)) is not None and known[0] == waiting:
+            return plan_schedule(schedule, now)
+        except InvalidSchedule as error:
+            self._record_error(schedule, str(error), disable=True)
+        except ScheduleTaskMismatch as error:
+            pending, since = (schedule.task, schedule.next_run_at), time.monotonic()
+            if (known := self._mismatches.get(schedule.id)) is not None and known[0] == pending:
                 since = known[1]
-            self._unfit[seen.id] = waiting, since
-            is_over = time.monotonic() - since > self.grace.total_seconds()
-            self._leave(seen, str(error), is_broken=is_over)
+            self._mismatches[schedule.id] = pending, since
+            grace_expired = time.monotonic() - since > self.grace.total_seconds()
+            self._record_error(schedule, str(error), disable=grace_expired)
         except (Exception, SystemExit) as error:
-            # Of the project's own: a module, or a function that makes a key.
-            self._leave(seen, f"{type(error).__name__}: {first_line(error)}")
+            # Raised by project code, such as a task module or a key function.
+            self._record_error(schedule, f"{type(error).__name__}: {first_line(error)}")
         return None
 
-    def _fire(self, plans: Sequence[Plan]) -> list[Fired]:
-        """Make the jobs of these schedules, as far as they are still as they were read, in one transaction."""
+    def _execute_plans(self, plans: Sequence[SchedulePlan]) -> list[ExecutedPlan]:
+        """Enqueue the planned jobs and advance their schedules in one transaction, skipping locked or changed
+        rows.
+        """
         with atomic_with_lock_timeout(self.using), transaction.atomic(using=self.using):
             with connections[self.using].cursor() as cursor:
-                asked: dict[str, Any] = {
-                    "ids": [plan.seen.id for plan in plans],
-                    "versions": [plan.seen.version for plan in plans],
+                params: dict[str, Any] = {
+                    "ids": [plan.schedule.id for plan in plans],
+                    "versions": [plan.schedule.version for plan in plans],
                 }
-                cursor.execute(TAKE, asked)
-                lives = dict(cursor.fetchall())
-            taken = [plan for plan in plans if plan.seen.id in lives]
-            wanted = [
-                [] if plan.seen.overlap == Overlap.SKIP and lives[plan.seen.id] else plan.requests()
-                for plan in taken
+                cursor.execute(LOCK_SCHEDULES, params)
+                has_unfinished_job = dict(cursor.fetchall())
+            locked_plans = [plan for plan in plans if plan.schedule.id in has_unfinished_job]
+            requests = [
+                [] if plan.schedule.overlap == Overlap.SKIP and has_unfinished_job[plan.schedule.id] else plan.build_requests()
+                for plan in locked_plans
             ]
-            jobs = iter(enqueue_mixed_jobs([*chain.from_iterable(wanted)], using=self.using))
-            fired = [(plan, [*islice(jobs, len(own))]) for plan, own in zip(taken, wanted, strict=True)]
-            if fired:
-                self._advance(fired)
-        return fired
+            jobs = iter(enqueue_mixed_jobs([*chain.from_iterable(requests)], using=self.using))
+            executed = [(plan, [*islice(jobs, len(batch))]) for plan, batch in zip(locked_plans, requests, strict=True)]
+            if executed:
+                self._advance_schedules(executed)
+        return executed
 
-    def _advance(self, fired: Sequence[Fired]) -> None:
-        given: dict[str, Any] = {
-            "ids": [plan.seen.id for plan, _ in fired],
+    def _advance_schedules(self, executed: Sequence[ExecutedPlan]) -> None:
+        params: dict[str, Any] = {
+            "ids": [plan.schedule.id for plan, _ in executed],
             "occurrences": [
-                _microseconds(plan.occurrences[-1]) if plan.occurrences else None for plan, _ in fired
+                _to_epoch_microseconds(plan.occurrences[-1]) if plan.occurrences else None for plan, _ in executed
             ],
-            "followings": [_microseconds(plan.following) for plan, _ in fired],
-            "jobs": [jobs[-1].job_id if jobs else None for _, jobs in fired],
+            "followings": [_to_epoch_microseconds(plan.next_run_at) for plan, _ in executed],
+            "jobs": [jobs[-1].job_id if jobs else None for _, jobs in executed],
         }
         with connections[self.using].cursor() as cursor:
-            cursor.execute(ADVANCE, given)
+            cursor.execute(ADVANCE_SCHEDULES, params)
 
-    def _postpone(self, plan: Plan, error: DatabaseError) -> None:
+    def _postpone_schedule(self, plan: SchedulePlan, error: DatabaseError) -> None:
         """Skip a schedule whose job could not be inserted, so that it does not delay the other schedules."""
         if is_lock_timeout(error):  # For example, another transaction is inserting the same unique key.
-            self._left[plan.seen.id] = time.monotonic() + LOCKED_SECONDS
+            self._skip_until[plan.schedule.id] = time.monotonic() + LOCK_RETRY_SECONDS
         else:
-            self._leave(plan.seen, f"the database refuses its job: {first_line(error)}")
+            self._record_error(plan.schedule, f"the job could not be inserted: {first_line(error)}")
 
-    def _leave(self, seen: Seen, why: str, *, is_broken: bool = False) -> None:
-        """Leave a schedule to others for a while, or disable it; say why in its row, and once in the log."""
-        self._left[seen.id] = time.monotonic() + LEFT_SECONDS
-        if why == seen.error and not is_broken:
+    def _record_error(self, schedule: DueSchedule, reason: str, *, disable: bool = False) -> None:
+        """Skip a failing schedule temporarily, or disable it. Store and log the error unless it is a repeat."""
+        self._skip_until[schedule.id] = time.monotonic() + ERROR_RETRY_SECONDS
+        if reason == schedule.error and not disable:
             return
-        given: dict[str, Any] = {"id": seen.id, "version": seen.version, "error": why, "is_broken": is_broken}
+        params: dict[str, Any] = {"id": schedule.id, "version": schedule.version, "error": reason, "is_broken": disable}
         with connections[self.using].cursor() as cursor:
-            cursor.execute(NOTE_ERROR, given)
+            cursor.execute(RECORD_ERROR, params)
         logger.error(
             "Schedule %s %s: %s",
-            *(seen.name, "is disabled" if is_broken else "makes no job here, and is tried again", why),
-            extra=log_extra("schedule_invalid") if is_broken else log_extra("schedule_failed"),
+            *(schedule.name, "was disabled" if disable else "could not enqueue a job on this worker and will be retried", reason),
+            extra=log_extra("schedule_invalid") if disable else log_extra("schedule_failed"),
         )
 
-    def _tell(self, plan: Plan, jobs: Sequence[EnqueuedJob]) -> None:
-        self._unfit.pop(plan.seen.id, None)
+    def _report_enqueued(self, plan: SchedulePlan, jobs: Sequence[EnqueuedJob]) -> None:
+        self._mismatches.pop(plan.schedule.id, None)
         if plan.occurrences and not any(not job.existing for job in jobs):
-            why = f"job {jobs[-1].job_id} holds its unique key" if jobs else "its last job has not ended"
+            reason = f"job {jobs[-1].job_id} holds its unique key" if jobs else "the previous job has not finished"
             logger.info(
-                "Schedule %s: no job for %s: %s",
-                *(plan.seen.name, plan.occurrences[-1].isoformat(), why),
+                "Schedule %s skipped the occurrence at %s: %s",
+                *(plan.schedule.name, plan.occurrences[-1].isoformat(), reason),
                 extra=log_extra("occurrence_skipped"),
             )
         if plan.task is not None:
             backend: Any = plan.task.get_backend()
             send_task_enqueued(
-                type(backend), _still_there(backend, (job for job in jobs if not job.existing))
+                type(backend), _iter_existing_results(backend, (job for job in jobs if not job.existing))
             )
 
 
-def _still_there(backend: Any, jobs: Iterable[EnqueuedJob]) -> Iterator[TaskResult]:
-    """Give the results of jobs, without those that have run and are deleted already."""
+def _iter_existing_results(backend: Any, jobs: Iterable[EnqueuedJob]) -> Iterator[TaskResult]:
+    """Yield the `TaskResult` of each job, skipping jobs that have already run and been deleted."""
     for job in jobs:
         with suppress(TaskResultDoesNotExist):
             yield backend.get_result(str(job.job_id))
 
 
-def _microseconds(moment: datetime) -> int:
+def _to_epoch_microseconds(moment: datetime) -> int:
     return (moment - EPOCH) // MICROSECOND
 
 
-class Seen(NamedTuple):
-    """A schedule as it was read: the columns of DUE. Times are microseconds since 1970."""
+class DueSchedule(NamedTuple):
+    """A schedule row returned by the DUE_SCHEDULES query. Times are microseconds since the epoch."""
 
     id: int
     version: str
@@ -274,46 +283,49 @@ class Seen(NamedTuple):
     now: int
 
 
-class Plan(NamedTuple):
-    """What a schedule is to do: jobs for these occurrences, and then to wait for the `following` one."""
+class SchedulePlan(NamedTuple):
+    """The occurrences to enqueue for a schedule, and the time at which it is next due."""
 
-    seen: Seen
-    following: datetime
+    schedule: DueSchedule
+    next_run_at: datetime
     occurrences: Sequence[datetime] = ()
     task: Task | None = None
     request: EnqueueRequest | None = None
 
-    def requests(self) -> list[EnqueueRequest]:
-        """Return what the job of each occurrence is to be."""
+    def build_requests(self) -> list[EnqueueRequest]:
+        """Return an enqueue request for each planned occurrence."""
         if self.request is None:
             return []
-        own = self.request.headers
+        task_headers = self.request.headers
         return [
-            self.request._replace(headers=with_occurrence(own, self.seen.name, occurrence))
+            self.request._replace(headers=add_schedule_headers(task_headers, self.schedule.name, occurrence))
             for occurrence in self.occurrences
         ]
 
 
-Fired = tuple[Plan, list[EnqueuedJob]]
+ExecutedPlan = tuple[SchedulePlan, list[EnqueuedJob]]
 
 
-class Broken(Exception):
-    """Why a schedule can make no job until somebody mends it."""
+class InvalidSchedule(Exception):
+    """The schedule's rule or time zone is invalid, so it cannot run until it is corrected."""
 
 
-class Unfit(Exception):
-    """Why a schedule can make no job with the code of this worker; in a rolling deploy another may have other code."""
+class ScheduleTaskMismatch(Exception):
+    """This worker cannot import the schedule's task, or cannot enqueue it with the schedule's arguments.
 
-
-def request_for(schedule: Any, task: Task, occurrence: datetime | None) -> EnqueueRequest:
-    """Return what the job of an occurrence is to be; None for one that somebody asks for beside the occurrences.
-
-    `schedule` is a row, or what was read of it. Raises as `task.enqueue` does.
+    During a rolling deployment, a worker with different code may succeed.
     """
-    given = (
+
+
+def build_schedule_request(schedule: Any, task: Task, occurrence: datetime | None) -> EnqueueRequest:
+    """Build the enqueue request for an occurrence of a schedule. `occurrence` is `None` for a manual run.
+
+    `schedule` is a `Schedule` or a `DueSchedule`. Raises the same exceptions as `task.enqueue()`.
+    """
+    payload = (
         load_json_lenient(schedule.arguments) if isinstance(schedule.arguments, str) else schedule.arguments
     )
-    args, kwargs = get_payload_arguments(given)
+    args, kwargs = get_payload_arguments(payload)
     if schedule.queue:
         task = task.using(queue_name=schedule.queue)
     backend: Any = task.get_backend()
@@ -322,45 +334,45 @@ def request_for(schedule: Any, task: Task, occurrence: datetime | None) -> Enque
     backend.validate_task(task)
     check_call(task, args, kwargs)
     request: EnqueueRequest = backend.build_request(task, args, kwargs)
-    return request._replace(headers=with_occurrence(request.headers, schedule.name, occurrence))
+    return request._replace(headers=add_schedule_headers(request.headers, schedule.name, occurrence))
 
 
-def with_occurrence(own: str | None, name: str, occurrence: datetime | None) -> str:
-    """Return headers as JSON text, with the schedule's name and the occurrence."""
-    headers = {} if own is None else json.loads(own)
+def add_schedule_headers(task_headers: str | None, name: str, occurrence: datetime | None) -> str:
+    """Add the schedule's name and the occurrence time to a job's JSON-encoded headers."""
+    headers = {} if task_headers is None else json.loads(task_headers)
     headers["schedule"] = name
     if occurrence is not None:
         headers["scheduled_for"] = occurrence.isoformat()
     return encode_headers(headers)
 
 
-def planned(seen: Seen, now: datetime) -> Plan:
-    """Work out what a due schedule is to do at this time.
+def plan_schedule(schedule: DueSchedule, now: datetime) -> SchedulePlan:
+    """Compute which occurrences of a schedule to enqueue at `now`, and when it is next due.
 
-    Raises Broken, Unfit, and whatever the project's own code raises.
+    Raises `InvalidSchedule` or `ScheduleTaskMismatch`. Exceptions from project code propagate.
     """
     try:
-        rule = parse_schedule(seen.rule, seen.time_zone)
-        if seen.next_run_at is None:  # new, changed or enabled again: nothing fires early
-            return Plan(seen, rule.after(now))
-        occurrences = last_occurrences(rule, EPOCH + seen.next_run_at * MICROSECOND, now, _most(seen))
-        following = rule.after(occurrences[-1] if occurrences else now)
+        rule = parse_schedule(schedule.rule, schedule.time_zone)
+        if schedule.next_run_at is None:  # New, changed or re-enabled: wait for the next occurrence.
+            return SchedulePlan(schedule, rule.after(now))
+        occurrences = last_occurrences(rule, EPOCH + schedule.next_run_at * MICROSECOND, now, _get_catch_up_limit(schedule))
+        next_run_at = rule.after(occurrences[-1] if occurrences else now)
     except ValueError as error:
-        raise Broken(str(error)) from None
-    if seen.catch_up == CatchUp.NONE and occurrences and now - occurrences[-1] > MISSED_AFTER:
+        raise InvalidSchedule(str(error)) from None
+    if schedule.catch_up == CatchUp.NONE and occurrences and now - occurrences[-1] > MISSED_AFTER:
         occurrences = []
     if not occurrences:
-        return Plan(seen, following)
+        return SchedulePlan(schedule, next_run_at)
     try:
-        task = find_task(seen.task)
+        task = find_task(schedule.task)
     except (ImportError, AttributeError) as error:
-        raise Unfit(f"its task is not known: {first_line(error)}") from None
+        raise ScheduleTaskMismatch(f"the schedule's task could not be imported: {first_line(error)}") from None
     try:
-        return Plan(seen, following, occurrences, task, request_for(seen, task, occurrences[-1]))
+        return SchedulePlan(schedule, next_run_at, occurrences, task, build_schedule_request(schedule, task, occurrences[-1]))
     except (InvalidTask, InvalidPayload, TypeError) as error:
-        raise Unfit(str(error)) from None
+        raise ScheduleTaskMismatch(str(error)) from None
 
 
-def _most(seen: Seen) -> int:
-    """Return for how many of the occurrences that have passed there may be a job."""
-    return MOST_OCCURRENCES if seen.catch_up == CatchUp.ALL and seen.overlap == Overlap.ALLOW else 1
+def _get_catch_up_limit(schedule: DueSchedule) -> int:
+    """Return the maximum number of past occurrences to enqueue for a schedule."""
+    return MAX_OCCURRENCES if schedule.catch_up == CatchUp.ALL and schedule.overlap == Overlap.ALLOW else 1

@@ -1,10 +1,10 @@
 """Enqueue workflows, and unblock or cancel dependent jobs when their prerequisites finish.
 
-The backend calls `enqueue_workflow()`. The worker loop resolves dependencies through `Following`, and maintenance
-runs `SweepFlows` to recover jobs that a crash left waiting.
+The backend calls `enqueue_workflow()`. The worker loop uses `DependencyResolver`, and maintenance runs
+`WorkflowScanner` to recover jobs that a crash left waiting.
 
-A blocked or scheduled job waits for other jobs while `awaits_prerequisites` is set. There is no counter
-of remaining prerequisites, because every worker that finished one would contend for the same row.
+A blocked or scheduled job waits for other jobs while `awaits_prerequisites` is set. There is no counter of
+remaining prerequisites, because every worker that finished one would contend for the same row.
 """
 
 from __future__ import annotations
@@ -30,188 +30,195 @@ from ..jobs.enqueue import PER_JOB_FIELDS, EnqueueRequest, enqueue
 from ..jobs.lease import QueuePosition
 from ..jobs.outcomes import AttemptOutcome, TerminatedJob, WriteResult
 
-# What one flow may need in all: each is a row.
-MOST_NEEDS = 1_000_000
+# The maximum per workflow. Each dependency is one Prerequisite row.
+MAX_DEPENDENCIES = 1_000_000
 
 
-def enqueue_workflow(
-    links: Sequence[Link], *, hint: bool = True, using: str | None = None
-) -> BulkInsertResult:
-    """Insert a job for each request, and what it needs, in one transaction, or in the caller's; return them in order.
+def enqueue_workflow(stages: Sequence[WorkflowStage], *, hint: bool = True, using: str | None = None) -> BulkInsertResult:
+    """Insert a workflow's jobs and dependencies atomically, and return the job IDs in request order.
 
-    Where a live job holds a unique key, it stands for the step: what follows waits for it, it waits for nobody new.
-    Raises InvalidTask for a flow that would need more than MOST_NEEDS rows for that, and for one that replaces jobs.
+    If an unfinished job already has a step's unique key, that job is used for the step. Later steps wait for
+    it, but it gains no prerequisites. Raises `InvalidTask` if `validate_stages()` fails.
     """
-    check_links(links)
+    validate_stages(stages)
     using = queue_database(using)
-    line: list[EnqueueRequest] = []
-    filled = [link.requests for link in links if link.requests]
-    for number, requests in enumerate(filled):
+    all_requests: list[EnqueueRequest] = []
+    nonempty_stages = [stage.requests for stage in stages if stage.requests]
+    for number, requests in enumerate(nonempty_stages):
         awaits_prerequisites = True if number > 0 else None
-        needed = True if number < len(filled) - 1 else None
+        has_dependents = True if number < len(nonempty_stages) - 1 else None
         for request in requests:
-            delay = (
-                None if awaits_prerequisites else request.delay
-            )  # its payload has it, for whoever releases it
-            line.append(
+            # A dependent job's delay is stored in its payload and applied when the job is unblocked.
+            delay = None if awaits_prerequisites else request.delay
+            all_requests.append(
                 request._replace(
-                    awaits_prerequisites=awaits_prerequisites, has_dependents=needed, delay=delay
+                    awaits_prerequisites=awaits_prerequisites, has_dependents=has_dependents, delay=delay
                 )
             )
     with transaction.atomic(using=using):
-        many = _insert(line, hint=hint, using=using)
-        _connect(links, many, using)
-    return many
+        inserted = _insert_jobs(all_requests, hint=hint, using=using)
+        _insert_prerequisites(stages, inserted, using)
+    return inserted
 
 
-class Link(NamedTuple):
-    """Requests that need all those of the link before; with `allow_failure` it is enough that these have ended."""
+class WorkflowStage(NamedTuple):
+    """Enqueue requests for parallel jobs that depend on every job of the previous stage.
+
+    With `allow_failure`, the previous jobs only have to finish, not succeed.
+    """
 
     requests: Sequence[EnqueueRequest]
     allow_failure: bool = False
 
 
-class Joint(NamedTuple):
-    """The places of a link's requests among all of a flow, and of those that they need: of the last link with any.
+class StageDependencies(NamedTuple):
+    """The indexes of a stage's jobs and of their prerequisites, among all requests of a workflow.
 
-    After an empty group they have no results of these: there is only something to wait for.
+    The prerequisites are the previous non-empty stage. If an empty group lies between the two, `has_results`
+    is false: the jobs wait for their prerequisites but do not receive their results.
     """
 
-    places: range
-    needs: range
+    indexes: range
+    prerequisites: range
     allow_failure: bool
     has_results: bool
 
 
-def joints(links: Sequence[Link]) -> Iterator[Joint]:
-    """Give the joint of each link that has requests."""
+def iter_stage_dependencies(stages: Sequence[WorkflowStage]) -> Iterator[StageDependencies]:
+    """Yield the dependencies of each non-empty workflow stage."""
     before, has_gap, allow_failure = range(0), False, False
-    for link in links:
-        allow_failure = allow_failure or link.allow_failure
-        places = range(before.stop, before.stop + len(link.requests))
-        if not places:  # an empty group is over as soon as it may begin
+    for stage in stages:
+        allow_failure = allow_failure or stage.allow_failure
+        indexes = range(before.stop, before.stop + len(stage.requests))
+        if not indexes:  # An empty group finishes as soon as its prerequisites do.
             has_gap = True
             continue
-        yield Joint(places, before, allow_failure, not has_gap)
-        before, has_gap, allow_failure = places, False, False
+        yield StageDependencies(indexes, before, allow_failure, not has_gap)
+        before, has_gap, allow_failure = indexes, False, False
 
 
-def check_links(links: Sequence[Link]) -> None:
-    """Raise InvalidTask for links that make no flow: see `enqueue_workflow`."""
-    for request in (request for link in links for request in link.requests):
+def validate_stages(stages: Sequence[WorkflowStage]) -> None:
+    """Raise `InvalidTask` if a step replaces duplicate jobs or the workflow exceeds MAX_DEPENDENCIES."""
+    for request in (request for stage in stages for request in stage.requests):
         if request.replaces:
             raise InvalidTask(
-                f"{request.task} replaces waiting jobs (on_duplicate), and no step of a flow can: others may"
-                " wait for them"
+                f"{request.task} cannot be a workflow step, because its on_duplicate option replaces waiting"
+                " jobs that other jobs may depend on."
             )
-    sizes = [len(link.requests) for link in links if link.requests]
-    if sum(before * after for before, after in zip(sizes, sizes[1:], strict=False)) > MOST_NEEDS:
+    sizes = [len(stage.requests) for stage in stages if stage.requests]
+    if sum(before * after for before, after in zip(sizes, sizes[1:], strict=False)) > MAX_DEPENDENCIES:
         raise InvalidTask(
-            f"Groups of {' and '.join(map(str, sizes))} steps, one after the other, need each other in more than"
-            f" {MOST_NEEDS} ways: put a single step between them"
+            f"Groups of {' and '.join(map(str, sizes))} steps in sequence would create more than"
+            f" {MAX_DEPENDENCIES} dependencies: put a single step between them."
         )
 
 
-# COPY is faster for more, and takes four statements.
-FEW = 100
+# COPY takes four statements, so it is only faster above this number of jobs.
+COPY_THRESHOLD = 100
 
 
-def _insert(line: Sequence[EnqueueRequest], *, hint: bool, using: str) -> BulkInsertResult:
-    """Insert few at once; of many those together that differ only in what is their own."""
-    if len(line) <= FEW and not any(request.unique_key for request in line):
-        jobs = enqueue_mixed_jobs(line, notify=hint, using=using)
+def _insert_jobs(all_requests: Sequence[EnqueueRequest], *, hint: bool, using: str) -> BulkInsertResult:
+    """Insert a workflow's jobs: together if they are few and have no unique keys, otherwise grouped by
+    options.
+    """
+    if len(all_requests) <= COPY_THRESHOLD and not any(request.unique_key for request in all_requests):
+        jobs = enqueue_mixed_jobs(all_requests, notify=hint, using=using)
         return BulkInsertResult(array("q", [job.job_id for job in jobs]), bytearray(len(jobs)))
-    many = BulkInsertResult(array("q", bytes(8 * len(line))), bytearray(len(line)))
-    for common, places in _alike(line):
-        requests = [line[place] for place in places]
-        tells = hint and not common.awaits_prerequisites
+    inserted = BulkInsertResult(array("q", bytes(8 * len(all_requests))), bytearray(len(all_requests)))
+    for common, indexes in _group_by_shared_options(all_requests):
+        requests = [all_requests[index] for index in indexes]
+        should_notify = hint and not common.awaits_prerequisites
         if len(requests) == 1:
-            one = enqueue(requests[0], notify=tells, using=using)
-            new = BulkInsertResult(array("q", [one.job_id]), bytearray([one.existing]))
+            enqueued = enqueue(requests[0], notify=should_notify, using=using)
+            new = BulkInsertResult(array("q", [enqueued.job_id]), bytearray([enqueued.existing]))
         elif all(request.has_no_options for request in requests):
             payloads = [request.payload for request in requests]
             new = BulkInsertResult(
-                enqueue_many(common, payloads, notify=tells, using=using), bytearray(len(payloads))
+                enqueue_many(common, payloads, notify=should_notify, using=using), bytearray(len(payloads))
             )
         else:
-            new = enqueue_each(requests, notify=tells, using=using)
-        for place, job_id, is_existing in zip(places, new.ids, new.existing, strict=True):
-            many.ids[place], many.existing[place] = job_id, is_existing
-    return many
+            new = enqueue_each(requests, notify=should_notify, using=using)
+        for index, job_id, is_existing in zip(indexes, new.ids, new.existing, strict=True):
+            inserted.ids[index], inserted.existing[index] = job_id, is_existing
+    return inserted
 
 
-_NOTHING_OF_ITS_OWN: dict[str, Any] = {name: "" if name == "payload" else None for name in PER_JOB_FIELDS}
+_BLANK_PER_JOB_FIELDS: dict[str, Any] = {name: "" if name == "payload" else None for name in PER_JOB_FIELDS}
 
 
-def _alike(line: Sequence[EnqueueRequest]) -> Iterator[tuple[EnqueueRequest, list[int]]]:
-    """Give what requests have in common, with their places; those with unique keys in the order of these.
+def _group_by_shared_options(all_requests: Sequence[EnqueueRequest]) -> Iterator[tuple[EnqueueRequest, list[int]]]:
+    """Yield each set of shared job options with the indexes of the requests that use it.
 
-    Over all links, or two flows that take the same keys in different steps would deadlock.
+    Requests with unique keys are sorted by key across all stages. Otherwise, two workflows that use the same
+    keys in different steps could deadlock.
     """
-    alike: dict[EnqueueRequest, list[int]] = {}
+    groups: dict[EnqueueRequest, list[int]] = {}
     keyed: list[tuple[str, str, int]] = []
-    for place, request in enumerate(line):
+    for index, request in enumerate(all_requests):
         if request.unique_key is None:
-            alike.setdefault(request._replace(**_NOTHING_OF_ITS_OWN), []).append(place)
+            groups.setdefault(request._replace(**_BLANK_PER_JOB_FIELDS), []).append(index)
         else:
-            keyed.append((request.task, request.unique_key, place))
-    yield from alike.items()
-    for common, run in groupby(sorted(keyed), lambda item: line[item[2]]._replace(**_NOTHING_OF_ITS_OWN)):
-        yield common, [place for _, _, place in run]
+            keyed.append((request.task, request.unique_key, index))
+    yield from groups.items()
+    for common, run in groupby(sorted(keyed), lambda item: all_requests[item[2]]._replace(**_BLANK_PER_JOB_FIELDS)):
+        yield common, [index for _, _, index in run]
 
 
-# What jobs of a flow need, each at a position of its own.
-NEEDS = """
+# `position` orders the prerequisites of each job.
+INSERT_PREREQUISITES = """
     INSERT INTO django_pgqueue_prerequisite (job_id, depends_on_id, position, allow_failure)
     SELECT * FROM unnest(%(jobs)s::bigint[], %(needs)s::bigint[], %(positions)s::int[], %(allow_failures)s::bool[])
 """
-# Jobs that were there already, and that others wait for now. Waits for whoever has their rows.
-HAVE_DEPENDENTS = """
+# Mark existing jobs that have become prerequisites. Waits for their row locks.
+MARK_HAS_DEPENDENTS = """
     UPDATE django_pgqueue_job SET has_dependents = true WHERE id = ANY (%(ids)s::bigint[]) AND has_dependents IS NULL
 """
 
 
-def _connect(links: Sequence[Link], many: BulkInsertResult, using: str) -> None:
-    """Write what each new job needs: all of the last link before it that has any steps."""
+def _insert_prerequisites(stages: Sequence[WorkflowStage], inserted: BulkInsertResult, using: str) -> None:
+    """Make each new job depend on all jobs of the previous non-empty stage."""
     rows: list[tuple[int, int, int, bool | None]] = []
-    stands_in: set[int] = set()
-    for joint in joints(links):
-        stands_in |= {many.ids[need] for need in joint.needs if many.existing[need]}
-        first = 0 if joint.has_results else -len(joint.needs)
+    existing_ids: set[int] = set()
+    for dependencies in iter_stage_dependencies(stages):
+        existing_ids |= {inserted.ids[prerequisite] for prerequisite in dependencies.prerequisites if inserted.existing[prerequisite]}
+        first = 0 if dependencies.has_results else -len(dependencies.prerequisites)
         rows += [
-            (many.ids[place], many.ids[need], first + position, True if joint.allow_failure else None)
-            for place in joint.places
-            if not many.existing[place]
-            for position, need in enumerate(joint.needs)
+            (inserted.ids[index], inserted.ids[prerequisite], first + position, True if dependencies.allow_failure else None)
+            for index in dependencies.indexes
+            if not inserted.existing[index]
+            for position, prerequisite in enumerate(dependencies.prerequisites)
         ]
     with connections[using].cursor() as cursor:
-        if stands_in:
-            cursor.execute(HAVE_DEPENDENTS, {"ids": sorted(stands_in)})
+        if existing_ids:
+            cursor.execute(MARK_HAS_DEPENDENTS, {"ids": sorted(existing_ids)})
         if rows:
             names = ("jobs", "needs", "positions", "allow_failures")
-            cursor.execute(NEEDS, dict(zip(names, map(list, zip(*rows, strict=True)), strict=True)))
+            cursor.execute(INSERT_PREREQUISITES, dict(zip(names, map(list, zip(*rows, strict=True)), strict=True)))
 
 
-# Jobs that are released or cancelled in one statement, so that it stays short.
-TURN = 500
-DOOMED = 5000
+# Caps on the jobs that one statement unblocks or cancels, to keep the statement short.
+UNBLOCK_BATCH_SIZE = 500
+CANCEL_BATCH_SIZE = 5000
 
 
-class Released(NamedTuple):
-    """What came of one look at jobs that wait.
+class UnblockedJobs(NamedTuple):
+    """The result of checking whether dependent jobs can be unblocked.
 
-    `ready` has the queue and position of each that can be claimed now, `keys` the limits for which others wait now.
-    `again` are to be looked at once more after the commit of whoever looked: something that they need may have ended
-    unseen, or they were too many.
+    Attributes:
+        ready: The queue and position of each job that became ready.
+        keys: The limit keys of jobs that now wait only for a limit.
+        recheck_ids: Jobs to check again after the commit, because a prerequisite may have finished
+            concurrently or the batch was full.
+        is_scheduled: Whether any job now waits only for its scheduled time.
     """
 
     ready: list[tuple[str, QueuePosition]]
     keys: list[str]
-    again: list[int]
+    recheck_ids: list[int]
     is_scheduled: bool = False
 
-    def hint(self, *, using: str) -> None:
-        """Tell listening workers of them after the commit."""
+    def notify_workers(self, *, using: str) -> None:
+        """Notify listening workers of the unblocked jobs after the transaction commits."""
         if self.ready:
             notify_after_commit(State.READY, using=using)
         if self.is_scheduled:
@@ -220,11 +227,11 @@ class Released(NamedTuple):
             notify_after_commit(State.BLOCKED, using=using, key=key)
 
 
-AWAITS = "j.awaits_prerequisites IS NOT NULL AND j.state IN ('blocked', 'scheduled')"
+AWAITS_PREREQUISITES = "j.awaits_prerequisites IS NOT NULL AND j.state IN ('blocked', 'scheduled')"
 
-# What the job `j` needs and does not have yet, the last first: of many that end in their order, the last one is missing
-# for longest. A deleted one has no state. Primary keys; up to the first that is missing.
-UNMET = """
+# The unmet prerequisites of job `j`, found by primary key. Callers stop at the first match. Jobs tend to
+# finish in order, so reading in reverse finds a match soonest. A deleted prerequisite has a NULL state.
+UNMET_PREREQUISITES = """
             SELECT need.depends_on_id, need.state FROM (
                 SELECT p.depends_on_id, p.allow_failure,
                        (SELECT n.state FROM django_pgqueue_job AS n WHERE n.id = p.depends_on_id)
@@ -234,25 +241,27 @@ UNMET = """
                        ELSE need.state IS DISTINCT FROM 'done' END
 """
 
-# Makes jobs ready that have all they need: of the `children` given and of those that need one of the ended `ids`, the
-# first `limit`. One with a delay of its own is scheduled then, one with a limit goes on to wait for that. Says of each
-# whether it was looked at, whether it still needs something, and what became of it: nothing if somebody has locked it,
-# and the sweep will find it. A prerequisite that another session is just ending is not seen: so whoever ends one must
-# ask once more after its commit. Raw for one round trip in every exchange. SKIP LOCKED; locks only what it changes.
+# Unblock jobs whose prerequisites are met. The candidates are `children` and the dependents of `ids`, and the
+# first `limit` are checked. A job with a delay becomes scheduled, and a job with a limit key stays blocked on
+# that limit. Raw SQL, to add only one round trip to the worker's transaction.
+#
+# For each candidate, returns whether it was checked, whether it is still waiting, and its new state. Only
+# changed rows are locked. Rows that are already locked are left to WorkflowScanner. A prerequisite that
+# another transaction is finishing is not visible, so callers must check again after committing.
 _DELAY = """CASE WHEN jsonb_typeof(j.payload -> 'delay') = 'number' AND j.state = 'blocked'
                  THEN LEAST((j.payload ->> 'delay')::float8, 3e9) * interval '1 second' END"""
-RELEASE = f"""
+UNBLOCK_DEPENDENTS = f"""
     WITH touched AS MATERIALIZED (
         SELECT unnest(%(children)s::bigint[]) AS id
         UNION SELECT p.job_id FROM django_pgqueue_prerequisite AS p WHERE p.depends_on_id = ANY (%(ids)s::bigint[])
     ), looked AS MATERIALIZED (
         SELECT id FROM touched ORDER BY id LIMIT %(limit)s
     ), waits AS MATERIALIZED (
-        SELECT j.id, NOT EXISTS ({UNMET}) AS is_free FROM django_pgqueue_job AS j
-        WHERE j.id = ANY (ARRAY(SELECT id FROM looked)) AND {AWAITS}
+        SELECT j.id, NOT EXISTS ({UNMET_PREREQUISITES}) AS is_free FROM django_pgqueue_job AS j
+        WHERE j.id = ANY (ARRAY(SELECT id FROM looked)) AND {AWAITS_PREREQUISITES}
     ), held AS MATERIALIZED (
         SELECT j.id, {_DELAY} AS delay FROM django_pgqueue_job AS j
-        WHERE j.id = ANY (ARRAY(SELECT id FROM waits WHERE is_free)) AND {AWAITS}
+        WHERE j.id = ANY (ARRAY(SELECT id FROM waits WHERE is_free)) AND {AWAITS_PREREQUISITES}
         ORDER BY j.id FOR UPDATE SKIP LOCKED
     ), freed AS (
         UPDATE django_pgqueue_job AS j
@@ -271,58 +280,62 @@ RELEASE = f"""
 """
 
 
-def release(
-    ended: Iterable[int] = (), *, children: Iterable[int] = (), limit: int = TURN, using: str
-) -> Released:
-    """Release up to `limit` of these children, and of the jobs that need one that has `ended`, if they have all.
+def unblock_dependents(
+    finished: Iterable[int] = (), *, children: Iterable[int] = (), limit: int = UNBLOCK_BATCH_SIZE, using: str
+) -> UnblockedJobs:
+    """Unblock up to `limit` jobs whose prerequisites are met, among `children` and the dependents of
+    `finished`.
 
-    What nobody else has committed by now is not seen: who has just ended a job looks again after the commit.
+    Concurrent completions are not visible, so a caller that has just finished a job must check again after
+    committing.
     """
     ready: list[tuple[str, QueuePosition]] = []
     keys: dict[str, None] = {}
-    again: list[int] = []
+    recheck_ids: list[int] = []
     is_scheduled = False
-    looked_at_again = set(children)
+    child_ids = set(children)
     with connections[using].cursor() as cursor:
-        cursor.execute(RELEASE, {"ids": list(ended), "children": list(looked_at_again), "limit": limit})
-        for child, is_looked_at, waits, state, queue, priority, key in cursor.fetchall():
-            if not is_looked_at or (waits and child not in looked_at_again):
-                again.append(child)
+        cursor.execute(UNBLOCK_DEPENDENTS, {"ids": list(finished), "children": list(child_ids), "limit": limit})
+        for child, was_checked, is_waiting, state, queue, priority, key in cursor.fetchall():
+            if not was_checked or (is_waiting and child not in child_ids):
+                recheck_ids.append(child)
             elif state == State.READY:
                 ready.append((queue, (priority, child)))
             elif state == State.BLOCKED:
                 keys[key] = None
             is_scheduled = is_scheduled or state == State.SCHEDULED
-    return Released(ready, list(keys), again, is_scheduled)
+    return UnblockedJobs(ready, list(keys), recheck_ids, is_scheduled)
 
 
-_ENDED_BADLY = "('failed', 'cancelled')"
+_UNSUCCESSFUL_STATES = "('failed', 'cancelled')"
 
-# What needs a job of the rows before. OFFSET 0: else the planner, who knows nothing of a flow that has just come, may
-# compare all that wait with each of these.
-DEPENDENTS = """CROSS JOIN LATERAL (
+# Join the dependents of each preceding row. OFFSET 0 forces one lookup per row. Without statistics for a new
+# workflow, the planner might otherwise compare every waiting job with every row.
+JOIN_DEPENDENTS = """CROSS JOIN LATERAL (
             SELECT p.job_id, p.allow_failure FROM django_pgqueue_prerequisite AS p
             WHERE p.depends_on_id = {}.id OFFSET 0) AS p"""
 
-# Cancels what needs one of these jobs, which have failed, or were cancelled or deleted; and what needs that, and so on.
-# With a failure that names the prerequisite. SKIP LOCKED, in id order: the sweep finds who was left out. UNION, for a
-# job may be reached in many ways. Shares the rows of these jobs: so a retry of one comes either before, and nothing is
-# cancelled for its sake, or after, and sees what was. The columns of TerminatedJob.
-DOOM = f"""
+# Recursively cancel the dependents of failed, cancelled or deleted jobs, and record a Failure that names the
+# prerequisite. UNION deduplicates jobs that are reached by several paths. Locks in ID order, and leaves rows
+# that are already locked to WorkflowScanner. Returns the columns of TerminatedJob.
+#
+# FOR SHARE serializes this with a retry of the prerequisite: either the retry comes first and nothing is
+# cancelled, or it comes second and sees the cancellations.
+CANCEL_DEPENDENTS = f"""
     WITH RECURSIVE lost AS MATERIALIZED (
-        SELECT n.id FROM django_pgqueue_job AS n WHERE n.id = ANY (%(ids)s::bigint[]) AND n.state IN {_ENDED_BADLY}
+        SELECT n.id FROM django_pgqueue_job AS n WHERE n.id = ANY (%(ids)s::bigint[]) AND n.state IN {_UNSUCCESSFUL_STATES}
         ORDER BY n.id FOR SHARE SKIP LOCKED
-    ), doomed (id) AS (
+    ), affected (id) AS (
         (SELECT id FROM lost
          UNION ALL SELECT gone.id FROM unnest(%(ids)s::bigint[]) AS gone (id)
          WHERE NOT EXISTS (SELECT FROM django_pgqueue_job AS n WHERE n.id = gone.id))
         UNION
-        SELECT j.id FROM doomed {DEPENDENTS.format("doomed")} CROSS JOIN LATERAL (
-            SELECT j.id FROM django_pgqueue_job AS j WHERE j.id = p.job_id AND {AWAITS} OFFSET 0) AS j
+        SELECT j.id FROM affected {JOIN_DEPENDENTS.format("affected")} CROSS JOIN LATERAL (
+            SELECT j.id FROM django_pgqueue_job AS j WHERE j.id = p.job_id AND {AWAITS_PREREQUISITES} OFFSET 0) AS j
         WHERE p.allow_failure IS NOT TRUE
     ), held AS MATERIALIZED (
-        SELECT j.id FROM (SELECT id FROM doomed ORDER BY id) AS doomed CROSS JOIN LATERAL (
-            SELECT j.id FROM django_pgqueue_job AS j WHERE j.id = doomed.id AND {AWAITS} FOR UPDATE SKIP LOCKED) AS j
+        SELECT j.id FROM (SELECT id FROM affected ORDER BY id) AS affected CROSS JOIN LATERAL (
+            SELECT j.id FROM django_pgqueue_job AS j WHERE j.id = affected.id AND {AWAITS_PREREQUISITES} FOR UPDATE SKIP LOCKED) AS j
         LIMIT %(limit)s
     ), ended AS (
         UPDATE django_pgqueue_job AS j SET state = 'cancelled', finished_at = clock_timestamp()
@@ -333,12 +346,12 @@ DOOM = f"""
                                             traceback)
         SELECT ended.id, ended.generation, 'prerequisite', ended.task, '',
                'django_pgqueue.exceptions.PrerequisiteFailed',
-               'Job ' || need.id || COALESCE(' (' || need.task || ')', '') || ', which it needs, '
+               'Job ' || need.id || COALESCE(' (' || need.task || ')', '') || ', a prerequisite of this job, '
                || CASE need.state WHEN 'failed' THEN 'has failed.' WHEN 'gone' THEN 'was deleted.'
                                   ELSE 'was cancelled.' END, ''
         FROM ended CROSS JOIN LATERAL (
             SELECT p.depends_on_id FROM django_pgqueue_prerequisite AS p
-            WHERE p.job_id = ended.id AND p.allow_failure IS NOT TRUE AND p.depends_on_id IN (SELECT id FROM doomed)
+            WHERE p.job_id = ended.id AND p.allow_failure IS NOT TRUE AND p.depends_on_id IN (SELECT id FROM affected)
             ORDER BY p.position LIMIT 1) AS first (id) CROSS JOIN LATERAL (
             SELECT first.id, max(n.task), COALESCE(max(n.state), 'gone')
             FROM django_pgqueue_job AS n WHERE n.id = first.id) AS need (id, task, state)
@@ -347,199 +360,212 @@ DOOM = f"""
 """
 
 
-def doom(ended: Iterable[int], *, using: str) -> list[TerminatedJob]:
-    """Cancel what needs one of these jobs that is failed, cancelled or gone, and what needs that; return them."""
-    ids = list(ended)
+def cancel_dependents(finished: Iterable[int], *, using: str) -> list[TerminatedJob]:
+    """Cancel and return the direct and indirect dependents of the given failed, cancelled or deleted jobs."""
+    ids = list(finished)
     cancelled: list[TerminatedJob] = []
     while True:
         with connections[using].cursor() as cursor:
-            cursor.execute(DOOM, {"ids": ids, "limit": DOOMED})
-            part = [TerminatedJob.from_unstarted_row(row) for row in cursor.fetchall()]
-        cancelled += part
-        if len(part) < DOOMED:
+            cursor.execute(CANCEL_DEPENDENTS, {"ids": ids, "limit": CANCEL_BATCH_SIZE})
+            batch = [TerminatedJob.from_unstarted_row(row) for row in cursor.fetchall()]
+        cancelled += batch
+        if len(batch) < CANCEL_BATCH_SIZE:
             return cancelled
-        ids += [job.job_id for job in part if job.has_dependents]
+        ids += [job.job_id for job in batch if job.has_dependents]
 
 
-def follow(ended: Collection[int], *, using: str) -> list[TerminatedJob]:
-    """Do both for jobs whose ends are committed, in transactions of its own; return what was cancelled."""
-    cancelled = doom(ended, using=using)
-    look = release([*ended, *(job.job_id for job in cancelled if job.has_dependents)], using=using)
-    look.hint(using=using)
-    while look.again:
-        look = release(children=look.again, using=using)
-        look.hint(using=using)
+def resolve_dependents(finished: Collection[int], *, using: str) -> list[TerminatedJob]:
+    """Cancel or unblock the dependents of jobs whose outcomes are committed. Return the cancelled jobs."""
+    cancelled = cancel_dependents(finished, using=using)
+    unblocked = unblock_dependents([*finished, *(job.job_id for job in cancelled if job.has_dependents)], using=using)
+    unblocked.notify_workers(using=using)
+    while unblocked.recheck_ids:
+        unblocked = unblock_dependents(children=unblocked.recheck_ids, using=using)
+        unblocked.notify_workers(using=using)
     return cancelled
 
 
-def follow_after_commit(ended: Collection[int], *, using: str) -> None:
-    """Do as `follow` once the caller's transaction has committed; where that goes wrong, the sweep mends it."""
-    if ended:
-        transaction.on_commit(partial(_follow, list(ended), using), using=using, robust=True)
+def resolve_dependents_on_commit(finished: Collection[int], *, using: str) -> None:
+    """Call `resolve_dependents()` after the transaction commits. If that fails, `WorkflowScanner` recovers
+    the jobs.
+    """
+    if finished:
+        transaction.on_commit(partial(_resolve_and_report, list(finished), using), using=using, robust=True)
 
 
-def _follow(ended: list[int], using: str) -> None:
-    cancelled = follow(ended, using=using)
-    tell_doomed(cancelled, using=using)
+def _resolve_and_report(finished: list[int], using: str) -> None:
+    cancelled = resolve_dependents(finished, using=using)
+    report_cancelled_dependents(cancelled, using=using)
 
 
-def follow_and_tell(ended: Collection[TerminatedJob], *, using: str) -> None:
-    """Let the jobs go on, or be cancelled, that wait for those that have `ended`; tell who listens."""
-    if ids := [job.job_id for job in ended if job.has_dependents]:
-        tell_doomed(follow(ids, using=using), using=using)
+def resolve_and_report_dependents(finished: Collection[TerminatedJob], *, using: str) -> None:
+    """Unblock or cancel the dependents of finished jobs, and report the cancellations."""
+    if ids := [job.job_id for job in finished if job.has_dependents]:
+        report_cancelled_dependents(resolve_dependents(ids, using=using), using=using)
 
 
-def tell_doomed(cancelled: Collection[TerminatedJob], *, using: str) -> None:
-    """Tell of jobs that were cancelled because they need one that is not done."""
+def report_cancelled_dependents(cancelled: Collection[TerminatedJob], *, using: str) -> None:
+    """Log and send signals for jobs that were cancelled because a prerequisite did not succeed."""
     for job in cancelled:
         reporting.log_prerequisite_failure(job)
         reporting.send_terminated_job_signals(job, using=using)
 
 
-PAGE = 500
-# Between two pages: of those that wait most wait rightly, and for long.
+PAGE_SIZE = 500
+# The pause between pages. The scan is not urgent, because most waiting jobs do have unfinished prerequisites.
 PAUSE_SECONDS = 0.2
 
-# The next jobs that wait, by pgqueue_job_awaits_prereqs, each with the first thing it needs and does not have. No lock.
-WAITING = f"""
+# The next page of dependent jobs, each with one unmet prerequisite, if any. Reads pgqueue_job_awaits_prereqs
+# without locks.
+WAITING_DEPENDENTS = f"""
     SELECT j.id, unmet.depends_on_id, unmet.state
     FROM (SELECT id FROM django_pgqueue_job
           WHERE state = 'blocked' AND awaits_prerequisites IS NOT NULL AND id > %(after)s
           ORDER BY id LIMIT %(limit)s) AS j
-    LEFT JOIN LATERAL ({UNMET} LIMIT 1) AS unmet ON true
+    LEFT JOIN LATERAL ({UNMET_PREREQUISITES} LIMIT 1) AS unmet ON true
     ORDER BY j.id
 """
 
 
 @dataclass(slots=True, kw_only=True)
-class SweepFlows:
-    """Walks the jobs that wait for others, a page at a time, for those that need not wait any longer."""
+class WorkflowScanner:
+    """Scans dependent jobs, one page at a time, and unblocks or cancels any that a crash or a lock left
+    waiting.
+    """
 
     using: str
-    page: int = PAGE
+    page_size: int = PAGE_SIZE
     after: int = 0
-    refused: RowErrorBackoff[int] = field(
-        default_factory=lambda: RowErrorBackoff("Job %s waits for others, which have ended, and cannot go on")
+    row_errors: RowErrorBackoff[int] = field(
+        default_factory=lambda: RowErrorBackoff("Job %s could not be updated after its prerequisites finished")
     )
 
     def run_once(self) -> int:
-        """Look at one page; return how many of its jobs had waited for too long."""
+        """Scan one page of dependent jobs and return how many needed to be unblocked or cancelled."""
         with connections[self.using].cursor() as cursor:
-            cursor.execute(WAITING, {"after": self.after, "limit": self.page})
+            cursor.execute(WAITING_DEPENDENTS, {"after": self.after, "limit": self.page_size})
             rows = cursor.fetchall()
-        self.after = rows[-1][0] if len(rows) == self.page else 0
-        left_alone = {*self.refused.get_skipped_rows()}
-        free = [child for child, needs, _ in rows if needs is None and child not in left_alone]
-        lost = {
-            child: needs
-            for child, needs, state in rows
-            if needs is not None
+        self.after = rows[-1][0] if len(rows) == self.page_size else 0
+        skipped_ids = {*self.row_errors.get_skipped_rows()}
+        unblockable_ids = [child for child, prerequisite_id, _ in rows if prerequisite_id is None and child not in skipped_ids]
+        unsuccessful = {
+            child: prerequisite_id
+            for child, prerequisite_id, state in rows
+            if prerequisite_id is not None
             and state in (None, State.FAILED, State.CANCELLED)
-            and child not in left_alone
+            and child not in skipped_ids
         }
 
-        def go_on(part: Sequence[int]) -> None:
+        def unblock_batch(batch: Sequence[int]) -> None:
             with atomic_with_lock_timeout(self.using):
-                release(children=part, using=self.using).hint(using=self.using)
+                unblock_dependents(children=batch, using=self.using).notify_workers(using=self.using)
 
-        def cancel(part: Sequence[int]) -> None:
+        def cancel_batch(batch: Sequence[int]) -> None:
             with atomic_with_lock_timeout(self.using):
-                cancelled = doom({lost[child] for child in part}, using=self.using)
-            tell_doomed(cancelled, using=self.using)
-            for_any_end = [job.job_id for job in cancelled if job.has_dependents]
-            release(for_any_end, using=self.using).hint(using=self.using)
+                cancelled = cancel_dependents({unsuccessful[child] for child in batch}, using=self.using)
+            report_cancelled_dependents(cancelled, using=self.using)
+            cancelled_prerequisites = [job.job_id for job in cancelled if job.has_dependents]
+            unblock_dependents(cancelled_prerequisites, using=self.using).notify_workers(using=self.using)
 
-        bisect_on_error(go_on, free, self.refused.record_error)
-        bisect_on_error(cancel, [*lost], self.refused.record_error)
-        return len(free) + len(lost)
+        bisect_on_error(unblock_batch, unblockable_ids, self.row_errors.record_error)
+        bisect_on_error(cancel_batch, [*unsuccessful], self.row_errors.record_error)
+        return len(unblockable_ids) + len(unsuccessful)
 
-    def walk(self) -> int:
-        """Look at all that wait; return how many had waited for too long."""
+    def scan_all(self) -> int:
+        """Scan all remaining pages and return how many dependent jobs needed to be unblocked or cancelled."""
         count = self.run_once()
         while self.after:
             count += self.run_once()
         return count
 
-    def next_in(self) -> float | None:
-        """Return in how many seconds to go on; None at the end of the walk."""
+    def get_next_delay(self) -> float | None:
+        """Return the seconds to wait before the next page, or `None` if the scan is complete."""
         return PAUSE_SECONDS if self.after else None
 
 
-class Asked(NamedTuple):
-    """What an exchange shall look at: what needs the `ended` jobs, and single `children`."""
+class DependencyCheck(NamedTuple):
+    """The jobs to check for unblocking: the dependents of the `finished` IDs, and the IDs in `children`."""
 
-    ended: list[int]
+    finished: list[int]
     children: list[int]
 
 
-class Following:
-    """Looks at them in the exchange that ends a job, and once more in the next one.
+class DependencyResolver:
+    """Tracks the dependent jobs that the worker must unblock or cancel. Used only by the loop thread.
 
-    In between is the commit: of two workers that end the last two things that a job needs, neither sees the other's end
-    in its own transaction, and whoever commits last sees both in the next one. Used by the loop only.
+    Dependents are checked in the transaction that finishes a prerequisite, and again in the next one. If two
+    workers finish a job's last two prerequisites concurrently, neither sees the other's uncommitted change.
+    The worker that commits last sees both in its second check.
     """
 
     def __init__(self, *, using: str, send: Callable[[Callable[[], None]], None]) -> None:
         self._using = using
         self._send = send
-        self._ended: dict[int, None] = {}  # done, as was found only after the exchange
-        self._children: dict[int, None] = {}  # to be looked at once more
-        self._lost: dict[int, None] = {}  # failed or cancelled
+        self._done_ids: dict[int, None] = {}  # Prerequisites found to be done only after the transaction.
+        self._recheck_ids: dict[int, None] = {}  # Dependents that need a second check.
+        self._unsuccessful_ids: dict[int, None] = {}  # Failed or cancelled prerequisites.
 
-    def due(self, endings: Sequence[AttemptOutcome]) -> Asked | None:
-        """Return what to look at in the exchange that ends these jobs; None for nothing, as after plain jobs."""
-        ended = [
-            item.lease.job_id for item in endings if item.lease.has_dependents and item.state == State.DONE
+    def get_due_check(self, outcomes: Sequence[AttemptOutcome]) -> DependencyCheck | None:
+        """Return the dependents to check in the transaction that saves `outcomes`, or `None` if there are
+        none.
+        """
+        finished = [
+            item.lease.job_id for item in outcomes if item.lease.has_dependents and item.state == State.DONE
         ]
-        if not (ended or self._ended or self._children):
+        if not (finished or self._done_ids or self._recheck_ids):
             return None
-        return Asked([*self._ended, *ended], [*self._children][:TURN])
+        return DependencyCheck([*self._done_ids, *finished], [*self._recheck_ids][:UNBLOCK_BATCH_SIZE])
 
-    def note(self, asked: Asked, released: Released) -> None:
-        """Note what came of it, once that is committed."""
-        for job_id in asked.ended:
-            self._ended.pop(job_id, None)
-        for child in asked.children:
-            self._children.pop(child, None)
-        self._children.update(dict.fromkeys(released.again))
+    def record_result(self, check: DependencyCheck, unblocked: UnblockedJobs) -> None:
+        """Remove the checked jobs from the pending sets and queue any rechecks. Call this after the commit."""
+        for job_id in check.finished:
+            self._done_ids.pop(job_id, None)
+        for child in check.children:
+            self._recheck_ids.pop(child, None)
+        self._recheck_ids.update(dict.fromkeys(unblocked.recheck_ids))
 
-    def look_apart(self, asked: Asked) -> None:
-        """Look in a transaction of its own, after the database has refused an exchange; the sweep finds the rest."""
+    def unblock_separately(self, check: DependencyCheck) -> None:
+        """Unblock dependents in a separate transaction after the worker's batch failed.
+
+        If this fails too, the jobs are left to `WorkflowScanner`. Connection errors propagate.
+        """
         try:
             with transaction.atomic(using=self._using):
-                released = release(asked.ended, children=asked.children, using=self._using)
-                released.hint(using=self._using)
+                unblocked = unblock_dependents(check.finished, children=check.children, using=self._using)
+                unblocked.notify_workers(using=self._using)
         except DatabaseError as error:
             if is_outage(error):
                 raise
-            released = Released([], [], [])
-        self.note(asked, released)
+            unblocked = UnblockedJobs([], [], [])
+        self.record_result(check, unblocked)
 
-    def hear(self, replies: Sequence[WriteResult]) -> None:
-        """Take note of ends that are committed: of lost jobs, and of those whose end had been committed unheard."""
-        for reply in replies:
-            if reply.outcome.lease.has_dependents:
-                if reply.state in (State.FAILED, State.CANCELLED):
-                    self._lost[reply.outcome.lease.job_id] = None
-                elif reply.state == State.DONE and reply.verdict == Verdict.ALREADY_ACCEPTED:
-                    self._ended[reply.outcome.lease.job_id] = None
+    def record_finished_jobs(self, results: Sequence[WriteResult]) -> None:
+        """Queue dependency checks for jobs that failed, were cancelled, or were completed by an
+        unacknowledged commit.
+        """
+        for result in results:
+            if result.outcome.lease.has_dependents:
+                if result.state in (State.FAILED, State.CANCELLED):
+                    self._unsuccessful_ids[result.outcome.lease.job_id] = None
+                elif result.state == State.DONE and result.verdict == Verdict.ALREADY_ACCEPTED:
+                    self._done_ids[result.outcome.lease.job_id] = None
 
-    def cancel(self) -> None:
-        """Cancel what needs a job that is lost, or let it go on where any end will do."""
-        if self._lost:
-            lost = list(self._lost)
+    def resolve_unsuccessful_jobs(self) -> None:
+        """Cancel the dependents of failed or cancelled jobs, or unblock them if they allow failure."""
+        if self._unsuccessful_ids:
+            unsuccessful = list(self._unsuccessful_ids)
             try:
-                cancelled = follow(lost, using=self._using)
+                cancelled = resolve_dependents(unsuccessful, using=self._using)
             except DatabaseError as error:
                 if is_outage(error):
                     raise
-                cancelled = []  # the sweep finds out for which job's sake
-            for job_id in lost:
-                del self._lost[job_id]
+                cancelled = []  # WorkflowScanner will isolate the job that caused the error.
+            for job_id in unsuccessful:
+                del self._unsuccessful_ids[job_id]
             if cancelled:
-                self._send(partial(tell_doomed, cancelled, using=self._using))
+                self._send(partial(report_cancelled_dependents, cancelled, using=self._using))
 
     @property
-    def is_owed(self) -> bool:
-        """Whether there is something left to look at."""
-        return bool(self._children or self._ended or self._lost)
+    def has_pending_checks(self) -> bool:
+        """Whether any dependent jobs remain to be checked."""
+        return bool(self._recheck_ids or self._done_ids or self._unsuccessful_ids)

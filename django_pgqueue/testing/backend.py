@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from ..jobs.bulk import BulkInsertResult
     from ..jobs.enqueue import EnqueuedJob, EnqueueRequest
     from ..jobs.results import WorkflowResults
-    from ..policies.workflows import Link
+    from ..policies.workflows import WorkflowStage
     from ..tasks.workflows import Workflow
 
 
@@ -130,26 +130,26 @@ class ImmediateBackend(PgQueueBackend):
             array("q", [job.job_id for job in jobs]), bytearray(job.existing for job in jobs)
         )
 
-    def _insert_workflow(self, stages: Sequence[Link]) -> BulkInsertResult:
+    def _insert_workflow(self, stages: Sequence[WorkflowStage]) -> BulkInsertResult:
         from ..policies.workflows import (
-            check_links,  # imports models
-            joints,  # imports models
+            validate_stages,  # imports models
+            iter_stage_dependencies,  # imports models
         )
         from .memory import (
             JOBS,  # imports models
             MemoryPrerequisites,
         )
 
-        check_links(stages)
+        validate_stages(stages)
         inserted = self._insert_each(request for stage in stages for request in stage.requests)
-        for dependencies in joints(stages):
+        for dependencies in iter_stage_dependencies(stages):
             prerequisite_jobs = [
-                job for index in dependencies.needs if (job := JOBS.get(inserted.ids[index]))
+                job for index in dependencies.prerequisites if (job := JOBS.get(inserted.ids[index]))
             ]
             prerequisites = MemoryPrerequisites(
                 prerequisite_jobs, dependencies.allow_failure, dependencies.has_results
             )
-            for index in dependencies.places:
+            for index in dependencies.indexes:
                 if not inserted.existing[index] and (job := JOBS.get(inserted.ids[index])):
                     job.prerequisites = prerequisites
         return inserted

@@ -23,8 +23,8 @@ from ..maintenance.expire import expire
 from ..maintenance.promote import promote
 from ..models import Job, LimitState, Prerequisite, Queue
 from ..models.querysets import ClockTimestamp, JobQuerySet
-from ..policies.limits import admit, write_rules
-from ..policies.workflows import follow, tell_doomed
+from ..policies.limits import unblock_jobs, sync_limit_rules
+from ..policies.workflows import resolve_dependents, report_cancelled_dependents
 from .transactions import emulate_autocommit
 from .worker import exclude_from_query_count
 
@@ -273,8 +273,8 @@ def resolve_job_dependents(finished_ids: Iterable[int], *, using: str) -> JobQue
     """Unblock or cancel the dependents of finished jobs. Return the dependents with no prerequisites left."""
     job_ids = list(finished_ids)
     with emulate_autocommit():
-        cancelled = follow(job_ids, using=using)
-        tell_doomed(cancelled, using=using)
+        cancelled = resolve_dependents(job_ids, using=using)
+        report_cancelled_dependents(cancelled, using=using)
     job_ids += [job.job_id for job in cancelled if job.has_dependents]
     prerequisites = Prerequisite.objects.using(using).filter(depends_on_id__in=job_ids)
     unblocked: JobQuerySet = Job.objects.using(using).filter(
@@ -341,7 +341,7 @@ class LimitSimulator:
         previous = self._checked_at.get(key)
         if previous is None:
             with emulate_autocommit():
-                write_rules([key], using=self._using)
+                sync_limit_rules([key], using=self._using)
         at = self._checked_at[key] = max(at, previous or at)
         seconds = (at - (previous or timedelta(0))).total_seconds()
         with transaction.atomic(using=self._using, savepoint=False):
@@ -349,10 +349,10 @@ class LimitSimulator:
                 cursor.execute(
                     _ADVANCE_RATE_CLOCK_SQL, {"key": key, "seconds": seconds, "is_first": previous is None}
                 )
-            result = admit([key], using=self._using)
+            result = unblock_jobs([key], using=self._using)
         self._unblocked_ids.update(job_id for _, (_, job_id) in result.jobs)
         self._next_token.pop(key, None)
-        if remaining := result.again_in.get(key):
+        if remaining := result.recheck_in.get(key):
             self._next_token[key] = at + max(timedelta(seconds=remaining), _MIN_TOKEN_DELAY)
 
     def close(self) -> None:

@@ -35,7 +35,7 @@ from ..jobs.progress import serialize_progress
 from ..jobs.results import JobResult, ResultPoller, get_signal_sender, result_from_job
 from ..jobs.store import JobStore, RowLock, get_transaction_id
 from ..log import log_extra, logger
-from ..operations.base import GONE, OperationResult, changed, wrong_state
+from ..operations.base import JOB_NOT_FOUND, OperationResult, changed_result, wrong_state_result
 from ..serialization import ErrorText
 from ..worker.executor import JobExecutor
 from .transactions import tolerate_constraint_violations
@@ -299,17 +299,17 @@ class MemoryJob:
     def cancel(self) -> OperationResult:
         """Cancel a waiting job, or request cancellation of a running job."""
         if not self.is_unfinished:
-            return wrong_state(self.state)
+            return wrong_state_result(self.state)
         if self.state == State.RUNNING and self.lease_state is not None:
             self.lease_state.cancel_requested = True
         else:
             self.state, self.finished_at = State.CANCELLED, timezone.now()
-        return changed(self.state)
+        return changed_result(self.state)
 
     def cancel_for_prerequisite(self, prerequisite: MemoryJob) -> None:
         """Cancel the job with a `PrerequisiteFailed` error, because a prerequisite failed or was cancelled."""
         status = "has failed" if prerequisite.state == State.FAILED else "was cancelled"
-        message = f"Job {prerequisite.pk} ({prerequisite.task}), which it needs, {status}."
+        message = f"Job {prerequisite.pk} ({prerequisite.task}), a prerequisite of this job, {status}."
         path = "django_pgqueue.exceptions.PrerequisiteFailed"
         self.failures.append(ErrorText(exception_class=path, message=message, traceback=""))
         self.cancel()
@@ -408,7 +408,7 @@ class MemoryResult(JobResult[Any]):
     def cancel(self, *, force: bool = False, by: str = "") -> OperationResult:
         """Cancel a waiting job, or request cancellation of a running job. `force` and `by` are ignored."""
         job = _find_job(self.id)
-        return GONE if job is None else job.cancel()
+        return JOB_NOT_FOUND if job is None else job.cancel()
 
     def _create_poller(self, timeout: timedelta | float | None) -> ResultPoller:
         return MemoryResultPoller(parse_id(self.id) or 0, timeout=timeout, using="")

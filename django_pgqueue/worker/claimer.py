@@ -30,7 +30,7 @@ from ..jobs.claim import (
 from ..jobs.lease import Lease, LeaseKey, QueuePosition, build_exclusion_params
 from ..jobs.outcomes import AttemptOutcome
 from ..log import log_extra, logger
-from ..policies.queues import ClaimCursor, Selection, claim_as_told, claim_in_parts_as_told, full
+from ..policies.queues import ClaimCursor, QueueSelector, claim_within_limits, claim_in_parts_within_limits, get_full_queues
 from .executor import UnknownTasks
 from .leases import LeaseRegistry
 from .options import WorkerSettings
@@ -74,7 +74,7 @@ class Claimer:
         self._settings = settings
         self._registry = registry
         self._unknown_tasks = unknown_tasks
-        self._selector = Selection(settings.queues, settings.excluded, using=settings.using)
+        self._selector = QueueSelector(settings.queues, settings.excluded, using=settings.using)
         self._cursor = ClaimCursor(using=settings.using)
         self.reclaimer = Reclaimer(settings, registry, self._selector)
         self._prefetch_suspended = False
@@ -91,9 +91,9 @@ class Claimer:
         if not size.limit or (self._prefetch_suspended and not size.free_slots):
             return []
         selector, settings, started_at = self._selector, self._settings, time.monotonic()
-        leases, self._is_contended = claim_as_told(
-            selector.queues(),
-            selector.told,
+        leases, self._is_contended = claim_within_limits(
+            selector.get_next_queues(),
+            selector.queue_settings,
             limit=size.limit,
             free_slots=size.free_slots,
             worker=settings.id,
@@ -105,7 +105,7 @@ class Claimer:
         )
         if leases:
             self._registry.stats.claims.add(time.monotonic() - started_at)
-        selector.claimed(leases, size.limit)
+        selector.record_claim(leases, size.limit)
         self._cursor.advance(leases, size.limit)
         # A prefetch comes up short if the queues are empty or the next job requires a free slot. Keep the next
         # slot for that job's queue, or jobs prefetched from other queues would starve it.
@@ -116,11 +116,11 @@ class Claimer:
 
     def notify(self, *, settings_changed: bool = False) -> None:
         """Record that there may be new jobs, or that queue settings have changed. Any thread may call this."""
-        self._selector.hint(retold=settings_changed)
+        self._selector.handle_notification(settings_changed=settings_changed)
 
     def pop_pause_flag(self) -> bool:
         """Return whether a queue was paused since the last call. The loop then releases its unstarted jobs."""
-        return self._selector.take_pause()
+        return self._selector.consume_pause_flag()
 
     @property
     def retry_delay(self) -> float | None:
@@ -133,10 +133,10 @@ class Claimer:
 
     def claim_in_parts(self, free: int) -> list[Lease]:
         """Claim up to `free` jobs in separate transactions, to find and skip the rows that made `claim()` fail."""
-        settings, queues = self._settings, self._selector.queues()
-        return claim_in_parts_as_told(
+        settings, queues = self._settings, self._selector.get_next_queues()
+        return claim_in_parts_within_limits(
             queues,
-            self._selector.told,
+            self._selector.queue_settings,
             worker=settings.id,
             limit=free,
             lease=settings.lease,
@@ -198,9 +198,9 @@ class Claimer:
 
     def get_queue_params(self) -> dict[str, Any]:
         """Return the query parameters that select this worker's queues, excluding paused and full queues."""
-        params, limited = self._selector.scope(), self._selector.told.limited
+        params, limited = self._selector.get_queue_filter(), self._selector.queue_settings.limited
         if limited:
-            params["excluded"] = sorted({*params["excluded"], *full(limited, using=self._settings.using)})
+            params["excluded"] = sorted({*params["excluded"], *get_full_queues(limited, using=self._settings.using)})
         return params
 
     def has_due_jobs(self, skip_ids: Sequence[int]) -> bool:
@@ -220,7 +220,7 @@ class Claimer:
     @property
     def limited_queues(self) -> frozenset[str]:
         """The names of the queues that have a concurrency limit."""
-        return self._selector.told.limited
+        return self._selector.queue_settings.limited
 
     def requires_free_slot(self, lease: Lease) -> bool:
         """Return whether the job is of a kind that is never prefetched."""
@@ -228,7 +228,7 @@ class Claimer:
 
     def notify_unused_capacity(self, outcomes: Sequence[AttemptOutcome], claimed: Sequence[Lease]) -> None:
         """Notify other workers if this worker freed capacity in a limited queue and claimed no job from it."""
-        limited = self._selector.told.limited
+        limited = self._selector.queue_settings.limited
         if not limited:
             return
         freed_queues = {outcome.lease.queue for outcome in outcomes} & limited
@@ -254,7 +254,7 @@ class Reclaimer:
     job. A worker holds one of these jobs at a time, so that only the crashing job uses up its attempts.
     """
 
-    def __init__(self, settings: WorkerSettings, registry: LeaseRegistry, selector: Selection) -> None:
+    def __init__(self, settings: WorkerSettings, registry: LeaseRegistry, selector: QueueSelector) -> None:
         self._settings = settings
         self._registry = registry
         self._selector = selector
@@ -275,7 +275,7 @@ class Reclaimer:
         self._expired, self._needs_rescan = [], True
         skipped = [*self._registry.keys(), *self._row_errors.get_skipped_rows()]
         keys = self._grace.find_leases_past_grace(
-            {**self._selector.scope(), **build_exclusion_params(skipped)}
+            {**self._selector.get_queue_filter(), **build_exclusion_params(skipped)}
         )
         if (seconds := self._grace.seconds_until_next_scan) is not None:
             self._scan_within(seconds)
@@ -372,7 +372,7 @@ class Reclaimer:
         def reclaim_part(part: Sequence[LeaseKey]) -> None:
             with atomic_with_lock_timeout(settings.using):
                 batch = reclaim(
-                    **self._selector.scope(),
+                    **self._selector.get_queue_filter(),
                     worker=settings.id,
                     among=[key[0] for key in part],
                     limit=limit - len(leases),

@@ -26,8 +26,8 @@ from ..jobs.finish import AcceptedWrites, resolve_write_results, save_outcomes, 
 from ..jobs.lease import Lease, LeaseKey
 from ..jobs.outcomes import AttemptOutcome, WriteResult
 from ..log import log_extra, logger
-from ..policies.limits import Admission, Admitting, admit
-from ..policies.workflows import Asked, Following, Released, release
+from ..policies.limits import UnblockResult, LimitUnblocker, unblock_jobs
+from ..policies.workflows import DependencyCheck, DependencyResolver, UnblockedJobs, unblock_dependents
 from .claimer import Claimer, ClaimSize
 from .leases import LeaseRegistry
 from .reporter import Reporter
@@ -47,14 +47,14 @@ class Dispatcher:
     """
 
     def __init__(
-        self, *, using: str, registry: LeaseRegistry, claimer: Claimer, limits: Admitting, reporter: Reporter
+        self, *, using: str, registry: LeaseRegistry, claimer: Claimer, limits: LimitUnblocker, reporter: Reporter
     ) -> None:
         self._using = using
         self._registry = registry
         self._claimer = claimer
         self._limits = limits
         self._reporter = reporter
-        self._workflows = Following(using=using, send=reporter.send)
+        self._workflows = DependencyResolver(using=using, send=reporter.send)
         self._unsaved = UnsavedOutcomes(registry)
         self._table_locked_until = 0.0
         self._log_table_lock_at = 0.0
@@ -65,8 +65,8 @@ class Dispatcher:
         If a row makes the transaction fail, repeat the work in smaller transactions so that the other jobs proceed.
         Raises DatabaseError if the database is unavailable.
         """
-        limit_keys = self._limits.due(outcomes)
-        dependents = self._workflows.due(outcomes)
+        limit_keys = self._limits.get_due_keys(outcomes)
+        dependents = self._workflows.get_due_check(outcomes)
         if not outcomes and not size.limit and not limit_keys and not dependents:
             return DispatchResult([], {})
         if time.monotonic() < self._table_locked_until:
@@ -83,22 +83,22 @@ class Dispatcher:
                 raise
             return self._run_separate_transactions(outcomes, dependents, limit_keys, size)
         if dependents is not None and workflow_result is not None:
-            self._workflows.note(dependents, workflow_result)
-            self._limits.hear(workflow_result.keys, is_new=True)
+            self._workflows.record_result(dependents, workflow_result)
+            self._limits.request_unblock(workflow_result.keys, is_new=True)
         if limit_result is not None:
-            self._limits.note(limit_keys, limit_result)
+            self._limits.record_result(limit_keys, limit_result)
         return result
 
     def _run_transaction(
-        self, outcomes: list[AttemptOutcome], dependents: Asked | None, limit_keys: list[str], size: ClaimSize
-    ) -> tuple[DispatchResult, Released | None, Admission | None]:
+        self, outcomes: list[AttemptOutcome], dependents: DependencyCheck | None, limit_keys: list[str], size: ClaimSize
+    ) -> tuple[DispatchResult, UnblockedJobs | None, UnblockResult | None]:
         """Return the transaction's result, and the jobs that workflows and limits unblocked in it."""
         with transaction.atomic(using=self._using):
             accepted = save_outcomes(outcomes, using=self._using)
             workflow_result = None
             if dependents is not None:
-                workflow_result = release(dependents.ended, children=dependents.children, using=self._using)
-            limit_result = admit(limit_keys, using=self._using) if limit_keys else None
+                workflow_result = unblock_dependents(dependents.finished, children=dependents.children, using=self._using)
+            limit_result = unblock_jobs(limit_keys, using=self._using) if limit_keys else None
             unblocked = [
                 *(workflow_result.ready if workflow_result else ()),
                 *(limit_result.jobs if limit_result else ()),
@@ -116,7 +116,7 @@ class Dispatcher:
         return DispatchResult(leases, accepted, is_plain), workflow_result, limit_result
 
     def _run_separate_transactions(
-        self, outcomes: list[AttemptOutcome], dependents: Asked | None, limit_keys: list[str], size: ClaimSize
+        self, outcomes: list[AttemptOutcome], dependents: DependencyCheck | None, limit_keys: list[str], size: ClaimSize
     ) -> DispatchResult:
         """Isolate the row that made the combined transaction fail. Claim only if there are no outcomes to save."""
         if outcomes:
@@ -126,9 +126,9 @@ class Dispatcher:
             result = DispatchResult([], accepted)
         else:
             result = DispatchResult(self._claimer.claim_in_parts(size.free_slots), {})
-        self._limits.ask_apart(limit_keys)
+        self._limits.unblock_separately(limit_keys)
         if dependents is not None:
-            self._workflows.look_apart(dependents)
+            self._workflows.unblock_separately(dependents)
         return result
 
     def handle_accepted(self, outcomes: list[AttemptOutcome], accepted: AcceptedWrites) -> int:
@@ -160,18 +160,18 @@ class Dispatcher:
         saved_verdicts = (Verdict.ACCEPTED, Verdict.ALREADY_ACCEPTED)
         if saved := [result for result in results if result.verdict in saved_verdicts]:
             self._reporter.report_outcomes(saved)
-            self._workflows.hear(saved)
+            self._workflows.record_finished_jobs(saved)
         self._registry.stats.record_outcomes(results)
         return sum(result.outcome.is_released_unstarted for result in results)
 
     def cancel_dependents(self) -> None:
         """Cancel the dependents of failed and cancelled jobs, or unblock those that allow a failure."""
-        self._workflows.cancel()
+        self._workflows.resolve_unsuccessful_jobs()
 
     @property
     def has_pending_dependents(self) -> bool:
         """Whether the dependents of a finished job still have to be checked."""
-        return self._workflows.is_owed
+        return self._workflows.has_pending_checks
 
     def requeue_unsaved(self, *, is_stopping: bool) -> None:
         """Return the unsaved outcomes that are due for a retry to the registry."""

@@ -22,7 +22,7 @@ from ..exceptions import JobCancelled
 from ..jobs.lease import ClaimedJob, build_lease_params
 from ..jobs.outcomes import AttemptOutcome
 from ..log import log_extra, logger
-from ..policies.limits import Admitting
+from ..policies.limits import LimitUnblocker
 from ..serialization import render_exception
 from .claimer import Claimer
 from .leases import LeaseRegistry
@@ -52,7 +52,7 @@ class NotificationListener:
         service: ServiceThread,
         *,
         claimer: Claimer,
-        limits: Admitting,
+        limits: LimitUnblocker,
         cancellations: CancellationHandler,
         wake_maintenance: Callable[[State], object],
     ) -> None:
@@ -92,7 +92,7 @@ class NotificationListener:
 
     def notify_limit_capacity(self, keys: Sequence[str], *, is_new: bool = False) -> None:
         """Wake the loop to check these limits for capacity. `is_new` means that their rules may have changed."""
-        self._limits.hear(keys, is_new=is_new)
+        self._limits.request_unblock(keys, is_new=is_new)
         self._service.wakeup.set()
 
     # Methods for the loop thread.
@@ -196,7 +196,7 @@ class NotificationListener:
 
     def _handle_blocked_notification(self, key: str) -> None:
         if key:
-            self._limits.hear([key], is_new=True)
+            self._limits.request_unblock([key], is_new=True)
         self._wake_maintenance(State.BLOCKED)  # Notifications are throttled, so scan for other keys too.
 
 

@@ -25,9 +25,9 @@ from ..jobs.reporting import needs_task_started_signal
 from ..log import log_extra, logger
 from ..maintenance.expire import ExhaustedJobFinalizer
 from ..maintenance.promote import JobPromoter
-from ..policies.limits import Admitting
-from ..policies.schedules import Fire
-from ..policies.workflows import SweepFlows
+from ..policies.limits import LimitUnblocker
+from ..policies.schedules import Scheduler
+from ..policies.workflows import WorkflowScanner
 from .claimer import MAX_PREFETCH_WAIT_SECONDS, Capacity, Claimer, ClaimSize
 from .dispatcher import Dispatcher, DispatchResult
 from .executor import JobExecutor
@@ -83,7 +83,7 @@ class WorkerLoop:
         self._wake_maintenance = wake_maintenance
 
         using = settings.using
-        self._limits = Admitting(using=using)
+        self._limits = LimitUnblocker(using=using)
         self._claimer = Claimer(settings, registry, executor.unknown_tasks)
         self._capacity = Capacity(
             pool, slots=settings.concurrency, prefetch=settings.prefetch, max_tasks=settings.max_tasks
@@ -177,7 +177,7 @@ class WorkerLoop:
             return False
         # Stay to unblock the jobs that were waiting for this worker's last jobs, if the database is available.
         return self._outage.is_active or not (
-            self._dispatcher.has_pending_dependents or self._limits.is_owed()
+            self._dispatcher.has_pending_dependents or self._limits.should_delay_shutdown()
         )
 
     def _enforce_timeouts(self) -> None:
@@ -331,7 +331,7 @@ class WorkerLoop:
                 self._drain.seconds_left(MIN_POLL_SECONDS),
                 self._cancellations.retry_delay,
                 self._claimer.retry_delay,
-                self._limits.again_in,
+                self._limits.recheck_in,
                 None if self._stopping.is_set() else self._claimer.reclaimer.grace_seconds,
             )
 
@@ -510,22 +510,22 @@ class BatchExitCheck:
         using: str,
         registry: LeaseRegistry,
         claimer: Claimer,
-        limits: Admitting,
+        limits: LimitUnblocker,
         on_table_lock: Callable[[BaseException], object],
     ) -> None:
         self._claimer = claimer
         self._limits = limits
         self._on_table_lock = on_table_lock
-        self._scheduler: Fire | None = Fire(using=using)
+        self._scheduler: Scheduler | None = Scheduler(using=using)
         self._finalizer = ExhaustedJobFinalizer(
             using=using,
             held=registry.keys,
             grace=GRACE_AFTER_LOCK_SECONDS,
-            on_limits_freed=limits.hear,
+            on_limits_freed=limits.request_unblock,
             on_finished=registry.stats.record_terminated_jobs,
         )
-        self._promoter = JobPromoter(using=using, on_blocked=partial(limits.hear, is_new=True))
-        self._workflow_scanner = SweepFlows(using=using)
+        self._promoter = JobPromoter(using=using, on_blocked=partial(limits.request_unblock, is_new=True))
+        self._workflow_scanner = WorkflowScanner(using=using)
         self._locked_since: float | None = None
 
     def record_outage(self) -> None:
@@ -544,7 +544,7 @@ class BatchExitCheck:
             or self._run_due_schedules()
             or self._finish_exhausted_jobs()
             or self._promoter.run_once()
-            or self._workflow_scanner.walk()
+            or self._workflow_scanner.scan_all()
         ):
             return False
         delays = self._limits.get_unblock_delays(self._claimer.get_queue_params())

@@ -27,9 +27,9 @@ from ..maintenance.promote import JobPromoter
 from ..maintenance.prune import JobPruner, RecordPruner, get_all_retention_rules, get_record_retention
 from ..models import Event, Rejection
 from ..monitoring.stats import FLUSH_SECONDS, StatsCollector, StatsFlusher, StatsPruner
-from ..policies.limits import PruneLimits, Sweep
-from ..policies.schedules import Fire
-from ..policies.workflows import SweepFlows
+from ..policies.limits import LimitStatePruner, BlockedJobScanner
+from ..policies.schedules import Scheduler
+from ..policies.workflows import WorkflowScanner
 from .options import WorkerSettings
 from .service import ServiceThread
 
@@ -167,7 +167,7 @@ def build_maintenance_steps(
     )
     rules = get_all_retention_rules(options, settings.backend, lease=settings.lease)
     pruner = JobPruner(using=using, rules=rules)
-    blocked_scanner, workflow_scanner = Sweep(using=using, found=on_limit_capacity), SweepFlows(using=using)
+    blocked_scanner, workflow_scanner = BlockedJobScanner(using=using, on_capacity=on_limit_capacity), WorkflowScanner(using=using)
     timers = [
         StepTimer(
             step=JobExpirer(using=using, on_limits_freed=on_limit_capacity), every_seconds=EXPIRE_SECONDS
@@ -178,21 +178,16 @@ def build_maintenance_steps(
             pause_factor=PRUNE_PAUSE_FACTOR,
             get_next_delay=pruner.get_next_delay,
         ),
-        StepTimer(step=PruneLimits(using=using), every_seconds=PRUNE_SECONDS),
+        StepTimer(step=LimitStatePruner(using=using), every_seconds=PRUNE_SECONDS),
         StepTimer(
             step=blocked_scanner,
             every_seconds=settings.interval.total_seconds(),
             repeat=False,
-            get_next_delay=blocked_scanner.next_in,
+            get_next_delay=blocked_scanner.get_next_delay,
             wake_on=State.BLOCKED,
             wake_delay=BLOCKED_SCAN_DELAY_SECONDS,
         ),
-        StepTimer(
-            step=workflow_scanner,
-            every_seconds=WORKFLOW_SCAN_SECONDS,
-            repeat=False,
-            get_next_delay=workflow_scanner.next_in,
-        ),
+        StepTimer(step=workflow_scanner, every_seconds=WORKFLOW_SCAN_SECONDS, repeat=False, get_next_delay=workflow_scanner.get_next_delay),
         StepTimer(
             step=StatsFlusher(stats=stats, worker=settings.id, using=using),
             every_seconds=FLUSH_SECONDS,
@@ -213,15 +208,8 @@ def build_maintenance_steps(
             )
         )
         poll = settings.interval.total_seconds()
-        scheduler = Fire(using=using, within=2 * poll, grace=options.unknown_task_grace)
-        timers.append(
-            StepTimer(
-                step=scheduler,
-                every_seconds=poll,
-                on_progress=on_jobs_ready,
-                get_next_delay=scheduler.next_in,
-            )
-        )
+        scheduler = Scheduler(using=using, within=2 * poll, grace=options.unknown_task_grace)
+        timers.append(StepTimer(step=scheduler, every_seconds=poll, on_progress=on_jobs_ready, get_next_delay=scheduler.get_next_delay))
         promoter = JobPromoter(using=using, on_blocked=partial(on_limit_capacity, is_new=True))
         timers.append(
             StepTimer(

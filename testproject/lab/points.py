@@ -15,5 +15,5 @@ def _words_of(words: str, *statements: str) -> str:
 
 CLAIM = _words_of("generation = j.generation + 1", claim.RECLAIM)
 END = _words_of("WITH ending (id, generation", finish.SAVE_OUTCOMES)
-ADVANCE = _words_of("UPDATE django_pgqueue_schedule AS s", schedules.ADVANCE)
+ADVANCE = _words_of("UPDATE django_pgqueue_schedule AS s", schedules.ADVANCE_SCHEDULES)
 EFFECT = 'INSERT INTO "django_pgqueue_effect"'

@@ -129,7 +129,7 @@ def test_a_unique_key_taken_meanwhile_refuses_a_retry(
 ) -> None:
     old, _live = make_job("failed", unique_key="k"), make_job("ready", unique_key="k")
     assert run_action(boss, "retry_jobs", old) == [
-        "Retry: 1 job was not changed: another live job holds its unique key."
+        "Retry: 1 job was not changed: another unfinished job has the same unique key."
     ]
 
 
@@ -200,7 +200,7 @@ def test_an_action_stops_in_time_and_says_how_many_it_did_not_reach(make_job: Ma
     """Report 109."""
     jobs = [make_job("failed").pk for _ in range(3)]
     replies, not_reached = actions.apply_operation(
-        transitions.RETRYING, jobs, time_limit=timedelta(seconds=-1)
+        transitions.RETRY_OPERATION, jobs, time_limit=timedelta(seconds=-1)
     )
     assert (replies, not_reached) == ({}, 3)
 
@@ -318,8 +318,8 @@ def test_a_move_asks_where_to_and_says_if_no_worker_serves_the_queue(
     jobs = [make_job("ready"), make_job("running")]
     data = {"action": "move_jobs", "_selected_action": [job.pk for job in jobs]}
     assert "Choose a new queue or priority for 2 jobs." in text_of(boss.post(JOBS, data))
-    assert "where to?" in text_of(boss.post(JOBS, {**data, "queue": "", "priority": ""}))
-    assert "is not in QUEUES of TASKS" in text_of(boss.post(JOBS, {**data, "queue": "emials"}))
+    assert "Specify a queue, a priority, or both." in text_of(boss.post(JOBS, {**data, "queue": "", "priority": ""}))
+    assert "is not listed under QUEUES in the TASKS setting" in text_of(boss.post(JOBS, {**data, "queue": "emials"}))
     assert run_action(boss, "move_jobs", *jobs, queue="reports", priority="7") == [
         "Move: 1 job changed: ready.",
         "Move: 1 job was not changed: the job is running.",

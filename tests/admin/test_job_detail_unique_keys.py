@@ -33,7 +33,7 @@ def test_the_page_tells_the_key_and_how_long_it_is_held(boss: Client, make_job: 
 def test_after_a_refused_retry_the_page_leads_to_the_holder(boss: Client, make_job: MakeJob) -> None:
     old, holder = make_job("failed", unique_key="k"), make_job("ready", unique_key="k")
     page = boss.post(f"{JOBS}{old.pk}/retry/", follow=True).content.decode()
-    assert "another live job holds its unique key" in page
+    assert "another unfinished job has the same unique key" in page
     assert f'currently held by job <a href="{JOBS}{holder.pk}/change/">{holder.pk}</a>' in page
     assert "currently held by" not in text_of(boss, holder.pk)
 

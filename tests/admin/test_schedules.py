@@ -114,7 +114,7 @@ def test_a_schedule_is_added_and_its_rule_written_as_it_is_stored(staff: Staff) 
         ({"arguments": '{"days": 7}'}, "arguments", "Write the arguments as"),
         ({"arguments": r'{"args": ["\u0000"]}'}, "arguments", "args[0] contains"),
         ({"arguments": '{"kwargs": {"hours": 7}}'}, "__all__", "got an unexpected keyword argument 'hours'"),
-        ({"task": "tests.admin.test_schedules.gone"}, "__all__", "can make no job"),
+        ({"task": "tests.admin.test_schedules.gone"}, "__all__", "cannot enqueue a job"),
         ({"queue": "unheard"}, "__all__", "Queue 'unheard' is not valid"),
     ],
 )
@@ -186,7 +186,7 @@ def test_schedules_are_disabled_enabled_and_run_from_the_list(boss: Client) -> N
     assert "Run 2 schedules now?" in boss.post(SCHEDULES, whole).content.decode()
     refused, done = act("run_schedules")
     job = Job.objects.get()
-    assert "'gone' can make no job" in refused
+    assert "'gone' cannot enqueue a job" in refused
     link = f'<a href="/admin/django_pgqueue/job/{job.pk}/change/">{job.pk}</a>'
     assert done == f"Enqueued job {link} for schedule nightly."
     assert LogEntry.objects.filter(change_message=f"Run now: job {job.pk}").count() == 1

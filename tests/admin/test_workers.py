@@ -53,7 +53,7 @@ def test_workers_are_drained_by_those_who_may_and_the_whole_list_is_asked_about(
     drainer = staff("view_worker", "drain_worker")
     assert f'action="{page}drain/"' in drainer.get(f"{page}change/").content.decode()
     said = text_of(drainer.post(f"{page}drain/", follow=True))
-    assert "Worker box/1:7: asked to drain: no new jobs" in said and "box/1:7 drain requested" in said
+    assert "Worker box/1:7: drain requested. At its next heartbeat" in said and "box/1:7 drain requested" in said
     assert LogEntry.objects.get().object_id == "box/1:7"
     asked = drainer.post(f"{BASE}worker/", {**chosen, "select_across": "1"})
     assert "Drain 2 workers?" in text_of(asked)

@@ -198,7 +198,7 @@ def test_a_retry_refused_for_its_key_names_the_job_that_holds_it() -> None:
     holder = keep.using(unique_key="k").enqueue()
     reply = operations.retry(old)
     assert (reply.accepted, reply.holder) == (False, int(holder.id))
-    assert str(reply) == f"another live job holds its unique key: job {holder.id}"
+    assert str(reply) == f"another unfinished job has the same unique key: job {holder.id}"
 
 
 def in_threads(number: int, work: Callable[[int], object]) -> list[object]:

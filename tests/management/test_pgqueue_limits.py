@@ -66,7 +66,7 @@ def test_set_warns_about_unused_key(capsys) -> None:
         (("set", "a", "--rate", "100/x"), 2, "--rate must be a duration such as"),
         (("set", "a", "--rate", "0/m"), 2, "Rate count must be between 1"),
         (("set", "a", "--rate", "1/m", "--burst", "0"), 2, "--burst must be between 1"),
-        (("set", "", "--concurrency", "1"), 2, "a limit is named by its key"),
+        (("set", "", "--concurrency", "1"), 2, "The limit key must be a non-empty string"),
         (("clear", "a"), 1, "Limit 'a' has no overrides"),
     ],
 )

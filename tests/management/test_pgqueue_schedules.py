@@ -119,7 +119,7 @@ def test_sync_saves_declared_schedules(declared_schedule: None) -> None:
         (["list", "unknown"], 2, "There is no schedule 'unknown'. See `manage.py pgqueue schedules list`"),
         (["run", "nul\x00"], 2, "There is no schedule"),
         (["run", ""], 2, "There is no schedule"),
-        (["run", "gone"], 1, "'gone' can make no job"),
+        (["run", "gone"], 1, "'gone' cannot enqueue a job"),
     ],
 )
 def test_unknown_schedule_or_task_fails_without_enqueueing(args: list[str], code: int, message: str) -> None:
@@ -133,6 +133,6 @@ def test_unknown_schedule_or_task_fails_without_enqueueing(args: list[str], code
 
 def test_sync_fails_on_name_conflict(declared_schedule: None) -> None:
     create_schedule("weekly")
-    with pytest.raises(CommandError, match="have the names of others") as excinfo:
+    with pytest.raises(CommandError, match="conflict with manually created schedules") as excinfo:
         run_command("sync")
     assert excinfo.value.returncode == 1

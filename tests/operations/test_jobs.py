@@ -53,7 +53,7 @@ def test_what_names_no_job_is_refused_and_what_can_name_none_is_an_error() -> No
     for name in (987654321, "987654321", "5b1f-no-number", 2**70):
         reply = operations.retry(name)
         assert (bool(reply), str(reply), reply.state) == (False, "the job no longer exists", "")
-    with pytest.raises(TypeError, match="by its id, its result or its row, not by None"):
+    with pytest.raises(TypeError, match="job ID, TaskResult or Job instance, got None"):
         operations.retry(None)  # type: ignore[arg-type]
 
 
@@ -144,7 +144,7 @@ def test_a_waiting_job_is_moved_to_another_queue_and_priority_and_its_event_says
     assert list(events) == [
         ("changed", "anna", "queue default -> receipts, priority 1 -> 5"),
         ("changed", "", "priority 5 -> -100"),
-        ("changed", "", "to what it was"),
+        ("changed", "", "no change"),
     ]
     assert claim_one(queues=["receipts"]).job_id == job_id
     assert operations.move(job_id, priority=0).message == "the job is running"
@@ -172,12 +172,12 @@ def test_listening_workers_hear_that_a_job_waits_in_another_queue() -> None:
 @pytest.mark.parametrize(
     ("given", "error", "said"),
     [
-        ({}, TypeError, "Give a queue, a priority or both"),
+        ({}, TypeError, "Specify a queue, a priority, or both"),
         ({"priority": 101}, ValueError, "priority must be between -100 and 100, not 101"),
-        ({"priority": "5"}, TypeError, "priority must be a whole number, not '5'"),
-        ({"priority": True}, TypeError, "priority must be a whole number, not True"),
+        ({"priority": "5"}, TypeError, "priority must be an integer, not '5'"),
+        ({"priority": True}, TypeError, "priority must be an integer, not True"),
         ({"queue": ""}, TypeError, "non-empty str"),
-        ({"queue": "*"}, ValueError, "name the one"),
+        ({"queue": "*"}, ValueError, "Specify a single queue"),
         ({"queue": "mail*"}, ValueError, "no wildcards"),
     ],
 )
@@ -193,7 +193,7 @@ def test_a_queue_that_no_backend_lists_is_refused_by_its_name(settings: Any) -> 
     settings.TASKS = tasks
     job_id = new_job()
     with pytest.raises(
-        ValueError, match="queue 'emials' is not in QUEUES of TASKS, which has default, emails"
+        ValueError, match="Queue 'emials' is not listed under QUEUES in the TASKS setting. Choices are: default, emails"
     ):
         operations.move(job_id, queue="emials")
     assert operations.move(job_id, queue="emails").accepted
@@ -234,8 +234,8 @@ def test_a_row_that_somebody_holds_for_long_is_said_to_be_in_use(monkeypatch: py
 
 
 def test_many_are_changed_in_batches_and_the_refused_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transitions, "BATCH", 4)
-    monkeypatch.setattr(transitions, "PAGE", 7)
+    monkeypatch.setattr(transitions, "BATCH_SIZE", 4)
+    monkeypatch.setattr(transitions, "FETCH_SIZE", 7)
     new_jobs(3, queue="held")
     held = claim.claim(worker="A", limit=3)
     consumer.complete(held[0])
@@ -268,7 +268,7 @@ def test_each_operation_has_a_form_for_many() -> None:
 
 def test_a_slice_is_the_jobs_that_it_was_when_the_operation_began(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each cancelled job leaves the queryset, so that its first four are others then."""
-    monkeypatch.setattr(transitions, "BATCH", 2)
+    monkeypatch.setattr(transitions, "BATCH_SIZE", 2)
     ids = new_jobs(6)
     assert operations.cancel_many(Job.objects.ready().order_by("-pk")[:4]).changed == 4
     assert set(Job.objects.ready().values_list("pk", flat=True)) == set(ids[:2])
@@ -287,8 +287,8 @@ def test_a_slice_is_the_jobs_that_it_was_when_the_operation_began(monkeypatch: p
 def test_what_is_done_to_some_jobs_does_not_change_which_the_others_are(
     jobs: Callable[[], QuerySet[Job]], count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transitions, "BATCH", 2)
-    monkeypatch.setattr(transitions, "PAGE", 2)
+    monkeypatch.setattr(transitions, "BATCH_SIZE", 2)
+    monkeypatch.setattr(transitions, "FETCH_SIZE", 2)
     ids = new_jobs(9)
     assert operations.cancel_many(jobs()).changed == count
     assert set(Job.objects.ready().values_list("pk", flat=True)) == set(ids[count:])
@@ -296,12 +296,12 @@ def test_what_is_done_to_some_jobs_does_not_change_which_the_others_are(
 
 def test_only_a_queryset_of_jobs_is_many() -> None:
     for wrong in ([1, 2], Event.objects.all()):
-        with pytest.raises(TypeError, match="takes a queryset of jobs"):
+        with pytest.raises(TypeError, match="Expected a queryset of jobs"):
             operations.cancel_many(wrong)  # type: ignore[arg-type]
 
 
 def test_a_job_is_deleted_unless_it_runs_is_held_or_is_referred_to(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(operations_jobs, "PAUSES", (0.0, 0.01))
+    monkeypatch.setattr(operations_jobs, "LOCK_RETRY_DELAYS", (0.0, 0.01))
     ready, running, held = new_job(), new_job(priority=9), new_job()
     claim_one(limit=1)
     assert str(operations.delete(ready, by="anna")) == "deleted"
@@ -320,7 +320,7 @@ def test_a_job_is_deleted_unless_it_runs_is_held_or_is_referred_to(monkeypatch: 
         changes = operations.delete_many(Job.objects.filter(pk__in=[held, free]))
         assert (changes.changed, dict(changes.skipped)) == (
             1,
-            {"other rows refer to the job and forbid it": 1},
+            {"a foreign key protects the job from deletion": 1},
         )
     finally:
         with connection.cursor() as cursor:

@@ -53,11 +53,11 @@ def test_a_key_that_no_worker_has_met_is_told_with_its_jobs() -> None:
 @pytest.mark.parametrize(
     ("key", "given", "message"),
     [
-        ("a", {}, "set_limit needs concurrency=… or rate=Rate"),
-        ("", {"concurrency": 1}, "a limit is named by its key, a non-empty str"),
-        ("x" * 256, {"concurrency": 1}, "at most 255 storable characters"),
+        ("a", {}, "Specify concurrency, rate, or both"),
+        ("", {"concurrency": 1}, "The limit key must be a non-empty string"),
+        ("x" * 256, {"concurrency": 1}, "at most 255 characters"),
         ("a", {"concurrency": -1}, "concurrency must be between 0 and 2147483647, not -1"),
-        ("a", {"concurrency": "5"}, "concurrency must be a whole number, not '5'"),
+        ("a", {"concurrency": "5"}, "concurrency must be an integer, not '5'"),
         ("a", {"rate": 5}, "rate must be a Rate, not 5"),
     ],
 )

@@ -64,10 +64,10 @@ def test_jobs_count_as_blocked_whether_they_wait_for_a_limit_or_for_other_jobs()
     ("name", "error", "said"),
     [
         ("", TypeError, "non-empty str"),
-        (None, TypeError, "not by None"),
+        (None, TypeError, "got None"),
         ("mail*", ValueError, "no wildcards"),
         ("x" * 101, ValueError, "at most 100"),
-        ("nul\x00", ValueError, "storable"),
+        ("nul\x00", ValueError, "no NUL"),
     ],
 )
 def test_what_can_be_no_name_is_refused(name: str, error: type[Exception], said: str) -> None:
@@ -87,7 +87,7 @@ def test_what_can_be_no_number_or_no_time_is_refused() -> None:
         with pytest.raises(ValueError, match=said):
             operations.set_queue_concurrency("reports", number)
     for wrong in (True, "2"):
-        with pytest.raises(TypeError, match="whole number"):
+        with pytest.raises(TypeError, match="an integer"):
             operations.set_queue_concurrency("reports", wrong)  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="for one queue"):
         operations.set_queue_concurrency("*", 1)

@@ -12,7 +12,7 @@ from django.utils import timezone
 from django_pgqueue import operations, task
 from django_pgqueue.constants import MAX_ACTOR
 from django_pgqueue.models import Event, Job, Schedule
-from django_pgqueue.policies.schedules import Fire
+from django_pgqueue.policies.schedules import Scheduler
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -52,7 +52,7 @@ def test_a_schedule_says_its_rule_in_words_and_its_next_occurrences() -> None:
 
 
 def test_an_overdue_schedule_waits_for_its_occurrence_and_keeps_its_cadence() -> None:
-    Fire(using="default").run_once()
+    Scheduler(using="default").run_once()
     first = datetime.now(UTC).replace(microsecond=0) - timedelta(minutes=100, seconds=5)
     add(rule="every 10 minutes", next_run_at=first if timezone.now().tzinfo else timezone.make_naive(first))
     found = status()
@@ -73,7 +73,7 @@ def test_a_disabled_schedule_has_no_next_occurrences_and_a_broken_rule_says_why(
 
 def test_a_job_now_leaves_the_occurrences_alone_and_says_who_asked_for_it() -> None:
     schedule = add(arguments={"args": [], "kwargs": {"what": "half"}})
-    Fire(using="default").run_once()
+    Scheduler(using="default").run_once()
     before = Schedule.objects.values().get()
     result = operations.run_schedule("nightly", by="anna" * 100)
     job = Job.objects.get()
@@ -113,7 +113,7 @@ def test_a_job_now_of_a_task_whose_backend_has_another_database_has_a_result_too
 @pytest.mark.parametrize(
     ("columns", "said"),
     [
-        ({"task": f"{__name__}.gone"}, "can make no job: .*gone"),
+        ({"task": f"{__name__}.gone"}, "cannot enqueue a job: .*gone"),
         ({"arguments": {"kwargs": {"which": 1}}}, "got an unexpected keyword argument 'which'"),
         ({"queue": "unheard"}, "Queue 'unheard' is not valid"),
     ],
@@ -128,12 +128,12 @@ def test_a_schedule_that_can_make_no_job_says_why(columns: dict[str, Any], said:
 def test_a_schedule_that_is_enabled_again_fires_nothing_early() -> None:
     """Report 83."""
     add()
-    Fire(using="default").run_once()
+    Scheduler(using="default").run_once()
     assert not operations.disable_schedule("nightly").schedule.enabled
     Schedule.objects.update(next_run_at="2026-01-01T03:00Z", error="the reason")
     found = operations.enable_schedule("nightly")
     assert (found.schedule.enabled, found.schedule.next_run_at, found.schedule.error) == (True, None, "")
-    Fire(using="default").run_once()
+    Scheduler(using="default").run_once()
     assert not Job.objects.exists()
 
 
@@ -145,7 +145,7 @@ def test_an_occurrence_that_is_due_is_not_lost_by_enabling_what_is_enabled() -> 
 @pytest.mark.parametrize("name", ["unheard", "nul\x00", "", None])
 def test_a_name_that_no_schedule_has_is_refused(name: Any) -> None:
     for tell in (operations.run_schedule, operations.enable_schedule, operations.disable_schedule):
-        with pytest.raises(ValueError, match="there is no schedule"):
+        with pytest.raises(ValueError, match="There is no schedule"):
             tell(name)
 
 

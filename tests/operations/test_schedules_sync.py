@@ -12,7 +12,7 @@ from django.db import connection, connections
 
 from django_pgqueue import operations, task
 from django_pgqueue.models import Schedule
-from django_pgqueue.operations.schedules import LEFT_CODE, SyncResult, sync_schedules
+from django_pgqueue.operations.schedules import REMOVED_FROM_CODE_ERROR, SyncResult, sync_schedules
 from django_pgqueue.tasks import registry
 from django_pgqueue.tasks import schedules as tasks_schedules
 from django_pgqueue.tasks.schedules import Cron, Every
@@ -75,7 +75,7 @@ def test_a_schedule_that_leaves_the_code_is_disabled_and_enabled_once_it_is_back
     sync_schedules()
     declare()
     assert sync_schedules() == SyncResult(disabled=("nightly",))
-    assert (row().enabled, row().error, row().declared) == (False, LEFT_CODE, {})
+    assert (row().enabled, row().error, row().declared) == (False, REMOVED_FROM_CODE_ERROR, {})
     assert not sync_schedules()
     declare(nightly())
     assert sync_schedules() == SyncResult(enabled=("nightly",))
@@ -95,7 +95,7 @@ def test_what_an_operator_has_disabled_stays_so_through_a_rollback_of_the_code(d
 def test_a_schedule_that_had_disabled_itself_is_tried_again_with_new_code(declare: Declare) -> None:
     declare(nightly())
     sync_schedules()
-    Schedule.objects.update(enabled=False, error="its task is not known")
+    Schedule.objects.update(enabled=False, error="the schedule's task could not be imported")
     assert sync_schedules() == SyncResult(enabled=("nightly",))
     assert (row().enabled, row().error) == (True, "")
 
@@ -106,7 +106,7 @@ def test_a_schedule_made_by_people_is_never_touched_and_a_second_of_its_name_ref
     Schedule.objects.create(name="nightly", task="shop.tasks.other", rule="0 5 * * *")
     before = Schedule.objects.values().get()
     declare(nightly(), nightly(name="other"))
-    with pytest.raises(ValueError, match=rf"'nightly', of {__name__}.clean and of shop.tasks.other"):
+    with pytest.raises(ValueError, match=rf"'nightly' \(declared for {__name__}.clean, exists for shop.tasks.other"):
         sync_schedules()
     assert Schedule.objects.filter(name="nightly").values().get() == before
     assert Schedule.objects.filter(name="other").exists()
@@ -129,7 +129,7 @@ def test_nothing_is_disabled_while_a_module_of_tasks_cannot_be_imported(
     monkeypatch.setitem(registry._IMPORT_RESULTS, "shop.tasks", "ImportError: no such name")
     synced = sync_schedules()
     assert synced == SyncResult(kept=("nightly",))
-    assert "a module of tasks cannot be imported: nightly" in str(synced)
+    assert "a task module cannot be imported: nightly" in str(synced)
     assert row().enabled
 
 

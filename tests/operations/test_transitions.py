@@ -309,7 +309,7 @@ def test_the_end_of_a_job_frees_its_unique_key_and_a_retry_finds_it_taken(state)
     assert (second.existing, second.job_id == first.job_id) == (False, False)
 
     reply = transitions.retry(first.job_id)
-    assert (reply.accepted, reply.message) == (False, "another live job holds its unique key")
+    assert (reply.accepted, reply.message) == (False, "another unfinished job has the same unique key")
     assert row(first.job_id).state in FINISHED_STATES
 
     transitions.cancel(second.job_id)
@@ -387,5 +387,5 @@ def test_an_operators_retry_that_would_take_a_held_key_is_refused() -> None:
     new = unique.enqueue()
     assert new.id != old.id
     reply = retry(int(old.id))
-    assert (reply.accepted, reply.message) == (False, "another live job holds its unique key")
+    assert (reply.accepted, reply.message) == (False, "another unfinished job has the same unique key")
     assert Job.objects.get(pk=old.id).state == State.FAILED

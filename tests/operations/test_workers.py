@@ -92,5 +92,5 @@ def test_a_dead_worker_and_an_unknown_one_are_told_apart() -> None:
         "anna",
     )
     for name in ("box-1", "", "nul\x00", None):
-        with pytest.raises(ValueError, match="there is no worker"):
+        with pytest.raises(ValueError, match="There is no worker"):
             operations.drain_worker(name)  # type: ignore[arg-type]

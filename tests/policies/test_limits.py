@@ -17,7 +17,7 @@ from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job, LimitState
 from django_pgqueue.operations import transitions
-from django_pgqueue.policies.limits import Admission, PruneLimits, Sweep, admit, write_rules
+from django_pgqueue.policies.limits import UnblockResult, LimitStatePruner, BlockedJobScanner, unblock_jobs, sync_limit_rules
 from django_pgqueue.tasks.limits import Limit as Shared
 from django_pgqueue.tasks.limits import Rate
 from tests.support.tools import claim_one, expire, new_job, session
@@ -75,12 +75,12 @@ def block(
     return [new_job(state="blocked", limit_key=key, **rule, **columns) for _ in range(number)]
 
 
-def ask(*keys: str, rules: bool = True) -> Admission:
+def ask(*keys: str, rules: bool = True) -> UnblockResult:
     """Write the rules and admit, as a worker does."""
     if rules:
-        write_rules(keys, using="default")
+        sync_limit_rules(keys, using="default")
     with transaction.atomic():
-        return admit(keys, using="default")
+        return unblock_jobs(keys, using="default")
 
 
 def ready() -> list[int]:
@@ -153,7 +153,7 @@ def test_keys_do_not_share_places_and_a_limit_of_several_tasks_does():
 
 def test_an_operators_number_wins_and_zero_holds_everything_back():
     block(9, concurrency=2)
-    write_rules(["key"], using="default")
+    sync_limit_rules(["key"], using="default")
     LimitState.objects.update(concurrency_override=0)
     assert ask("key").jobs == []
     LimitState.objects.update(concurrency_override=5)
@@ -166,10 +166,10 @@ def test_the_newest_rule_wins_whatever_its_priority_and_a_retried_old_job_does_n
     (old,) = block(concurrency=9, priority=-100)
     block(concurrency=1)
     (newest,) = block(concurrency=3, priority=50)
-    write_rules(["key"], using="default")
+    sync_limit_rules(["key"], using="default")
     assert LimitState.objects.get().concurrency == 3
     Job.objects.exclude(pk=old).update(state="cancelled")
-    write_rules(["key"], using="default")
+    sync_limit_rules(["key"], using="default")
     assert (LimitState.objects.get().concurrency, LimitState.objects.get().job_id) == (3, newest)
 
 
@@ -182,11 +182,11 @@ def test_the_newest_rule_wins_also_where_ids_have_begun_anew():
 
 def test_a_key_that_somebody_has_is_said_to_be_locked_and_one_without_a_rule_unknown():
     block(concurrency=1)
-    assert ask("key", "nobody's", rules=False) == Admission([], {}, [], ["key", "nobody's"])
-    write_rules(["key"], using="default")
+    assert ask("key", "nobody's", rules=False) == UnblockResult([], {}, [], ["key", "nobody's"])
+    sync_limit_rules(["key"], using="default")
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_limitstate FOR NO KEY UPDATE")
-        assert ask("key") == Admission([], {}, ["key"], [])
+        assert ask("key") == UnblockResult([], {}, ["key"], [])
     assert len(ask("key").jobs) == 1
 
 
@@ -220,7 +220,7 @@ def test_the_burst_comes_at_once_and_then_one_for_each_token():
     block(20, rate=1 / 3600, burst=3)
     admission = ask("key")
     assert len(admission.jobs) == 3
-    assert 3000 < admission.again_in["key"] <= 3600
+    assert 3000 < admission.recheck_in["key"] <= 3600
     for _ in range(4):
         Job.objects.filter(state="ready").update(state="done")
         assert ask("key").jobs == []
@@ -274,7 +274,7 @@ def test_a_sweep_finds_every_key_with_room_page_by_page_and_no_other():
     for number in range(7):
         block(2, f"key {number}", concurrency=1)
     found: list[str] = []
-    sweep = Sweep(using="default", found=found.extend, page=3)
+    sweep = BlockedJobScanner(using="default", on_capacity=found.extend, page_size=3)
     while sweep.run_once() and sweep.after:
         pass
     assert sorted(set(found)) == [f"key {number}" for number in range(7)]
@@ -295,7 +295,7 @@ def test_rules_that_nobody_needs_are_deleted_and_others_stay():
     new_job(state="ready", limit_key="in hand")
     later(2 * HOUR)
     LimitState.objects.filter(key="young").update(refilled_at=F("refilled_at") + 2 * HOUR)
-    prune = PruneLimits(using="default", page=2)
+    prune = LimitStatePruner(using="default", page_size=2)
     while prune.run_once() or prune.after:
         pass
     assert sorted(LimitState.objects.values_list("key", flat=True)) == [
@@ -312,7 +312,7 @@ def test_a_clock_that_was_set_back_holds_no_rate_up_until_it_is_where_it_was():
     assert len(ask("key").jobs) == 1
     claim.claim(worker="A")
     later(-2 * HOUR)
-    PruneLimits(using="default").run_once()
+    LimitStatePruner(using="default").run_once()
     later(MINUTE)
     assert len(ask("key").jobs) == 1
 
@@ -343,7 +343,7 @@ def test_a_scheduled_job_brings_its_newer_rule_although_it_never_has_to_wait():
 def test_a_batch_does_not_wait_for_a_key_that_is_held_back():
     by_tenant.enqueue(1)
     by_tenant.enqueue(2)
-    write_rules([Job.objects.earliest("pk").limit_key or ""], using="default")
+    sync_limit_rules([Job.objects.earliest("pk").limit_key or ""], using="default")
     LimitState.objects.update(concurrency_override=0)
     run_worker()
     assert states() == {"blocked": 1, "done": 1}

@@ -12,7 +12,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import consumer, operations
 from django_pgqueue.models import Job, Queue
-from django_pgqueue.policies.queues import Told, claim_as_told, look_up
+from django_pgqueue.policies.queues import QueueSettings, claim_within_limits, load_queue_settings
 from tests.support.databases import address_of
 from tests.support.tools import claim_one, expire, new_job, new_jobs
 from tests.worker.batches import run_worker
@@ -50,7 +50,7 @@ def test_a_pause_ends_at_its_time_by_the_databases_clock() -> None:
     assert operations.pause_queue("emails", until=HOUR).is_paused
     assert claimed() == []
     Queue.objects.update(resume_at="2000-01-01T00:00Z")
-    assert look_up(ready=True, using="default") == Told(ready=frozenset({"emails"}))
+    assert load_queue_settings(ready=True, using="default") == QueueSettings(ready=frozenset({"emails"}))
     assert claimed() == [job]
 
 
@@ -81,13 +81,13 @@ def test_a_queue_that_another_claim_has_in_hand_is_left_to_it_and_asked_again_so
     new_job(queue="few")
     other = new_job(queue="many")
     operations.set_queue_concurrency("few", 1)
-    told = look_up(ready=True, using="default")
+    told = load_queue_settings(ready=True, using="default")
     given = {"limit": 5, "free_slots": 5, "worker": "w", "using": "default"}
     with psycopg.connect(address_of(connection.settings_dict["NAME"])) as session:
         session.execute("SELECT FROM django_pgqueue_queue FOR NO KEY UPDATE")
-        leases, is_contended = claim_as_told(["few", "many"], told, **given)
+        leases, is_contended = claim_within_limits(["few", "many"], told, **given)
     assert ([lease.job_id for lease in leases], is_contended) == ([other], True)
-    leases, is_contended = claim_as_told(["few"], told, **given)
+    leases, is_contended = claim_within_limits(["few"], told, **given)
     assert (len(leases), is_contended) == (1, False)
 
 
@@ -98,7 +98,7 @@ def test_a_claim_of_plain_queues_is_one_statement_also_beside_one_with_a_concurr
     with transaction.atomic():
         for limited, count in ((frozenset(), 1), (frozenset({"c"}), 1), (frozenset({"b"}), 2)):
             with CaptureQueriesContext(connection) as queries:
-                claim_as_told(["a", "b"], Told(limited=limited), **given)
+                claim_within_limits(["a", "b"], QueueSettings(limited=limited), **given)
             assert len(queries) == count, queries.captured_queries
 
 
@@ -127,7 +127,7 @@ def test_a_batch_ends_although_a_paused_queue_holds_jobs_and_says_so(
     operations.pause_queue("emails")
     for flags in ([], ["--queue-name", "other,emails"], ["--max-tasks", "1"]):
         run_worker(*flags)
-        assert "Paused, jobs wait there: queue emails" in caplog.messages
+        assert "Paused claiming jobs from queue emails" in caplog.messages
         caplog.clear()
     assert states("other") == ["done", "done"]
     assert states("emails") == ["ready", "ready", "ready", "running"]
@@ -140,8 +140,8 @@ def test_a_batch_ends_although_a_paused_queue_holds_jobs_and_says_so(
 def test_limited_queue_stops_a_prefetch_only_if_it_has_ready_jobs() -> None:
     new_jobs(10, queue="many")
     operations.set_queue_concurrency("few", 1)
-    told = look_up(ready=False, using="default")
+    told = load_queue_settings(ready=False, using="default")
     options = {"limit": 5, "free_slots": 0, "worker": "w", "using": "default"}
-    assert len(claim_as_told(["few", "many"], told, **options).leases) == 5
+    assert len(claim_within_limits(["few", "many"], told, **options).leases) == 5
     new_job(queue="few")
-    assert claim_as_told(["few", "many"], told, **options).leases == []
+    assert claim_within_limits(["few", "many"], told, **options).leases == []

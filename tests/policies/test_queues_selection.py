@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from django_pgqueue.jobs import claim as jobs_claim
-from django_pgqueue.policies.queues import ClaimCursor, Selection, Told
+from django_pgqueue.policies.queues import ClaimCursor, QueueSelector, QueueSettings
 from tests.support.stage import Stage
 from tests.support.tools import new_job, new_jobs
 from tests.worker.held import claimed_from
@@ -21,8 +21,8 @@ def test_a_rare_queue_is_served_within_a_few_claims_beside_a_full_one():
     new_jobs(500, queue="full")
     new_jobs(500, queue="fuller")
     rare = new_job(queue="rare", priority=-100)
-    selection = Selection(["full", "fuller", "rare"], frozenset(), using="default")
-    claims = [claimed_ids(queues=selection.queues(), limit=10) for _ in range(3)]
+    selection = QueueSelector(["full", "fuller", "rare"], frozenset(), using="default")
+    claims = [claimed_ids(queues=selection.get_next_queues(), limit=10) for _ in range(3)]
     assert sum(rare in claim for claim in claims) == 1
     assert [len(claim) for claim in claims] == [10, 10, 10]
 
@@ -31,8 +31,8 @@ def test_a_rare_queue_is_served_within_a_few_claims_beside_a_full_one():
 def test_a_rare_queue_is_served_too_when_the_worker_takes_every_queue():
     new_jobs(300, queue="full")
     rare = new_job(queue="rare")
-    selection = Selection(None, frozenset(), using="default")
-    assert any(rare in claimed_ids(queues=selection.queues(), limit=5) for _ in range(2))
+    selection = QueueSelector(None, frozenset(), using="default")
+    assert any(rare in claimed_ids(queues=selection.get_next_queues(), limit=5) for _ in range(2))
 
 
 @pytest.mark.parametrize("looks_up_each_time", [True, False])
@@ -40,10 +40,10 @@ def test_no_queue_is_first_more_often_than_another(monkeypatch, looks_up_each_ti
     """Also where each claim looks the names up anew. Report 124."""
     seconds = -1.0 if looks_up_each_time else 60.0
     monkeypatch.setattr("django_pgqueue.policies.queues.CACHE_SECONDS", seconds)
-    told = Told(ready=frozenset("abc"))
-    monkeypatch.setattr("django_pgqueue.policies.queues.look_up", lambda ready, using: told)
-    selection = Selection(None, frozenset(), using="default")
-    first = [selection.queues()[0] for _ in range(30)]
+    told = QueueSettings(ready=frozenset("abc"))
+    monkeypatch.setattr("django_pgqueue.policies.queues.load_queue_settings", lambda ready, using: told)
+    selection = QueueSelector(None, frozenset(), using="default")
+    first = [selection.get_next_queues()[0] for _ in range(30)]
     assert {name: first.count(name) for name in "abc"} == {"a": 10, "b": 10, "c": 10}
 
 
@@ -52,76 +52,76 @@ def test_the_claim_after_a_hint_does_not_wait_for_the_names_of_the_queues_and_th
 ) -> None:
     look_ups = []
 
-    def look_up(ready: bool, using: str) -> Told:
+    def look_up(ready: bool, using: str) -> QueueSettings:
         look_ups.append(using)
-        return Told(ready=frozenset("ab"))
+        return QueueSettings(ready=frozenset("ab"))
 
-    monkeypatch.setattr("django_pgqueue.policies.queues.look_up", look_up)
-    selection = Selection(None, frozenset(), using="default")
-    selection.hint()
-    assert (selection.queues(), len(look_ups)) == (["a", "b"], 1)  # nothing is known yet
-    selection.claimed([claimed_from("b")], asked=2)
+    monkeypatch.setattr("django_pgqueue.policies.queues.load_queue_settings", look_up)
+    selection = QueueSelector(None, frozenset(), using="default")
+    selection.handle_notification()
+    assert (selection.get_next_queues(), len(look_ups)) == (["a", "b"], 1)  # nothing is known yet
+    selection.record_claim([claimed_from("b")], requested=2)
 
     for rounds in (1, 2, 3):  # however many hints there are
-        selection.hint()
-        assert (selection.queues(), len(look_ups)) == (["b"], rounds)
-        selection.claimed([claimed_from("b")], asked=2)
-        selection.hint()
-        assert (sorted(selection.queues()), len(look_ups)) == (["a", "b"], rounds + 1)
-        selection.claimed([], asked=2)
+        selection.handle_notification()
+        assert (selection.get_next_queues(), len(look_ups)) == (["b"], rounds)
+        selection.record_claim([claimed_from("b")], requested=2)
+        selection.handle_notification()
+        assert (sorted(selection.get_next_queues()), len(look_ups)) == (["a", "b"], rounds + 1)
+        selection.record_claim([], requested=2)
 
 
-def a_selection(monkeypatch: pytest.MonkeyPatch, names: list[str] | None, told: list[Told]) -> Selection:
+def a_selection(monkeypatch: pytest.MonkeyPatch, names: list[str] | None, told: list[QueueSettings]) -> QueueSelector:
     """Return a selection whose look-ups come back with the last of `told`."""
-    monkeypatch.setattr("django_pgqueue.policies.queues.look_up", lambda ready, using: told[-1])
-    return Selection(names, frozenset(), using="default")
+    monkeypatch.setattr("django_pgqueue.policies.queues.load_queue_settings", lambda ready, using: told[-1])
+    return QueueSelector(names, frozenset(), using="default")
 
 
 @pytest.mark.parametrize("names", [None, ["a", "b"]])
 def test_a_paused_queue_is_neither_claimed_from_nor_reclaimed_for(monkeypatch, names) -> None:
-    told = [Told(ready=frozenset("ab"), paused=frozenset("a"))]
+    told = [QueueSettings(ready=frozenset("ab"), paused=frozenset("a"))]
     selection = a_selection(monkeypatch, names, told)
-    assert selection.queues() == ["b"]
-    assert selection.scope() == {"queues": names, "excluded": ["a"]}
-    assert selection.take_pause() and not selection.take_pause()
-    told.append(Told(ready=frozenset("ab"), paused=frozenset("*")))
-    selection.hint(retold=True)
-    assert selection.queues() == []
-    assert selection.scope()["queues"] == []
+    assert selection.get_next_queues() == ["b"]
+    assert selection.get_queue_filter() == {"queues": names, "excluded": ["a"]}
+    assert selection.consume_pause_flag() and not selection.consume_pause_flag()
+    told.append(QueueSettings(ready=frozenset("ab"), paused=frozenset("*")))
+    selection.handle_notification(settings_changed=True)
+    assert selection.get_next_queues() == []
+    assert selection.get_queue_filter()["queues"] == []
 
 
 def test_a_worker_with_a_list_looks_up_what_its_queues_are_told_once_a_second(monkeypatch) -> None:
     look_ups = []
     monkeypatch.setattr(
-        "django_pgqueue.policies.queues.look_up", lambda ready, using: look_ups.append(ready) or Told()
+        "django_pgqueue.policies.queues.load_queue_settings", lambda ready, using: look_ups.append(ready) or QueueSettings()
     )
-    selection = Selection(["a", "b"], frozenset(), using="default")
+    selection = QueueSelector(["a", "b"], frozenset(), using="default")
     for _ in range(20):
-        assert sorted(selection.queues()) == ["a", "b"]
-        selection.claimed([], asked=5)
-        selection.hint()
+        assert sorted(selection.get_next_queues()) == ["a", "b"]
+        selection.record_claim([], requested=5)
+        selection.handle_notification()
     assert look_ups == [False]
 
 
 def test_a_queue_that_was_paused_is_not_asked_ahead_of_the_look_up_after_a_hint(monkeypatch) -> None:
-    told = [Told(ready=frozenset("a"))]
+    told = [QueueSettings(ready=frozenset("a"))]
     selection = a_selection(monkeypatch, None, told)
-    selection.queues()
-    selection.claimed([claimed_from("a")], asked=2)
-    told.append(Told(ready=frozenset("a"), paused=frozenset("a")))
-    assert selection.queues() == []
-    selection.claimed([], asked=2)
-    selection.hint()
-    assert selection.queues() == []
+    selection.get_next_queues()
+    selection.record_claim([claimed_from("a")], requested=2)
+    told.append(QueueSettings(ready=frozenset("a"), paused=frozenset("a")))
+    assert selection.get_next_queues() == []
+    selection.record_claim([], requested=2)
+    selection.handle_notification()
+    assert selection.get_next_queues() == []
 
 
 def test_scan_for_expired_jobs_does_not_use_up_a_turn(monkeypatch) -> None:
-    selection = a_selection(monkeypatch, ["a", "b"], [Told()])
+    selection = a_selection(monkeypatch, ["a", "b"], [QueueSettings()])
     first_queues = []
     for _ in range(4):
-        selection.hint(retold=True)
-        selection.scope()
-        first_queues.append(selection.queues()[0])
+        selection.handle_notification(settings_changed=True)
+        selection.get_queue_filter()
+        first_queues.append(selection.get_next_queues()[0])
     assert first_queues == ["a", "b", "a", "b"]
 
 

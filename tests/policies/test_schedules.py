@@ -17,7 +17,7 @@ from django.utils.module_loading import import_string
 from django_pgqueue import JobContext, task
 from django_pgqueue.compat import task_enqueued
 from django_pgqueue.models import Job, Schedule
-from django_pgqueue.policies.schedules import MOST_DUE, Fire
+from django_pgqueue.policies.schedules import MAX_DUE_SCHEDULES, Scheduler
 from django_pgqueue.serialization import MAX_HEADERS_BYTES
 from tests.support.tools import session
 from tests.worker.batches import run_worker
@@ -54,7 +54,7 @@ def add(name: str = "s", **columns: Any) -> Schedule:
 
 
 def fire(**given: Any) -> int:
-    return Fire(using="default", **given).run_once()
+    return Scheduler(using="default", **given).run_once()
 
 
 def now() -> datetime:
@@ -159,7 +159,7 @@ def test_overlap_skip_leaves_occurrences_out_while_the_last_job_lives(
     with caplog.at_level(logging.INFO, "django_pgqueue"):
         assert fire() == 1
     assert len(occurrences()) == 1
-    assert "its last job has not ended" in caplog.text
+    assert "the previous job has not finished" in caplog.text
     schedule.refresh_from_db()
     assert schedule.next_run_at > now()
     run_worker()
@@ -199,10 +199,10 @@ def test_five_hundred_that_are_due_at_once_fire_in_a_few_turns() -> None:
         Schedule(name=f"s{number}", task=NIGHTLY, rule="every minute", next_run_at=occurrence)
         for number in range(500)
     )
-    firing = Fire(using="default")
-    assert [firing.run_once() for _ in range(6)] == [MOST_DUE] * 5 + [0]
+    firing = Scheduler(using="default")
+    assert [firing.run_once() for _ in range(6)] == [MAX_DUE_SCHEDULES] * 5 + [0]
     assert occurrences() == [occurrence] * 500
-    assert firing.next_in() is None
+    assert firing.get_next_delay() is None
 
 
 def test_after_a_long_outage_a_turn_makes_so_many_jobs_and_leaves_the_rest_to_the_next() -> None:
@@ -211,7 +211,7 @@ def test_after_a_long_outage_a_turn_makes_so_many_jobs_and_leaves_the_rest_to_th
         Schedule(name=name, task=NIGHTLY, rule=rule, catch_up="all", next_run_at=now() - 2 * DAY)
         for name, rule in {"a": "every minute", "b": "every hour", "c": "every minute"}.items()
     )
-    firing, made = Fire(using="default"), []
+    firing, made = Scheduler(using="default"), []
     while firing.run_once():
         made.append(Job.objects.count())
     assert made == [1000, 2049]
@@ -234,7 +234,7 @@ def test_a_broken_schedule_disables_itself_alone_and_says_why(
     broken.refresh_from_db()
     assert not broken.enabled
     assert why in broken.error
-    assert "Schedule broken is disabled" in caplog.text
+    assert "Schedule broken was disabled" in caplog.text
     assert occurrences() == [occurrence]
 
 
@@ -243,12 +243,12 @@ def test_a_task_that_is_gone_is_left_to_other_workers_and_given_up_after_the_gra
     occurrence = now()
     schedule = add(task="tests.worker.batches.gone", next_run_at=occurrence)
     add("whole", next_run_at=occurrence)
-    old = Fire(using="default")
+    old = Scheduler(using="default")
     assert old.run_once() == 1
     assert old.run_once() == 0
     schedule.refresh_from_db()
     assert schedule.enabled
-    assert "its task is not known" in schedule.error
+    assert "the schedule's task could not be imported" in schedule.error
     module = sys.modules["tests.worker.batches"]
     module.gone = nightly  # type: ignore[attr-defined]
     try:
@@ -278,10 +278,10 @@ def test_a_task_that_takes_other_arguments_here_is_left_to_other_workers_too() -
 def test_one_that_is_enabled_again_has_its_whole_grace_also_from_a_worker_that_had_given_it_up() -> None:
     """The deploy that brings the task back enables the schedule while workers of the version before still run."""
     schedule = add(task="testproject.shop.tasks.gone", next_run_at=now())
-    old = Fire(using="default", grace=timedelta(seconds=0.2))
+    old = Scheduler(using="default", grace=timedelta(seconds=0.2))
     for _ in range(2):
         old.run_once()
-        old._left.clear()
+        old._skip_until.clear()
         Event().wait(0.3)
     schedule.refresh_from_db()
     assert not schedule.enabled
@@ -313,7 +313,7 @@ def test_a_hundred_that_can_make_no_job_leave_the_turn_to_those_behind_them() ->
     occurrence = now()
     Schedule.objects.bulk_create(
         Schedule(name=f"s{number}", task=f"{NIGHTLY}_gone", rule="every minute", next_run_at=occurrence)
-        for number in range(MOST_DUE)
+        for number in range(MAX_DUE_SCHEDULES)
     )
     add("whole", next_run_at=now())
     assert fire() == 1
@@ -368,15 +368,15 @@ def test_a_schedule_that_is_changed_while_its_job_is_made_fires_as_it_is_now(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     schedule = add(next_run_at=now())
-    firing = Fire(using="default")
-    due = Fire._due
+    firing = Scheduler(using="default")
+    due = Scheduler._fetch_due_schedules
 
-    def change_after_reading(self: Fire) -> Any:
+    def change_after_reading(self: Scheduler) -> Any:
         seen = due(self)
         Schedule.objects.update(enabled=False)
         return seen
 
-    monkeypatch.setattr(Fire, "_due", change_after_reading)
+    monkeypatch.setattr(Scheduler, "_fetch_due_schedules", change_after_reading)
     assert firing.run_once() == 0
     schedule.refresh_from_db()
     assert not Job.objects.exists()
@@ -402,14 +402,14 @@ def test_a_schedule_that_others_fire_is_not_disabled_by_a_worker_that_never_know
     """Such as one of another project on the same database, which is sometimes the first to see an occurrence."""
     gone = "testproject.shop.tasks.gone"
     add(task=gone, next_run_at=now())
-    ignorant = Fire(using="default", grace=timedelta(seconds=1))
+    ignorant = Scheduler(using="default", grace=timedelta(seconds=1))
     ignorant.run_once()
     Schedule.objects.update(task=NIGHTLY)
     assert fire() == 1  # by a worker that knows it
     Event().wait(1.1)
     Schedule.objects.update(task=gone, next_run_at=now())
     for is_enabled in (True, False):  # nobody fires the second occurrence
-        ignorant._left.clear()
+        ignorant._skip_until.clear()
         ignorant.run_once()
         assert Schedule.objects.get().enabled == is_enabled
         Event().wait(1.1)

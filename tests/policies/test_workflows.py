@@ -19,7 +19,7 @@ from django_pgqueue.maintenance import prune as maintenance_prune
 from django_pgqueue.maintenance.prune import RetentionRule
 from django_pgqueue.models import Failure, Job, Prerequisite
 from django_pgqueue.policies import workflows
-from django_pgqueue.policies.workflows import follow, release
+from django_pgqueue.policies.workflows import resolve_dependents, unblock_dependents
 from testproject.lab.waiting import until
 from tests.support.tools import claim_one, expire, new_job, row, session
 from tests.worker.batches import run_worker
@@ -77,7 +77,7 @@ def states() -> list[str]:
 
 
 def sweep() -> int:
-    return workflows.SweepFlows(using="default").run_once()
+    return workflows.WorkflowScanner(using="default").run_once()
 
 
 def test_a_chain_runs_in_order_and_each_step_has_the_result_before() -> None:
@@ -116,7 +116,7 @@ def test_a_failed_step_cancels_all_that_follows_and_its_retry_revives_them() -> 
         (others[0], FailureKind.PREREQUISITE),
         (others[1], FailureKind.PREREQUISITE),
     ]
-    assert f"Job {failed} ({fail.module_path}), which it needs, has failed." in results[2].errors[0].traceback
+    assert f"Job {failed} ({fail.module_path}), a prerequisite of this job, has failed." in results[2].errors[0].traceback
     assert results[2].errors[0].exception_class is PrerequisiteFailed
     assert f"Job {others[0]} " in results[3].errors[0].traceback
 
@@ -152,7 +152,7 @@ def test_a_step_retried_by_itself_waits_for_what_is_not_done_and_is_cancelled_ag
 def test_a_batch_leaves_no_step_waiting_that_somebody_had_locked_when_it_was_to_be_cancelled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("django_pgqueue.policies.workflows.follow", lambda lost, using: [])
+    monkeypatch.setattr("django_pgqueue.policies.workflows.resolve_dependents", lambda lost, using: [])
     chain(fail.s(), add.s(1), add.s(2)).enqueue()
     run_worker()
     assert states() == ["failed", "cancelled", "cancelled"]
@@ -329,7 +329,7 @@ def test_a_step_that_the_database_refuses_to_release_holds_up_no_other(
     finally:
         with connection.cursor() as cursor:
             cursor.execute("DROP FUNCTION refuse CASCADE")
-    assert f"Job {first[1].id} waits for others" in caplog.text
+    assert f"Job {first[1].id} could not be updated after its prerequisites finished" in caplog.text
     assert sweep() == 1
     run_worker()
     assert states() == ["done"] * 6
@@ -401,11 +401,11 @@ def test_of_many_children_so_many_are_released_in_one_look_and_the_others_in_the
     lease = claim_one()
     with transaction.atomic():
         finish.save_outcomes([outcomes.AttemptOutcome.done(lease)], using="default")
-        look = release([lease.job_id], limit=5, using="default")
-        assert (len(look.ready), len(look.again)) == (5, 7)
-    look = release(children=look.again, limit=5, using="default")
-    assert (len(look.ready), len(look.again)) == (5, 2)
-    assert follow([lease.job_id], using="default") == []
+        look = unblock_dependents([lease.job_id], limit=5, using="default")
+        assert (len(look.ready), len(look.recheck_ids)) == (5, 7)
+    look = unblock_dependents(children=look.recheck_ids, limit=5, using="default")
+    assert (len(look.ready), len(look.recheck_ids)) == (5, 2)
+    assert resolve_dependents([lease.job_id], using="default") == []
     assert states() == ["done"] + ["ready"] * 12
 
 

@@ -8,7 +8,7 @@ from django_pgqueue import chain, group, task
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.jobs.enqueue import EnqueueRequest
 from django_pgqueue.models import Job, Prerequisite
-from django_pgqueue.policies.workflows import Link, check_links, enqueue_workflow, joints
+from django_pgqueue.policies.workflows import WorkflowStage, validate_stages, enqueue_workflow, iter_stage_dependencies
 
 REQUEST = EnqueueRequest(
     task="tasks.send", payload="{}", queue="default", priority=0, max_attempts=1, backend="default"
@@ -20,12 +20,12 @@ def build(name: str) -> None:
     """Be unique for each name."""
 
 
-def links(*sizes: int) -> list[Link]:
-    return [Link([REQUEST] * size) for size in sizes]
+def links(*sizes: int) -> list[WorkflowStage]:
+    return [WorkflowStage([REQUEST] * size) for size in sizes]
 
 
 def test_each_link_needs_the_last_one_that_has_any_steps() -> None:
-    found = [(joint.places, joint.needs, joint.has_results) for joint in joints(links(2, 1, 0, 0, 3))]
+    found = [(joint.indexes, joint.prerequisites, joint.has_results) for joint in iter_stage_dependencies(links(2, 1, 0, 0, 3))]
     assert found == [
         (range(2), range(0), True),
         (range(2, 3), range(2), True),
@@ -35,23 +35,23 @@ def test_each_link_needs_the_last_one_that_has_any_steps() -> None:
 
 def test_an_empty_link_hands_on_that_any_end_will_do() -> None:
     before, empty, after = links(1, 0, 1)
-    assert [joint.allow_failure for joint in joints([before, empty, after])] == [False, False]
-    assert [joint.allow_failure for joint in joints([before, empty._replace(allow_failure=True), after])] == [
+    assert [joint.allow_failure for joint in iter_stage_dependencies([before, empty, after])] == [False, False]
+    assert [joint.allow_failure for joint in iter_stage_dependencies([before, empty._replace(allow_failure=True), after])] == [
         False,
         True,
     ]
 
 
 def test_groups_that_need_each_other_in_too_many_ways_are_refused() -> None:
-    check_links(links(1000, 1000))
-    check_links(links(10_000, 1, 10_000))
+    validate_stages(links(1000, 1000))
+    validate_stages(links(10_000, 1, 10_000))
     with pytest.raises(InvalidTask, match="Groups of 1000 and 1001 steps.*: put a single step between them"):
-        check_links(links(1000, 0, 1001))
+        validate_stages(links(1000, 0, 1001))
 
 
 @pytest.mark.django_db
 def test_no_step_may_replace_another_job() -> None:
-    with pytest.raises(InvalidTask, match="no step of a flow can"):
+    with pytest.raises(InvalidTask, match="cannot be a workflow step"):
         chain(build.s("a"), build.using(on_duplicate="replace").s("b")).enqueue()
     assert not Job.objects.exists()
 

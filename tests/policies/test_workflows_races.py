@@ -12,7 +12,7 @@ from django_pgqueue import chain, consumer, group, operations
 from django_pgqueue.constants import Verdict
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.policies import workflows
-from django_pgqueue.policies.workflows import doom, follow
+from django_pgqueue.policies.workflows import cancel_dependents, resolve_dependents
 from tests.support.tools import claim_one, session
 from tests.worker.batches import run_worker
 
@@ -39,7 +39,7 @@ def test_nothing_is_cancelled_for_a_job_that_somebody_is_just_retrying() -> None
 
     def look() -> None:
         try:
-            follow([int(first.id)], using="default")
+            resolve_dependents([int(first.id)], using="default")
         finally:
             connections.close_all()
 
@@ -105,9 +105,9 @@ def test_many_that_are_cancelled_are_not_compared_with_each_other() -> None:
         Job.objects.filter(pk=int(first.id)).update(state="failed")
         with connection.cursor() as cursor:
             given = {"ids": [int(first.id)], "limit": 5000}
-            cursor.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {workflows.DOOM}", given)
+            cursor.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {workflows.CANCEL_DEPENDENTS}", given)
             plan = cursor.fetchone()[0][0]["Plan"]
-        assert doom([int(first.id)], using="default") == []
+        assert cancel_dependents([int(first.id)], using="default") == []
         return int(plan["Shared Hit Blocks"])
 
     assert buffers(1000) < 1000 * 60

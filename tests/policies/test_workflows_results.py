@@ -102,6 +102,6 @@ def test_whoever_waits_is_told_which_job_is_to_blame() -> None:
     results = chain(tell.s("a"), tell.s("b"), tell.s("c"), tell.s("d")).enqueue()
     run_worker()
     assert states() == ["done", "failed", "cancelled", "cancelled"]
-    assert why(results[2].id) == f"Job {results[1].id} ({tell.module_path}), which it needs, has failed."
-    assert why(results[3].id) == f"Job {results[2].id} ({tell.module_path}), which it needs, was cancelled."
+    assert why(results[2].id) == f"Job {results[1].id} ({tell.module_path}), a prerequisite of this job, has failed."
+    assert why(results[3].id) == f"Job {results[2].id} ({tell.module_path}), a prerequisite of this job, was cancelled."
     assert results.last.errors[0].exception_class.__name__ == "PrerequisiteFailed"

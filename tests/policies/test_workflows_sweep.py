@@ -7,7 +7,7 @@ import pytest
 from django_pgqueue import chain, task
 from django_pgqueue.compat import task_finished
 from django_pgqueue.models import Job
-from django_pgqueue.policies.workflows import SweepFlows
+from django_pgqueue.policies.workflows import WorkflowScanner
 
 pytestmark = pytest.mark.django_db
 
@@ -25,17 +25,17 @@ def chains(count: int, *, state: str) -> None:
 
 def test_it_walks_a_page_at_a_time_and_begins_anew() -> None:
     chains(5, state="done")
-    sweep = SweepFlows(using="default", page=2)
+    sweep = WorkflowScanner(using="default", page_size=2)
     seen = []
     for _ in range(4):
-        seen.append((sweep.run_once(), sweep.next_in() is None))
+        seen.append((sweep.run_once(), sweep.get_next_delay() is None))
     assert seen == [(2, False), (2, False), (1, True), (0, True)]
     assert Job.objects.filter(state="ready").count() == 5
 
 
 def test_jobs_that_wait_rightly_are_left_alone() -> None:
     chains(2, state="ready")
-    assert SweepFlows(using="default").run_once() == 0
+    assert WorkflowScanner(using="default").run_once() == 0
     assert Job.objects.filter(state="blocked").count() == 2
 
 
@@ -48,7 +48,7 @@ def test_whoever_listens_is_told_of_what_it_cancels(caplog: pytest.LogCaptureFix
     chains(1, state="failed")
     task_finished.connect(hear)
     try:
-        assert SweepFlows(using="default").run_once() == 1
+        assert WorkflowScanner(using="default").run_once() == 1
     finally:
         task_finished.disconnect(hear)
     assert len(told) == 1

@@ -118,7 +118,7 @@ def night(db: None) -> Incident:
 
 def english_messages() -> list[str]:
     """Return the rule descriptions and exception messages that the pages show in English, longest first."""
-    messages = ["* is every queue: name the one that the jobs shall wait in"]
+    messages = ["Jobs cannot be moved to *. Specify a single queue."]
     for rule, time_zone in Schedule.objects.values_list("rule", "time_zone"):
         try:
             messages.append(parse_schedule(rule, time_zone).description)

@@ -9,7 +9,7 @@ import pytest
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs import finish
 from django_pgqueue.jobs.outcomes import AttemptOutcome
-from django_pgqueue.policies.limits import Admitting
+from django_pgqueue.policies.limits import LimitUnblocker
 from django_pgqueue.worker.claimer import Claimer
 from django_pgqueue.worker.dispatcher import Dispatcher
 from django_pgqueue.worker.executor import UnknownTasks
@@ -34,7 +34,7 @@ class Stage:
             claimer=Claimer(
                 WorkerSettings(using="default", options=Options()), self.registry, UnknownTasks()
             ),
-            limits=Admitting(using="default"),
+            limits=LimitUnblocker(using="default"),
             reporter=announcer,
         )
 

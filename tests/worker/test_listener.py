@@ -51,7 +51,7 @@ class Loop:
     def notify(self, *, settings_changed: bool = False) -> None:
         self.told.append("queues" if settings_changed else "jobs")
 
-    def hear(self, keys: list[str], *, is_new: bool = False) -> None:
+    def request_unblock(self, keys: list[str], *, is_new: bool = False) -> None:
         self.told.append(f"limits {keys} {is_new}")
 
     def request_check(self) -> None:

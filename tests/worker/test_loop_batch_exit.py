@@ -21,7 +21,7 @@ def test_owners_of_spent_jobs_have_longer_after_an_outage(was_away: bool) -> Non
     new_job(max_attempts=1)
     claim_one("A")
     Job.objects.update(lease_until=Now() - timedelta(seconds=1))
-    stub: Any = SimpleNamespace(reclaimer=SimpleNamespace(is_idle=True), hear=lambda *args, **kwargs: None)
+    stub: Any = SimpleNamespace(reclaimer=SimpleNamespace(is_idle=True), request_unblock=lambda *args, **kwargs: None)
     registry: Any = SimpleNamespace(
         keys=tuple, stats=SimpleNamespace(record_terminated_jobs=lambda jobs: None)
     )

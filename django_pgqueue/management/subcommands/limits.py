@@ -14,7 +14,7 @@ from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...models import LimitState
 from ...monitoring.status import MAX_COUNTED_PER_LIMIT, LimitStatus
-from ...policies.limits import blocked_keys
+from ...policies.limits import get_blocked_keys
 from ...tasks.limits import Rate
 from ..base import (
     ActionParsers,
@@ -135,7 +135,7 @@ class Command(QueueCommand):
 
 def _get_keys(max_keys: int, using: str) -> list[str]:
     """Return the keys to list. Keys with blocked jobs come first, even if they have no LimitState row yet."""
-    blocked = blocked_keys(limit=max_keys, using=using)
+    blocked = get_blocked_keys(limit=max_keys, using=using)
     other_limits = LimitState.objects.using(using).exclude(pk__in=blocked).order_by("pk")
     return [*blocked, *other_limits.values_list("pk", flat=True)[: max_keys - len(blocked)]]
 

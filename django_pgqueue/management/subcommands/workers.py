@@ -12,7 +12,7 @@ from ... import operations
 from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...monitoring.status import WorkerStatus
-from ...operations.workers import answer_of
+from ...operations.workers import get_drain_message
 from ..base import (
     ActionParsers,
     QueueCommand,
@@ -73,7 +73,7 @@ class Command(QueueCommand):
             except ValueError as error:
                 errors.append(str(error))
             else:
-                self.stdout.write(f"{escape_unprintable(worker.id)}: {answer_of(worker)}")
+                self.stdout.write(f"{escape_unprintable(worker.id)}: {get_drain_message(worker)}")
         if errors:
             raise CommandError("; ".join(errors), returncode=1)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from django_pgqueue.jobs.enqueue import EnqueueRequest
-from django_pgqueue.policies.workflows import Link, enqueue_workflow
+from django_pgqueue.policies.workflows import WorkflowStage, enqueue_workflow
 
 from .. import invariants, points
 from ..scenario import Scenarios
@@ -150,7 +150,7 @@ def _step(task: str, *, max_attempts: int = 1000, **kwargs: object) -> EnqueueRe
 
 def _enqueue(stage: Stage, *links: list[EnqueueRequest], allow_failure: bool = False) -> list[int]:
     """Enqueue a flow; with `allow_failure` the last link runs whatever becomes of the one before."""
-    flow = [Link(link, allow_failure and number == len(links)) for number, link in enumerate(links, 1)]
+    flow = [WorkflowStage(link, allow_failure and number == len(links)) for number, link in enumerate(links, 1)]
     ids = [*enqueue_workflow(flow, using=ALIAS).ids]
     stage.record.call(f"enqueue a flow of {' → '.join(str(len(link)) for link in links)} jobs", ids)
     return ids

@@ -5,7 +5,7 @@ from django.db import connection
 
 from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.models import LimitState
-from django_pgqueue.policies.limits import ADMIT, WITH_ROOM, WRITE_RULES, admit, blocked_keys, write_rules
+from django_pgqueue.policies.limits import UNBLOCK_JOBS, KEYS_WITH_CAPACITY, SYNC_LIMIT_RULES, unblock_jobs, get_blocked_keys, sync_limit_rules
 from tests.integration.plans.explaining import Plan, explain
 
 BLOCKED, KEYS, READY = 1_000_000, 1000, 200
@@ -45,23 +45,23 @@ def test_a_million_blocked_jobs_of_one_key_slow_nobody_down() -> None:
         assert claim.buffers <= 40, claim
     assert explain(lambda: jobs_claim.get_ready_queues(using="default"), using="default").buffers <= 12
 
-    keys = blocked_keys(limit=500, using="default")
+    keys = get_blocked_keys(limit=500, using="default")
     assert keys[0] == "crowded"
-    look = explain(lambda: blocked_keys(limit=500, using="default"), using="default")
+    look = explain(lambda: get_blocked_keys(limit=500, using="default"), using="default")
     assert look.buffers <= 500 * 6, look
-    write = plan_of(WRITE_RULES, keys)
+    write = plan_of(SYNC_LIMIT_RULES, keys)
     assert write.buffers <= 500 * 40, write
-    write_rules(keys, using="default")
+    sync_limit_rules(keys, using="default")
     assert LimitState.objects.get(pk="crowded").concurrency == 5
-    assert plan_of(WRITE_RULES, keys).buffers <= 500 * 25  # as a sweep finds them mostly: nothing has changed
-    assert plan_of(WITH_ROOM, keys).buffers <= 500 * 8
+    assert plan_of(SYNC_LIMIT_RULES, keys).buffers <= 500 * 25  # as a sweep finds them mostly: nothing has changed
+    assert plan_of(KEYS_WITH_CAPACITY, keys).buffers <= 500 * 8
 
     for kept in (False, True):
-        one, fifty = plan_of(ADMIT, ["crowded"], kept=kept), plan_of(ADMIT, keys[:50], kept=kept)
+        one, fifty = plan_of(UNBLOCK_JOBS, ["crowded"], kept=kept), plan_of(UNBLOCK_JOBS, keys[:50], kept=kept)
         assert one.buffers <= 150, one
         assert fifty.buffers <= 3000, fifty
         for plan in (one, fifty):
             assert {"pgqueue_job_blocked", "pgqueue_job_limited"} <= plan.indexes
             scanned = {node["Relation Name"] for node in plan.nodes() if node["Node Type"] == "Seq Scan"}
             assert scanned <= {"django_pgqueue_limitstate"}  # which is small
-    assert len(admit(["crowded"], using="default").jobs) == 5
+    assert len(unblock_jobs(["crowded"], using="default").jobs) == 5

@@ -35,7 +35,7 @@ from django_pgqueue.maintenance.promote import next_due, promote
 from django_pgqueue.maintenance.prune import get_retention_rules
 from django_pgqueue.models import Event, Job, Queue
 from django_pgqueue.operations import transitions
-from django_pgqueue.operations.transitions import RETRYING, cancelling, operate
+from django_pgqueue.operations.transitions import RETRY_OPERATION, build_cancel_operation, apply_operation
 from django_pgqueue.policies import queues
 from django_pgqueue.serialization import ErrorText
 from django_pgqueue.worker.listener import CANCEL_REQUESTS_SQL
@@ -209,7 +209,7 @@ def test_the_names_of_all_queues_come_from_a_loose_index_scan(measured):
 def test_what_queues_are_told_comes_with_their_names(ready, measured):
     """A worker asks once a second, for a few buffers more."""
     Queue.objects.using(BIG).create(name="emails", concurrency=5)
-    plan = plan_of(lambda: queues.look_up(ready=ready, using=BIG))
+    plan = plan_of(lambda: queues.load_queue_settings(ready=ready, using=BIG))
     measured["look-up, 3 queues"] = plan.buffers
     assert plan.buffers <= (26 if ready else 2), plan
     assert "pgqueue_job_ready" in plan.indexes or not ready
@@ -217,10 +217,10 @@ def test_what_queues_are_told_comes_with_their_names(ready, measured):
 
 def test_the_running_jobs_of_a_queue_are_counted_among_those_that_run(measured):
     """By the index of all that run: a full queue is known soon, and one with room costs a walk through them."""
-    plan = plan_of(lambda: queues.room("default", 5, using=BIG))
+    plan = plan_of(lambda: queues.get_queue_capacity("default", 5, using=BIG))
     measured["count of a full queue"] = plan.buffers
     assert plan.buffers <= 20, plan
-    plan = plan_of(lambda: queues.room("rare", 5, using=BIG))
+    plan = plan_of(lambda: queues.get_queue_capacity("rare", 5, using=BIG))
     measured["count of a queue with room"] = plan.buffers
     assert plan.indexes == {"pgqueue_job_running"}
     assert not plan.scans_the_table
@@ -487,12 +487,12 @@ def test_an_operator_s_change_is_one_row_by_primary_key(operation, measured):
     assert plan.indexes == {"django_pgqueue_job_pkey"}
 
 
-@pytest.mark.parametrize("operation", [cancelling(), RETRYING], ids=["cancel", "retry"])
+@pytest.mark.parametrize("operation", [build_cancel_operation(), RETRY_OPERATION], ids=["cancel", "retry"])
 def test_an_operation_on_a_batch_is_found_by_primary_key(operation, measured):
     """Of ended and of ready jobs, for the first thing that it is for and the other that it refuses."""
     ids = [*range(1, 501), *range(DONE + RUNNING + 1, DONE + RUNNING + 501)]
     seen = dict(Job.objects.using(BIG).filter(pk__in=ids).values_list("pk", "generation"))
-    plan = plan_of(lambda: operate(operation, seen, by="", using=BIG))
+    plan = plan_of(lambda: apply_operation(operation, seen, by="", using=BIG))
     measured["an operation on 500 of 1,000"] = plan.buffers
     assert plan.rows == 500
     assert plan.buffers <= 20_000, plan

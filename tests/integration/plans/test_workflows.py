@@ -11,8 +11,8 @@ from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import chain, group, task
 from django_pgqueue.jobs.outcomes import AttemptOutcome
-from django_pgqueue.policies.schedules import Fire
-from django_pgqueue.policies.workflows import WAITING, doom, release
+from django_pgqueue.policies.schedules import Scheduler
+from django_pgqueue.policies.workflows import WAITING_DEPENDENTS, cancel_dependents, unblock_dependents
 from tests.integration.plans.explaining import explain
 from tests.integration.property.hands import Hands
 
@@ -66,7 +66,7 @@ def buffers_of(work: Callable[[], Any], *, kept: bool = False) -> int:
 
 def sweep_after(job_id: int) -> None:
     with connection.cursor() as cursor:
-        cursor.execute(WAITING, {"after": job_id, "limit": 500})
+        cursor.execute(WAITING_DEPENDENTS, {"after": job_id, "limit": 500})
 
 
 @pytest.mark.django_db
@@ -96,18 +96,18 @@ def test_flows_and_schedules_cost_nobody_more_than_what_concerns_him() -> None:
     last_done = GROUPED + GROUP // 2
     for kept in (False, True):
         budgets: dict[str, tuple[Callable[[], Any], int]] = {
-            "release after one of a chain": (lambda: release([FIRST + 2], using="default"), 30),
-            "release after one of a group": (lambda: release([last_done], using="default"), 30),
+            "release after one of a chain": (lambda: unblock_dependents([FIRST + 2], using="default"), 30),
+            "release after one of a group": (lambda: unblock_dependents([last_done], using="default"), 30),
             "release after 50 of a group": (
-                lambda: release(range(last_done - 49, last_done + 1), using="default"),
+                lambda: unblock_dependents(range(last_done - 49, last_done + 1), using="default"),
                 60,
             ),
             "release of 500 that need one job": (
-                lambda: release([NEEDED], using="default"),
+                lambda: unblock_dependents([NEEDED], using="default"),
                 500 * 30,
             ),
             "cancelling for a job that nobody needs": (
-                lambda: doom([NEEDED + 1], using="default"),
+                lambda: cancel_dependents([NEEDED + 1], using="default"),
                 20,
             ),
             "a page of the sweep, with nobody": (lambda: sweep_after(NEEDED + GROUP), 6),
@@ -116,4 +116,4 @@ def test_flows_and_schedules_cost_nobody_more_than_what_concerns_him() -> None:
         measured = {name: buffers_of(work, kept=kept) for name, (work, _) in budgets.items()}
         over = {name: count for name, count in measured.items() if count > budgets[name][1]}
         assert not over, measured
-    assert buffers_of(Fire(using="default").run_once) <= 8  # none is due
+    assert buffers_of(Scheduler(using="default").run_once) <= 8  # none is due

@@ -87,9 +87,9 @@ class ProcessesConfig(AppConfig):
         if "no-watcher" in FAULTS:
             sys.executable = "/nonexistent/python"
         if "no-sweep" in FAULTS:
-            from django_pgqueue.policies.limits import Sweep
+            from django_pgqueue.policies.limits import BlockedJobScanner
 
-            replace_attribute(Sweep, "run_once", lambda self: 0)
+            replace_attribute(BlockedJobScanner, "run_once", lambda self: 0)
         if "quick-flushes" in FAULTS:
             from django_pgqueue.worker import maintenance
 

@@ -61,7 +61,7 @@ def test_a_worker_heeds_a_pause_and_its_end_at_once(stage: Stage, names: list[st
     stage.wait_note("started", first)
     tell(stage, "emails", paused_at="clock_timestamp()")
     worker.wait_for(
-        lambda: "Paused, jobs wait there: queue emails" in stage.logs(), what="it has heard of it"
+        lambda: "Paused claiming jobs from queue emails" in stage.logs(), what="it has heard of it"
     )
     waiting = stage.enqueue("mark", queue="emails")
     other = stage.enqueue("mark", queue="other")

@@ -7,7 +7,7 @@ import threading
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs.lease import ClaimedJob, Lease, uptime
 from django_pgqueue.jobs.outcomes import AttemptOutcome
-from django_pgqueue.policies.limits import Admitting, blocked_keys
+from django_pgqueue.policies.limits import LimitUnblocker, get_blocked_keys
 from django_pgqueue.worker.claimer import Claimer, ClaimSize
 from django_pgqueue.worker.dispatcher import Dispatcher, DispatchResult
 from django_pgqueue.worker.executor import UnknownTasks
@@ -25,7 +25,7 @@ class Hands:
         settings = WorkerSettings(using=USING, options=Options(), id=name)
         self.name = name
         self.registry = LeaseRegistry(threading.Event())
-        self._admitting = Admitting(using=USING)
+        self._admitting = LimitUnblocker(using=USING)
         self._claimer = Claimer(settings, self.registry, UnknownTasks())
         self.dispatcher = Dispatcher(
             using=USING,
@@ -57,7 +57,7 @@ class Hands:
     def exchange(self, free: int) -> None:
         """End what has ended, and claim so many, in one transaction; not a word of what came of it is heard yet."""
         self._claimer.notify(settings_changed=True)
-        self._admitting.hear(blocked_keys(limit=10, using=USING), is_new=True)
+        self._admitting.request_unblock(get_blocked_keys(limit=10, using=USING), is_new=True)
         self._sent = self.registry.take_outcomes()
         self._got = self.dispatcher.dispatch(self._sent, ClaimSize(free, free))
 

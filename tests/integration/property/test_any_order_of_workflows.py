@@ -21,7 +21,7 @@ from django_pgqueue.maintenance import promote
 from django_pgqueue.maintenance.expire import ExhaustedJobFinalizer, JobExpirer
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.audit import audit
-from django_pgqueue.policies.workflows import SweepFlows
+from django_pgqueue.policies.workflows import WorkflowScanner
 from django_pgqueue.tasks.workflows import Workflow
 from tests.integration.property.flowing import (
     LIVE,
@@ -198,7 +198,7 @@ class AnyOrderOfFlows(RuleBasedStateMachine):
 
     @rule()
     def sweep(self) -> None:
-        self.third.do(SweepFlows(using="default").run_once)
+        self.third.do(WorkflowScanner(using="default").run_once)
 
     @precondition(lambda self: self.open is None)
     @rule(column=st.sampled_from(["run_after", "expires_at"]))

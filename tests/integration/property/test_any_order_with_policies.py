@@ -13,7 +13,7 @@ from django_pgqueue import consumer, operations
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.maintenance.expire import expire
 from django_pgqueue.models import Job as Row
-from django_pgqueue.operations.transitions import operate_alone, rescheduling
+from django_pgqueue.operations.transitions import apply_to_job, build_reschedule_operation
 from django_pgqueue.policies import limits
 from tests.integration.property.model import ENDED, WAITING, Job, claimable
 from tests.integration.property.test_any_order import (
@@ -117,10 +117,10 @@ class WithPolicies(AnyOrder):
     @some("blocked")
     @rule(number=sessions, asked=st.sets(keys, min_size=1))
     def admit(self, number: int, asked: set[str]) -> None:
-        def work() -> limits.Admission:
-            limits.write_rules(sorted(asked), using="default")
+        def work() -> limits.UnblockResult:
+            limits.sync_limit_rules(sorted(asked), using="default")
             with transaction.atomic():
-                return limits.admit(sorted(asked), using="default")
+                return limits.unblock_jobs(sorted(asked), using="default")
 
         expected: set[int] = set()
         for key in asked:
@@ -211,8 +211,8 @@ class WithPolicies(AnyOrder):
         job = self.pick_job(pick, *WAITING, *WAITING, *ENDED)
         if job is None:
             return
-        operation = rescheduling(HOUR if later else HOUR * 0)
-        reply = self.on(number, lambda: operate_alone(operation, job.id))
+        operation = build_reschedule_operation(HOUR if later else HOUR * 0)
+        reply = self.on(number, lambda: apply_to_job(operation, job.id))
         assert reply.accepted is (job.state in WAITING)
         if reply.accepted:
             job.becomes_due(later=later)

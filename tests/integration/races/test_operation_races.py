@@ -13,7 +13,7 @@ from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Event, Job
 from django_pgqueue.operations import transitions
-from django_pgqueue.operations.transitions import RETRYING
+from django_pgqueue.operations.transitions import RETRY_OPERATION
 from tests.support.tools import at_once, claim_one, in_step, new_jobs, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -40,7 +40,7 @@ def test_a_job_is_either_revoked_or_completed() -> None:
 def test_retries_of_many_and_new_jobs_with_the_same_keys_leave_one_live_job_each(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(transitions, "BATCH", 10)
+    monkeypatch.setattr(transitions, "BATCH_SIZE", 10)
     given: dict[str, Any] = {"task": "t", "payload": "{}", "queue": "default", "priority": 0}
     for number in range(ROUNDS):
         Job.objects.create(task="t", unique_key=f"k{number}", state="failed", finished_at="2026-01-01T00:00Z")
@@ -51,13 +51,13 @@ def test_retries_of_many_and_new_jobs_with_the_same_keys_leave_one_live_job_each
 
     changes, _ = at_once(lambda: operations.retry_many(Job.objects.filter(state="failed")), enqueue_all)
     assert changes.changed + sum(changes.skipped.values()) == ROUNDS
-    assert set(changes.skipped) <= {"another live job holds its unique key"}
+    assert set(changes.skipped) <= {"another unfinished job has the same unique key"}
     keys = list(Job.objects.filter(state__in=UNFINISHED_STATES).values_list("unique_key", flat=True))
     assert sorted(keys) == sorted({f"k{number}" for number in range(ROUNDS)})
 
 
 def test_two_who_cancel_the_same_jobs_at_once_share_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transitions, "BATCH", 7)
+    monkeypatch.setattr(transitions, "BATCH_SIZE", 7)
     new_jobs(100)
     jobs = Job.objects.all()
     both = at_once(lambda: operations.cancel_many(jobs), lambda: operations.cancel_many(jobs.order_by("-pk")))
@@ -70,10 +70,10 @@ def test_a_job_that_was_retried_and_is_done_again_is_not_retried_by_whoever_saw_
     lease: Lease,
 ) -> None:
     consumer.fail(lease, ValueError(), delay=None)
-    seen = list(transitions.seen_in(Job.objects.filter(state="failed"), "default"))
+    seen = list(transitions.iter_job_generations(Job.objects.filter(state="failed"), "default"))
     assert transitions.retry(lease.job_id)
     assert consumer.complete(claim_one("B")) == "accepted"
-    (replies,) = transitions.operate_on(RETRYING, seen, by="", using="default")
+    (replies,) = transitions.apply_in_batches(RETRY_OPERATION, seen, by="", using="default")
     assert str(replies[lease.job_id]) == "the job has been claimed again"
     assert row(lease.job_id).state == "done"
     assert transitions.retry(lease.job_id), "one job by its id is retried as it is"

@@ -10,7 +10,7 @@ from django.db import connection
 
 from django_pgqueue import task
 from django_pgqueue.models import Job, Schedule
-from django_pgqueue.policies.schedules import Fire
+from django_pgqueue.policies.schedules import Scheduler
 from tests.support.tools import in_step
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -26,7 +26,7 @@ def report() -> None: ...
 def test_an_occurrence_that_two_workers_find_gets_one_job_a_thousand_times() -> None:
     """The first worker sets the next occurrence while the second may still be at the last one."""
     Schedule.objects.create(name="s", task=report.module_path, rule="every day")
-    looking = [Fire(using="default"), Fire(using="default")]
+    looking = [Scheduler(using="default"), Scheduler(using="default")]
 
     def first(number: int) -> int:
         with connection.cursor() as cursor:

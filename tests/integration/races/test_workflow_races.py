@@ -14,7 +14,7 @@ from django_pgqueue.jobs.finish import save_outcomes
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Job
-from django_pgqueue.policies.workflows import Following, release
+from django_pgqueue.policies.workflows import DependencyResolver, unblock_dependents
 from tests.support.tools import in_step
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -33,21 +33,21 @@ def worker_with(held: list[Lease]) -> Callable[[int], int]:
 
     Each round counts the jobs that it has released.
     """
-    following = Following(using="default", send=None)  # type: ignore[arg-type]  # nothing is cancelled here
+    following = DependencyResolver(using="default", send=None)  # type: ignore[arg-type]  # nothing is cancelled here
 
     def exchange(endings: list[AttemptOutcome]) -> int:
-        asked = following.due(endings)
+        asked = following.get_due_check(endings)
         if asked is None:
             return 0
         with transaction.atomic():
             assert len(save_outcomes(endings, using="default")) == len(endings)
-            released = release(asked.ended, children=asked.children, using="default")
-        following.note(asked, released)
+            released = unblock_dependents(asked.finished, children=asked.children, using="default")
+        following.record_result(asked, released)
         return len(released.ready)
 
     def run(number: int) -> int:
         count = exchange([AttemptOutcome.done(held[number])])
-        while following.is_owed:
+        while following.has_pending_checks:
             count += exchange([])
         return count
 

@@ -15,7 +15,7 @@ from django.utils import timezone
 
 from django_pgqueue import InvalidPayload, Snooze, operations
 from django_pgqueue.models import Event, Failure, Job, Queue, Schedule
-from django_pgqueue.policies.schedules import Fire
+from django_pgqueue.policies.schedules import Scheduler
 from django_pgqueue.testing import assert_enqueued, run_jobs
 from testproject.shop.models import Order, Receipt
 
@@ -179,7 +179,7 @@ def test_periodic_tasks(open_page, order) -> None:
         missed = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0) - timedelta(days=1)
         Order.objects.update(placed_at=missed - timedelta(hours=1))
         Schedule.objects.filter(name="shop.tasks.count_daily_orders").update(next_run_at=missed)
-        Fire(using="default").run_once()
+        Scheduler(using="default").run_once()
         run_jobs(raise_errors=True)
         jobs = Job.objects.filter(task="shop.tasks.count_daily_orders").order_by("pk")
         assert [job.result for job in jobs[:2]] == [1, 0]
