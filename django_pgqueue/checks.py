@@ -365,7 +365,10 @@ def _check_shared_limits() -> Iterable[CheckMessage]:
     from .tasks.limits import find_conflicting_limits  # Needs the Tasks framework, which may be missing.
 
     for path, other, limit, other_limit in find_conflicting_limits():
-        text = "%(one)s and %(other)s share the limit %(key)r but configure it differently: %(limit)s and %(different)s."
+        text = (
+            "%(one)s and %(other)s share the limit %(key)r but configure it differently: "
+            "%(limit)s and %(different)s."
+        )
         params = {"one": path, "other": other, "key": limit.key, "limit": limit, "different": other_limit}
         yield Error(
             text % params,
@@ -465,7 +468,10 @@ def _check_server_settings(database_label: str, server: ServerConfig) -> Iterato
     ]
     if short_timeouts:
         limits = ", ".join(f"{name} = {settings[name]} ms" for name in short_timeouts)
-        text = "The role %(role)s in %(where)s has timeouts short enough to interrupt a worker's own queries: %(limits)s."
+        text = (
+            "The role %(role)s in %(where)s has timeouts short enough to interrupt a worker's "
+            "own queries: %(limits)s."
+        )
         hint = "Use a separate role for workers, or run %(statement)s."
         yield Warning(
             text % {**params, "limits": limits},

@@ -225,7 +225,10 @@ def sanitize_text(text: str, limit: int) -> str:
 MAX_DEPTH = 100
 MAX_ITEMS = 1024 * 1024  # Each item takes at least one byte of JSON.
 MAX_ERROR_PATH_CHARS = 200
-_SUPPORTED_TYPES_HINT = "JSON supports str, int, float, bool, None, list and dict. Pass a reference (a primary key) or convert it first"
+_SUPPORTED_TYPES_HINT = (
+    "JSON supports str, int, float, bool, None, list and dict. "
+    "Pass a reference (a primary key) or convert it first"
+)
 
 
 class _NormalizationError(Exception):

@@ -32,7 +32,7 @@ from ..models import Failure, Job
 from ..operations import transitions
 from ..operations.base import OperationResult
 from ..operations.jobs import DELETE_BATCH_SIZE, JOB_PROTECTED, delete_batch
-from ..operations.transitions import Operation, atomic_with_lock_timeout, apply_in_batches
+from ..operations.transitions import Operation, apply_in_batches, atomic_with_lock_timeout
 from . import confirmation, display
 from .changelist import MAX_LISTED_ROWS
 from .confirmation import get_confirmed_jobs
@@ -380,7 +380,9 @@ def delete_jobs(
         if time.monotonic() > deadline:
             counts.unprocessed += len(batch)
         else:
-            results = delete_batch(batch, using=using, include_running=True, include_history=False, before_delete=before)
+            results = delete_batch(
+                batch, using=using, include_running=True, include_history=False, before_delete=before
+            )
             counts.jobs += sum(result.accepted for result in results.values())
             counts.protected += sum(result is JOB_PROTECTED for result in results.values())
             counts.locked += len(batch) - len(results)

@@ -110,7 +110,8 @@ class LimitForm(HiddenInitialForm):
         max_value=LIMIT_CONCURRENCY.maximum,
         required=False,
         help_text=gettext_lazy(
-            "The maximum number of ready and running jobs; 0 blocks all further jobs. Leave blank to use the task's value."
+            "The maximum number of ready and running jobs; 0 blocks all further jobs. "
+            "Leave blank to use the task's value."
         ),
     )
     rate_override = forms.FloatField(

@@ -22,7 +22,7 @@ from ..formatting import format_duration
 from ..models import Job, Worker
 from ..monitoring.history import LastArrayItem
 from ..monitoring.status import WorkerHealth, classify_worker_health
-from ..operations.workers import get_drain_message, drain_worker
+from ..operations.workers import drain_worker, get_drain_message
 from . import confirmation, display
 from .base import ReadOnlyAdmin
 

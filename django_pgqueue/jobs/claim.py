@@ -65,7 +65,8 @@ _TIMESTAMP_COLUMNS = ", ".join(
     for column in ("j.enqueued_at", "j.started_at")
 )
 # The fields of Lease, in order. worker_ids is returned only if the job was claimed before.
-LEASE_COLUMNS = f"""j.id, j.generation, {CLAIM_TIME}, j.attempts, j.max_attempts, j.task, j.queue, j.priority, j.backend,
+LEASE_COLUMNS = f"""j.id, j.generation, {CLAIM_TIME}, j.attempts, j.max_attempts, j.task, j.queue,
+    j.priority, j.backend,
               j.payload::text, CASE WHEN cardinality(j.worker_ids) > 1 THEN j.worker_ids END, {_TIMESTAMP_COLUMNS},
               j.limit_key, j.headers::text,
               date_part('epoch', j.expires_at - statement_timestamp()), j.has_dependents"""

@@ -153,7 +153,8 @@ _NUMBERED_PARAMS = {"id": "$1", "generation": "$2", "claimed": "$3", "result": "
 _PREPARED_STATEMENTS = {
     "pgqueue_hold": f"SELECT date_part('epoch', lasts), xid FROM ({LOCK_JOB % _NUMBERED_PARAMS}) AS held (lasts, xid)",
     # If no row was updated, the division by zero prevents the COMMIT that is sent in the same round trip.
-    "pgqueue_end": f"WITH ended (at) AS ({COMPLETE_LOCKED_JOB % _NUMBERED_PARAMS}) SELECT max(at), 1 / count(*) FROM ended",
+    "pgqueue_end": f"WITH ended (at) AS ({COMPLETE_LOCKED_JOB % _NUMBERED_PARAMS}) "
+    "SELECT max(at), 1 / count(*) FROM ended",
 }
 _PLAN_PREPARED_STATEMENTS = (
     "EXPLAIN EXECUTE pgqueue_hold(0, 0, 0); EXPLAIN EXECUTE pgqueue_end(0, 0, 0, NULL, 0)"

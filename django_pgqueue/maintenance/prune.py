@@ -300,7 +300,8 @@ PREVIEW_PAGE = 10_000
 
 # Count the jobs that PRUNE would delete from a page, by state and queue. Takes no row locks.
 WOULD_PRUNE = f"""{_PAGE_WITH_DUE_TIMES}
-    SELECT rule_state, queue, count(*) FILTER (WHERE {_PAST_RETENTION} AND {_IS_NOT_NEEDED.format("rule_state")} {{exclusions}}),
+    SELECT rule_state, queue, count(*) FILTER (WHERE {_PAST_RETENTION}
+        AND {_IS_NOT_NEEDED.format("rule_state")} {{exclusions}}),
            count(*), max(id)
     FROM aged AS j GROUP BY rule_state, queue
 """

@@ -107,7 +107,8 @@ STALLED_LIMITS = f"""
                   WHERE o.limit_key IS NOT NULL AND (
                       GREATEST(o.last_attempted_at, o.finished_at) >= {_LIMIT_STALL_CUTOFF}
                       OR o.id IN (SELECT job_id FROM django_pgqueue_failure WHERE created_at >= {_LIMIT_STALL_CUTOFF}
-                                  UNION SELECT job_id FROM django_pgqueue_event WHERE created_at >= {_LIMIT_STALL_CUTOFF})))
+                                  UNION SELECT job_id FROM django_pgqueue_event
+                                      WHERE created_at >= {_LIMIT_STALL_CUTOFF})))
               AND {_worker_active_since_sql(_LIMIT_STALL_CUTOFF)}
             GROUP BY j.limit_key"""
 
@@ -124,7 +125,8 @@ _NO_UNFINISHED_PREREQUISITES = f"""
               AND GREATEST(j.enqueued_at, j.run_after) < {_WORKFLOW_STALL_CUTOFF}
               AND NOT EXISTS (SELECT FROM django_pgqueue_prerequisite AS p
                               JOIN django_pgqueue_job AS n ON n.id = p.depends_on_id
-                              WHERE p.job_id = j.id AND (n.finished_at IS NULL OR n.finished_at >= {_WORKFLOW_STALL_CUTOFF}))
+                              WHERE p.job_id = j.id AND (n.finished_at IS NULL
+                                  OR n.finished_at >= {_WORKFLOW_STALL_CUTOFF}))
               AND {_worker_active_since_sql(_WORKFLOW_STALL_CUTOFF)}"""
 STALLED_DEPENDENTS = f"{_NO_UNFINISHED_PREREQUISITES} AND NOT EXISTS ({UNMET_PREREQUISITES})"
 ORPHANED_DEPENDENTS = f"{_NO_UNFINISHED_PREREQUISITES} AND EXISTS ({UNMET_PREREQUISITES})"
@@ -170,7 +172,8 @@ INVARIANTS = (
     Invariant(
         name="expired-is-recovered",
         text="No lease has been expired for more than an hour, except in paused queues",
-        statement=f"""{_SELECT_JOBS_WHERE} j.state = 'running' AND j.lease_until < statement_timestamp() - interval '1 hour'
+        statement=f"""{_SELECT_JOBS_WHERE} j.state = 'running'
+            AND j.lease_until < statement_timestamp() - interval '1 hour'
             AND {_NOT_PAUSED}""",
     ),
     Invariant(
@@ -182,7 +185,10 @@ INVARIANTS = (
     Invariant(
         name="blocked-has-reason",
         text="Every blocked job is waiting for a limit or a prerequisite",
-        statement=f"{_SELECT_JOBS_WHERE} j.state = 'blocked' AND j.limit_key IS NULL AND j.awaits_prerequisites IS NULL",
+        statement=(
+            f"{_SELECT_JOBS_WHERE} j.state = 'blocked' AND j.limit_key IS NULL "
+            f"AND j.awaits_prerequisites IS NULL"
+        ),
     ),
     Invariant(
         name="within-limit",

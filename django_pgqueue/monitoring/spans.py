@@ -168,7 +168,8 @@ class OpenTelemetryTracer:
             if not self._error_logged:
                 self._error_logged = True
                 logger.warning(
-                    "OpenTelemetry raised %s: %s. Spans may be missing, but jobs are unaffected. Further tracing errors will not be logged.",
+                    "OpenTelemetry raised %s: %s. Spans may be missing, but jobs are unaffected. "
+                    "Further tracing errors will not be logged.",
                     *(type(error).__name__, first_line(error)),
                     extra=log_extra("tracing_failed"),
                 )

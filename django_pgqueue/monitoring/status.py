@@ -18,7 +18,7 @@ from ..constants import ALL_QUEUES, MAX_ID, FailureKind
 from ..db.connections import without_jit
 from ..db.routing import queue_database
 from ..jobs.claim import READY_QUEUES
-from ..policies.limits import BLOCKED_JOB_KEY, ACTIVE_JOB_KEY, EFFECTIVE_LIMITS
+from ..policies.limits import ACTIVE_JOB_KEY, BLOCKED_JOB_KEY, EFFECTIVE_LIMITS
 from ..policies.queues import IS_PAUSED
 
 # Caps that keep the status query cheap on a large table.
@@ -297,7 +297,20 @@ def fetch_workers(worker_id: str | None = None, *, using: str) -> list[WorkerSta
             health=classify_worker_health(unseen_for=age, draining=draining),
             drain_requested_at=drain_requested_at,
         )
-        for name, host, pid, queues, excluded, slots, running, draining, started_at, seen_at, drain_requested_at, age in rows
+        for (
+            name,
+            host,
+            pid,
+            queues,
+            excluded,
+            slots,
+            running,
+            draining,
+            started_at,
+            seen_at,
+            drain_requested_at,
+            age,
+        ) in rows
     ]
 
 
@@ -474,8 +487,10 @@ def format_rate(rate: float) -> str:
 LIMIT_STATUS = f"""
     WITH {EFFECTIVE_LIMITS}
     SELECT k.key, rule.concurrency, rule.rate, rule.burst,
-           (SELECT count(*) FROM (SELECT FROM django_pgqueue_job AS j WHERE {ACTIVE_JOB_KEY} = k.key LIMIT %(most)s) AS c),
-           (SELECT count(*) FROM (SELECT FROM django_pgqueue_job AS j WHERE {BLOCKED_JOB_KEY} = k.key LIMIT %(most)s) AS c),
+           (SELECT count(*) FROM (SELECT FROM django_pgqueue_job AS j
+               WHERE {ACTIVE_JOB_KEY} = k.key LIMIT %(most)s) AS c),
+           (SELECT count(*) FROM (SELECT FROM django_pgqueue_job AS j
+               WHERE {BLOCKED_JOB_KEY} = k.key LIMIT %(most)s) AS c),
            CASE WHEN rule.tokens < 1 THEN (1 - rule.tokens) / rule.rate * interval '1 second' END
     FROM unnest(%(keys)s::text[]) WITH ORDINALITY AS k (key, n) LEFT JOIN rule ON rule.key = k.key
     ORDER BY k.n

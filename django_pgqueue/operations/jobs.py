@@ -28,14 +28,14 @@ from ..log import log_extra, logger
 from ..models import Event, Job, Prerequisite, Rejection
 from ..policies.workflows import resolve_dependents_on_commit
 from .base import (
-    JOB_NOT_FOUND,
     JOB_LOCKED,
+    JOB_NOT_FOUND,
     BulkResult,
     JobReference,
     OperationResult,
-    summarize_results,
     get_queryset_database,
     resolve_job_reference,
+    summarize_results,
     unchanged_result,
     validate_time,
 )
@@ -47,10 +47,10 @@ from .transitions import (
     REVOKE_LEASE_OPERATION,
     RUN_NOW_OPERATION,
     Operation,
+    apply_in_batches,
+    apply_to_job,
     build_cancel_operation,
     build_move_operation,
-    apply_to_job,
-    apply_in_batches,
     build_reschedule_operation,
     iter_job_generations,
 )
@@ -336,7 +336,9 @@ DELETE_BATCH_SIZE = 500
 LOCK_RETRY_DELAYS = (0.0, 0.05, 0.2, 0.5, 1.0, 2.0)
 DELETED = OperationResult(accepted=True, message="deleted")
 JOB_PROTECTED = unchanged_result("a foreign key protects the job from deletion", "")
-JOB_RUNNING = unchanged_result("the job is running: cancel it, and delete it once it has ended", State.RUNNING)
+JOB_RUNNING = unchanged_result(
+    "the job is running: cancel it, and delete it once it has ended", State.RUNNING
+)
 
 
 def delete(job: JobReference, /, *, by: str = "", using: str | None = None) -> OperationResult:
@@ -374,7 +376,9 @@ def delete_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
         TypeError: If `jobs` is not a queryset of `Job`.
     """
     using = get_queryset_database(jobs)
-    return summarize_results(_delete_and_log(array("q", (job_id for job_id, _ in iter_job_generations(jobs, using))), by, using))
+    return summarize_results(
+        _delete_and_log(array("q", (job_id for job_id, _ in iter_job_generations(jobs, using))), by, using)
+    )
 
 
 def _delete_and_log(ids: Sequence[int], by: str, using: str) -> Iterator[OperationResult]:
@@ -439,13 +443,21 @@ def delete_batch(
     except (ProtectedError, RestrictedError, IntegrityError):
         if len(batch) == 1:
             return {batch[0]: JOB_PROTECTED}
-        options: dict[str, Any] = {"include_running": include_running, "include_history": include_history, "before_delete": before_delete}
+        options: dict[str, Any] = {
+            "include_running": include_running,
+            "include_history": include_history,
+            "before_delete": before_delete,
+        }
         return {
-            pk: result for job_id in batch for pk, result in delete_batch([job_id], using=using, **options).items()
+            pk: result
+            for job_id in batch
+            for pk, result in delete_batch([job_id], using=using, **options).items()
         }
     results = dict.fromkeys(states, JOB_RUNNING) | dict.fromkeys(deletable_ids, DELETED)
     if rest := set(batch) - results.keys():
-        results |= dict.fromkeys(rest.difference(jobs.filter(pk__in=rest).values_list("pk", flat=True)), JOB_NOT_FOUND)
+        results |= dict.fromkeys(
+            rest.difference(jobs.filter(pk__in=rest).values_list("pk", flat=True)), JOB_NOT_FOUND
+        )
     return results
 
 
@@ -474,4 +486,6 @@ def _check_target_queue(queue: str) -> None:
     listed = [conf.get_backend_queues(alias) for alias in conf.backend_aliases()]
     if listed and not any(not names or queue in names for names in listed):
         known = ", ".join(sorted(set().union(*listed)))
-        raise ValueError(f"Queue {queue!r} is not listed under QUEUES in the TASKS setting. Choices are: {known}.")
+        raise ValueError(
+            f"Queue {queue!r} is not listed under QUEUES in the TASKS setting. Choices are: {known}."
+        )

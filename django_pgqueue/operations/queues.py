@@ -83,7 +83,9 @@ def set_queue_concurrency(queue: str, concurrency: int | None, /, *, using: str 
             " to stop jobs from starting, pause the queue"
         )
     if queue == ALL_QUEUES:
-        raise ValueError("Concurrency can only be set for one queue at a time. Specify a queue name, not '*'.")
+        raise ValueError(
+            "Concurrency can only be set for one queue at a time. Specify a queue name, not '*'."
+        )
     return _update_queue(queue, using, concurrency=concurrency)
 
 

@@ -154,7 +154,9 @@ def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> Tas
         # Read the job here: the task's backend may use another database, and the job may be deleted after the
         # commit.
         job_row = Job.objects.using(using).get(pk=job.job_id)
-        result = result_from_job(job_row, Failure.objects.using(using).filter(job_id=job_row.pk).order_by("id"))
+        result = result_from_job(
+            job_row, Failure.objects.using(using).filter(job_id=job_row.pk).order_by("id")
+        )
     if job.existing:
         return mark_as_existing(result)
     send_task_enqueued(type(task.get_backend()), [result])
@@ -209,7 +211,9 @@ def change_schedule(row: Schedule, columns: dict[str, Any], /) -> None:
     with transaction.atomic(using=using):
         rows = Schedule.objects.using(using).filter(pk=row.pk)
         was_enabled = rows.select_for_update(no_key=True).values_list("enabled", flat=True).first()
-        resets_next_run = columns.keys() & {"rule", "time_zone"} or (columns.get("enabled") and not was_enabled)
+        resets_next_run = columns.keys() & {"rule", "time_zone"} or (
+            columns.get("enabled") and not was_enabled
+        )
         if resets_next_run:
             columns = {**columns, "next_run_at": None}
         if columns.keys() - {"name", "catch_up", "overlap"}:  # Changing these fields cannot fix an error.
@@ -340,7 +344,9 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
     # Schedules may be declared in modules that this process has not imported yet.
     all_imported = not discover_tasks(*{task.rpartition(".")[0] for task in known})
     declared_values = {
-        each.name: _get_declared_values(each) for each in get_declared_schedules().values() if _get_task_database(each) == using
+        each.name: _get_declared_values(each)
+        for each in get_declared_schedules().values()
+        if _get_task_database(each) == using
     }
     if not (known or declared_values):
         return SyncResult()
@@ -349,7 +355,11 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
     with transaction.atomic(using=using):
         queryset = rows.filter(Q(declared__isnull=False) | Q(name__in=declared_values)).order_by("pk")
         existing = {row.name: row for row in queryset.select_for_update(no_key=True)}
-        new = [Schedule(name=name, declared=declared_values[name], **declared_values[name]) for name in declared_values if name not in existing]
+        new = [
+            Schedule(name=name, declared=declared_values[name], **declared_values[name])
+            for name in declared_values
+            if name not in existing
+        ]
         rows.bulk_create(new, ignore_conflicts=True)  # A concurrent sync may insert the same rows.
         names["added"] += [row.name for row in new]
         for row in existing.values():
@@ -402,7 +412,11 @@ def _get_sync_changes(row: Schedule, declared_values: dict[str, Any] | None) -> 
             return {}
         # A schedule disabled by an operator has no error. It must stay disabled if the declaration returns.
         manually_disabled = not row.enabled and not row.error
-        return {"declared": {}} if manually_disabled else {"declared": {}, "enabled": False, "error": REMOVED_FROM_CODE_ERROR}
+        return (
+            {"declared": {}}
+            if manually_disabled
+            else {"declared": {}, "enabled": False, "error": REMOVED_FROM_CODE_ERROR}
+        )
     changes = {name: value for name, value in declared_values.items() if before.get(name) != value}
     if changes:
         changes["declared"] = declared_values

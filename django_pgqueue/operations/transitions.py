@@ -28,9 +28,21 @@ from ..db.errors import bisect_on_error, is_lock_timeout, retry_conflicts
 from ..db.notify import notify_after_commit, notify_cancellation
 from ..db.routing import queue_database
 from ..db.sql import HOLDS_UNIQUE_KEY, due_state_sql
-from ..policies.workflows import AWAITS_PREREQUISITES, JOIN_DEPENDENTS, UNMET_PREREQUISITES, resolve_dependents_on_commit
+from ..policies.workflows import (
+    AWAITS_PREREQUISITES,
+    JOIN_DEPENDENTS,
+    UNMET_PREREQUISITES,
+    resolve_dependents_on_commit,
+)
 from ..serialization import sanitize_text
-from .base import JOB_NOT_FOUND, JOB_LOCKED, OperationResult, changed_result, unchanged_result, wrong_state_result
+from .base import (
+    JOB_LOCKED,
+    JOB_NOT_FOUND,
+    OperationResult,
+    changed_result,
+    unchanged_result,
+    wrong_state_result,
+)
 
 if TYPE_CHECKING:
     from django.db.models import QuerySet
@@ -75,7 +87,8 @@ CANCEL = f"""
         RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents,
                   GREATEST(j.finished_at, j.cancel_requested_at) AS ended_at
     ), event AS (
-        {_INSERT_EVENTS} CASE WHEN state = 'running' THEN clock_timestamp() ELSE ended_at END, 'cancel_requested', %(by)s,
+        {_INSERT_EVENTS} CASE WHEN state = 'running'
+            THEN clock_timestamp() ELSE ended_at END, 'cancel_requested', %(by)s,
                CASE WHEN state <> 'running' THEN 'cancelled at once' WHEN %(force)s THEN 'by force' ELSE '' END
         FROM changed
     )
@@ -145,10 +158,15 @@ def build_move_operation(*, queue: str | None = None, priority: int | None = Non
     return Operation(statement=MOVE, states=WAITING_STATES, params=params)
 
 
-_GENERATION_MATCHES = "(j.id, j.generation) IN (SELECT * FROM unnest(%(ids)s::bigint[], %(generations)s::bigint[]))"
+_GENERATION_MATCHES = (
+    "(j.id, j.generation) IN (SELECT * FROM unnest(%(ids)s::bigint[], %(generations)s::bigint[]))"
+)
 # Match only jobs that have not run again since they were selected. Otherwise, two operators retrying the same
 # failed jobs could run the fast ones twice. -1 is ANY_GENERATION.
-_RETRYABLE = f"j.state IN ('done', 'failed', 'cancelled') AND (-1 = ANY (%(generations)s::bigint[]) OR {_GENERATION_MATCHES})"
+_RETRYABLE = (
+    f"j.state IN ('done', 'failed', 'cancelled') "
+    f"AND (-1 = ANY (%(generations)s::bigint[]) OR {_GENERATION_MATCHES})"
+)
 
 HAS_UNMET_PREREQUISITES = f"CASE WHEN EXISTS ({UNMET_PREREQUISITES}) THEN true END"
 
@@ -185,7 +203,8 @@ _IS_DEFERRED = "(j.state = 'scheduled' OR j.state = 'ready' AND j.run_after > st
 RUN_NOW = f"""
     WITH held AS {_LOCK_JOBS.format(may=_IS_DEFERRED)}, changed AS (
         UPDATE django_pgqueue_job AS j
-        SET state = {due_state_sql("j")}, run_after = statement_timestamp(), expires_at = {_expires_at_sql("statement_timestamp()")}
+        SET state = {due_state_sql("j")}, run_after = statement_timestamp(),
+            expires_at = {_expires_at_sql("statement_timestamp()")}
         FROM held WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = held.id
         RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents
     ), event AS (
@@ -199,7 +218,8 @@ RUN_NOW_OPERATION = Operation(statement=RUN_NOW, states=(State.SCHEDULED,))
 # Revoke only the given generation. The attempt still counts, so a job on its last attempt is not changed,
 # because it could not run again. A job whose cancellation was requested is cancelled.
 _REVOCABLE = (
-    f"j.state = 'running' AND (j.attempts < j.max_attempts OR j.cancel_requested_at IS NOT NULL) AND {_GENERATION_MATCHES}"
+    f"j.state = 'running' AND (j.attempts < j.max_attempts "
+    f"OR j.cancel_requested_at IS NOT NULL) AND {_GENERATION_MATCHES}"
 )
 REVOKE_LEASE = f"""
     WITH held AS {_LOCK_JOBS.format(may=_REVOCABLE)}, changed AS (
@@ -311,9 +331,13 @@ def apply_operation(
     keys: set[str] = set()  # Limit keys that may have gained capacity or a blocked job.
     with connections[using].cursor() as cursor:
         results = _execute_transition(cursor, operation, generations, params, keys, wait=wait)
-        remaining = {job_id: generation for job_id, generation in generations.items() if job_id not in results}
+        remaining = {
+            job_id: generation for job_id, generation in generations.items() if job_id not in results
+        }
         if remaining and operation is RETRY_OPERATION:  # These jobs usually have unique keys.
-            cursor.execute(RESERVE_UNIQUE_KEYS.format(wait=_get_lock_clause(wait)), _build_job_params(remaining))
+            cursor.execute(
+                RESERVE_UNIQUE_KEYS.format(wait=_get_lock_clause(wait)), _build_job_params(remaining)
+            )
             params["placeholder_ids"] = [row[0] for row in cursor.fetchall()]
             results |= _execute_transition(cursor, operation, remaining, params, keys, wait=wait)
         dependents = _get_cancelled_dependents(cursor, results) if operation is RETRY_OPERATION else {}
@@ -349,7 +373,9 @@ def _execute_transition(
     *,
     wait: bool,
 ) -> dict[int, OperationResult]:
-    cursor.execute(operation.statement.format(wait=_get_lock_clause(wait)), {**params, **_build_job_params(generations)})
+    cursor.execute(
+        operation.statement.format(wait=_get_lock_clause(wait)), {**params, **_build_job_params(generations)}
+    )
     results = {}
     finished_ids = []
     for job_id, state, key, has_dependents in cursor.fetchall():
@@ -364,7 +390,11 @@ def _execute_transition(
         cursor.execute(UNCHANGED_JOBS, {"ids": rest})
         rows = {row[0]: row[1:] for row in cursor.fetchall()}
         for job_id in rest:
-            result = _explain_unchanged(operation, generations[job_id], *rows[job_id]) if job_id in rows else JOB_NOT_FOUND
+            result = (
+                _explain_unchanged(operation, generations[job_id], *rows[job_id])
+                if job_id in rows
+                else JOB_NOT_FOUND
+            )
             if result is not None:
                 results[job_id] = result
     return results
@@ -379,7 +409,8 @@ CANCELLED_DEPENDENTS = f"""
         UNION
         SELECT j.id, j.is_over FROM met {JOIN_DEPENDENTS.format("met")} CROSS JOIN LATERAL (
             SELECT j.id, j.state = 'cancelled' FROM django_pgqueue_job AS j
-            WHERE j.id = p.job_id AND ({AWAITS_PREREQUISITES} OR j.state = 'cancelled' AND j.cancel_requested_at IS NULL AND EXISTS (
+            WHERE j.id = p.job_id AND ({AWAITS_PREREQUISITES} OR j.state = 'cancelled'
+                AND j.cancel_requested_at IS NULL AND EXISTS (
                 SELECT FROM django_pgqueue_failure AS f WHERE f.job_id = j.id AND f.kind = 'prerequisite'))
             OFFSET 0) AS j (id, is_over)
     )
@@ -404,15 +435,25 @@ def _get_lock_clause(wait: bool) -> str:
 
 
 def _explain_unchanged(
-    operation: Operation, expected_generation: int, state: str, generation: int, is_last_attempt: bool, holder: int | None
+    operation: Operation,
+    expected_generation: int,
+    state: str,
+    generation: int,
+    is_last_attempt: bool,
+    holder: int | None,
 ) -> OperationResult | None:
     """Return a result that explains why a job was not changed, or `None` if the operation could succeed now."""
     if state not in operation.states:
         return wrong_state_result(state)
-    if operation in (RETRY_OPERATION, REVOKE_LEASE_OPERATION) and expected_generation not in (generation, ANY_GENERATION):
+    if operation in (RETRY_OPERATION, REVOKE_LEASE_OPERATION) and expected_generation not in (
+        generation,
+        ANY_GENERATION,
+    ):
         return unchanged_result(gettext_noop("the job has been claimed again"), state)
     if operation is RETRY_OPERATION and holder is not None:
-        return unchanged_result(gettext_noop("another unfinished job has the same unique key"), state, holder=holder)
+        return unchanged_result(
+            gettext_noop("another unfinished job has the same unique key"), state, holder=holder
+        )
     if operation is REVOKE_LEASE_OPERATION and is_last_attempt:
         return unchanged_result(gettext_noop("the job is in its last attempt; cancel it instead"), state)
     return None
@@ -433,7 +474,9 @@ def atomic_with_lock_timeout(using: str, timeout: timedelta | None) -> Iterator[
             cursor.execute(setting, [before])  # Restore the timeout for an outer transaction.
 
 
-def run_with_conflict_retry(work: Callable[[], Mapping[int, OperationResult]], using: str) -> Mapping[int, OperationResult]:
+def run_with_conflict_retry(
+    work: Callable[[], Mapping[int, OperationResult]], using: str
+) -> Mapping[int, OperationResult]:
     """Call `work`, retrying after a transaction conflict. Inside an outer atomic block, the error propagates."""
     return work() if connections[using].in_atomic_block else retry_conflicts(work)
 
@@ -536,5 +579,7 @@ def _apply_to_batch(
             if not is_lock_timeout(error) or (is_unique_key_timeout(error) and time.monotonic() <= deadline):
                 raise
 
-    bisect_on_error(apply_unless_locked, list(batch.items()), lambda job, error: None, split_on=is_unique_key_timeout)
+    bisect_on_error(
+        apply_unless_locked, list(batch.items()), lambda job, error: None, split_on=is_unique_key_timeout
+    )
     return results

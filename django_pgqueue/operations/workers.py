@@ -58,7 +58,9 @@ def drain_worker(worker_id: str, /, *, by: str = "", using: str | None = None) -
     if not isinstance(worker_id, str) or sanitize_text(worker_id, len(worker_id)) != worker_id:
         raise _unknown_worker_error(worker_id)
     queryset = Worker.objects.using(using).filter(pk=worker_id, drain_requested_at=None)
-    queryset.update(drain_requested_at=Now(), drain_requested_by=sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR))
+    queryset.update(
+        drain_requested_at=Now(), drain_requested_by=sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
+    )
     for status in fetch_workers(worker_id, using=using):
         return status
     raise _unknown_worker_error(worker_id)

@@ -112,7 +112,8 @@ UNBLOCK_JOBS = f"""
             ORDER BY (-j.priority), j.id LIMIT capacity.count FOR UPDATE SKIP LOCKED) AS best
         WHERE capacity.count > 0
     ), spent AS (
-        UPDATE django_pgqueue_limitstate AS l SET tokens = capacity.tokens - p.count, refilled_at = statement_timestamp()
+        UPDATE django_pgqueue_limitstate AS l SET tokens = capacity.tokens - p.count,
+            refilled_at = statement_timestamp()
         FROM (SELECT key, count(*) FROM picked GROUP BY key) AS p JOIN capacity ON capacity.key = p.key
         WHERE l.key = p.key AND capacity.rate IS NOT NULL
     ), unblocked AS (
@@ -123,9 +124,11 @@ UNBLOCK_JOBS = f"""
     SELECT capacity.key,
            CASE WHEN capacity.concurrency IS NOT NULL AND capacity.places <= capacity.count
                      OR capacity.count > 0 AND unblocked.id IS NULL OR NOT EXISTS (
-                         SELECT FROM django_pgqueue_job AS j WHERE {BLOCKED_JOB_KEY} = capacity.key OFFSET capacity.count) THEN NULL
+                         SELECT FROM django_pgqueue_job AS j
+                             WHERE {BLOCKED_JOB_KEY} = capacity.key OFFSET capacity.count) THEN NULL
                 WHEN capacity.count = {MAX_UNBLOCKED_PER_KEY} THEN 0
-                WHEN capacity.rate > 0 THEN GREATEST(LEAST(1 - (capacity.tokens - capacity.count), 1), 0) / capacity.rate
+                WHEN capacity.rate > 0
+                    THEN GREATEST(LEAST(1 - (capacity.tokens - capacity.count), 1), 0) / capacity.rate
            END::float8,
            unblocked.queue, -unblocked.priority, unblocked.id
     FROM capacity LEFT JOIN unblocked ON unblocked.limit_key = capacity.key
@@ -445,7 +448,9 @@ class LimitUnblocker:
         for key in (*result.locked, *result.unclaimed):
             waited = now - self._retrying_since.setdefault(key, now)
             if key in result.locked or waited < UNCLAIMED_SECONDS:
-                self._schedule_check(min(max(waited / 4, MIN_LOCK_RETRY_SECONDS), MAX_LOCK_RETRY_SECONDS), key)
+                self._schedule_check(
+                    min(max(waited / 4, MIN_LOCK_RETRY_SECONDS), MAX_LOCK_RETRY_SECONDS), key
+                )
             else:
                 del self._retrying_since[key]
         for key, seconds in result.recheck_in.items():

@@ -58,7 +58,9 @@ READY_QUEUES_AND_SETTINGS = f"""
     FROM ({READY_QUEUES}) AS ready FULL JOIN django_pgqueue_queue AS q ON q.name = ready.queue
 """
 # The same columns for a worker with explicit queue names, which does not need to discover queues.
-QUEUE_SETTINGS = f"SELECT q.name, false, {IS_PAUSED}, q.concurrency IS NOT NULL FROM django_pgqueue_queue AS q"
+QUEUE_SETTINGS = (
+    f"SELECT q.name, false, {IS_PAUSED}, q.concurrency IS NOT NULL FROM django_pgqueue_queue AS q"
+)
 
 
 def load_queue_settings(*, ready: bool, using: str) -> QueueSettings:
@@ -70,7 +72,13 @@ def load_queue_settings(*, ready: bool, using: str) -> QueueSettings:
 
 
 def claim_within_limits(
-    queues: Sequence[str], queue_settings: QueueSettings, *, limit: int, free_slots: int, using: str, **options: Any
+    queues: Sequence[str],
+    queue_settings: QueueSettings,
+    *,
+    limit: int,
+    free_slots: int,
+    using: str,
+    **options: Any,
 ) -> ClaimResult:
     """Claim up to `limit` ready jobs from unpaused queues, within each queue's concurrency limit.
 
@@ -88,7 +96,10 @@ def claim_within_limits(
             if len(claimed) >= limit:
                 break
             slots = max(free_slots - len(claimed), 0)
-            if name in concurrency and (capacity := get_queue_capacity(name, concurrency[name], using=using)) > 0:
+            if (
+                name in concurrency
+                and (capacity := get_queue_capacity(name, concurrency[name], using=using)) > 0
+            ):
                 batch = claim(queues=[name], limit=min(capacity, slots), using=using, **options)
                 if batch or (not free_slots and name in get_ready_queues(using=using)):
                     # Prefetching from other queues would keep the next free slot from this one.
@@ -104,7 +115,7 @@ def claim_within_limits(
 def claim_in_parts_within_limits(
     queues: Sequence[str], queue_settings: QueueSettings, *, limit: int, using: str, **options: Any
 ) -> list[Lease]:
-    """Call `jobs.claim.claim_skipping_bad_rows()` for each queue, within its concurrency limit, for `limit` jobs in total."""
+    """Claim up to `limit` jobs in total, keeping each queue within its concurrency limit."""
 
     def get_capacity(name: str) -> int:
         concurrency = lock_limited_queues([name], using=using)
@@ -205,7 +216,11 @@ class QueueSelector:
         notified, self._notified = self._notified, False
         repeat, self._repeat_turn = self._repeat_turn, False
         if self._is_stale:
-            if notified and self._last_claimed_queues and not (self._skipped_refresh or self._settings_changed or repeat):
+            if (
+                notified
+                and self._last_claimed_queues
+                and not (self._skipped_refresh or self._settings_changed or repeat)
+            ):
                 self._skipped_refresh = True
                 return self._last_claimed_queues
             self._refresh()
@@ -254,18 +269,33 @@ class QueueSelector:
         queue_settings = load_queue_settings(ready=self._names is None, using=self._using)
         self._record_pause_changes(queue_settings.paused)
         self.queue_settings = queue_settings
-        self._queues = sorted(queue_settings.exclude_paused(queue_settings.ready - self._excluded if self._names is None else self._names))
+        self._queues = sorted(
+            queue_settings.exclude_paused(
+                queue_settings.ready - self._excluded if self._names is None else self._names
+            )
+        )
         self._last_claimed_queues = queue_settings.exclude_paused(self._last_claimed_queues)
         self._cache_expires_at = time.monotonic() + CACHE_SECONDS
 
     def _record_pause_changes(self, paused: frozenset[str]) -> None:
         """Log which of the worker's queues were paused or resumed, and flag any new pause."""
-        before, now = self._filter_served_queues(self.queue_settings.paused), self._filter_served_queues(paused)
+        before, now = (
+            self._filter_served_queues(self.queue_settings.paused),
+            self._filter_served_queues(paused),
+        )
         if now - before:
             self._newly_paused = True
-            logger.info("Paused claiming jobs from %s", _format_queue_names(now - before), extra=log_extra("queues_paused"))
+            logger.info(
+                "Paused claiming jobs from %s",
+                _format_queue_names(now - before),
+                extra=log_extra("queues_paused"),
+            )
         if before - now:
-            logger.info("Resumed claiming jobs from %s", _format_queue_names(before - now), extra=log_extra("queues_resumed"))
+            logger.info(
+                "Resumed claiming jobs from %s",
+                _format_queue_names(before - now),
+                extra=log_extra("queues_resumed"),
+            )
 
     def _filter_served_queues(self, names: frozenset[str]) -> frozenset[str]:
         return names - self._excluded if self._names is None else names & {*self._names, ALL_QUEUES}

@@ -75,7 +75,8 @@ _FROM_MICROS = "timestamptz 'epoch' + {} * interval '1 microsecond'"
 # Advance the locked schedules to their next occurrence. last_job_id is kept if no job was enqueued.
 ADVANCE_SCHEDULES = f"""
     UPDATE django_pgqueue_schedule AS s
-    SET next_run_at = {_FROM_MICROS.format("f.following")}, last_run_at = COALESCE({_FROM_MICROS.format("f.occurrence")}, s.last_run_at),
+    SET next_run_at = {_FROM_MICROS.format("f.following")},
+        last_run_at = COALESCE({_FROM_MICROS.format("f.occurrence")}, s.last_run_at),
         last_job_id = COALESCE(f.job_id, s.last_job_id), error = ''
     FROM unnest(%(ids)s::bigint[], %(occurrences)s::bigint[], %(followings)s::bigint[], %(jobs)s::bigint[])
         AS f (id, occurrence, following, job_id)
@@ -195,11 +196,16 @@ class Scheduler:
                 has_unfinished_job = dict(cursor.fetchall())
             locked_plans = [plan for plan in plans if plan.schedule.id in has_unfinished_job]
             requests = [
-                [] if plan.schedule.overlap == Overlap.SKIP and has_unfinished_job[plan.schedule.id] else plan.build_requests()
+                []
+                if plan.schedule.overlap == Overlap.SKIP and has_unfinished_job[plan.schedule.id]
+                else plan.build_requests()
                 for plan in locked_plans
             ]
             jobs = iter(enqueue_mixed_jobs([*chain.from_iterable(requests)], using=self.using))
-            executed = [(plan, [*islice(jobs, len(batch))]) for plan, batch in zip(locked_plans, requests, strict=True)]
+            executed = [
+                (plan, [*islice(jobs, len(batch))])
+                for plan, batch in zip(locked_plans, requests, strict=True)
+            ]
             if executed:
                 self._advance_schedules(executed)
         return executed
@@ -208,7 +214,8 @@ class Scheduler:
         params: dict[str, Any] = {
             "ids": [plan.schedule.id for plan, _ in executed],
             "occurrences": [
-                _to_epoch_microseconds(plan.occurrences[-1]) if plan.occurrences else None for plan, _ in executed
+                _to_epoch_microseconds(plan.occurrences[-1]) if plan.occurrences else None
+                for plan, _ in executed
             ],
             "followings": [_to_epoch_microseconds(plan.next_run_at) for plan, _ in executed],
             "jobs": [jobs[-1].job_id if jobs else None for _, jobs in executed],
@@ -228,19 +235,30 @@ class Scheduler:
         self._skip_until[schedule.id] = time.monotonic() + ERROR_RETRY_SECONDS
         if reason == schedule.error and not disable:
             return
-        params: dict[str, Any] = {"id": schedule.id, "version": schedule.version, "error": reason, "is_broken": disable}
+        params: dict[str, Any] = {
+            "id": schedule.id,
+            "version": schedule.version,
+            "error": reason,
+            "is_broken": disable,
+        }
         with connections[self.using].cursor() as cursor:
             cursor.execute(RECORD_ERROR, params)
         logger.error(
             "Schedule %s %s: %s",
-            *(schedule.name, "was disabled" if disable else "could not enqueue a job on this worker and will be retried", reason),
+            *(
+                schedule.name,
+                "was disabled" if disable else "could not enqueue a job on this worker and will be retried",
+                reason,
+            ),
             extra=log_extra("schedule_invalid") if disable else log_extra("schedule_failed"),
         )
 
     def _report_enqueued(self, plan: SchedulePlan, jobs: Sequence[EnqueuedJob]) -> None:
         self._mismatches.pop(plan.schedule.id, None)
         if plan.occurrences and not any(not job.existing for job in jobs):
-            reason = f"job {jobs[-1].job_id} holds its unique key" if jobs else "the previous job has not finished"
+            reason = (
+                f"job {jobs[-1].job_id} holds its unique key" if jobs else "the previous job has not finished"
+            )
             logger.info(
                 "Schedule %s skipped the occurrence at %s: %s",
                 *(plan.schedule.name, plan.occurrences[-1].isoformat(), reason),
@@ -355,7 +373,9 @@ def plan_schedule(schedule: DueSchedule, now: datetime) -> SchedulePlan:
         rule = parse_schedule(schedule.rule, schedule.time_zone)
         if schedule.next_run_at is None:  # New, changed or re-enabled: wait for the next occurrence.
             return SchedulePlan(schedule, rule.after(now))
-        occurrences = last_occurrences(rule, EPOCH + schedule.next_run_at * MICROSECOND, now, _get_catch_up_limit(schedule))
+        occurrences = last_occurrences(
+            rule, EPOCH + schedule.next_run_at * MICROSECOND, now, _get_catch_up_limit(schedule)
+        )
         next_run_at = rule.after(occurrences[-1] if occurrences else now)
     except ValueError as error:
         raise InvalidSchedule(str(error)) from None
@@ -366,9 +386,13 @@ def plan_schedule(schedule: DueSchedule, now: datetime) -> SchedulePlan:
     try:
         task = find_task(schedule.task)
     except (ImportError, AttributeError) as error:
-        raise ScheduleTaskMismatch(f"the schedule's task could not be imported: {first_line(error)}") from None
+        raise ScheduleTaskMismatch(
+            f"the schedule's task could not be imported: {first_line(error)}"
+        ) from None
     try:
-        return SchedulePlan(schedule, next_run_at, occurrences, task, build_schedule_request(schedule, task, occurrences[-1]))
+        return SchedulePlan(
+            schedule, next_run_at, occurrences, task, build_schedule_request(schedule, task, occurrences[-1])
+        )
     except (InvalidTask, InvalidPayload, TypeError) as error:
         raise ScheduleTaskMismatch(str(error)) from None
 

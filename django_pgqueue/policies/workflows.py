@@ -34,7 +34,9 @@ from ..jobs.outcomes import AttemptOutcome, TerminatedJob, WriteResult
 MAX_DEPENDENCIES = 1_000_000
 
 
-def enqueue_workflow(stages: Sequence[WorkflowStage], *, hint: bool = True, using: str | None = None) -> BulkInsertResult:
+def enqueue_workflow(
+    stages: Sequence[WorkflowStage], *, hint: bool = True, using: str | None = None
+) -> BulkInsertResult:
     """Insert a workflow's jobs and dependencies atomically, and return the job IDs in request order.
 
     If an unfinished job already has a step's unique key, that job is used for the step. Later steps wait for
@@ -146,7 +148,9 @@ def _insert_jobs(all_requests: Sequence[EnqueueRequest], *, hint: bool, using: s
 _BLANK_PER_JOB_FIELDS: dict[str, Any] = {name: "" if name == "payload" else None for name in PER_JOB_FIELDS}
 
 
-def _group_by_shared_options(all_requests: Sequence[EnqueueRequest]) -> Iterator[tuple[EnqueueRequest, list[int]]]:
+def _group_by_shared_options(
+    all_requests: Sequence[EnqueueRequest],
+) -> Iterator[tuple[EnqueueRequest, list[int]]]:
     """Yield each set of shared job options with the indexes of the requests that use it.
 
     Requests with unique keys are sorted by key across all stages. Otherwise, two workflows that use the same
@@ -160,7 +164,9 @@ def _group_by_shared_options(all_requests: Sequence[EnqueueRequest]) -> Iterator
         else:
             keyed.append((request.task, request.unique_key, index))
     yield from groups.items()
-    for common, run in groupby(sorted(keyed), lambda item: all_requests[item[2]]._replace(**_BLANK_PER_JOB_FIELDS)):
+    for common, run in groupby(
+        sorted(keyed), lambda item: all_requests[item[2]]._replace(**_BLANK_PER_JOB_FIELDS)
+    ):
         yield common, [index for _, _, index in run]
 
 
@@ -180,10 +186,19 @@ def _insert_prerequisites(stages: Sequence[WorkflowStage], inserted: BulkInsertR
     rows: list[tuple[int, int, int, bool | None]] = []
     existing_ids: set[int] = set()
     for dependencies in iter_stage_dependencies(stages):
-        existing_ids |= {inserted.ids[prerequisite] for prerequisite in dependencies.prerequisites if inserted.existing[prerequisite]}
+        existing_ids |= {
+            inserted.ids[prerequisite]
+            for prerequisite in dependencies.prerequisites
+            if inserted.existing[prerequisite]
+        }
         first = 0 if dependencies.has_results else -len(dependencies.prerequisites)
         rows += [
-            (inserted.ids[index], inserted.ids[prerequisite], first + position, True if dependencies.allow_failure else None)
+            (
+                inserted.ids[index],
+                inserted.ids[prerequisite],
+                first + position,
+                True if dependencies.allow_failure else None,
+            )
             for index in dependencies.indexes
             if not inserted.existing[index]
             for position, prerequisite in enumerate(dependencies.prerequisites)
@@ -193,7 +208,9 @@ def _insert_prerequisites(stages: Sequence[WorkflowStage], inserted: BulkInsertR
             cursor.execute(MARK_HAS_DEPENDENTS, {"ids": sorted(existing_ids)})
         if rows:
             names = ("jobs", "needs", "positions", "allow_failures")
-            cursor.execute(INSERT_PREREQUISITES, dict(zip(names, map(list, zip(*rows, strict=True)), strict=True)))
+            cursor.execute(
+                INSERT_PREREQUISITES, dict(zip(names, map(list, zip(*rows, strict=True)), strict=True))
+            )
 
 
 # Caps on the jobs that one statement unblocks or cancels, to keep the statement short.
@@ -295,7 +312,9 @@ def unblock_dependents(
     is_scheduled = False
     child_ids = set(children)
     with connections[using].cursor() as cursor:
-        cursor.execute(UNBLOCK_DEPENDENTS, {"ids": list(finished), "children": list(child_ids), "limit": limit})
+        cursor.execute(
+            UNBLOCK_DEPENDENTS, {"ids": list(finished), "children": list(child_ids), "limit": limit}
+        )
         for child, was_checked, is_waiting, state, queue, priority, key in cursor.fetchall():
             if not was_checked or (is_waiting and child not in child_ids):
                 recheck_ids.append(child)
@@ -323,7 +342,8 @@ JOIN_DEPENDENTS = """CROSS JOIN LATERAL (
 # cancelled, or it comes second and sees the cancellations.
 CANCEL_DEPENDENTS = f"""
     WITH RECURSIVE lost AS MATERIALIZED (
-        SELECT n.id FROM django_pgqueue_job AS n WHERE n.id = ANY (%(ids)s::bigint[]) AND n.state IN {_UNSUCCESSFUL_STATES}
+        SELECT n.id FROM django_pgqueue_job AS n WHERE n.id = ANY (%(ids)s::bigint[])
+            AND n.state IN {_UNSUCCESSFUL_STATES}
         ORDER BY n.id FOR SHARE SKIP LOCKED
     ), affected (id) AS (
         (SELECT id FROM lost
@@ -335,7 +355,8 @@ CANCEL_DEPENDENTS = f"""
         WHERE p.allow_failure IS NOT TRUE
     ), held AS MATERIALIZED (
         SELECT j.id FROM (SELECT id FROM affected ORDER BY id) AS affected CROSS JOIN LATERAL (
-            SELECT j.id FROM django_pgqueue_job AS j WHERE j.id = affected.id AND {AWAITS_PREREQUISITES} FOR UPDATE SKIP LOCKED) AS j
+            SELECT j.id FROM django_pgqueue_job AS j WHERE j.id = affected.id
+                AND {AWAITS_PREREQUISITES} FOR UPDATE SKIP LOCKED) AS j
         LIMIT %(limit)s
     ), ended AS (
         UPDATE django_pgqueue_job AS j SET state = 'cancelled', finished_at = clock_timestamp()
@@ -377,7 +398,9 @@ def cancel_dependents(finished: Iterable[int], *, using: str) -> list[Terminated
 def resolve_dependents(finished: Collection[int], *, using: str) -> list[TerminatedJob]:
     """Cancel or unblock the dependents of jobs whose outcomes are committed. Return the cancelled jobs."""
     cancelled = cancel_dependents(finished, using=using)
-    unblocked = unblock_dependents([*finished, *(job.job_id for job in cancelled if job.has_dependents)], using=using)
+    unblocked = unblock_dependents(
+        [*finished, *(job.job_id for job in cancelled if job.has_dependents)], using=using
+    )
     unblocked.notify_workers(using=using)
     while unblocked.recheck_ids:
         unblocked = unblock_dependents(children=unblocked.recheck_ids, using=using)
@@ -437,7 +460,9 @@ class WorkflowScanner:
     page_size: int = PAGE_SIZE
     after: int = 0
     row_errors: RowErrorBackoff[int] = field(
-        default_factory=lambda: RowErrorBackoff("Job %s could not be updated after its prerequisites finished")
+        default_factory=lambda: RowErrorBackoff(
+            "Job %s could not be updated after its prerequisites finished"
+        )
     )
 
     def run_once(self) -> int:
@@ -447,7 +472,11 @@ class WorkflowScanner:
             rows = cursor.fetchall()
         self.after = rows[-1][0] if len(rows) == self.page_size else 0
         skipped_ids = {*self.row_errors.get_skipped_rows()}
-        unblockable_ids = [child for child, prerequisite_id, _ in rows if prerequisite_id is None and child not in skipped_ids]
+        unblockable_ids = [
+            child
+            for child, prerequisite_id, _ in rows
+            if prerequisite_id is None and child not in skipped_ids
+        ]
         unsuccessful = {
             child: prerequisite_id
             for child, prerequisite_id, state in rows

@@ -704,7 +704,8 @@ def _check_policies(task: PgTask[..., Any]) -> None:
     _check_limit(task)
     if task.expires is not None and task.run_in is not None and task.run_in >= task.expires:
         raise InvalidTask(
-            f"expires ({task.expires}, measured from enqueueing) must be longer than run_after ({task.run_in}), or the job"
+            f"expires ({task.expires}, "
+            f"measured from enqueueing) must be longer than run_after ({task.run_in}), or the job"
             " could never start."
         )
     if task.headers is not None:

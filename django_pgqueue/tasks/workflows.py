@@ -94,7 +94,8 @@ class Workflow:
         backend: Any = first.task.get_backend()
         if not hasattr(backend, "enqueue_workflow"):
             raise InvalidTask(
-                f"{type(backend).__name__} does not support workflows. The BACKEND of {first.task.backend!r} in TASKS must be "
+                f"{type(backend).__name__} does not support workflows. "
+                f"The BACKEND of {first.task.backend!r} in TASKS must be "
                 "django_pgqueue.backend.PgQueueBackend or, in tests, django_pgqueue.testing.ImmediateBackend"
             )
         results: WorkflowResults = backend.enqueue_workflow(self)

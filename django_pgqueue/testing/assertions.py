@@ -100,7 +100,8 @@ def assert_not_enqueued(task: Task, *args: Any, using: str | None = None, **kwar
     matches = list(_iter_matching_jobs(task, args, kwargs, using))
     if matches:
         raise AssertionError(
-            f"Found {len(matches)} unexpected job(s) matching {_format_expected_job(task, args, kwargs)}\n{_format_jobs(matches)}"
+            f"Found {len(matches)} unexpected job(s) matching "
+            f"{_format_expected_job(task, args, kwargs)}\n{_format_jobs(matches)}"
         )
 
 

@@ -132,8 +132,8 @@ class ImmediateBackend(PgQueueBackend):
 
     def _insert_workflow(self, stages: Sequence[WorkflowStage]) -> BulkInsertResult:
         from ..policies.workflows import (
-            validate_stages,  # imports models
             iter_stage_dependencies,  # imports models
+            validate_stages,  # imports models
         )
         from .memory import (
             JOBS,  # imports models

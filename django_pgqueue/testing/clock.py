@@ -23,8 +23,8 @@ from ..maintenance.expire import expire
 from ..maintenance.promote import promote
 from ..models import Job, LimitState, Prerequisite, Queue
 from ..models.querysets import ClockTimestamp, JobQuerySet
-from ..policies.limits import unblock_jobs, sync_limit_rules
-from ..policies.workflows import resolve_dependents, report_cancelled_dependents
+from ..policies.limits import sync_limit_rules, unblock_jobs
+from ..policies.workflows import report_cancelled_dependents, resolve_dependents
 from .transactions import emulate_autocommit
 from .worker import exclude_from_query_count
 

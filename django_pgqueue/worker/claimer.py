@@ -30,7 +30,13 @@ from ..jobs.claim import (
 from ..jobs.lease import Lease, LeaseKey, QueuePosition, build_exclusion_params
 from ..jobs.outcomes import AttemptOutcome
 from ..log import log_extra, logger
-from ..policies.queues import ClaimCursor, QueueSelector, claim_within_limits, claim_in_parts_within_limits, get_full_queues
+from ..policies.queues import (
+    ClaimCursor,
+    QueueSelector,
+    claim_in_parts_within_limits,
+    claim_within_limits,
+    get_full_queues,
+)
 from .executor import UnknownTasks
 from .leases import LeaseRegistry
 from .options import WorkerSettings
@@ -62,7 +68,10 @@ _DUE_JOBS_SQL = f"""
 """
 # This query takes no row locks, so it sees the jobs that a claim skips. It runs only after an empty claim, and
 # has one branch per state so that each can use that state's partial index.
-HAS_DUE_JOBS_SQL = f"SELECT EXISTS ({_DUE_JOBS_SQL.format(state='ready')}) OR EXISTS ({_DUE_JOBS_SQL.format(state='scheduled')})"
+HAS_DUE_JOBS_SQL = (
+    f"SELECT EXISTS ({_DUE_JOBS_SQL.format(state='ready')}) "
+    f"OR EXISTS ({_DUE_JOBS_SQL.format(state='scheduled')})"
+)
 
 
 class Claimer:
@@ -200,7 +209,9 @@ class Claimer:
         """Return the query parameters that select this worker's queues, excluding paused and full queues."""
         params, limited = self._selector.get_queue_filter(), self._selector.queue_settings.limited
         if limited:
-            params["excluded"] = sorted({*params["excluded"], *get_full_queues(limited, using=self._settings.using)})
+            params["excluded"] = sorted(
+                {*params["excluded"], *get_full_queues(limited, using=self._settings.using)}
+            )
         return params
 
     def has_due_jobs(self, skip_ids: Sequence[int]) -> bool:

@@ -26,7 +26,7 @@ from ..jobs.finish import AcceptedWrites, resolve_write_results, save_outcomes, 
 from ..jobs.lease import Lease, LeaseKey
 from ..jobs.outcomes import AttemptOutcome, WriteResult
 from ..log import log_extra, logger
-from ..policies.limits import UnblockResult, LimitUnblocker, unblock_jobs
+from ..policies.limits import LimitUnblocker, UnblockResult, unblock_jobs
 from ..policies.workflows import DependencyCheck, DependencyResolver, UnblockedJobs, unblock_dependents
 from .claimer import Claimer, ClaimSize
 from .leases import LeaseRegistry
@@ -47,7 +47,13 @@ class Dispatcher:
     """
 
     def __init__(
-        self, *, using: str, registry: LeaseRegistry, claimer: Claimer, limits: LimitUnblocker, reporter: Reporter
+        self,
+        *,
+        using: str,
+        registry: LeaseRegistry,
+        claimer: Claimer,
+        limits: LimitUnblocker,
+        reporter: Reporter,
     ) -> None:
         self._using = using
         self._registry = registry
@@ -90,14 +96,20 @@ class Dispatcher:
         return result
 
     def _run_transaction(
-        self, outcomes: list[AttemptOutcome], dependents: DependencyCheck | None, limit_keys: list[str], size: ClaimSize
+        self,
+        outcomes: list[AttemptOutcome],
+        dependents: DependencyCheck | None,
+        limit_keys: list[str],
+        size: ClaimSize,
     ) -> tuple[DispatchResult, UnblockedJobs | None, UnblockResult | None]:
         """Return the transaction's result, and the jobs that workflows and limits unblocked in it."""
         with transaction.atomic(using=self._using):
             accepted = save_outcomes(outcomes, using=self._using)
             workflow_result = None
             if dependents is not None:
-                workflow_result = unblock_dependents(dependents.finished, children=dependents.children, using=self._using)
+                workflow_result = unblock_dependents(
+                    dependents.finished, children=dependents.children, using=self._using
+                )
             limit_result = unblock_jobs(limit_keys, using=self._using) if limit_keys else None
             unblocked = [
                 *(workflow_result.ready if workflow_result else ()),
@@ -116,7 +128,11 @@ class Dispatcher:
         return DispatchResult(leases, accepted, is_plain), workflow_result, limit_result
 
     def _run_separate_transactions(
-        self, outcomes: list[AttemptOutcome], dependents: DependencyCheck | None, limit_keys: list[str], size: ClaimSize
+        self,
+        outcomes: list[AttemptOutcome],
+        dependents: DependencyCheck | None,
+        limit_keys: list[str],
+        size: ClaimSize,
     ) -> DispatchResult:
         """Isolate the row that made the combined transaction fail. Claim only if there are no outcomes to save."""
         if outcomes:

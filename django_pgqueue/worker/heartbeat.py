@@ -232,7 +232,8 @@ class Heartbeat:
         job.lease_state.lost = True
         lease = job.lease
         logger.warning(
-            "Job %s (%s): generation %s has lost its lease; the job keeps running, but its fenced writes will be rejected",
+            "Job %s (%s): generation %s has lost its lease; the job keeps running, "
+            "but its fenced writes will be rejected",
             *(lease.job_id, lease.task, lease.generation),
             extra=log_extra("lease_lost", lease),
         )

@@ -27,7 +27,7 @@ from ..maintenance.promote import JobPromoter
 from ..maintenance.prune import JobPruner, RecordPruner, get_all_retention_rules, get_record_retention
 from ..models import Event, Rejection
 from ..monitoring.stats import FLUSH_SECONDS, StatsCollector, StatsFlusher, StatsPruner
-from ..policies.limits import LimitStatePruner, BlockedJobScanner
+from ..policies.limits import BlockedJobScanner, LimitStatePruner
 from ..policies.schedules import Scheduler
 from ..policies.workflows import WorkflowScanner
 from .options import WorkerSettings
@@ -167,7 +167,10 @@ def build_maintenance_steps(
     )
     rules = get_all_retention_rules(options, settings.backend, lease=settings.lease)
     pruner = JobPruner(using=using, rules=rules)
-    blocked_scanner, workflow_scanner = BlockedJobScanner(using=using, on_capacity=on_limit_capacity), WorkflowScanner(using=using)
+    blocked_scanner, workflow_scanner = (
+        BlockedJobScanner(using=using, on_capacity=on_limit_capacity),
+        WorkflowScanner(using=using),
+    )
     timers = [
         StepTimer(
             step=JobExpirer(using=using, on_limits_freed=on_limit_capacity), every_seconds=EXPIRE_SECONDS
@@ -187,7 +190,12 @@ def build_maintenance_steps(
             wake_on=State.BLOCKED,
             wake_delay=BLOCKED_SCAN_DELAY_SECONDS,
         ),
-        StepTimer(step=workflow_scanner, every_seconds=WORKFLOW_SCAN_SECONDS, repeat=False, get_next_delay=workflow_scanner.get_next_delay),
+        StepTimer(
+            step=workflow_scanner,
+            every_seconds=WORKFLOW_SCAN_SECONDS,
+            repeat=False,
+            get_next_delay=workflow_scanner.get_next_delay,
+        ),
         StepTimer(
             step=StatsFlusher(stats=stats, worker=settings.id, using=using),
             every_seconds=FLUSH_SECONDS,
@@ -209,7 +217,14 @@ def build_maintenance_steps(
         )
         poll = settings.interval.total_seconds()
         scheduler = Scheduler(using=using, within=2 * poll, grace=options.unknown_task_grace)
-        timers.append(StepTimer(step=scheduler, every_seconds=poll, on_progress=on_jobs_ready, get_next_delay=scheduler.get_next_delay))
+        timers.append(
+            StepTimer(
+                step=scheduler,
+                every_seconds=poll,
+                on_progress=on_jobs_ready,
+                get_next_delay=scheduler.get_next_delay,
+            )
+        )
         promoter = JobPromoter(using=using, on_blocked=partial(on_limit_capacity, is_new=True))
         timers.append(
             StepTimer(

@@ -125,4 +125,7 @@ def _summarize_activity(overview: Overview) -> str:
     due = sum(queue.status.ready + queue.status.overdue for queue in overview.queues)
     running = sum(queue.status.running for queue in overview.queues)
     alive = sum(worker.health == WorkerHealth.ALIVE for worker in overview.workers)
-    return f"{format_capped_count(due)} jobs due, {format_capped_count(running)} running, {format_count(alive, 'worker')}"
+    return (
+        f"{format_capped_count(due)} jobs due, {format_capped_count(running)} running, "
+        f"{format_count(alive, 'worker')}"
+    )

@@ -218,7 +218,8 @@ class Command(QueueCommand):
             and not operations.queue_has_worker(kwargs["queue"], using=using)
         ):
             self.stdout.write(
-                f"No worker is serving queue {escape_unprintable(kwargs['queue'])}. The jobs will wait until one starts."
+                f"No worker is serving queue {escape_unprintable(kwargs['queue'])}. "
+                f"The jobs will wait until one starts."
             )
         if missing > 0:
             self.stdout.write(f"Skipped {format_count(missing, 'ID')}: not found, or excluded by a filter.")

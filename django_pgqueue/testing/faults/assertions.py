@@ -46,7 +46,10 @@ class FaultReport:
 
     def __str__(self) -> str:
         """Return a one-line summary."""
-        return f"Effect unchanged after {self.faults_injected} faults at {self.points_tested} of {len(self.points)} points"
+        return (
+            f"Effect unchanged after {self.faults_injected} faults at {self.points_tested} of "
+            f"{len(self.points)} points"
+        )
 
 
 def assert_idempotent(
