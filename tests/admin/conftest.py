@@ -21,9 +21,9 @@ def make_job(db: None) -> Callable[..., Job]:
 
     def make(state: str = "ready", **fields: Any) -> Job:
         now = timezone.now()
-        needed: dict[str, Any] = {"task": "shop.tasks.send_receipt", "state": state}
+        defaults: dict[str, Any] = {"task": "shop.tasks.send_receipt", "state": state}
         if state == "running":
-            needed |= {
+            defaults |= {
                 "lease_until": now + timedelta(seconds=30),
                 "last_attempted_at": now,
                 "started_at": now,
@@ -32,10 +32,10 @@ def make_job(db: None) -> Callable[..., Job]:
                 "worker_ids": ["box-1:1:a"],
             }
         elif state == "scheduled":
-            needed |= {"run_after": now + timedelta(hours=1)}
+            defaults |= {"run_after": now + timedelta(hours=1)}
         elif state != "ready":
-            needed |= {"finished_at": now}
-        job = Job.objects.create(**{**needed, **fields})
+            defaults |= {"finished_at": now}
+        job = Job.objects.create(**{**defaults, **fields})
         job.refresh_from_db()
         return job
 
@@ -43,14 +43,14 @@ def make_job(db: None) -> Callable[..., Job]:
 
 
 @pytest.fixture
-def staff(db: None) -> Callable[..., Client]:
+def make_staff_client(db: None) -> Callable[..., Client]:
     """Return a function that logs in a member of staff with the named permissions of this app."""
 
     def log_in(*codenames: str) -> Client:
         user = User.objects.create_user(f"staff-{User.objects.count()}", is_staff=True)
-        found = Permission.objects.filter(content_type__app_label="django_pgqueue", codename__in=codenames)
-        assert found.count() == len(codenames)
-        user.user_permissions.set(found)
+        permissions = Permission.objects.filter(content_type__app_label="django_pgqueue", codename__in=codenames)
+        assert permissions.count() == len(codenames)
+        user.user_permissions.set(permissions)
         client = Client()
         client.force_login(user)
         return client
@@ -59,7 +59,7 @@ def staff(db: None) -> Callable[..., Client]:
 
 
 @pytest.fixture
-def boss(db: None) -> Client:
+def superuser_client(db: None) -> Client:
     """Return a client of a superuser; without a password, whose hashing takes longer than most tests here."""
     client = Client()
     client.force_login(User.objects.create(username="boss", is_staff=True, is_superuser=True))
@@ -88,7 +88,7 @@ def run_action() -> Callable[..., list[str]]:
 
 
 @pytest.fixture
-def many_jobs(db: None) -> Callable[..., None]:
+def insert_jobs(db: None) -> Callable[..., None]:
     """Return a function that inserts `count` jobs in `state` with one statement."""
 
     def insert(count: int, state: str = "failed", using: str = "default") -> None:

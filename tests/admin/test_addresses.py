@@ -14,65 +14,65 @@ from django_pgqueue.models import Event, Failure, Job, LimitState, Queue, Reject
 BASE = "/admin/django_pgqueue/"
 MODELS = [Event, Failure, Job, LimitState, Queue, Rejection, Schedule, Worker]
 NUL, TOO_LARGE = "%00", str(2**63)
-NO_NUMBERS = ["x", "-1", "1.5", "%C2%B2", TOO_LARGE, "9" * 5000, NUL, f"1{NUL}"]
-NO_TEXTS = [NUL, f"a{NUL}b"]
+INVALID_INTEGER_IDS = ["x", "-1", "1.5", "%C2%B2", TOO_LARGE, "9" * 5000, NUL, f"1{NUL}"]
+INVALID_TEXT_IDS = [NUL, f"a{NUL}b"]
 
 
 @pytest.mark.parametrize("page", ["change/", "delete/", "history/", ""])
-def test_what_can_be_no_id_is_not_found(page: str, boss: Client) -> None:
+def test_invalid_object_id_returns_404(page: str, superuser_client: Client) -> None:
     for model in MODELS:
         is_number = model._meta.pk.get_internal_type() == "BigAutoField"
-        for wrong in NO_NUMBERS if is_number else NO_TEXTS:
-            address = f"{BASE}{model._meta.model_name}/{wrong}/{page}"
-            assert boss.get(address).status_code == 404, address[:100]
+        for invalid_value in INVALID_INTEGER_IDS if is_number else INVALID_TEXT_IDS:
+            url = f"{BASE}{model._meta.model_name}/{invalid_value}/{page}"
+            assert superuser_client.get(url).status_code == 404, url[:100]
 
 
-def test_no_button_or_download_is_found_for_what_can_be_no_id(boss: Client) -> None:
-    for wrong in NO_NUMBERS:
-        buttons = [f"job/{wrong}/{verb}/" for verb in actions.JOB_ACTIONS]
-        for address in (*buttons, f"schedule/{wrong}/run/"):
-            assert boss.post(BASE + address).status_code == 404, address[:100]
-        assert boss.get(f"{BASE}job/{wrong}/download/payload/").status_code == 404
-    assert boss.get(f"{BASE}job/1/download/{NUL}/").status_code == 404
+def test_action_and_download_urls_return_404_for_invalid_id(superuser_client: Client) -> None:
+    for invalid_value in INVALID_INTEGER_IDS:
+        buttons = [f"job/{invalid_value}/{button_name}/" for button_name in actions.JOB_ACTIONS]
+        for url in (*buttons, f"schedule/{invalid_value}/run/"):
+            assert superuser_client.post(BASE + url).status_code == 404, url[:100]
+        assert superuser_client.get(f"{BASE}job/{invalid_value}/download/payload/").status_code == 404
+    assert superuser_client.get(f"{BASE}job/1/download/{NUL}/").status_code == 404
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_no_filter_search_or_page_number_breaks_a_list(model: Any, boss: Client) -> None:
+def test_invalid_query_parameters_do_not_crash_changelist(model: Any, superuser_client: Client) -> None:
     filters = [spec.parameter_name for spec in admin.site.get_model_admin(model).list_filter]
     for name in ("q", "p", "o", "_changelist_filters", *filters):
-        for wrong in (NUL, TOO_LARGE):
-            response = boss.get(f"{BASE}{model._meta.model_name}/?{name}={wrong}")
-            assert response.status_code in (200, 302), (name, wrong)
+        for invalid_value in (NUL, TOO_LARGE):
+            response = superuser_client.get(f"{BASE}{model._meta.model_name}/?{name}={invalid_value}")
+            assert response.status_code in (200, 302), (name, invalid_value)
             assert not response.has_header("Location") or response["Location"].endswith("?e=1")
 
 
 @pytest.mark.parametrize("model", [Job, Queue, Schedule])
-def test_no_selection_breaks_an_action(model: Any, boss: Client) -> None:
+def test_invalid_selection_does_not_crash_action(model: Any, superuser_client: Client) -> None:
     for action in admin.site.get_model_admin(model).actions:
-        for wrong in ("x", TOO_LARGE, NUL, "*" * 200):
-            sent = {
+        for invalid_value in ("x", TOO_LARGE, NUL, "*" * 200):
+            form_data = {
                 "action": action.__name__,
                 "index": "0",
-                "_selected_action": unquote(wrong),
+                "_selected_action": unquote(invalid_value),
                 "post": "yes",
             }
-            response = boss.post(
-                f"{BASE}{model._meta.model_name}/", {**sent, "run_after": "2200-01-01T00:00"}
+            response = superuser_client.post(
+                f"{BASE}{model._meta.model_name}/", {**form_data, "run_after": "2200-01-01T00:00"}
             )
-            assert response.status_code in (200, 302), (action.__name__, wrong)
+            assert response.status_code in (200, 302), (action.__name__, invalid_value)
 
 
 @pytest.mark.parametrize("lookup", ["clock__year=2026", "last_worker__startswith=b", "is_queue_paused=1"])
-def test_no_lookup_on_what_a_list_adds_to_its_rows_reaches_the_database(
-    lookup: str, boss: Client, make_job: Callable[..., Job]
+def test_lookup_on_annotation_is_rejected(
+    lookup: str, superuser_client: Client, make_job: Callable[..., Job]
 ) -> None:
     make_job("running")
-    response = boss.get(f"{BASE}job/?{lookup}")
+    response = superuser_client.get(f"{BASE}job/?{lookup}")
     assert response["Location"].endswith("?e=1")
 
 
-def test_a_project_may_filter_by_more_columns(
-    boss: Client, make_job: Callable[..., Job], monkeypatch: pytest.MonkeyPatch
+def test_custom_list_filters_are_allowed(
+    superuser_client: Client, make_job: Callable[..., Job], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job_admin: Any = admin.site.get_model_admin(Job)
     monkeypatch.setattr(
@@ -83,5 +83,5 @@ def test_a_project_may_filter_by_more_columns(
     wanted = make_job("ready", backend="second")
     make_job("ready")
     for query in ("backend=second&state=ready", "backend__exact=second"):
-        assert [job.pk for job in boss.get(f"{BASE}job/?{query}").context["cl"].result_list] == [wanted.pk]
-    assert boss.get(f"{BASE}job/?payload__kwargs__x=1").status_code == 400
+        assert [job.pk for job in superuser_client.get(f"{BASE}job/?{query}").context["cl"].result_list] == [wanted.pk]
+    assert superuser_client.get(f"{BASE}job/?payload__kwargs__x=1").status_code == 400

@@ -11,63 +11,63 @@ from django.utils import timezone
 
 from django_pgqueue.admin import changelist
 from django_pgqueue.models import Job
-from tests.admin.reading import queries_of, text_of
-from tests.admin.test_speed import buffers_of
+from tests.admin.reading import capture_queries, get_page_text
+from tests.admin.test_speed import count_buffers
 
 JOBS = "/admin/django_pgqueue/job/"
 MakeJob = Callable[..., Job]
 
 
-def listed(client: Client, query: str) -> list[int]:
+def get_listed_ids(client: Client, query: str) -> list[int]:
     """Return the ids of a list, in its order."""
     return [job.pk for job in client.get(f"{JOBS}?{query}").context["cl"].result_list]
 
 
-def test_ready_jobs_are_listed_as_they_will_be_claimed(boss: Client, make_job: MakeJob) -> None:
+def test_ready_jobs_are_listed_in_claim_order(superuser_client: Client, make_job: MakeJob) -> None:
     last, first, second = make_job(priority=-1), make_job(priority=5), make_job()
     other = make_job(queue="a-queue")
-    assert listed(boss, "state=ready&queue=default") == [first.pk, second.pk, last.pk]
-    assert listed(boss, "state=ready") == [other.pk, first.pk, second.pk, last.pk]
-    assert "The jobs that will run next are listed first." in text_of(boss.get(f"{JOBS}?state=ready"))
+    assert get_listed_ids(superuser_client, "state=ready&queue=default") == [first.pk, second.pk, last.pk]
+    assert get_listed_ids(superuser_client, "state=ready") == [other.pk, first.pk, second.pk, last.pk]
+    assert "The jobs that will run next are listed first." in get_page_text(superuser_client.get(f"{JOBS}?state=ready"))
 
 
-def test_scheduled_jobs_are_listed_as_they_fall_due(boss: Client, make_job: MakeJob) -> None:
+def test_scheduled_jobs_are_listed_by_due_time(superuser_client: Client, make_job: MakeJob) -> None:
     late, soon = (make_job("scheduled", run_after=timezone.now() + timedelta(days=day)) for day in (2, 1))
     elsewhere = make_job("scheduled", queue="other")
-    assert listed(boss, "state=scheduled") == [elsewhere.pk, soon.pk, late.pk]
-    assert listed(boss, "state=scheduled&queue=default") == [soon.pk, late.pk]
+    assert get_listed_ids(superuser_client, "state=scheduled") == [elsewhere.pk, soon.pk, late.pk]
+    assert get_listed_ids(superuser_client, "state=scheduled&queue=default") == [soon.pk, late.pk]
 
 
-def test_blocked_jobs_are_listed_whatever_they_wait_for(boss: Client, make_job: MakeJob) -> None:
+def test_blocked_filter_includes_workflow_and_limited_jobs(superuser_client: Client, make_job: MakeJob) -> None:
     blocked: dict[str, Any] = {"state": "blocked", "finished_at": None}
-    flow = make_job(**blocked, awaits_prerequisites=True, limit_key="k")
-    limited, better = make_job(**blocked, limit_key="k"), make_job(**blocked, limit_key="k", priority=1)
+    dependent = make_job(**blocked, awaits_prerequisites=True, limit_key="k")
+    limited, high_priority = make_job(**blocked, limit_key="k"), make_job(**blocked, limit_key="k", priority=1)
     other = make_job(**blocked, limit_key="other", queue="other")
-    assert listed(boss, "state=blocked") == [flow.pk, limited.pk, better.pk, other.pk]
-    assert listed(boss, "state=blocked&queue=other") == [other.pk]
-    assert listed(boss, "state=blocked&limit_key=k") == [better.pk, limited.pk]
+    assert get_listed_ids(superuser_client, "state=blocked") == [dependent.pk, limited.pk, high_priority.pk, other.pk]
+    assert get_listed_ids(superuser_client, "state=blocked&queue=other") == [other.pk]
+    assert get_listed_ids(superuser_client, "state=blocked&limit_key=k") == [high_priority.pk, limited.pk]
 
 
 @pytest.mark.parametrize("state", ["ready", "scheduled", "blocked"])
-def test_a_long_list_of_waiting_jobs_ends_and_says_so(
-    state: str, boss: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
+def test_long_list_of_waiting_jobs_is_truncated_with_notice(
+    state: str, superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 3)
     more = {"limit_key": "k", "finished_at": None} if state == "blocked" else {}
     jobs = [make_job(state, queue="other" if place == 1 else "q", **more) for place in range(6)]
-    assert listed(boss, f"state={state}&queue=q")[:2] == [jobs[0].pk, jobs[2].pk]
-    assert len(listed(boss, f"state={state}")) == 3
-    page = boss.get(f"{JOBS}?state={state}")
-    assert "Only the first 3 are listed." in text_of(page)
+    assert get_listed_ids(superuser_client, f"state={state}&queue=q")[:2] == [jobs[0].pk, jobs[2].pk]
+    assert len(get_listed_ids(superuser_client, f"state={state}")) == 3
+    page = superuser_client.get(f"{JOBS}?state={state}")
+    assert "Only the first 3 are listed." in get_page_text(page)
     assert 'href="None"' not in page.content.decode()
 
 
-def test_waiting_jobs_are_found_behind_any_number_of_newer_ones_that_have_ended(
-    boss: Client, many_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
+def test_listing_waiting_jobs_does_not_scan_finished_jobs(
+    superuser_client: Client, insert_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The same plans as with a million: the index of the state is read, and not the primary key."""
     monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 100)
-    many_jobs(3_000, "ready")
+    insert_jobs(3_000, "ready")
     with connection.cursor() as cursor:
         cursor.execute(
             "UPDATE django_pgqueue_job SET finished_at = NULL, state = CASE mod(id, 4) WHEN 0 THEN 'scheduled'"
@@ -75,12 +75,12 @@ def test_waiting_jobs_are_found_behind_any_number_of_newer_ones_that_have_ended(
             " limit_key = CASE WHEN mod(id, 4) = 1 THEN 'k' END,"
             " awaits_prerequisites = CASE WHEN mod(id, 4) = 2 THEN true END"
         )
-    many_jobs(20_000, "done")
+    insert_jobs(20_000, "done")
     with connection.cursor() as cursor:
         cursor.execute("ANALYZE django_pgqueue_job")
     queues = ["", "&queue=queue-1", "&queue=nowhere"]
     cost = {
-        query: max(buffers_of([statement]) for statement in queries_of(boss, f"{JOBS}?{query}"))
+        query: max(count_buffers([statement]) for statement in capture_queries(superuser_client, f"{JOBS}?{query}"))
         for state in ("ready", "scheduled", "blocked")
         for query in (f"state={state}{queue}" for queue in queues)
     }

@@ -12,7 +12,7 @@ from django_pgqueue.models import Failure, Job, Schedule
 JOBS = "/admin/django_pgqueue/job/"
 
 
-class QueueOnOther:
+class OtherDatabaseRouter:
     """Keeps the queue on the alias `other`."""
 
     def db_for_read(self, model: Any, **hints: Any) -> str | None:
@@ -26,20 +26,20 @@ class QueueOnOther:
 
 @pytest.mark.django_db(databases=["default", "other"])
 def test_lists_pages_and_actions_use_the_queues_own_database(
-    boss: Client, settings: Any, many_jobs: Callable[..., None], run_action: Callable[..., list[str]]
+    superuser_client: Client, settings: Any, insert_jobs: Callable[..., None], run_action: Callable[..., list[str]]
 ) -> None:
     """Report 114."""
-    settings.DATABASE_ROUTERS = [f"{__name__}.QueueOnOther"]
-    many_jobs(3, "failed", using="other")
+    settings.DATABASE_ROUTERS = [f"{__name__}.OtherDatabaseRouter"]
+    insert_jobs(3, "failed", using="other")
     jobs = list(Job.objects.using("other").order_by("-pk"))
     for job in jobs:
         Failure.objects.using("other").create(job=job, generation=1, kind="error", message="boom")
-    assert [job.pk for job in boss.get(JOBS).context["cl"].result_list] == [job.pk for job in jobs]
-    page = boss.get(f"{JOBS}{jobs[0].pk}/change/")
+    assert [job.pk for job in superuser_client.get(JOBS).context["cl"].result_list] == [job.pk for job in jobs]
+    page = superuser_client.get(f"{JOBS}{jobs[0].pk}/change/")
     assert "boom" in page.content.decode()
-    assert run_action(boss, "retry_jobs", jobs[0]) == ["Retry: 1 job changed: ready."]
-    assert boss.post(f"{JOBS}{jobs[1].pk}/retry/").status_code == 302
-    assert boss.post(f"{JOBS}{jobs[2].pk}/delete/", {"post": "yes"}).status_code == 302
+    assert run_action(superuser_client, "retry_jobs", jobs[0]) == ["Retry: 1 job changed: ready."]
+    assert superuser_client.post(f"{JOBS}{jobs[1].pk}/retry/").status_code == 302
+    assert superuser_client.post(f"{JOBS}{jobs[2].pk}/delete/", {"post": "yes"}).status_code == 302
     assert sorted(Job.objects.using("other").values_list("state", flat=True)) == ["ready", "ready"]
     with connections["default"].cursor() as cursor:
         cursor.execute("SELECT count(*) FROM django_pgqueue_job")
@@ -48,21 +48,21 @@ def test_lists_pages_and_actions_use_the_queues_own_database(
 
 @pytest.mark.django_db(databases=["default", "other"])
 def test_schedules_are_written_run_and_deleted_on_the_queues_own_database(
-    boss: Client, settings: Any
+    superuser_client: Client, settings: Any
 ) -> None:
-    settings.DATABASE_ROUTERS = [f"{__name__}.QueueOnOther"]
-    address = "/admin/django_pgqueue/schedule/"
-    given = {"name": "nightly", "task": "testproject.shop.tasks.send_receipt", "rule": "0 3 * * *"}
-    told = {"enabled": "on", "catch_up": "one", "overlap": "allow", "arguments": '{"args": [7]}'}
-    assert boss.post(f"{address}add/", {**given, **told}).status_code == 302
+    settings.DATABASE_ROUTERS = [f"{__name__}.OtherDatabaseRouter"]
+    url = "/admin/django_pgqueue/schedule/"
+    form_data = {"name": "nightly", "task": "testproject.shop.tasks.send_receipt", "rule": "0 3 * * *"}
+    options = {"enabled": "on", "catch_up": "one", "overlap": "allow", "arguments": '{"args": [7]}'}
+    assert superuser_client.post(f"{url}add/", {**form_data, **options}).status_code == 302
     schedule = Schedule.objects.using("other").get()
-    assert boss.post(f"{address}{schedule.pk}/run/").status_code == 302
+    assert superuser_client.post(f"{url}{schedule.pk}/run/").status_code == 302
     assert Job.objects.using("other").get().payload == {"args": [7], "kwargs": {}}
     assert (
-        boss.post(f"{address}{schedule.pk}/change/", {**given, **told, "rule": "0 4 * * *"}).status_code
+        superuser_client.post(f"{url}{schedule.pk}/change/", {**form_data, **options, "rule": "0 4 * * *"}).status_code
         == 302
     )
     assert Schedule.objects.using("other").get().rule == "0 4 * * *"
     chosen = {"_selected_action": str(schedule.pk), "action": "delete_selected", "post": "yes"}
-    assert boss.post(address, chosen).status_code == 302
+    assert superuser_client.post(url, chosen).status_code == 302
     assert not Schedule.objects.using("other").exists()

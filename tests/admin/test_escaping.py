@@ -14,73 +14,73 @@ from django_pgqueue.models import Event, Failure, Job, Rejection, Worker
 
 BASE = "/admin/django_pgqueue/"
 JOBS = f"{BASE}job/"
-EVIL = '"><script>alert(7)</script>'
+XSS_PAYLOAD = '"><script>alert(7)</script>'
 MakeJob = Callable[..., Job]
 
 
 @pytest.fixture
-def evil_job(make_job: MakeJob) -> Job:
+def xss_job(make_job: MakeJob) -> Job:
     """Return a job that has the text in every place that takes text."""
     job = make_job(
         "running",
-        task=f"{EVIL}.tasks.{EVIL}",
-        queue=EVIL,
-        backend=EVIL,
-        unique_key=EVIL,
-        worker_ids=[EVIL, EVIL],
+        task=f"{XSS_PAYLOAD}.tasks.{XSS_PAYLOAD}",
+        queue=XSS_PAYLOAD,
+        backend=XSS_PAYLOAD,
+        unique_key=XSS_PAYLOAD,
+        worker_ids=[XSS_PAYLOAD, XSS_PAYLOAD],
         generation=2,
-        payload={"args": [EVIL], "kwargs": {EVIL: EVIL}},
-        result={EVIL: [EVIL]},
+        payload={"args": [XSS_PAYLOAD], "kwargs": {XSS_PAYLOAD: XSS_PAYLOAD}},
+        result={XSS_PAYLOAD: [XSS_PAYLOAD]},
     )
     Failure.objects.create(
-        job=job, generation=1, kind="error", worker=EVIL, exception_class=EVIL, message=EVIL, traceback=EVIL
+        job=job, generation=1, kind="error", worker=XSS_PAYLOAD, exception_class=XSS_PAYLOAD, message=XSS_PAYLOAD, traceback=XSS_PAYLOAD
     )
     Rejection.objects.create(
-        job_id=job.pk, generation=1, action="complete", verdict="superseded", worker=EVIL, seen_state="done"
+        job_id=job.pk, generation=1, action="complete", verdict="superseded", worker=XSS_PAYLOAD, seen_state="done"
     )
-    Event.objects.create(job_id=job.pk, generation=1, kind="released", actor=EVIL, note=EVIL)
-    Worker.objects.create(id=EVIL, host=EVIL, pid=1, concurrency=1, queues=[EVIL])
+    Event.objects.create(job_id=job.pk, generation=1, kind="released", actor=XSS_PAYLOAD, note=XSS_PAYLOAD)
+    Worker.objects.create(id=XSS_PAYLOAD, host=XSS_PAYLOAD, pid=1, concurrency=1, queues=[XSS_PAYLOAD])
     with connection.cursor() as cursor:
-        cursor.execute("UPDATE django_pgqueue_failure SET kind = %s", [EVIL[:20]])
-        cursor.execute("UPDATE django_pgqueue_event SET kind = %s", [EVIL[:20]])
+        cursor.execute("UPDATE django_pgqueue_failure SET kind = %s", [XSS_PAYLOAD[:20]])
+        cursor.execute("UPDATE django_pgqueue_event SET kind = %s", [XSS_PAYLOAD[:20]])
         cursor.execute(
             "UPDATE django_pgqueue_rejection SET verdict = %s, action = %s, seen_state = %s",
-            [EVIL[:20], EVIL[:20], EVIL[:10]],
+            [XSS_PAYLOAD[:20], XSS_PAYLOAD[:20], XSS_PAYLOAD[:10]],
         )
     return job
 
 
-def test_data_is_escaped_on_every_page(boss: Client, evil_job: Job) -> None:
+def test_data_is_escaped_on_every_page(superuser_client: Client, xss_job: Job) -> None:
     """Report 153."""
     pages = [
-        boss.get(address)
-        for address in (
+        superuser_client.get(url)
+        for url in (
             JOBS,
-            f"{JOBS}?q={EVIL}",
-            f"{JOBS}?queue={EVIL}",
-            f"{JOBS}?state={EVIL}",
-            f"{JOBS}{evil_job.pk}/change/",
-            f"{JOBS}{evil_job.pk}/delete/",
-            f"{JOBS}{evil_job.pk}/history/",
+            f"{JOBS}?q={XSS_PAYLOAD}",
+            f"{JOBS}?queue={XSS_PAYLOAD}",
+            f"{JOBS}?state={XSS_PAYLOAD}",
+            f"{JOBS}{xss_job.pk}/change/",
+            f"{JOBS}{xss_job.pk}/delete/",
+            f"{JOBS}{xss_job.pk}/history/",
             f"{BASE}failure/",
-            f"{BASE}failure/?q={EVIL}",
+            f"{BASE}failure/?q={XSS_PAYLOAD}",
             f"{BASE}failure/{Failure.objects.get().pk}/change/",
             f"{BASE}rejection/",
-            f"{BASE}rejection/?verdict={EVIL}",
+            f"{BASE}rejection/?verdict={XSS_PAYLOAD}",
             f"{BASE}rejection/{Rejection.objects.get().pk}/change/",
             f"{BASE}event/",
-            f"{BASE}event/?kind={EVIL}",
-            f"{BASE}event/?q={EVIL}",
+            f"{BASE}event/?kind={XSS_PAYLOAD}",
+            f"{BASE}event/?q={XSS_PAYLOAD}",
             f"{BASE}event/{Event.objects.get().pk}/change/",
             f"{BASE}worker/",
         )
     ]
     worker = re.search(r'href="(/admin/django_pgqueue/worker/[^"]+/change/)"', pages[-1].content.decode())
     assert worker is not None
-    pages.append(boss.get(worker[1]))
-    pages.append(boss.post(f"{JOBS}{evil_job.pk}/cancel/", follow=True))
-    data = {"action": "delete_selected", "index": "0", "_selected_action": str(evil_job.pk), "x": EVIL}
-    pages.append(boss.post(JOBS, data))
+    pages.append(superuser_client.get(worker[1]))
+    pages.append(superuser_client.post(f"{JOBS}{xss_job.pk}/cancel/", follow=True))
+    data = {"action": "delete_selected", "index": "0", "_selected_action": str(xss_job.pk), "x": XSS_PAYLOAD}
+    pages.append(superuser_client.post(JOBS, data))
     for page in pages:
         html = page.content.decode()
         assert page.status_code == 200
@@ -89,17 +89,17 @@ def test_data_is_escaped_on_every_page(boss: Client, evil_job: Job) -> None:
         assert '"><scr' not in html
 
 
-def test_a_download_is_never_a_page(boss: Client, evil_job: Job) -> None:
+def test_download_is_served_as_json_attachment(superuser_client: Client, xss_job: Job) -> None:
     """Report 153."""
-    file = boss.get(f"{JOBS}{evil_job.pk}/download/payload/")
+    file = superuser_client.get(f"{JOBS}{xss_job.pk}/download/payload/")
     assert file["Content-Type"] == "application/json"
     assert file["Content-Disposition"].startswith("attachment")
     assert file["X-Content-Type-Options"] == "nosniff"
 
 
 @pytest.mark.parametrize("language", ["de", "ar", "fr"])
-def test_ids_in_addresses_are_digits_in_every_locale(
-    language: str, boss: Client, make_job: MakeJob, settings: Any, many_jobs: Callable[..., None]
+def test_ids_in_urls_are_not_localized(
+    language: str, superuser_client: Client, make_job: MakeJob, settings: Any, insert_jobs: Callable[..., None]
 ) -> None:
     """Report 161."""
     settings.USE_THOUSAND_SEPARATOR = True
@@ -119,8 +119,8 @@ def test_ids_in_addresses_are_digits_in_every_locale(
     )
     event = Event.objects.create(pk=9_654_321, job_id=job.pk, generation=4321, kind="released")
     pages = {
-        address: boss.get(address).content.decode()
-        for address in (
+        url: superuser_client.get(url).content.decode()
+        for url in (
             JOBS,
             f"{JOBS}?before=2000000",
             f"{JOBS}{job.pk}/change/",
@@ -143,6 +143,6 @@ def test_ids_in_addresses_are_digits_in_every_locale(
     assert f'action="{JOBS}1234566/run_now/"' in pages[f"{JOBS}1234566/change/"]
     assert f"{BASE}rejection/?job=1234567" in pages[JOBS]
     data = {"action": "delete_selected", "index": "0", "_selected_action": "1234565"}
-    assert 'value="1234565"' in boss.post(JOBS, data).content.decode()
-    assert boss.post(f"{JOBS}1234567/retry/").status_code == 302
+    assert 'value="1234565"' in superuser_client.post(JOBS, data).content.decode()
+    assert superuser_client.post(f"{JOBS}1234567/retry/").status_code == 302
     assert Job.objects.get(pk=1_234_567).state == "ready"

@@ -8,39 +8,39 @@ from django.test import Client
 from django.utils import timezone
 
 from django_pgqueue.models import Job
-from tests.admin.reading import text_of
+from tests.admin.reading import get_page_text
 
 BASE = "/admin/django_pgqueue/"
 JOBS = f"{BASE}job/"
 MakeJob = Callable[..., Job]
 
 
-def test_jobs_are_filtered_by_state_and_queue(boss: Client, make_job: MakeJob) -> None:
+def test_jobs_are_filtered_by_state_and_queue(superuser_client: Client, make_job: MakeJob) -> None:
     wanted = make_job("failed", queue="mail")
     make_job("failed", queue="other")
     make_job("done", queue="mail")
-    listed = boss.get(f"{JOBS}?state=failed&queue=mail").context["cl"].result_list
+    listed = superuser_client.get(f"{JOBS}?state=failed&queue=mail").context["cl"].result_list
     assert [job.pk for job in listed] == [wanted.pk]
 
 
-def test_jobs_whose_lease_has_expired_have_a_filter(boss: Client, make_job: MakeJob) -> None:
+def test_jobs_whose_lease_has_expired_have_a_filter(superuser_client: Client, make_job: MakeJob) -> None:
     make_job("running")
     lost = make_job("running", lease_until=timezone.now() - timedelta(seconds=1))
-    assert [job.pk for job in boss.get(f"{JOBS}?state=expired").context["cl"].result_list] == [lost.pk]
+    assert [job.pk for job in superuser_client.get(f"{JOBS}?state=expired").context["cl"].result_list] == [lost.pk]
 
 
-def test_the_queue_filter_knows_configured_ready_and_recent_queues(
-    boss: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
+def test_queue_filter_offers_configured_ready_and_recent_queues(
+    superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("django_pgqueue.admin.filters.SAMPLED_ROWS", 1)
     make_job("done", queue="long-ago")
     make_job("ready", queue="ready-one")
     make_job("done", queue="recent")
-    page = text_of(boss.get(JOBS))
+    page = get_page_text(superuser_client.get(JOBS))
     for name in ("default", "receipts", "reports", "ready-one", "recent"):
         assert f" {name} " in f"{page} "
-    assert "queue=long-ago" not in boss.get(JOBS).content.decode()
-    assert len(boss.get(f"{JOBS}?queue=long-ago").context["cl"].result_list) == 1
+    assert "queue=long-ago" not in superuser_client.get(JOBS).content.decode()
+    assert len(superuser_client.get(f"{JOBS}?queue=long-ago").context["cl"].result_list) == 1
 
 
 def listed(client: Client, query: str) -> list[int]:
@@ -48,17 +48,17 @@ def listed(client: Client, query: str) -> list[int]:
     return [job.pk for job in client.get(f"{JOBS}?{query}").context["cl"].result_list]
 
 
-def test_jobs_are_filtered_by_task_and_by_whether_they_ran_again(boss: Client, make_job: MakeJob) -> None:
+def test_jobs_are_filtered_by_task_and_by_whether_they_ran_again(superuser_client: Client, make_job: MakeJob) -> None:
     once = make_job("done", task="shop.tasks.mail", generation=1)
     again = make_job("failed", task="shop.tasks.mail", generation=2)
     other = make_job("done", task="shop.tasks.print", generation=3)
-    assert listed(boss, "task=shop.tasks.mail") == [again.pk, once.pk]
-    assert listed(boss, "ran=more-than-once") == [other.pk, again.pk]
-    assert listed(boss, "ran=more-than-once&task=shop.tasks.mail") == [again.pk]
-    assert "?task=shop.tasks.print" in boss.get(JOBS).content.decode()
+    assert listed(superuser_client, "task=shop.tasks.mail") == [again.pk, once.pk]
+    assert listed(superuser_client, "ran=more-than-once") == [other.pk, again.pk]
+    assert listed(superuser_client, "ran=more-than-once&task=shop.tasks.mail") == [again.pk]
+    assert "?task=shop.tasks.print" in superuser_client.get(JOBS).content.decode()
 
 
-def test_jobs_are_filtered_by_the_age_that_their_column_shows(boss: Client, make_job: MakeJob) -> None:
+def test_jobs_are_filtered_by_the_age_that_their_column_shows(superuser_client: Client, make_job: MakeJob) -> None:
     now = timezone.now()
     long_ago, lately = now - timedelta(hours=2), now - timedelta(minutes=2)
     old = [
@@ -68,25 +68,25 @@ def test_jobs_are_filtered_by_the_age_that_their_column_shows(boss: Client, make
     ]
     make_job("scheduled", run_after=now + timedelta(days=1))
     young = [make_job("ready", run_after=lately), make_job("failed", finished_at=lately, run_after=long_ago)]
-    assert listed(boss, "age=over-1h") == [job.pk for job in reversed(old)]
-    assert listed(boss, "age=1h") == [job.pk for job in reversed(young)]
-    assert listed(boss, "age=over-1h&state=ready") == [old[0].pk]
-    assert len(listed(boss, "age=24h")) == 5
-    assert len(listed(boss, "age=what")) == 6
+    assert listed(superuser_client, "age=over-1h") == [job.pk for job in reversed(old)]
+    assert listed(superuser_client, "age=1h") == [job.pk for job in reversed(young)]
+    assert listed(superuser_client, "age=over-1h&state=ready") == [old[0].pk]
+    assert len(listed(superuser_client, "age=24h")) == 5
+    assert len(listed(superuser_client, "age=what")) == 6
 
 
-def test_running_jobs_are_filtered_by_worker_the_oldest_first(boss: Client, make_job: MakeJob) -> None:
+def test_running_jobs_are_filtered_by_worker_the_oldest_first(superuser_client: Client, make_job: MakeJob) -> None:
     """Only the last claim counts."""
     mine = [make_job("running", worker_ids=["b", "a"]), make_job("running", worker_ids=["a"])]
     make_job("running", worker_ids=["a", "b"])
     make_job("done", worker_ids=["a"])
-    assert listed(boss, "worker=a") == listed(boss, "worker=a&state=running") == [job.pk for job in mine]
-    assert "The oldest jobs are listed first." in text_of(boss.get(f"{JOBS}?state=running"))
+    assert listed(superuser_client, "worker=a") == listed(superuser_client, "worker=a&state=running") == [job.pk for job in mine]
+    assert "The oldest jobs are listed first." in get_page_text(superuser_client.get(f"{JOBS}?state=running"))
 
 
-def test_choosing_a_filter_starts_again_at_the_newest_rows(boss: Client, make_job: MakeJob) -> None:
+def test_choosing_a_filter_starts_again_at_the_newest_rows(superuser_client: Client, make_job: MakeJob) -> None:
     make_job()
-    page = boss.get(f"{JOBS}?before=99&state=ready").content.decode()
+    page = superuser_client.get(f"{JOBS}?before=99&state=ready").content.decode()
     assert "?state=done" in page
     assert "before=99&amp;state=done" not in page
 
@@ -95,6 +95,6 @@ def test_choosing_a_filter_starts_again_at_the_newest_rows(boss: Client, make_jo
     "lookup",
     ["payload__kwargs__password__startswith=h", "task__regex=.*", "failures__message__contains=x", "pk=1"],
 )
-def test_no_lookup_but_the_filters_own_reaches_the_database(lookup: str, boss: Client) -> None:
+def test_lookups_outside_list_filters_are_rejected(lookup: str, superuser_client: Client) -> None:
     """A lookup could guess at a secret that the page hides. Report 127."""
-    assert boss.get(f"{JOBS}?{lookup}").status_code == 400
+    assert superuser_client.get(f"{JOBS}?{lookup}").status_code == 400

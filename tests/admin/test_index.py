@@ -16,11 +16,11 @@ from django_pgqueue.models import Failure, Job, Rejection, Worker
 from tests.support.databases import address_of
 
 pytestmark = pytest.mark.django_db
-ADDRESS = "/admin/django_pgqueue/"
+OVERVIEW_URL = "/admin/django_pgqueue/"
 
 
 @pytest.fixture
-def things():
+def unserved_job():
     job = Job.objects.create(task="app.tasks.waits", queue="reports")
     Worker.objects.create(id="worker-one", host="h", pid=1, concurrency=1, queues=["emails"])
     failed = Job.objects.create(task="app.tasks.fails", queue="emails", state="failed")
@@ -40,18 +40,18 @@ def things():
     return job
 
 
-def test_the_page_says_what_is_wrong_and_leads_to_what_mends_it(client, things):
+def test_overview_shows_problems_with_links(client, unserved_job):
     client.force_login(User.objects.create_superuser("root"))
-    page = client.get(ADDRESS).content.decode()
+    page = client.get(OVERVIEW_URL).content.decode()
     assert "Queue reports: unserved" in page
     assert f'href="{reverse("admin:django_pgqueue_job_changelist")}?queue=reports"' in page
     assert "10 attempts failed in the last hour" in page
     assert "worker-one" in page
-    assert f'href="{reverse("admin:django_pgqueue_job_change", args=[things.pk])}"' in page
+    assert f'href="{reverse("admin:django_pgqueue_job_change", args=[unserved_job.pk])}"' in page
 
 
 @pytest.mark.parametrize(
-    "permission, seen, unseen",
+    "permission, visible, hidden",
     [
         ("view_job", ["Queue reports"], ["app.tasks.fails", "worker-one", "Ran twice"]),
         ("view_failure", ["app.tasks.fails"], ["Queue reports", "worker-one", "Ran twice"]),
@@ -60,57 +60,57 @@ def test_the_page_says_what_is_wrong_and_leads_to_what_mends_it(client, things):
         ("view_event", [], ["Queue reports", "app.tasks.fails", "worker-one", "Ran twice", "Problems"]),
     ],
 )
-def test_the_page_shows_only_what_the_user_may_view(client, things, permission, seen, unseen):
+def test_the_page_shows_only_what_the_user_may_view(client, unserved_job, permission, visible, hidden):
     user = User.objects.create_user("staff", is_staff=True)
     user.user_permissions.add(Permission.objects.get(codename=permission))
     client.force_login(user)
-    page = client.get(ADDRESS).content.decode()
-    assert [text for text in seen if text not in page] == []
-    assert [text for text in unseen if text in page] == []
+    page = client.get(OVERVIEW_URL).content.decode()
+    assert [text for text in visible if text not in page] == []
+    assert [text for text in hidden if text in page] == []
 
 
-def test_only_who_may_see_all_is_told_that_nothing_is_wrong(client, staff, boss):
-    assert "No problems detected</h2>" in boss.get(ADDRESS).content.decode()
+def test_no_problems_message_reflects_view_permissions(client, make_staff_client, superuser_client):
+    assert "No problems detected</h2>" in superuser_client.get(OVERVIEW_URL).content.decode()
     Job.objects.create(task="app.tasks.waits", queue="reports")
-    assert "No problems detected" not in boss.get(ADDRESS).content.decode()
+    assert "No problems detected" not in superuser_client.get(OVERVIEW_URL).content.decode()
     assert (
         "No problems detected in the data you have permission to view</h2>"
-        in staff("view_worker").get(ADDRESS).content.decode()
+        in make_staff_client("view_worker").get(OVERVIEW_URL).content.decode()
     )
 
 
 @pytest.mark.parametrize("name", ["node_23", "web_2F/1:7", "two\nlines", "é?#%"])
-def test_a_worker_is_a_link_away_whatever_its_id(boss, name):
+def test_worker_link_supports_special_characters_in_id(superuser_client, name):
     Worker.objects.create(id=name, host="h", pid=1, concurrency=1)
-    (url,) = re.findall(r'class="pgqueue-worker" href="([^"]+)"', boss.get(ADDRESS).content.decode())
-    page = boss.get(url)
+    (url,) = re.findall(r'class="pgqueue-worker" href="([^"]+)"', superuser_client.get(OVERVIEW_URL).content.decode())
+    page = superuser_client.get(url)
     assert page.status_code == 200 and page.context["original"].pk == name
 
 
-def test_numbers_that_cannot_be_read_leave_the_page_and_say_why(client):
+def test_overview_shows_error_when_statistics_query_fails(client):
     client.force_login(User.objects.create_superuser("root"))
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_jobstats RENAME TO elsewhere")
-    page = client.get(ADDRESS).content.decode()
+    page = client.get(OVERVIEW_URL).content.decode()
     assert "Could not load the queue statistics" in page and "django_pgqueue_jobstats" in page
     assert reverse("admin:django_pgqueue_job_changelist") in page
 
 
-def test_a_table_that_somebody_has_locked_holds_up_no_page_for_long(client, monkeypatch):
+def test_overview_query_times_out_on_locked_table(client, monkeypatch):
     monkeypatch.setattr(overview, "STATEMENT_TIMEOUT", timedelta(milliseconds=100))
     client.force_login(User.objects.create_superuser("root"))
-    with psycopg.connect(address_of(connection.settings_dict["NAME"])) as somebody:
-        somebody.execute("SET idle_in_transaction_session_timeout = '5s'")  # a page without a limit fails
-        somebody.execute("LOCK TABLE django_pgqueue_jobstats")
-        page = client.get(ADDRESS).content.decode()
+    with psycopg.connect(address_of(connection.settings_dict["NAME"])) as other_connection:
+        other_connection.execute("SET idle_in_transaction_session_timeout = '5s'")  # a page without a limit fails
+        other_connection.execute("LOCK TABLE django_pgqueue_jobstats")
+        page = client.get(OVERVIEW_URL).content.decode()
         assert "Could not load the queue statistics" in page
-        somebody.rollback()
+        other_connection.rollback()
 
 
-def test_the_limit_of_the_page_is_not_that_of_the_request_s_transaction(client):
+def test_overview_restores_statement_timeout(client):
     client.force_login(User.objects.create_superuser("root"))
     with connection.cursor() as cursor:
         cursor.execute("SET LOCAL statement_timeout = '1min'")
-        assert "Could not load the queue statistics" not in client.get(ADDRESS).content.decode()
+        assert "Could not load the queue statistics" not in client.get(OVERVIEW_URL).content.decode()
         cursor.execute("SHOW statement_timeout")
         assert cursor.fetchone() == ("1min",)

@@ -20,12 +20,12 @@ JOBS = f"{BASE}job/"
 MakeJob = Callable[..., Job]
 
 
-def events(page: Any) -> list[str]:
+def get_timeline_titles(page: Any) -> list[str]:
     """Return the timeline's entries without their times."""
     return [event.title for event in page.context["timeline"]]
 
 
-def test_the_timeline_tells_the_story_of_a_late_worker(boss: Client, make_job: MakeJob) -> None:
+def test_timeline_orders_claims_failures_and_rejected_completion(superuser_client: Client, make_job: MakeJob) -> None:
     start = timezone.now() - timedelta(minutes=10)
 
     def after(seconds: float) -> Any:
@@ -65,8 +65,8 @@ def test_the_timeline_tells_the_story_of_a_late_worker(boss: Client, make_job: M
         created_at=after(265),
         late_by=timedelta(seconds=200),
     )
-    page = boss.get(f"{JOBS}{job.pk}/change/")
-    assert events(page) == [
+    page = superuser_client.get(f"{JOBS}{job.pk}/change/")
+    assert get_timeline_titles(page) == [
         "Enqueued",
         "Claimed as generation 1",
         "Attempt of generation 1 failed: error",
@@ -83,17 +83,17 @@ def test_the_timeline_tells_the_story_of_a_late_worker(boss: Client, make_job: M
     assert html.count("time not recorded") == 1  # of the claim as generation 2; a retry leaves no time
 
 
-def test_a_reclaim_has_the_time_of_the_lost_lease(boss: Client, make_job: MakeJob) -> None:
+def test_reclaim_time_comes_from_lease_expiry_record(superuser_client: Client, make_job: MakeJob) -> None:
     now = timezone.now()
     job = make_job("running", generation=3, attempts=3, worker_ids=["a", "b", "c"], last_attempted_at=now)
     at = now - timedelta(seconds=60)
     Failure.objects.create(job=job, generation=1, kind="lease_expired", created_at=at)
-    page = boss.get(f"{JOBS}{job.pk}/change/")
+    page = superuser_client.get(f"{JOBS}{job.pk}/change/")
     (claim,) = [event for event in page.context["timeline"] if event.title == "Claimed as generation 2"]
     assert claim.at == at
 
 
-def test_events_say_why_a_job_was_claimed_again(boss: Client) -> None:
+def test_timeline_interleaves_events_with_claims(superuser_client: Client) -> None:
     """Real writes in their real order; claims between, whose time nobody kept, stand behind what led to them."""
     job_id = new_job()
     stopped = AttemptOutcome.released(
@@ -109,8 +109,8 @@ def test_events_say_why_a_job_was_claimed_again(boss: Client) -> None:
     lease = claim_one("box-5")
     transitions.cancel(job_id, by="dora")
     consumer.release(lease)
-    page = boss.get(f"{JOBS}{job_id}/change/")
-    assert events(page) == [
+    page = superuser_client.get(f"{JOBS}{job_id}/change/")
+    assert get_timeline_titles(page) == [
         "Enqueued",
         "Claimed as generation 1",
         "Released, generation 1",
@@ -131,24 +131,24 @@ def test_events_say_why_a_job_was_claimed_again(boss: Client) -> None:
         assert text in html
 
 
-def test_a_waiting_job_that_is_cancelled_is_told_so_once_and_in_order(boss: Client) -> None:
+def test_cancellation_of_waiting_job_appears_once_in_timeline(superuser_client: Client) -> None:
     job_id = new_job()
     transitions.cancel(job_id, by="anna")
-    page = boss.get(f"{JOBS}{job_id}/change/")
-    assert events(page) == ["Enqueued", "Cancellation requested, generation 0", "Finished as cancelled"]
+    page = superuser_client.get(f"{JOBS}{job_id}/change/")
+    assert get_timeline_titles(page) == ["Enqueued", "Cancellation requested, generation 0", "Finished as cancelled"]
     assert "cancelled at once" in page.content.decode()
 
 
-def test_the_timeline_says_that_a_worker_did_not_know_the_task_and_why(boss: Client) -> None:
+def test_timeline_shows_unknown_task_with_import_error(superuser_client: Client) -> None:
     job_id = new_job()
-    why = "ModuleNotFoundError: No module named 'shop.new'"
-    end_batch([AttemptOutcome.postponed(claim_one("A"), timedelta(seconds=1), why, EventKind.UNKNOWN_TASK)])
-    page = boss.get(f"{JOBS}{job_id}/change/")
-    assert "Unknown task, generation 1" in events(page)
+    reason = "ModuleNotFoundError: No module named 'shop.new'"
+    end_batch([AttemptOutcome.postponed(claim_one("A"), timedelta(seconds=1), reason, EventKind.UNKNOWN_TASK)])
+    page = superuser_client.get(f"{JOBS}{job_id}/change/")
+    assert "Unknown task, generation 1" in get_timeline_titles(page)
     assert "No module named" in page.content.decode()
 
 
-def test_a_request_that_no_event_tells_of_is_shown_all_the_same(boss: Client, make_job: MakeJob) -> None:
+def test_cancellation_request_without_event_is_shown(superuser_client: Client, make_job: MakeJob) -> None:
     """Plain SQL leaves none, and that of an earlier life is not about it."""
     now = timezone.now()
     job = make_job("running", cancel_requested_at=now, enqueued_at=now - timedelta(minutes=5))
@@ -159,14 +159,14 @@ def test_a_request_that_no_event_tells_of_is_shown_all_the_same(boss: Client, ma
         created_at=now - timedelta(minutes=1),
         actor="anna",
     )
-    told = events(boss.get(f"{JOBS}{job.pk}/change/"))
-    assert [title for title in told if "Cancellation" in title] == [
+    titles = get_timeline_titles(superuser_client.get(f"{JOBS}{job.pk}/change/"))
+    assert [title for title in titles if "Cancellation" in title] == [
         "Cancellation requested, generation 0",
         "Cancellation requested",
     ]
 
 
-def test_a_job_that_got_the_id_of_an_earlier_one_has_none_of_its_history(boss: Client) -> None:
+def test_job_with_reused_id_does_not_inherit_history(superuser_client: Client) -> None:
     """After TRUNCATE ... RESTART IDENTITY: events and refused writes outlive their job."""
     job = new_job()
     transitions.cancel(job, by="anna")
@@ -174,9 +174,9 @@ def test_a_job_that_got_the_id_of_an_earlier_one_has_none_of_its_history(boss: C
     old = claim_one("A")
     reclaimed(old)
     consumer.complete(old)
-    assert len(events(boss.get(f"{JOBS}{job}/change/"))) > 5
+    assert len(get_timeline_titles(superuser_client.get(f"{JOBS}{job}/change/"))) > 5
     Job.objects.all().delete()
     Job.objects.create(pk=job, task="another")
-    assert events(boss.get(f"{JOBS}{job}/change/")) == ["Enqueued"]
-    (listed,) = boss.get(JOBS).context["cl"].result_list
+    assert get_timeline_titles(superuser_client.get(f"{JOBS}{job}/change/")) == ["Enqueued"]
+    (listed,) = superuser_client.get(JOBS).context["cl"].result_list
     assert listed.rejected_completions == 0

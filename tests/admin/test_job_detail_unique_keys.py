@@ -14,45 +14,45 @@ from tests.admin.conftest import JOBS
 MakeJob = Callable[..., Job]
 
 
-def text_of(boss: Client, job_id: int) -> str:
+def get_detail_html(boss: Client, job_id: int) -> str:
     return boss.get(f"{JOBS}{job_id}/change/").content.decode()
 
 
-def test_the_page_tells_the_key_and_how_long_it_is_held(boss: Client, make_job: MakeJob) -> None:
+def test_detail_page_shows_unique_key_and_when_it_is_released(superuser_client: Client, make_job: MakeJob) -> None:
     ready, until_start = (
         make_job("ready", unique_key="<k>"),
         make_job("ready", unique_key="s", unique_until_start=True),
     )
-    assert "&lt;k&gt;</span>" in text_of(boss, ready.pk) and "held until the job finishes" in text_of(
-        boss, ready.pk
+    assert "&lt;k&gt;</span>" in get_detail_html(superuser_client, ready.pk) and "held until the job finishes" in get_detail_html(
+        superuser_client, ready.pk
     )
-    assert "held until the job starts" in text_of(boss, until_start.pk)
-    assert "held until" not in text_of(boss, make_job("ready").pk)
+    assert "held until the job starts" in get_detail_html(superuser_client, until_start.pk)
+    assert "held until" not in get_detail_html(superuser_client, make_job("ready").pk)
 
 
-def test_after_a_refused_retry_the_page_leads_to_the_holder(boss: Client, make_job: MakeJob) -> None:
+def test_retry_conflict_links_to_job_holding_unique_key(superuser_client: Client, make_job: MakeJob) -> None:
     old, holder = make_job("failed", unique_key="k"), make_job("ready", unique_key="k")
-    page = boss.post(f"{JOBS}{old.pk}/retry/", follow=True).content.decode()
+    page = superuser_client.post(f"{JOBS}{old.pk}/retry/", follow=True).content.decode()
     assert "another unfinished job has the same unique key" in page
     assert f'currently held by job <a href="{JOBS}{holder.pk}/change/">{holder.pk}</a>' in page
-    assert "currently held by" not in text_of(boss, holder.pk)
+    assert "currently held by" not in get_detail_html(superuser_client, holder.pk)
 
 
-def test_a_search_finds_jobs_by_their_unique_key(boss: Client, make_job: MakeJob) -> None:
+def test_a_search_finds_jobs_by_their_unique_key(superuser_client: Client, make_job: MakeJob) -> None:
     wanted = make_job("ready", unique_key="order-42")
     make_job("ready", unique_key="order-4")
-    response = boss.get(JOBS, {"q": "order-42"})
+    response = superuser_client.get(JOBS, {"q": "order-42"})
     assert [job.pk for job in response.context["cl"].result_list] == [wanted.pk]
 
 
 def test_the_job_that_holds_a_key_is_found_however_old_it_is(
-    boss: Client, make_job: MakeJob, many_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
+    superuser_client: Client, make_job: MakeJob, insert_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(changelist, "MAX_SCANNED_ROWS", 20)
     make_job("done", unique_key="order-42")
     first, second = (make_job("scheduled", unique_key="order-42", task=f"shop.tasks.{name}") for name in "ab")
     make_job("ready", unique_key="order-43", task="shop.tasks.a")
-    many_jobs(30, "done")
-    listed = boss.get(JOBS, {"q": "order-42"}).context["cl"].result_list
+    insert_jobs(30, "done")
+    listed = superuser_client.get(JOBS, {"q": "order-42"}).context["cl"].result_list
     assert [job.pk for job in listed] == [second.pk, first.pk]
-    assert boss.get(JOBS, {"q": "order-44"}).context["cl"].result_count == 0
+    assert superuser_client.get(JOBS, {"q": "order-44"}).context["cl"].result_count == 0

@@ -10,7 +10,7 @@ from django.test import Client
 from django_pgqueue import chain, consumer, group, operations, task
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring import explain
-from tests.admin.reading import queries_of, text_of
+from tests.admin.reading import capture_queries, get_page_text
 from tests.support.tools import claim_one
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -32,84 +32,84 @@ def limited() -> None:
     """Do nothing."""
 
 
-def address(result: Any) -> str:
+def get_job_url(result: Any) -> str:
     return f"/admin/django_pgqueue/job/{result.id}/change/"
 
 
-def sides(client: Client, result: Any) -> dict[str, list[tuple[int, str]]]:
+def get_dependency_groups(client: Client, result: Any) -> dict[str, list[tuple[int, str]]]:
     """Return the ids and states that the page shows under each title."""
-    found = client.get(address(result)).context["dependency_groups"]
+    found = client.get(get_job_url(result)).context["dependency_groups"]
     return {side.title: [(job.job_id, job.state) for job in side.visible_jobs] for side in found}
 
 
-def test_the_page_lists_what_a_job_waits_for_and_what_waits_for_it(boss: Client) -> None:
+def test_detail_page_lists_prerequisites_and_dependents(superuser_client: Client) -> None:
     first, second, last = (result for result in chain(fetch.s(), fetch.s(), report.s()).enqueue())
-    assert sides(boss, first) == {"Prerequisite of": [(int(second.id), "blocked")]}
-    assert sides(boss, second) == {
+    assert get_dependency_groups(superuser_client, first) == {"Prerequisite of": [(int(second.id), "blocked")]}
+    assert get_dependency_groups(superuser_client, second) == {
         "Prerequisites": [(int(first.id), "ready")],
         "Prerequisite of": [(int(last.id), "blocked")],
     }
-    page = boss.get(address(second))
-    assert f"blocked: waiting for job {first.id} ready" in text_of(page)
+    page = superuser_client.get(get_job_url(second))
+    assert f"blocked: waiting for job {first.id} ready" in get_page_text(page)
     for other in (first, last):
-        assert f'<a href="{address(other)}">{other.id}</a>' in page.content.decode()
-    assert fetch.module_path in text_of(page)
+        assert f'<a href="{get_job_url(other)}">{other.id}</a>' in page.content.decode()
+    assert fetch.module_path in get_page_text(page)
     assert consumer.complete(claim_one()) is not None
-    assert "blocked:" not in text_of(boss.get(address(second)))
-    assert sides(boss, second)["Prerequisites"] == [(int(first.id), "done")]  # also once it could begin
+    assert "blocked:" not in get_page_text(superuser_client.get(get_job_url(second)))
+    assert get_dependency_groups(superuser_client, second)["Prerequisites"] == [(int(first.id), "done")]  # also once it could begin
 
 
-def test_a_job_of_a_wide_group_shows_some_and_counts_the_others(
-    boss: Client, monkeypatch: pytest.MonkeyPatch
+def test_long_prerequisite_list_is_truncated_with_count(
+    superuser_client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     results = group(fetch.s(n) for n in range(25)).then(report.s()).enqueue()
     consumer.complete(claim_one())
     operations.cancel(results[24])
-    page = boss.get(address(results.last))
-    assert "and 5 more" in text_of(page)
-    shown = sides(boss, results.last)["Prerequisites"]
+    page = superuser_client.get(get_job_url(results.last))
+    assert "and 5 more" in get_page_text(page)
+    shown = get_dependency_groups(superuser_client, results.last)["Prerequisites"]
     assert shown[0] == (int(results[24].id), "cancelled")  # what went wrong comes first
     assert int(results[0].id) not in dict(shown)  # and what is done last
     monkeypatch.setattr(explain, "MAX_FETCHED_RELATED_JOBS", 22)
-    assert "and over 2 more" in text_of(boss.get(address(results.last)))
+    assert "and over 2 more" in get_page_text(superuser_client.get(get_job_url(results.last)))
 
 
 @pytest.mark.parametrize("how", ["cancelled", "deleted", "failed"])
-def test_a_cancelled_job_names_the_one_that_it_needs(how: str, boss: Client) -> None:
+def test_cancelled_dependent_shows_unsuccessful_prerequisite(how: str, superuser_client: Client) -> None:
     first, last = chain(report.s(), fetch.s()).enqueue()
     if how == "failed":
         consumer.fail(claim_one(), ValueError("no"))
     else:
         (operations.cancel if how == "cancelled" else operations.delete)(first)
-    page = boss.get(address(last))
-    said = f"({how})" if how == "deleted" else how
-    assert f"cancelled: it depends on job {first.id} {said}" in text_of(page)
-    assert (f'<a href="{address(first)}">' in page.content.decode()) == (how != "deleted")
-    assert "A prerequisite did not succeed" in text_of(page)
+    page = superuser_client.get(get_job_url(last))
+    label = f"({how})" if how == "deleted" else how
+    assert f"cancelled: it depends on job {first.id} {label}" in get_page_text(page)
+    assert (f'<a href="{get_job_url(first)}">' in page.content.decode()) == (how != "deleted")
+    assert "A prerequisite did not succeed" in get_page_text(page)
 
 
-def test_a_step_that_a_person_has_cancelled_blames_nobody(boss: Client) -> None:
+def test_manually_cancelled_step_shows_no_prerequisite_reason(superuser_client: Client) -> None:
     _, last = chain(fetch.s(), report.s()).enqueue()
     operations.cancel(last)
-    assert "cancelled: " not in text_of(boss.get(address(last)))
+    assert "cancelled: " not in get_page_text(superuser_client.get(get_job_url(last)))
 
 
-def test_a_step_with_a_limit_waits_for_its_prerequisite_first_and_for_the_limit_then(boss: Client) -> None:
+def test_limited_step_waits_for_prerequisite_then_limit(superuser_client: Client) -> None:
     first, last = chain(fetch.s(), limited.s()).enqueue()
-    assert f"blocked: waiting for job {first.id}" in text_of(boss.get(address(last)))
+    assert f"blocked: waiting for job {first.id}" in get_page_text(superuser_client.get(get_job_url(last)))
     consumer.complete(claim_one())
-    assert "blocked: no worker has processed limit" in text_of(boss.get(address(last)))
+    assert "blocked: no worker has processed limit" in get_page_text(superuser_client.get(get_job_url(last)))
 
 
-def test_a_step_that_a_crash_has_left_is_said_to_go_on_soon(boss: Client) -> None:
+def test_blocked_step_with_done_prerequisite_shows_pending_recheck(superuser_client: Client) -> None:
     first, last = chain(fetch.s(), report.s()).enqueue()
     Job.objects.filter(pk=int(first.id)).update(state="done")
-    assert "blocked: waiting for a worker to recheck its prerequisites" in text_of(boss.get(address(last)))
+    assert "blocked: waiting for a worker to recheck its prerequisites" in get_page_text(superuser_client.get(get_job_url(last)))
 
 
-def test_a_flow_costs_the_page_two_queries_for_each_side_and_a_job_outside_of_one_none(boss: Client) -> None:
+def test_prerequisites_and_dependents_each_add_two_queries(superuser_client: Client) -> None:
     alone, (first, middle, _) = fetch.enqueue(), chain(fetch.s(), fetch.s(), report.s()).enqueue()
-    assert sides(boss, alone) == {}
-    plain = queries_of(boss, address(alone))
-    assert len(queries_of(boss, address(first))) == len(plain) + 2
-    assert len(queries_of(boss, address(middle))) == len(plain) + 4
+    assert get_dependency_groups(superuser_client, alone) == {}
+    plain = capture_queries(superuser_client, get_job_url(alone))
+    assert len(capture_queries(superuser_client, get_job_url(first))) == len(plain) + 2
+    assert len(capture_queries(superuser_client, get_job_url(middle))) == len(plain) + 4

@@ -15,18 +15,18 @@ from django.utils import timezone
 
 from django_pgqueue import Rate, operations
 from django_pgqueue.models import Job, LimitState
-from tests.admin.reading import inputs_of, queries_of, text_of
+from tests.admin.reading import get_form_data, capture_queries, get_page_text
 
 LIMITS = "/admin/django_pgqueue/limitstate/"
 JOBS = "/admin/django_pgqueue/job/"
 KEY = "shop.tasks.send:tenant/42 <b>"
 PAGE = f"{LIMITS}{quote(KEY)}/change/"
 MakeJob = Callable[..., Job]
-NUMBERS = ("concurrency_override", "rate_override", "burst_override")
+OVERRIDE_FIELDS = ("concurrency_override", "rate_override", "burst_override")
 
 
 @pytest.fixture
-def blocked(make_job: MakeJob) -> Job:
+def blocked_job(make_job: MakeJob) -> Job:
     """Return one of three blocked jobs, behind two in hand."""
     LimitState.objects.create(key=KEY, concurrency=2, rate=100 / 60, burst=5)
     for state in ("running", "ready", "blocked", "blocked"):
@@ -34,76 +34,76 @@ def blocked(make_job: MakeJob) -> Job:
     return make_job("blocked", limit_key=KEY, finished_at=None)
 
 
-def told(client: Client, job: Job) -> str:
-    return text_of(client.get(f"{JOBS}{job.pk}/change/"))
+def get_job_page_text(client: Client, job: Job) -> str:
+    return get_page_text(client.get(f"{JOBS}{job.pk}/change/"))
 
 
-def test_the_list_says_what_holds_and_how_many_jobs_are_in_hand_and_blocked(
-    boss: Client, blocked: Job
+def test_list_shows_effective_limit_and_job_counts(
+    superuser_client: Client, blocked_job: Job
 ) -> None:
     operations.set_limit(KEY, concurrency=3, by="anna")
-    page = text_of(boss.get(LIMITS))
+    page = get_page_text(superuser_client.get(LIMITS))
     shown = "shop.tasks.send:tenant/42 &lt;b&gt; 2 3 concurrency 3, 100/m, burst 5 concurrency 2, 100/m, burst 5 anna"
     assert re.search(re.escape(shown) + r" [\d.]+ m?s ago", page)
-    assert KEY not in boss.get(PAGE).content.decode()
-    assert "0 limits" in text_of(boss.get(f"{LIMITS}?q=tenant-43"))
-    assert "1 limit" in text_of(boss.get(f"{LIMITS}?numbers=set&q=tenant/42"))
+    assert KEY not in superuser_client.get(PAGE).content.decode()
+    assert "0 limits" in get_page_text(superuser_client.get(f"{LIMITS}?q=tenant-43"))
+    assert "1 limit" in get_page_text(superuser_client.get(f"{LIMITS}?numbers=set&q=tenant/42"))
 
 
-def test_the_list_has_the_same_queries_for_any_number_of_limits(boss: Client, blocked: Job) -> None:
-    one = queries_of(boss, LIMITS)
+def test_the_list_has_the_same_queries_for_any_number_of_limits(superuser_client: Client, blocked_job: Job) -> None:
+    one = capture_queries(superuser_client, LIMITS)
     LimitState.objects.bulk_create([LimitState(key=f"k{number}", concurrency=1) for number in range(30)])
-    assert len(queries_of(boss, LIMITS)) == len(one)
+    assert len(capture_queries(superuser_client, LIMITS)) == len(one)
 
 
-def test_a_blocked_jobs_page_says_what_it_waits_for(boss: Client, blocked: Job) -> None:
-    page = boss.get(f"{JOBS}{blocked.pk}/change/")
-    assert "blocked: 2 of 2 jobs allowed by limit shop.tasks.send:tenant/42 &lt;b&gt; are active" in text_of(
+def test_blocked_job_page_shows_blocking_reason(superuser_client: Client, blocked_job: Job) -> None:
+    page = superuser_client.get(f"{JOBS}{blocked_job.pk}/change/")
+    assert "blocked: 2 of 2 jobs allowed by limit shop.tasks.send:tenant/42 &lt;b&gt; are active" in get_page_text(
         page
     )
     assert f'href="{PAGE.replace(" ", "%20")}"' in page.content.decode()
-    assert boss.get(PAGE).status_code == 200
+    assert superuser_client.get(PAGE).status_code == 200
     LimitState.objects.update(concurrency=9, rate=0.001, tokens=0, refilled_at=timezone.now())
-    assert "blocked: rate limit shop.tasks.send:tenant/42 &lt;b&gt; allows the next job in 16 min" in told(
-        boss, blocked
+    assert "blocked: rate limit shop.tasks.send:tenant/42 &lt;b&gt; allows the next job in 16 min" in get_job_page_text(
+        superuser_client, blocked_job
     )
     LimitState.objects.update(rate=None)
-    assert "has free capacity and unblocks jobs in priority order" in told(boss, blocked)
+    assert "has free capacity and unblocks jobs in priority order" in get_job_page_text(superuser_client, blocked_job)
     LimitState.objects.all().delete()
-    assert "blocked: no worker has processed limit shop.tasks.send:tenant/42 &lt;b&gt; yet" in told(
-        boss, blocked
+    assert "blocked: no worker has processed limit shop.tasks.send:tenant/42 &lt;b&gt; yet" in get_job_page_text(
+        superuser_client, blocked_job
     )
-    assert "blocked:" not in told(boss, Job.objects.filter(state="ready")[0])
+    assert "blocked:" not in get_job_page_text(superuser_client, Job.objects.filter(state="ready")[0])
 
 
-def test_the_jobs_of_a_limit_are_a_link_away(boss: Client, blocked: Job, make_job: MakeJob) -> None:
+def test_limit_page_links_to_blocked_jobs(superuser_client: Client, blocked_job: Job, make_job: MakeJob) -> None:
     make_job("blocked", limit_key="other", finished_at=None)
-    (address,) = {
-        part.split('"')[0] for part in boss.get(PAGE).content.decode().split('href="') if "limit_key=" in part
+    (url,) = {
+        part.split('"')[0] for part in superuser_client.get(PAGE).content.decode().split('href="') if "limit_key=" in part
     }
-    listed = boss.get(address.replace("&amp;", "&")).context["cl"].result_list
+    listed = superuser_client.get(url.replace("&amp;", "&")).context["cl"].result_list
     assert {(job.state, job.limit_key) for job in listed} == {("blocked", KEY)}
     assert len(listed) == 3
 
 
-def test_only_an_operators_numbers_are_written_in_the_name_of_who_did_it(staff: Any, blocked: Job) -> None:
-    client = staff("view_limitstate", "change_limitstate")
+def test_form_saves_only_overrides_and_records_user(make_staff_client: Any, blocked_job: Job) -> None:
+    client = make_staff_client("view_limitstate", "change_limitstate")
     before = LimitState.objects.values("concurrency", "rate", "burst", "tokens").get()
-    sent = {
+    form_data = {
         "concurrency_override": "7",
         "rate_override": "",
         "burst_override": "",
         "concurrency": "99",
         "tokens": "99",
     }
-    assert client.post(PAGE, sent).status_code == 302
+    assert client.post(PAGE, form_data).status_code == 302
     limit = LimitState.objects.get()
-    assert [getattr(limit, name) for name in NUMBERS] == [7, None, None]
+    assert [getattr(limit, name) for name in OVERRIDE_FIELDS] == [7, None, None]
     assert LimitState.objects.values("concurrency", "rate", "burst", "tokens").get() == before
     assert limit.set_by.startswith("staff-")
     assert limit.set_at is not None
     assert LogEntry.objects.get().object_id == KEY
-    client.post(PAGE, dict.fromkeys(NUMBERS, ""))
+    client.post(PAGE, dict.fromkeys(OVERRIDE_FIELDS, ""))
     assert LimitState.objects.get().concurrency_override is None
 
 
@@ -118,33 +118,33 @@ def test_only_an_operators_numbers_are_written_in_the_name_of_who_did_it(staff: 
         {"burst_override": "1e308"},
     ],
 )
-def test_a_number_that_can_be_no_limit_is_refused_by_the_form(
-    boss: Client, blocked: Job, wrong: dict[str, str]
+def test_form_rejects_invalid_limit_overrides(
+    superuser_client: Client, blocked_job: Job, wrong: dict[str, str]
 ) -> None:
-    response = boss.post(PAGE, dict.fromkeys(NUMBERS, "") | wrong)
+    response = superuser_client.post(PAGE, dict.fromkeys(OVERRIDE_FIELDS, "") | wrong)
     assert response.status_code == 200
     assert list(response.context["adminform"].form.errors) == list(wrong)
 
 
-def test_what_somebody_else_has_set_since_the_page_was_opened_stays(boss: Client, blocked: Job) -> None:
+def test_form_preserves_concurrent_limit_change(superuser_client: Client, blocked_job: Job) -> None:
     operations.set_limit(KEY, concurrency=3)
-    shown = inputs_of(boss.get(PAGE))
+    shown = get_form_data(superuser_client.get(PAGE))
     operations.set_limit(KEY, concurrency=0, by="anna")
-    assert boss.post(PAGE, {**shown, "burst_override": "4"}).status_code == 302
-    assert list(LimitState.objects.values_list(*NUMBERS)) == [(0, None, 4)]
+    assert superuser_client.post(PAGE, {**shown, "burst_override": "4"}).status_code == 302
+    assert list(LimitState.objects.values_list(*OVERRIDE_FIELDS)) == [(0, None, 4)]
 
 
-def test_who_may_only_look_changes_nothing(staff: Any, blocked: Job) -> None:
-    client = staff("view_limitstate")
-    assert "concurrency 2" in text_of(client.get(PAGE))
+def test_view_only_user_cannot_change_limits(make_staff_client: Any, blocked_job: Job) -> None:
+    client = make_staff_client("view_limitstate")
+    assert "concurrency 2" in get_page_text(client.get(PAGE))
     assert client.post(PAGE, {"concurrency_override": "7"}).status_code == 403
     assert client.get(f"{LIMITS}add/").status_code == 403
     assert client.post(f"{LIMITS}{quote(KEY)}/delete/", {"post": "yes"}).status_code == 403
-    assert staff("view_job").get(LIMITS).status_code == 403
+    assert make_staff_client("view_job").get(LIMITS).status_code == 403
 
 
-def test_many_jobs_are_counted_up_to_a_bound(boss: Client, blocked: Job) -> None:
+def test_many_jobs_are_counted_up_to_a_bound(superuser_client: Client, blocked_job: Job) -> None:
     Job.objects.bulk_create([Job(task="t", state="blocked", limit_key=KEY) for _ in range(1000)])
-    assert "over 1000" in text_of(boss.get(LIMITS))
+    assert "over 1000" in get_page_text(superuser_client.get(LIMITS))
     operations.set_limit(KEY, rate=Rate(1, per=timedelta(days=1)))
-    assert "1/d" in text_of(boss.get(LIMITS))
+    assert "1/d" in get_page_text(superuser_client.get(LIMITS))

@@ -7,7 +7,7 @@ from django.db.models.functions import Now
 from django.test import Client
 
 from django_pgqueue.models import JobStats
-from tests.admin.reading import text_of
+from tests.admin.reading import get_page_text
 
 INDEX = "/admin/django_pgqueue/"
 BAR = re.compile(
@@ -16,7 +16,7 @@ BAR = re.compile(
 HOURS, MINUTES = timedelta(hours=1), timedelta(minutes=1)
 
 
-def add(ago: timedelta, **counts: float) -> None:
+def create_stats(ago: timedelta, **counts: float) -> None:
     """Record what two queues did in a minute."""
     for queue in ("a", "b"):
         JobStats.objects.create(
@@ -24,7 +24,7 @@ def add(ago: timedelta, **counts: float) -> None:
         )
 
 
-def charts_of(boss: Client) -> dict[str, tuple[list[tuple[str, ...]], list[list[str]]]]:
+def parse_charts(boss: Client) -> dict[str, tuple[list[tuple[str, ...]], list[list[str]]]]:
     """Return of each chart, by its title, the bars and the rows of the table without their times."""
     page = boss.get(INDEX).content.decode()
     found = {}
@@ -36,12 +36,12 @@ def charts_of(boss: Client) -> dict[str, tuple[list[tuple[str, ...]], list[list[
     return found
 
 
-def test_the_last_hour_and_day_are_drawn_and_told(boss: Client) -> None:
-    add(5 * MINUTES, claimed=4, done=3, failed=1, retried=1, wait_seconds=6)
-    add(30 * MINUTES, claimed=1, done=1, wait_seconds=1)
-    add(5 * HOURS, claimed=10, done=10, wait_seconds=5)
-    add(25 * HOURS, claimed=99, done=99, wait_seconds=99)
-    charts = charts_of(boss)
+def test_last_hour_and_day_render_as_charts_and_tables(superuser_client: Client) -> None:
+    create_stats(5 * MINUTES, claimed=4, done=3, failed=1, retried=1, wait_seconds=6)
+    create_stats(30 * MINUTES, claimed=1, done=1, wait_seconds=1)
+    create_stats(5 * HOURS, claimed=10, done=10, wait_seconds=5)
+    create_stats(25 * HOURS, claimed=99, done=99, wait_seconds=99)
+    charts = parse_charts(superuser_client)
     tables = {title: rows for title, (_, rows) in charts.items()}
     assert tables == {
         "Attempts per minute, last hour": [["6", "4"], ["2", "0"]],
@@ -58,7 +58,7 @@ def test_the_last_hour_and_day_are_drawn_and_told(boss: Client) -> None:
         assert places == sorted(places) and all(0 <= x < 600 for x in places), title
 
 
-def test_without_numbers_each_chart_says_so_and_a_refresh_leaves_the_days_out(boss: Client) -> None:
+def test_empty_charts_show_notice_and_refresh_omits_daily_charts(superuser_client: Client) -> None:
     nothing = "No data for this period."
-    assert text_of(boss.get(INDEX)).count(nothing) == 4
-    assert text_of(boss.get(f"{INDEX}?refresh=1")).count(nothing) == 2
+    assert get_page_text(superuser_client.get(INDEX)).count(nothing) == 4
+    assert get_page_text(superuser_client.get(f"{INDEX}?refresh=1")).count(nothing) == 2

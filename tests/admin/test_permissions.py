@@ -13,7 +13,7 @@ JOBS = f"{BASE}job/"
 MakeJob = Callable[..., Job]
 Staff = Callable[..., Client]
 
-ACTS = {
+ACTION_REQUIREMENTS = {
     "retry_jobs": ("failed", "retry_job"),
     "cancel_jobs": ("ready", "cancel_job"),
     "run_jobs_now": ("scheduled", "run_now_job"),
@@ -22,7 +22,7 @@ ACTS = {
     "revoke_leases": ("running", "revoke_lease_job"),
     "delete_selected": ("done", "delete_job"),
 }
-VERBS = {
+BUTTON_ACTIONS = {
     "retry": "retry_jobs",
     "cancel": "cancel_jobs",
     "run_now": "run_jobs_now",
@@ -30,8 +30,8 @@ VERBS = {
     "move": "move_jobs",
     "revoke_lease": "revoke_leases",
 }
-ALL = {needed for _state, needed in ACTS.values()} | {"change_job", "add_job"}
-ANSWERS = {"run_after": "2200-01-01T00:00", "priority": "5"}  # what rescheduling and moving ask for
+WRITE_PERMISSIONS = {permission for _state, permission in ACTION_REQUIREMENTS.values()} | {"change_job", "add_job"}
+ACTION_FORM_DATA = {"run_after": "2200-01-01T00:00", "priority": "5"}  # what rescheduling and moving ask for
 
 
 def snapshot() -> list[tuple[Any, ...]]:
@@ -46,21 +46,21 @@ def post_action(client: Client, action: str, job: Job, **more: str) -> Any:
         "index": "0",
         "select_across": "0",
         "_selected_action": str(job.pk),
-        **ANSWERS,
+        **ACTION_FORM_DATA,
         **more,
     }
     return client.post(JOBS, data)
 
 
-def test_view_only_staff_see_everything(staff: Staff, make_job: MakeJob) -> None:
+def test_view_only_staff_see_everything(make_staff_client: Staff, make_job: MakeJob) -> None:
     """Reports 111 and 156."""
-    client = staff("view_job", "view_failure", "view_rejection", "view_event", "view_worker")
+    client = make_staff_client("view_job", "view_failure", "view_rejection", "view_event", "view_worker")
     job = make_job("failed")
     failure = Failure.objects.create(job=job, generation=1, kind="error")
     rejection = Rejection.objects.create(job_id=job.pk, generation=1, action="complete", verdict="superseded")
     event = Event.objects.create(job_id=job.pk, generation=1, kind="released")
     worker = Worker.objects.create(id="w", host="h", pid=1, concurrency=1)
-    for address in (
+    for url in (
         JOBS,
         f"{JOBS}{job.pk}/change/",
         f"{JOBS}{job.pk}/download/payload/",
@@ -74,78 +74,78 @@ def test_view_only_staff_see_everything(staff: Staff, make_job: MakeJob) -> None
         f"{BASE}worker/",
         f"{BASE}worker/{worker.pk}/change/",
     ):
-        assert client.get(address).status_code == 200
+        assert client.get(url).status_code == 200
     page = client.get(JOBS).content.decode()
     assert "retry_jobs" not in page
     assert "/retry/" not in client.get(f"{JOBS}{job.pk}/change/").content.decode()
 
 
-@pytest.mark.parametrize("action", ACTS)
+@pytest.mark.parametrize("action", ACTION_REQUIREMENTS)
 def test_view_only_staff_can_do_nothing_even_by_a_crafted_post(
-    action: str, staff: Staff, make_job: MakeJob
+    action: str, make_staff_client: Staff, make_job: MakeJob
 ) -> None:
     """Reports 111 and 156."""
-    client = staff("view_job")
-    job = make_job(ACTS[action][0])
+    client = make_staff_client("view_job")
+    job = make_job(ACTION_REQUIREMENTS[action][0])
     before = snapshot()
     post_action(client, action, job)
     post_action(client, action, job, post="yes", select_across="1")
-    client.post(JOBS, {"action": action, "_selected_action": str(job.pk), "post": "yes", **ANSWERS})
+    client.post(JOBS, {"action": action, "_selected_action": str(job.pk), "post": "yes", **ACTION_FORM_DATA})
     assert snapshot() == before
 
 
-@pytest.mark.parametrize("action", ACTS)
-def test_each_action_asks_for_its_own_permission(action: str, staff: Staff, make_job: MakeJob) -> None:
+@pytest.mark.parametrize("action", ACTION_REQUIREMENTS)
+def test_each_action_requires_its_own_permission(action: str, make_staff_client: Staff, make_job: MakeJob) -> None:
     """Report 156."""
-    state, needed = ACTS[action]
+    state, permission = ACTION_REQUIREMENTS[action]
     job = make_job(state)
     before = snapshot()
-    post_action(staff("view_job", *(ALL - {needed})), action, job, post="yes")
+    post_action(make_staff_client("view_job", *(WRITE_PERMISSIONS - {permission})), action, job, post="yes")
     assert snapshot() == before
-    post_action(staff("view_job", needed), action, job, post="yes")
+    post_action(make_staff_client("view_job", permission), action, job, post="yes")
     assert snapshot() != before
 
 
-@pytest.mark.parametrize("verb", VERBS)
-def test_each_button_asks_for_its_own_permission(verb: str, staff: Staff, make_job: MakeJob) -> None:
+@pytest.mark.parametrize("button_name", BUTTON_ACTIONS)
+def test_each_button_requires_its_own_permission(button_name: str, make_staff_client: Staff, make_job: MakeJob) -> None:
     """Report 156."""
-    state, needed = ACTS[VERBS[verb]]
+    state, permission = ACTION_REQUIREMENTS[BUTTON_ACTIONS[button_name]]
     job = make_job(state)
     before = snapshot()
-    address = f"{JOBS}{job.pk}/{verb}/"
-    assert staff("view_job", *(ALL - {needed})).post(address, ANSWERS).status_code == 403
-    assert staff(needed).post(address, ANSWERS).status_code == 403  # who may not look may not act
-    assert Client().post(address, ANSWERS).status_code == 302  # to the login
+    url = f"{JOBS}{job.pk}/{button_name}/"
+    assert make_staff_client("view_job", *(WRITE_PERMISSIONS - {permission})).post(url, ACTION_FORM_DATA).status_code == 403
+    assert make_staff_client(permission).post(url, ACTION_FORM_DATA).status_code == 403  # who may not look may not act
+    assert Client().post(url, ACTION_FORM_DATA).status_code == 302  # to the login
     assert snapshot() == before
-    assert staff("view_job", needed).post(address, ANSWERS).status_code == 302
+    assert make_staff_client("view_job", permission).post(url, ACTION_FORM_DATA).status_code == 302
     assert snapshot() != before
 
 
-@pytest.mark.parametrize("verb", VERBS)
-def test_a_get_never_changes_anything(verb: str, boss: Client, make_job: MakeJob) -> None:
+@pytest.mark.parametrize("button_name", BUTTON_ACTIONS)
+def test_a_get_never_changes_anything(button_name: str, superuser_client: Client, make_job: MakeJob) -> None:
     """Report 156."""
-    job = make_job(ACTS[VERBS[verb]][0])
+    job = make_job(ACTION_REQUIREMENTS[BUTTON_ACTIONS[button_name]][0])
     before = snapshot()
-    assert boss.get(f"{JOBS}{job.pk}/{verb}/").status_code == 405
-    assert boss.head(f"{JOBS}{job.pk}/{verb}/").status_code == 405
-    action = VERBS[verb]
-    boss.get(JOBS, {"action": action, "_selected_action": job.pk, "index": 0, "select_across": 1})
-    boss.get(f"{JOBS}{job.pk}/delete/", {"post": "yes"})
+    assert superuser_client.get(f"{JOBS}{job.pk}/{button_name}/").status_code == 405
+    assert superuser_client.head(f"{JOBS}{job.pk}/{button_name}/").status_code == 405
+    action = BUTTON_ACTIONS[button_name]
+    superuser_client.get(JOBS, {"action": action, "_selected_action": job.pk, "index": 0, "select_across": 1})
+    superuser_client.get(f"{JOBS}{job.pk}/delete/", {"post": "yes"})
     assert snapshot() == before
 
 
-@pytest.mark.parametrize("verb", VERBS)
-def test_a_post_without_the_csrf_token_is_refused(verb: str, boss: Client, make_job: MakeJob) -> None:
-    job = make_job(ACTS[VERBS[verb]][0])
+@pytest.mark.parametrize("button_name", BUTTON_ACTIONS)
+def test_post_without_csrf_token_is_forbidden(button_name: str, superuser_client: Client, make_job: MakeJob) -> None:
+    job = make_job(ACTION_REQUIREMENTS[BUTTON_ACTIONS[button_name]][0])
     before = snapshot()
     strict = Client(enforce_csrf_checks=True)
-    strict.cookies = boss.cookies
-    assert strict.post(f"{JOBS}{job.pk}/{verb}/").status_code == 403
+    strict.cookies = superuser_client.cookies
+    assert strict.post(f"{JOBS}{job.pk}/{button_name}/").status_code == 403
     assert snapshot() == before
 
 
 @pytest.mark.parametrize("name", ["job", "failure", "rejection", "event", "worker"])
-def test_nobody_can_add_or_change_by_hand(name: str, boss: Client, make_job: MakeJob) -> None:
+def test_superuser_cannot_add_or_edit_records(name: str, superuser_client: Client, make_job: MakeJob) -> None:
     """Report 110."""
     job = make_job("running")
     Failure.objects.create(pk=job.pk, job=job, generation=1, kind="error")
@@ -153,28 +153,28 @@ def test_nobody_can_add_or_change_by_hand(name: str, boss: Client, make_job: Mak
     Event.objects.create(pk=job.pk, job_id=job.pk, generation=1, kind="released")
     Worker.objects.create(id=str(job.pk), host="h", pid=1, concurrency=1)
     before = snapshot()
-    assert boss.get(f"{BASE}{name}/add/").status_code == 403
-    assert boss.post(f"{BASE}{name}/add/", {"task": "x"}).status_code == 403
-    assert boss.post(f"{BASE}{name}/{job.pk}/change/", {"state": "done", "_save": "1"}).status_code == 403
+    assert superuser_client.get(f"{BASE}{name}/add/").status_code == 403
+    assert superuser_client.post(f"{BASE}{name}/add/", {"task": "x"}).status_code == 403
+    assert superuser_client.post(f"{BASE}{name}/{job.pk}/change/", {"state": "done", "_save": "1"}).status_code == 403
     assert snapshot() == before
 
 
 @pytest.mark.parametrize("name", ["failure", "rejection", "event", "worker"])
-def test_records_are_not_deleted_by_hand(name: str, boss: Client, make_job: MakeJob) -> None:
+def test_superuser_cannot_delete_history_or_worker_records(name: str, superuser_client: Client, make_job: MakeJob) -> None:
     job = make_job()
     Rejection.objects.create(pk=job.pk, job_id=job.pk, generation=1, action="complete", verdict="superseded")
     Failure.objects.create(pk=job.pk, job=job, generation=1, kind="error")
     Event.objects.create(pk=job.pk, job_id=job.pk, generation=1, kind="released")
     Worker.objects.create(id=str(job.pk), host="h", pid=1, concurrency=1)
-    assert boss.post(f"{BASE}{name}/{job.pk}/delete/", {"post": "yes"}).status_code == 403
+    assert superuser_client.post(f"{BASE}{name}/{job.pk}/delete/", {"post": "yes"}).status_code == 403
     data = {"action": "delete_selected", "_selected_action": str(job.pk), "post": "yes"}
-    boss.post(f"{BASE}{name}/", data)
+    superuser_client.post(f"{BASE}{name}/", data)
     assert [model.objects.count() for model in (Failure, Rejection, Event, Worker)] == [1] * 4
 
 
-def test_staff_without_permissions_see_nothing(staff: Staff, make_job: MakeJob) -> None:
+def test_staff_without_permissions_see_nothing(make_staff_client: Staff, make_job: MakeJob) -> None:
     """Report 111."""
-    client = staff()
+    client = make_staff_client()
     job = make_job()
     assert client.get(JOBS).status_code == 403
     assert client.get(f"{JOBS}{job.pk}/change/").status_code == 403
@@ -183,19 +183,19 @@ def test_staff_without_permissions_see_nothing(staff: Staff, make_job: MakeJob) 
     assert "Job queue" not in client.get("/admin/").content.decode()
 
 
-def test_a_superuser_sees_and_does_everything(boss: Client, make_job: MakeJob) -> None:
+def test_a_superuser_sees_and_does_everything(superuser_client: Client, make_job: MakeJob) -> None:
     """Report 111."""
     job = make_job("failed")
-    page = boss.get(JOBS).content.decode()
-    for action in ACTS:
+    page = superuser_client.get(JOBS).content.decode()
+    for action in ACTION_REQUIREMENTS:
         assert action in page
-    assert "Job queue" in boss.get("/admin/").content.decode()
-    assert boss.post(f"{JOBS}{job.pk}/retry/").status_code == 302
+    assert "Job queue" in superuser_client.get("/admin/").content.decode()
+    assert superuser_client.post(f"{JOBS}{job.pk}/retry/").status_code == 302
     assert Job.objects.get().state == "ready"
 
 
 @pytest.fixture
-def told_job(make_job: MakeJob) -> Job:
+def job_with_records(make_job: MakeJob) -> Job:
     """Return a job whose records say `seen-failure`, `seen-rejection` and `seen-event`."""
     job = make_job("failed", generation=3, attempts=3, worker_ids=["a", "b", "c"])
     Failure.objects.create(
@@ -215,13 +215,13 @@ def told_job(make_job: MakeJob) -> Job:
 
 
 @pytest.mark.parametrize("model", ["failure", "rejection", "event"])
-def test_records_are_seen_with_their_own_permission_only(model: str, staff: Staff, told_job: Job) -> None:
+def test_records_require_their_own_view_permission(model: str, make_staff_client: Staff, job_with_records: Job) -> None:
     """Neither in lists, nor on a job's page, in a column, in a filter or on the app's first page."""
     others = {"failure", "rejection", "event"} - {model}
-    pages = (BASE, JOBS, f"{JOBS}{told_job.pk}/change/", f"{JOBS}{told_job.pk}/history/")
+    pages = (BASE, JOBS, f"{JOBS}{job_with_records.pk}/change/", f"{JOBS}{job_with_records.pk}/history/")
 
     def seen_by(*codenames: str) -> str:
-        client = staff("view_job", "view_worker", "view_queue", *codenames)
+        client = make_staff_client("view_job", "view_worker", "view_queue", *codenames)
         return " ".join(client.get(page).content.decode().lower() for page in pages)
 
     without = seen_by(*(f"view_{other}" for other in others))

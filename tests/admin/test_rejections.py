@@ -8,14 +8,14 @@ from django.test import Client
 from django.utils import timezone
 
 from django_pgqueue.models import Job, Rejection
-from tests.admin.reading import cells, text_of
+from tests.admin.reading import get_row_cells, get_page_text
 
 BASE = "/admin/django_pgqueue/"
 JOBS = f"{BASE}job/"
 MakeJob = Callable[..., Job]
 
 
-def test_rejected_completions_are_counted_and_linked(boss: Client, make_job: MakeJob) -> None:
+def test_rejected_completions_are_counted_and_linked(superuser_client: Client, make_job: MakeJob) -> None:
     job, other = make_job("done"), make_job("done")
     for action in ("complete", "fail", "renew", "fence"):
         Rejection.objects.create(
@@ -24,16 +24,16 @@ def test_rejected_completions_are_counted_and_linked(boss: Client, make_job: Mak
     Rejection.objects.create(
         job_id=other.pk, generation=1, action="complete", verdict="superseded", worker="other"
     )
-    page = boss.get(JOBS)
-    assert cells(page, job)["rejected_completions"] == "2"
-    assert "3 rejected completions in the last 24 hours" in text_of(page)
+    page = superuser_client.get(JOBS)
+    assert get_row_cells(page, job)["rejected_completions"] == "2"
+    assert "3 rejected completions in the last 24 hours" in get_page_text(page)
     link = re.search(rf'class="pgqueue-count" href="([^"]+job={job.pk}[^"]*)"', page.content.decode())
     assert link is not None
-    listed = boss.get(link[1].replace("&amp;", "&"))
+    listed = superuser_client.get(link[1].replace("&amp;", "&"))
     assert {row.worker for row in listed.context["cl"].result_list} == {"complete", "fail"}
 
 
-def test_old_rejections_are_not_counted_as_recent(boss: Client, make_job: MakeJob) -> None:
+def test_old_rejections_are_not_counted_as_recent(superuser_client: Client, make_job: MakeJob) -> None:
     Rejection.objects.create(
         job_id=1,
         generation=1,
@@ -41,10 +41,10 @@ def test_old_rejections_are_not_counted_as_recent(boss: Client, make_job: MakeJo
         verdict="superseded",
         created_at=timezone.now() - timedelta(hours=25),
     )
-    assert "0 rejected completions in the last 24 hours" in text_of(boss.get(JOBS))
+    assert "0 rejected completions in the last 24 hours" in get_page_text(superuser_client.get(JOBS))
 
 
-def test_a_claim_of_the_same_number_is_told_apart_by_both_times(boss: Client, make_job: MakeJob) -> None:
+def test_rejection_with_reissued_generation_shows_both_claim_times(superuser_client: Client, make_job: MakeJob) -> None:
     """After a failover that lost the first claim the numbers alone would say nothing."""
     job = make_job("done", generation=1)
     early, late = timezone.now() - timedelta(hours=2), timezone.now() - timedelta(hours=1)
@@ -58,10 +58,10 @@ def test_a_claim_of_the_same_number_is_told_apart_by_both_times(boss: Client, ma
         verdict="superseded",
         worker="lost",
     )
-    assert "1 (reissued to another claim)" in text_of(boss.get(f"{BASE}rejection/"))
-    page = text_of(boss.get(f"{BASE}rejection/{rejection.pk}/change/"))
+    assert "1 (reissued to another claim)" in get_page_text(superuser_client.get(f"{BASE}rejection/"))
+    page = get_page_text(superuser_client.get(f"{BASE}rejection/{rejection.pk}/change/"))
     assert "Claimed at:" in page
     assert "Claim time at rejection:" in page
-    assert "the fencing token had been reissued to another claim" in text_of(
-        boss.get(f"{JOBS}{job.pk}/change/")
+    assert "the fencing token had been reissued to another claim" in get_page_text(
+        superuser_client.get(f"{JOBS}{job.pk}/change/")
     )

@@ -14,8 +14,8 @@ from django_pgqueue.models import Event, Failure, Job, LimitState, Queue, Reject
 from django_pgqueue.monitoring import history
 
 MakeJob = Callable[..., Job]
-ALL = [Event, Failure, Job, LimitState, Queue, Rejection, Schedule, Worker]
-OPS = "/staff/ops/"
+ALL_MODELS = [Event, Failure, Job, LimitState, Queue, Rejection, Schedule, Worker]
+SECOND_SITE_URL = "/staff/ops/"
 APP = "/django_pgqueue/"
 
 
@@ -31,7 +31,7 @@ def second_site(settings: Any) -> Iterator[Callable[..., None]]:
         site.site_url = None
         for model in models:
             site.register(model, type(admin.site.get_model_admin(model)))
-        Urls.urlpatterns = [path(OPS[1:], site.urls)]
+        Urls.urlpatterns = [path(SECOND_SITE_URL[1:], site.urls)]
         if not alone:
             Urls.urlpatterns.insert(0, path("admin/", admin.site.urls))
         settings.ROOT_URLCONF = Urls
@@ -59,82 +59,82 @@ def incident(make_job: MakeJob) -> Job:
     return job
 
 
-def walk(client: Client, start: str) -> set[str]:
+def crawl(client: Client, start: str) -> set[str]:
     """Open this app's pages that links lead to from `start` on; return all addresses met, also of forms.
 
     Of pages that look alike one is opened; each job's looks different.
     """
-    met, opened, ahead = {start}, set(), [start]
-    while ahead:
-        address = ahead.pop()
-        response = client.get(address)
-        assert response.status_code == 200, address
+    urls, opened, pending = {start}, set(), [start]
+    while pending:
+        url = pending.pop()
+        response = client.get(url)
+        assert response.status_code == 200, url
         page = response.content.decode().replace(
             'href="" aria-current', ""
         )  # Django's own, of the page shown
         for kind, found in re.findall(r'(href|action|data-pgqueue-\w+)="([^"]*)"', page):
             found = unescape(found)
-            assert found or kind == "action", f"a dead link on {address}"
-            if found.startswith("/") and found not in met:
-                met.add(found)
-                alike = re.sub(r"\?_changelist.*|=[^&]*|\d+/(?!change)|(?<!job/)\d+/", "", found)
+            assert found or kind == "action", f"a dead link on {url}"
+            if found.startswith("/") and found not in urls:
+                urls.add(found)
+                url_pattern = re.sub(r"\?_changelist.*|=[^&]*|\d+/(?!change)|(?<!job/)\d+/", "", found)
                 if (
                     kind == "href"
                     and APP in found
                     and not found.startswith("/static/")
-                    and alike not in opened
+                    and url_pattern not in opened
                 ):
-                    opened.add(alike)
-                    ahead.append(found)
-    return met
+                    opened.add(url_pattern)
+                    pending.append(found)
+    return urls
 
 
-def models_among(addresses: set[str]) -> set[str]:
+def get_linked_models(urls: set[str]) -> set[str]:
     """Return the names of this app's models whose pages the addresses are."""
-    return {found[1] for each in addresses if (found := re.search(r"/django_pgqueue/(\w+)/", each))}
+    return {found[1] for each in urls if (found := re.search(r"/django_pgqueue/(\w+)/", each))}
 
 
 def test_every_link_and_form_of_a_second_site_leads_to_its_own_pages(
-    boss: Client, incident: Job, second_site: Callable[..., None]
+    superuser_client: Client, incident: Job, second_site: Callable[..., None]
 ) -> None:
-    second_site(*ALL)
-    met = walk(boss, f"{OPS}django_pgqueue/")
-    assert [each for each in met if not each.startswith((OPS, "/static/"))] == []
-    assert models_among(met) == {model._meta.model_name for model in ALL}
-    assert f"{OPS}django_pgqueue/schedule/preview/" in met
-    assert OPS not in boss.get("/admin/django_pgqueue/failure/").content.decode()
+    second_site(*ALL_MODELS)
+    urls = crawl(superuser_client, f"{SECOND_SITE_URL}django_pgqueue/")
+    assert [each for each in urls if not each.startswith((SECOND_SITE_URL, "/static/"))] == []
+    assert get_linked_models(urls) == {model._meta.model_name for model in ALL_MODELS}
+    assert f"{SECOND_SITE_URL}django_pgqueue/schedule/preview/" in urls
+    assert SECOND_SITE_URL not in superuser_client.get("/admin/django_pgqueue/failure/").content.decode()
 
 
 def test_a_site_may_show_one_model_only(
-    boss: Client, incident: Job, second_site: Callable[..., None]
+    superuser_client: Client, incident: Job, second_site: Callable[..., None]
 ) -> None:
-    for model in ALL:
+    for model in ALL_MODELS:
         second_site(model, alone=model is Job)
-        met = walk(boss, f"{OPS}django_pgqueue/")
-        assert [each for each in met if not each.startswith((OPS, "/static/"))] == []
-        assert models_among(met) == {model._meta.model_name}
+        urls = crawl(superuser_client, f"{SECOND_SITE_URL}django_pgqueue/")
+        assert [each for each in urls if not each.startswith((SECOND_SITE_URL, "/static/"))] == []
+        assert get_linked_models(urls) == {model._meta.model_name}
 
 
 def test_buttons_and_actions_of_a_second_site_lead_back_to_it(
-    boss: Client, incident: Job, second_site: Callable[..., None]
+    superuser_client: Client, incident: Job, second_site: Callable[..., None]
 ) -> None:
-    second_site(*ALL)
-    page = f"{OPS}django_pgqueue/job/{incident.pk}/change/"
+    second_site(*ALL_MODELS)
+    page = f"{SECOND_SITE_URL}django_pgqueue/job/{incident.pk}/change/"
     waiting = Job.objects.get(state="blocked")
     schedule = Schedule.objects.get()
-    for address, target in {
-        f"{OPS}django_pgqueue/job/{incident.pk}/retry/": page,
-        f"{OPS}django_pgqueue/job/{waiting.pk}/cancel/": page.replace(str(incident.pk), str(waiting.pk)),
-        f"{OPS}django_pgqueue/schedule/{schedule.pk}/run/": f"{OPS}django_pgqueue/schedule/{schedule.pk}/change/",
+    for url, target in {
+        f"{SECOND_SITE_URL}django_pgqueue/job/{incident.pk}/retry/": page,
+        f"{SECOND_SITE_URL}django_pgqueue/job/{waiting.pk}/cancel/": page.replace(str(incident.pk), str(waiting.pk)),
+        f"{SECOND_SITE_URL}django_pgqueue/schedule/{schedule.pk}/run/": f"{SECOND_SITE_URL}django_pgqueue/schedule/{schedule.pk}/change/",
     }.items():
-        response = boss.post(address)
-        assert response.status_code == 302, address
+        response = superuser_client.post(url)
+        assert response.status_code == 302, url
         assert response["Location"] == target
 
 
-def test_a_page_has_no_links_to_what_its_user_may_not_see(
-    staff: Callable[..., Client], incident: Job
+def test_pages_omit_links_to_models_without_view_permission(
+    make_staff_client: Callable[..., Client], incident: Job
 ) -> None:
-    met = walk(staff("view_job"), "/admin/django_pgqueue/")
-    assert models_among(met) == {"job"}
-    assert models_among(walk(staff("view_rejection"), "/admin/django_pgqueue/")) == {"rejection"}
+    urls = crawl(make_staff_client("view_job"), "/admin/django_pgqueue/")
+    assert get_linked_models(urls) == {"job"}
+    assert get_linked_models(crawl(make_staff_client("view_rejection"), "/admin/django_pgqueue/")) == {"rejection"}

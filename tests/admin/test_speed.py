@@ -8,7 +8,7 @@ from django.db import connection
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
-from tests.admin.reading import queries_of
+from tests.admin.reading import capture_queries
 
 JOBS = "/admin/django_pgqueue/job/"
 FAILURES = "/admin/django_pgqueue/failure/"
@@ -45,7 +45,7 @@ def large_queue(db: None) -> Iterator[None]:
     yield
 
 
-def buffers_of(statements: list[str]) -> int:
+def count_buffers(statements: list[str]) -> int:
     """Return how many pages the queries touch, found in memory or not; unlike seconds, that repeats beside others."""
     buffers = 0
     for statement in statements:
@@ -59,12 +59,12 @@ def buffers_of(statements: list[str]) -> int:
 
 
 @pytest.mark.slow
-def test_pages_of_two_hundred_thousand_jobs_cost_little_of_the_table(boss: Client, large_queue: None) -> None:
+def test_pages_read_bounded_buffers_with_200k_jobs(superuser_client: Client, large_queue: None) -> None:
     """Report 106."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT min(id), max(id) FROM django_pgqueue_job")
         first, last = cursor.fetchone()
-    boss.get(JOBS)  # compiles the templates
+    superuser_client.get(JOBS)  # compiles the templates
     cost: dict[str, int] = {}
     for query in (
         "",
@@ -89,19 +89,19 @@ def test_pages_of_two_hundred_thousand_jobs_cost_little_of_the_table(boss: Clien
         f"{last}/change/",
     ):
         with CaptureQueriesContext(connection) as captured:
-            began = time.process_time()
-            assert boss.get(JOBS + query).status_code == 200
-            taken = time.process_time() - began
-        assert taken < 1, query
+            started = time.process_time()
+            assert superuser_client.get(JOBS + query).status_code == 200
+            elapsed = time.process_time() - started
+        assert elapsed < 1, query
         assert len(captured) <= 9, query
-        cost[query] = buffers_of([each["sql"] for each in captured.captured_queries])
-    for address in (
+        cost[query] = count_buffers([each["sql"] for each in captured.captured_queries])
+    for url in (
         "/admin/django_pgqueue/",
         f"{FAILURES}groups/?over=7d",
         f"{FAILURES}?task=nowhere",
         f"{FAILURES}?over=1h",
     ):
-        cost[address] = buffers_of(queries_of(boss, address))
+        cost[url] = count_buffers(capture_queries(superuser_client, url))
     # A filter that finds little looks through LOOKED_THROUGH rows at most, by their ids; a list without one at its own.
     assert max(cost.values()) <= 20_000, cost
     assert max(cost[query] for query in ("", "?p=200", "?state=running", f"?q={first}")) <= 1_000, cost

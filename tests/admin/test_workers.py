@@ -9,69 +9,69 @@ from django.test import Client
 from django.utils import timezone
 
 from django_pgqueue.models import Job, Worker
-from tests.admin.reading import inputs_of, text_of
+from tests.admin.reading import get_form_data, get_page_text
 
 BASE = "/admin/django_pgqueue/"
 
 
-def test_workers_are_alive_dead_or_draining(boss: Client, db: None) -> None:
+def test_workers_are_alive_dead_or_draining(superuser_client: Client, db: None) -> None:
     old = timezone.now() - timedelta(minutes=10)
     Worker.objects.create(id="fresh", host="h", pid=12345, concurrency=4, running=3)
     Worker.objects.create(id="gone", host="h", pid=1, concurrency=4, seen_at=old, started_at=old)
     Worker.objects.create(id="leaving", host="h", pid=1, concurrency=4, draining=True, queues=["mail"])
-    page = text_of(boss.get(f"{BASE}worker/"))
+    page = get_page_text(superuser_client.get(f"{BASE}worker/"))
     assert re.search(r"fresh alive .*? h 12345 all queues 3 of 4", page)
     assert re.search(r"gone dead 10 min \d+ s ago", page)
     assert re.search(r"leaving draining .*? mail 0 of 4", page)
 
 
-def test_a_dead_worker_is_not_said_to_run_jobs(boss: Client, db: None) -> None:
+def test_dead_worker_shows_no_running_jobs(superuser_client: Client, db: None) -> None:
     old = timezone.now() - timedelta(hours=1)
     Worker.objects.create(id="gone", host="h", pid=1, concurrency=4, running=2, seen_at=old, started_at=old)
     for page in ("worker/gone/change/", "worker/", ""):
-        assert "2 of 4" not in text_of(boss.get(BASE + page))
+        assert "2 of 4" not in get_page_text(superuser_client.get(BASE + page))
     Worker.objects.update(seen_at=timezone.now())
     for page in ("worker/gone/change/", "worker/", ""):
-        assert "2 of 4" in text_of(boss.get(BASE + page))
+        assert "2 of 4" in get_page_text(superuser_client.get(BASE + page))
 
 
-def test_workers_are_drained_by_those_who_may_and_the_whole_list_is_asked_about(
-    staff: Callable[..., Client], boss: Client
+def test_drain_requires_permission_and_confirms_select_across(
+    make_staff_client: Callable[..., Client], superuser_client: Client
 ) -> None:
     for name in ("box/1:7", "box/2:8"):
         Worker.objects.create(id=name, host="h", pid=1, concurrency=4)
     page = f"{BASE}worker/box_2F1_3A7/"
-    viewer = staff("view_worker")
+    viewer = make_staff_client("view_worker")
     assert f"{page}drain/" not in viewer.get(f"{page}change/").content.decode()
     assert "drain_workers" not in viewer.get(f"{BASE}worker/").content.decode()
     assert viewer.post(f"{page}drain/").status_code == 403
     chosen = {"action": "drain_workers", "_selected_action": ["box/1:7"]}
     viewer.post(f"{BASE}worker/", chosen)
-    assert boss.get(f"{page}drain/").status_code == 405
+    assert superuser_client.get(f"{page}drain/").status_code == 405
     assert not Worker.objects.exclude(drain_requested_at=None).exists()
 
-    drainer = staff("view_worker", "drain_worker")
+    drainer = make_staff_client("view_worker", "drain_worker")
     assert f'action="{page}drain/"' in drainer.get(f"{page}change/").content.decode()
-    said = text_of(drainer.post(f"{page}drain/", follow=True))
-    assert "Worker box/1:7: drain requested. At its next heartbeat" in said and "box/1:7 drain requested" in said
+    text = get_page_text(drainer.post(f"{page}drain/", follow=True))
+    assert "Worker box/1:7: drain requested. At its next heartbeat" in text and "box/1:7 drain requested" in text
     assert LogEntry.objects.get().object_id == "box/1:7"
-    asked = drainer.post(f"{BASE}worker/", {**chosen, "select_across": "1"})
-    assert "Drain 2 workers?" in text_of(asked)
-    drainer.post(f"{BASE}worker/", inputs_of(asked))
+    confirmation = drainer.post(f"{BASE}worker/", {**chosen, "select_across": "1"})
+    assert "Drain 2 workers?" in get_page_text(confirmation)
+    drainer.post(f"{BASE}worker/", get_form_data(confirmation))
     assert not Worker.objects.filter(drain_requested_at=None).exists()
 
 
 def test_a_workers_page_lists_the_jobs_that_it_runs(
-    boss: Client, staff: Callable[..., Client], make_job: Callable[..., Job]
+    superuser_client: Client, make_staff_client: Callable[..., Client], make_job: Callable[..., Job]
 ) -> None:
     Worker.objects.create(id="a:1", host="h", pid=1, concurrency=4, running=2)
-    mine = [make_job("running", worker_ids=["b", "a:1"]), make_job("running", worker_ids=["a:1"])]
+    worker_jobs = [make_job("running", worker_ids=["b", "a:1"]), make_job("running", worker_ids=["a:1"])]
     others = [make_job("running", worker_ids=["a:1", "b"]), make_job("done", worker_ids=["a:1"])]
-    page = boss.get(f"{BASE}worker/a_3A1/change/").content.decode()
-    places = [page.index(f"/job/{job.pk}/change/") for job in mine]
+    page = superuser_client.get(f"{BASE}worker/a_3A1/change/").content.decode()
+    places = [page.index(f"/job/{job.pk}/change/") for job in worker_jobs]
     assert places == sorted(places)
     assert all(f"/job/{job.pk}/" not in page for job in others)
-    found = re.search(r'href="([^"]+)">2 of 4</a>', boss.get(f"{BASE}worker/").content.decode())
+    found = re.search(r'href="([^"]+)">2 of 4</a>', superuser_client.get(f"{BASE}worker/").content.decode())
     assert found is not None
-    assert [job.pk for job in boss.get(found[1]).context["cl"].result_list] == [job.pk for job in mine]
-    assert mine[0].task not in staff("view_worker").get(f"{BASE}worker/a_3A1/change/").content.decode()
+    assert [job.pk for job in superuser_client.get(found[1]).context["cl"].result_list] == [job.pk for job in worker_jobs]
+    assert worker_jobs[0].task not in make_staff_client("view_worker").get(f"{BASE}worker/a_3A1/change/").content.decode()

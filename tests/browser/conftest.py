@@ -14,7 +14,7 @@ from django_pgqueue.admin.base import ReadOnlyAdmin
 from tests.support import incident
 from tests.support.incident import Incident
 
-from .visitor import Visitor, open_browser
+from .visitor import PageChecker, open_browser
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
@@ -29,20 +29,20 @@ def browser() -> Iterator[Browser]:
 
 
 @pytest.fixture(scope="session")
-def strict_site() -> Iterator[None]:
+def strict_csp() -> Iterator[None]:
     """Give the site a strict policy of content: before its server starts, which reads the middleware once."""
     with override_settings(MIDDLEWARE=["tests.browser.policy.strict_policy", *settings.MIDDLEWARE]):
         yield
 
 
 @pytest.fixture
-def night(transactional_db: None) -> Incident:
+def sample_incident(transactional_db: None) -> Incident:
     """Write the incident."""
     return incident.happen()
 
 
 @pytest.fixture
-def client_of_boss(transactional_db: None) -> Client:
+def superuser_client(transactional_db: None) -> Client:
     """Return a client of a superuser."""
     client = Client()
     client.force_login(User.objects.create(username="boss", is_staff=True, is_superuser=True))
@@ -51,19 +51,19 @@ def client_of_boss(transactional_db: None) -> Client:
 
 @pytest.fixture
 def visitor(
-    strict_site: None,
+    strict_csp: None,
     browser: Browser,
     live_server: Any,
     monkeypatch: pytest.MonkeyPatch,
-    client_of_boss: Client,
-) -> Iterator[Visitor]:
+    superuser_client: Client,
+) -> Iterator[PageChecker]:
     """Give a superuser in the browser, on a site with a strict policy of content."""
     monkeypatch.setattr(
         ReadOnlyAdmin, "list_per_page", 5
     )  # the other rows look the same, and axe-core reads each
     with browser.new_context() as context:
-        session = client_of_boss.cookies[settings.SESSION_COOKIE_NAME].value
+        session = superuser_client.cookies[settings.SESSION_COOKIE_NAME].value
         context.add_cookies(
             [{"name": settings.SESSION_COOKIE_NAME, "value": session, "url": live_server.url}]
         )
-        yield Visitor(context.new_page(), live_server.url)
+        yield PageChecker(context.new_page(), live_server.url)

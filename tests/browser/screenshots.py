@@ -14,7 +14,7 @@ from PIL import Image
 from django_pgqueue.admin.base import ReadOnlyAdmin
 from tests.support.incident import Incident
 
-from .visitor import DESKTOP, Visitor
+from .visitor import DESKTOP, PageChecker
 
 pytestmark = pytest.mark.browser
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
@@ -22,7 +22,7 @@ COLOURS = 64  # as many as these pages need: the files are a third of the size
 APP = "/admin/django_pgqueue/"
 
 
-def test_take_screenshots(night: Incident, visitor: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_take_screenshots(sample_incident: Incident, visitor: PageChecker, monkeypatch: pytest.MonkeyPatch) -> None:
     """Take all, light, without Django's list of models."""
     monkeypatch.setattr(ReadOnlyAdmin, "list_per_page", 12)
     visitor.page.set_viewport_size({"width": DESKTOP[0], "height": DESKTOP[1]})
@@ -30,7 +30,7 @@ def test_take_screenshots(night: Incident, visitor: Visitor, monkeypatch: pytest
     IMAGES.mkdir(exist_ok=True)
     for name, address in (
         ("overview", APP),
-        ("job", f"{APP}job/{night.ran_twice}/change/"),
+        ("job", f"{APP}job/{sample_incident.ran_twice}/change/"),
         ("jobs", f"{APP}job/"),
     ):
         visitor.open(address)

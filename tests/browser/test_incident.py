@@ -8,19 +8,19 @@ import pytest
 
 from tests.support.incident import BEHIND, DEAD, SAME_FAILURES, STUCK, SYNC, UNSERVED, Incident
 
-from .visitor import DESKTOP, Visitor
+from .visitor import DESKTOP, PageChecker
 
 pytestmark = pytest.mark.browser
 # Of all that can be read without scrolling.
-READABLE = """() => [...document.querySelectorAll("#content :is(li, tr, p)")]
+VISIBLE_TEXT_JS = """() => [...document.querySelectorAll("#content :is(li, tr, p)")]
     .filter(item => item.checkVisibility() && item.getBoundingClientRect().bottom <= innerHeight)
     .map(item => item.innerText.replace(/\\s+/g, " "))"""
 
 
-def test_the_first_screen_answers_what_people_ask_at_night(night: Incident, visitor: Visitor) -> None:
+def test_overview_explains_incident_without_scrolling(sample_incident: Incident, visitor: PageChecker) -> None:
     visitor.page.set_viewport_size({"width": DESKTOP[0], "height": DESKTOP[1]})
     visitor.open("/admin/django_pgqueue/")
-    lines = visitor.page.evaluate(READABLE)
+    lines = visitor.page.evaluate(VISIBLE_TEXT_JS)
     answers = {
         "Is a worker alive?": [
             "Workers: 2 alive, 1 draining, 1 dead",
@@ -28,7 +28,7 @@ def test_the_first_screen_answers_what_people_ask_at_night(night: Incident, visi
         ],
         "What is stuck?": [rf"{UNSERVED}.*unserved", rf"{STUCK}.*stuck.*3 jobs"],
         "Why did it run twice?": [
-            rf"Job {night.ran_twice}.*generation 1 was superseded by generation 2.*rejected"
+            rf"Job {sample_incident.ran_twice}.*generation 1 was superseded by generation 2.*rejected"
         ],
         "Which queue is behind?": [rf"{BEHIND}.*behind.*18 min"],
         "What failed in the last hour, and is it one kind?": [

@@ -11,11 +11,11 @@ from django.test import Client
 from django_pgqueue.models import Job
 from tests.support.incident import Incident
 
-from .pages import MODELS, pages_of, questions_of
-from .visitor import Visitor
+from .pages import MODELS, get_page_urls, find_confirmation_forms
+from .visitor import PageChecker
 
 pytestmark = pytest.mark.browser
-INLINE = """() => {
+INJECT_SCRIPT_JS = """() => {
     const script = document.createElement("script");
     script.textContent = "window.hasRun = true";
     document.body.append(script);
@@ -23,42 +23,42 @@ INLINE = """() => {
 
 
 @pytest.mark.parametrize("model", MODELS, ids=lambda model: model.__name__)
-def test_pages_are_sound(
-    model: type[Model], night: Incident, visitor: Visitor, client_of_boss: Client
+def test_model_pages_pass_accessibility_and_csp_checks(
+    model: type[Model], sample_incident: Incident, visitor: PageChecker, superuser_client: Client
 ) -> None:
-    opened = pages_of(model, row_of(model, night), client_of_boss)
+    opened = get_page_urls(model, get_sample_pk(model, sample_incident), superuser_client)
     assert len(opened) > 1
-    for address in opened:
-        visitor.open(address)
-        visitor.look()
+    for url in opened:
+        visitor.open(url)
+        visitor.check_page()
     assert not visitor.problems, "\n".join(visitor.problems)
 
 
-def test_pages_that_ask_first_are_sound(night: Incident, visitor: Visitor, client_of_boss: Client) -> None:
-    asked = [each for model in MODELS for each in questions_of(model, row_of(model, night), client_of_boss)]
-    assert len(asked) > 2
+def test_confirmation_pages_pass_accessibility_and_csp_checks(sample_incident: Incident, visitor: PageChecker, superuser_client: Client) -> None:
+    forms = [each for model in MODELS for each in find_confirmation_forms(model, get_sample_pk(model, sample_incident), superuser_client)]
+    assert len(forms) > 2
     visitor.open("/admin/")
-    for address, fields in asked:
-        visitor.send(address, fields)
-        visitor.look()
+    for url, fields in forms:
+        visitor.send(url, fields)
+        visitor.check_page()
     assert not visitor.problems, "\n".join(visitor.problems)
 
 
-@pytest.mark.parametrize("address", ["", "job/{}/change/"], ids=["overview", "failed job"])
-def test_what_people_open_at_night_is_sound(address: str, night: Incident, visitor: Visitor) -> None:
-    visitor.open(f"/admin/django_pgqueue/{address.format(night.one_of_the_failed)}")
-    visitor.look()
+@pytest.mark.parametrize("url", ["", "job/{}/change/"], ids=["overview", "failed job"])
+def test_overview_and_failed_job_pass_accessibility_and_csp_checks(url: str, sample_incident: Incident, visitor: PageChecker) -> None:
+    visitor.open(f"/admin/django_pgqueue/{url.format(sample_incident.one_of_the_failed)}")
+    visitor.check_page()
     assert not visitor.problems, "\n".join(visitor.problems)
 
 
-def test_what_is_inline_is_refused_and_noted(visitor: Visitor) -> None:
+def test_inline_script_is_blocked_and_reported(visitor: PageChecker) -> None:
     """The tests above would pass too if no policy held."""
     visitor.open("/admin/django_pgqueue/")
-    visitor.page.evaluate(INLINE)
+    visitor.page.evaluate(INJECT_SCRIPT_JS)
     assert visitor.page.evaluate("window.hasRun") is None
     assert "Content Security Policy" in "".join(visitor.problems)
 
 
-def row_of(model: type[Model], night: Incident) -> Any:
+def get_sample_pk(model: type[Model], night: Incident) -> Any:
     """Return the key of the row whose pages are looked at."""
     return night.ran_twice if model is Job else model._default_manager.order_by("pk")[0].pk

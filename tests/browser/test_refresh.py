@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import pytest
 
-from .visitor import Visitor
+from .visitor import PageChecker
 
 pytestmark = pytest.mark.browser
-ADDRESS = "/admin/django_pgqueue/"
-HIDE = """hidden => {
+OVERVIEW_URL = "/admin/django_pgqueue/"
+SET_HIDDEN_JS = """hidden => {
     Object.defineProperty(document, "hidden", { value: hidden, configurable: true });
     document.dispatchEvent(new Event("visibilitychange"));
 }"""
 
 
-def test_the_overview_is_refreshed_while_it_is_looked_at(transactional_db: None, visitor: Visitor) -> None:
-    page, asked = visitor.page, []
-    page.on("request", lambda request: asked.append(request.url) if "refresh" in request.url else None)
+def test_overview_refreshes_only_while_visible_and_not_paused(transactional_db: None, visitor: PageChecker) -> None:
+    page, requests = visitor.page, []
+    page.on("request", lambda request: requests.append(request.url) if "refresh" in request.url else None)
     page.clock.install()
-    visitor.open(ADDRESS)
+    visitor.open(OVERVIEW_URL)
 
     def time_shown() -> str:
         return page.locator("#pgqueue-overview time").first.get_attribute("datetime") or ""
@@ -30,16 +30,16 @@ def test_the_overview_is_refreshed_while_it_is_looked_at(transactional_db: None,
         "first => document.querySelector('#pgqueue-overview time').dateTime !== first", arg=first
     )
 
-    page.evaluate(HIDE, True)
-    before = len(asked)
+    page.evaluate(SET_HIDDEN_JS, True)
+    before = len(requests)
     page.clock.run_for(60_000)
-    assert len(asked) == before
+    assert len(requests) == before
     with page.expect_response("**/*refresh"):
-        page.evaluate(HIDE, False)
+        page.evaluate(SET_HIDDEN_JS, False)
 
     page.locator(".pgqueue-refresh").click()
     assert page.locator(".pgqueue-refresh").inner_text() == "Resume refreshing"
-    before = len(asked)
+    before = len(requests)
     page.clock.run_for(60_000)
-    assert len(asked) == before
+    assert len(requests) == before
     assert visitor.problems == []

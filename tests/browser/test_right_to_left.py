@@ -8,12 +8,12 @@ import pytest
 
 from tests.support.incident import Incident
 
-from .visitor import Visitor
+from .visitor import PageChecker
 
 pytestmark = pytest.mark.browser
 BASE = "/admin/django_pgqueue/"
 # Of all texts in Latin letters but Django's own: as they are written, and as their letters stand from left to right.
-SEEN = """() => {
+TEXT_ORDER_JS = """() => {
     const found = [];
     const texts = document.createTreeWalker(document.querySelector("#content"), NodeFilter.SHOW_TEXT);
     for (let text; (text = texts.nextNode());) {
@@ -40,20 +40,20 @@ SEEN = """() => {
 }"""
 
 
-def test_phrases_keep_their_order(night: Incident, visitor: Visitor, settings: Any) -> None:
+def test_latin_text_keeps_its_order_on_rtl_pages(sample_incident: Incident, visitor: PageChecker, settings: Any) -> None:
     settings.LANGUAGE_CODE = "he"
-    seen = []
-    for address in ("", "job/", f"job/{night.ran_twice}/change/", "rejection/", "worker/", "schedule/"):
-        visitor.open(BASE + address)
+    text_pairs = []
+    for url in ("", "job/", f"job/{sample_incident.ran_twice}/change/", "rejection/", "worker/", "schedule/"):
+        visitor.open(BASE + url)
         assert visitor.page.locator("html[dir=rtl]").count() == 1
-        seen += visitor.page.evaluate(SEEN)
-    assert ["1of5", "1of5"] in seen
-    assert [pair for pair in seen if pair[0] != pair[1]] == []
+        text_pairs += visitor.page.evaluate(TEXT_ORDER_JS)
+    assert ["1of5", "1of5"] in text_pairs
+    assert [pair for pair in text_pairs if pair[0] != pair[1]] == []
 
 
-def test_phrases_would_lose_their_order(night: Incident, visitor: Visitor, settings: Any) -> None:
+def test_latin_text_is_reordered_on_rtl_page_without_app_styles(sample_incident: Incident, visitor: PageChecker, settings: Any) -> None:
     """The test above would pass too if a page in Hebrew turned nothing round."""
     settings.LANGUAGE_CODE = "he"
     visitor.open(f"{BASE}job/")
     visitor.page.evaluate("document.body.classList.remove('app-django_pgqueue')")
-    assert ["1of5", "of51"] in visitor.page.evaluate(SEEN)
+    assert ["1of5", "of51"] in visitor.page.evaluate(TEXT_ORDER_JS)

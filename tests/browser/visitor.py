@@ -13,23 +13,23 @@ if TYPE_CHECKING:
 DESKTOP, PHONE = (1280, 800), (375, 667)
 # axe-core is slow: all its rules are asked once, and again those whose answer hangs on the width or the colours.
 EVERY_RULE: list[str] = []
-OF_LOOKS = ["color-contrast", "link-in-text-block", "label", "scrollable-region-focusable"]
-LOOKS = [
+VISUAL_RULES = ["color-contrast", "link-in-text-block", "label", "scrollable-region-focusable"]
+DISPLAY_MODES = [
     (DESKTOP, "light", EVERY_RULE),
     (DESKTOP, "dark", None),
     (PHONE, "light", None),
-    (PHONE, "dark", OF_LOOKS),
+    (PHONE, "dark", VISUAL_RULES),
 ]
 # Left out is what Django's own pages have: the list of models, the same beside every page; the search, whose label is a
 # picture, and the links above the page: both have links that differ from the text around them by their colour alone.
-CHECKED = {"exclude": [["#nav-sidebar"], ["#changelist-search"], [".breadcrumbs"]]}
-AXE = """async ([checked, rules]) => {
+AXE_CONTEXT = {"exclude": [["#nav-sidebar"], ["#changelist-search"], [".breadcrumbs"]]}
+RUN_AXE_JS = """async ([checked, rules]) => {
     document.getAnimations().forEach(animation => animation.finish());  // colours on their way to others
     const some = rules.length ? { runOnly: rules } : {};
     const { violations } = await axe.run(checked, { ...some, resultTypes: ["violations"], preload: false });
     return violations.flatMap(({ id, nodes }) => nodes.map(node => `${id}: ${node.target}: ${node.failureSummary}`));
 }"""
-SEND = """([address, fields]) => {
+SUBMIT_FORM_JS = """([address, fields]) => {
     const form = document.createElement("form");
     Object.assign(form, { method: "post", action: address });
     const { name, value } = document.querySelector("[name=csrfmiddlewaretoken]");
@@ -41,8 +41,8 @@ SEND = """([address, fields]) => {
     document.body.append(form);
     form.submit();
 }"""
-MOST_TABS = 150
-HAS_RING = """() => {
+MAX_TAB_PRESSES = 150
+HAS_FOCUS_RING_JS = """() => {
     const focused = document.activeElement;
     const look = () => ["outline", "boxShadow", "borderColor"].map(name => getComputedStyle(focused)[name]).join();
     const before = look();
@@ -52,7 +52,7 @@ HAS_RING = """() => {
     return before !== after;
 }"""
 # Whatever can be operated must take the focus in its turn, and look different with it.
-UNREACHED = """hasRing => {
+FIND_UNREACHABLE_JS = """hasRing => {
     const kinds = "a[href], button, input:not([type=hidden]), select, textarea, summary, [onclick]";
     const shown = [...document.querySelectorAll(`#content :is(${kinds})`)].filter(
         item => item.checkVisibility() && !item.disabled);
@@ -61,7 +61,7 @@ UNREACHED = """hasRing => {
         return document.activeElement !== item || item.tabIndex < 0 || !eval(hasRing)();
     }).map(item => item.outerHTML.slice(0, 150));
 }"""
-CURE = (
+INSTALL_HINT = (
     "Install Debian's chromium and `pip install -e '.[browser]'`, or leave these tests out: -m 'not browser'."
 )
 
@@ -75,7 +75,7 @@ def open_browser() -> Iterator[Browser]:
     except ModuleNotFoundError:
         chromium = None
     if chromium is None:
-        raise RuntimeError(CURE)
+        raise RuntimeError(INSTALL_HINT)
     with sync_playwright() as playwright:
         # Chromium's sandbox does not start for root.
         browser = playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
@@ -85,7 +85,7 @@ def open_browser() -> Iterator[Browser]:
             browser.close()
 
 
-class Visitor:
+class PageChecker:
     """A person with a page of a browser; `problems` is all that was wrong so far."""
 
     def __init__(self, page: Page, home: str) -> None:
@@ -93,63 +93,63 @@ class Visitor:
         self.home = home
         self.problems: list[str] = []
         page.on("console", self._on_console)
-        page.on("pageerror", lambda error: self._note(f"error in a script: {error}"))
+        page.on("pageerror", lambda error: self._record_problem(f"error in a script: {error}"))
         page.on("request", self._on_request)
 
-    def open(self, address: str) -> None:
+    def open(self, url: str) -> None:
         """Open a page of the site."""
-        self.page.goto(f"{self.home}{address}")
+        self.page.goto(f"{self.home}{url}")
 
-    def send(self, address: str, fields: dict[str, str]) -> None:
+    def send(self, url: str, fields: dict[str, str]) -> None:
         """Send a form to an address of the site, from an open page that has one."""
         with self.page.expect_navigation():
-            self.page.evaluate(SEND, [address, fields])
+            self.page.evaluate(SUBMIT_FORM_JS, [url, fields])
 
-    def look(self) -> None:
+    def check_page(self) -> None:
         """Look at the open page at desktop and phone width, light and dark."""
         from axe_playwright_python.base import AXE_SCRIPT
 
         self.page.evaluate(AXE_SCRIPT)
-        self.try_keyboard()
-        for (width, height), scheme, rules in LOOKS:
+        self.check_keyboard_access()
+        for (width, height), scheme, rules in DISPLAY_MODES:
             self.page.set_viewport_size({"width": width, "height": height})
             self.page.emulate_media(color_scheme=scheme)
-            wide = self.page.evaluate("document.documentElement.scrollWidth")
-            if wide > width:
-                self._note(f"{wide} pixels wide on a screen of {width}")
-            for found in () if rules is None else self.page.evaluate(AXE, [CHECKED, rules]):
-                self._note(f"{width} {scheme}: {found}")
+            page_width = self.page.evaluate("document.documentElement.scrollWidth")
+            if page_width > width:
+                self._record_problem(f"{page_width} pixels wide on a screen of {width}")
+            for violation in () if rules is None else self.page.evaluate(RUN_AXE_JS, [AXE_CONTEXT, rules]):
+                self._record_problem(f"{width} {scheme}: {violation}")
 
     def skip_to_content(self) -> None:
         """Take the first link of the page, which leads past what is the same on each."""
         self.tab_to(".skip-to-content-link")
         self.page.keyboard.press("Enter")
 
-    def try_keyboard(self) -> None:
+    def check_keyboard_access(self) -> None:
         """Note what can be operated on the open page, and not by keyboard or without a sign of the focus."""
         self.page.keyboard.press("Tab")  # so that the browser shows where the focus is
-        for found in self.page.evaluate(UNREACHED, HAS_RING):
-            self._note(f"not for the keyboard: {found}")
+        for violation in self.page.evaluate(FIND_UNREACHABLE_JS, HAS_FOCUS_RING_JS):
+            self._record_problem(f"not for the keyboard: {violation}")
 
     def tab_to(self, selector: str) -> None:
         """Press Tab until the element has the focus; note it if nobody can see that it has."""
-        for _press in range(MOST_TABS):
+        for _press in range(MAX_TAB_PRESSES):
             self.page.keyboard.press("Tab")
             if self.page.evaluate("selector => document.activeElement.matches(selector)", selector):
                 break
         else:
             raise AssertionError(f"{self.page.url}: Tab does not lead to {selector}")
-        if not self.page.evaluate(HAS_RING):
-            self._note(f"{selector} looks the same with and without the focus")
+        if not self.page.evaluate(HAS_FOCUS_RING_JS):
+            self._record_problem(f"{selector} looks the same with and without the focus")
 
     def _on_console(self, message: Any) -> None:
-        is_of_site = message.location["url"].endswith("/favicon.ico")  # which the site has, or has not
-        if message.type in ("error", "warning") and not is_of_site:
-            self._note(f"console: {message.text}")
+        is_favicon = message.location["url"].endswith("/favicon.ico")  # which the site has, or has not
+        if message.type in ("error", "warning") and not is_favicon:
+            self._record_problem(f"console: {message.text}")
 
     def _on_request(self, request: Any) -> None:
         if not request.url.startswith((self.home, "data:")):
-            self._note(f"request to {request.url}")
+            self._record_problem(f"request to {request.url}")
 
-    def _note(self, problem: str) -> None:
+    def _record_problem(self, problem: str) -> None:
         self.problems.append(f"{self.page.url.removeprefix(self.home)}: {problem}")

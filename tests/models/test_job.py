@@ -69,9 +69,9 @@ def test_a_job_from_plain_sql_runs_in_a_worker_with_its_result() -> None:
 # Constraints
 
 
-READY = {"task": "'x'"}
+REQUIRED_COLUMNS = {"task": "'x'"}
 
-BROKEN = [
+CONSTRAINT_VIOLATIONS = [
     ("pgqueue_job_state", {"state": "'paused'"}),
     ("pgqueue_job_state", {"state": "''"}),
     ("pgqueue_job_priority", {"priority": "101"}),
@@ -95,9 +95,9 @@ BROKEN = [
 
 
 @pytest.mark.django_db
-@pytest.mark.parametrize(("name", "columns"), BROKEN)
-def test_what_no_row_may_say_is_refused_by_the_database(name: str, columns: dict[str, str]) -> None:
-    columns = {**READY, **columns}
+@pytest.mark.parametrize(("name", "columns"), CONSTRAINT_VIOLATIONS)
+def test_database_constraints_reject_invalid_jobs(name: str, columns: dict[str, str]) -> None:
+    columns = {**REQUIRED_COLUMNS, **columns}
     statement = (
         f"INSERT INTO django_pgqueue_job ({', '.join(columns)}) VALUES ({', '.join(columns.values())})"
     )
@@ -108,7 +108,7 @@ def test_what_no_row_may_say_is_refused_by_the_database(name: str, columns: dict
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("state", ["scheduled", "ready", "running"])
-def test_two_live_jobs_cannot_hold_one_key(state: str) -> None:
+def test_unfinished_jobs_cannot_share_unique_key(state: str) -> None:
     execute("INSERT INTO django_pgqueue_job (task, unique_key) VALUES ('x', 'k')")
     lease = "now()" if state == "running" else "NULL"
     with pytest.raises(IntegrityError, match="pgqueue_job_unique_key"), transaction.atomic():
@@ -119,7 +119,7 @@ def test_two_live_jobs_cannot_hold_one_key(state: str) -> None:
 
 
 @pytest.mark.django_db
-def test_ended_jobs_may_share_a_key_and_so_may_jobs_without_one() -> None:
+def test_unique_constraint_ignores_finished_jobs_and_null_keys() -> None:
     for state in ("done", "failed", "cancelled", "ready"):
         execute("INSERT INTO django_pgqueue_job (task, unique_key, state) VALUES ('x', 'k', %s)", state)
         execute("INSERT INTO django_pgqueue_job (task, state) VALUES ('x', %s)", state)
@@ -127,15 +127,15 @@ def test_ended_jobs_may_share_a_key_and_so_may_jobs_without_one() -> None:
 
 
 @pytest.mark.django_db
-def test_the_constraints_that_exist_are_those_of_the_models() -> None:
+def test_every_check_constraint_has_a_test_case() -> None:
     rows = execute(
         "SELECT conname FROM pg_constraint WHERE conrelid = 'django_pgqueue_job'::regclass AND contype = 'c'"
     )
-    assert {name for (name,) in rows} == {name for name, _ in BROKEN if name.startswith("pgqueue")}
+    assert {name for (name,) in rows} == {name for name, _ in CONSTRAINT_VIOLATIONS if name.startswith("pgqueue")}
 
 
 @pytest.mark.django_db
-def test_a_deleted_job_takes_its_failures_along_and_leaves_its_rejections() -> None:
+def test_deleting_job_deletes_failures_and_keeps_rejections() -> None:
     job = Job.objects.create(task="x")
     job_id = job.pk
     Failure.objects.create(job=job, generation=1, kind="error")
@@ -168,8 +168,8 @@ def test_the_jobs_table_has_partial_indexes_and_its_primary_key_only() -> None:
         " FROM pg_index AS i JOIN pg_class AS c ON c.oid = i.indexrelid"
         " WHERE i.indrelid = 'django_pgqueue_job'::regclass AND NOT i.indisprimary"
     )
-    found = {row[0]: row[1:] for row in rows}
-    assert set(found) == {
+    indexes = {row[0]: row[1:] for row in rows}
+    assert set(indexes) == {
         "pgqueue_job_ready",
         "pgqueue_job_scheduled",
         "pgqueue_job_running",
@@ -182,7 +182,7 @@ def test_the_jobs_table_has_partial_indexes_and_its_primary_key_only() -> None:
     }
     columns = {
         name: definition.partition(" USING ")[2].removeprefix("btree ").partition(" WHERE ")[0]
-        for name, (_, _, definition) in found.items()
+        for name, (_, _, definition) in indexes.items()
     }
     assert columns == {
         "pgqueue_job_ready": "(queue, ((- priority)), id)",
@@ -196,12 +196,12 @@ def test_the_jobs_table_has_partial_indexes_and_its_primary_key_only() -> None:
         "pgqueue_job_awaits_prereqs": "(id)",
     }
     for name, state in (("ready", "ready"), ("scheduled", "scheduled"), ("running", "running")):
-        assert f"'{state}'" in found[f"pgqueue_job_{name}"][1]
-    assert [name for name, (unique, _, _) in found.items() if unique] == ["pgqueue_job_unique_key"]
+        assert f"'{state}'" in indexes[f"pgqueue_job_{name}"][1]
+    assert [name for name, (unique, _, _) in indexes.items() if unique] == ["pgqueue_job_unique_key"]
 
 
 @pytest.mark.django_db
-def test_every_column_of_a_job_that_has_a_natural_default_has_it_in_the_database() -> None:
+def test_task_is_only_required_column_without_database_default() -> None:
     rows = execute(
         "SELECT column_name FROM information_schema.columns WHERE table_name = 'django_pgqueue_job'"
         " AND is_nullable = 'NO' AND column_default IS NULL AND is_identity = 'NO'"

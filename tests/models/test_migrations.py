@@ -78,7 +78,7 @@ def test_no_migration_depends_on_another_app() -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_vacuum_leaves_the_tables_their_size_for_else_it_locks_workers_out() -> None:
+def test_vacuum_does_not_truncate_queue_tables() -> None:
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT relname FROM pg_class WHERE 'vacuum_truncate=off' = ANY (reloptions) AND relkind = 'r'"
@@ -129,7 +129,7 @@ class Project:
         (self.folder / name).write_text(text)
 
 
-def url_with(url: str, *, database: str, user: str = "", **options: str) -> str:
+def build_database_url(url: str, *, database: str, user: str = "", **options: str) -> str:
     parts = urlsplit(url)
     if user:
         parts = parts._replace(netloc=f"{quote(user)}@{parts.netloc.rpartition('@')[2]}")
@@ -169,10 +169,10 @@ def project(server: Server, tmp_path: Path) -> Project:
         server.execute(
             "DROP SCHEMA IF EXISTS public, app_queue CASCADE", "CREATE SCHEMA public", database=name
         )
-    return Project(tmp_path, url_with(os.environ["PGQUEUE_DATABASE_URL"], database=server.name))
+    return Project(tmp_path, build_database_url(os.environ["PGQUEUE_DATABASE_URL"], database=server.name))
 
 
-SHOW = """
+LIST_TABLES_CODE = """
 import json
 from django.db import connections
 def tables(alias):
@@ -187,7 +187,7 @@ def test_migrating_another_database_both_ways_twice_touches_only_that_one(
     project: Project,
 ) -> None:
     """Report 116."""
-    code = SHOW + (
+    code = LIST_TABLES_CODE + (
         "seen = []\n"
         "for _ in range(2):\n"
         "    call_command('migrate', database='other', verbosity=0)\n"
@@ -198,13 +198,13 @@ def test_migrating_another_database_both_ways_twice_touches_only_that_one(
         "    seen.append([tables('default'), tables('other')])\n"
         "print(json.dumps(seen))\n"
     )
-    there = [[], sorted(TABLES)]
-    assert json.loads(project.run(code)) == [there, [[], []], there, [[], []]]
+    migrated = [[], sorted(TABLES)]
+    assert json.loads(project.run(code)) == [migrated, [[], []], migrated, [[], []]]
 
 
 @pytest.mark.slow
-def test_each_migration_goes_back_and_forth_with_rows_in_the_tables(project: Project) -> None:
-    code = SHOW + (
+def test_migrations_are_reversible_with_existing_rows(project: Project) -> None:
+    code = LIST_TABLES_CODE + (
         "from django_pgqueue.models import Job\n"
         "call_command('migrate', verbosity=0)\n"
         "Job.objects.create(task='x')\n"
@@ -226,7 +226,7 @@ class Router:
         return (db == "other") == (app_label == "django_pgqueue")
 """
 
-USE = """
+RUN_JOB_CODE = """
 from django.core.management import call_command
 from django.db import connections, transaction
 from django_pgqueue.models import Job
@@ -252,10 +252,10 @@ def test_a_router_may_send_the_whole_app_to_another_database(project: Project) -
     """Reports 116 and 117."""
     project.add("own_router.py", ROUTER)
     project.add("own_tasks.py", OWN_TASKS)
-    code = SHOW + (
+    code = LIST_TABLES_CODE + (
         "call_command('migrate', verbosity=0)\n"
         "call_command('migrate', database='other', verbosity=0)\n"
-        f"{USE}\n"
+        f"{RUN_JOB_CODE}\n"
         "call_command('check', verbosity=0)\n"
         "print(json.dumps([tables('default'), tables('other'), Job.objects.using('other').count()]))\n"
     )
@@ -264,16 +264,16 @@ def test_a_router_may_send_the_whole_app_to_another_database(project: Project) -
 
 
 @pytest.mark.slow
-def test_the_queue_may_live_in_a_schema_of_its_own_without_access_to_public(
+def test_queue_works_in_custom_schema_without_access_to_public(
     project: Project, server: Server
 ) -> None:
     """Report 118."""
     role = f"pgqueue_role_{os.getpid()}"
-    url = url_with(project.url, database=server.name, user=role, options="-c search_path=app_queue")
+    url = build_database_url(project.url, database=server.name, user=role, options="-c search_path=app_queue")
     project.add("own_tasks.py", OWN_TASKS)
-    code = SHOW + (
+    code = LIST_TABLES_CODE + (
         "call_command('migrate', verbosity=0)\n"
-        f"{USE}\n"
+        f"{RUN_JOB_CODE}\n"
         "with connections['default'].cursor() as cursor:\n"
         "    cursor.execute(\"SELECT DISTINCT schemaname FROM pg_tables WHERE tablename LIKE 'django_pgqueue_%'\")\n"
         "    schemas = [row[0] for row in cursor.fetchall()]\n"
@@ -315,7 +315,7 @@ class UuidAutoField(models.AutoField):
         "own_fields.UuidAutoField",
     ],
 )
-def test_no_default_auto_field_makes_a_migration(project: Project, field: str) -> None:
+def test_default_auto_field_setting_does_not_generate_migration(project: Project, field: str) -> None:
     """Report 120."""
     project.add("own_fields.py", UUID_FIELD)
     code = (
@@ -381,7 +381,7 @@ def test_commands_that_need_no_database_work_without_one(project: Project) -> No
     assert project.run(code, url=nowhere, STATIC_ROOT="'static-root'") == "done"
 
 
-def test_a_worker_without_its_tables_says_what_to_do(project: Project) -> None:
+def test_worker_suggests_migrate_when_tables_are_missing(project: Project) -> None:
     """Report 104."""
     code = (
         "from django.core.management import CommandError\n"
@@ -390,21 +390,21 @@ def test_a_worker_without_its_tables_says_what_to_do(project: Project) -> None:
         "except CommandError as error:\n"
         "    print(error)\n"
     )
-    said = project.run(code)
-    assert "run manage.py migrate" in said
+    output = project.run(code)
+    assert "run manage.py migrate" in output
 
 
 # The queue beside a default database of another kind
 
 
 SQLITE = "{'ENGINE': 'django.db.backends.sqlite3', 'NAME': ':memory:'}"
-BESIDE = {
+SQLITE_DEFAULT_SETTINGS = {
     "DATABASES": f"{{'default': {SQLITE}, 'queue': DATABASES['default']}}",
     "TASKS": "{'default': {**TASKS['default'], 'OPTIONS': {'DATABASE': 'queue'}}}",
 }
 
 
-def test_no_migration_does_anything_on_another_kind_of_database(
+def test_migrations_run_no_sql_on_sqlite(
     monkeypatch, tmp_path: Path, django_db_blocker
 ) -> None:
     """One that does must ask for the vendor: `PostgresSQL` for SQL, `required_db_vendor` for a model."""
@@ -416,21 +416,21 @@ def test_no_migration_does_anything_on_another_kind_of_database(
     monkeypatch.setitem(connections.settings, "lite", {**lite, "OPTIONS": {}})
     loader = MigrationLoader(None)
     names = migration_names()
-    ways = [(name, "apply") for name in names] + [(name, "unapply") for name in reversed(names)]
-    with django_db_blocker.unblock(), CaptureQueriesContext(connections["lite"]) as asked:
-        for name, way in ways:
+    steps = [(name, "apply") for name in names] + [(name, "unapply") for name in reversed(names)]
+    with django_db_blocker.unblock(), CaptureQueriesContext(connections["lite"]) as queries:
+        for name, direction in steps:
             before = loader.project_state(("django_pgqueue", name), at_end=False)
             with connections["lite"].schema_editor(atomic=False) as editor:
-                getattr(loader.get_migration("django_pgqueue", name), way)(before, editor)
-            assert [query["sql"] for query in asked if "PRAGMA" not in query["sql"]] == [], name
+                getattr(loader.get_migration("django_pgqueue", name), direction)(before, editor)
+            assert [query["sql"] for query in queries if "PRAGMA" not in query["sql"]] == [], name
     connections["lite"].close()
     del connections["lite"]
 
 
 @pytest.mark.slow
-def test_the_default_database_may_be_sqlite_with_the_queue_beside_it(project: Project) -> None:
+def test_queue_works_with_sqlite_default_database(project: Project) -> None:
     project.add("own_tasks.py", OWN_TASKS)
-    code = SHOW + (
+    code = LIST_TABLES_CODE + (
         "import io\n"
         "call_command('migrate', verbosity=0)\n"
         "call_command('migrate', database='queue', verbosity=0)\n"
@@ -450,7 +450,7 @@ def test_the_default_database_may_be_sqlite_with_the_queue_beside_it(project: Pr
         "seen += [Job.objects.using('queue').count(), tables('default'), tables('queue')]\n"
         "print(json.dumps(seen))\n"
     )
-    assert json.loads(project.run(code, **BESIDE)) == ["HELLO", 0, [], sorted(TABLES)]
+    assert json.loads(project.run(code, **SQLITE_DEFAULT_SETTINGS)) == ["HELLO", 0, [], sorted(TABLES)]
 
 
 OWN_TEST = """
@@ -473,7 +473,7 @@ class Enqueues(TransactionTestCase):
 
 
 @pytest.mark.slow
-def test_djangos_own_test_command_works_beside_a_default_database_of_another_kind(project: Project) -> None:
+def test_django_test_command_works_with_sqlite_default_database(project: Project) -> None:
     project.add("own_tasks.py", OWN_TASKS)
     project.add("test_own.py", OWN_TEST)
     code = (
@@ -485,16 +485,16 @@ def test_djangos_own_test_command_works_beside_a_default_database_of_another_kin
         "call_command('test', 'test_own', interactive=False, verbosity=0)\n"
         "print('passed')\n"
     )
-    assert project.run(code, **BESIDE) == "passed"
+    assert project.run(code, **SQLITE_DEFAULT_SETTINGS) == "passed"
 
 
-DENIES = """
+DENYING_ROUTER_CODE = """
 class Denies:
     def allow_migrate(self, db, app_label, **hints):
         return False if app_label == "django_pgqueue" else None
 """
 
-START = """
+START_WORKER_CODE = """
 from django.core.management import CommandError
 try:
     call_command('runworker', batch=True, verbosity=0)
@@ -505,13 +505,13 @@ except CommandError as error:
 
 
 @pytest.mark.slow
-def test_migrations_recorded_under_a_router_that_denied_the_tables_are_mended_by_what_is_advised(
+def test_suggested_commands_create_tables_skipped_by_router(
     project: Project,
 ) -> None:
-    project.add("own_router.py", DENIES)
+    project.add("own_router.py", DENYING_ROUTER_CODE)
     project.run("call_command('migrate', verbosity=0)", DATABASE_ROUTERS="['own_router.Denies']")
-    said = project.run(f"call_command('migrate', verbosity=0)\n{START}")
-    commands = re.findall(r"manage\.py (.*?)(?:, then|$)", said)
-    assert len(commands) == 2 and "though their migrations are recorded there" in said
+    output = project.run(f"call_command('migrate', verbosity=0)\n{START_WORKER_CODE}")
+    commands = re.findall(r"manage\.py (.*?)(?:, then|$)", output)
+    assert len(commands) == 2 and "though their migrations are recorded there" in output
     advised = "\n".join(f"call_command(*{command.split()!r}, verbosity=0)" for command in commands)
-    assert project.run(f"{advised}\n{START}") == "works"
+    assert project.run(f"{advised}\n{START_WORKER_CODE}") == "works"

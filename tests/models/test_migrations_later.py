@@ -33,7 +33,7 @@ from django_pgqueue.migrations._operations import PostgresSQL
 pytestmark = pytest.mark.django_db(transaction=True)  # for what refuses to run in one
 
 # What a statement about a table with rows may not hold, and what to do instead.
-RULES = {
+UNSAFE_SQL_PATTERNS = {
     r"(?<!DROP )INDEX (?!CONCURRENTLY)": "builds an index while nobody can write: do it concurrently",
     r"DROP INDEX (?!CONCURRENTLY)": "lets all others wait for the slowest reader: do it concurrently",
     r"ADD CONSTRAINT \S+ UNIQUE": "builds an index while nobody can write: a unique index, concurrently",
@@ -52,7 +52,7 @@ TOUCHED = re.compile(r'(?:ALTER TABLE| ON) "?(\w+)')
 DROPPED = re.compile(r'DROP COLUMN "?(\w+)')
 
 
-def breaches(migration: Migration, before: ProjectState) -> list[str]:
+def find_violations(migration: Migration, before: ProjectState) -> list[str]:
     """Return what the migration must not do, by the SQL that Django makes of it; none of it is run.
 
     `before` is the project's state at its beginning. A column may go once its field has gone by a migration before.
@@ -73,8 +73,8 @@ def breaches(migration: Migration, before: ProjectState) -> list[str]:
     for statement in statements:
         if CREATED.match(statement) or new.intersection(TOUCHED.findall(statement)[:1]):
             continue
-        found += [f"{statement} {why}" for rule, why in RULES.items() if re.search(rule, statement)]
-        if columns_of(before).intersection(DROPPED.findall(statement)):
+        found += [f"{statement} {reason}" for rule, reason in UNSAFE_SQL_PATTERNS.items() if re.search(rule, statement)]
+        if get_columns(before).intersection(DROPPED.findall(statement)):
             found.append(
                 f"{statement} takes a column away that old code uses: its field first, a release before"
             )
@@ -88,32 +88,32 @@ def all_operations(operations: Sequence[Operation]) -> Iterator[Operation]:
             yield from all_operations(operation.database_operations)
 
 
-def columns_of(state: ProjectState) -> set[str]:
+def get_columns(state: ProjectState) -> set[str]:
     found = state.apps.get_app_config("django_pgqueue").get_models() if state.models else []
     return {field.column for model in found for field in model._meta.local_concrete_fields}
 
 
-def test_every_migration_keeps_the_rules() -> None:
+def test_every_migration_is_safe_for_running_workers() -> None:
     loader = MigrationLoader(None)
     names = sorted(name for app, name in loader.disk_migrations if app == "django_pgqueue")
     assert names[0] == "0001_initial"
     for name in names:
         before = loader.project_state(("django_pgqueue", name), at_end=False)
-        assert breaches(loader.get_migration("django_pgqueue", name), before) == [], name
+        assert find_violations(loader.get_migration("django_pgqueue", name), before) == [], name
 
 
 # The rules themselves
 
 
-def breaches_of(*operations: Operation, atomic: bool = True) -> str:
+def check_operations(*operations: Operation, atomic: bool = True) -> str:
     """Return those of a next migration with these operations, a line each."""
     migration = Migration("9999_next", "django_pgqueue")
     migration.operations, migration.atomic = list(operations), atomic
-    return "\n".join(breaches(migration, MigrationLoader(None).project_state()))
+    return "\n".join(find_violations(migration, MigrationLoader(None).project_state()))
 
 
-def name_of(given: Operation | str) -> str:
-    return given if isinstance(given, str) else given.describe()
+def get_param_id(param: Operation | str) -> str:
+    return param if isinstance(param, str) else param.describe()
 
 
 CHECK = models.CheckConstraint(name="new_check", condition=models.Q(attempts__gte=0))
@@ -139,24 +139,24 @@ NEW_TABLE = CreateModel(
         WITHOUT_PROGRESS,
         PostgresSQL("ALTER TABLE django_pgqueue_job DROP COLUMN gone_from_the_models", PostgresSQL.noop),
     ],
-    ids=name_of,
+    ids=get_param_id,
 )
-def test_what_old_workers_do_not_notice_is_allowed(operation: Operation) -> None:
-    assert breaches_of(operation) == ""
+def test_backward_compatible_operation_is_allowed(operation: Operation) -> None:
+    assert check_operations(operation) == ""
 
 
 @pytest.mark.parametrize(
     "operation",
     [AddIndexConcurrently("job", INDEX), RemoveIndexConcurrently("job", "pgqueue_job_expires")],
-    ids=name_of,
+    ids=get_param_id,
 )
-def test_indexes_come_and_go_concurrently_outside_a_transaction(operation: Operation) -> None:
-    assert breaches_of(operation, atomic=False) == ""
-    assert "set atomic = False" in breaches_of(operation)
+def test_concurrent_index_operations_require_non_atomic_migration(operation: Operation) -> None:
+    assert check_operations(operation, atomic=False) == ""
+    assert "set atomic = False" in check_operations(operation)
 
 
 @pytest.mark.parametrize(
-    ("operation", "why"),
+    ("operation", "reason"),
     [
         (AddIndex("job", INDEX), "builds an index"),
         (RemoveIndex("job", "pgqueue_job_expires"), "lets all others wait"),
@@ -178,7 +178,7 @@ def test_indexes_come_and_go_concurrently_outside_a_transaction(operation: Opera
             "every row anew",
         ),
     ],
-    ids=name_of,
+    ids=get_param_id,
 )
-def test_what_old_workers_would_notice_is_found(operation: Operation, why: str) -> None:
-    assert re.search(why, breaches_of(operation))
+def test_unsafe_migration_operation_is_detected(operation: Operation, reason: str) -> None:
+    assert re.search(reason, check_operations(operation))

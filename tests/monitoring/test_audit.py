@@ -47,7 +47,7 @@ CONSTRAINTS = (
 
 
 @pytest.fixture
-def unchecked() -> Iterator[None]:
+def without_constraints() -> Iterator[None]:
     """Take the database's own guards away, until the test's transaction is rolled back."""
     with connection.cursor() as cursor:
         for name in CONSTRAINTS:
@@ -69,79 +69,79 @@ def sql(statement: str, *values: Any) -> int:
         return cursor.rowcount
 
 
-def change(job_id: int, what: str) -> int:
+def update_job(job_id: int, what: str) -> int:
     assert sql(f"UPDATE django_pgqueue_job SET {what} WHERE id = %s", job_id) == 1
     return job_id
 
 
-def running() -> int:
+def create_running_job() -> int:
     new_job()
     return claim_one().job_id
 
 
-def done() -> int:
+def create_done_job() -> int:
     new_job()
     lease = claim_one()
     consumer.complete(lease)
     return lease.job_id
 
 
-def failure(job_id: int, generation: int = 1, kind: str = "error") -> int:
+def add_failure(job_id: int, generation: int = 1, kind: str = "error") -> int:
     Failure.objects.create(job_id=job_id, generation=generation, kind=kind)
     return job_id
 
 
-def effect(job_id: int, generation: int = 1) -> int:
+def add_effect(job_id: int, generation: int = 1) -> int:
     Effect.objects.create(job_id=job_id, generation=generation, key="mail")
     return job_id
 
 
-def event(job_id: int, generation: int, what: str = "released") -> int:
+def add_event(job_id: int, generation: int, what: str = "released") -> int:
     Event.objects.create(job_id=job_id, generation=generation, kind=what)
     return job_id
 
 
-def rejection(job_id: int, **columns: Any) -> int:
+def add_rejection(job_id: int, **columns: Any) -> int:
     Rejection.objects.create(job_id=job_id, **{"action": "complete", "verdict": "superseded", **columns})
     return job_id
 
 
-def two_of_one_key() -> tuple[int, ...]:
+def create_duplicate_unique_jobs() -> tuple[int, ...]:
     return new_job(unique_key="k"), new_job(unique_key="k", state="scheduled")
 
 
-def in_hand_of_one_key(concurrency: int = 1, **rule: Any) -> int:
+def create_active_limited_jobs(concurrency: int = 1, **rule: Any) -> int:
     LimitState.objects.create(key="k", **{"concurrency": concurrency, **rule})
     new_job(limit_key="k")
     return new_job(limit_key="k")
 
 
-def given_back_after_the_limit_was_lowered() -> None:
-    in_hand_of_one_key(2)
+def release_after_lowering_limit() -> None:
+    create_active_limited_jobs(2)
     lease = claim_one("A")
     LimitState.objects.update(concurrency_override=1, set_at=Now())
     consumer.release(lease, started=True)
 
 
-def blocked_for_long(**rule: Any) -> int:
+def create_old_blocked_job(**rule: Any) -> int:
     """Return a blocked job that has waited for ten minutes, for a limit of this rule if any, beside a worker."""
     if rule:
         LimitState.objects.create(key="k", **{"rule_changed_at": LONG_AGO, "refilled_at": LONG_AGO, **rule})
-    old_worker()
+    create_old_worker()
     return new_job(state="blocked", limit_key="k", enqueued_at=LONG_AGO, run_after=LONG_AGO)
 
 
-def old_worker() -> None:
+def create_old_worker() -> None:
     Worker.objects.create(id="w", host="here", pid=1, concurrency=1, started_at=LONG_AGO)
 
 
-def ended_long_ago(state: str) -> int:
-    return change(done(), f"state = '{state}', finished_at = now() - interval '10 minutes'")
+def create_old_finished_job(state: str) -> int:
+    return update_job(create_done_job(), f"state = '{state}', finished_at = now() - interval '10 minutes'")
 
 
-def waits_for(*needs: int, allow_failure: bool | None = None, **columns: Any) -> int:
+def create_dependent(*needs: int, allow_failure: bool | None = None, **columns: Any) -> int:
     """Return a job that has waited for these for ten minutes, beside a worker."""
-    old_worker()
+    create_old_worker()
     old = {"enqueued_at": LONG_AGO, "run_after": LONG_AGO}
     job_id = new_job(**{"state": "blocked", "awaits_prerequisites": True, **old, **columns})
     for position, need in enumerate(needs):
@@ -151,65 +151,65 @@ def waits_for(*needs: int, allow_failure: bool | None = None, **columns: Any) ->
     return job_id
 
 
-def of_occurrence(occurrence: str, task: str = "shop.tasks.nothing") -> int:
+def create_periodic_job(occurrence: str, task: str = "shop.tasks.nothing") -> int:
     return new_job(task=task, headers={"schedule": "nightly", "scheduled_for": occurrence})
 
 
-def two_of_one_occurrence() -> tuple[int, ...]:
+def create_duplicate_periodic_jobs() -> tuple[int, ...]:
     Schedule.objects.create(name="nightly", task="shop.tasks.nothing", rule="0 3 * * *")
-    of_occurrence("2026-12-22T03:00:00+00:00")
-    return of_occurrence("2026-12-23T03:00:00+00:00"), of_occurrence("2026-12-23T03:00:00+00:00")
+    create_periodic_job("2026-12-22T03:00:00+00:00")
+    return create_periodic_job("2026-12-23T03:00:00+00:00"), create_periodic_job("2026-12-23T03:00:00+00:00")
 
 
 # How each invariant is broken; several ways where its statement has several sides. Each returns the id to be found.
-BREAKS: list[tuple[str, Callable[[], int | tuple[int, ...]]]] = [
-    ("running-has-lease", lambda: change(running(), "lease_until = NULL")),
-    ("running-has-lease", lambda: change(new_job(), "lease_until = clock_timestamp()")),
-    ("generation-counts-claims", lambda: change(running(), "generation = 5, attempts = 1")),
-    ("generation-counts-claims", lambda: change(running(), "worker_ids = '{}'")),
-    ("attempts-within-generation", lambda: change(running(), "attempts = 2")),
-    ("waiting-has-attempts-left", lambda: change(new_job(max_attempts=1), "attempts = 1")),
-    ("waiting-has-attempts-left", lambda: change(new_job(state="scheduled", max_attempts=1), "attempts = 1")),
-    ("finished-was-claimed", lambda: change(new_job(), "state = 'done', finished_at = now()")),
-    ("finished-was-claimed", lambda: change(done(), "started_at = NULL")),
-    ("finished-has-timestamp", lambda: change(done(), "finished_at = NULL")),
-    ("finished-has-timestamp", lambda: change(new_job(), "finished_at = now()")),
-    ("expired-is-recovered", lambda: change(running(), "lease_until = now() - interval '61 minutes'")),
-    ("past-expiry-is-cancelled", lambda: change(new_job(), "expires_at = now() - interval '61 minutes'")),
-    ("blocked-has-reason", lambda: change(new_job(), "state = 'blocked'")),
-    ("within-limit", in_hand_of_one_key),
-    ("within-limit", lambda: in_hand_of_one_key(5, concurrency_override=1, set_at=LONG_AGO)),
-    ("no-stalled-limit", blocked_for_long),
-    ("no-stalled-limit", lambda: blocked_for_long(concurrency=1)),
-    ("no-stalled-limit", lambda: blocked_for_long(rate=0.005, burst=1.0)),
-    ("no-stalled-workflow", lambda: waits_for(ended_long_ago("done"), ended_long_ago("done"))),
-    ("no-stalled-workflow", lambda: waits_for(ended_long_ago("done"), limit_key="k")),
-    ("no-stalled-workflow", lambda: waits_for(ended_long_ago("failed"), 987654321, allow_failure=True)),
-    ("no-orphaned-dependent", lambda: waits_for(ended_long_ago("failed"), ended_long_ago("done"))),
-    ("no-orphaned-dependent", lambda: waits_for(ended_long_ago("cancelled"))),
-    ("no-orphaned-dependent", lambda: waits_for(987654321)),
-    ("one-job-per-occurrence", two_of_one_occurrence),
-    ("unique-keys", two_of_one_key),
-    ("one-outcome-per-generation", lambda: failure(done())),
-    ("one-outcome-per-generation", lambda: failure(failure(running()))),
-    ("failure-has-claim", lambda: failure(running(), 2)),
-    ("failure-has-claim", lambda: failure(running(), 0)),
-    ("failure-has-claim", lambda: failure(987654321)),
-    ("effect-has-claim", lambda: effect(running(), 2)),
-    ("effect-has-claim", lambda: effect(running(), 0)),
-    ("effect-has-claim", lambda: effect(987654321)),
-    ("event-has-claim", lambda: event(running(), 2)),
-    ("event-has-claim", lambda: event(running(), 0)),
-    ("event-has-claim", lambda: event(new_job(), -1, "run_now")),
-    ("superseded-by-newer", lambda: rejection(running(), generation=1, current_generation=1)),
-    ("superseded-by-newer", lambda: rejection(running(), generation=2, current_generation=1)),
-    ("superseded-by-newer", lambda: rejection(running(), generation=1, current_generation=2)),
-    ("superseded-by-newer", lambda: rejection(running(), generation=1, verdict="accepted")),
-    ("superseded-by-newer", lambda: rejection(running(), generation=1, verdict="already_accepted")),
+VIOLATIONS: list[tuple[str, Callable[[], int | tuple[int, ...]]]] = [
+    ("running-has-lease", lambda: update_job(create_running_job(), "lease_until = NULL")),
+    ("running-has-lease", lambda: update_job(new_job(), "lease_until = clock_timestamp()")),
+    ("generation-counts-claims", lambda: update_job(create_running_job(), "generation = 5, attempts = 1")),
+    ("generation-counts-claims", lambda: update_job(create_running_job(), "worker_ids = '{}'")),
+    ("attempts-within-generation", lambda: update_job(create_running_job(), "attempts = 2")),
+    ("waiting-has-attempts-left", lambda: update_job(new_job(max_attempts=1), "attempts = 1")),
+    ("waiting-has-attempts-left", lambda: update_job(new_job(state="scheduled", max_attempts=1), "attempts = 1")),
+    ("finished-was-claimed", lambda: update_job(new_job(), "state = 'done', finished_at = now()")),
+    ("finished-was-claimed", lambda: update_job(create_done_job(), "started_at = NULL")),
+    ("finished-has-timestamp", lambda: update_job(create_done_job(), "finished_at = NULL")),
+    ("finished-has-timestamp", lambda: update_job(new_job(), "finished_at = now()")),
+    ("expired-is-recovered", lambda: update_job(create_running_job(), "lease_until = now() - interval '61 minutes'")),
+    ("past-expiry-is-cancelled", lambda: update_job(new_job(), "expires_at = now() - interval '61 minutes'")),
+    ("blocked-has-reason", lambda: update_job(new_job(), "state = 'blocked'")),
+    ("within-limit", create_active_limited_jobs),
+    ("within-limit", lambda: create_active_limited_jobs(5, concurrency_override=1, set_at=LONG_AGO)),
+    ("no-stalled-limit", create_old_blocked_job),
+    ("no-stalled-limit", lambda: create_old_blocked_job(concurrency=1)),
+    ("no-stalled-limit", lambda: create_old_blocked_job(rate=0.005, burst=1.0)),
+    ("no-stalled-workflow", lambda: create_dependent(create_old_finished_job("done"), create_old_finished_job("done"))),
+    ("no-stalled-workflow", lambda: create_dependent(create_old_finished_job("done"), limit_key="k")),
+    ("no-stalled-workflow", lambda: create_dependent(create_old_finished_job("failed"), 987654321, allow_failure=True)),
+    ("no-orphaned-dependent", lambda: create_dependent(create_old_finished_job("failed"), create_old_finished_job("done"))),
+    ("no-orphaned-dependent", lambda: create_dependent(create_old_finished_job("cancelled"))),
+    ("no-orphaned-dependent", lambda: create_dependent(987654321)),
+    ("one-job-per-occurrence", create_duplicate_periodic_jobs),
+    ("unique-keys", create_duplicate_unique_jobs),
+    ("one-outcome-per-generation", lambda: add_failure(create_done_job())),
+    ("one-outcome-per-generation", lambda: add_failure(add_failure(create_running_job()))),
+    ("failure-has-claim", lambda: add_failure(create_running_job(), 2)),
+    ("failure-has-claim", lambda: add_failure(create_running_job(), 0)),
+    ("failure-has-claim", lambda: add_failure(987654321)),
+    ("effect-has-claim", lambda: add_effect(create_running_job(), 2)),
+    ("effect-has-claim", lambda: add_effect(create_running_job(), 0)),
+    ("effect-has-claim", lambda: add_effect(987654321)),
+    ("event-has-claim", lambda: add_event(create_running_job(), 2)),
+    ("event-has-claim", lambda: add_event(create_running_job(), 0)),
+    ("event-has-claim", lambda: add_event(new_job(), -1, "run_now")),
+    ("superseded-by-newer", lambda: add_rejection(create_running_job(), generation=1, current_generation=1)),
+    ("superseded-by-newer", lambda: add_rejection(create_running_job(), generation=2, current_generation=1)),
+    ("superseded-by-newer", lambda: add_rejection(create_running_job(), generation=1, current_generation=2)),
+    ("superseded-by-newer", lambda: add_rejection(create_running_job(), generation=1, verdict="accepted")),
+    ("superseded-by-newer", lambda: add_rejection(create_running_job(), generation=1, verdict="already_accepted")),
 ]
 
 
-def busy_queue() -> None:
+def populate_queue() -> None:
     """Leave one job in every state, by every way in which workers and operators bring it there."""
     for delay in (None, 0):
         new_job(max_attempts=2)
@@ -220,7 +220,7 @@ def busy_queue() -> None:
     stale = claim_one("A")
     newer = reclaimed(stale)
     consumer.complete(stale)
-    effect(newer.job_id, 2)
+    add_effect(newer.job_id, 2)
     consumer.complete(newer)
     new_job()
     consumer.release(claim_one("A"))
@@ -231,10 +231,10 @@ def busy_queue() -> None:
     expire(*Job.objects.filter(state="running").values_list("pk", flat=True))
     maintenance_expire.finalize_exhausted_jobs()
     new_job(max_attempts=1)
-    spent = claim_one("A")
-    expire(spent.job_id)
+    exhausted = claim_one("A")
+    expire(exhausted.job_id)
     maintenance_expire.finalize_exhausted_jobs()
-    transitions.retry(spent.job_id)
+    transitions.retry(exhausted.job_id)
     transitions.cancel(new_job())
     new_jobs(3)
     claim.claim(worker="A", limit=2)
@@ -242,91 +242,91 @@ def busy_queue() -> None:
     new_job(state="blocked", limit_key="busy")
 
 
-def test_whatever_workers_and_operators_did_every_invariant_holds():
-    busy_queue()
+def test_normal_operations_violate_no_invariant():
+    populate_queue()
     assert {job.state for job in Job.objects.all()} == {
         "scheduled", "blocked", "ready", "running", "done", "failed", "cancelled",
     }  # fmt: skip
     assert [(finding.invariant.name, finding.ids) for finding in audit()] == [(name, []) for name in NAMES]
 
 
-def test_events_of_a_job_that_is_gone_are_no_finding():
+def test_audit_ignores_events_of_deleted_jobs():
     """Its id may have been given again; its events are kept."""
-    event(987654321, 5)
-    job_id = event(running(), 5)
+    add_event(987654321, 5)
+    job_id = add_event(create_running_job(), 5)
     Event.objects.filter(job_id=job_id).update(created_at=Now() - timedelta(hours=1))
     assert [finding.ids for finding in audit() if finding.invariant.name == "event-has-claim"] == [[]]
 
 
 @pytest.mark.parametrize(
-    "change_it",
+    "arrange",
     [
-        pytest.param(lambda: in_hand_of_one_key(2), id="as many as it allows"),
-        pytest.param(lambda: in_hand_of_one_key(1, concurrency_override=2), id="an operator allows more"),
+        pytest.param(lambda: create_active_limited_jobs(2), id="as many as it allows"),
+        pytest.param(lambda: create_active_limited_jobs(1, concurrency_override=2), id="an operator allows more"),
         pytest.param(
-            lambda: in_hand_of_one_key() and LimitState.objects.update(rule_changed_at=Now()),
+            lambda: create_active_limited_jobs() and LimitState.objects.update(rule_changed_at=Now()),
             id="a newer job lowered it",
         ),
         pytest.param(
-            lambda: in_hand_of_one_key(5) and LimitState.objects.update(concurrency_override=0, set_at=Now()),
+            lambda: create_active_limited_jobs(5) and LimitState.objects.update(concurrency_override=0, set_at=Now()),
             id="an operator lowered it",
         ),
-        pytest.param(given_back_after_the_limit_was_lowered, id="given back since it was lowered"),
-        pytest.param(lambda: blocked_for_long(concurrency=0), id="no room"),
-        pytest.param(lambda: blocked_for_long(rate=0.001, burst=1.0), id="the token is new"),
-        pytest.param(lambda: blocked_for_long(concurrency=1, set_at=Now()), id="an operator made room"),
+        pytest.param(release_after_lowering_limit, id="given back since it was lowered"),
+        pytest.param(lambda: create_old_blocked_job(concurrency=0), id="no room"),
+        pytest.param(lambda: create_old_blocked_job(rate=0.001, burst=1.0), id="the token is new"),
+        pytest.param(lambda: create_old_blocked_job(concurrency=1, set_at=Now()), id="an operator made room"),
         pytest.param(
-            lambda: blocked_for_long(concurrency=1) and Worker.objects.all().delete(), id="no worker"
+            lambda: create_old_blocked_job(concurrency=1) and Worker.objects.all().delete(), id="no worker"
         ),
         pytest.param(
             lambda: (
-                blocked_for_long(concurrency=1)
+                create_old_blocked_job(concurrency=1)
                 and new_job(state="cancelled", limit_key="k", finished_at=Now())
             ),
             id="a place was freed just now",
         ),
     ],
 )
-def test_a_limit_that_was_just_changed_or_has_no_room_is_no_finding(change_it):
-    change_it()
+def test_audit_accepts_full_or_recently_changed_limit(arrange):
+    arrange()
     assert [finding.invariant.name for finding in audit() if not finding.holds] == []
 
 
 @pytest.mark.parametrize(
-    "change_it",
+    "arrange",
     [
-        pytest.param(lambda: waits_for(done()), id="done just now"),
-        pytest.param(lambda: waits_for(change(done(), "state = 'failed'")), id="failed just now"),
-        pytest.param(lambda: waits_for(ended_long_ago("done"), running()), id="one is not done"),
-        pytest.param(lambda: waits_for(ended_long_ago("failed"), running()), id="one has failed, one runs"),
-        pytest.param(lambda: waits_for(ended_long_ago("done"), run_after=Now()), id="retried just now"),
+        pytest.param(lambda: create_dependent(create_done_job()), id="done just now"),
+        pytest.param(lambda: create_dependent(update_job(create_done_job(), "state = 'failed'")), id="failed just now"),
+        pytest.param(lambda: create_dependent(create_old_finished_job("done"), create_running_job()), id="one is not done"),
+        pytest.param(lambda: create_dependent(create_old_finished_job("failed"), create_running_job()), id="one has failed, one runs"),
+        pytest.param(lambda: create_dependent(create_old_finished_job("done"), run_after=Now()), id="retried just now"),
         pytest.param(
-            lambda: waits_for(ended_long_ago("done")) and Worker.objects.all().delete(), id="no worker"
+            lambda: create_dependent(create_old_finished_job("done")) and Worker.objects.all().delete(), id="no worker"
         ),
         pytest.param(
-            lambda: waits_for(done(), awaits_prerequisites=None, limit_key="k"),
+            lambda: create_dependent(create_done_job(), awaits_prerequisites=None, limit_key="k"),
             id="released just now, to wait for a limit",
         ),
         pytest.param(
-            lambda: failure(
-                failure(failure(new_job(), 0, "prerequisite"), 0, "prerequisite"), 0, "prerequisite"
+            lambda: add_failure(
+                add_failure(add_failure(new_job(), 0, "prerequisite"), 0, "prerequisite"), 0, "prerequisite"
             ),
             id="cancelled with what it needs, again and again",
         ),
         pytest.param(
-            lambda: failure(failure(done(), 1, "prerequisite"), 1, "prerequisite"), id="and then done"
+            lambda: add_failure(add_failure(create_done_job(), 1, "prerequisite"), 1, "prerequisite"), id="and then done"
         ),
     ],
 )
-def test_a_flow_that_goes_on_in_time_is_no_finding(change_it):
-    change_it()
+def test_audit_accepts_progressing_workflow(arrange):
+    arrange()
     assert [finding.invariant.name for finding in audit() if not finding.holds] == []
 
 
-def test_so_many_may_wait_that_the_sweep_takes_longer():
+def test_stalled_workflow_threshold_grows_with_blocked_jobs():
     """Each that waits has a thousandth of a second more."""
-    late = waits_for(ended_long_ago("done"))
-    change(late, "enqueued_at = now() - interval '305 seconds'")
+    late = create_dependent(create_old_finished_job("done"))
+    update_job(late, "enqueued_at = now() - interval '305 seconds'")
     sql("UPDATE django_pgqueue_job SET finished_at = now() - interval '305 seconds' WHERE state = 'done'")
     assert [finding.ids for finding in audit() if not finding.holds] == [[late]]
     sql(
@@ -336,32 +336,32 @@ def test_so_many_may_wait_that_the_sweep_takes_longer():
     assert [finding.ids for finding in audit() if not finding.holds] == []
 
 
-def test_a_schedule_s_jobs_may_hand_their_headers_on():
+def test_audit_accepts_inherited_schedule_headers():
     Schedule.objects.create(name="nightly", task="shop.tasks.nothing", rule="0 3 * * *")
     for task in ("shop.tasks.nothing", "shop.tasks.other", "shop.tasks.other"):
-        of_occurrence("2026-12-23T03:00:00+00:00", task)
+        create_periodic_job("2026-12-23T03:00:00+00:00", task)
     new_jobs(2, headers={"schedule": "nightly"})  # an operator ran it twice, beside its occurrences
     assert [finding.invariant.name for finding in audit() if not finding.holds] == []
 
 
-def test_an_expired_lease_waits_in_a_paused_queue():
-    change(running(), "lease_until = now() - interval '61 minutes'")
+def test_audit_accepts_expired_lease_in_paused_queue():
+    update_job(create_running_job(), "lease_until = now() - interval '61 minutes'")
     Queue.objects.create(name="*", paused_at=Now())
     assert [finding.invariant.name for finding in audit() if not finding.holds] == []
 
 
-def test_every_invariant_is_broken_below():
-    assert {name for name, _ in BREAKS} == set(NAMES)
+def test_every_invariant_has_a_violation_case():
+    assert {name for name, _ in VIOLATIONS} == set(NAMES)
 
 
-@pytest.mark.usefixtures("unchecked")
+@pytest.mark.usefixtures("without_constraints")
 @pytest.mark.parametrize(
-    "number", range(len(BREAKS)), ids=[f"{name}-{at}" for at, (name, _) in enumerate(BREAKS)]
+    "number", range(len(VIOLATIONS)), ids=[f"{name}-{at}" for at, (name, _) in enumerate(VIOLATIONS)]
 )
-def test_a_broken_invariant_is_found_with_its_jobs_and_no_other(number):
-    busy_queue()
-    name, break_it = BREAKS[number]
-    offending = break_it()
+def test_violation_reports_only_offending_jobs(number):
+    populate_queue()
+    name, violate = VIOLATIONS[number]
+    offending = violate()
     expected = sorted(offending) if isinstance(offending, tuple) else [offending]
     found = {finding.invariant.name: finding.ids for finding in audit()}
     assert found[name] == expected
@@ -376,23 +376,23 @@ def test_a_broken_invariant_is_found_with_its_jobs_and_no_other(number):
     assert (shown[name]["holds"], shown[name]["ids"]) == (False, expected)
 
 
-@pytest.mark.usefixtures("unchecked")
-def test_only_the_first_of_very_many_ids_are_listed():
-    ids = [change(job_id, "finished_at = now()") for job_id in new_jobs(MAX_REPORTED_IDS + 5)]
+@pytest.mark.usefixtures("without_constraints")
+def test_reported_job_ids_are_capped():
+    ids = [update_job(job_id, "finished_at = now()") for job_id in new_jobs(MAX_REPORTED_IDS + 5)]
     found = {finding.invariant.name: finding.ids for finding in audit()}
     assert found["finished-has-timestamp"] == sorted(ids)[:MAX_REPORTED_IDS]
 
 
 def test_a_clean_database_ends_with_exit_code_0_and_a_line_for_each_invariant():
-    busy_queue()
+    populate_queue()
     out = StringIO()
     assert call_command("pgqueue", "audit", stdout=out, no_color=True) is None
     assert out.getvalue().splitlines() == [f"OK      {invariant.text}" for invariant in INVARIANTS]
 
 
-@pytest.mark.usefixtures("unchecked")
-def test_the_report_for_people_names_the_jobs():
-    job_id = change(running(), "lease_until = NULL")
+@pytest.mark.usefixtures("without_constraints")
+def test_text_report_lists_offending_job_ids():
+    job_id = update_job(create_running_job(), "lease_until = NULL")
     out = StringIO()
     with pytest.raises(CommandError, match=f"1 of {len(INVARIANTS)} invariants are violated"):
         call_command("pgqueue", "audit", stdout=out, no_color=True)
@@ -412,31 +412,31 @@ def test_the_json_report_is_one_object_of_a_stable_shape():
     assert len(set(NAMES)) == len(NAMES)
 
 
-def test_it_runs_on_the_alias_that_was_named():
+def test_audit_uses_database_option():
     with pytest.raises(Exception, match="nobody"):
         call_command("pgqueue", "audit", "--database", "nobody")
 
 
 @pytest.mark.django_db(transaction=True)
-def test_it_is_one_read_only_snapshot(monkeypatch):
+def test_audit_uses_one_read_only_snapshot(monkeypatch):
     """The server itself would refuse a write; what others commit meanwhile is not seen by half."""
     from django_pgqueue.monitoring import audit as monitoring_audit
     from tests.support.tools import InThread
 
-    seen = []
+    snapshots = []
     check = monitoring_audit._check_invariant
 
     def spy(cursor, invariant):
         cursor.execute("SHOW transaction_read_only")
         read_only = cursor.fetchone()[0]
         cursor.execute("SELECT count(*) FROM django_pgqueue_job")
-        seen.append((read_only, cursor.fetchone()[0]))
+        snapshots.append((read_only, cursor.fetchone()[0]))
         InThread(new_job).result()
         return check(cursor, invariant)
 
     monkeypatch.setattr(monitoring_audit, "_check_invariant", spy)
     audit()
-    assert seen == [("on", 0)] * len(INVARIANTS)
+    assert snapshots == [("on", 0)] * len(INVARIANTS)
     assert Job.objects.count() == len(INVARIANTS)
 
     def writes(cursor, invariant):
@@ -450,6 +450,6 @@ def test_it_is_one_read_only_snapshot(monkeypatch):
     new_job()  # and the connection is as it was
 
 
-def test_the_sentence_about_claims_that_are_kept_has_their_number() -> None:
+def test_invariant_text_matches_max_worker_ids() -> None:
     texts = {invariant.name: invariant.text for invariant in INVARIANTS}
     assert f"the last {MAX_WORKER_IDS} have" in texts["generation-counts-claims"]

@@ -22,7 +22,7 @@ def step() -> None:
     """Do nothing."""
 
 
-def test_a_waiting_job_says_for_what_it_waits() -> None:
+def test_explanation_of_waiting_job_gives_reason() -> None:
     job_id = new_job(queue="emails")
     assert said(job_id) == ["Ready: waiting for a worker that serves queue emails."]
     operations.pause_queue("emails", by="anna", until=timedelta(hours=1))
@@ -48,7 +48,7 @@ def test_a_blocked_job_names_its_prerequisite_or_its_limit() -> None:
     ]
 
 
-def test_a_job_whose_task_no_worker_knows_says_so() -> None:
+def test_explanation_reports_unknown_task() -> None:
     job_id = new_job()
     end_batch(
         [
@@ -62,7 +62,7 @@ def test_a_job_whose_task_no_worker_knows_says_so() -> None:
     )
 
 
-def test_a_running_job_says_where_and_who_wants_it_to_stop() -> None:
+def test_explanation_of_running_job_shows_worker_and_cancel_request() -> None:
     job_id = new_job()
     claim_one("box-1")
     assert said(job_id) == ["Running on box-1, whose lease expires at T unless it is renewed."]
@@ -75,13 +75,13 @@ def test_a_running_job_says_where_and_who_wants_it_to_stop() -> None:
     assert said(job_id)[0] == "Held by box-1, whose lease expired at T; no worker has reclaimed the job yet."
 
 
-def test_an_ended_job_says_how() -> None:
-    last, given_up = new_job(max_attempts=1), new_job()
+def test_explanation_of_finished_job_shows_outcome() -> None:
+    last, not_retried = new_job(max_attempts=1), new_job()
     consumer.fail(claim_one(), ValueError("no"))
     consumer.fail(claim_one(), ValueError("no"))
     assert said(last) == ["Failed at T in the last of 1 attempts (ValueError)."]
-    assert said(given_up) == ["Failed at T and will not be retried (ValueError)."]
-    assert said(given_up, failures=False) == ["Failed at T."]
+    assert said(not_retried) == ["Failed at T and will not be retried (ValueError)."]
+    assert said(not_retried, failures=False) == ["Failed at T."]
     cancelled = new_job()
     operations.cancel(cancelled, by="anna")
     assert said(cancelled) == ["Cancelled at T, as requested by anna at T."]
@@ -89,7 +89,7 @@ def test_an_ended_job_says_how() -> None:
     assert said(cancelled) == ["Cancelled at T, as requested by an unknown user at T."]
 
 
-def test_a_job_that_was_cancelled_by_nobody_says_why_where_that_is_on_record() -> None:
+def test_automatic_cancellation_shows_recorded_reason() -> None:
     job_id = new_job(state="cancelled", finished_at=timezone.now())
     assert said(job_id) == ["Cancelled at T; the reason was not recorded."]
     assert said(job_id, failures=False) == [
@@ -101,7 +101,7 @@ def test_a_job_that_was_cancelled_by_nobody_says_why_where_that_is_on_record() -
     assert said(job_id) == ["Cancelled at T: it had expired (not begun by noon)."]
 
 
-def test_a_job_that_is_ready_for_long_says_whether_anybody_serves_its_queue() -> None:
+def test_long_waiting_job_shows_whether_queue_has_worker() -> None:
     job_id = new_job(queue="emails", run_after=timezone.now() - timedelta(minutes=5))
     assert said(job_id) == ["Ready, and due since T: no running worker serves queue emails."]
     Worker.objects.create(id="w", host="h", pid=1, concurrency=1, queues=["emails"])
@@ -110,7 +110,7 @@ def test_a_job_that_is_ready_for_long_says_whether_anybody_serves_its_queue() ->
     ]
 
 
-def test_a_job_that_waits_again_says_what_its_last_attempt_came_to_and_who_has_changed_it() -> None:
+def test_explanation_shows_last_outcome_and_manual_changes() -> None:
     job_id = new_job()
     operations.reschedule(job_id, timedelta(hours=1), by="anna")
     assert said(job_id)[-1] == "anna rescheduled it at T."

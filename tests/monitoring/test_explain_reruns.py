@@ -14,10 +14,10 @@ from tests.support.history import said
 from tests.support.tools import claim_one, end_batch, new_job, reclaimed
 
 pytestmark = pytest.mark.django_db(transaction=True)
-NOW = timedelta(0)
+NO_DELAY = timedelta(0)
 
 
-def test_a_job_that_ran_twice_says_whose_lease_expired_and_that_the_late_completion_was_refused() -> None:
+def test_explanation_shows_expired_lease_and_rejected_completion() -> None:
     job_id = new_job()
     late = claim_one("box-1")
     newer = reclaimed(late, "box-2")
@@ -29,7 +29,7 @@ def test_a_job_that_ran_twice_says_whose_lease_expired_and_that_the_late_complet
     ]
 
 
-def test_a_lost_attempt_that_was_never_heard_of_again_may_not_have_begun() -> None:
+def test_expired_lease_without_rejection_is_reported_as_claimed_twice() -> None:
     job_id = new_job()
     consumer.complete(reclaimed(claim_one("box-1")))
     assert said(job_id)[0] == "Claimed twice: the lease of generation 1 expired at T."
@@ -37,9 +37,9 @@ def test_a_lost_attempt_that_was_never_heard_of_again_may_not_have_begun() -> No
     assert said(job_id)[0] == "Claimed twice: the lease of generation 1 was found expired at T."
 
 
-def test_a_retry_by_the_policy_is_told_from_one_by_a_person() -> None:
+def test_explanation_distinguishes_automatic_and_manual_retries() -> None:
     job_id = new_job()
-    consumer.fail(claim_one(), ValueError("no"), delay=NOW)
+    consumer.fail(claim_one(), ValueError("no"), delay=NO_DELAY)
     consumer.fail(claim_one(), KeyError("no"))
     operations.retry(job_id, by="anna")
     claim_one()
@@ -56,7 +56,7 @@ def test_a_retry_by_the_policy_is_told_from_one_by_a_person() -> None:
 
 
 @pytest.mark.parametrize(
-    ("event", "why"),
+    ("event", "reason"),
     [
         (EventKind.RELEASED, "generation 1 was released at T (why)"),
         (EventKind.SNOOZED, "generation 1 snoozed at T (why)"),
@@ -64,16 +64,16 @@ def test_a_retry_by_the_policy_is_told_from_one_by_a_person() -> None:
         (EventKind.UNKNOWN_TASK, "the worker of generation 1 could not find the task at T"),
     ],
 )
-def test_a_job_that_was_given_back_says_why(event: EventKind, why: str) -> None:
+def test_explanation_of_released_job_gives_reason(event: EventKind, reason: str) -> None:
     job_id = new_job()
     end_batch([AttemptOutcome.postponed(claim_one(), timedelta(hours=1), "why", event)])
     operations.run_now(job_id, by="ben")
     claim_one()
-    assert why in said(job_id)[0]
+    assert reason in said(job_id)[0]
     assert "; ben requested an immediate run at T." in said(job_id)[0]
 
 
-def test_a_job_that_was_revoked_says_by_whom_and_what_its_worker_still_tried() -> None:
+def test_revoked_lease_shows_actor_and_rejected_write() -> None:
     job_id = new_job()
     lease = claim_one("box-1")
     operations.revoke_lease(job_id, generation=1, by="anna")
@@ -88,17 +88,17 @@ def test_a_job_that_was_revoked_says_by_whom_and_what_its_worker_still_tried() -
     assert "generation 2 was done; cleo retried it at T." in said(job_id)[0]
 
 
-def test_what_is_not_on_record_is_said_to_be_so() -> None:
+def test_explanation_reports_unrecorded_outcome() -> None:
     job_id = new_job()
     consumer.release(claim_one())  # unbegun, which leaves no row
     claim_one()
     assert said(job_id)[0].startswith("Claimed twice: generation 1 has no recorded outcome")
 
 
-def test_many_reasons_are_counted_and_the_last_is_told() -> None:
+def test_many_attempts_are_summarized_with_last_outcome() -> None:
     job_id = new_job(max_attempts=9)
     for _ in range(4):
-        consumer.fail(claim_one(), ValueError("no"), delay=NOW)
+        consumer.fail(claim_one(), ValueError("no"), delay=NO_DELAY)
     lost = claim_one("box-1")
     newer = reclaimed(lost)
     consumer.complete(lost)
@@ -106,17 +106,17 @@ def test_many_reasons_are_counted_and_the_last_is_told() -> None:
         "Claimed 6 times. Earlier outcomes: 4 × error, 1 × lease expired. Last: the lease of generation 5 expired at T;"
         " its completion by box-1 was rejected N s later."
     )
-    consumer.fail(newer, ValueError("no"), delay=NOW)
+    consumer.fail(newer, ValueError("no"), delay=NO_DELAY)
     claim_one()
     assert said(job_id)[1] == "A stale write was rejected: complete by generation 5 at T."
     Job.objects.update(generation=60)  # more than are kept
     assert said(job_id)[0].startswith("Claimed 60 times. Outcomes of the previous 6 attempts: ")
 
 
-def test_who_may_not_see_failures_or_rejections_reads_nothing_of_them() -> None:
+def test_explanation_hides_failures_and_rejections_without_permission() -> None:
     job_id = new_job()
     late = claim_one()
-    consumer.fail(reclaimed(late), ValueError("secret"), delay=NOW)
+    consumer.fail(reclaimed(late), ValueError("secret"), delay=NO_DELAY)
     consumer.complete(late)
     claim_one()
     (first, _running) = said(job_id, failures=False, rejections=False)

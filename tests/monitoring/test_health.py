@@ -23,8 +23,8 @@ NOW = datetime(2026, 3, 4, 5, 6, tzinfo=UTC)
 HOUR, MINUTE, SECOND = timedelta(hours=1), timedelta(minutes=1), timedelta(seconds=1)
 
 
-def worker(**given: Any) -> WorkerStatus:
-    told: dict[str, Any] = {
+def make_worker(**overrides: Any) -> WorkerStatus:
+    defaults: dict[str, Any] = {
         "id": "w",
         "host": "h",
         "pid": 1,
@@ -36,11 +36,11 @@ def worker(**given: Any) -> WorkerStatus:
         "seen_at": NOW,
         "health": WorkerHealth.ALIVE,
     }
-    return WorkerStatus(**{**told, **given})
+    return WorkerStatus(**{**defaults, **overrides})
 
 
-def status(**given: Any) -> QueueStatus:
-    told: dict[str, Any] = {
+def make_status(**overrides: Any) -> QueueStatus:
+    defaults: dict[str, Any] = {
         "name": "emails",
         "has_pause": False,
         "paused_at": None,
@@ -58,21 +58,21 @@ def status(**given: Any) -> QueueStatus:
         "are_all_paused": False,
         "at": NOW,
     }
-    return QueueStatus(**{**told, **given})
+    return QueueStatus(**{**defaults, **overrides})
 
 
-def judged(
+def classify(
     queue: QueueStatus, *, workers: Any = None, claimed: timedelta | None = None, **limits: Any
 ) -> QueueHealth:
-    lately = RecentStats(period=HOUR, claimed_at=None if claimed is None else NOW - claimed)
-    processes = [worker()] if workers is None else workers
+    recent_stats = RecentStats(period=HOUR, claimed_at=None if claimed is None else NOW - claimed)
+    processes = [make_worker()] if workers is None else workers
     return classify_queue_health(
-        queue, recent_stats=lately, workers=processes, thresholds=Thresholds(**limits)
+        queue, recent_stats=recent_stats, workers=processes, thresholds=Thresholds(**limits)
     )[0]
 
 
 @pytest.mark.parametrize(
-    "numbers, health",
+    "counts, health",
     [
         ({}, QueueHealth.IDLE),
         ({"scheduled": 3}, QueueHealth.IDLE),
@@ -86,16 +86,16 @@ def judged(
         ({"ready": 5, "oldest_due_age": HOUR, "are_all_paused": True}, QueueHealth.PAUSED),
     ],
 )
-def test_a_queue_with_a_worker(numbers: dict[str, Any], health: QueueHealth) -> None:
-    assert judged(status(**numbers), claimed=SECOND) == health
+def test_health_of_served_queue_follows_job_counts_and_ages(counts: dict[str, Any], health: QueueHealth) -> None:
+    assert classify(make_status(**counts), claimed=SECOND) == health
 
 
 def test_a_queue_is_stuck_once_nothing_is_claimed_from_it_while_jobs_are_due() -> None:
-    waits = status(ready=5, oldest_due_age=6 * MINUTE)
-    assert judged(waits, claimed=2 * MINUTE) == QueueHealth.BEHIND
-    assert judged(waits, claimed=7 * MINUTE) == QueueHealth.STUCK
-    assert judged(waits, claimed=None) == QueueHealth.STUCK
-    assert judged(waits, claimed=None, stuck_after=10 * MINUTE) == QueueHealth.BEHIND
+    waits = make_status(ready=5, oldest_due_age=6 * MINUTE)
+    assert classify(waits, claimed=2 * MINUTE) == QueueHealth.BEHIND
+    assert classify(waits, claimed=7 * MINUTE) == QueueHealth.STUCK
+    assert classify(waits, claimed=None) == QueueHealth.STUCK
+    assert classify(waits, claimed=None, stuck_after=10 * MINUTE) == QueueHealth.BEHIND
 
 
 @pytest.mark.parametrize(
@@ -107,61 +107,61 @@ def test_a_queue_is_stuck_once_nothing_is_claimed_from_it_while_jobs_are_due() -
         {"health": WorkerHealth.DRAINING},
     ],
 )
-def test_nobody_serves_a_queue_whose_jobs_no_living_worker_takes(other: dict[str, Any]) -> None:
+def test_queue_without_matching_alive_worker_is_unserved(other: dict[str, Any]) -> None:
     expired = {"running": 1, "expired": 1, "expired_for": SECOND}
     for waits in ({"ready": 1}, {"scheduled": 1, "overdue": 1}, {"blocked": 1}, expired):
-        assert judged(status(**waits), workers=[worker(**other)]) == QueueHealth.UNSERVED
-    assert judged(status(), workers=[worker(**other)]) == QueueHealth.IDLE
+        assert classify(make_status(**waits), workers=[make_worker(**other)]) == QueueHealth.UNSERVED
+    assert classify(make_status(), workers=[make_worker(**other)]) == QueueHealth.IDLE
 
 
-def test_what_was_not_counted_to_its_end_is_not_told_as_a_number() -> None:
-    many = status(running=MAX_COUNTED_JOBS + 1)
+def test_capped_count_is_shown_with_plus_sign() -> None:
+    many = make_status(running=MAX_COUNTED_JOBS + 1)
     _, reason = classify_queue_health(
-        many, recent_stats=RecentStats(period=HOUR), workers=[worker()], thresholds=Thresholds()
+        many, recent_stats=RecentStats(period=HOUR), workers=[make_worker()], thresholds=Thresholds()
     )
     assert reason == f"0 due, {MAX_COUNTED_JOBS}+ running"
 
 
-def test_jobs_for_later_and_those_that_a_draining_worker_runs_need_no_other_worker() -> None:
-    assert judged(status(scheduled=1), workers=[]) == QueueHealth.IDLE
-    assert judged(status(running=1), workers=[worker(health=WorkerHealth.DRAINING)]) == QueueHealth.BUSY
+def test_queue_with_only_future_or_draining_jobs_is_not_unserved() -> None:
+    assert classify(make_status(scheduled=1), workers=[]) == QueueHealth.IDLE
+    assert classify(make_status(running=1), workers=[make_worker(health=WorkerHealth.DRAINING)]) == QueueHealth.BUSY
 
 
-def overview_of(found: QueueStatus, *workers: WorkerStatus) -> QueueOverview:
-    lately = RecentStats(period=HOUR, claimed_at=NOW)
+def make_overview(found: QueueStatus, *workers: WorkerStatus) -> QueueOverview:
+    recent_stats = RecentStats(period=HOUR, claimed_at=NOW)
     health, reason = classify_queue_health(
-        found, recent_stats=lately, workers=workers, thresholds=Thresholds()
+        found, recent_stats=recent_stats, workers=workers, thresholds=Thresholds()
     )
     return QueueOverview(
-        status=found, five_minutes=lately, hour=lately, served_by=(), health=health, reason=reason
+        status=found, five_minutes=recent_stats, hour=recent_stats, served_by=(), health=health, reason=reason
     )
 
 
-@pytest.mark.parametrize("workers", [[], [worker(queues=("reports",))]], ids=["none", "others"])
-def test_a_queue_that_nobody_serves_is_critical_only_once_a_job_has_waited(workers: Any) -> None:
+@pytest.mark.parametrize("workers", [[], [make_worker(queues=("reports",))]], ids=["none", "others"])
+def test_unserved_queue_becomes_critical_after_wait_threshold(workers: Any) -> None:
     """Else each restart of the only worker would wake somebody."""
     for waits, severity in ((SECOND, Severity.WARNING), (2 * MINUTE, Severity.CRITICAL)):
-        found = overview_of(status(ready=2, oldest_due_age=waits), *workers)
+        found = make_overview(make_status(ready=2, oldest_due_age=waits), *workers)
         (problem,) = find_queue_problems([found], workers, Thresholds())
         assert problem.severity == severity
     assert found.reason.endswith("; 2 jobs are due, the oldest for 2 min 0 s")
 
 
-def test_the_queue_that_is_latest_is_the_first_problem() -> None:
+def test_queue_problems_are_ordered_by_longest_wait() -> None:
     late = [
-        overview_of(status(name=str(minutes), ready=1, oldest_due_age=minutes * MINUTE), worker())
+        make_overview(make_status(name=str(minutes), ready=1, oldest_due_age=minutes * MINUTE), make_worker())
         for minutes in (7, 9, 8)
     ]
-    assert [problem.subject for problem in find_queue_problems(late, [worker()], Thresholds())] == [
+    assert [problem.subject for problem in find_queue_problems(late, [make_worker()], Thresholds())] == [
         "9",
         "8",
         "7",
     ]
 
 
-def test_a_dead_worker_is_a_problem_for_as_long_as_others_have_not_made_up_for_it() -> None:
+def test_dead_worker_is_reported_longer_if_it_has_orphaned_jobs() -> None:
     ages = (MINUTE, 20 * MINUTE, 2 * HOUR)
-    dead = [worker(id=str(ago), seen_at=NOW - ago, health=WorkerHealth.DEAD) for ago in ages]
+    dead = [make_worker(id=str(ago), seen_at=NOW - ago, health=WorkerHealth.DEAD) for ago in ages]
     (problem,) = find_worker_problems(dead, NOW, has_orphaned_jobs=False)
     assert problem.text == "1 worker stopped sending heartbeats 1 min 0 s ago: 0:01:00"
     assert problem.hint == "check the worker's log and host; it has no jobs left to reclaim"
@@ -175,24 +175,24 @@ def test_a_dead_worker_is_a_problem_for_as_long_as_others_have_not_made_up_for_i
 
 def test_a_job_that_waits_for_a_slot_is_behind_and_not_stuck() -> None:
     waits = {"ready": 1, "running": 4, "oldest_due_age": 6 * MINUTE}
-    full = worker(running=4)
-    assert judged(status(**waits), workers=[full]) == QueueHealth.BEHIND
-    assert judged(status(**waits, concurrency=4)) == QueueHealth.BEHIND
-    assert judged(status(**waits, concurrency=5), workers=[full, worker()]) == QueueHealth.STUCK
+    full = make_worker(running=4)
+    assert classify(make_status(**waits), workers=[full]) == QueueHealth.BEHIND
+    assert classify(make_status(**waits, concurrency=4)) == QueueHealth.BEHIND
+    assert classify(make_status(**waits, concurrency=5), workers=[full, make_worker()]) == QueueHealth.STUCK
 
 
-def test_a_pause_says_whose_it_is_and_for_how_long() -> None:
+def test_pause_reason_includes_actor_and_duration() -> None:
     pause = {
         "has_pause": True,
         "paused_at": NOW - HOUR,
         "resume_at": NOW + MINUTE,
         "paused_by": "anna",
     }
-    own = overview_of(status(**pause)).reason
+    own = make_overview(make_status(**pause)).reason
     assert own == "by anna, 1 h 0 min ago, for another 1 min 0 s"
-    every = status(name="*", **pause)
+    every = make_status(name="*", **pause)
     _, reason = classify_queue_health(
-        status(are_all_paused=True),
+        make_status(are_all_paused=True),
         recent_stats=RecentStats(period=HOUR),
         workers=(),
         thresholds=Thresholds(),

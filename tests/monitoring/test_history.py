@@ -13,7 +13,7 @@ from tests.support.tools import claim_one, new_job, reclaimed, row
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def test_each_attempt_has_the_times_that_the_rows_tell() -> None:
+def test_attempt_timestamps_match_database_records() -> None:
     job_id = new_job()
     late = claim_one("A")
     first_claim = row(job_id).last_attempted_at
@@ -46,7 +46,7 @@ def test_a_retried_job_waits_since_its_retry_and_an_unknown_time_stays_unknown()
     assert third.outcome == AttemptStatus.RUNNING
 
 
-def test_a_write_of_another_claim_with_the_same_number_is_not_of_this_attempt() -> None:
+def test_rejection_with_reissued_generation_is_excluded_from_attempt() -> None:
     """After a failover the server gives numbers again."""
     job_id = new_job()
     claim_one()
@@ -57,7 +57,7 @@ def test_a_write_of_another_claim_with_the_same_number_is_not_of_this_attempt() 
     assert attempt.rejections == ()
 
 
-def test_no_attempt_comes_before_the_first() -> None:
+def test_extra_worker_ids_do_not_create_attempts() -> None:
     job_id = new_job()
     claim_one("newest")
     Job.objects.update(worker_ids=["a", "b", "c", "newest"])

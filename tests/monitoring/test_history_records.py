@@ -6,7 +6,7 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from tests.admin.test_speed import buffers_of
+from tests.admin.test_speed import count_buffers
 from tests.support.history import read
 from tests.support.tools import new_job
 
@@ -28,4 +28,4 @@ def test_newer_failures_of_other_jobs_are_not_read() -> None:
     assert len(captured) == 4
     assert len(history.attempts) == 50
     assert history.has_more == {"failures"}
-    assert buffers_of([each["sql"] for each in captured.captured_queries]) < 500
+    assert count_buffers([each["sql"] for each in captured.captured_queries]) < 500

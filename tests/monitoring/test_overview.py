@@ -19,8 +19,8 @@ SECOND, MINUTE = timedelta(seconds=1), timedelta(minutes=1)
 
 
 def add_worker(name: str = "w", *, ago: timedelta = SECOND, **columns: Any) -> None:
-    given = {"host": "h", "pid": 1, "concurrency": 4, "queues": ["*"], **columns}
-    Worker.objects.create(id=name, seen_at=Now() - ago, **given)
+    fields = {"host": "h", "pid": 1, "concurrency": 4, "queues": ["*"], **columns}
+    Worker.objects.create(id=name, seen_at=Now() - ago, **fields)
 
 
 def add_job(*, ago: timedelta = timedelta(0), **columns: Any) -> Job:
@@ -33,7 +33,7 @@ def problem_kinds() -> list[str]:
     return [problem.kind for problem in operations.overview().problems]
 
 
-def of(name: str) -> Any:
+def get_queue_overview(name: str) -> Any:
     (found,) = [queue for queue in operations.overview().queues if queue.name == name]
     return found
 
@@ -44,17 +44,17 @@ def test_an_empty_queue_has_no_problems() -> None:
     assert {queue.health for queue in found.queues} == {"idle"}
 
 
-def test_the_oldest_wait_is_not_that_of_the_best_job() -> None:
+def test_oldest_due_age_ignores_priority() -> None:
     add_job(ago=MINUTE / 2, priority=-5)
     add_job(ago=SECOND, priority=9)
     add_job(ago=10 * MINUTE, priority=-5)  # was scheduled: its id is higher, its time earlier
-    assert MINUTE * 10 <= of("q").status.oldest_due_age < MINUTE * 11
+    assert MINUTE * 10 <= get_queue_overview("q").status.oldest_due_age < MINUTE * 11
 
 
-def test_a_due_job_that_nobody_has_made_ready_waits_as_well() -> None:
+def test_overdue_scheduled_job_counts_toward_oldest_due_age() -> None:
     add_job(ago=2 * MINUTE, state="scheduled")
     add_job(ago=-2 * MINUTE, state="scheduled")
-    status = of("q").status
+    status = get_queue_overview("q").status
     assert (status.scheduled, status.overdue) == (2, 1)
     assert status.oldest_due_age > MINUTE
 
@@ -67,7 +67,7 @@ def test_without_any_worker_there_is_one_problem_and_not_one_for_each_queue() ->
     assert "a, b" in problem.text
 
 
-def test_a_dead_worker_is_missed_while_a_job_waits_for_its_lease() -> None:
+def test_dead_worker_hint_depends_on_unreclaimed_jobs() -> None:
     add_worker()
     add_worker("gone", ago=MINUTE)
     held = {"state": "running", "generation": 2, "attempts": 2, "lease_until": Now() + MINUTE}
@@ -81,7 +81,7 @@ def test_a_dead_worker_is_missed_while_a_job_waits_for_its_lease() -> None:
     assert problem.hint.startswith("check the worker's log and host; it has no jobs left to reclaim")
 
 
-def test_each_kind_of_problem_is_told_with_its_cure() -> None:
+def test_each_problem_has_hint_and_subject() -> None:
     add_worker(queues=["emails"])
     add_worker("gone", ago=MINUTE * 9)
     add_job(queue="reports", ago=2 * MINUTE)
@@ -102,7 +102,7 @@ def test_each_kind_of_problem_is_told_with_its_cure() -> None:
     assert all(problem.hint and problem.subject for problem in found.problems)
 
 
-def test_the_rates_are_those_of_the_last_hour_and_five_minutes() -> None:
+def test_rates_cover_last_hour_and_last_five_minutes() -> None:
     waits = [0] * BUCKET_COUNT
     waits[get_bucket_index(2.0)] = 60
     for ago in (0, 30, 70):
@@ -116,14 +116,14 @@ def test_the_rates_are_those_of_the_last_hour_and_five_minutes() -> None:
             wait_histogram=waits,
             run_histogram=[],
         )
-    queue = of("q")
+    queue = get_queue_overview("q")
     assert (queue.hour.done, queue.five_minutes.done) == (60, 30)
     assert queue.five_minutes.per_minute == 6
     assert queue.hour.failure_rate == 0.25
     assert SECOND < queue.hour.wait_p50 < 2.5 * SECOND
 
 
-def test_failures_are_told_apart_by_task_and_exception() -> None:
+def test_failures_are_grouped_by_task_and_exception() -> None:
     job = add_job(state="failed")
     for kind, name, count in (("error", "A", 3), ("error", "B", 1), ("timeout", "", 2)):
         for number in range(count):
@@ -139,9 +139,9 @@ def test_failures_are_told_apart_by_task_and_exception() -> None:
     ]
 
 
-def test_a_job_that_ran_twice_is_told_once() -> None:
+def test_rerun_with_several_rejections_is_listed_once() -> None:
     job = add_job(state="done")
-    refused = {
+    rejection_fields = {
         "generation": 1,
         "current_generation": 2,
         "verdict": "superseded",
@@ -149,23 +149,23 @@ def test_a_job_that_ran_twice_is_told_once() -> None:
         "worker": "w",
     }
     for action in ("renew", "complete", "complete"):
-        Rejection.objects.create(job_id=job.pk, action=action, **refused)
-    Rejection.objects.create(job_id=10**12, action="fail", **refused)  # it is gone
+        Rejection.objects.create(job_id=job.pk, action=action, **rejection_fields)
+    Rejection.objects.create(job_id=10**12, action="fail", **rejection_fields)  # it is gone
     gone, known = operations.overview().reruns
     assert (gone.job_id, gone.task) == (10**12, "")
     assert (known.job_id, known.task, known.late_by) == (job.pk, "t", 4 * SECOND)
 
 
-def test_a_job_whose_worker_never_came_back_ran_twice_too() -> None:
-    again, spent = add_job(generation=2, state="done"), add_job(generation=1, state="failed")
-    for job in (again, spent):
+def test_reclaimed_job_without_rejection_counts_as_rerun() -> None:
+    again, exhausted = add_job(generation=2, state="done"), add_job(generation=1, state="failed")
+    for job in (again, exhausted):
         Failure.objects.create(job=job, generation=1, kind="lease_expired", task="t", worker="w")
     (rerun,) = operations.overview().reruns
     assert (rerun.job_id, rerun.is_rejected) == (again.pk, False)
     assert rerun.reason == "generation 1 did not finish before its lease expired"
 
 
-def test_failures_are_no_problem_once_their_jobs_are_done_nor_if_they_were_meant() -> None:
+def test_cancellations_and_failures_of_done_jobs_are_not_problems() -> None:
     add_worker()
     job = add_job(state="failed")
     for kind in ("error", "cancelled", "prerequisite"):
@@ -175,7 +175,7 @@ def test_failures_are_no_problem_once_their_jobs_are_done_nor_if_they_were_meant
     assert problem_kinds() == []
 
 
-def test_queues_that_were_left_out_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_truncated_queue_list_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     add_worker()
     monkeypatch.setattr("django_pgqueue.monitoring.status.MAX_LISTED_QUEUES", 2)
     monkeypatch.setattr("django_pgqueue.monitoring.overview.MAX_LISTED_QUEUES", 2)
@@ -184,7 +184,7 @@ def test_queues_that_were_left_out_are_told(monkeypatch: pytest.MonkeyPatch) -> 
     assert problem_kinds() == ["too_many_queues"]
 
 
-def test_a_role_that_may_not_see_everybody_s_sessions_is_told_so() -> None:
+def test_overview_detects_role_that_cannot_see_all_connections() -> None:
     with connection.cursor() as cursor:
         cursor.execute("CREATE ROLE pgqueue_guest; GRANT ALL ON ALL TABLES IN SCHEMA public TO pgqueue_guest")
         assert operations.overview().snapshot.all_sessions_visible

@@ -20,7 +20,7 @@ from tests.support.server import throwaway_server
 NOW = datetime(2026, 3, 4, 5, 6, tzinfo=UTC)
 
 
-def holder_on(server: Server) -> tuple[str | None, str | None]:
+def get_snapshot_holder(server: Server) -> tuple[str | None, str | None]:
     """Return who holds the oldest snapshot: of which kind, and its name."""
     with server.target().connect() as session:
         kind, name, *_ = session.execute(OLDEST_SNAPSHOT).fetchone() or ()
@@ -28,24 +28,24 @@ def holder_on(server: Server) -> tuple[str | None, str | None]:
 
 
 @pytest.mark.slow
-def test_whoever_holds_the_oldest_snapshot_is_named() -> None:
+def test_oldest_snapshot_holder_is_identified() -> None:
     with throwaway_server() as primary:
         with primary.target().connect() as session:
             session.execute("ALTER SYSTEM SET max_prepared_transactions = 2")
             session.execute("SELECT pg_create_physical_replication_slot('left')")
         primary.stop()
         primary.start()
-        assert holder_on(primary) == (None, None)
+        assert get_snapshot_holder(primary) == (None, None)
 
         with primary.target().connect() as session:
             session.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
             session.execute("SELECT")
-            assert holder_on(primary) == ("session", f"{session.info.backend_pid} postgres pgqueue-lab")
+            assert get_snapshot_holder(primary) == ("session", f"{session.info.backend_pid} postgres pgqueue-lab")
             session.execute("ROLLBACK")
             session.execute("BEGIN")
             session.execute("SELECT pg_current_xact_id()")
             session.execute("PREPARE TRANSACTION 'forgotten'")
-            assert holder_on(primary) == ("prepared transaction", "forgotten")
+            assert get_snapshot_holder(primary) == ("prepared transaction", "forgotten")
             session.execute("ROLLBACK PREPARED 'forgotten'")
 
         standby = primary.standby("reader")
@@ -56,15 +56,15 @@ def test_whoever_holds_the_oldest_snapshot_is_named() -> None:
             with standby.target().connect() as reading:
                 reading.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
                 reading.execute("SELECT")
-                until(lambda: holder_on(primary)[0] == "standby", "the standby tells of its reader")
-                assert str(holder_on(primary)[1]).endswith(" postgres reader")
+                until(lambda: get_snapshot_holder(primary)[0] == "standby", "the standby tells of its reader")
+                assert str(get_snapshot_holder(primary)[1]).endswith(" postgres reader")
                 with standby.target().connect() as other:
                     other.execute("ALTER SYSTEM SET primary_slot_name = 'left'")
                     other.execute("SELECT pg_reload_conf()")
-                until(lambda: holder_on(primary) == ("slot", "left"), "the slot keeps what the standby needs")
+                until(lambda: get_snapshot_holder(primary) == ("slot", "left"), "the slot keeps what the standby needs")
         finally:
             standby.close()
-        assert holder_on(primary) == ("slot", "left")
+        assert get_snapshot_holder(primary) == ("slot", "left")
 
 
 @pytest.mark.parametrize(
@@ -89,6 +89,6 @@ def test_a_snapshot_is_a_problem_once_it_is_old(
     )
 
 
-def test_nobody_s_snapshot_is_no_problem() -> None:
-    nobody = OldestSnapshot(holder="", name="", since=None, transactions=0, all_sessions_visible=True)
-    assert list(find_snapshot_problems(nobody, NOW, Thresholds())) == []
+def test_no_problem_is_reported_without_snapshot_holder() -> None:
+    no_snapshot = OldestSnapshot(holder="", name="", since=None, transactions=0, all_sessions_visible=True)
+    assert list(find_snapshot_problems(no_snapshot, NOW, Thresholds())) == []

@@ -28,18 +28,18 @@ PAGE = (DOCS / "reference/logs-and-metrics.md").read_text()
 GUIDE = (DOCS / "howto/monitoring.md").read_text()
 
 
-def read(collector: Any) -> dict[str, Metric]:
+def scrape(collector: Any) -> dict[str, Metric]:
     """Return the queue's own metrics, as a scrape has them."""
     text, _ = render_metrics(collector, accept="")
     found = text_string_to_metric_families(text.decode())
     return {family.name: family for family in found if family.name.startswith("pgqueue_")}
 
 
-def worker_metrics(counting: StatsCollector | None = None, *, free: int = 3) -> dict[str, Metric]:
-    return read(WorkerMetrics(counting or StatsCollector(), slots=4, free=lambda: free))
+def worker_metrics(collector: StatsCollector | None = None, *, free: int = 3) -> dict[str, Metric]:
+    return scrape(WorkerMetrics(collector or StatsCollector(), slots=4, free=lambda: free))
 
 
-def value(family: Metric, suffix: str = "", **labels: str) -> float:
+def get_sample_value(family: Metric, suffix: str = "", **labels: str) -> float:
     """Return one sample's value."""
     (found,) = [
         each for each in family.samples if each.name == family.name + suffix and each.labels == labels
@@ -47,7 +47,7 @@ def value(family: Metric, suffix: str = "", **labels: str) -> float:
     return found.value
 
 
-def done(attempt: int, queue: str = "q", seconds: float = 0.2) -> WriteResult:
+def make_done_result(attempt: int, queue: str = "q", seconds: float = 0.2) -> WriteResult:
     lease = claimed_from(queue)._replace(attempt=attempt)
     return WriteResult(
         outcome=AttemptOutcome.done(lease, seconds=seconds), verdict=Verdict.ACCEPTED, state="done"
@@ -62,43 +62,43 @@ def test_only_rejected_completions_are_counted() -> None:
     def counts() -> tuple[float, float]:
         """Return how many there were of this kind, and in all."""
         family = worker_metrics()["pgqueue_rejections"]
-        of_kind = value(family, "_total", action="complete", verdict="superseded")
-        return of_kind, sum(sample.value for sample in family.samples)
+        superseded = get_sample_value(family, "_total", action="complete", verdict="superseded")
+        return superseded, sum(sample.value for sample in family.samples)
 
     Job.objects.create(task="shop.tasks.send")
     (first,) = claim.claim(worker="A")
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
     (second,) = claim.reclaim(worker="B")
-    of_kind, in_all = counts()
+    superseded, total = counts()
     assert consumer.complete(first) == "superseded"
-    assert counts() == (of_kind + 1, in_all + 1)
+    assert counts() == (superseded + 1, total + 1)
     assert consumer.complete(second) == "accepted"
-    assert counts() == (of_kind + 1, in_all + 1)
+    assert counts() == (superseded + 1, total + 1)
 
 
 def test_a_histogram_adds_up_over_the_tasks_of_a_queue() -> None:
-    counting = StatsCollector()
-    counting.record_claims([claimed_from("q")._replace(task=task, waited=0.3) for task in "ab"])
-    counting.record_outcomes([done(1), done(1), done(3), done(MAX_TRACKED_ATTEMPTS + 5)])
-    found = worker_metrics(counting)
-    assert value(found["pgqueue_wait_seconds"], "_bucket", queue="q", le="0.25") == 0
-    assert value(found["pgqueue_wait_seconds"], "_bucket", queue="q", le="0.5") == 2
-    assert value(found["pgqueue_wait_seconds"], "_sum", queue="q") == 0.6
+    collector = StatsCollector()
+    collector.record_claims([claimed_from("q")._replace(task=task, waited=0.3) for task in "ab"])
+    collector.record_outcomes([make_done_result(1), make_done_result(1), make_done_result(3), make_done_result(MAX_TRACKED_ATTEMPTS + 5)])
+    found = worker_metrics(collector)
+    assert get_sample_value(found["pgqueue_wait_seconds"], "_bucket", queue="q", le="0.25") == 0
+    assert get_sample_value(found["pgqueue_wait_seconds"], "_bucket", queue="q", le="0.5") == 2
+    assert get_sample_value(found["pgqueue_wait_seconds"], "_sum", queue="q") == 0.6
     attempts = found["pgqueue_attempts_per_job"]
-    assert [value(attempts, "_bucket", queue="q", le=le) for le in ("1.0", "2.0", "3.0", "9.0", "+Inf")] == [
+    assert [get_sample_value(attempts, "_bucket", queue="q", le=le) for le in ("1.0", "2.0", "3.0", "9.0", "+Inf")] == [
         *(2, 2, 3, 3, 4)
     ]
-    assert value(attempts, "_sum", queue="q") == 5 + MAX_TRACKED_ATTEMPTS + 5
+    assert get_sample_value(attempts, "_sum", queue="q") == 5 + MAX_TRACKED_ATTEMPTS + 5
 
 
-def test_queues_and_tasks_without_end_share_one_series_and_none_goes_down(
+def test_excess_label_sets_share_one_overflow_series(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(prometheus, "MAX_LABEL_SETS", 2)
-    counting = StatsCollector()
-    counting.record_claims([claimed_from(queue) for queue in "abcd"])
-    counting.record_claims([claimed_from("d")] * 5)  # the most frequent by now
-    claimed = worker_metrics(counting)["pgqueue_claimed"]
+    collector = StatsCollector()
+    collector.record_claims([claimed_from(queue) for queue in "abcd"])
+    collector.record_claims([claimed_from("d")] * 5)  # the most frequent by now
+    claimed = worker_metrics(collector)["pgqueue_claimed"]
     assert {tuple(sample.labels.values()): sample.value for sample in claimed.samples} == {
         ("a", "t"): 1,
         ("b", "t"): 1,
@@ -107,9 +107,9 @@ def test_queues_and_tasks_without_end_share_one_series_and_none_goes_down(
 
 
 @pytest.mark.parametrize(("free", "busy"), [(3, 1), (-2, 4), (9, 0)])
-def test_jobs_that_wait_in_the_worker_take_no_slot(free: int, busy: int) -> None:
+def test_prefetched_jobs_do_not_count_as_busy_slots(free: int, busy: int) -> None:
     slots = worker_metrics(free=free)["pgqueue_slots"]
-    assert (value(slots, state="busy"), value(slots, state="free")) == (busy, 4 - busy)
+    assert (get_sample_value(slots, state="busy"), get_sample_value(slots, state="free")) == (busy, 4 - busy)
 
 
 # Of the queue
@@ -122,20 +122,20 @@ def queue_metrics(transactional_db: None) -> dict[str, Metric]:
     claim.claim(worker="A")
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
     Job.objects.create(task="shop.tasks.send", queue="emails")
-    return read(QueueMetrics(overview()))
+    return scrape(QueueMetrics(overview()))
 
 
-def test_the_numbers_are_those_of_the_overview(queue_metrics: dict[str, Metric]) -> None:
+def test_queue_metrics_match_overview(queue_metrics: dict[str, Metric]) -> None:
     jobs = queue_metrics["pgqueue_jobs"]
-    assert [value(jobs, queue="emails", state=state) for state in ("ready", "running", "blocked")] == [
+    assert [get_sample_value(jobs, queue="emails", state=state) for state in ("ready", "running", "blocked")] == [
         1,
         1,
         0,
     ]
-    assert value(queue_metrics["pgqueue_expired_running"], queue="emails") == 1
-    assert value(queue_metrics["pgqueue_ready_job_age_seconds"], queue="emails") > 0
-    assert value(queue_metrics["pgqueue_queue_health"], queue="emails", health="unserved") == 1
-    assert value(queue_metrics["pgqueue_problems"], severity="critical") == 1
+    assert get_sample_value(queue_metrics["pgqueue_expired_running"], queue="emails") == 1
+    assert get_sample_value(queue_metrics["pgqueue_ready_job_age_seconds"], queue="emails") > 0
+    assert get_sample_value(queue_metrics["pgqueue_queue_health"], queue="emails", health="unserved") == 1
+    assert get_sample_value(queue_metrics["pgqueue_problems"], severity="critical") == 1
 
 
 # What names them
@@ -144,9 +144,9 @@ def test_the_numbers_are_those_of_the_overview(queue_metrics: dict[str, Metric])
 @pytest.fixture
 def exported(queue_metrics: dict[str, Metric]) -> dict[str, tuple[str, set[str]]]:
     """Give the type and the labels of each name that a query can have."""
-    counting = StatsCollector()
-    counting.record_claims([claimed_from("q")])
-    families = [*queue_metrics.values(), *worker_metrics(counting).values()]
+    collector = StatsCollector()
+    collector.record_claims([claimed_from("q")])
+    families = [*queue_metrics.values(), *worker_metrics(collector).values()]
     found = {}
     for family in families:
         for sample in family.samples:
@@ -167,13 +167,13 @@ def queries(node: Any) -> Iterator[str]:
             yield from queries(each)
 
 
-def test_the_dashboard_and_the_alerts_ask_for_what_is_exported(
+def test_dashboard_and_alerts_use_only_exported_metrics(
     exported: dict[str, tuple[str, set[str]]],
 ) -> None:
     dashboard = json.loads((DOCS / "grafana.json").read_text())
-    asked = [*queries(dashboard), *re.findall(r"expr: (.*)", GUIDE)]
-    assert len(asked) > 20
-    for query in asked:
+    expressions = [*queries(dashboard), *re.findall(r"expr: (.*)", GUIDE)]
+    assert len(expressions) > 20
+    for query in expressions:
         names = re.findall(r"pgqueue_\w+", query)
         labels = {
             *re.findall(r"(\w+)\s*=~?\s*\"", query),
@@ -185,7 +185,7 @@ def test_the_dashboard_and_the_alerts_ask_for_what_is_exported(
             assert labels <= exported[name][1], query
 
 
-def test_the_dashboard_has_no_data_source_of_somebody_s() -> None:
+def test_dashboard_has_no_hardcoded_data_source() -> None:
     text = (DOCS / "grafana.json").read_text()
     assert {*re.findall(r'"type": "prometheus",\s*"uid": "(.*?)"', text)} == {"${datasource}"}
 
@@ -193,19 +193,19 @@ def test_the_dashboard_has_no_data_source_of_somebody_s() -> None:
 def test_the_docs_list_every_metric_with_its_type_and_its_labels(
     exported: dict[str, tuple[str, set[str]]],
 ) -> None:
-    of_view, of_worker = PAGE.split("## Worker metrics")
+    queue_section, worker_section = PAGE.split("## Worker metrics")
     listed = {
         name: ("gauge", {*re.findall(r"`(\w+)`", labels)})
-        for name, labels in re.findall(r"^\| `(pgqueue_\w+)` \|([^|]*)\|", of_view, re.MULTILINE)
+        for name, labels in re.findall(r"^\| `(pgqueue_\w+)` \|([^|]*)\|", queue_section, re.MULTILINE)
     } | {
         name: (kind, {*re.findall(r"`(\w+)`", labels)})
         for name, kind, labels in re.findall(
-            r"^\| `(pgqueue_\w+)` \| (\w+) \|([^|]*)\|", of_worker, re.MULTILINE
+            r"^\| `(pgqueue_\w+)` \| (\w+) \|([^|]*)\|", worker_section, re.MULTILINE
         )
     }
-    there = {
+    actual = {
         name.removesuffix("_bucket"): (kind, labels - {"le"})
         for name, (kind, labels) in exported.items()
         if not (kind == "histogram" and name.endswith(("_sum", "_count")))
     }
-    assert listed == there
+    assert listed == actual

@@ -33,8 +33,8 @@ from tests.worker.held import claimed_from
 ERROR = ErrorText(exception_class="builtins.ValueError", message="", traceback="")
 
 
-def flush_of(counting: StatsCollector, worker: str = "w-1") -> StatsFlusher:
-    return StatsFlusher(stats=counting, worker=worker, using="default")
+def make_flusher(collector: StatsCollector, worker: str = "w-1") -> StatsFlusher:
+    return StatsFlusher(stats=collector, worker=worker, using="default")
 
 
 def totals(**filters: Any) -> dict[str, int]:
@@ -42,62 +42,62 @@ def totals(**filters: Any) -> dict[str, int]:
     return JobStats.objects.filter(**filters).aggregate(**{name: Sum(name) for name in names})
 
 
-def accepted(ending: AttemptOutcome, state: State) -> WriteResult:
-    return WriteResult(outcome=ending, verdict=Verdict.ACCEPTED, state=str(state))
+def accepted(outcome: AttemptOutcome, state: State) -> WriteResult:
+    return WriteResult(outcome=outcome, verdict=Verdict.ACCEPTED, state=str(state))
 
 
-def test_each_end_of_an_attempt_is_counted_as_what_became_of_the_job() -> None:
-    counting, held = StatsCollector(), claimed_from("emails")
+def test_outcomes_are_counted_by_resulting_job_state() -> None:
+    collector, lease = StatsCollector(), claimed_from("emails")
     soon = timedelta(seconds=1)
-    counting.record_outcomes(
+    collector.record_outcomes(
         [
-            accepted(AttemptOutcome.done(held, seconds=0.2), State.DONE),
-            accepted(AttemptOutcome.failed(held, ERROR, None), State.FAILED),
-            accepted(AttemptOutcome.failed(held, ERROR, soon), State.SCHEDULED),
-            accepted(AttemptOutcome.failed(held, ERROR, soon), State.FAILED),  # no attempt was left
-            accepted(AttemptOutcome.released(held), State.READY),
-            accepted(AttemptOutcome.snoozed(held, soon), State.SCHEDULED),
-            accepted(AttemptOutcome.snoozed(held, soon), State.CANCELLED),
-            WriteResult(outcome=AttemptOutcome.done(held), verdict=Verdict.SUPERSEDED),
+            accepted(AttemptOutcome.done(lease, seconds=0.2), State.DONE),
+            accepted(AttemptOutcome.failed(lease, ERROR, None), State.FAILED),
+            accepted(AttemptOutcome.failed(lease, ERROR, soon), State.SCHEDULED),
+            accepted(AttemptOutcome.failed(lease, ERROR, soon), State.FAILED),  # no attempt was left
+            accepted(AttemptOutcome.released(lease), State.READY),
+            accepted(AttemptOutcome.snoozed(lease, soon), State.SCHEDULED),
+            accepted(AttemptOutcome.snoozed(lease, soon), State.CANCELLED),
+            WriteResult(outcome=AttemptOutcome.done(lease), verdict=Verdict.SUPERSEDED),
         ]
     )
-    counting.record_rejection(held)
-    (count,) = counting.copy_counters().values()
+    collector.record_rejection(lease)
+    (count,) = collector.copy_counters().values()
     assert (count.done, count.failed, count.retried, count.released, count.cancelled) == (1, 2, 1, 2, 1)
     assert count.rejected == 2
     assert count.run_histogram[get_bucket_index(0.2)] == 1
 
 
-def test_only_a_claim_that_ends_a_wait_tells_how_long_it_was() -> None:
-    counting = StatsCollector()
-    counting.record_claims(
+def test_claim_without_wait_time_is_excluded_from_histogram() -> None:
+    collector = StatsCollector()
+    collector.record_claims(
         [
             claimed_from("q")._replace(waited=2.0),
             claimed_from("q")._replace(waited=None),
             claimed_from("q")._replace(waited=-0.1),
         ]
     )
-    (count,) = counting.copy_counters().values()
+    (count,) = collector.copy_counters().values()
     assert (count.claimed, sum(count.wait_histogram), count.wait_seconds) == (3, 2, 2.0)
 
 
-def test_queues_and_tasks_without_end_are_counted_together() -> None:
-    counting = StatsCollector()
-    counting.record_claims(
+def test_excess_counter_keys_share_overflow_counter() -> None:
+    collector = StatsCollector()
+    collector.record_claims(
         [claimed_from("q")._replace(queue=f"tenant-{number}") for number in range(MAX_COUNTER_KEYS + 5)]
     )
-    counts = counting.copy_counters()
+    counts = collector.copy_counters()
     assert len(counts) == MAX_COUNTER_KEYS + 1
     assert counts[OVERFLOW_KEY].claimed == 5
 
 
 @pytest.mark.django_db
-def test_the_numbers_of_several_workers_add_up() -> None:
+def test_stats_from_several_workers_are_summed() -> None:
     one, other = StatsCollector(), StatsCollector()
     jobs: list[Lease] = [claimed_from("q")._replace(waited=0.2), claimed_from("q")._replace(waited=700.0)]
     one.record_claims(jobs)
     other.record_claims(jobs)
-    flushes = flush_of(one), flush_of(other, "w-2")
+    flushes = make_flusher(one), make_flusher(other, "w-2")
     for flush in flushes:
         flush.run_once()
         flush.run_once()  # nothing new
@@ -110,22 +110,22 @@ def test_the_numbers_of_several_workers_add_up() -> None:
 
 
 @pytest.mark.django_db
-def test_numbers_whose_reply_was_lost_are_not_added_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    counting = StatsCollector()
-    counting.record_claims([claimed_from("q")])
-    flush = flush_of(counting)
+def test_flush_retried_after_lost_reply_does_not_double_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    collector = StatsCollector()
+    collector.record_claims([claimed_from("q")])
+    flush = make_flusher(collector)
 
     @contextmanager
-    def answerless(alias: str) -> Iterator[None]:
+    def disconnect_after_commit(alias: str) -> Iterator[None]:
         with atomic_with_lock_timeout(alias):
             yield
         raise OperationalError("server closed the connection unexpectedly")
 
     with monkeypatch.context() as patch, pytest.raises(OperationalError):
-        patch.setattr(stats, "atomic_with_lock_timeout", answerless)
+        patch.setattr(stats, "atomic_with_lock_timeout", disconnect_after_commit)
         flush.run_once()
     assert totals()["claimed"] == 1
-    counting.record_claims([claimed_from("q")])  # meanwhile
+    collector.record_claims([claimed_from("q")])  # meanwhile
     assert flush.run_once(), "there is more to write"
     assert totals()["claimed"] == 1
     assert not flush.run_once()
@@ -133,21 +133,21 @@ def test_numbers_whose_reply_was_lost_are_not_added_twice(monkeypatch: pytest.Mo
 
 
 @pytest.mark.django_db
-def test_a_table_that_refuses_the_numbers_stops_nothing(caplog: pytest.LogCaptureFixture) -> None:
+def test_stats_write_failure_is_logged_once_and_not_raised(caplog: pytest.LogCaptureFixture) -> None:
     with connection.cursor() as cursor:
         cursor.execute(
             "ALTER TABLE django_pgqueue_jobstats ADD CONSTRAINT none CHECK (claimed < 0) NOT VALID"
         )
-    counting = StatsCollector()
-    flush = flush_of(counting)
+    collector = StatsCollector()
+    flush = make_flusher(collector)
     for _ in range(2):
-        counting.record_claims([claimed_from("q")])
+        collector.record_claims([claimed_from("q")])
         flush.run_once()
     assert [record.__dict__["event"] for record in caplog.records] == ["stats_write_failed"]
 
 
 @pytest.mark.django_db
-def test_numbers_are_deleted_after_two_days() -> None:
+def test_stats_are_pruned_after_two_days() -> None:
     for age in (47, 49):
         JobStats.objects.create(minute=Now() - timedelta(hours=age), queue="q", task="t", claimed=age)
         StatsFlush.objects.create(worker=str(age), sequence=1, flushed_at=Now() - timedelta(hours=age))

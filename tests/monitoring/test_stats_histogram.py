@@ -9,7 +9,7 @@ import pytest
 from django_pgqueue.monitoring.stats import BUCKET_COUNT, DURATION_BOUNDS, get_bucket_index, quantile
 
 
-def test_a_time_is_in_the_first_bucket_whose_bound_it_does_not_exceed() -> None:
+def test_bucket_upper_bounds_are_inclusive() -> None:
     assert [get_bucket_index(seconds) for seconds in (0.0, 0.001, 0.0011, 86400.0, 86401.0)] == [
         0,
         0,
@@ -23,9 +23,9 @@ def test_a_quantile_lies_within_the_bucket_that_has_it() -> None:
     counts = [0] * BUCKET_COUNT
     counts[get_bucket_index(0.2)] = 90
     counts[get_bucket_index(50.0)] = 10
-    half, most = quantile(counts, 0.5), quantile(counts, 0.95)
-    assert half is not None and timedelta(seconds=0.1) < half <= timedelta(seconds=0.25)
-    assert most is not None and timedelta(seconds=30) < most <= timedelta(seconds=60)
+    p50, p95 = quantile(counts, 0.5), quantile(counts, 0.95)
+    assert p50 is not None and timedelta(seconds=0.1) < p50 <= timedelta(seconds=0.25)
+    assert p95 is not None and timedelta(seconds=30) < p95 <= timedelta(seconds=60)
 
 
 @pytest.mark.parametrize("share", [0.5, 0.95, 1.0])
@@ -35,5 +35,5 @@ def test_beyond_the_last_bound_a_quantile_is_that_bound(share: float) -> None:
     assert quantile(counts, share) == timedelta(seconds=DURATION_BOUNDS[-1])
 
 
-def test_of_nothing_there_is_no_quantile() -> None:
+def test_quantile_of_empty_histogram_is_none() -> None:
     assert quantile([0] * BUCKET_COUNT, 0.5) is None

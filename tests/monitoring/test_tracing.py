@@ -30,7 +30,7 @@ from tests.support.stage import Stage
 pytestmark = pytest.mark.django_db
 
 
-class Traces:
+class SpanRecorder:
     """What a process has traced."""
 
     def __init__(self) -> None:
@@ -45,10 +45,10 @@ class Traces:
 
 
 @pytest.fixture
-def traces() -> Iterator[Traces]:
-    made = Traces()
-    PgQueueInstrumentor().instrument(tracer_provider=made.provider)
-    yield made
+def traces() -> Iterator[SpanRecorder]:
+    recorder = SpanRecorder()
+    PgQueueInstrumentor().instrument(tracer_provider=recorder.provider)
+    yield recorder
     PgQueueInstrumentor().uninstrument()
 
 
@@ -71,17 +71,17 @@ def greet(name: str = "") -> None:
 
 
 @task
-async def greet_soon(name: str = "") -> None:
+async def greet_async(name: str = "") -> None:
     query("query")
 
 
 @task(transactional=True)
-def greet_at_once(name: str = "") -> None:
+def greet_transactional(name: str = "") -> None:
     query("query")
 
 
 @task(takes_context=True)
-def lose(context: JobContext) -> None:
+def lose_lease(context: JobContext) -> None:
     Job.objects.update(generation=context.generation + 1)
     with context.fence():
         raise AssertionError
@@ -94,18 +94,18 @@ def overrun(context: JobContext) -> None:
 
 
 @pytest.fixture(autouse=True)
-def provider(traces: Traces) -> Iterator[None]:
+def provider(traces: SpanRecorder) -> Iterator[None]:
     PROVIDER[:] = [traces.provider]
     yield
     PROVIDER.clear()
 
 
-def links_of(spans: list[ReadableSpan]) -> list[Any]:
+def get_linked_span_ids(spans: list[ReadableSpan]) -> list[Any]:
     return [[link.context.span_id for link in span.links] for span in spans]
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_job_enqueued_in_async_code_carries_the_trace_too(traces: Traces) -> None:
+def test_a_job_enqueued_in_async_code_carries_the_trace_too(traces: SpanRecorder) -> None:
     async def request() -> None:
         with traces.span("request"):
             await greet.aenqueue("Ada")
@@ -115,7 +115,7 @@ def test_a_job_enqueued_in_async_code_carries_the_trace_too(traces: Traces) -> N
     assert f"{enqueue.context.span_id:016x}" in str(Job.objects.get().headers)
 
 
-def test_each_attempt_is_a_trace_of_its_own_linked_to_the_call_that_enqueued_the_job(traces: Traces) -> None:
+def test_each_attempt_starts_new_trace_linked_to_enqueue_span(traces: SpanRecorder) -> None:
     with traces.span("request"):
         result = fail.enqueue("s3cret")
     run_jobs(until_idle=True)
@@ -133,7 +133,7 @@ def test_each_attempt_is_a_trace_of_its_own_linked_to_the_call_that_enqueued_the
         "messaging.operation.name": "enqueue",
         "messaging.operation.type": "send",
     }
-    assert links_of(runs) == 2 * [[enqueue.context.span_id]]
+    assert get_linked_span_ids(runs) == 2 * [[enqueue.context.span_id]]
     for attempt, (run, state) in enumerate(zip(runs, ["scheduled", "failed"], strict=True), 1):
         assert run.kind == SpanKind.CONSUMER and run.parent is None
         assert run.attributes == {
@@ -150,8 +150,8 @@ def test_each_attempt_is_a_trace_of_its_own_linked_to_the_call_that_enqueued_the
     assert "s3cret" not in "".join(span.to_json() for span in [enqueue, *runs])
 
 
-@pytest.mark.parametrize("kind", [greet, greet_soon, greet_at_once])
-def test_spans_that_a_job_makes_are_within_its_run(traces: Traces, kind: Any) -> None:
+@pytest.mark.parametrize("kind", [greet, greet_async, greet_transactional])
+def test_task_spans_are_children_of_run_span(traces: SpanRecorder, kind: Any) -> None:
     kind.enqueue()
     run_jobs()
     (run,), (inner,) = traces("run default"), traces("query")
@@ -159,15 +159,15 @@ def test_spans_that_a_job_makes_are_within_its_run(traces: Traces, kind: Any) ->
     assert run.attributes["pgqueue.state"] == "done" and run.status.status_code == StatusCode.UNSET
 
 
-def test_jobs_that_are_enqueued_together_share_one_span(traces: Traces) -> None:
+def test_jobs_that_are_enqueued_together_share_one_span(traces: SpanRecorder) -> None:
     with traces.span("request"):
         greet.enqueue_many([("Ann",), ("Bob",)])
         chain(greet.s(), group(greet.s(), fail.using(headers={"tenant": 42}).s("x"))).enqueue()
-    (many,), (flow,) = traces("enqueue default"), traces("enqueue")
+    (many,), (workflow,) = traces("enqueue default"), traces("enqueue")
     assert many.attributes["messaging.batch.message_count"] == 2
-    assert flow.attributes["messaging.batch.message_count"] == 3
+    assert workflow.attributes["messaging.batch.message_count"] == 3
     carried = [job.headers["traceparent"].split("-")[2] for job in Job.objects.order_by("pk")]
-    assert carried == [f"{span.context.span_id:016x}" for span in (many, many, flow, flow, flow)]
+    assert carried == [f"{span.context.span_id:016x}" for span in (many, many, workflow, workflow, workflow)]
     assert Job.objects.get(headers__contains={"tenant": 42}).task == fail.module_path
 
 
@@ -180,7 +180,7 @@ def enqueue_statement() -> str:
     return str(query["sql"])
 
 
-def test_a_job_outside_any_trace_carries_nothing_and_is_enqueued_as_without_tracing(traces: Traces) -> None:
+def test_enqueue_outside_trace_adds_no_headers_or_span(traces: SpanRecorder) -> None:
     traced = enqueue_statement()
     PgQueueInstrumentor().uninstrument()
     with traces.span("request"):
@@ -189,15 +189,15 @@ def test_a_job_outside_any_trace_carries_nothing_and_is_enqueued_as_without_trac
     assert traces("enqueue default") == []
 
 
-def test_a_schedules_job_has_no_link_also_if_a_person_asks_for_it(traces: Traces) -> None:
+def test_manually_run_schedule_has_no_span_link(traces: SpanRecorder) -> None:
     Schedule.objects.create(name="nightly", task=greet.module_path, rule="0 3 * * *")
     with traces.span("request"):
         operations.run_schedule("nightly")
     run_jobs()
-    assert links_of(traces("run default")) == [[]]
+    assert get_linked_span_ids(traces("run default")) == [[]]
 
 
-def test_a_run_can_belong_to_the_trace_of_the_call(traces: Traces) -> None:
+def test_same_trace_option_makes_run_child_of_enqueue_span(traces: SpanRecorder) -> None:
     PgQueueInstrumentor().instrument(tracer_provider=traces.provider, same_trace=True)
     with traces.span("request"):
         greet.enqueue()
@@ -205,8 +205,8 @@ def test_a_run_can_belong_to_the_trace_of_the_call(traces: Traces) -> None:
     assert traces("run default")[0].parent.span_id == traces("enqueue default")[0].context.span_id
 
 
-@pytest.mark.parametrize(("kind", "error"), [(lose, "LeaseLost"), (overrun, "JobTimeout")])
-def test_a_run_whose_end_no_longer_counts_says_why(traces: Traces, kind: Any, error: str) -> None:
+@pytest.mark.parametrize(("kind", "error"), [(lose_lease, "LeaseLost"), (overrun, "JobTimeout")])
+def test_lost_lease_or_timeout_sets_span_error_type(traces: SpanRecorder, kind: Any, error: str) -> None:
     kind.enqueue()
     run_jobs()
     (run,) = traces("run default")
@@ -217,7 +217,7 @@ def test_a_run_whose_end_no_longer_counts_says_why(traces: Traces, kind: Any, er
 @pytest.mark.parametrize(
     "headers", [{"traceparent": 42}, {"traceparent": "x"}, {"note": "x" * (MAX_HEADERS_BYTES - 20)}]
 )
-def test_headers_without_room_or_sense_cost_the_link_and_nothing_else(traces: Traces, headers: Any) -> None:
+def test_invalid_or_full_headers_only_drop_span_link(traces: SpanRecorder, headers: Any) -> None:
     own = greet.using(headers=headers)
     if "note" in headers:
         with traces.span("request"):
@@ -226,7 +226,7 @@ def test_headers_without_room_or_sense_cost_the_link_and_nothing_else(traces: Tr
         own.enqueue()
     run_jobs()
     assert Job.objects.get().headers == headers
-    assert links_of(traces("run default")) == [[]]
+    assert get_linked_span_ids(traces("run default")) == [[]]
 
 
 class BrokenSpan(trace.NonRecordingSpan):
@@ -241,7 +241,7 @@ class BrokenSpan(trace.NonRecordingSpan):
     set_attributes = set_status = end = set_attribute  # type: ignore[assignment]
 
 
-class Broken(trace.Tracer, trace.TracerProvider):
+class BrokenTracer(trace.Tracer, trace.TracerProvider):
     """Makes no spans, or `spans` that are broken."""
 
     def __init__(self, *spans: trace.Span) -> None:
@@ -258,10 +258,10 @@ class Broken(trace.Tracer, trace.TracerProvider):
 
 
 @pytest.mark.parametrize("spans", [[], [BrokenSpan(trace.INVALID_SPAN_CONTEXT)]])
-def test_a_broken_tracer_harms_no_job_and_is_one_line_in_the_log(
-    traces: Traces, caplog: pytest.LogCaptureFixture, spans: list[trace.Span]
+def test_broken_tracer_is_logged_once_and_does_not_affect_jobs(
+    traces: SpanRecorder, caplog: pytest.LogCaptureFixture, spans: list[trace.Span]
 ) -> None:
-    PgQueueInstrumentor().instrument(tracer_provider=Broken(*spans))
+    PgQueueInstrumentor().instrument(tracer_provider=BrokenTracer(*spans))
     with traces.span("request"):
         greet.enqueue()
         fail.enqueue("x")
@@ -272,7 +272,7 @@ def test_a_broken_tracer_harms_no_job_and_is_one_line_in_the_log(
     assert line.getMessage().startswith("OpenTelemetry raised ")
 
 
-def test_nothing_of_opentelemetry_is_imported_before_it_is_switched_on() -> None:
+def test_opentelemetry_is_imported_lazily() -> None:
     code = (
         "import sys, django; django.setup(); from django_pgqueue import PgQueueInstrumentor, backend\n"
         "from django_pgqueue.worker import main as worker\n"
@@ -292,7 +292,7 @@ PAGE = ROOT / "docs/howto/monitoring.md"
 
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
-def test_the_example_of_the_docs_traces_the_jobs_of_child_processes_to_the_last(
+def test_docs_example_exports_child_process_spans_before_exit(
     stage: Stage, tmp_path: Path
 ) -> None:
     (example,) = re.findall(r"```python\n(from opentelemetry.*?)```", PAGE.read_text(), re.S)

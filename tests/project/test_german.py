@@ -10,7 +10,7 @@ from django.test import Client
 from django.utils import timezone, translation
 
 from django_pgqueue.models import Job
-from tests.admin.reading import text_of
+from tests.admin.reading import get_page_text
 from tests.support.languages import PACKAGE, marked
 
 CATALOGUE = PACKAGE / "locale/de/LC_MESSAGES/django.po"
@@ -49,10 +49,10 @@ def test_pages_and_replies_are_in_german_for_one_job_and_for_two(db: None) -> No
     client = Client()
     client.force_login(User.objects.create(username="boss", is_staff=True, is_superuser=True))
     with translation.override("de"):
-        assert "fehlgeschlagen" in text_of(client.get(JOBS))
+        assert "fehlgeschlagen" in get_page_text(client.get(JOBS))
         for chosen, said in (
             (jobs[:1], "Wiederholen: 1 Job geändert: bereit."),
             (jobs[1:], "Wiederholen: 2 Jobs geändert: bereit."),
         ):
             sent = {"action": "retry_jobs", "index": "0", "_selected_action": chosen}
-            assert said in text_of(client.post(JOBS, sent, follow=True))
+            assert said in get_page_text(client.post(JOBS, sent, follow=True))

@@ -23,7 +23,7 @@ from django_pgqueue.constants import Action, EventKind, FailureKind, Verdict
 from django_pgqueue.models import Event, Failure, Job, LimitState, Queue, Rejection, Schedule, Worker
 from django_pgqueue.tasks.schedules import parse_schedule
 from testproject.shop.tasks import summarize_orders
-from tests.browser.pages import APP, MODELS, pages_of
+from tests.browser.pages import APP, MODELS, get_page_urls
 from tests.support import incident
 from tests.support.incident import Incident
 from tests.support.languages import WIDE, in_wide_letters, read, wide
@@ -183,7 +183,7 @@ def test_all_that_pages_say_can_be_translated(
     model: type[models.Model], night: Incident, reader: Reader
 ) -> None:
     first, *others = rows_of(model)
-    pages_of(model, first, reader)
+    get_page_urls(model, first, reader)
     for row in others:
         assert reader.get(f"{BASE}{model._meta.model_name}/{quote(row)}/change/").status_code == 200
     assert len(reader.said) > 1
