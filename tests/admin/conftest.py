@@ -1,4 +1,4 @@
-"""What the admin's tests share: jobs in any state, and people with chosen permissions."""
+"""Fixtures for the admin tests: job factories and logged-in clients."""
 
 from collections.abc import Callable
 from datetime import timedelta
@@ -60,7 +60,7 @@ def make_staff_client(db: None) -> Callable[..., Client]:
 
 @pytest.fixture
 def superuser_client(db: None) -> Client:
-    """Return a client of a superuser; without a password, whose hashing takes longer than most tests here."""
+    """Return a client logged in as a superuser. The user has no password, because hashing is slow."""
     client = Client()
     client.force_login(User.objects.create(username="boss", is_staff=True, is_superuser=True))
     return client

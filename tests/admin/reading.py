@@ -1,4 +1,4 @@
-"""What the admin's pages say, and with which queries."""
+"""Helpers that extract text, form data and SQL queries from admin pages."""
 
 import re
 from typing import Any
@@ -24,7 +24,7 @@ def get_row_cells(response: Any, job: Job) -> dict[str, str]:
 
 
 def get_form_data(response: Any) -> dict[str, str]:
-    """Return what a browser would send if nobody touched the form of the page."""
+    """Return the input values that a browser would submit for the unmodified form."""
     form_data = {}
     for tag in re.findall(r"<input[^>]*>", response.content.decode()):
         attrs = dict(re.findall(r'(\w+)="([^"]*)"', tag))
@@ -34,7 +34,7 @@ def get_form_data(response: Any) -> dict[str, str]:
 
 
 def capture_queries(client: Client, url: str) -> list[str]:
-    """Return the statements that a page sends."""
+    """Request the URL and return the SQL queries that it runs."""
     with CaptureQueriesContext(connection) as captured:
         assert client.get(url).status_code == 200
     return [query["sql"] for query in captured]

@@ -1,4 +1,4 @@
-"""Retry, cancel and run now: through the transitions, one job at a time, with honest answers."""
+"""Tests for admin actions on jobs: state changes, confirmation pages and result messages."""
 
 import re
 import time
@@ -31,7 +31,7 @@ def jobs_by_state(make_job: MakeJob) -> dict[str, Job]:
 
 
 def states(jobs: dict[str, Job]) -> dict[str, str]:
-    """Return the present state of each job by its old one."""
+    """Map each job's original state to its current state."""
     now = dict(Job.objects.values_list("pk", "state"))
     return {old: now[job.pk] for old, job in jobs.items()}
 
@@ -39,7 +39,6 @@ def states(jobs: dict[str, Job]) -> dict[str, str]:
 def test_retry_changes_only_finished_jobs_and_reports_others(
     superuser_client: Client, jobs_by_state: dict[str, Job], run_action: RunAction
 ) -> None:
-    """Report 157."""
     messages = run_action(superuser_client, "retry_jobs", *jobs_by_state.values(), post="yes")
     assert messages == [
         "Retry: 3 jobs changed: ready.",
@@ -64,7 +63,6 @@ def test_retry_changes_only_finished_jobs_and_reports_others(
 def test_cancel_reports_result_for_each_state(
     superuser_client: Client, jobs_by_state: dict[str, Job], run_action: RunAction
 ) -> None:
-    """Reports 145 and 146."""
     messages = run_action(superuser_client, "cancel_jobs", *jobs_by_state.values())
     assert messages == [
         "Cancel: 1 job changed: cancellation requested.",
@@ -80,7 +78,6 @@ def test_cancel_reports_result_for_each_state(
 def test_run_now_changes_only_scheduled_jobs(
     superuser_client: Client, jobs_by_state: dict[str, Job], run_action: RunAction
 ) -> None:
-    """Report 115."""
     messages = run_action(superuser_client, "run_jobs_now", *jobs_by_state.values())
     assert messages[0] == "Run now: 1 job changed: ready."
     assert len(messages) == 6
@@ -136,7 +133,6 @@ def test_retry_fails_on_unique_key_conflict(
 def test_selected_job_no_longer_matching_filter_is_reported(
     superuser_client: Client, make_job: MakeJob, run_action: RunAction
 ) -> None:
-    """Report 157."""
     job = make_job("running")
     assert run_action(superuser_client, "retry_jobs", job, query="?state=failed") == [
         "Retry: 1 job was not changed: the job is running."
@@ -156,9 +152,8 @@ def test_action_creates_log_entry_only_for_changed_jobs(superuser_client: Client
 def test_retry_of_thousands_selected_across_pages(
     number: int, superuser_client: Client, insert_jobs: Callable[..., None], make_job: MakeJob, run_action: RunAction
 ) -> None:
-    """More than the thousand fields that a form may have. One request does them all, or says how many are left.
-
-    Report 109.
+    """The selection exceeds Django's limit of 1,000 form fields. Each request retries all jobs or reports how
+    many remain.
     """
     insert_jobs(number)
     running = make_job("running")
@@ -197,7 +192,6 @@ def test_select_across_is_capped_at_listed_rows(
 
 
 def test_action_stops_at_time_limit_and_counts_remaining_jobs(make_job: MakeJob) -> None:
-    """Report 109."""
     jobs = [make_job("failed").pk for _ in range(3)]
     replies, not_reached = actions.apply_operation(
         transitions.RETRY_OPERATION, jobs, time_limit=timedelta(seconds=-1)
@@ -207,7 +201,7 @@ def test_action_stops_at_time_limit_and_counts_remaining_jobs(make_job: MakeJob)
 
 @pytest.fixture
 def lock_job(transactional_db: None) -> Iterator[Callable[[Job], None]]:
-    """Return a function that locks a job's row from another session, as a fence does."""
+    """Return a function that locks a job's row from another connection, like a fenced transaction."""
     with psycopg.connect(**connection.get_connection_params()) as session:
 
         def lock(job: Job) -> None:
@@ -292,7 +286,7 @@ def test_resubmitted_confirmation_retries_done_jobs_once(
     superuser_client.post(f"{JOBS}?state=done", answer, follow=True)
     assert set(Job.objects.values_list("state", flat=True)) == {"ready"}
     Job.objects.update(state="done", generation=F("generation") + 1, finished_at=Now())
-    make_job("done")  # which nobody was asked about
+    make_job("done")  # Not part of the confirmed selection.
     again = superuser_client.post(f"{JOBS}?state=done", answer, follow=True)
     assert [str(message) for message in again.context["messages"]] == [
         "Retry: 2 jobs were not changed: the job has been claimed again."

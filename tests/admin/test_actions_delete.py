@@ -1,4 +1,4 @@
-"""Deleting jobs: it really deletes, in batches, and says what it left."""
+"""Tests for deleting jobs in the admin and reporting those that were skipped."""
 
 import time
 from collections.abc import Callable
@@ -19,7 +19,6 @@ RunAction = Callable[..., list[str]]
 def test_one_job_is_deleted_with_its_failures_and_keeps_its_rejections(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
-    """Report 113."""
     job, other = make_job("failed"), make_job("failed")
     Failure.objects.bulk_create(Failure(job=job, generation=n, kind="error") for n in range(1_200))
     Failure.objects.create(job=other, generation=1, kind="error")
@@ -48,7 +47,6 @@ def test_deleting_running_job_shows_warning(superuser_client: Client, make_job: 
 def test_bulk_delete_across_pages_needs_one_confirmation(
     superuser_client: Client, insert_jobs: Callable[..., None], make_job: MakeJob, run_action: RunAction
 ) -> None:
-    """Reports 109 and 113."""
     insert_jobs(5_000)
     kept = make_job("done")
     Failure.objects.bulk_create(
@@ -110,7 +108,7 @@ def test_only_selected_jobs_are_deleted(superuser_client: Client, make_job: Make
 def test_delete_skips_and_reports_job_referenced_by_foreign_key(
     superuser_client: Client, make_job: MakeJob, run_action: RunAction
 ) -> None:
-    """A key with DO_NOTHING, or of a table that is no model."""
+    """Django does not check foreign keys that use DO_NOTHING or belong to a table without a model."""
     jobs = [make_job("done") for _ in range(3)]
     with connection.cursor() as cursor:
         cursor.execute(

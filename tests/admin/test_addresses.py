@@ -1,4 +1,4 @@
-"""No address breaks a page: what can be no id is not found, and what can be no filter leads back to the list."""
+"""Tests that malformed IDs and query parameters in admin URLs do not cause server errors."""
 
 from collections.abc import Callable
 from typing import Any

@@ -1,4 +1,4 @@
-"""The lists: their cost has a bound, for any address and any number of rows."""
+"""Tests that changelist queries stay bounded for any URL and table size."""
 
 import re
 from collections.abc import Callable
@@ -34,7 +34,6 @@ def create_rows(count: int, make_job: MakeJob) -> None:
 def test_changelist_query_count_is_constant(
     name: str, superuser_client: Client, make_job: MakeJob
 ) -> None:
-    """Report 108."""
     create_rows(5, make_job)
     few = capture_queries(superuser_client, f"{BASE}{name}/")
     create_rows(60, make_job)
@@ -53,14 +52,12 @@ def test_changelist_query_count_is_constant(
     ],
 )
 def test_changelist_runs_no_count_or_distinct_query(url: str, superuser_client: Client, make_job: MakeJob) -> None:
-    """Report 106."""
     create_rows(60, make_job)
     for statement in capture_queries(superuser_client, BASE + url):
         assert not re.match(r"\s*SELECT\s+(COUNT|DISTINCT)\b", statement, re.IGNORECASE), statement
 
 
 def test_the_large_columns_are_not_read_for_a_list(superuser_client: Client, make_job: MakeJob) -> None:
-    """Report 107."""
     make_job(payload={"args": ["large"], "kwargs": {}}, result={"large": True})
     for statement in capture_queries(superuser_client, JOBS):
         assert not re.search(r'"(payload|result|traceback)"', statement)
@@ -70,7 +67,6 @@ def test_the_large_columns_are_not_read_for_a_list(superuser_client: Client, mak
 def test_ordering_parameter_is_ignored(
     order: str, superuser_client: Client, make_job: MakeJob
 ) -> None:
-    """Report 106."""
     create_rows(5, make_job)
     statements = capture_queries(superuser_client, f"{JOBS}?o={order}")
     ordered = [re.findall(r'ORDER BY "django_pgqueue_job"\.(\S+ \w+)', statement) for statement in statements]
@@ -117,7 +113,7 @@ def test_truncated_changelist_shows_notice_above_rows(
     text, markup = get_page_text(page), page.content.decode()
     assert "60+ jobs: only the newest 60 are listed." in text
     assert markup.index("60+ jobs: the newest 60") < markup.index('id="result_list"')
-    assert text.count("60+ jobs") == 2  # once more beside the pages
+    assert text.count("60+ jobs") == 2  # The count is repeated in the paginator.
     assert "60 results" not in text
     Job.objects.order_by("pk")[0].delete()
     text = get_page_text(superuser_client.get(f"{JOBS}?state=failed"))
@@ -127,7 +123,6 @@ def test_truncated_changelist_shows_notice_above_rows(
 def test_unindexed_filter_scans_bounded_number_of_rows(
     superuser_client: Client, make_job: MakeJob, insert_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Report 106."""
     monkeypatch.setattr(changelist, "MAX_SCANNED_ROWS", 20)
     old = make_job("failed", task="old.task")
     waiting = make_job("ready", task="old.task")
@@ -139,7 +134,7 @@ def test_unindexed_filter_scans_bounded_number_of_rows(
         url, empty_pages = listed.older_url, empty_pages + 1
     assert [job.pk for job in listed.result_list] == [old.pk]
     assert empty_pages == 1
-    # What an index finds is found wherever it is.
+    # The scan limit does not apply to indexed filters.
     assert [job.pk for job in superuser_client.get(f"{JOBS}?state=ready").context["cl"].result_list] == [waiting.pk]
     assert [job.pk for job in superuser_client.get(f"{JOBS}?q={old.pk}").context["cl"].result_list] == [old.pk]
 

@@ -1,4 +1,4 @@
-"""Lists of waiting jobs: what comes next is first, and is found however many jobs have ended since."""
+"""Tests that waiting jobs are listed in execution order using partial indexes."""
 
 from collections.abc import Callable
 from datetime import timedelta
@@ -19,7 +19,7 @@ MakeJob = Callable[..., Job]
 
 
 def get_listed_ids(client: Client, query: str) -> list[int]:
-    """Return the ids of a list, in its order."""
+    """Return the job IDs in the changelist, in display order."""
     return [job.pk for job in client.get(f"{JOBS}?{query}").context["cl"].result_list]
 
 
@@ -65,7 +65,7 @@ def test_long_list_of_waiting_jobs_is_truncated_with_notice(
 def test_listing_waiting_jobs_does_not_scan_finished_jobs(
     superuser_client: Client, insert_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The same plans as with a million: the index of the state is read, and not the primary key."""
+    """The query must use the state's partial index instead of the primary key, as it would on a large table."""
     monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 100)
     insert_jobs(3_000, "ready")
     with connection.cursor() as cursor:

@@ -1,4 +1,4 @@
-"""The admin of a queue on a database of its own."""
+"""Tests for the admin when the queue uses a separate database."""
 
 from collections.abc import Callable
 from typing import Any
@@ -13,7 +13,7 @@ JOBS = "/admin/django_pgqueue/job/"
 
 
 class OtherDatabaseRouter:
-    """Keeps the queue on the alias `other`."""
+    """A router that writes the queue's models to the `other` database."""
 
     def db_for_read(self, model: Any, **hints: Any) -> str | None:
         """Send reads of the queue's tables to a database that must not be used."""
@@ -28,7 +28,6 @@ class OtherDatabaseRouter:
 def test_lists_pages_and_actions_use_the_queues_own_database(
     superuser_client: Client, settings: Any, insert_jobs: Callable[..., None], run_action: Callable[..., list[str]]
 ) -> None:
-    """Report 114."""
     settings.DATABASE_ROUTERS = [f"{__name__}.OtherDatabaseRouter"]
     insert_jobs(3, "failed", using="other")
     jobs = list(Job.objects.using("other").order_by("-pk"))

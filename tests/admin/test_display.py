@@ -1,4 +1,4 @@
-"""The columns of the lists."""
+"""Tests for the changelist columns."""
 
 import re
 from collections.abc import Callable
@@ -63,7 +63,6 @@ def test_lease_column_uses_database_clock(
 
 
 def test_unknown_state_is_displayed_verbatim(superuser_client: Client, make_job: MakeJob) -> None:
-    """Report 137."""
     job = make_job()
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_job DROP CONSTRAINT pgqueue_job_state")

@@ -1,4 +1,4 @@
-"""Arguments and results as the pages show them."""
+"""Tests for displaying job arguments and results in the admin."""
 
 from collections.abc import Callable
 
@@ -13,7 +13,6 @@ MakeJob = Callable[..., Job]
 
 
 def test_values_under_secret_names_are_hidden_on_page_and_download(superuser_client: Client, make_job: MakeJob) -> None:
-    """Report 127."""
     secrets = {
         "password": "hunter2-marker",
         "API_KEY": "hunter2-marker",
@@ -36,7 +35,6 @@ def test_values_under_secret_names_are_hidden_on_page_and_download(superuser_cli
 
 
 def test_redact_method_can_be_overridden(superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Report 127."""
     from django.contrib import admin
 
     monkeypatch.setattr(type(admin.site._registry[Job]), "redact", lambda self, value: "nothing to see")

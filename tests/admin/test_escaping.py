@@ -1,4 +1,4 @@
-"""Whatever the data says, it is text; and numbers in addresses are digits in every locale."""
+"""Tests that the admin escapes stored data and does not localize IDs in URLs."""
 
 import re
 from collections.abc import Callable
@@ -20,7 +20,7 @@ MakeJob = Callable[..., Job]
 
 @pytest.fixture
 def xss_job(make_job: MakeJob) -> Job:
-    """Return a job that has the text in every place that takes text."""
+    """Return a job with an XSS payload in its text fields and related records."""
     job = make_job(
         "running",
         task=f"{XSS_PAYLOAD}.tasks.{XSS_PAYLOAD}",
@@ -51,7 +51,6 @@ def xss_job(make_job: MakeJob) -> Job:
 
 
 def test_data_is_escaped_on_every_page(superuser_client: Client, xss_job: Job) -> None:
-    """Report 153."""
     pages = [
         superuser_client.get(url)
         for url in (
@@ -90,7 +89,6 @@ def test_data_is_escaped_on_every_page(superuser_client: Client, xss_job: Job) -
 
 
 def test_download_is_served_as_json_attachment(superuser_client: Client, xss_job: Job) -> None:
-    """Report 153."""
     file = superuser_client.get(f"{JOBS}{xss_job.pk}/download/payload/")
     assert file["Content-Type"] == "application/json"
     assert file["Content-Disposition"].startswith("attachment")
@@ -101,7 +99,6 @@ def test_download_is_served_as_json_attachment(superuser_client: Client, xss_job
 def test_ids_in_urls_are_not_localized(
     language: str, superuser_client: Client, make_job: MakeJob, settings: Any, insert_jobs: Callable[..., None]
 ) -> None:
-    """Report 161."""
     settings.USE_THOUSAND_SEPARATOR = True
     settings.LANGUAGE_CODE = language
     job = make_job(

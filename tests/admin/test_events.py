@@ -1,4 +1,4 @@
-"""The list of events, and who is named in it."""
+"""Tests for the event admin and for the actor recorded by admin actions."""
 
 from collections.abc import Callable
 from datetime import timedelta

@@ -1,4 +1,4 @@
-"""Failures by cause: one look says whether it is one thing, one button retries what it ended."""
+"""Tests for grouping failures by cause and retrying a group's jobs."""
 
 import re
 from collections.abc import Callable
@@ -30,7 +30,10 @@ def create_failure(job: Job, exception: str = CONNECTION_ERROR, **fields: Any) -
 
 @pytest.fixture
 def outage(make_job: MakeJob) -> list[Job]:
-    """Return three jobs that an outage ended; it also hit one that has run since, and a fourth broke otherwise."""
+    """Return three jobs that failed with a connection error.
+
+    Two more jobs had the same error: one later succeeded, and one later failed with KeyError.
+    """
     jobs = [make_job("failed") for _ in range(3)]
     for job in jobs:
         create_failure(job)
@@ -43,7 +46,7 @@ def outage(make_job: MakeJob) -> list[Job]:
 
 
 def get_retry_urls(page: Any) -> list[str]:
-    """Return the addresses of the page's retries."""
+    """Return the URLs of the retry forms on the page."""
     return [unescape(url) for url in re.findall(r'<form method="post" action="([^"]+)"', page.content.decode())
             if "retry" in url]  # fmt: skip
 
@@ -96,7 +99,7 @@ def test_period_filter_excludes_older_failures(superuser_client: Client, make_jo
 
 
 def test_filtered_failure_group_links_to_all_groups(superuser_client: Client, outage: list[Job]) -> None:
-    """The overview names a kind in its link."""
+    """Links from the overview filter the page by task and exception class."""
     page = superuser_client.get(f"{GROUPS}?task={PRINT_TASK}&exception_class=builtins.KeyError")
     assert [row.group.cause for row in page.context["rows"]] == ["builtins.KeyError"]
     assert len(superuser_client.get(page.context["all_url"]).context["rows"]) == 3

@@ -1,4 +1,4 @@
-"""The filters of the lists."""
+"""Tests for the job changelist filters."""
 
 from collections.abc import Callable
 from datetime import timedelta
@@ -44,7 +44,7 @@ def test_queue_filter_offers_configured_ready_and_recent_queues(
 
 
 def listed(client: Client, query: str) -> list[int]:
-    """Return the ids of the list of jobs, in its order."""
+    """Return the job IDs in the changelist, in display order."""
     return [job.pk for job in client.get(f"{JOBS}?{query}").context["cl"].result_list]
 
 
@@ -76,7 +76,7 @@ def test_jobs_are_filtered_by_the_age_that_their_column_shows(superuser_client: 
 
 
 def test_running_jobs_are_filtered_by_worker_the_oldest_first(superuser_client: Client, make_job: MakeJob) -> None:
-    """Only the last claim counts."""
+    """The filter matches only the worker that claimed the job most recently."""
     mine = [make_job("running", worker_ids=["b", "a"]), make_job("running", worker_ids=["a"])]
     make_job("running", worker_ids=["a", "b"])
     make_job("done", worker_ids=["a"])
@@ -96,5 +96,5 @@ def test_choosing_a_filter_starts_again_at_the_newest_rows(superuser_client: Cli
     ["payload__kwargs__password__startswith=h", "task__regex=.*", "failures__message__contains=x", "pk=1"],
 )
 def test_lookups_outside_list_filters_are_rejected(lookup: str, superuser_client: Client) -> None:
-    """A lookup could guess at a secret that the page hides. Report 127."""
+    """Arbitrary lookups would let a user guess redacted values."""
     assert superuser_client.get(f"{JOBS}?{lookup}").status_code == 400

@@ -1,4 +1,4 @@
-"""The first page of the app in the admin."""
+"""Tests for the overview on the app's admin index page."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_overview_query_times_out_on_locked_table(client, monkeypatch):
     monkeypatch.setattr(overview, "STATEMENT_TIMEOUT", timedelta(milliseconds=100))
     client.force_login(User.objects.create_superuser("root"))
     with psycopg.connect(address_of(connection.settings_dict["NAME"])) as other_connection:
-        other_connection.execute("SET idle_in_transaction_session_timeout = '5s'")  # a page without a limit fails
+        other_connection.execute("SET idle_in_transaction_session_timeout = '5s'")  # Fail instead of hanging.
         other_connection.execute("LOCK TABLE django_pgqueue_jobstats")
         page = client.get(OVERVIEW_URL).content.decode()
         assert "Could not load the queue statistics" in page

@@ -1,4 +1,4 @@
-"""The page of one job: what happened to it, for any data."""
+"""Tests for the job detail page, including unusual and oversized data."""
 
 import json
 import re
@@ -45,7 +45,6 @@ UNUSUAL_FIELDS: list[dict[str, Any]] = [
 
 @pytest.mark.parametrize("fields", UNUSUAL_FIELDS)
 def test_pages_render_for_unusual_field_values(fields: dict[str, Any], superuser_client: Client, make_job: MakeJob) -> None:
-    """Report 112."""
     job = make_job(fields.get("state", "ready"), **{k: v for k, v in fields.items() if k != "state"})
     Failure.objects.create(job=job, generation=9, kind="error")
     Rejection.objects.create(job_id=job.pk, generation=0, action="complete", verdict="missing")
@@ -126,7 +125,6 @@ def test_the_page_takes_the_same_number_of_queries_for_any_history(superuser_cli
 
 
 def test_large_arguments_are_truncated_and_downloadable(superuser_client: Client, make_job: MakeJob) -> None:
-    """Report 107."""
     payload = {"args": ["é" * 100_000], "kwargs": {}}
     job = make_job("done", payload=payload, result={"mail": "sent"})
     page = superuser_client.get(f"{JOBS}{job.pk}/change/").content.decode()
@@ -142,7 +140,6 @@ def test_large_arguments_are_truncated_and_downloadable(superuser_client: Client
 def test_oversized_arguments_are_not_displayed(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Report 107."""
     monkeypatch.setattr(job_detail, "MAX_DISPLAY_BYTES", 100)
     job = make_job(payload={"args": ["x" * 1000], "kwargs": {}})
     page = superuser_client.get(f"{JOBS}{job.pk}/change/").content.decode()
@@ -161,7 +158,6 @@ def test_an_absent_result_or_job_is_not_found(superuser_client: Client, make_job
 
 
 def test_the_pages_have_nothing_to_edit_or_save(superuser_client: Client, make_job: MakeJob) -> None:
-    """Report 110."""
     job = make_job("running")
     page = superuser_client.get(f"{JOBS}{job.pk}/change/").content.decode()
     assert 'name="_save"' not in page
@@ -169,7 +165,6 @@ def test_the_pages_have_nothing_to_edit_or_save(superuser_client: Client, make_j
 
 
 def test_detail_page_explains_priority_order(superuser_client: Client, make_job: MakeJob) -> None:
-    """Report 122."""
     assert "Higher priorities run first" in superuser_client.get(f"{JOBS}{make_job().pk}/change/").content.decode()
 
 
@@ -178,7 +173,7 @@ def test_list_and_detail_pages_show_job_progress(superuser_client: Client, make_
     job = make_job("running", generation=1, worker_ids=["A"], progress=progress)
     assert 'title="rows &lt;read&gt;">40%</span>' in superuser_client.get(JOBS).content.decode()
     assert "40% rows &lt;read&gt;" in superuser_client.get(f"{JOBS}{job.pk}/change/").content.decode()
-    Job.objects.update(generation=2)  # claimed anew, and has said nothing yet
+    Job.objects.update(generation=2)  # The new attempt has not reported progress yet.
     assert "40%" not in superuser_client.get(f"{JOBS}{job.pk}/change/").content.decode()
 
 

@@ -1,4 +1,4 @@
-"""A job's life as a picture on its page."""
+"""Tests for the chart of attempts on the job detail page."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_reclaimed_job_shows_summary_and_stale_attempt_in_chart(superuser_client
     )
     span_styles = re.findall(r"pgqueue-span-(\w+)", html)
     assert span_styles == ["waiting", "waiting", "lost", "overrun", "done"]
-    assert html.count('class="pgqueue-mark"') == 2  # one in the picture, one beside its words
+    assert html.count('class="pgqueue-mark"') == 2  # One in the chart and one next to its label.
 
 
 def test_chart_has_no_inline_styles_or_scripts(

@@ -1,4 +1,4 @@
-"""What happened to one job, in order."""
+"""Tests for the timeline on the job detail page."""
 
 import re
 from collections.abc import Callable
@@ -80,7 +80,7 @@ def test_timeline_orders_claims_failures_and_rejected_completion(superuser_clien
     assert "the job was at generation 3, 3 min 20 s too late" in html
     assert "builtins.ValueError: no such order" in html
     assert re.search(r"<details><summary>Traceback</summary><pre[^>]*>Traceback \(most recent", html)
-    assert html.count("time not recorded") == 1  # of the claim as generation 2; a retry leaves no time
+    assert html.count("time not recorded") == 1  # The time of the second claim is not stored.
 
 
 def test_reclaim_time_comes_from_lease_expiry_record(superuser_client: Client, make_job: MakeJob) -> None:
@@ -94,7 +94,7 @@ def test_reclaim_time_comes_from_lease_expiry_record(superuser_client: Client, m
 
 
 def test_timeline_interleaves_events_with_claims(superuser_client: Client) -> None:
-    """Real writes in their real order; claims between, whose time nobody kept, stand behind what led to them."""
+    """A claim without a recorded time is listed after the event that made the job ready."""
     job_id = new_job()
     stopped = AttemptOutcome.released(
         claim_one("box-1"), started=True, note="still running at the shutdown timeout"
@@ -149,7 +149,7 @@ def test_timeline_shows_unknown_task_with_import_error(superuser_client: Client)
 
 
 def test_cancellation_request_without_event_is_shown(superuser_client: Client, make_job: MakeJob) -> None:
-    """Plain SQL leaves none, and that of an earlier life is not about it."""
+    """Cancelling with raw SQL creates no event. An older cancellation event must not hide the new request."""
     now = timezone.now()
     job = make_job("running", cancel_requested_at=now, enqueued_at=now - timedelta(minutes=5))
     Event.objects.create(
@@ -167,7 +167,7 @@ def test_cancellation_request_without_event_is_shown(superuser_client: Client, m
 
 
 def test_job_with_reused_id_does_not_inherit_history(superuser_client: Client) -> None:
-    """After TRUNCATE ... RESTART IDENTITY: events and refused writes outlive their job."""
+    """Events and rejections outlive their job, and TRUNCATE ... RESTART IDENTITY reuses job IDs."""
     job = new_job()
     transitions.cancel(job, by="anna")
     transitions.retry(job, by="anna")

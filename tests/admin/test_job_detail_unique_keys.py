@@ -1,4 +1,4 @@
-"""A job's page says for how long its unique key is held, and leads to the job that holds it now."""
+"""Tests for displaying and searching unique keys in the job admin."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a job's page says of its flow: what it needs, what needs it, and why it is blocked or was cancelled."""
+"""Tests for prerequisites, dependents and blocking reasons on the job detail page."""
 
 from __future__ import annotations
 
@@ -56,7 +56,8 @@ def test_detail_page_lists_prerequisites_and_dependents(superuser_client: Client
     assert fetch.module_path in get_page_text(page)
     assert consumer.complete(claim_one()) is not None
     assert "blocked:" not in get_page_text(superuser_client.get(get_job_url(second)))
-    assert get_dependency_groups(superuser_client, second)["Prerequisites"] == [(int(first.id), "done")]  # also once it could begin
+    # Still listed after unblocking.
+    assert get_dependency_groups(superuser_client, second)["Prerequisites"] == [(int(first.id), "done")]
 
 
 def test_long_prerequisite_list_is_truncated_with_count(
@@ -68,8 +69,8 @@ def test_long_prerequisite_list_is_truncated_with_count(
     page = superuser_client.get(get_job_url(results.last))
     assert "and 5 more" in get_page_text(page)
     shown = get_dependency_groups(superuser_client, results.last)["Prerequisites"]
-    assert shown[0] == (int(results[24].id), "cancelled")  # what went wrong comes first
-    assert int(results[0].id) not in dict(shown)  # and what is done last
+    assert shown[0] == (int(results[24].id), "cancelled")  # Unsuccessful jobs sort first.
+    assert int(results[0].id) not in dict(shown)  # Done jobs sort last.
     monkeypatch.setattr(explain, "MAX_FETCHED_RELATED_JOBS", 22)
     assert "and over 2 more" in get_page_text(superuser_client.get(get_job_url(results.last)))
 

@@ -1,4 +1,4 @@
-"""The pages of limits, and what a blocked job's page says that it waits for."""
+"""Tests for the limit admin and for the blocking reason on the job detail page."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ OVERRIDE_FIELDS = ("concurrency_override", "rate_override", "burst_override")
 
 @pytest.fixture
 def blocked_job(make_job: MakeJob) -> Job:
-    """Return one of three blocked jobs, behind two in hand."""
+    """Create a limit with two active and three blocked jobs, and return the last blocked job."""
     LimitState.objects.create(key=KEY, concurrency=2, rate=100 / 60, burst=5)
     for state in ("running", "ready", "blocked", "blocked"):
         make_job(state, limit_key=KEY, finished_at=None)
@@ -113,7 +113,7 @@ def test_form_saves_only_overrides_and_records_user(make_staff_client: Any, bloc
         {"concurrency_override": "-1"},
         {"rate_override": "0"},
         {"rate_override": "nan"},
-        {"rate_override": "1e308"},  # times seconds it is more than PostgreSQL's numbers can hold
+        {"rate_override": "1e308"},  # Overflows in PostgreSQL when multiplied by elapsed seconds.
         {"burst_override": "0"},
         {"burst_override": "1e308"},
     ],

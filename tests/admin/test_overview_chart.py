@@ -1,4 +1,4 @@
-"""The charts of the first page: what was done and how long jobs waited, as bars and as a table."""
+"""Tests for the throughput and wait time charts in the overview."""
 
 import re
 from datetime import timedelta
@@ -17,7 +17,7 @@ HOURS, MINUTES = timedelta(hours=1), timedelta(minutes=1)
 
 
 def create_stats(ago: timedelta, **counts: float) -> None:
-    """Record what two queues did in a minute."""
+    """Create one minute of statistics for each of two queues."""
     for queue in ("a", "b"):
         JobStats.objects.create(
             minute=Now() - ago, queue=queue, task="t", wait_histogram=[], run_histogram=[], **counts
@@ -25,7 +25,7 @@ def create_stats(ago: timedelta, **counts: float) -> None:
 
 
 def parse_charts(boss: Client) -> dict[str, tuple[list[tuple[str, ...]], list[list[str]]]]:
-    """Return of each chart, by its title, the bars and the rows of the table without their times."""
+    """Map each chart's title to its bars and table rows, excluding timestamps."""
     page = boss.get(INDEX).content.decode()
     found = {}
     for figure in re.findall(r"<figure.*?</figure>", page, re.DOTALL):

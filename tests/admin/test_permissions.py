@@ -1,4 +1,4 @@
-"""Who may see and who may do what; a crafted request gets no further than the buttons."""
+"""Tests that the admin enforces permissions, including on crafted requests."""
 
 from collections.abc import Callable
 from typing import Any
@@ -31,7 +31,7 @@ BUTTON_ACTIONS = {
     "revoke_lease": "revoke_leases",
 }
 WRITE_PERMISSIONS = {permission for _state, permission in ACTION_REQUIREMENTS.values()} | {"change_job", "add_job"}
-ACTION_FORM_DATA = {"run_after": "2200-01-01T00:00", "priority": "5"}  # what rescheduling and moving ask for
+ACTION_FORM_DATA = {"run_after": "2200-01-01T00:00", "priority": "5"}  # For the reschedule and move forms.
 
 
 def snapshot() -> list[tuple[Any, ...]]:
@@ -40,7 +40,7 @@ def snapshot() -> list[tuple[Any, ...]]:
 
 
 def post_action(client: Client, action: str, job: Job, **more: str) -> Any:
-    """Send the form of the list of jobs."""
+    """Submit a changelist action for the job."""
     data = {
         "action": action,
         "index": "0",
@@ -53,7 +53,6 @@ def post_action(client: Client, action: str, job: Job, **more: str) -> Any:
 
 
 def test_view_only_staff_see_everything(make_staff_client: Staff, make_job: MakeJob) -> None:
-    """Reports 111 and 156."""
     client = make_staff_client("view_job", "view_failure", "view_rejection", "view_event", "view_worker")
     job = make_job("failed")
     failure = Failure.objects.create(job=job, generation=1, kind="error")
@@ -84,7 +83,6 @@ def test_view_only_staff_see_everything(make_staff_client: Staff, make_job: Make
 def test_view_only_staff_can_do_nothing_even_by_a_crafted_post(
     action: str, make_staff_client: Staff, make_job: MakeJob
 ) -> None:
-    """Reports 111 and 156."""
     client = make_staff_client("view_job")
     job = make_job(ACTION_REQUIREMENTS[action][0])
     before = snapshot()
@@ -96,7 +94,6 @@ def test_view_only_staff_can_do_nothing_even_by_a_crafted_post(
 
 @pytest.mark.parametrize("action", ACTION_REQUIREMENTS)
 def test_each_action_requires_its_own_permission(action: str, make_staff_client: Staff, make_job: MakeJob) -> None:
-    """Report 156."""
     state, permission = ACTION_REQUIREMENTS[action]
     job = make_job(state)
     before = snapshot()
@@ -108,14 +105,14 @@ def test_each_action_requires_its_own_permission(action: str, make_staff_client:
 
 @pytest.mark.parametrize("button_name", BUTTON_ACTIONS)
 def test_each_button_requires_its_own_permission(button_name: str, make_staff_client: Staff, make_job: MakeJob) -> None:
-    """Report 156."""
     state, permission = ACTION_REQUIREMENTS[BUTTON_ACTIONS[button_name]]
     job = make_job(state)
     before = snapshot()
     url = f"{JOBS}{job.pk}/{button_name}/"
     assert make_staff_client("view_job", *(WRITE_PERMISSIONS - {permission})).post(url, ACTION_FORM_DATA).status_code == 403
-    assert make_staff_client(permission).post(url, ACTION_FORM_DATA).status_code == 403  # who may not look may not act
-    assert Client().post(url, ACTION_FORM_DATA).status_code == 302  # to the login
+    # Actions also need view_job.
+    assert make_staff_client(permission).post(url, ACTION_FORM_DATA).status_code == 403
+    assert Client().post(url, ACTION_FORM_DATA).status_code == 302  # Redirects to the login page.
     assert snapshot() == before
     assert make_staff_client("view_job", permission).post(url, ACTION_FORM_DATA).status_code == 302
     assert snapshot() != before
@@ -123,7 +120,6 @@ def test_each_button_requires_its_own_permission(button_name: str, make_staff_cl
 
 @pytest.mark.parametrize("button_name", BUTTON_ACTIONS)
 def test_a_get_never_changes_anything(button_name: str, superuser_client: Client, make_job: MakeJob) -> None:
-    """Report 156."""
     job = make_job(ACTION_REQUIREMENTS[BUTTON_ACTIONS[button_name]][0])
     before = snapshot()
     assert superuser_client.get(f"{JOBS}{job.pk}/{button_name}/").status_code == 405
@@ -146,7 +142,6 @@ def test_post_without_csrf_token_is_forbidden(button_name: str, superuser_client
 
 @pytest.mark.parametrize("name", ["job", "failure", "rejection", "event", "worker"])
 def test_superuser_cannot_add_or_edit_records(name: str, superuser_client: Client, make_job: MakeJob) -> None:
-    """Report 110."""
     job = make_job("running")
     Failure.objects.create(pk=job.pk, job=job, generation=1, kind="error")
     Rejection.objects.create(pk=job.pk, job_id=job.pk, generation=1, action="complete", verdict="superseded")
@@ -173,7 +168,6 @@ def test_superuser_cannot_delete_history_or_worker_records(name: str, superuser_
 
 
 def test_staff_without_permissions_see_nothing(make_staff_client: Staff, make_job: MakeJob) -> None:
-    """Report 111."""
     client = make_staff_client()
     job = make_job()
     assert client.get(JOBS).status_code == 403
@@ -184,7 +178,6 @@ def test_staff_without_permissions_see_nothing(make_staff_client: Staff, make_jo
 
 
 def test_a_superuser_sees_and_does_everything(superuser_client: Client, make_job: MakeJob) -> None:
-    """Report 111."""
     job = make_job("failed")
     page = superuser_client.get(JOBS).content.decode()
     for action in ACTION_REQUIREMENTS:
@@ -196,7 +189,7 @@ def test_a_superuser_sees_and_does_everything(superuser_client: Client, make_job
 
 @pytest.fixture
 def job_with_records(make_job: MakeJob) -> Job:
-    """Return a job whose records say `seen-failure`, `seen-rejection` and `seen-event`."""
+    """Return a job whose failure, rejection and event contain `seen-<model>` marker strings."""
     job = make_job("failed", generation=3, attempts=3, worker_ids=["a", "b", "c"])
     Failure.objects.create(
         job=job,
@@ -216,7 +209,7 @@ def job_with_records(make_job: MakeJob) -> Job:
 
 @pytest.mark.parametrize("model", ["failure", "rejection", "event"])
 def test_records_require_their_own_view_permission(model: str, make_staff_client: Staff, job_with_records: Job) -> None:
-    """Neither in lists, nor on a job's page, in a column, in a filter or on the app's first page."""
+    """Records must not leak through the job list, the job detail page or the overview."""
     others = {"failure", "rejection", "event"} - {model}
     pages = (BASE, JOBS, f"{JOBS}{job_with_records.pk}/change/", f"{JOBS}{job_with_records.pk}/history/")
 

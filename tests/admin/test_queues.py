@@ -1,4 +1,4 @@
-"""The pages of queues: all are listed, and who may change them can pause them and set their numbers."""
+"""Tests for listing, pausing and setting the concurrency of queues in the admin."""
 
 from __future__ import annotations
 
@@ -61,7 +61,8 @@ def test_queue_form_sets_resume_time_and_concurrency(make_staff_client: Staff, m
     (status,) = operations.queue_status(["emails"])
     assert (status.is_paused, status.concurrency) == (True, 3)
     assert status.resume_at is not None and status.resume_at.year == 2100
-    assert client.post(f"{QUEUES}emails/change/", {"concurrency": "0"}).status_code == 200  # with the error
+    # Validation error.
+    assert client.post(f"{QUEUES}emails/change/", {"concurrency": "0"}).status_code == 200
     assert client.post(f"{QUEUES}emails/change/", {"concurrency": ""}).status_code == 302
     (status,) = operations.queue_status(["emails"])
     assert (status.is_paused, status.concurrency) == (False, None)
@@ -69,7 +70,7 @@ def test_queue_form_sets_resume_time_and_concurrency(make_staff_client: Staff, m
 
 
 def test_queue_name_resembling_admin_escape_resolves_correctly(superuser_client: Client, make_job: Callable[..., Job]) -> None:
-    """Django's admin writes `_2F` for a slash, and `_5F` for the line before it."""
+    """The admin escapes a slash as `_2F` and an underscore as `_5F` in object IDs."""
     for queue in ("a/b", "a_2Fb", "tenant_40"):
         make_job(queue=queue)
     for queue in ("a_2Fb", "tenant_40"):
@@ -105,7 +106,7 @@ def test_resume_time_without_pause_is_validation_error(
     assert list(response.context["adminform"].form.errors) == ["resume_at"]
     assert client.post(page, {**form_data, "is_paused": "on"}).status_code == 302
     initial_data = get_form_data(client.get(page))
-    del initial_data["is_paused"]  # the time is still in its field
+    del initial_data["is_paused"]  # The resume time is still filled in.
     assert client.post(page, initial_data).status_code == 302
     assert not is_paused("emails")
 

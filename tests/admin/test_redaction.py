@@ -1,4 +1,4 @@
-"""Names whose values the admin hides, and those that only look like them."""
+"""Tests for detecting and redacting secrets in the admin."""
 
 import time
 from collections.abc import Callable

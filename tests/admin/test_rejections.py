@@ -1,4 +1,4 @@
-"""Rejected completions, counted and linked."""
+"""Tests for displaying rejected completions in the admin."""
 
 import re
 from collections.abc import Callable
@@ -45,7 +45,7 @@ def test_old_rejections_are_not_counted_as_recent(superuser_client: Client, make
 
 
 def test_rejection_with_reissued_generation_shows_both_claim_times(superuser_client: Client, make_job: MakeJob) -> None:
-    """After a failover that lost the first claim the numbers alone would say nothing."""
+    """If a failover loses a claim, two claims share a generation and differ only in their timestamps."""
     job = make_job("done", generation=1)
     early, late = timezone.now() - timedelta(hours=2), timezone.now() - timedelta(hours=1)
     rejection = Rejection.objects.create(

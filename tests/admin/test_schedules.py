@@ -1,4 +1,4 @@
-"""The pages of schedules: how they stand, what people may change of which, and what is refused."""
+"""Tests for viewing, editing, validating and running schedules in the admin."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def get_schedule_url(schedule: Schedule, view: str = "change") -> str:
 
 
 def build_form_data(client: Client, url: str, **changes: str | None) -> dict[str, str]:
-    """Return what a browser would send after these changes; None unticks."""
+    """Return the form's POST data with `changes` applied. A value of None clears a checkbox."""
     response = client.get(url)
     form = response.context["adminform"].form
     chosen = {name: str(form[name].value()) for name in ("catch_up", "overlap") if name in form.fields}
@@ -166,7 +166,7 @@ def test_schedule_declared_in_code_restricts_editing_and_deletion(superuser_clie
     assert superuser_client.post(get_schedule_url(schedule, "delete"), {"post": "yes"}).status_code == 403
     chosen = {"_selected_action": str(schedule.pk), "action": "delete_selected", "post": "yes"}
     assert superuser_client.post(SCHEDULES, chosen).status_code == 403
-    Schedule.objects.update(declared={})  # it has left the code
+    Schedule.objects.update(declared={})  # The schedule is no longer declared in code.
     assert superuser_client.post(get_schedule_url(schedule, "delete"), {"post": "yes"}).status_code == 302
     assert not Schedule.objects.exists()
 
@@ -204,7 +204,7 @@ def test_each_schedule_operation_requires_its_own_permission(make_staff_client: 
     }
     url, data = requests[missing]
     before = list(Schedule.objects.values())
-    # Who may change schedules may see them.
+    # The change permission implies the view permission.
     permissions = {*PERMISSIONS} - {missing} - ({"change_schedule"} if missing == "view_schedule" else set())
     assert make_staff_client(*permissions).post(url, data).status_code == 403
     assert list(Schedule.objects.values()) == before

@@ -1,4 +1,4 @@
-"""More than one admin site: each leads to its own pages, and only to those that it has."""
+"""Tests that each admin site links only to its own registered models."""
 
 import re
 from collections.abc import Callable, Iterator
@@ -21,7 +21,9 @@ APP = "/django_pgqueue/"
 
 @pytest.fixture
 def second_site(settings: Any) -> Iterator[Callable[..., None]]:
-    """Return a function that serves another admin site under OPS with the given models, beside the first or alone."""
+    """Return a function that serves the given models on a second admin site. `alone` removes the default
+    site.
+    """
 
     class Urls:
         urlpatterns: list[Any] = []
@@ -43,14 +45,14 @@ def second_site(settings: Any) -> Iterator[Callable[..., None]]:
 
 @pytest.fixture
 def incident(make_job: MakeJob) -> Job:
-    """Return a job that everything has a link to: records, a limit, a schedule, prerequisites, a unique key."""
+    """Return a failed job with history records, a limit, a schedule and a unique key."""
     job = make_job("failed", generation=60, attempts=1, unique_key="k", limit_key="shop.tasks.x:1")
     make_job("ready", unique_key="k")
     make_job("blocked", limit_key="shop.tasks.x:1", finished_at=None)
     LimitState.objects.create(key="shop.tasks.x:1", concurrency=0)
     Worker.objects.create(id="w", host="h", pid=1, concurrency=1)
     Schedule.objects.create(name="s", task="shop.tasks.x", rule="0 3 * * *", last_job_id=job.pk)
-    many = range(history.MAX_HISTORY_ROWS + 1)  # then the job's page has links to the rest
+    many = range(history.MAX_HISTORY_ROWS + 1)  # Enough rows to truncate the history.
     Failure.objects.bulk_create(Failure(job=job, generation=each, kind="error") for each in many)
     Event.objects.bulk_create(Event(job_id=job.pk, generation=each, kind="released") for each in many)
     Rejection.objects.bulk_create(
@@ -60,9 +62,9 @@ def incident(make_job: MakeJob) -> Job:
 
 
 def crawl(client: Client, start: str) -> set[str]:
-    """Open this app's pages that links lead to from `start` on; return all addresses met, also of forms.
+    """Follow links to this app's pages from `start`, and return all link and form URLs found.
 
-    Of pages that look alike one is opened; each job's looks different.
+    Only one page is opened per URL pattern, except that every job's detail page is opened.
     """
     urls, opened, pending = {start}, set(), [start]
     while pending:
@@ -71,7 +73,7 @@ def crawl(client: Client, start: str) -> set[str]:
         assert response.status_code == 200, url
         page = response.content.decode().replace(
             'href="" aria-current', ""
-        )  # Django's own, of the page shown
+        )  # Ignore Django's empty link to the current page.
         for kind, found in re.findall(r'(href|action|data-pgqueue-\w+)="([^"]*)"', page):
             found = unescape(found)
             assert found or kind == "action", f"a dead link on {url}"
@@ -90,7 +92,7 @@ def crawl(client: Client, start: str) -> set[str]:
 
 
 def get_linked_models(urls: set[str]) -> set[str]:
-    """Return the names of this app's models whose pages the addresses are."""
+    """Return the names of this app's models that appear in the URLs."""
     return {found[1] for each in urls if (found := re.search(r"/django_pgqueue/(\w+)/", each))}
 
 

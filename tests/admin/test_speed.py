@@ -1,4 +1,4 @@
-"""The pages of a queue with two hundred thousand jobs."""
+"""Tests for the query cost of admin pages with 200,000 jobs."""
 
 import time
 from collections.abc import Iterator
@@ -46,7 +46,7 @@ def large_queue(db: None) -> Iterator[None]:
 
 
 def count_buffers(statements: list[str]) -> int:
-    """Return how many pages the queries touch, found in memory or not; unlike seconds, that repeats beside others."""
+    """Return the number of shared buffers that the queries access. Unlike timing, this is stable under load."""
     buffers = 0
     for statement in statements:
         if statement.lstrip().upper().startswith(("SELECT", "WITH")):
@@ -60,7 +60,6 @@ def count_buffers(statements: list[str]) -> int:
 
 @pytest.mark.slow
 def test_pages_read_bounded_buffers_with_200k_jobs(superuser_client: Client, large_queue: None) -> None:
-    """Report 106."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT min(id), max(id) FROM django_pgqueue_job")
         first, last = cursor.fetchone()
@@ -102,6 +101,7 @@ def test_pages_read_bounded_buffers_with_200k_jobs(superuser_client: Client, lar
         f"{FAILURES}?over=1h",
     ):
         cost[url] = count_buffers(capture_queries(superuser_client, url))
-    # A filter that finds little looks through LOOKED_THROUGH rows at most, by their ids; a list without one at its own.
+    # A selective filter scans at most MAX_SCANNED_ROWS rows. An unfiltered list scans only the rows that it
+    # lists.
     assert max(cost.values()) <= 20_000, cost
     assert max(cost[query] for query in ("", "?p=200", "?state=running", f"?q={first}")) <= 1_000, cost

@@ -1,4 +1,4 @@
-"""The list of workers."""
+"""Tests for the worker admin."""
 
 import re
 from collections.abc import Callable

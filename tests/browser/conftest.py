@@ -1,4 +1,4 @@
-"""One browser for all tests here, a site with the incident in its tables, and a superuser who looks at it."""
+"""Fixtures for the browser tests: a shared browser, sample incident data and a logged-in superuser."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 
 @pytest.fixture(scope="session")
 def browser() -> Iterator[Browser]:
-    """Give the browser. Playwright runs an event loop on this thread, which Django takes for async code."""
+    """Yield the browser. Django's async safety check is disabled because Playwright runs an event loop in
+    this thread.
+    """
     with pytest.MonkeyPatch.context() as patch, open_browser() as browser:
         patch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
         yield browser
@@ -30,20 +32,20 @@ def browser() -> Iterator[Browser]:
 
 @pytest.fixture(scope="session")
 def strict_csp() -> Iterator[None]:
-    """Give the site a strict policy of content: before its server starts, which reads the middleware once."""
+    """Enable a strict Content Security Policy. This must run before the live server loads its middleware."""
     with override_settings(MIDDLEWARE=["tests.browser.policy.strict_policy", *settings.MIDDLEWARE]):
         yield
 
 
 @pytest.fixture
 def sample_incident(transactional_db: None) -> Incident:
-    """Write the incident."""
+    """Populate the database with the sample incident."""
     return incident.happen()
 
 
 @pytest.fixture
 def superuser_client(transactional_db: None) -> Client:
-    """Return a client of a superuser."""
+    """Return a client logged in as a superuser."""
     client = Client()
     client.force_login(User.objects.create(username="boss", is_staff=True, is_superuser=True))
     return client
@@ -57,10 +59,10 @@ def visitor(
     monkeypatch: pytest.MonkeyPatch,
     superuser_client: Client,
 ) -> Iterator[PageChecker]:
-    """Give a superuser in the browser, on a site with a strict policy of content."""
+    """Yield a PageChecker logged in as a superuser, with a strict Content Security Policy enabled."""
     monkeypatch.setattr(
         ReadOnlyAdmin, "list_per_page", 5
-    )  # the other rows look the same, and axe-core reads each
+    )  # More rows would only slow down axe-core.
     with browser.new_context() as context:
         session = superuser_client.cookies[settings.SESSION_COOKIE_NAME].value
         context.add_cookies(

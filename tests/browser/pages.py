@@ -1,4 +1,4 @@
-"""The addresses of the admin's pages, as its own urls have them: a new page is among them by itself."""
+"""Discover admin pages from the URL patterns, so that new pages are tested automatically."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ MODELS = [model for model in admin.site._registry if model._meta.app_label == AP
 
 
 def get_page_urls(model: type[Model], row: Any, client: Client) -> list[str]:
-    """Return the addresses that show a page of this model's or of its row `row`."""
-    # The others take forms only, answer scripts, or are open to nobody.
+    """Return the URLs of the HTML pages for the model and for the object with primary key `row`."""
+    # Skip URLs that are POST-only, forbidden or not HTML.
     return [url for url in _iter_urls(model, row) if _get_title(client.get(url))]
 
 
 def find_confirmation_forms(model: type[Model], row: Any, client: Client) -> list[tuple[str, dict[str, str]]]:
-    """Return where a form leads to a page of its own, and what it sends: the actions and buttons that ask first.
+    """Return the URL and POST data of each action that shows a confirmation page, one per page title.
 
-    The others are done at once. Of those that ask the same only one is returned.
+    As a side effect, this executes the actions that need no confirmation.
     """
     forms_by_title = {}
     for url in _iter_urls(model, row):
@@ -43,13 +43,13 @@ def find_confirmation_forms(model: type[Model], row: Any, client: Client) -> lis
 def _iter_urls(model: type[Model], row: Any) -> Iterator[str]:
     for pattern in _iter_named_patterns(admin.site._registry[model].urls):
         argument_count = len(pattern.pattern.converters)
-        # With two arguments it is a file of a row's; the history is Django's own page, with nothing of this app.
+        # Skip downloads, which take two arguments, and Django's built-in history page.
         if argument_count < 2 and not str(pattern.name).endswith("_history"):
             yield reverse(f"admin:{pattern.name}", args=[quote(row)] if argument_count else [])
 
 
 def _get_title(response: Any) -> str:
-    """Return the title of the page; nothing if the response is none."""
+    """Return the page title, or an empty string if the response is not a successful HTML page."""
     if response.status_code != 200 or not response["Content-Type"].startswith("text/html"):
         return ""
     found = re.search(r"<title>(.+?)</title>", response.content.decode(), re.DOTALL)

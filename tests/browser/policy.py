@@ -1,4 +1,4 @@
-"""The strictest policy of content that a site may have."""
+"""Middleware that sets a strict Content Security Policy for the browser tests."""
 
 from collections.abc import Callable
 
@@ -10,7 +10,7 @@ POLICY = "default-src 'self'; script-src 'self'; style-src 'self'"
 def strict_policy(
     get_response: Callable[[HttpRequest], HttpResponse],
 ) -> Callable[[HttpRequest], HttpResponse]:
-    """Send the policy with every answer: the browser refuses what is inline or from elsewhere, and says so."""
+    """Add a CSP header that makes the browser block and log inline and cross-origin resources."""
 
     def respond(request: HttpRequest) -> HttpResponse:
         response = get_response(request)

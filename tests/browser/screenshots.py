@@ -1,6 +1,8 @@
-"""Write the pictures of the README and the docs: `python -m pytest -n0 -m browser tests/browser/screenshots.py`.
+"""Generate the screenshots for the README and the documentation from the sample incident.
 
-They show the incident, with the fixtures of the tests. No run of the tests collects this file unless it is named.
+Pytest collects this file only if it is named explicitly:
+
+`python -m pytest -n0 -m browser tests/browser/screenshots.py`
 """
 
 from __future__ import annotations
@@ -18,12 +20,12 @@ from .visitor import DESKTOP, PageChecker
 
 pytestmark = pytest.mark.browser
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
-COLOURS = 64  # as many as these pages need: the files are a third of the size
+COLOURS = 64  # This palette is sufficient and reduces the files to a third of their size.
 APP = "/admin/django_pgqueue/"
 
 
 def test_take_screenshots(sample_incident: Incident, visitor: PageChecker, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Take all, light, without Django's list of models."""
+    """Take the screenshots in light mode with the navigation sidebar closed."""
     monkeypatch.setattr(ReadOnlyAdmin, "list_per_page", 12)
     visitor.page.set_viewport_size({"width": DESKTOP[0], "height": DESKTOP[1]})
     visitor.page.add_init_script("localStorage.setItem('django.admin.navSidebarIsOpen', 'false')")

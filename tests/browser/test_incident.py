@@ -1,4 +1,4 @@
-"""What somebody on call asks at 3 a.m., answered by the first screen of the overview, in one page load."""
+"""Tests that the overview answers an on-call engineer's questions without scrolling."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.incident import BEHIND, DEAD, SAME_FAILURES, STUCK, SYNC, UNS
 from .visitor import DESKTOP, PageChecker
 
 pytestmark = pytest.mark.browser
-# Of all that can be read without scrolling.
+# Returns the text that is visible without scrolling.
 VISIBLE_TEXT_JS = """() => [...document.querySelectorAll("#content :is(li, tr, p)")]
     .filter(item => item.checkVisibility() && item.getBoundingClientRect().bottom <= innerHeight)
     .map(item => item.innerText.replace(/\\s+/g, " "))"""

@@ -1,4 +1,4 @@
-"""What people do at night, done without a mouse."""
+"""Tests that common admin operations work with the keyboard alone."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def press(visitor: PageChecker, selector: str) -> None:
 
 
 def test_keyboard_check_detects_unreachable_element(visitor: PageChecker) -> None:
-    """The tests of all pages would pass too if nothing was looked for."""
+    """Verify that the keyboard check used by the page tests can fail."""
     visitor.open("/admin/django_pgqueue/")
     visitor.check_keyboard_access()
     assert not visitor.problems

@@ -1,4 +1,4 @@
-"""Every page in a real browser: desktop and phone, light and dark, under a strict policy of content."""
+"""Check every admin page at desktop and phone widths, in light and dark mode, under a strict CSP."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_overview_and_failed_job_pass_accessibility_and_csp_checks(url: str, sam
 
 
 def test_inline_script_is_blocked_and_reported(visitor: PageChecker) -> None:
-    """The tests above would pass too if no policy held."""
+    """Verify that the Content Security Policy is enforced during the page tests."""
     visitor.open("/admin/django_pgqueue/")
     visitor.page.evaluate(INJECT_SCRIPT_JS)
     assert visitor.page.evaluate("window.hasRun") is None
@@ -60,5 +60,5 @@ def test_inline_script_is_blocked_and_reported(visitor: PageChecker) -> None:
 
 
 def get_sample_pk(model: type[Model], night: Incident) -> Any:
-    """Return the key of the row whose pages are looked at."""
+    """Return the primary key of the object whose pages are checked."""
     return night.ran_twice if model is Job else model._default_manager.order_by("pk")[0].pk

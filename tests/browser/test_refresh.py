@@ -1,4 +1,4 @@
-"""The overview shows itself anew, but only to somebody who looks at it."""
+"""Tests for the automatic refresh of the overview."""
 
 from __future__ import annotations
 

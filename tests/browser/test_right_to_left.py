@@ -1,4 +1,4 @@
-"""On a page in Hebrew, what is in English or a name reads as it does elsewhere."""
+"""Tests that English text and identifiers keep their order on right-to-left pages."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .visitor import PageChecker
 
 pytestmark = pytest.mark.browser
 BASE = "/admin/django_pgqueue/"
-# Of all texts in Latin letters but Django's own: as they are written, and as their letters stand from left to right.
+# Returns the source order and the visual order of each Latin text node, excluding Django's own controls.
 TEXT_ORDER_JS = """() => {
     const found = [];
     const texts = document.createTreeWalker(document.querySelector("#content"), NodeFilter.SHOW_TEXT);
@@ -52,7 +52,7 @@ def test_latin_text_keeps_its_order_on_rtl_pages(sample_incident: Incident, visi
 
 
 def test_latin_text_is_reordered_on_rtl_page_without_app_styles(sample_incident: Incident, visitor: PageChecker, settings: Any) -> None:
-    """The test above would pass too if a page in Hebrew turned nothing round."""
+    """Verify that the text order check fails without the app's CSS."""
     settings.LANGUAGE_CODE = "he"
     visitor.open(f"{BASE}job/")
     visitor.page.evaluate("document.body.classList.remove('app-django_pgqueue')")

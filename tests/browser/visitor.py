@@ -1,4 +1,4 @@
-"""Somebody who looks at pages in a real browser, and notes what is wrong with them."""
+"""Check pages in a real browser for accessibility, layout and console errors."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page
 
 DESKTOP, PHONE = (1280, 800), (375, 667)
-# axe-core is slow: all its rules are asked once, and again those whose answer hangs on the width or the colours.
+# axe-core is slow, so run all rules once and repeat only those that depend on width or colour.
 EVERY_RULE: list[str] = []
 VISUAL_RULES = ["color-contrast", "link-in-text-block", "label", "scrollable-region-focusable"]
 DISPLAY_MODES = [
@@ -20,11 +20,11 @@ DISPLAY_MODES = [
     (PHONE, "light", None),
     (PHONE, "dark", VISUAL_RULES),
 ]
-# Left out is what Django's own pages have: the list of models, the same beside every page; the search, whose label is a
-# picture, and the links above the page: both have links that differ from the text around them by their colour alone.
+# Exclude Django's own sidebar, search form and breadcrumbs. The sidebar is the same on every page, the search
+# label is an image, and the search form and breadcrumbs distinguish links by colour alone.
 AXE_CONTEXT = {"exclude": [["#nav-sidebar"], ["#changelist-search"], [".breadcrumbs"]]}
 RUN_AXE_JS = """async ([checked, rules]) => {
-    document.getAnimations().forEach(animation => animation.finish());  // colours on their way to others
+    document.getAnimations().forEach(animation => animation.finish());  // Finish colour transitions.
     const some = rules.length ? { runOnly: rules } : {};
     const { violations } = await axe.run(checked, { ...some, resultTypes: ["violations"], preload: false });
     return violations.flatMap(({ id, nodes }) => nodes.map(node => `${id}: ${node.target}: ${node.failureSummary}`));
@@ -51,7 +51,7 @@ HAS_FOCUS_RING_JS = """() => {
     focused.focus();
     return before !== after;
 }"""
-# Whatever can be operated must take the focus in its turn, and look different with it.
+# Every interactive element must be in the tab order and have a visible focus indicator.
 FIND_UNREACHABLE_JS = """hasRing => {
     const kinds = "a[href], button, input:not([type=hidden]), select, textarea, summary, [onclick]";
     const shown = [...document.querySelectorAll(`#content :is(${kinds})`)].filter(
@@ -68,7 +68,7 @@ INSTALL_HINT = (
 
 @contextmanager
 def open_browser() -> Iterator[Browser]:
-    """Give a browser without a window. Raises RuntimeError if there is none."""
+    """Yield a headless Chromium. Raise RuntimeError if Chromium or Playwright is missing."""
     chromium = shutil.which("chromium")
     try:
         from playwright.sync_api import sync_playwright
@@ -86,7 +86,7 @@ def open_browser() -> Iterator[Browser]:
 
 
 class PageChecker:
-    """A person with a page of a browser; `problems` is all that was wrong so far."""
+    """A wrapper around a Playwright page that collects detected errors in `problems`."""
 
     def __init__(self, page: Page, home: str) -> None:
         self.page = page
@@ -101,12 +101,12 @@ class PageChecker:
         self.page.goto(f"{self.home}{url}")
 
     def send(self, url: str, fields: dict[str, str]) -> None:
-        """Send a form to an address of the site, from an open page that has one."""
+        """POST the fields to the URL, using the current page's CSRF token."""
         with self.page.expect_navigation():
             self.page.evaluate(SUBMIT_FORM_JS, [url, fields])
 
     def check_page(self) -> None:
-        """Look at the open page at desktop and phone width, light and dark."""
+        """Check accessibility and overflow at desktop and phone widths, in light and dark mode."""
         from axe_playwright_python.base import AXE_SCRIPT
 
         self.page.evaluate(AXE_SCRIPT)
@@ -121,18 +121,18 @@ class PageChecker:
                 self._record_problem(f"{width} {scheme}: {violation}")
 
     def skip_to_content(self) -> None:
-        """Take the first link of the page, which leads past what is the same on each."""
+        """Activate the "Skip to main content" link with the keyboard."""
         self.tab_to(".skip-to-content-link")
         self.page.keyboard.press("Enter")
 
     def check_keyboard_access(self) -> None:
-        """Note what can be operated on the open page, and not by keyboard or without a sign of the focus."""
+        """Record interactive elements that are unreachable by keyboard or have no focus indicator."""
         self.page.keyboard.press("Tab")  # so that the browser shows where the focus is
         for violation in self.page.evaluate(FIND_UNREACHABLE_JS, HAS_FOCUS_RING_JS):
-            self._record_problem(f"not for the keyboard: {violation}")
+            self._record_problem(f"not keyboard accessible: {violation}")
 
     def tab_to(self, selector: str) -> None:
-        """Press Tab until the element has the focus; note it if nobody can see that it has."""
+        """Press Tab until the element has focus, and record a problem if it has no focus indicator."""
         for _press in range(MAX_TAB_PRESSES):
             self.page.keyboard.press("Tab")
             if self.page.evaluate("selector => document.activeElement.matches(selector)", selector):
@@ -143,7 +143,7 @@ class PageChecker:
             self._record_problem(f"{selector} looks the same with and without the focus")
 
     def _on_console(self, message: Any) -> None:
-        is_favicon = message.location["url"].endswith("/favicon.ico")  # which the site has, or has not
+        is_favicon = message.location["url"].endswith("/favicon.ico")  # The app does not provide a favicon.
         if message.type in ("error", "warning") and not is_favicon:
             self._record_problem(f"console: {message.text}")
 

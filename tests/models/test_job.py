@@ -1,4 +1,4 @@
-"""The table of jobs: what a plain INSERT may leave out, and what no row may say."""
+"""Tests for the job table's defaults, constraints, indexes and storage parameters."""
 
 import json
 

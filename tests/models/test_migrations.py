@@ -1,4 +1,4 @@
-"""Tables: what plain SQL may do, what constraints refuse, and migrations in every kind of project."""
+"""Tests for migrations with different databases, routers, schemas and settings."""
 
 import json
 import os
@@ -48,7 +48,6 @@ def migration_names() -> list[str]:
 
 
 def test_every_migration_imports_without_a_warning() -> None:
-    """Report 121."""
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         for name in migration_names():
@@ -62,7 +61,6 @@ def test_every_migration_imports_without_a_warning() -> None:
 
 
 def test_every_migration_can_be_reversed_and_names_no_schema() -> None:
-    """Report 118."""
     loader = MigrationLoader(None)
     for name in migration_names():
         migration = loader.get_migration("django_pgqueue", name)
@@ -91,7 +89,7 @@ def test_vacuum_does_not_truncate_queue_tables() -> None:
         assert cursor.fetchone()[0] > 0
 
 
-# Migrations in projects of their own: another process, other settings, empty databases
+# Migrations in a subprocess with custom settings and empty databases
 
 
 class Project:
@@ -102,7 +100,7 @@ class Project:
         self.url = url
 
     def run(self, code: str, *, before: str = "", url: str | None = None, **settings: str) -> str:
-        """Run code after django.setup(); `before` stands before it. Return the last line of its output."""
+        """Run `before`, django.setup() and `code` in a subprocess, and return the last line of output."""
         lines = [
             "from testproject.settings import *",
             *(f"{name} = {value}" for name, value in settings.items()),
@@ -138,7 +136,7 @@ def build_database_url(url: str, *, database: str, user: str = "", **options: st
 
 
 class Server:
-    """The server of the tests, and two databases on it for the projects of this module."""
+    """The PostgreSQL test server and the two databases that this module creates on it."""
 
     def __init__(self, params: dict[str, object]) -> None:
         self.params = params
@@ -186,7 +184,6 @@ def tables(alias):
 def test_migrating_another_database_both_ways_twice_touches_only_that_one(
     project: Project,
 ) -> None:
-    """Report 116."""
     code = LIST_TABLES_CODE + (
         "seen = []\n"
         "for _ in range(2):\n"
@@ -249,7 +246,6 @@ def shout(text):
 
 @pytest.mark.slow
 def test_a_router_may_send_the_whole_app_to_another_database(project: Project) -> None:
-    """Reports 116 and 117."""
     project.add("own_router.py", ROUTER)
     project.add("own_tasks.py", OWN_TASKS)
     code = LIST_TABLES_CODE + (
@@ -267,7 +263,6 @@ def test_a_router_may_send_the_whole_app_to_another_database(project: Project) -
 def test_queue_works_in_custom_schema_without_access_to_public(
     project: Project, server: Server
 ) -> None:
-    """Report 118."""
     role = f"pgqueue_role_{os.getpid()}"
     url = build_database_url(project.url, database=server.name, user=role, options="-c search_path=app_queue")
     project.add("own_tasks.py", OWN_TASKS)
@@ -316,7 +311,6 @@ class UuidAutoField(models.AutoField):
     ],
 )
 def test_default_auto_field_setting_does_not_generate_migration(project: Project, field: str) -> None:
-    """Report 120."""
     project.add("own_fields.py", UUID_FIELD)
     code = (
         "call_command('makemigrations', 'django_pgqueue', check_changes=True, dry_run=True, verbosity=0)\n"
@@ -343,13 +337,11 @@ for name in names:
 
 
 def test_importing_everything_and_the_checks_make_no_query(project: Project) -> None:
-    """Report 104."""
     code = f"{IMPORT_ALL}\nimport testproject.shop.tasks\ncall_command('check', verbosity=0)\nprint(len(names) > 40)"
     assert project.run(code, before=NO_QUERY) == "True"
 
 
 def test_commands_work_on_a_fresh_database_with_tasks_imported(project: Project) -> None:
-    """Report 104."""
     project.add("own_tasks.py", OWN_TASKS)
     code = (
         "import own_tasks, testproject.shop.tasks\n"
@@ -366,13 +358,12 @@ def test_commands_work_on_a_fresh_database_with_tasks_imported(project: Project)
 
 
 def test_commands_that_need_no_database_work_without_one(project: Project) -> None:
-    """Report 104."""
     code = (
         "import warnings\n"
         "import testproject.shop.tasks\n"
         "call_command('check', verbosity=0)\n"
         "with warnings.catch_warnings():\n"
-        "    warnings.simplefilter('ignore')  # Django says that it could not look at the history\n"
+        "    warnings.simplefilter('ignore')  # Django warns that it cannot check the migration history\n"
         "    call_command('makemigrations', check_changes=True, dry_run=True, verbosity=0)\n"
         "call_command('collectstatic', interactive=False, dry_run=True, verbosity=0)\n"
         "print('done')\n"
@@ -382,7 +373,6 @@ def test_commands_that_need_no_database_work_without_one(project: Project) -> No
 
 
 def test_worker_suggests_migrate_when_tables_are_missing(project: Project) -> None:
-    """Report 104."""
     code = (
         "from django.core.management import CommandError\n"
         "try:\n"
@@ -394,7 +384,7 @@ def test_worker_suggests_migrate_when_tables_are_missing(project: Project) -> No
     assert "run manage.py migrate" in output
 
 
-# The queue beside a default database of another kind
+# Projects whose default database is not PostgreSQL
 
 
 SQLITE = "{'ENGINE': 'django.db.backends.sqlite3', 'NAME': ':memory:'}"
@@ -407,7 +397,7 @@ SQLITE_DEFAULT_SETTINGS = {
 def test_migrations_run_no_sql_on_sqlite(
     monkeypatch, tmp_path: Path, django_db_blocker
 ) -> None:
-    """One that does must ask for the vendor: `PostgresSQL` for SQL, `required_db_vendor` for a model."""
+    """Migrations must check the vendor, using `PostgresSQL` for SQL and `required_db_vendor` for models."""
     lite = {
         **connections.settings["default"],
         "ENGINE": "django.db.backends.sqlite3",

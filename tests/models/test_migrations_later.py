@@ -1,4 +1,4 @@
-"""What a migration after a release must not do: workers of that release are at work while it runs, and after it."""
+"""Tests that migrations are safe to apply while workers of the previous release are running."""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -30,22 +30,22 @@ from django.db.migrations.state import ProjectState
 
 from django_pgqueue.migrations._operations import PostgresSQL
 
-pytestmark = pytest.mark.django_db(transaction=True)  # for what refuses to run in one
+pytestmark = pytest.mark.django_db(transaction=True)  # Concurrent index builds cannot be atomic.
 
-# What a statement about a table with rows may not hold, and what to do instead.
+# SQL patterns that are unsafe on an existing table, with the reason and the alternative.
 UNSAFE_SQL_PATTERNS = {
-    r"(?<!DROP )INDEX (?!CONCURRENTLY)": "builds an index while nobody can write: do it concurrently",
-    r"DROP INDEX (?!CONCURRENTLY)": "lets all others wait for the slowest reader: do it concurrently",
-    r"ADD CONSTRAINT \S+ UNIQUE": "builds an index while nobody can write: a unique index, concurrently",
-    r"ADD CONSTRAINT \S+ (CHECK|FOREIGN)(?!.* NOT VALID)": "reads the whole table while nobody can write:"
+    r"(?<!DROP )INDEX (?!CONCURRENTLY)": "builds an index while blocking writes: do it concurrently",
+    r"DROP INDEX (?!CONCURRENTLY)": "blocks queries behind the slowest reader: do it concurrently",
+    r"ADD CONSTRAINT \S+ UNIQUE": "builds an index while blocking writes: create a unique index, concurrently",
+    r"ADD CONSTRAINT \S+ (CHECK|FOREIGN)(?!.* NOT VALID)": "reads the whole table while blocking writes: use"
     " AddConstraintNotValid, and ValidateConstraint in a migration of its own",
-    r"ADD COLUMN .*( UNIQUE| REFERENCES )": "builds an index, or locks another table: a plain column first",
-    r"ADD COLUMN .*( GENERATED |_uuid\(|clock_timestamp\(|random\()": "writes every row anew: a constant default",
-    r"ADD COLUMN (?!.* DEFAULT ).* NOT NULL": "adds a column that old code leaves out: null=True or a db_default",
-    r"DROP DEFAULT": "leaves old code without the default: a db_default",
-    r"SET NOT NULL": "refuses what old code writes: leave it nullable",
-    r"ALTER COLUMN \S+ TYPE ": "may write every row anew, and refuse what old code writes: a new column",
-    r"RENAME |DROP TABLE ": "takes a name away that old code uses: a new one beside it",
+    r"ADD COLUMN .*( UNIQUE| REFERENCES )": "builds an index, or locks another table: add a plain column first",
+    r"ADD COLUMN .*( GENERATED |_uuid\(|clock_timestamp\(|random\()": "rewrites the table: use a constant default",
+    r"ADD COLUMN (?!.* DEFAULT ).* NOT NULL": "adds a column that old code leaves out: use null=True or a db_default",
+    r"DROP DEFAULT": "leaves old code without the default: use a db_default",
+    r"SET NOT NULL": "rejects NULLs from old code: leave it nullable",
+    r"ALTER COLUMN \S+ TYPE ": "often rewrites the table and may reject old code's values: add a new column",
+    r"RENAME |DROP TABLE ": "removes a name that old code uses: keep both names",
 }
 CREATED = re.compile(r'CREATE TABLE "?(\w+)')
 TOUCHED = re.compile(r'(?:ALTER TABLE| ON) "?(\w+)')
@@ -53,9 +53,10 @@ DROPPED = re.compile(r'DROP COLUMN "?(\w+)')
 
 
 def find_violations(migration: Migration, before: ProjectState) -> list[str]:
-    """Return what the migration must not do, by the SQL that Django makes of it; none of it is run.
+    """Return a message for each unsafe operation, by inspecting the migration's SQL without running it.
 
-    `before` is the project's state at its beginning. A column may go once its field has gone by a migration before.
+    `before` is the project state before the migration. A column may be dropped only if an earlier migration
+    removed its field.
     """
     found = [
         f"{operation.describe()}: cannot be reversed"
@@ -66,7 +67,7 @@ def find_violations(migration: Migration, before: ProjectState) -> list[str]:
     try:
         with editor:
             migration.apply(before.clone(), editor, collect_sql=True)
-    except NotSupportedError as error:  # something concurrent, in a transaction
+    except NotSupportedError as error:  # A concurrent operation in an atomic migration.
         return [*found, str(error)]
     statements = [line for line in editor.collected_sql if not line.startswith("--")]
     new = {name for statement in statements for name in CREATED.findall(statement)}
@@ -76,7 +77,7 @@ def find_violations(migration: Migration, before: ProjectState) -> list[str]:
         found += [f"{statement} {reason}" for rule, reason in UNSAFE_SQL_PATTERNS.items() if re.search(rule, statement)]
         if get_columns(before).intersection(DROPPED.findall(statement)):
             found.append(
-                f"{statement} takes a column away that old code uses: its field first, a release before"
+                f"{statement} drops a column that old code uses: remove its field one release earlier"
             )
     return found
 
@@ -102,11 +103,11 @@ def test_every_migration_is_safe_for_running_workers() -> None:
         assert find_violations(loader.get_migration("django_pgqueue", name), before) == [], name
 
 
-# The rules themselves
+# Tests for the safety check itself
 
 
 def check_operations(*operations: Operation, atomic: bool = True) -> str:
-    """Return those of a next migration with these operations, a line each."""
+    """Return the violations in a new migration with these operations, one per line."""
     migration = Migration("9999_next", "django_pgqueue")
     migration.operations, migration.atomic = list(operations), atomic
     return "\n".join(find_violations(migration, MigrationLoader(None).project_state()))
@@ -159,23 +160,23 @@ def test_concurrent_index_operations_require_non_atomic_migration(operation: Ope
     ("operation", "reason"),
     [
         (AddIndex("job", INDEX), "builds an index"),
-        (RemoveIndex("job", "pgqueue_job_expires"), "lets all others wait"),
+        (RemoveIndex("job", "pgqueue_job_expires"), "blocks queries"),
         (AddField("job", "new", models.IntegerField(null=True, db_index=True)), "builds an index"),
         (AddField("job", "new", models.IntegerField(null=True, unique=True)), "builds an index"),
         (AddField("job", "new", models.IntegerField(default=0)), "without the default"),
         (AddConstraint("job", CHECK), "reads the whole table"),
         (AddConstraint("job", models.UniqueConstraint(fields=["task"], name="new")), "builds an index"),
-        (RemoveField("job", "progress"), "takes a column away"),
-        (RenameField("job", "progress", "advance"), "takes a name away"),
-        (AlterField("job", "progress", models.JSONField(db_default={})), "refuses what old code writes"),
-        (AlterField("job", "task", models.TextField()), "every row anew"),
-        (DeleteModel("statsflush"), "takes a name away"),
+        (RemoveField("job", "progress"), "drops a column"),
+        (RenameField("job", "progress", "advance"), "removes a name"),
+        (AlterField("job", "progress", models.JSONField(db_default={})), "rejects NULLs from old code"),
+        (AlterField("job", "task", models.TextField()), "rewrites the table"),
+        (DeleteModel("statsflush"), "removes a name"),
         (RunPython(RunPython.noop), "cannot be reversed"),
         (SeparateDatabaseAndState([PostgresSQL("SELECT 1")]), "cannot be reversed"),
         (PostgresSQL("ALTER TABLE django_pgqueue_job ADD COLUMN new int NOT NULL", ""), "leaves out"),
         (
             PostgresSQL("ALTER TABLE django_pgqueue_job ADD COLUMN new float DEFAULT random()", ""),
-            "every row anew",
+            "rewrites the table",
         ),
     ],
     ids=get_param_id,

@@ -1,4 +1,4 @@
-"""`pgqueue audit`: each invariant is found when it is broken, with the ids, and nothing is written."""
+"""Tests that `pgqueue audit` detects each invariant violation, reports the job IDs and writes nothing."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ CONSTRAINTS = (
 
 @pytest.fixture
 def without_constraints() -> Iterator[None]:
-    """Take the database's own guards away, until the test's transaction is rolled back."""
+    """Drop the database constraints until the test's transaction is rolled back."""
     with connection.cursor() as cursor:
         for name in CONSTRAINTS:
             cursor.execute(f"ALTER TABLE django_pgqueue_job DROP CONSTRAINT {name}")
@@ -124,7 +124,9 @@ def release_after_lowering_limit() -> None:
 
 
 def create_old_blocked_job(**rule: Any) -> int:
-    """Return a blocked job that has waited for ten minutes, for a limit of this rule if any, beside a worker."""
+    """Create a worker and a job blocked for ten minutes, and return the job ID. `rule` sets the LimitState
+    fields.
+    """
     if rule:
         LimitState.objects.create(key="k", **{"rule_changed_at": LONG_AGO, "refilled_at": LONG_AGO, **rule})
     create_old_worker()
@@ -140,7 +142,7 @@ def create_old_finished_job(state: str) -> int:
 
 
 def create_dependent(*needs: int, allow_failure: bool | None = None, **columns: Any) -> int:
-    """Return a job that has waited for these for ten minutes, beside a worker."""
+    """Create a worker and a job blocked on the given prerequisites for ten minutes, and return the job ID."""
     create_old_worker()
     old = {"enqueued_at": LONG_AGO, "run_after": LONG_AGO}
     job_id = new_job(**{"state": "blocked", "awaits_prerequisites": True, **old, **columns})
@@ -161,7 +163,7 @@ def create_duplicate_periodic_jobs() -> tuple[int, ...]:
     return create_periodic_job("2026-12-23T03:00:00+00:00"), create_periodic_job("2026-12-23T03:00:00+00:00")
 
 
-# How each invariant is broken; several ways where its statement has several sides. Each returns the id to be found.
+# One or more ways to violate each invariant. Each callable returns the job IDs that the audit must report.
 VIOLATIONS: list[tuple[str, Callable[[], int | tuple[int, ...]]]] = [
     ("running-has-lease", lambda: update_job(create_running_job(), "lease_until = NULL")),
     ("running-has-lease", lambda: update_job(new_job(), "lease_until = clock_timestamp()")),
@@ -210,7 +212,7 @@ VIOLATIONS: list[tuple[str, Callable[[], int | tuple[int, ...]]]] = [
 
 
 def populate_queue() -> None:
-    """Leave one job in every state, by every way in which workers and operators bring it there."""
+    """Create jobs in every state through normal worker and operator actions."""
     for delay in (None, 0):
         new_job(max_attempts=2)
         consumer.fail(claim_one("A"), ValueError(), delay=None if delay is None else RETRY_DELAY.maximum)
@@ -251,7 +253,7 @@ def test_normal_operations_violate_no_invariant():
 
 
 def test_audit_ignores_events_of_deleted_jobs():
-    """Its id may have been given again; its events are kept."""
+    """Events outlive their job, and the job's ID may have been reused."""
     add_event(987654321, 5)
     job_id = add_event(create_running_job(), 5)
     Event.objects.filter(job_id=job_id).update(created_at=Now() - timedelta(hours=1))
@@ -261,20 +263,20 @@ def test_audit_ignores_events_of_deleted_jobs():
 @pytest.mark.parametrize(
     "arrange",
     [
-        pytest.param(lambda: create_active_limited_jobs(2), id="as many as it allows"),
+        pytest.param(lambda: create_active_limited_jobs(2), id="at the limit"),
         pytest.param(lambda: create_active_limited_jobs(1, concurrency_override=2), id="an operator allows more"),
         pytest.param(
             lambda: create_active_limited_jobs() and LimitState.objects.update(rule_changed_at=Now()),
-            id="a newer job lowered it",
+            id="limit lowered by a newer job",
         ),
         pytest.param(
             lambda: create_active_limited_jobs(5) and LimitState.objects.update(concurrency_override=0, set_at=Now()),
-            id="an operator lowered it",
+            id="limit lowered by an override",
         ),
-        pytest.param(release_after_lowering_limit, id="given back since it was lowered"),
-        pytest.param(lambda: create_old_blocked_job(concurrency=0), id="no room"),
+        pytest.param(release_after_lowering_limit, id="released after lowering"),
+        pytest.param(lambda: create_old_blocked_job(concurrency=0), id="no capacity"),
         pytest.param(lambda: create_old_blocked_job(rate=0.001, burst=1.0), id="the token is new"),
-        pytest.param(lambda: create_old_blocked_job(concurrency=1, set_at=Now()), id="an operator made room"),
+        pytest.param(lambda: create_old_blocked_job(concurrency=1, set_at=Now()), id="recent override"),
         pytest.param(
             lambda: create_old_blocked_job(concurrency=1) and Worker.objects.all().delete(), id="no worker"
         ),
@@ -283,7 +285,7 @@ def test_audit_ignores_events_of_deleted_jobs():
                 create_old_blocked_job(concurrency=1)
                 and new_job(state="cancelled", limit_key="k", finished_at=Now())
             ),
-            id="a place was freed just now",
+            id="capacity recently freed",
         ),
     ],
 )
@@ -305,16 +307,16 @@ def test_audit_accepts_full_or_recently_changed_limit(arrange):
         ),
         pytest.param(
             lambda: create_dependent(create_done_job(), awaits_prerequisites=None, limit_key="k"),
-            id="released just now, to wait for a limit",
+            id="prerequisite recently done, waiting for a limit",
         ),
         pytest.param(
             lambda: add_failure(
                 add_failure(add_failure(new_job(), 0, "prerequisite"), 0, "prerequisite"), 0, "prerequisite"
             ),
-            id="cancelled with what it needs, again and again",
+            id="repeated prerequisite failures",
         ),
         pytest.param(
-            lambda: add_failure(add_failure(create_done_job(), 1, "prerequisite"), 1, "prerequisite"), id="and then done"
+            lambda: add_failure(add_failure(create_done_job(), 1, "prerequisite"), 1, "prerequisite"), id="done after prerequisite failures"
         ),
     ],
 )
@@ -324,7 +326,7 @@ def test_audit_accepts_progressing_workflow(arrange):
 
 
 def test_stalled_workflow_threshold_grows_with_blocked_jobs():
-    """Each that waits has a thousandth of a second more."""
+    """Each blocked job adds one millisecond to the threshold."""
     late = create_dependent(create_old_finished_job("done"))
     update_job(late, "enqueued_at = now() - interval '305 seconds'")
     sql("UPDATE django_pgqueue_job SET finished_at = now() - interval '305 seconds' WHERE state = 'done'")
@@ -340,7 +342,7 @@ def test_audit_accepts_inherited_schedule_headers():
     Schedule.objects.create(name="nightly", task="shop.tasks.nothing", rule="0 3 * * *")
     for task in ("shop.tasks.nothing", "shop.tasks.other", "shop.tasks.other"):
         create_periodic_job("2026-12-23T03:00:00+00:00", task)
-    new_jobs(2, headers={"schedule": "nightly"})  # an operator ran it twice, beside its occurrences
+    new_jobs(2, headers={"schedule": "nightly"})  # Two manual runs.
     assert [finding.invariant.name for finding in audit() if not finding.holds] == []
 
 
@@ -365,7 +367,7 @@ def test_violation_reports_only_offending_jobs(number):
     expected = sorted(offending) if isinstance(offending, tuple) else [offending]
     found = {finding.invariant.name: finding.ids for finding in audit()}
     assert found[name] == expected
-    # What else may speak of the same job is told of the same job only.
+    # Other invariants may also fail, but only for the same jobs.
     assert {job_id for ids in found.values() for job_id in ids} == set(expected)
 
     report = StringIO()
@@ -419,7 +421,7 @@ def test_audit_uses_database_option():
 
 @pytest.mark.django_db(transaction=True)
 def test_audit_uses_one_read_only_snapshot(monkeypatch):
-    """The server itself would refuse a write; what others commit meanwhile is not seen by half."""
+    """PostgreSQL rejects writes during the audit, and concurrent commits are not visible to it."""
     from django_pgqueue.monitoring import audit as monitoring_audit
     from tests.support.tools import InThread
 
@@ -447,7 +449,7 @@ def test_audit_uses_one_read_only_snapshot(monkeypatch):
         audit()
     with transaction.atomic():
         assert Job.objects.count() == len(INVARIANTS)
-    new_job()  # and the connection is as it was
+    new_job()  # The connection is writable again.
 
 
 def test_invariant_text_matches_max_worker_ids() -> None:

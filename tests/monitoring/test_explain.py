@@ -1,4 +1,4 @@
-"""How a job stands, in a sentence: what it waits for, who runs it, or how it ended."""
+"""Tests for the sentences that explain a job's current state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Why a job was claimed more than once, in a sentence: from the rows that the queue's own writes leave."""
+"""Tests for the sentences that explain why a job was claimed more than once."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_explanation_distinguishes_automatic_and_manual_retries() -> None:
         " anna retried it at T."
     )
     Event.objects.all().delete()
-    Job.objects.update(attempts=3)  # as it is where nobody has begun the count anew
+    Job.objects.update(attempts=3)  # As if no manual retry had reset the counter.
     assert said(job_id)[0] == (
         "Claimed 3 times: generation 1 failed at T (ValueError) and was retried automatically;"
         " generation 2 failed at T (KeyError) and was retried automatically."
@@ -90,7 +90,7 @@ def test_revoked_lease_shows_actor_and_rejected_write() -> None:
 
 def test_explanation_reports_unrecorded_outcome() -> None:
     job_id = new_job()
-    consumer.release(claim_one())  # unbegun, which leaves no row
+    consumer.release(claim_one())  # Releasing an unstarted job records no event.
     claim_one()
     assert said(job_id)[0].startswith("Claimed twice: generation 1 has no recorded outcome")
 
@@ -109,7 +109,7 @@ def test_many_attempts_are_summarized_with_last_outcome() -> None:
     consumer.fail(newer, ValueError("no"), delay=NO_DELAY)
     claim_one()
     assert said(job_id)[1] == "A stale write was rejected: complete by generation 5 at T."
-    Job.objects.update(generation=60)  # more than are kept
+    Job.objects.update(generation=60)  # More generations than stored worker IDs.
     assert said(job_id)[0].startswith("Claimed 60 times. Outcomes of the previous 6 attempts: ")
 
 

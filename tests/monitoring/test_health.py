@@ -1,4 +1,4 @@
-"""What a queue's numbers say of it."""
+"""Tests for classifying queue health and detecting problems."""
 
 from __future__ import annotations
 
@@ -139,7 +139,7 @@ def make_overview(found: QueueStatus, *workers: WorkerStatus) -> QueueOverview:
 
 @pytest.mark.parametrize("workers", [[], [make_worker(queues=("reports",))]], ids=["none", "others"])
 def test_unserved_queue_becomes_critical_after_wait_threshold(workers: Any) -> None:
-    """Else each restart of the only worker would wake somebody."""
+    """Otherwise, every restart of the only worker would trigger an alert."""
     for waits, severity in ((SECOND, Severity.WARNING), (2 * MINUTE, Severity.CRITICAL)):
         found = make_overview(make_status(ready=2, oldest_due_age=waits), *workers)
         (problem,) = find_queue_problems([found], workers, Thresholds())

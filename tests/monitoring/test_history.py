@@ -1,4 +1,4 @@
-"""When each attempt had the job, and what it tried afterwards."""
+"""Tests for reconstructing a job's attempts from its database records."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_attempt_timestamps_match_database_records() -> None:
     assert lost.ended_at is not None
     assert (
         lost.ended_at < Failure.objects.get().created_at
-    )  # the lease's end, not the moment at which it was found
+    )  # The attempt ends when the lease expires, not when the expiry is detected.
     assert lost.last_rejected_at == Rejection.objects.get().created_at
     assert (done.outcome, done.waited_since) == (AttemptStatus.DONE, lost.ended_at)
     assert (done.claimed_at, done.ended_at, done.rejections) == (job.last_attempted_at, job.finished_at, ())
@@ -47,7 +47,7 @@ def test_a_retried_job_waits_since_its_retry_and_an_unknown_time_stays_unknown()
 
 
 def test_rejection_with_reissued_generation_is_excluded_from_attempt() -> None:
-    """After a failover the server gives numbers again."""
+    """A failover can cause a generation to be issued twice."""
     job_id = new_job()
     claim_one()
     Rejection.objects.create(

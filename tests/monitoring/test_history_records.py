@@ -1,4 +1,4 @@
-"""What a job's history costs: statements that others' records do not slow down."""
+"""Tests that loading a job's history does not scan other jobs' records."""
 
 from __future__ import annotations
 

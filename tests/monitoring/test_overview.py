@@ -1,4 +1,4 @@
-"""How the whole queue fares, as one value."""
+"""Tests for `operations.overview()`."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_an_empty_queue_has_no_problems() -> None:
 def test_oldest_due_age_ignores_priority() -> None:
     add_job(ago=MINUTE / 2, priority=-5)
     add_job(ago=SECOND, priority=9)
-    add_job(ago=10 * MINUTE, priority=-5)  # was scheduled: its id is higher, its time earlier
+    add_job(ago=10 * MINUTE, priority=-5)  # A higher ID but an earlier due time.
     assert MINUTE * 10 <= get_queue_overview("q").status.oldest_due_age < MINUTE * 11
 
 
@@ -150,7 +150,7 @@ def test_rerun_with_several_rejections_is_listed_once() -> None:
     }
     for action in ("renew", "complete", "complete"):
         Rejection.objects.create(job_id=job.pk, action=action, **rejection_fields)
-    Rejection.objects.create(job_id=10**12, action="fail", **rejection_fields)  # it is gone
+    Rejection.objects.create(job_id=10**12, action="fail", **rejection_fields)  # A deleted job.
     gone, known = operations.overview().reruns
     assert (gone.job_id, gone.task) == (10**12, "")
     assert (known.job_id, known.task, known.late_by) == (job.pk, "t", 4 * SECOND)

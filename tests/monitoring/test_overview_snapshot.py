@@ -1,4 +1,4 @@
-"""Who keeps old rows from being removed, and when that is a problem."""
+"""Tests for detecting old snapshots that hold back VACUUM."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NOW = datetime(2026, 3, 4, 5, 6, tzinfo=UTC)
 
 
 def get_snapshot_holder(server: Server) -> tuple[str | None, str | None]:
-    """Return who holds the oldest snapshot: of which kind, and its name."""
+    """Return the kind and name of the holder of the oldest snapshot."""
     with server.target().connect() as session:
         kind, name, *_ = session.execute(OLDEST_SNAPSHOT).fetchone() or ()
         return kind, name
@@ -56,12 +56,12 @@ def test_oldest_snapshot_holder_is_identified() -> None:
             with standby.target().connect() as reading:
                 reading.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
                 reading.execute("SELECT")
-                until(lambda: get_snapshot_holder(primary)[0] == "standby", "the standby tells of its reader")
+                until(lambda: get_snapshot_holder(primary)[0] == "standby", "the standby reports its snapshot")
                 assert str(get_snapshot_holder(primary)[1]).endswith(" postgres reader")
                 with standby.target().connect() as other:
                     other.execute("ALTER SYSTEM SET primary_slot_name = 'left'")
                     other.execute("SELECT pg_reload_conf()")
-                until(lambda: get_snapshot_holder(primary) == ("slot", "left"), "the slot keeps what the standby needs")
+                until(lambda: get_snapshot_holder(primary) == ("slot", "left"), "the replication slot holds the snapshot")
         finally:
             standby.close()
         assert get_snapshot_holder(primary) == ("slot", "left")
@@ -70,10 +70,10 @@ def test_oldest_snapshot_holder_is_identified() -> None:
 @pytest.mark.parametrize(
     ("since", "transactions", "span"),
     [
-        pytest.param(NOW - timedelta(minutes=11), 5, "11 min 0 s", id="for long"),
-        pytest.param(NOW - timedelta(minutes=9), OLD_SNAPSHOT_TRANSACTIONS, None, id="not yet for long"),
-        pytest.param(None, OLD_SNAPSHOT_TRANSACTIONS, "1000000 transactions", id="over many transactions"),
-        pytest.param(None, OLD_SNAPSHOT_TRANSACTIONS - 1, None, id="not yet over many"),
+        pytest.param(NOW - timedelta(minutes=11), 5, "11 min 0 s", id="above age threshold"),
+        pytest.param(NOW - timedelta(minutes=9), OLD_SNAPSHOT_TRANSACTIONS, None, id="below age threshold"),
+        pytest.param(None, OLD_SNAPSHOT_TRANSACTIONS, "1000000 transactions", id="at transaction threshold"),
+        pytest.param(None, OLD_SNAPSHOT_TRANSACTIONS - 1, None, id="below transaction threshold"),
     ],
 )
 def test_a_snapshot_is_a_problem_once_it_is_old(

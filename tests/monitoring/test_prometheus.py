@@ -1,4 +1,4 @@
-"""What Prometheus is told, and that the dashboard, the alerts and the docs name nothing else."""
+"""Tests for the Prometheus metrics and their use in the dashboard, alerts and documentation."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ GUIDE = (DOCS / "howto/monitoring.md").read_text()
 
 
 def scrape(collector: Any) -> dict[str, Metric]:
-    """Return the queue's own metrics, as a scrape has them."""
+    """Scrape the collector and return the `pgqueue_` metric families by name."""
     text, _ = render_metrics(collector, accept="")
     found = text_string_to_metric_families(text.decode())
     return {family.name: family for family in found if family.name.startswith("pgqueue_")}
@@ -54,13 +54,13 @@ def make_done_result(attempt: int, queue: str = "q", seconds: float = 0.2) -> Wr
     )
 
 
-# Of a worker
+# Worker metrics
 
 
 @pytest.mark.django_db
 def test_only_rejected_completions_are_counted() -> None:
     def counts() -> tuple[float, float]:
-        """Return how many there were of this kind, and in all."""
+        """Return the number of superseded completions and the total number of rejections."""
         family = worker_metrics()["pgqueue_rejections"]
         superseded = get_sample_value(family, "_total", action="complete", verdict="superseded")
         return superseded, sum(sample.value for sample in family.samples)
@@ -112,12 +112,12 @@ def test_prefetched_jobs_do_not_count_as_busy_slots(free: int, busy: int) -> Non
     assert (get_sample_value(slots, state="busy"), get_sample_value(slots, state="free")) == (busy, 4 - busy)
 
 
-# Of the queue
+# Queue metrics
 
 
 @pytest.fixture
 def queue_metrics(transactional_db: None) -> dict[str, Metric]:
-    """Give the metrics of a queue with an expired job and one that is due."""
+    """Return the metrics of a queue with one expired lease and one ready job."""
     Job.objects.create(task="shop.tasks.send", queue="emails")
     claim.claim(worker="A")
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
@@ -138,12 +138,12 @@ def test_queue_metrics_match_overview(queue_metrics: dict[str, Metric]) -> None:
     assert get_sample_value(queue_metrics["pgqueue_problems"], severity="critical") == 1
 
 
-# What names them
+# Dashboard, alerts and documentation
 
 
 @pytest.fixture
 def exported(queue_metrics: dict[str, Metric]) -> dict[str, tuple[str, set[str]]]:
-    """Give the type and the labels of each name that a query can have."""
+    """Map each exported sample name to its metric type and labels."""
     collector = StatsCollector()
     collector.record_claims([claimed_from("q")])
     families = [*queue_metrics.values(), *worker_metrics(collector).values()]
@@ -157,7 +157,7 @@ def exported(queue_metrics: dict[str, Metric]) -> dict[str, tuple[str, set[str]]
 
 
 def queries(node: Any) -> Iterator[str]:
-    """Give the queries of a dashboard."""
+    """Yield the PromQL queries in a Grafana dashboard."""
     if isinstance(node, dict):
         yield from (node[key] for key in ("expr", "definition") if key in node)
         for each in node.values():

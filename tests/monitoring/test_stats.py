@@ -1,4 +1,4 @@
-"""What workers count, added up in the database."""
+"""Tests for collecting, flushing and pruning job statistics."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Times in buckets."""
+"""Tests for duration histogram buckets and quantiles."""
 
 from __future__ import annotations
 

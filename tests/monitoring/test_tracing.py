@@ -1,4 +1,4 @@
-"""Spans of the calls that enqueue jobs and of each attempt, and what they cost where there are none."""
+"""Tests for the OpenTelemetry spans of enqueue calls and job attempts."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.django_db
 
 
 class SpanRecorder:
-    """What a process has traced."""
+    """An in-memory recorder of finished spans."""
 
     def __init__(self) -> None:
         self.provider = TracerProvider()
@@ -40,7 +40,7 @@ class SpanRecorder:
         self.span = self.provider.get_tracer("tests").start_as_current_span
 
     def __call__(self, name: str) -> list[ReadableSpan]:
-        """Return the spans of this name, in the order of their ends."""
+        """Return the spans with this name, in the order in which they finished."""
         return [span for span in self._exporter.get_finished_spans() if span.name == name]
 
 
@@ -230,7 +230,7 @@ def test_invalid_or_full_headers_only_drop_span_link(traces: SpanRecorder, heade
 
 
 class BrokenSpan(trace.NonRecordingSpan):
-    """Raises whatever it is told."""
+    """A span whose methods raise exceptions."""
 
     def is_recording(self) -> bool:
         raise OSError("no disk")
@@ -242,7 +242,7 @@ class BrokenSpan(trace.NonRecordingSpan):
 
 
 class BrokenTracer(trace.Tracer, trace.TracerProvider):
-    """Makes no spans, or `spans` that are broken."""
+    """A tracer that returns the given span, or raises an exception if it has none."""
 
     def __init__(self, *spans: trace.Span) -> None:
         self._spans = spans
@@ -307,7 +307,7 @@ def test_docs_example_exports_child_process_spans_before_exit(
         env={
             "DJANGO_SETTINGS_MODULE": "traced_settings",
             "PYTHONPATH": f"{tmp_path}:{ROOT}",
-            "OTEL_BSP_SCHEDULE_DELAY": "600000",  # nothing is sent before the end
+            "OTEL_BSP_SCHEDULE_DELAY": "600000",  # Spans are exported only at exit.
         },
     )
     assert worker.wait() == 0, worker.output
