@@ -24,13 +24,13 @@ def latin_database(django_db_setup: None, django_db_blocker: Any) -> Iterator[No
     """Give the alias `latin` a database with the encoding LATIN1 and the queue's tables."""
     name = f"{connection.settings_dict['NAME']}_latin"
 
-    def on_the_server(*statements: str) -> None:
+    def execute_autocommit(*statements: str) -> None:
         with session("latin") as server:
             server.autocommit = True
             for statement in statements:
                 server.execute(statement)
 
-    on_the_server(
+    execute_autocommit(
         f"DROP DATABASE IF EXISTS {name} WITH (FORCE)",
         f"CREATE DATABASE {name} ENCODING 'LATIN1' TEMPLATE template0 LC_COLLATE 'C' LC_CTYPE 'C'",
     )
@@ -40,7 +40,7 @@ def latin_database(django_db_setup: None, django_db_blocker: Any) -> Iterator[No
     yield
     connections["latin"].close()
     del connections["latin"], connections.settings["latin"]
-    on_the_server(f"DROP DATABASE {name} WITH (FORCE)")
+    execute_autocommit(f"DROP DATABASE {name} WITH (FORCE)")
 
 
 @pytest.fixture
@@ -62,7 +62,7 @@ def test_worker_does_not_start_without_utf8(latin: str) -> None:
     assert Job.objects.using(latin).get().state == "ready"
 
 
-def test_a_check_of_the_database_wants_utf8(latin: str, settings: Any) -> None:
+def test_system_check_reports_non_utf8_database(latin: str, settings: Any) -> None:
     assert [
         message.id for message in checks.run_checks(databases=[latin]) if "pgqueue" in str(message.id)
     ] == ["django_pgqueue.E008"]

@@ -31,12 +31,12 @@ from tests.support.tools import PATIENCE, InThread
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 
-READ = "SELECT * FROM pantry"
-Alter = Callable[[], None]
+SELECT_ALL_SQL = "SELECT * FROM pantry"
+AddColumn = Callable[[], None]
 
 
 @pytest.fixture
-def alter(stage: Stage) -> Iterator[Alter]:
+def add_column(stage: Stage) -> Iterator[AddColumn]:
     """Make a table of the project's own; give what adds a column to it, on a session apart."""
     stage.sql("DROP TABLE IF EXISTS pantry")
     stage.sql("CREATE TABLE pantry (jars int)")
@@ -48,11 +48,11 @@ def alter(stage: Stage) -> Iterator[Alter]:
 
 def read() -> int:
     with connection.cursor() as cursor:
-        cursor.execute(READ)
+        cursor.execute(SELECT_ALL_SQL)
         return len(cursor.fetchone())
 
 
-def on_kept_session(work: Callable[[], Any]) -> Any:
+def run_with_prepared_statements(work: Callable[[], Any]) -> Any:
     """Do `work` on a thread whose session keeps its statements, as the worker's loop does."""
 
     def body() -> Any:
@@ -66,29 +66,29 @@ def on_kept_session(work: Callable[[], Any]) -> Any:
     return InThread(body).result()
 
 
-def test_a_statement_outside_a_transaction_is_prepared_anew(alter: Alter) -> None:
+def test_stale_statement_outside_transaction_is_prepared_again(add_column: AddColumn) -> None:
     def work() -> list[int]:
         widths = [read(), read()]
         for _ in range(2):
-            alter()
+            add_column()
             widths += [read(), read()]
         return widths
 
-    assert on_kept_session(work) == [1, 1, 2, 2, 3, 3]
+    assert run_with_prepared_statements(work) == [1, 1, 2, 2, 3, 3]
 
 
-def test_so_is_the_first_one_in_a_transaction(alter: Alter) -> None:
+def test_stale_first_statement_in_transaction_is_prepared_again(add_column: AddColumn) -> None:
     def work() -> list[int]:
         widths = [read()]
-        alter()
+        add_column()
         with transaction.atomic():
             widths += [read(), read()]
         return widths
 
-    assert on_kept_session(work) == [1, 2, 2]
+    assert run_with_prepared_statements(work) == [1, 2, 2]
 
 
-def test_a_later_one_is_a_conflict_and_its_transaction_runs_again(alter: Alter) -> None:
+def test_stale_statement_mid_transaction_is_retried_as_conflict(add_column: AddColumn) -> None:
     runs: list[int] = []
 
     def block() -> int:
@@ -99,28 +99,28 @@ def test_a_later_one_is_a_conflict_and_its_transaction_runs_again(alter: Alter) 
 
     def work() -> int:
         read()
-        alter()
+        add_column()
         with pytest.raises(NotSupportedError) as caught:
             block()
         assert is_conflict(caught.value)
         read()
-        alter()
+        add_column()
         return retry_conflicts(block)
 
-    assert on_kept_session(work) == 3
+    assert run_with_prepared_statements(work) == 3
     assert len(runs) == 3
 
 
-def test_a_statement_that_somebody_made_the_server_forget_is_prepared_anew(alter: Alter) -> None:
+def test_deallocated_statement_is_prepared_again(add_column: AddColumn) -> None:
     def work() -> int:
         read()
         connection.connection.pgconn.exec_(b"DEALLOCATE ALL")  # the driver does not hear of it
         return read()
 
-    assert on_kept_session(work) == 1
+    assert run_with_prepared_statements(work) == 1
 
 
-def test_what_the_server_cannot_do_at_all_is_no_outdated_statement() -> None:
+def test_unrelated_errors_are_not_stale_statement_errors() -> None:
     with pytest.raises(NotSupportedError) as caught, connection.cursor() as cursor:
         cursor.execute("SELECT count(*) FROM django_pgqueue_job FOR UPDATE")
     assert not is_stale_statement_error(caught.value)
@@ -131,25 +131,25 @@ def test_what_the_server_cannot_do_at_all_is_no_outdated_statement() -> None:
 
 
 @task
-def look_into_pantry() -> int:
+def read_table() -> int:
     """Read on the job's own session, which lasts."""
     return read()
 
 
 @task(takes_context=True)
-def look_within_block(context: JobContext) -> int:
+def read_table_in_fence(context: JobContext) -> int:
     """Read in a block that the job's row guards."""
     with context.fence():
         return read()
 
 
 @task(transactional=True)
-def look_in_transaction() -> int:
+def read_table_in_transaction() -> int:
     """Read in the transaction that ends the job."""
     return read()
 
 
-CHANGES = [
+SCHEMA_CHANGES = [
     "ALTER TABLE django_pgqueue_job ADD COLUMN later text",
     "ALTER TABLE django_pgqueue_worker ADD COLUMN later int DEFAULT 7",
     "ALTER TABLE django_pgqueue_job ALTER COLUMN queue TYPE varchar(120), ALTER COLUMN task TYPE text",
@@ -160,7 +160,7 @@ CHANGES = [
 
 
 @pytest.fixture
-def restored(stage: Stage) -> Iterator[None]:
+def restore_schema(stage: Stage) -> Iterator[None]:
     """Put the queue's tables back as they were."""
     types = {name: Job._meta.get_field(name).db_type(connection) for name in ("queue", "task")}
     yield
@@ -173,7 +173,7 @@ def restored(stage: Stage) -> Iterator[None]:
 
 
 @pytest.fixture
-def keeping(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def prepare_job_statements(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Let jobs' sessions last, and the server keep each of their statements at once."""
     connection.ensure_connection()  # the test's own one is as ever
     configured = connections.settings["default"]
@@ -185,49 +185,49 @@ def keeping(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.fixture
-def run(keeping: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Task], None]]:
+def run(prepare_job_statements: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Task], None]]:
     """Give a function that lets one warm worker run a job."""
     monkeypatch.setattr(executor, "CONFLICT_DELAY_SECONDS", (0.0, 0.01))
     worker = Worker(WorkerSettings(using="default", options=Options(), concurrency=1, listen=False))
     running = InThread(worker.run)
 
-    def run(each: Task) -> None:
-        each.enqueue()
+    def run(job_task: Task) -> None:
+        job_task.enqueue()
         worker._loop.listener.notify_jobs_ready()
-        until(lambda: not Job.objects.unfinished().exists(), f"{each.name} is done", within=PATIENCE)
+        until(lambda: not Job.objects.unfinished().exists(), f"{job_task.name} is done", within=PATIENCE)
 
     yield run
     worker.stop()
     assert running.result() == 0
 
 
-@pytest.mark.usefixtures("restored")
-def test_a_warm_worker_goes_on_while_its_tables_and_those_of_its_jobs_change(
-    run: Callable[[Task], None], alter: Alter, stage: Stage, caplog: pytest.LogCaptureFixture
+@pytest.mark.usefixtures("restore_schema")
+def test_running_worker_survives_schema_changes(
+    run: Callable[[Task], None], add_column: AddColumn, stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
-    run(look_into_pantry)
-    for change in CHANGES:
+    run(read_table)
+    for change in SCHEMA_CHANGES:
         stage.sql(change)
-        alter()
-        run(look_into_pantry)
-    assert Job.objects.filter(state="done", attempts=1, generation=1).count() == len(CHANGES) + 1
+        add_column()
+        run(read_table)
+    assert Job.objects.filter(state="done", attempts=1, generation=1).count() == len(SCHEMA_CHANGES) + 1
     assert [record.getMessage() for record in caplog.records if record.levelname != "INFO"] == []
 
 
-def test_a_block_that_meets_a_changed_table_runs_again_with_its_attempt(
-    run: Callable[[Task], None], alter: Alter
+def test_fenced_block_retries_after_schema_change_without_using_attempt(
+    run: Callable[[Task], None], add_column: AddColumn
 ) -> None:
-    for each in (look_within_block, look_in_transaction):
-        run(each)
-        alter()
-        run(each)
+    for job_task in (read_table_in_fence, read_table_in_transaction):
+        run(job_task)
+        add_column()
+        run(job_task)
     assert Job.objects.filter(state="done", attempts=1).count() == 4
     assert list(Event.objects.values_list("kind", flat=True)) == ["conflict"] * 2
     assert not Failure.objects.exists()
 
 
 @pytest.mark.slow
-def test_a_child_process_survives_it_too(alter: Alter, stage: Stage) -> None:
+def test_child_process_survives_schema_changes(add_column: AddColumn, stage: Stage) -> None:
     settings = {
         "database": {"CONN_MAX_AGE": None},
         "options": {"server_side_binding": True, "prepare_threshold": 0},
@@ -235,8 +235,8 @@ def test_a_child_process_survives_it_too(alter: Alter, stage: Stage) -> None:
     stage.worker("--pool", "processes", "--concurrency", "1", settings=settings)
     rows = []
     for _ in range(3):
-        rows.append(stage.wait_state(stage.enqueue("read", READ), "done", seconds=60))
-        alter()
+        rows.append(stage.wait_state(stage.enqueue("read", SELECT_ALL_SQL), "done", seconds=60))
+        add_column()
     (_, process), *_ = (row["result"] for row in rows)
     assert [row["result"] for row in rows] == [[1, process], [2, process], [3, process]]
     assert [row["attempts"] for row in rows] == [1, 1, 1]

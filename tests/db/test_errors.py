@@ -23,7 +23,7 @@ from django_pgqueue.db.errors import MAX_CONFLICT_ATTEMPTS, is_connect_failure, 
         "SELECT * FROM no_such_table",
     ],
 )
-def test_a_refusal_of_what_was_asked_is_no_outage(statement: str) -> None:
+def test_statement_error_is_not_outage(statement: str) -> None:
     with pytest.raises(DatabaseError) as caught, transaction.atomic(), connection.cursor() as cursor:
         cursor.execute(statement)
     assert not is_outage(caught.value)
@@ -33,7 +33,7 @@ def test_a_refusal_of_what_was_asked_is_no_outage(statement: str) -> None:
 @pytest.mark.parametrize(
     "state", ["08006", "25006", "40001", "40P01", "53100", "55P03", "57P01", "57XYZ", "58030"]
 )
-def test_a_server_that_is_away_or_busy_or_in_conflict_says_nothing_about_a_row(state: str) -> None:
+def test_connection_resource_and_conflict_errors_are_outages(state: str) -> None:
     with pytest.raises(DatabaseError) as caught, transaction.atomic(), connection.cursor() as cursor:
         cursor.execute(f"DO $$ BEGIN RAISE 'not now' USING ERRCODE = '{state}'; END $$")
     assert is_outage(caught.value)
@@ -41,7 +41,7 @@ def test_a_server_that_is_away_or_busy_or_in_conflict_says_nothing_about_a_row(s
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("conflict", [psycopg.errors.DeadlockDetected, psycopg.errors.SerializationFailure])
-def test_conflicts_without_end_are_tried_a_bounded_number_of_times(conflict):
+def test_conflict_retries_are_bounded(conflict):
     runs = []
 
     def always_in_conflict():
@@ -64,43 +64,43 @@ def test_conflicts_without_end_are_tried_a_bounded_number_of_times(conflict):
         (ValueError, ValueError),
     ],
 )
-def test_only_what_the_server_surely_rolled_back_is_run_again(error, cause):
+def test_non_conflict_errors_are_not_retried(error, cause):
     """A lost connection leaves the commit uncertain: that is settled by reading the row, not by a second run."""
     runs = []
 
-    def refused():
+    def raise_error():
         runs.append(1)
         raise error("no") from cause("no")
 
     with pytest.raises(error):
-        retry_conflicts(refused)
+        retry_conflicts(raise_error)
     assert len(runs) == 1
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("why", ["no server", "no place", "no place in the pool"])
-def test_a_session_that_cannot_be_had_is_told_from_one_that_was_lost(why: str) -> None:
+@pytest.mark.parametrize("reason", ["no server", "no place", "no place in the pool"])
+def test_connect_failure_is_distinguished_from_lost_connection(reason: str) -> None:
     role = f"limited_{connection.settings_dict['NAME']}"
-    wanted = connection.copy()
-    if why == "no server":
-        wanted.settings_dict["HOST"] = "/nonexistent"
-    elif why == "no place":
-        wanted.settings_dict["USER"] = role
+    failing_connection = connection.copy()
+    if reason == "no server":
+        failing_connection.settings_dict["HOST"] = "/nonexistent"
+    elif reason == "no place":
+        failing_connection.settings_dict["USER"] = role
     else:
-        wanted.alias = "a pool of its own"
-        wanted.settings_dict["OPTIONS"]["pool"] = {"min_size": 1, "max_size": 1, "timeout": 0.1}
+        failing_connection.alias = "a pool of its own"
+        failing_connection.settings_dict["OPTIONS"]["pool"] = {"min_size": 1, "max_size": 1, "timeout": 0.1}
     with connection.cursor() as cursor:
         cursor.execute(f'CREATE ROLE "{role}" LOGIN CONNECTION LIMIT 0')
-    first = wanted.copy(alias=wanted.alias)
+    first = failing_connection.copy(alias=failing_connection.alias)
     try:
-        if why == "no place in the pool":
+        if reason == "no place in the pool":
             first.pool.open(wait=True)
             first.ensure_connection()
         with pytest.raises(OperationalError) as caught:
-            wanted.ensure_connection()
+            failing_connection.ensure_connection()
     finally:
         first.close()
-        if why == "no place in the pool":
+        if reason == "no place in the pool":
             first.close_pool()
         with connection.cursor() as cursor:
             cursor.execute(f'DROP ROLE "{role}"')

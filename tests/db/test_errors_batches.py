@@ -12,31 +12,31 @@ from django_pgqueue.db import errors
 from django_pgqueue.db.errors import RowErrorBackoff, bisect_on_error, is_lock_timeout
 
 
-def test_the_refused_ones_are_found_in_a_few_steps_and_everything_else_is_done_once() -> None:
+def test_bisect_isolates_failing_rows_and_processes_others_once() -> None:
     done: list[int] = []
-    refused: list[int] = []
+    failed_rows: list[int] = []
     steps = 0
 
-    def work(part: Sequence[int]) -> None:
+    def work(batch: Sequence[int]) -> None:
         nonlocal steps
         steps += 1
-        if {17, 400} & set(part):
+        if {17, 400} & set(batch):
             raise DatabaseError("not these")
-        done.extend(part)
+        done.extend(batch)
 
-    bisect_on_error(work, range(1000), lambda item, error: refused.append(item))
-    assert refused == [17, 400]
-    assert done == [item for item in range(1000) if item not in refused]
+    bisect_on_error(work, range(1000), lambda item, error: failed_rows.append(item))
+    assert failed_rows == [17, 400]
+    assert done == [item for item in range(1000) if item not in failed_rows]
     assert steps < 45
 
 
 def test_split_on_selects_the_errors_to_isolate() -> None:
     locked: list[int] = []
 
-    def work(part: Sequence[int]) -> None:
-        if 2 in part:
+    def work(batch: Sequence[int]) -> None:
+        if 2 in batch:
             raise OperationalError("locked") from psycopg.errors.LockNotAvailable()
-        if 7 in part:
+        if 7 in batch:
             raise DatabaseError("invalid row")
 
     with pytest.raises(DatabaseError, match="invalid row"):
@@ -44,32 +44,32 @@ def test_split_on_selects_the_errors_to_isolate() -> None:
     assert locked == [2]
 
 
-def test_an_outage_is_nobodys_refusal() -> None:
-    def work(part: Sequence[int]) -> None:
+def test_bisect_propagates_outage() -> None:
+    def work(batch: Sequence[int]) -> None:
         raise OperationalError("gone") from psycopg.OperationalError("gone")
 
     with pytest.raises(OperationalError):
         bisect_on_error(work, [1, 2], lambda item, error: pytest.fail("it says nothing about a row"))
 
 
-def test_a_refused_row_is_passed_over_ever_longer_and_named_once(monkeypatch, caplog) -> None:
+def test_failing_row_backs_off_exponentially_and_is_logged_once(monkeypatch, caplog) -> None:
     now = 1000.0
     monkeypatch.setattr(errors.time, "monotonic", lambda: now)
-    refused: RowErrorBackoff[int] = RowErrorBackoff("Job %s cannot be moved", delay=10)
+    failed_rows: RowErrorBackoff[int] = RowErrorBackoff("Job %s cannot be moved", delay=10)
     error = DatabaseError("a trigger says no\nCONTEXT: in a function")
     for pause in (10, 20, 40):
-        refused.record_error(7, error)
-        assert refused.get_skipped_rows() == [7]
+        failed_rows.record_error(7, error)
+        assert failed_rows.get_skipped_rows() == [7]
         now += pause - 0.1
-        assert refused.get_skipped_rows() == [7]
+        assert failed_rows.get_skipped_rows() == [7]
         now += 0.2
-        assert refused.get_skipped_rows() == []
+        assert failed_rows.get_skipped_rows() == []
     assert caplog.text.count("Job 7 cannot be moved: database error (a trigger says no)") == 1
     assert "CONTEXT" not in caplog.text
 
 
-def test_no_more_are_remembered_than_a_statement_can_bear() -> None:
-    refused: RowErrorBackoff[int] = RowErrorBackoff("Job %s")
+def test_number_of_tracked_failing_rows_is_bounded() -> None:
+    failed_rows: RowErrorBackoff[int] = RowErrorBackoff("Job %s")
     for number in range(errors.MAX_TRACKED_ROWS + 5):
-        refused.record_error(number, DatabaseError("no"))
-    assert refused.get_skipped_rows() == list(range(5, errors.MAX_TRACKED_ROWS + 5))
+        failed_rows.record_error(number, DatabaseError("no"))
+    assert failed_rows.get_skipped_rows() == list(range(5, errors.MAX_TRACKED_ROWS + 5))

@@ -28,12 +28,12 @@ HOUR = timedelta(hours=1)
 
 
 @task()
-def nothing(text: str = "") -> None:
+def noop(text: str = "") -> None:
     """Do nothing."""
 
 
 @pytest.fixture(autouse=True)
-def quiet() -> None:
+def reset_throttle() -> None:
     """Forget the hints of earlier tests: the throttle is the process's."""
     notify._sent_at.clear()
 
@@ -41,207 +41,207 @@ def quiet() -> None:
 @pytest.fixture
 def sent(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, bool]]:
     """Note each NOTIFY with whether it was sent inside a transaction."""
-    notes: list[tuple[str, bool]] = []
+    notifications: list[tuple[str, bool]] = []
     send = notify._send
 
-    def watch(channel: str, connection: Any) -> None:
+    def record_and_send(channel: str, connection: Any) -> None:
         inside = connection.connection.info.transaction_status != psycopg.pq.TransactionStatus.IDLE
-        notes.append((f"NOTIFY {channel}", inside or connection.in_atomic_block))
+        notifications.append((f"NOTIFY {channel}", inside or connection.in_atomic_block))
         send(channel, connection)
 
-    monkeypatch.setattr(notify, "_send", watch)
-    return notes
+    monkeypatch.setattr(notify, "_send", record_and_send)
+    return notifications
 
 
 @pytest.fixture
-def heard() -> Iterator[Callable[[], list[tuple[str, str]]]]:
+def get_notifications() -> Iterator[Callable[[], list[tuple[str, str]]]]:
     """Listen, and give what has come so far: a marker of the test's own says that nothing is on its way any more."""
     with session("a listener") as listening:
         listening.autocommit = True
         for channel in (READY, SCHEDULED, CANCELLED, "marker"):
             listening.execute(f"LISTEN {channel}")
 
-        def so_far() -> list[tuple[str, str]]:
+        def collect() -> list[tuple[str, str]]:
             with connection.cursor() as cursor:
                 cursor.execute("NOTIFY marker")
-            notes = []
-            for note in listening.notifies(timeout=20):
-                if note.channel == "marker":
-                    return notes
-                notes.append((note.channel, note.payload))
+            notifications = []
+            for notification in listening.notifies(timeout=20):
+                if notification.channel == "marker":
+                    return notifications
+                notifications.append((notification.channel, notification.payload))
             raise AssertionError("the marker did not come")
 
-        yield so_far
+        yield collect
 
 
 # The enqueuer's side
 
 
-def test_a_hint_is_sent_after_the_commit_and_never_inside_the_transaction(sent, heard):
+def test_notification_is_sent_after_commit(sent, get_notifications):
     with transaction.atomic():
-        nothing.enqueue()
-        nothing.using(run_after=HOUR).enqueue()
+        noop.enqueue()
+        noop.using(run_after=HOUR).enqueue()
         assert sent == []
     assert sent == [(f"NOTIFY {READY}", False), (f"NOTIFY {SCHEDULED}", False)]
-    assert heard() == [(READY, ""), (SCHEDULED, "")]
+    assert get_notifications() == [(READY, ""), (SCHEDULED, "")]
 
 
-def test_without_a_transaction_it_follows_the_insert(sent, heard):
-    nothing.enqueue()
+def test_notification_is_sent_immediately_in_autocommit(sent, get_notifications):
+    noop.enqueue()
     assert sent == [(f"NOTIFY {READY}", False)]
-    assert heard() == [(READY, "")]
+    assert get_notifications() == [(READY, "")]
 
 
-def test_what_is_rolled_back_sends_no_hint(sent, heard):
+def test_rolled_back_enqueue_sends_no_notification(sent, get_notifications):
     with transaction.atomic():
-        nothing.enqueue()
+        noop.enqueue()
         transaction.set_rollback(True)
     with transaction.atomic():
         with transaction.atomic():
-            nothing.enqueue()
+            noop.enqueue()
             transaction.set_rollback(True)
         Order.objects.create(number="1", amount=1)
-    assert (sent, heard()) == ([], [])
-    nothing.enqueue()  # and it has not used up the throttle
+    assert (sent, get_notifications()) == ([], [])
+    noop.enqueue()  # and it has not used up the throttle
     assert len(sent) == 1
 
 
-def test_no_hint_carries_a_payload_however_large_the_job(sent):
+def test_notification_has_no_payload(sent):
     """Report 149."""
-    nothing.enqueue("x" * 1_000_000)
-    nothing.using(queue_name="reports").enqueue("ж" * 10_000)
+    noop.enqueue("x" * 1_000_000)
+    noop.using(queue_name="reports").enqueue("ж" * 10_000)
     assert set(sent) == {(f"NOTIFY {READY}", False)}  # a second one, if 50 ms have passed
 
 
 @pytest.mark.parametrize("inside", [True, False])
-def test_a_hint_that_fails_fails_no_enqueue(inside, monkeypatch, caplog):
+def test_notification_error_does_not_fail_enqueue(inside, monkeypatch, caplog):
     """Report 149."""
     tried = []
 
-    def refuse(channel: str, connection: Any) -> None:
+    def failing_send(channel: str, connection: Any) -> None:
         tried.append(channel)
         raise OperationalError("too many notifications in the queue")
 
-    monkeypatch.setattr(notify, "_send", refuse)
+    monkeypatch.setattr(notify, "_send", failing_send)
     if inside:
         with transaction.atomic():
             Order.objects.create(number="1", amount=1)
-            result = nothing.enqueue()
+            result = noop.enqueue()
     else:
-        result = nothing.enqueue()
+        result = noop.enqueue()
     assert Job.objects.get().pk == int(result.id)  # the connection works on
     assert tried == [READY]
     assert Order.objects.count() == inside
 
 
-def test_a_server_that_cannot_notify_at_all_takes_jobs(caplog):
+def test_enqueue_succeeds_when_notify_statement_fails(caplog):
     """As a standby that was just promoted behind a pooler may answer: the statement itself fails."""
     original = notify.CHANNELS.copy()
     notify.CHANNELS.update(dict.fromkeys(original, "1 is no name"))
     try:
         with transaction.atomic():
-            nothing.enqueue()
-        nothing.enqueue()
+            noop.enqueue()
+        noop.enqueue()
     finally:
         notify.CHANNELS.update(original)
     assert Job.objects.count() == 2
 
 
-def test_hints_are_throttled_to_about_one_in_a_short_while(sent):
-    began = time.monotonic()
+def test_notifications_are_throttled(sent):
+    started = time.monotonic()
     for _ in range(300):
-        nothing.enqueue()
-    seconds = time.monotonic() - began
+        noop.enqueue()
+    seconds = time.monotonic() - started
     assert 1 <= len(sent) <= 1 + seconds / notify.THROTTLE_SECONDS
     threading.Event().wait(notify.THROTTLE_SECONDS)
     before = len(sent)
-    nothing.enqueue()
+    noop.enqueue()
     assert len(sent) == before + 1
 
 
-def test_threads_of_a_process_share_the_throttle(heard):
-    def many() -> float:
-        began = time.monotonic()
+def test_threads_of_a_process_share_the_throttle(get_notifications):
+    def timed_enqueues() -> float:
+        started = time.monotonic()
         for _ in range(50):
-            nothing.enqueue()
-        return time.monotonic() - began
+            noop.enqueue()
+        return time.monotonic() - started
 
-    seconds = max(at_once(*[many] * 4))
-    assert 1 <= len(heard()) <= 1 + seconds / notify.THROTTLE_SECONDS + 1
+    seconds = max(at_once(*[timed_enqueues] * 4))
+    assert 1 <= len(get_notifications()) <= 1 + seconds / notify.THROTTLE_SECONDS + 1
 
 
-class Counted(TestCase):
+class EnqueueQueryCountTests(TestCase):
     """A project's own tests count queries and callbacks; both are the same whatever was enqueued just before."""
 
     def test_each_enqueue_is_one_query_and_one_callback(self):
         for _ in range(3):
             with self.captureOnCommitCallbacks() as callbacks, self.assertNumQueries(1):
-                nothing.enqueue()
+                noop.enqueue()
             assert len(callbacks) == 1
             with self.assertNumQueries(1), self.captureOnCommitCallbacks(execute=True) as callbacks:
-                nothing.using(run_after=HOUR).enqueue()
+                noop.using(run_after=HOUR).enqueue()
             assert len(callbacks) == 1
 
 
-def test_an_enqueue_that_commits_is_one_query_whether_it_sends_a_hint_or_not(sent, django_assert_num_queries):
+def test_notification_does_not_affect_query_count(sent, django_assert_num_queries):
     """Report 209."""
     for _ in range(3):
         with django_assert_num_queries(1):
-            nothing.enqueue()
+            noop.enqueue()
     assert len(sent) >= 1
 
 
-def test_a_job_that_is_enqueued_in_a_quiet_moment_and_committed_later_sends_its_hint(sent):
-    nothing.enqueue()
+def test_notification_throttle_is_checked_at_commit(sent):
+    noop.enqueue()
     with transaction.atomic():
-        nothing.enqueue()
+        noop.enqueue()
         threading.Event().wait(notify.THROTTLE_SECONDS)
     assert len(sent) == 2
 
 
-def test_each_kind_of_job_has_a_throttle_of_its_own(sent):
+def test_channels_are_throttled_separately(sent):
     for _ in range(3):
-        nothing.enqueue()
-        nothing.using(run_after=HOUR).enqueue()
+        noop.enqueue()
+        noop.using(run_after=HOUR).enqueue()
     assert {statement for statement, _ in sent} == {f"NOTIFY {READY}", f"NOTIFY {SCHEDULED}"}
 
 
-def test_many_jobs_at_once_send_one_hint(sent):
-    nothing.enqueue_many("text" for _ in range(5000))
+def test_bulk_enqueue_sends_one_notification(sent):
+    noop.enqueue_many("text" for _ in range(5000))
     assert sent == [(f"NOTIFY {READY}", False)]
 
 
-def test_a_duplicate_of_a_unique_job_sends_none(sent):
-    nothing.using(unique_key="k").enqueue()
+def test_duplicate_unique_job_sends_no_notification(sent):
+    noop.using(unique_key="k").enqueue()
     notify._sent_at.clear()
-    nothing.using(unique_key="k").enqueue()
+    noop.using(unique_key="k").enqueue()
     assert len(sent) == 1
 
 
-def test_without_listen_nothing_is_sent(sent, settings):
+def test_no_notification_is_sent_when_listen_is_disabled(sent, settings):
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"LISTEN": False}}}
-    nothing.enqueue()
-    nothing.using(run_after=HOUR).enqueue()
-    nothing.enqueue_many(["a", "b"])
+    noop.enqueue()
+    noop.using(run_after=HOUR).enqueue()
+    noop.enqueue_many(["a", "b"])
     assert Job.objects.count() == 4
     assert sent == []
 
 
 @pytest.mark.django_db(transaction=True)
-def test_with_autocommit_off_a_job_is_enqueued_and_the_callers_commit_decides() -> None:
+def test_enqueue_with_autocommit_off_joins_manual_transaction() -> None:
     """Django knows of no commit there, so no hint is sent; polling finds the job. Report 93."""
     connection.set_autocommit(False)
     try:
-        nothing.enqueue()
+        noop.enqueue()
         connection.rollback()
-        nothing.enqueue()
+        noop.enqueue()
         connection.commit()
     finally:
         connection.set_autocommit(True)
     assert Job.objects.count() == 1
 
 
-def test_each_cancellation_of_a_running_job_is_told_once_it_is_committed(sent, heard):
+def test_cancelling_running_job_notifies_after_commit(sent, get_notifications):
     """However soon after the one before: a worker does not poll for it."""
     running = [new_job(), new_job()]
     for _ in running:
@@ -255,4 +255,4 @@ def test_each_cancellation_of_a_running_job_is_told_once_it_is_committed(sent, h
         transitions.cancel(running[1])
         transaction.set_rollback(True)
     assert sent == [(f"NOTIFY {CANCELLED}", False)] * 2
-    assert heard() == [(CANCELLED, "")] * 2
+    assert get_notifications() == [(CANCELLED, "")] * 2

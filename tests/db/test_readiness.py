@@ -10,28 +10,28 @@ import pytest
 from tests.support.stage import Stage
 
 ROLE = 'pgqueue "poor" role'
-QUOTED = '"pgqueue ""poor"" role"'
+QUOTED_ROLE = '"pgqueue ""poor"" role"'
 
 
 @pytest.fixture
-def poor(stage: Stage) -> Iterator[Stage]:
+def restricted_db(stage: Stage) -> Iterator[Stage]:
     """Give a stage whose workers have a role with all rights but those that a test takes away."""
-    stage.sql(f"CREATE ROLE {QUOTED} LOGIN")
-    stage.sql(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {QUOTED}")
-    stage.sql(f"GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {QUOTED}")
+    stage.sql(f"CREATE ROLE {QUOTED_ROLE} LOGIN")
+    stage.sql(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {QUOTED_ROLE}")
+    stage.sql(f"GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {QUOTED_ROLE}")
     try:
         yield stage
     finally:
-        stage.sql(f"DROP OWNED BY {QUOTED}")
-        stage.sql(f"DROP ROLE {QUOTED}")
+        stage.sql(f"DROP OWNED BY {QUOTED_ROLE}")
+        stage.sql(f"DROP ROLE {QUOTED_ROLE}")
 
 
-def url_of_role(stage: Stage) -> str:
+def get_role_url(stage: Stage) -> str:
     url = urlsplit(stage.url)
     return url._replace(netloc=f"{quote(ROLE)}@{url.netloc.rpartition('@')[2]}").geturl()
 
 
-MISSING = {
+EXPECTED_GRANTS = {
     "UPDATE ON django_pgqueue_job": "GRANT UPDATE ON django_pgqueue_job",
     "INSERT, DELETE ON django_pgqueue_failure": "GRANT INSERT, DELETE ON django_pgqueue_failure",
     "SELECT ON django_pgqueue_worker": "GRANT SELECT ON django_pgqueue_worker",
@@ -39,26 +39,26 @@ MISSING = {
 }
 
 
-@pytest.mark.parametrize("right", MISSING)
+@pytest.mark.parametrize("privilege", EXPECTED_GRANTS)
 @pytest.mark.slow
-def test_a_missing_right_ends_a_worker_at_once_with_the_grant_that_mends_it(poor: Stage, right: str) -> None:
-    env = {"PGQUEUE_DATABASE_URL": url_of_role(poor)}
-    poor.sql(f"REVOKE {right} FROM {QUOTED}")
-    worker = poor.worker(wait=False, env=env)
+def test_missing_privilege_exits_worker_and_prints_grant(restricted_db: Stage, privilege: str) -> None:
+    env = {"PGQUEUE_DATABASE_URL": get_role_url(restricted_db)}
+    restricted_db.sql(f"REVOKE {privilege} FROM {QUOTED_ROLE}")
+    worker = restricted_db.worker(wait=False, env=env)
     assert worker.wait() == 1
     (line,) = [line for line in worker.output.splitlines() if "lacks privileges" in line]
-    grant = f"{MISSING[right]} TO {QUOTED};"
+    grant = f"{EXPECTED_GRANTS[privilege]} TO {QUOTED_ROLE};"
     assert line.endswith(f"As the table owner, run: {grant}")
     assert "database is unavailable" not in worker.output and "Traceback" not in worker.output
 
-    poor.sql(line.partition("owner, run: ")[2])
-    job = poor.enqueue("noop")
-    poor.worker(env=env)
-    poor.wait_state(job, "done")
+    restricted_db.sql(line.partition("owner, run: ")[2])
+    job = restricted_db.enqueue("noop")
+    restricted_db.worker(env=env)
+    restricted_db.wait_state(job, "done")
 
 
 @pytest.fixture
-def older(stage: Stage) -> Iterator[Stage]:
+def outdated_db(stage: Stage) -> Iterator[Stage]:
     """Simulate an older schema: a table is missing, and only an earlier migration is recorded."""
     stage.sql("ALTER TABLE django_pgqueue_schedule RENAME TO later")
     stage.sql(
@@ -71,8 +71,8 @@ def older(stage: Stage) -> Iterator[Stage]:
         stage.sql("UPDATE django_migrations SET name = '0001_initial' WHERE name = '0000_older'")
 
 
-def test_new_code_on_an_older_schema_ends_with_one_line_that_says_migrate(older: Stage) -> None:
-    worker = older.worker(wait=False)
+def test_outdated_schema_exits_worker_and_suggests_migrate(outdated_db: Stage) -> None:
+    worker = outdated_db.worker(wait=False)
     assert worker.wait() == 1
     assert worker.output.splitlines()[-1].endswith(
         "are older than this code (missing: 0001_initial): run manage.py migrate --database=default"
@@ -81,7 +81,7 @@ def test_new_code_on_an_older_schema_ends_with_one_line_that_says_migrate(older:
 
 
 @pytest.mark.slow
-def test_a_worker_goes_on_and_another_one_starts_while_the_schema_is_newer(stage: Stage) -> None:
+def test_workers_run_and_start_with_newer_schema(stage: Stage) -> None:
     running = stage.worker("--concurrency", "1")
     stage.sql("ALTER TABLE django_pgqueue_job ADD COLUMN later boolean")
     stage.sql(

@@ -9,7 +9,7 @@ from django_pgqueue.db.routing import queue_database
 BACKEND = "django_pgqueue.backend.PgQueueBackend"
 
 
-class ToOther:
+class OtherDatabaseRouter:
     def db_for_write(self, model, **hints):
         return "other" if model._meta.app_label == "django_pgqueue" else None
 
@@ -22,15 +22,15 @@ def backend(**options):
     ("tasks", "routers", "expected"),
     [
         ({"default": backend()}, [], "default"),
-        ({"default": backend()}, [ToOther()], "other"),
+        ({"default": backend()}, [OtherDatabaseRouter()], "other"),
         ({"default": backend(DATABASE="other")}, [], "other"),
-        ({"default": backend(DATABASE="default")}, [ToOther()], "default"),
+        ({"default": backend(DATABASE="default")}, [OtherDatabaseRouter()], "default"),
         ({"default": backend(), "more": backend(DATABASE="other")}, [], "default"),
         ({"a": backend(DATABASE="other"), "b": backend(DATABASE="other")}, [], "other"),
         ({"default": {"BACKEND": "django.tasks.backends.dummy.DummyBackend"}}, [], "default"),
     ],
 )
-def test_the_admin_and_the_functions_find_the_queue(settings, tasks, routers, expected):
+def test_queue_database_follows_backend_option_or_routers(settings, tasks, routers, expected):
     """The DATABASE option if all backends agree on it, else the routers. Reports 114 and 117."""
     settings.TASKS = tasks
     settings.DATABASE_ROUTERS = routers

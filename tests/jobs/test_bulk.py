@@ -37,7 +37,7 @@ def payloads() -> list[dict[str, object]]:
     return list(Job.objects.order_by("id").values_list("payload", flat=True))
 
 
-def test_the_results_are_aligned_with_the_input_and_the_jobs_in_its_order():
+def test_results_and_job_ids_follow_input_order():
     calls = [
         (number, f"text {number}") for number in range(3 * MAX_BATCH_JOBS // 2)
     ]  # more than one statement
@@ -52,7 +52,7 @@ def test_the_results_are_aligned_with_the_input_and_the_jobs_in_its_order():
         assert int(results[index].id) == ids[index]
 
 
-def test_a_call_is_a_tuple_a_dict_or_one_argument():
+def test_call_can_be_tuple_dict_or_single_argument():
     add.enqueue_many([(1, 2), {"one": 3}, 4, "text", [5, 6], None, (), ((7, 8)[0],)])
     assert payloads() == [
         {"args": [1, 2], "kwargs": {}},
@@ -66,7 +66,7 @@ def test_a_call_is_a_tuple_a_dict_or_one_argument():
     ]
 
 
-def test_the_results_are_a_sequence_of_task_results():
+def test_enqueue_many_returns_sequence_of_task_results():
     results = add.enqueue_many(range(5))
     assert [result.args for result in results] == [[0], [1], [2], [3], [4]]
     assert [result.args for result in results[1:3]] == [[1], [2]]
@@ -77,56 +77,56 @@ def test_the_results_are_a_sequence_of_task_results():
 
 
 @pytest.mark.parametrize("calls", [[], (), iter(())])
-def test_nothing_to_enqueue_is_nothing(calls):
+def test_empty_input_creates_no_jobs(calls):
     results = add.enqueue_many(calls)
     assert (len(results), list(results)) == (0, [])
     assert not Job.objects.exists()
 
 
 @pytest.mark.parametrize("call", ["text", {"text": "a"}])
-def test_one_call_without_its_list_is_refused(call):
+def test_single_call_outside_list_raises_type_error(call):
     with pytest.raises(TypeError, match=r"a list of calls, not a single (str|dict)[.] Wrap it in a list"):
         add.enqueue_many(call)
     assert not Job.objects.exists()
 
 
-def test_a_few_thousand_take_one_round_trip_for_their_ids_and_one_copy():
+def test_each_batch_allocates_ids_in_one_query():
     with CaptureQueriesContext(connection) as queries:
         add.enqueue_many(range(2 * MAX_BATCH_JOBS))
     statements = [query["sql"] for query in queries if "nextval" in query["sql"] or "INSERT" in query["sql"]]
     assert len(statements) == 2  # COPY is not among what Django captures
 
 
-def test_texts_with_every_special_character_of_copy_arrive_as_they_are():
+def test_copy_preserves_special_characters_in_arguments():
     texts = ["a\\b", "\\N", "\\.", "a\tb", "a\nb", "a\r\nb", "\\n", 'say "hi"', "\u2028 é 🐘", "", "\x01\x7f"]
     add.enqueue_many(texts)
     assert [job.payload["args"] for job in Job.objects.order_by("id")] == [[text] for text in texts]
 
 
-def test_a_task_a_queue_and_a_backend_with_such_characters_do_too():
-    strange = "a\\t\tb\n\\N"
+def test_copy_preserves_special_characters_in_names():
+    special_text = "a\\t\tb\n\\N"
     request = EnqueueRequest(
-        task=strange,
+        task=special_text,
         payload="",
-        queue=strange,
+        queue=special_text,
         priority=1,
         max_attempts=2,
-        backend=strange,
+        backend=special_text,
         delay=timedelta(0),
     )
     ids = enqueue_many(request, ['{"args": [],\n\t"kwargs": {}}'])
     job = Job.objects.get(pk=ids[0])
     assert (job.task, job.queue, job.backend, job.priority, job.max_attempts) == (
-        strange,
-        strange,
-        strange,
+        special_text,
+        special_text,
+        special_text,
         1,
         2,
     )
     assert job.payload == {"args": [], "kwargs": {}}
 
 
-def test_what_the_database_refuses_is_djangos_error_and_rolls_back_only_the_call():
+def test_constraint_violation_raises_integrity_error_and_rolls_back_batch():
     with connection.cursor() as cursor:
         cursor.execute(
             "ALTER TABLE django_pgqueue_job ADD CONSTRAINT no_seven CHECK (payload->'args' <> '[7]')"
@@ -142,7 +142,7 @@ def test_what_the_database_refuses_is_djangos_error_and_rolls_back_only_the_call
             cursor.execute("ALTER TABLE django_pgqueue_job DROP CONSTRAINT no_seven")
 
 
-def test_an_item_that_cannot_be_stored_names_its_argument_and_rolls_back_only_the_call():
+def test_invalid_argument_is_reported_and_only_batch_is_rolled_back():
     with transaction.atomic():
         Order.objects.create(number="the caller's own", amount=1)
         with pytest.raises(
@@ -156,7 +156,7 @@ def test_an_item_that_cannot_be_stored_names_its_argument_and_rolls_back_only_th
     assert [str(job.pk) for job in Job.objects.all()] == [kept.id]
 
 
-def test_an_iterable_that_raises_halfway_leaves_nothing():
+def test_error_in_iterable_creates_no_jobs():
     def calls() -> Iterator[int]:
         yield from range(MAX_BATCH_JOBS + 1)
         raise LookupError("the source is gone")
@@ -166,14 +166,14 @@ def test_an_iterable_that_raises_halfway_leaves_nothing():
     assert not Job.objects.exists()
 
 
-def test_the_jobs_are_part_of_the_callers_transaction():
+def test_caller_rollback_discards_bulk_jobs():
     with transaction.atomic():
         add.enqueue_many(range(3))
         transaction.set_rollback(True)
     assert not Job.objects.exists()
 
 
-def test_a_source_that_reads_the_same_database_may_be_a_generator():
+def test_input_generator_can_query_same_database():
     Order.objects.bulk_create(Order(number=str(number), amount=1) for number in range(10))
     add.enqueue_many(order.pk for order in Order.objects.order_by("pk").iterator(chunk_size=3))
     assert [payload["args"] for payload in payloads()] == [
@@ -182,7 +182,7 @@ def test_a_source_that_reads_the_same_database_may_be_a_generator():
 
 
 @pytest.mark.slow
-def test_a_generator_of_200_000_is_never_in_memory_as_a_whole():
+def test_large_generator_uses_bounded_memory():
     """Counted are the interpreter's memory blocks (tracemalloc says the same, in eight times the time)."""
     count = 200_000
     blocks = []
@@ -200,21 +200,21 @@ def test_a_generator_of_200_000_is_never_in_memory_as_a_whole():
     assert max(blocks) - blocks[0] < 20 * MAX_BATCH_JOBS
 
 
-def test_the_tasks_options_hold_for_each():
+def test_task_options_apply_to_every_job():
     with_options.enqueue_many([1, 2])
     assert set(Job.objects.values_list("queue", "priority", "max_attempts", "state", "task")) == {
         ("reports", 10, 7, "ready", f"{__name__}.with_options")
     }
 
 
-def test_using_holds_for_each():
+def test_using_overrides_apply_to_every_job():
     then = datetime(2100, 1, 1, tzinfo=UTC)
     with_options.using(priority=-5, queue_name="default", run_after=then, max_attempts=2).enqueue_many([1, 2])
     rows = set(Job.objects.values_list("queue", "priority", "max_attempts", "state", "run_after"))
     assert rows == {("default", -5, 2, "scheduled", then)}
 
 
-def test_a_delay_counts_from_the_databases_clock_and_a_past_one_is_ready():
+def test_future_run_after_is_scheduled_and_past_is_ready():
     add.using(run_after=timedelta(hours=1)).enqueue_many([1])
     add.using(run_after=timedelta(hours=-1)).enqueue_many([2])
     add.using(run_after=datetime(2001, 1, 1, tzinfo=UTC)).enqueue_many([3])
@@ -224,7 +224,7 @@ def test_a_delay_counts_from_the_databases_clock_and_a_past_one_is_ready():
     assert (past.state, long_past.state) == ("ready", "ready")
 
 
-def test_the_jobs_run_as_others_do():
+def test_bulk_jobs_can_be_claimed():
     from django_pgqueue.jobs import claim
 
     add.enqueue_many([(1, 2), {"one": 3, "two": 4}])
@@ -232,21 +232,21 @@ def test_the_jobs_run_as_others_do():
     assert arguments == [([1, 2], {}), ([], {"one": 3, "two": 4})]
 
 
-def test_receivers_hear_of_each_job():
-    heard = []
+def test_task_enqueued_is_sent_for_each_job():
+    received = []
 
-    def receive(task_result, **given):
-        heard.append(task_result.args)
+    def receive(task_result, **kwargs):
+        received.append(task_result.args)
 
     task_enqueued.connect(receive)
     try:
         add.enqueue_many(range(3))
     finally:
         task_enqueued.disconnect(receive)
-    assert heard == [[0], [1], [2]]
+    assert received == [[0], [1], [2]]
 
 
-def test_from_async_code_it_is_part_of_the_callers_transaction_too():
+def test_aenqueue_many_joins_caller_transaction():
     @async_to_sync
     async def body():
         results = await add.aenqueue_many([1, 2])

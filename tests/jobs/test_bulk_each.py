@@ -30,33 +30,33 @@ def plain(number: int) -> None:
     """Have no options."""
 
 
-def test_duplicates_stand_in_their_places_and_nothing_is_raised() -> None:
+def test_duplicates_return_existing_jobs_in_input_order() -> None:
     """Report 96."""
-    held = [bill.enqueue(order) for order in (3, 7, 8)]
+    existing_results = [bill.enqueue(order) for order in (3, 7, 8)]
     calls = [(order, "new") for order in [*range(1000), 5, 5]]
     results = bill.enqueue_many(calls)
     assert len(results) == len(calls)
-    assert [results[order].id for order in (3, 7, 8)] == [result.id for result in held]
+    assert [results[order].id for order in (3, 7, 8)] == [result.id for result in existing_results]
     assert results[1000].id == results[1001].id == results[5].id
-    standing = [index for index, result in enumerate(results) if result.existing]
-    assert standing == [3, 7, 8, 1000, 1001]
+    duplicate_indexes = [index for index, result in enumerate(results) if result.existing]
+    assert duplicate_indexes == [3, 7, 8, 1000, 1001]
     assert [results[index].args[0] for index in (0, 3, 999, 1001)] == [0, 3, 999, 5]
     assert Job.objects.count() == 1000
 
 
-def test_slices_and_async_readers_know_too_which_jobs_were_there() -> None:
+def test_slices_and_new_distinguish_existing_jobs() -> None:
     results = bill.enqueue_many([1, 1, 2])
     assert [result.existing for result in results[1:]] == [True, False]
     assert [result.id for result in results.new()] == [results[0].id, results[2].id]
 
 
-def test_one_key_for_all_of_them_is_one_job() -> None:
+def test_calls_with_same_unique_key_create_one_job() -> None:
     results = plain.using(unique_key="k").enqueue_many([1, 2, 3])
     assert [result.existing for result in results] == [False, True, True]
     assert Job.objects.get().payload["args"] == [1]
 
 
-def test_no_key_is_no_key() -> None:
+def test_none_unique_key_disables_deduplication() -> None:
     """Report 99."""
     odd = plain.using(unique_key=lambda number: f"{number}" if number % 2 else None)
     results = odd.enqueue_many([0, 1, 0, 1, 0])
@@ -64,14 +64,14 @@ def test_no_key_is_no_key() -> None:
     assert Job.objects.filter(unique_key=None).count() == 3
 
 
-def test_the_ids_follow_the_calls_not_the_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_ids_follow_call_order_not_key_order(monkeypatch: pytest.MonkeyPatch) -> None:
     """So jobs of one priority are claimed in the order of the calls."""
     monkeypatch.setattr(bulk, "MAX_BATCH_JOBS", 3)
     ids = list(bill.enqueue_many([9, 1, 8, 2, 7, 3, 6, 4]).ids)
     assert ids == sorted(ids)
 
 
-def test_the_last_of_several_replaces_and_a_running_holder_stands(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_last_duplicate_replaces_job_unless_running(monkeypatch: pytest.MonkeyPatch) -> None:
     running = bill.enqueue(1, "running")
     claim(worker="A")
     waiting = bill.enqueue(2, "old")
@@ -85,11 +85,11 @@ def test_the_last_of_several_replaces_and_a_running_holder_stands(monkeypatch: p
     assert Event.objects.filter(kind="replaced", job_id=waiting.id).exists()
 
 
-def test_receivers_hear_of_the_new_ones_alone() -> None:
-    heard: list[Any] = []
+def test_task_enqueued_is_sent_only_for_new_jobs() -> None:
+    received: list[Any] = []
 
-    def receive(task_result: Any, **given: Any) -> None:
-        heard.append(task_result.args)
+    def receive(task_result: Any, **kwargs: Any) -> None:
+        received.append(task_result.args)
 
     bill.enqueue(1)
     task_enqueued.connect(receive)
@@ -97,10 +97,10 @@ def test_receivers_hear_of_the_new_ones_alone() -> None:
         bill.enqueue_many([1, 2, 2, 3])
     finally:
         task_enqueued.disconnect(receive)
-    assert heard == [[2], [3]]
+    assert received == [[2], [3]]
 
 
-def test_limits_headers_and_expiry_hold_for_each() -> None:
+def test_limits_headers_and_expiry_apply_to_every_job() -> None:
     limited = task(limit="{number}", concurrency=2, rate=Rate(10, per=timedelta(seconds=5), burst=3))(
         plain.func
     )
@@ -118,7 +118,7 @@ def test_limits_headers_and_expiry_hold_for_each() -> None:
     assert first.expires_at - first.enqueued_at > timedelta(minutes=59)
 
 
-def test_a_shared_limit_may_spare_some() -> None:
+def test_none_limit_key_exempts_job_from_shared_limit() -> None:
     shared = Limit(lambda number: "odd" if number % 2 else None, concurrency=1)
     plain.using(limit=shared).enqueue_many([1, 2])
     assert list(Job.objects.order_by("id").values_list("state", "limit_key", "limit_concurrency")) == [
@@ -126,7 +126,7 @@ def test_a_shared_limit_may_spare_some() -> None:
     ]  # fmt: skip
 
 
-def test_a_key_that_cannot_be_stored_names_the_call_and_nothing_is_left() -> None:
+def test_invalid_unique_key_reports_call_index_and_creates_no_jobs() -> None:
     for key in ("", "k" * 256, "a\x00b"):
         with transaction.atomic():
             kept = plain.enqueue(0)
@@ -136,11 +136,11 @@ def test_a_key_that_cannot_be_stored_names_the_call_and_nothing_is_left() -> Non
         Job.objects.all().delete()
 
 
-def test_nothing_to_enqueue_is_nothing() -> None:
+def test_empty_input_returns_no_results() -> None:
     assert len(bill.enqueue_many([])) == 0
 
 
-def test_copy_is_refused_what_it_would_leave_out() -> None:
+def test_copy_insert_raises_for_unsupported_options() -> None:
     request = EnqueueRequest(
         task="t", payload="{}", queue="default", priority=0, max_attempts=1, backend="default", unique_key="k"
     )

@@ -13,22 +13,22 @@ from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.models import Job
 
 pytestmark = pytest.mark.django_db(transaction=True)
-PLAIN = EnqueueRequest(
+BASE_REQUEST = EnqueueRequest(
     task="t.a", payload='{"args":[1],"kwargs":{}}', queue="q", priority=1, max_attempts=2, backend="b"
 )
 
 
-def test_each_has_all_of_its_own_and_comes_back_in_order() -> None:
+def test_mixed_jobs_keep_their_options_and_order() -> None:
     requests = [
-        PLAIN,
-        PLAIN._replace(task="t.b", delay=timedelta(hours=1), priority=-5),
-        PLAIN._replace(limit_key="k", limit_concurrency=2, headers='{"a": 1}'),
-        PLAIN._replace(awaits_prerequisites=True, expires_in=timedelta(hours=2)),
-        PLAIN._replace(queue='a "queue", {with} marks\\', has_dependents=True),
+        BASE_REQUEST,
+        BASE_REQUEST._replace(task="t.b", delay=timedelta(hours=1), priority=-5),
+        BASE_REQUEST._replace(limit_key="k", limit_concurrency=2, headers='{"a": 1}'),
+        BASE_REQUEST._replace(awaits_prerequisites=True, expires_in=timedelta(hours=2)),
+        BASE_REQUEST._replace(queue='a "queue", {with} marks\\', has_dependents=True),
     ]
     with CaptureQueriesContext(connection) as queries, transaction.atomic():
         jobs = enqueue_mixed_jobs(requests, using="default")
-    assert len([each for each in queries if "INSERT" in each["sql"]]) == 1
+    assert len([query for query in queries if "INSERT" in query["sql"]]) == 1
     rows = Job.objects.in_bulk([job.job_id for job in jobs])
     found = [rows[job.job_id] for job in jobs]
     assert [job.pk for job in found] == sorted(rows)
@@ -46,14 +46,14 @@ def test_each_has_all_of_its_own_and_comes_back_in_order() -> None:
     )
 
 
-def test_a_live_job_stands_for_one_with_its_key() -> None:
-    keyed = PLAIN._replace(unique_key="k")
-    there = enqueue(keyed)
-    first, second, third = enqueue_mixed_jobs([PLAIN, keyed, PLAIN._replace(task="t.c")], using="default")
-    assert (second.job_id, second.existing) == (there.job_id, True)
+def test_duplicate_unique_key_returns_unfinished_job() -> None:
+    keyed = BASE_REQUEST._replace(unique_key="k")
+    existing_job = enqueue(keyed)
+    first, second, third = enqueue_mixed_jobs([BASE_REQUEST, keyed, BASE_REQUEST._replace(task="t.c")], using="default")
+    assert (second.job_id, second.existing) == (existing_job.job_id, True)
     assert not first.existing and not third.existing
     assert Job.objects.get(pk=third.job_id).task == "t.c"
 
 
-def test_of_nothing_there_is_nothing() -> None:
+def test_empty_input_returns_empty_list() -> None:
     assert enqueue_mixed_jobs([], using="default") == []

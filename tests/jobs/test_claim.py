@@ -24,11 +24,11 @@ from tests.worker.batches import run_worker, succeed
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-LAST_INTEGER = 2**31 - 1
+MAX_INT32 = 2**31 - 1
 
 
-def claimed_ids(**given):
-    return [lease.job_id for lease in claim.claim(worker="A", **given)]
+def claimed_ids(**kwargs):
+    return [lease.job_id for lease in claim.claim(worker="A", **kwargs)]
 
 
 def locked_ids():
@@ -38,31 +38,31 @@ def locked_ids():
     return set(Job.objects.values_list("id", flat=True)) - {row[0] for row in rows}
 
 
-def test_a_higher_priority_is_claimed_first_and_equal_ones_by_id():
+def test_claim_orders_by_priority_then_id():
     """Higher first, as in django.tasks. Report 122."""
     low, middle, high, later_high = (new_job(priority=priority) for priority in (-100, 0, 100, 100))
     assert [claim_one().job_id for _ in range(4)] == [high, later_high, middle, low]
 
 
-def test_a_batch_takes_the_best_and_is_returned_best_first():
+def test_batch_claim_returns_highest_priorities_first():
     jobs = {priority: new_job(priority=priority) for priority in (0, -100, 100, 50, -50)}
     assert claimed_ids(limit=3) == [jobs[100], jobs[50], jobs[0]]
 
 
 @pytest.mark.parametrize("priority", [-101, 101, 32767])
-def test_the_database_refuses_a_priority_out_of_range(priority):
+def test_out_of_range_priority_violates_constraint(priority):
     with pytest.raises(IntegrityError, match="pgqueue_job_priority"):
         new_job(priority=priority)
 
 
-def test_only_ready_jobs_of_the_queues_asked_for_are_claimed():
+def test_claim_takes_only_ready_jobs_in_requested_queues():
     a, b, _ = new_job(queue="a"), new_job(queue="b"), new_job(queue="c")
     new_job(queue="a", state="scheduled")
     assert claimed_ids(queues=["a", "b"], limit=10) == [a, b]
     assert claimed_ids(queues=["nobody's"], limit=10) == []
 
 
-def test_no_queue_named_takes_nothing_and_none_takes_every_queue():
+def test_empty_queue_list_claims_nothing_and_none_claims_all_queues():
     """An empty list is never "all" by accident. Report 124."""
     a, b = new_job(queue="a"), new_job(queue="b")
     assert claimed_ids(queues=[], limit=10) == []
@@ -73,7 +73,7 @@ def test_no_queue_named_takes_nothing_and_none_takes_every_queue():
 @pytest.mark.parametrize(
     "name", ["a,b", "%", "_", "*", "queue with 'quotes'", 'a"b', "файл", "{x}", "%s", "x" * 100]
 )
-def test_a_queue_of_any_name_is_itself_and_no_pattern(name):
+def test_queue_names_match_literally(name):
     """Neither LIKE nor array syntax nor formatting touches a name. Report 124."""
     new_job(queue="other")
     job_id = new_job(queue=name)
@@ -81,24 +81,24 @@ def test_a_queue_of_any_name_is_itself_and_no_pattern(name):
     assert claimed_ids(queues=[name], limit=10) == [job_id]
 
 
-def test_queues_are_taken_in_the_order_given():
+def test_queues_are_claimed_in_listed_order():
     a, b = new_jobs(3, queue="a"), new_jobs(3, queue="b")
     assert claimed_ids(queues=["b", "a"], limit=4) == sorted([*b, a[0]])
 
 
 @pytest.mark.parametrize("queues", [["a"], ["a", "b"], ["b", "a", "c"], None])
-def test_a_claim_locks_exactly_the_rows_it_takes(queues):
+def test_claim_locks_only_claimed_rows(queues):
     """The limit is in each queue's walk and over all of them: no row is locked in passing."""
     for queue in "abc":
         new_jobs(20, queue=queue)
     with transaction.atomic():
-        taken = claimed_ids(queues=queues, limit=7)
-        assert len(taken) == 7
-        assert locked_ids() == set(taken)
+        claimed = claimed_ids(queues=queues, limit=7)
+        assert len(claimed) == 7
+        assert locked_ids() == set(claimed)
 
 
 @pytest.mark.slow
-def test_the_limit_holds_under_stale_statistics_where_a_plain_subquery_takes_far_more():
+def test_claim_respects_limit_with_stale_planner_statistics():
     """Django's own form for a sliced update claimed 201 rows instead of 5: the sub-select ran once per row.
 
     The planner believes the table to be nearly empty, and is left with nested loops only, as it chose there.
@@ -127,7 +127,7 @@ def test_the_limit_holds_under_stale_statistics_where_a_plain_subquery_takes_far
         assert len(maintenance_expire.finalize_exhausted_jobs(limit=5)) == 5
 
 
-def test_a_reclaim_takes_expired_jobs_of_its_queues_and_not_of_excluded_ones():
+def test_reclaim_respects_queue_selection_and_exclusion():
     """Exclusion holds for expired jobs too. Report 124."""
     ids = {queue: new_job(queue=queue) for queue in "abc"}
     claim.claim(worker="A", limit=3)
@@ -138,22 +138,22 @@ def test_a_reclaim_takes_expired_jobs_of_its_queues_and_not_of_excluded_ones():
     assert [lease.job_id for lease in claim.reclaim(worker="B", queues=["b"], limit=10)] == [ids["b"]]
 
 
-def test_a_reclaim_passes_over_rows_that_need_nothing():
+def test_reclaim_skips_healthy_exhausted_and_cancelling_jobs():
     """Long healthy jobs, spent ones and ones to be cancelled in front do not hide an orphan behind.
 
     Report 9.
     """
-    healthy, spent, stopping = new_jobs(50), new_jobs(50, max_attempts=1), new_jobs(50)
+    healthy, exhausted, stopping = new_jobs(50), new_jobs(50, max_attempts=1), new_jobs(50)
     orphan = new_job()
     assert len(claim.claim(worker="A", limit=151)) == 151
     for job_id in stopping:
         transitions.cancel(job_id)
-    expire(*spent, *stopping, orphan)
+    expire(*exhausted, *stopping, orphan)
     assert [lease.job_id for lease in claim.reclaim(worker="B", limit=10)] == [orphan]
     assert row(healthy[0]).generation == 1
 
 
-def test_a_reclaim_needs_neither_a_worker_row_nor_any_other_table():
+def test_reclaim_does_not_require_worker_row():
     """Recovery depends on the job's own lease only, and other orphans occupy nothing.
 
     Reports 1, 2, 5 and 13.
@@ -161,11 +161,11 @@ def test_a_reclaim_needs_neither_a_worker_row_nor_any_other_table():
     orphans = new_jobs(20)
     claim.claim(worker="same name", limit=20)
     expire(*orphans)
-    taken = claim.reclaim(worker="same name", limit=20)
-    assert Counter(lease.generation for lease in taken) == {2: 20}
+    claimed = claim.reclaim(worker="same name", limit=20)
+    assert Counter(lease.generation for lease in claimed) == {2: 20}
 
 
-def test_a_heartbeat_of_a_worker_with_the_same_name_does_not_keep_an_old_process_s_lease_alive():
+def test_renewal_ignores_other_leases_with_same_worker_name():
     """Renewals name (job, generation) pairs, never a worker. Report 2."""
     old, own = new_job(), new_job()
     claim_one("same name")
@@ -176,14 +176,14 @@ def test_a_heartbeat_of_a_worker_with_the_same_name_does_not_keep_an_old_process
     assert row(old).lease_until == before
 
 
-def test_a_lease_setting_of_one_worker_does_not_judge_the_rows_of_another():
+def test_reclaim_uses_stored_deadline_not_own_lease_duration():
     """The deadline is stored in the row by the claimer. Report 136."""
     new_job()
     claim_one("A", lease=timedelta(seconds=60))
     assert claim.reclaim(worker="B", lease=timedelta(milliseconds=1)) == []
 
 
-def test_an_expired_job_is_claimed_by_a_reclaim_only():
+def test_expired_lease_is_taken_by_reclaim_but_not_claim():
     new_job()
     lease = claim_one()
     expire(lease.job_id)
@@ -191,7 +191,7 @@ def test_an_expired_job_is_claimed_by_a_reclaim_only():
     assert len(claim.reclaim(worker="B")) == 1
 
 
-def test_a_row_at_the_last_generation_is_left_alone_and_stops_no_other():
+def test_job_at_max_generation_is_skipped():
     """An overflow in one row cannot stop the others. Report 160."""
     last = new_job(priority=100, generation=MAX_GENERATION)
     last_but_one = new_job(priority=100, generation=MAX_GENERATION - 1)
@@ -200,34 +200,34 @@ def test_a_row_at_the_last_generation_is_left_alone_and_stops_no_other():
     assert row(last).state == "ready"
     expire(last_but_one, usual)
     assert [lease.job_id for lease in claim.reclaim(worker="B", limit=10)] == [usual]
-    (reply,) = claim.renew([claim_again(last_but_one)._replace(generation=1)]).lost
+    (reply,) = claim.renew([recover_lease(last_but_one)._replace(generation=1)]).lost
     assert reply.verdict == Verdict.SUPERSEDED
 
 
-def claim_again(job_id):
+def recover_lease(job_id):
     (lease,) = claim.find_orphaned_leases(worker="A", known=(), lease=timedelta(seconds=30), using="default")
     assert lease.job_id == job_id
     assert lease.generation == MAX_GENERATION
     return lease
 
 
-def test_an_expired_row_at_the_last_generation_ends_instead_of_running_for_ever():
+def test_expired_lease_at_max_generation_fails_job():
     """No row is both unfinished and never again claimable. Reports 46 and 160."""
     job_id = new_job(generation=MAX_GENERATION - 1, max_attempts=5)
     claim_one()
     expire(job_id)
     assert claim.reclaim(worker="B") == []
-    assert [spent.state for spent in maintenance_expire.finalize_exhausted_jobs()] == ["failed"]
+    assert [exhausted.state for exhausted in maintenance_expire.finalize_exhausted_jobs()] == ["failed"]
     assert "cannot be claimed again" in Failure.objects.get().message
 
 
-def test_attempts_at_the_edge_of_their_type_stop_no_other_row():
+def test_attempt_counter_does_not_overflow():
     """The last start is counted, not overflown; the next failure ends the job. Reports 44 and 160."""
-    edge = new_job(attempts=LAST_INTEGER - 1, max_attempts=LAST_INTEGER, priority=100)
+    edge = new_job(attempts=MAX_INT32 - 1, max_attempts=MAX_INT32, priority=100)
     usual = new_job()
-    held = claim.claim(worker="A", limit=2)
-    assert [(lease.job_id, lease.attempt) for lease in held] == [(edge, LAST_INTEGER), (usual, 1)]
-    assert consumer.fail(held[0], ValueError(), delay=timedelta(0)) == Verdict.ACCEPTED
+    leases = claim.claim(worker="A", limit=2)
+    assert [(lease.job_id, lease.attempt) for lease in leases] == [(edge, MAX_INT32), (usual, 1)]
+    assert consumer.fail(leases[0], ValueError(), delay=timedelta(0)) == Verdict.ACCEPTED
     assert row(edge).state == "failed"
 
 
@@ -240,7 +240,7 @@ def test_ids_and_generations_past_32_bits_work():
     assert consumer.complete(lease) == Verdict.ACCEPTED
 
 
-def test_an_insert_in_plain_sql_is_a_valid_enqueue():
+def test_job_inserted_with_raw_sql_can_be_claimed():
     """From any language: every natural default is in the database."""
     with connection.cursor() as cursor:
         cursor.execute(
@@ -252,14 +252,14 @@ def test_an_insert_in_plain_sql_is_a_valid_enqueue():
     assert lease.arguments() == ([1], {"a": 2})
 
 
-def test_no_more_than_one_round_trip_claims_and_one_renews(django_assert_num_queries):
+def test_batch_claim_renewal_and_completion_use_one_statement_each(django_assert_num_queries):
     new_jobs(50)
     with django_assert_num_queries(3):  # BEGIN, the statement, COMMIT
-        held = claim.claim(worker="A", queues=["default"], limit=50)
+        leases = claim.claim(worker="A", queues=["default"], limit=50)
     with django_assert_num_queries(1):
-        claim.renew(held)
+        claim.renew(leases)
     with django_assert_num_queries(3), transaction.atomic():
-        finish.save_outcomes([outcomes.AttemptOutcome.done(lease) for lease in held], using="default")
+        finish.save_outcomes([outcomes.AttemptOutcome.done(lease) for lease in leases], using="default")
 
 
 @pytest.fixture
@@ -268,20 +268,20 @@ def lease():
     return claim_one("A")
 
 
-def test_a_reclaim_records_the_lost_attempt(lease):
+def test_reclaim_records_lease_expired_failure(lease):
     """A lost lease is one used attempt; its failure names the lost worker and generation.
 
     Reports 14 and 41.
     """
-    lost_until = row(lease.job_id)
+    job_before = row(lease.job_id)
     reclaimed(lease, "B")
     failure = Failure.objects.get()
     assert (failure.generation, failure.worker, failure.kind) == (1, "A", "lease_expired")
     assert "The lease expired at " in failure.message
-    assert lost_until.attempts == 1
+    assert job_before.attempts == 1
 
 
-def test_renewal_counts_from_now_by_the_lease_s_own_duration(lease):
+def test_renewal_sets_deadline_from_lease_duration(lease):
     longer = lease._replace(duration=timedelta(hours=1))
     before = row(lease.job_id)
     assert renew(longer) == Verdict.ACCEPTED
@@ -291,7 +291,7 @@ def test_renewal_counts_from_now_by_the_lease_s_own_duration(lease):
 
 
 @pytest.mark.django_db
-def test_a_ready_job_written_by_hand_for_later_waits_for_its_time() -> None:
+def test_ready_job_with_future_run_after_is_not_claimed() -> None:
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO django_pgqueue_job (task, payload, run_after)"
@@ -302,7 +302,7 @@ def test_a_ready_job_written_by_hand_for_later_waits_for_its_time() -> None:
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("at", ["reply", "request"])
-def test_a_claim_whose_reply_was_lost_is_known_by_the_workers_id(at: str) -> None:
+def test_claim_with_lost_response_is_recovered_by_worker_id(at: str) -> None:
     new_job()
     find = {"worker": "A", "known": (), "lease": timedelta(seconds=30), "using": "default"}
     with bad_line(at=at, marker="UPDATE django_pgqueue_job"), pytest.raises(OperationalError):
@@ -315,7 +315,7 @@ def test_a_claim_whose_reply_was_lost_is_known_by_the_workers_id(at: str) -> Non
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_row_at_the_edge_of_its_counters_stops_no_other_job() -> None:
+def test_extreme_column_values_do_not_block_other_jobs() -> None:
     """Report 160."""
     good = succeed.enqueue("good")
     columns: list[dict[str, Any]] = [
@@ -362,7 +362,7 @@ def test_ids_and_generations_are_64_bits_wide() -> None:
 
 # A job of many claims
 
-CLAIMED_AGAIN = """
+REPEAT_CLAIM_SQL = """
     SET synchronous_commit = off;
     DO $$ BEGIN FOR n IN 1..%s LOOP
         EXECUTE $claim${claim}$claim$;
@@ -372,26 +372,26 @@ CLAIMED_AGAIN = """
 """
 
 
-def claim_and_give_back(times: int) -> None:
+def claim_and_release(times: int) -> None:
     """Do so on the server, with the statement that workers send."""
     statements = []
 
-    def keep(execute, statement, params, many, context):
+    def capture_claim(execute, statement, params, many, context):
         if "FROM candidate" in statement:
             statements.append(context["cursor"].cursor.mogrify(statement, params))
         return execute(statement, params, many, context)
 
-    with connection.execute_wrapper(keep):
+    with connection.execute_wrapper(capture_claim):
         consumer.release(claim_one("A"))
     with connection.cursor() as cursor:
         for statement in (
-            CLAIMED_AGAIN.format(claim=statements[0]).replace("%s", str(times - 1)).split(";\n", 1)
+            REPEAT_CLAIM_SQL.format(claim=statements[0]).replace("%s", str(times - 1)).split(";\n", 1)
         ):
             cursor.execute(statement)
         cursor.execute("RESET synchronous_commit")
 
 
-def written_by_a_claim() -> int:
+def measure_claim_wal_bytes() -> int:
     """Return how many bytes of WAL a claim writes, at the least.
 
     The first change of a page after a checkpoint writes all of it, and other tests on the server cause some. A page
@@ -403,7 +403,7 @@ def written_by_a_claim() -> int:
     return min(cost.wal_bytes for cost in costs)
 
 
-def test_a_job_keeps_the_workers_of_its_last_hundred_claims() -> None:
+def test_job_keeps_last_100_worker_ids() -> None:
     job_id = new_job()
     for number in range(1, 104):
         lease = claim_one(f"w{number}")
@@ -414,12 +414,12 @@ def test_a_job_keeps_the_workers_of_its_last_hundred_claims() -> None:
 
 
 @pytest.mark.slow
-def test_a_claims_cost_does_not_grow_with_the_claims_of_its_job() -> None:
+def test_claim_wal_size_does_not_grow_with_claim_count() -> None:
     job_id = new_job()
-    claim_and_give_back(200)
-    early = written_by_a_claim()
-    claim_and_give_back(9_800)
-    assert written_by_a_claim() < early * 1.5
+    claim_and_release(200)
+    early = measure_claim_wal_bytes()
+    claim_and_release(9_800)
+    assert measure_claim_wal_bytes() < early * 1.5
     lease = claim_one("B")
     job = row(job_id)
     assert (job.generation, len(job.worker_ids), job.worker_ids[-2:]) == (10_001, 100, ["A", "B"])

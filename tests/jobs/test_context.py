@@ -18,11 +18,11 @@ from tests.support.tools import PATIENCE, claim_one, new_job, reclaimed, row
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
 
-def key_of(lease):
+def get_idempotency_key(lease):
     return context_of(lease).idempotency_key
 
 
-def test_a_context_says_which_job_which_claim_and_which_run_this_is():
+def test_context_exposes_job_id_generation_and_attempt():
     job_id = new_job()
     first = context_of(claim_one())
     assert (first.job_id, first.generation, first.attempt) == (job_id, 1, 1)
@@ -33,39 +33,39 @@ def test_a_context_says_which_job_which_claim_and_which_run_this_is():
     assert (third.generation, third.attempt) == (3, 2)  # the run that was given back does not count
 
 
-def test_the_idempotency_key_is_the_same_on_every_attempt_and_after_an_operators_retry():
+def test_idempotency_key_is_stable_across_attempts_and_manual_retry():
     new_job()
     lease = claim_one("A")
-    keys = {key_of(lease)}
+    keys = {get_idempotency_key(lease)}
     lease = reclaimed(lease, "B")
-    keys.add(key_of(lease))
+    keys.add(get_idempotency_key(lease))
     consumer.fail(lease, ValueError(), delay=timedelta(0))
     lease = claim_one("C")
-    keys.add(key_of(lease))
+    keys.add(get_idempotency_key(lease))
     consumer.complete(lease)
     transitions.retry(lease.job_id)
-    keys.add(key_of(claim_one("D")))
+    keys.add(get_idempotency_key(claim_one("D")))
     assert len(keys) == 1
 
 
-def test_another_job_with_the_same_task_and_arguments_has_another_key():
+def test_identical_jobs_have_different_idempotency_keys():
     new_job()
     new_job()
     one, other = claim.claim(worker="A", limit=2)
-    assert key_of(one) != key_of(other)
+    assert get_idempotency_key(one) != get_idempotency_key(other)
 
 
-def test_an_id_that_is_used_again_after_a_restore_has_another_key():
+def test_reused_job_id_gets_new_idempotency_key():
     job_id = new_job()
-    before = key_of(claim_one())
+    before = get_idempotency_key(claim_one())
     Job.objects.all().delete()
     assert new_job(pk=job_id) == job_id
     again = claim_one()
     assert again.job_id == job_id
-    assert key_of(again) != before
+    assert get_idempotency_key(again) != before
 
 
-def test_a_job_is_told_once_its_worker_has_learned_that_the_lease_is_lost():
+def test_check_raises_after_heartbeat_detects_lost_lease():
     new_job()
     context = context_of(claim_one("A"))
     with beating(context.claimed_job):
@@ -83,16 +83,16 @@ def test_a_job_is_told_once_its_worker_has_learned_that_the_lease_is_lost():
 def test_unrenewed_lease_counts_as_lost():
     new_job()
     context = context_of(claim_one(lease=timedelta(seconds=30)))
-    holding = context.claimed_job
-    holding.record_renewal(sent_at=uptime() - 31)
+    claimed_job = context.claimed_job
+    claimed_job.record_renewal(sent_at=uptime() - 31)
     assert context.lease_lost
     with pytest.raises(LeaseLost):
         context.check()
-    holding.record_renewal(sent_at=uptime())  # "unknown" was not "lost": the database says it still is ours
+    claimed_job.record_renewal(sent_at=uptime())  # "unknown" was not "lost": the database says it still is ours
     context.check()
 
 
-def test_a_job_is_told_that_its_cancellation_was_requested_and_stays_the_owner():
+def test_check_raises_job_cancelled_without_losing_lease():
     new_job()
     context = context_of(claim_one())
     with beating(context.claimed_job):
@@ -109,7 +109,7 @@ def test_a_job_is_told_that_its_cancellation_was_requested_and_stays_the_owner()
     assert row(context.job_id).state == "running"
 
 
-def test_a_lost_lease_is_told_before_a_requested_cancellation():
+def test_lost_lease_takes_precedence_over_cancellation():
     new_job()
     context = context_of(claim_one())
     context.claimed_job.lease_state.cancel_requested = context.claimed_job.lease_state.lost = True
@@ -117,7 +117,7 @@ def test_a_lost_lease_is_told_before_a_requested_cancellation():
         context.check()
 
 
-def test_a_job_can_see_that_its_worker_is_stopping():
+def test_should_stop_is_true_during_worker_shutdown():
     new_job()
     context = context_of(claim_one())
     assert context.should_stop is False
@@ -125,7 +125,7 @@ def test_a_job_can_see_that_its_worker_is_stopping():
     assert context.should_stop is True
 
 
-def test_what_is_left_of_the_time_limit_is_never_negative_and_counts_from_the_call():
+def test_remaining_time_counts_from_task_start_and_is_never_negative():
     new_job()
     context = context_of(claim_one())
     assert (context.remaining, context.deadline) == (None, None)

@@ -18,7 +18,7 @@ from tests.support.tools import InThread, claim_one, new_job, new_jobs, only_rej
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
 
-class Mailer:
+class FakeMailer:
     """An outside service that counts."""
 
     def __init__(self, answer="sent"):
@@ -36,14 +36,14 @@ def context():
     return context_of(claim_one("A"))
 
 
-def again(context):
+def start_next_attempt(context):
     """Return the context of the next attempt, after a failure of this one."""
     consumer.fail(context.claimed_job.lease, ValueError(), delay=timedelta(0))
     return context_of(claim_one("B"))
 
 
-def test_the_effect_is_called_with_its_arguments_and_its_result_is_kept(context):
-    mailer = Mailer({"id": 7})
+def test_once_calls_function_and_saves_result(context):
+    mailer = FakeMailer({"id": 7})
     assert context.once("mail", mailer.send, "a", key=context.idempotency_key) == {"id": 7}
     assert mailer.calls == [(("a",), {"key": context.idempotency_key})]
     effect = Effect.objects.get()
@@ -55,57 +55,57 @@ def test_the_effect_is_called_with_its_arguments_and_its_result_is_kept(context)
     )
 
 
-def test_every_later_attempt_gets_the_saved_result_and_the_effect_is_not_called_again(context):
-    mailer = Mailer("first")
+def test_once_returns_saved_result_on_later_attempts(context):
+    mailer = FakeMailer("first")
     context.once("mail", mailer.send)
     for _ in range(2):
-        context = again(context)
+        context = start_next_attempt(context)
         mailer.answer = "another"
         assert context.once("mail", mailer.send) == "first"
     assert len(mailer.calls) == 1
     assert Effect.objects.get().generation == 1
 
 
-def test_the_first_and_the_later_attempts_see_the_same_value_as_json_keeps_it(context):
+def test_once_returns_json_normalized_result_on_every_attempt(context):
     first = context.once("x", lambda: {"pair": (1, 2), "none": None})
     assert first == {"pair": [1, 2], "none": None}
-    assert again(context).once("x", pytest.fail) == first
+    assert start_next_attempt(context).once("x", pytest.fail) == first
 
 
-@pytest.mark.parametrize("nothing", [None, False, 0, "", [], {}])
-def test_a_result_that_looks_like_nothing_is_a_result(nothing, context):
-    assert context.once("x", lambda: nothing) == nothing
-    assert again(context).once("x", pytest.fail) == nothing
+@pytest.mark.parametrize("falsy_value", [None, False, 0, "", [], {}])
+def test_once_saves_falsy_result(falsy_value, context):
+    assert context.once("x", lambda: falsy_value) == falsy_value
+    assert start_next_attempt(context).once("x", pytest.fail) == falsy_value
 
 
-def test_effects_are_told_apart_by_name_and_by_job():
+def test_once_is_scoped_by_name_and_job():
     new_jobs(2)
     one, other = (context_of(lease) for lease in claim.claim(worker="A", limit=2))
-    mailer = Mailer()
+    mailer = FakeMailer()
     for context, name in ((one, "a"), (one, "b"), (other, "a")):
         context.once(name, mailer.send, context.job_id)
     assert len(mailer.calls) == Effect.objects.count() == 3
 
 
-def test_an_effect_that_raises_is_not_kept_and_is_called_again(context):
+def test_once_calls_function_again_after_exception(context):
     with pytest.raises(ZeroDivisionError):
         context.once("x", lambda: 1 / 0)
     assert not Effect.objects.exists()
-    assert again(context).once("x", lambda: 3) == 3
+    assert start_next_attempt(context).once("x", lambda: 3) == 3
 
 
 @pytest.mark.parametrize("move", MOVES)
-def test_an_effect_whose_job_moved_on_during_the_call_is_not_kept_and_says_so(move, context):
-    moved, verdict = MOVES[move]
+def test_once_raises_and_saves_nothing_if_lease_is_lost_during_call(move, context):
+    lose_lease, verdict = MOVES[move]
     with pytest.raises(LeaseLost) as caught:
-        context.once("mail", lambda: str(moved(context.claimed_job.lease)))
+        context.once("mail", lambda: str(lose_lease(context.claimed_job.lease)))
     assert caught.value.verdict == verdict
     assert not Effect.objects.exists()
     rejection = only_rejection(context.job_id)
     assert (rejection.action, rejection.verdict) == ("effect", verdict)
 
 
-def test_the_successors_saved_result_is_not_overwritten_by_the_stale_attempt(context):
+def test_stale_attempt_does_not_overwrite_saved_result(context):
     def slow():
         newer = context_of(reclaimed(context.claimed_job.lease))
         assert newer.once("mail", lambda: "the successor's") == "the successor's"
@@ -117,7 +117,7 @@ def test_the_successors_saved_result_is_not_overwritten_by_the_stale_attempt(con
 
 
 @pytest.mark.parametrize("saved", [False, True])
-def test_a_stale_attempt_calls_nothing_and_gets_nothing(saved, context):
+def test_once_in_stale_attempt_raises_without_calling_function(saved, context):
     """What it would find under its job's id may be another job's, and whoever owns the job will have the effect."""
     newer = context_of(reclaimed(context.claimed_job.lease))
     if saved:
@@ -128,14 +128,14 @@ def test_a_stale_attempt_calls_nothing_and_gets_nothing(saved, context):
 
 
 @pytest.mark.parametrize("end", [lambda lease: consumer.fail(lease, ValueError()), consumer.release])
-def test_an_attempt_whose_claim_has_ended_calls_nothing(end, context):
+def test_once_raises_after_job_is_failed_or_released(end, context):
     end(context.claimed_job.lease)
     with pytest.raises(LeaseLost):
         context.once("charge", pytest.fail)
     assert only_rejection(context.job_id).verdict == "not_running"
 
 
-def test_the_saved_result_of_a_job_that_has_the_id_of_a_lost_one_is_not_the_lost_one_s(context):
+def test_stale_attempt_cannot_read_result_of_job_with_reused_id(context):
     """After TRUNCATE ... RESTART IDENTITY, or a failover that lost commits."""
     Job.objects.all().delete()
     Job.objects.create(pk=context.job_id, task="another")
@@ -147,7 +147,7 @@ def test_the_saved_result_of_a_job_that_has_the_id_of_a_lost_one_is_not_the_lost
     assert newer.once("render", pytest.fail) == "of the new job"
 
 
-def test_after_its_own_completion_a_job_still_gets_what_it_has_saved(context):
+def test_once_returns_saved_result_after_completion(context):
     context.once("mail", lambda: "sent")
     with context.complete():
         pass
@@ -163,7 +163,7 @@ BLOCKS = {
 
 @pytest.mark.parametrize("block", BLOCKS)
 @pytest.mark.parametrize("once", ["once", "aonce"])
-def test_no_effect_is_had_inside_a_transaction_which_could_roll_its_result_back(once, block, context):
+def test_once_raises_inside_transaction(once, block, context):
     call = context.once if once == "once" else async_to_sync(context.aonce)
     with (
         pytest.raises(RuntimeError, match=r"once\('mail'\) inside a transaction.*outside complete"),
@@ -175,13 +175,13 @@ def test_no_effect_is_had_inside_a_transaction_which_could_roll_its_result_back(
 
 
 @pytest.mark.django_db(transaction=False)
-def test_the_transaction_of_a_test_case_is_none_that_an_effect_minds(context):
+def test_once_is_allowed_in_test_case_transaction(context):
     assert context.once("mail", lambda: "sent") == "sent"
     with pytest.raises(RuntimeError, match="inside a transaction"), transaction.atomic():
         context.once("another", pytest.fail)
 
 
-def test_an_effect_inside_itself_is_refused_before_it_is_had_twice(context):
+def test_nested_once_with_same_name_raises(context):
     with pytest.raises(RuntimeError, match=r"once\('mail'\) is already in progress for this job"):
         context.once("mail", lambda: context.once("mail", pytest.fail))
     assert not Effect.objects.exists()
@@ -189,18 +189,18 @@ def test_an_effect_inside_itself_is_refused_before_it_is_had_twice(context):
     assert Effect.objects.count() == 2
 
 
-def test_so_it_is_in_an_async_task(context):
-    async def again(name, func):
+def test_nested_aonce_with_same_name_raises(context):
+    async def nested_once(name, func):
         return await context.aonce(name, func)
 
     with pytest.raises(RuntimeError, match="already"):
-        async_to_sync(context.aonce)("mail", again, "mail", pytest.fail)
+        async_to_sync(context.aonce)("mail", nested_once, "mail", pytest.fail)
     assert not Effect.objects.exists()
-    assert async_to_sync(context.aonce)("mail", again, "log", lambda: "inner") == "inner"
+    assert async_to_sync(context.aonce)("mail", nested_once, "log", lambda: "inner") == "inner"
     assert Effect.objects.count() == 2
 
 
-def test_an_effect_is_not_had_on_two_threads_at_once(context):
+def test_concurrent_once_with_same_name_raises(context):
     """The second is refused while the first is under way, and gets the saved result afterwards."""
 
     def send():
@@ -212,48 +212,48 @@ def test_an_effect_is_not_had_on_two_threads_at_once(context):
     assert InThread(lambda: context.once("mail", pytest.fail)).result() == "sent"
 
 
-def test_the_same_name_is_free_for_other_jobs_meanwhile():
+def test_different_jobs_can_use_same_once_name_concurrently():
     new_jobs(2)
     one, other = (context_of(lease) for lease in claim.claim(worker="A", limit=2))
     assert one.once("mail", lambda: other.once("mail", lambda: "sent")) == "sent"
     assert Effect.objects.count() == 2
 
 
-def test_a_conflict_while_its_result_is_saved_does_not_repeat_the_effect(context):
+def test_transaction_conflict_on_save_does_not_repeat_call(context):
     """The save is a transaction of the queue's own, and is simply sent again."""
-    mailer = Mailer()
+    mailer = FakeMailer()
     with conflicting("django_pgqueue_effect", times=2):
         assert context.once("mail", mailer.send) == "sent"
     assert (len(mailer.calls), Effect.objects.count()) == (1, 1)
 
 
 @pytest.mark.parametrize("value", [object(), float("inf"), "\ud800", {"k\x00": 1}])
-def test_a_result_that_json_cannot_hold_is_an_error_and_the_effect_counts_as_not_had(value, context):
+def test_once_raises_and_saves_nothing_for_unserializable_result(value, context):
     with pytest.raises(InvalidPayload):
         context.once("x", lambda: value)
     assert not Effect.objects.exists()
-    assert again(context).once("x", lambda: "storable") == "storable"
+    assert start_next_attempt(context).once("x", lambda: "storable") == "storable"
 
 
 @pytest.mark.parametrize("name", ["", "x" * 201])
-def test_a_name_that_no_row_can_hold_is_refused_before_the_call(name, context):
+def test_once_validates_name_length_before_call(name, context):
     with pytest.raises(ValueError, match="1 to 200 characters"):
         context.once(name, pytest.fail)
     assert context.once("x" * 200, lambda: 1) == 1
 
 
-def test_the_effect_runs_outside_any_transaction(context):
-    def look():
+def test_once_calls_function_outside_transaction(context):
+    def count_open_transactions():
         with session() as second:
             return second.execute(
                 "SELECT count(*) FROM pg_stat_activity WHERE xact_start IS NOT NULL AND datname = current_database()"
                 " AND pid <> pg_backend_pid() AND backend_type = 'client backend'"
             ).fetchone()[0]
 
-    assert context.once("x", look) == 0
+    assert context.once("x", count_open_transactions) == 0
 
 
-def test_the_saved_effects_survive_an_operators_retry_and_go_with_the_job(context):
+def test_saved_once_result_survives_manual_retry(context):
     context.once("mail", lambda: "sent")
     consumer.fail(context.claimed_job.lease, ValueError())
     transitions.retry(context.job_id)
@@ -262,7 +262,7 @@ def test_the_saved_effects_survive_an_operators_retry_and_go_with_the_job(contex
 
 
 @pytest.mark.parametrize("kind", ["function", "coroutine function"])
-def test_an_effect_is_had_once_and_its_result_kept(kind, context):
+def test_aonce_calls_function_once_and_saves_result(kind, context):
     calls = []
 
     def send(number):
@@ -280,7 +280,7 @@ def test_an_effect_is_had_once_and_its_result_kept(kind, context):
     assert calls == [7]
 
 
-def test_an_effect_whose_job_moved_on_during_the_call_is_refused(context):
+def test_aonce_raises_if_job_is_reclaimed_during_call(context):
     async def send():
         await sync_to_async(reclaimed)(context.claimed_job.lease)
 
@@ -290,7 +290,7 @@ def test_an_effect_whose_job_moved_on_during_the_call_is_refused(context):
     assert only_rejection(context.job_id).action == "effect"
 
 
-def test_an_unserialisable_result_of_an_effect_is_an_error(context):
+def test_aonce_raises_for_unserializable_result(context):
     async def send():
         return object()
 
@@ -299,7 +299,7 @@ def test_an_unserialisable_result_of_an_effect_is_an_error(context):
     assert not Effect.objects.exists()
 
 
-def test_nothing_is_called_whose_result_could_not_be_kept(context):
+def test_once_raises_before_call_if_autocommit_is_off(context):
     """Autocommit is off: the fence that saves the result would be refused."""
     transaction.set_autocommit(False)
     try:

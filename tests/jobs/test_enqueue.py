@@ -34,12 +34,12 @@ WORKER = "somebody-1"
 
 
 @task
-def keep(*args: object, **kwargs: object) -> None:
+def noop(*args: object, **kwargs: object) -> None:
     """Do nothing with anything."""
 
 
 @task
-def write_to(order_number: str) -> int:
+def count_orders(order_number: str) -> int:
     return Order.objects.filter(number=order_number).count()
 
 
@@ -48,15 +48,15 @@ def new_order(number: str) -> Order:
 
 
 @contextmanager
-def another_session() -> Iterator[None]:
+def use_second_connection() -> Iterator[None]:
     """Let the block use a second connection as `connections['default']` of this thread."""
-    mine = connections["default"]
-    other = connections["default"] = mine.copy()
+    original = connections["default"]
+    other = connections["default"] = original.copy()
     try:
         with closing(other):
             yield
     finally:
-        connections["default"] = mine
+        connections["default"] = original
 
 
 def run_async(view: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -71,8 +71,8 @@ def run_async(view: Callable[[], Coroutine[Any, Any, T]]) -> T:
     return asyncio.run(run())
 
 
-def seen_elsewhere() -> int:
-    with another_session():
+def count_committed_jobs() -> int:
+    with use_second_connection():
         return Job.objects.count()
 
 
@@ -80,58 +80,58 @@ def seen_elsewhere() -> int:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_job_is_invisible_until_the_caller_commits() -> None:
+def test_job_is_invisible_until_caller_commits() -> None:
     """Report 93."""
     with transaction.atomic():
         order = new_order("A-1")
-        result = write_to.enqueue(order.number)
+        result = count_orders.enqueue(order.number)
         assert result.id.isdecimal() and result.status == TaskResultStatus.READY
-        assert seen_elsewhere() == 0
-        with another_session():
+        assert count_committed_jobs() == 0
+        with use_second_connection():
             assert claim(worker=WORKER) == []
         with pytest.raises(CommandError, match="cannot see the jobs in the open transaction"):
             call_command("runworker", batch=True, verbosity=0)
         assert Job.objects.get().state == State.READY
-    assert seen_elsewhere() == 1
+    assert count_committed_jobs() == 1
     call_command("runworker", batch=True, verbosity=0)
     result.refresh()
     assert result.return_value == 1
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_job_is_gone_when_the_caller_rolls_back() -> None:
+def test_caller_rollback_discards_job() -> None:
     """Reports 28 and 93."""
     with pytest.raises(ZeroDivisionError), transaction.atomic():
-        keep.enqueue()
+        noop.enqueue()
         raise ZeroDivisionError
     assert Job.objects.count() == 0
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_job_is_gone_when_a_savepoint_rolls_back_and_the_others_stay() -> None:
+def test_savepoint_rollback_discards_only_inner_job() -> None:
     """Report 93."""
     with transaction.atomic():
-        outer = keep.enqueue("outer")
+        outer = noop.enqueue("outer")
         with pytest.raises(ZeroDivisionError), transaction.atomic():
-            keep.enqueue("inner")
+            noop.enqueue("inner")
             raise ZeroDivisionError
-        after = keep.enqueue("after")
+        after = noop.enqueue("after")
     assert sorted(str(pk) for pk in Job.objects.values_list("pk", flat=True)) == sorted([outer.id, after.id])
 
 
-class EnqueueingInsideATestCase(TestCase):
+class EnqueueInTestCaseTests(TestCase):
     """A TestCase never commits."""
 
-    def test_a_test_case_sees_its_jobs_at_once(self) -> None:
+    def test_job_is_visible_immediately_in_test_case(self) -> None:
         """Report 94."""
-        result = keep.enqueue(1)
+        result = noop.enqueue(1)
         assert Job.objects.get().pk == int(result.id)
         result.refresh()
         assert result.status == TaskResultStatus.READY
 
-    def test_on_commit_needs_no_trick(self) -> None:
+    def test_enqueue_works_in_on_commit_callback(self) -> None:
         with self.captureOnCommitCallbacks(execute=True) as callbacks:
-            transaction.on_commit(lambda: keep.enqueue(2))
+            transaction.on_commit(lambda: noop.enqueue(2))
             assert Job.objects.count() == 0
         assert callbacks
         assert Job.objects.count() == 1
@@ -142,21 +142,21 @@ def test_enqueueing_from_async_code_works() -> None:
     """Report 100."""
 
     async def view() -> str:
-        return (await keep.aenqueue(1, two=[2])).id
+        return (await noop.aenqueue(1, two=[2])).id
 
     job = Job.objects.get(pk=run_async(view))
     assert job.payload == {"args": [1], "kwargs": {"two": [2]}}
 
 
 @pytest.mark.django_db(transaction=True)
-def test_the_transaction_around_an_async_enqueue_is_kept() -> None:
+def test_aenqueue_joins_caller_transaction() -> None:
     """Report 100."""
 
     def in_transaction() -> int:
         with pytest.raises(ZeroDivisionError), transaction.atomic():
-            result = async_to_sync(keep.aenqueue)("inside")
+            result = async_to_sync(noop.aenqueue)("inside")
             assert Job.objects.filter(pk=result.id).exists()
-            assert seen_elsewhere() == 0
+            assert count_committed_jobs() == 0
             raise ZeroDivisionError
         return Job.objects.count()
 
@@ -170,8 +170,8 @@ def test_the_transaction_around_an_async_enqueue_is_kept() -> None:
 
 
 @pytest.mark.django_db
-def test_every_option_is_in_the_row() -> None:
-    result = keep.using(priority=-100, queue_name="receipts", max_attempts=9, unique_key="order-1").enqueue(
+def test_enqueue_stores_all_options() -> None:
+    result = noop.using(priority=-100, queue_name="receipts", max_attempts=9, unique_key="order-1").enqueue(
         1, a="b"
     )
     job = Job.objects.get(pk=result.id)
@@ -183,23 +183,23 @@ def test_every_option_is_in_the_row() -> None:
 
 
 @pytest.mark.django_db
-def test_the_backends_max_attempts_hold_where_the_task_says_nothing(settings) -> None:
+def test_max_attempts_defaults_to_backend_setting(settings) -> None:
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"MAX_ATTEMPTS": 11}}}
-    assert Job.objects.get(pk=keep.enqueue().id).max_attempts == 11
-    assert Job.objects.get(pk=keep.using(max_attempts=2).enqueue().id).max_attempts == 2
+    assert Job.objects.get(pk=noop.enqueue().id).max_attempts == 11
+    assert Job.objects.get(pk=noop.using(max_attempts=2).enqueue().id).max_attempts == 2
 
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("priority", [-100, -1, 0, 1, 100])
-def test_every_priority_of_django_is_stored(priority: int) -> None:
-    assert Job.objects.get(pk=keep.using(priority=priority).enqueue().id).priority == priority
+def test_full_priority_range_is_stored(priority: int) -> None:
+    assert Job.objects.get(pk=noop.using(priority=priority).enqueue().id).priority == priority
 
 
 @pytest.mark.django_db
-def test_one_enqueue_is_one_statement() -> None:
+def test_enqueue_uses_one_query() -> None:
     with CaptureQueriesContext(connection) as queries:
-        keep.enqueue(1)
-        keep.using(unique_key="k").enqueue(2)
+        noop.enqueue(1)
+        noop.using(unique_key="k").enqueue(2)
     assert len(queries) == 2
 
 
@@ -221,10 +221,10 @@ def test_one_enqueue_is_one_statement() -> None:
         (datetime(2999, 12, 31, 23, 59, tzinfo=timezone.get_fixed_timezone(840)), State.SCHEDULED),
     ],
 )
-def test_a_job_for_later_is_scheduled_and_any_other_is_ready(
+def test_job_is_scheduled_only_if_run_after_is_in_future(
     run_after: datetime | timedelta, state: State
 ) -> None:
-    result = keep.using(run_after=run_after).enqueue()
+    result = noop.using(run_after=run_after).enqueue()
     job = Job.objects.get(pk=result.id)
     assert job.state == state
     assert result.status == TaskResultStatus.READY
@@ -232,30 +232,30 @@ def test_a_job_for_later_is_scheduled_and_any_other_is_ready(
         assert job.run_after == run_after
     else:
         assert job.run_after == job.enqueued_at + max(run_after, timedelta(0))
-    assert keep.get_result(result.id).is_finished is False
+    assert noop.get_result(result.id).is_finished is False
     assert bool(claim(worker=WORKER)) == (state == State.READY)
 
 
 @pytest.mark.django_db
-def test_without_time_zones_a_naive_time_is_in_the_current_zone(settings) -> None:
+def test_naive_run_after_uses_current_time_zone_without_use_tz(settings) -> None:
     settings.USE_TZ = False
     settings.TIME_ZONE = "Asia/Tokyo"
     at = datetime(2999, 1, 1, 12, 0)
-    result = keep.using(run_after=at).enqueue()
+    result = noop.using(run_after=at).enqueue()
     job = Job.objects.get(pk=result.id)
     assert (job.state, job.run_after) == (State.SCHEDULED, at)
     with connection.cursor() as cursor:
         cursor.execute("SELECT run_after AT TIME ZONE 'UTC' FROM django_pgqueue_job")
         assert cursor.fetchone()[0] == datetime(2999, 1, 1, 3, 0)
-    assert keep.get_result(result.id).task.run_after == at
+    assert noop.get_result(result.id).task.run_after == at
     with pytest.raises(InvalidTask, match="a date is not enough"):
-        keep.using(run_after=date(2999, 1, 1))
+        noop.using(run_after=date(2999, 1, 1))
 
 
 # Arguments
 
 
-NEVER_STORED = [
+INVALID_ARGUMENTS = [
     pytest.param(["a\x00b"], {}, r"args\[0\] contains a NUL", id="NUL"),
     pytest.param([], {"k": {"x": ["\x00"]}}, r"kwargs\['k'\]\['x'\]\[0\] contains a NUL", id="nested NUL"),
     pytest.param([{"a\x00": 1}], {}, r"a key of args\[0\] contains a NUL", id="NUL in a key"),
@@ -282,37 +282,37 @@ NEVER_STORED = [
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize(("args", "kwargs", "message"), NEVER_STORED)
-def test_an_argument_that_cannot_be_stored_is_refused_before_any_sql(
+@pytest.mark.parametrize(("args", "kwargs", "message"), INVALID_ARGUMENTS)
+def test_invalid_argument_raises_before_any_query(
     args: list[object], kwargs: dict[str, object], message: str
 ) -> None:
     """Reports 31, 32, 101 and 154."""
     with transaction.atomic():
         new_order("before")
         with CaptureQueriesContext(connection) as queries, pytest.raises(InvalidPayload, match=message) as e:
-            keep.enqueue(*args, **kwargs)
+            noop.enqueue(*args, **kwargs)
         assert len(queries) == 0
         assert isinstance(e.value, ValueError)
         new_order("after")
     assert Order.objects.count() == 2 and Job.objects.count() == 0
 
 
-def test_an_argument_that_refers_to_itself_is_refused() -> None:
-    ring: list[object] = []
-    ring.append(ring)
+def test_circular_argument_raises_invalid_payload() -> None:
+    circular: list[object] = []
+    circular.append(circular)
     with pytest.raises(InvalidPayload, match="nested more than 100 levels deep"):
-        keep.enqueue(ring)
+        noop.enqueue(circular)
 
 
 @pytest.mark.django_db
-def test_a_payload_of_the_largest_size_is_taken_whatever_notify_allows() -> None:
+def test_maximum_size_payload_is_accepted() -> None:
     """Report 149."""
-    room = MAX_PAYLOAD_BYTES - len(json.dumps({"args": [""], "kwargs": {}}, separators=(",", ":")))
-    result = keep.using(queue_name="receipts").enqueue("x" * room)
-    assert len(Job.objects.get(pk=result.id).payload["args"][0]) == room
+    max_length = MAX_PAYLOAD_BYTES - len(json.dumps({"args": [""], "kwargs": {}}, separators=(",", ":")))
+    result = noop.using(queue_name="receipts").enqueue("x" * max_length)
+    assert len(Job.objects.get(pk=result.id).payload["args"][0]) == max_length
 
 
-ROUND_TRIPS = [
+SPECIAL_STRINGS = [
     "\\u0000",
     '"\\u0000123.0"',
     "😀",
@@ -329,10 +329,10 @@ ROUND_TRIPS = [
 
 
 @pytest.mark.django_db
-@pytest.mark.parametrize("text", ROUND_TRIPS)
-def test_every_other_text_reaches_the_task_as_it_was(text: str) -> None:
+@pytest.mark.parametrize("text", SPECIAL_STRINGS)
+def test_special_strings_round_trip_unchanged(text: str) -> None:
     """Reports 101 and 154."""
-    keep.enqueue(text, {text: [text]}, **{text: text})
+    noop.enqueue(text, {text: [text]}, **{text: text})
     (lease,) = claim(worker=WORKER)
     assert lease.arguments() == ([text, {text: [text]}], {text: text})
 
@@ -341,7 +341,7 @@ def test_every_other_text_reaches_the_task_as_it_was(text: str) -> None:
 @pytest.mark.parametrize("number", [0, -1, 2**63, 10**40, 1.0, 0.1, 1e15, 1e16, 1e23, -1.5e300, 5e-324, 1e-7])
 def test_every_number_keeps_its_value_and_its_type(number: float) -> None:
     """Report 101."""
-    keep.enqueue(number, n=[number])
+    noop.enqueue(number, n=[number])
     (lease,) = claim(worker=WORKER)
     (args, kwargs) = lease.arguments()
     assert (args, kwargs) == ([number], {"n": [number]})
@@ -362,8 +362,8 @@ VALUES = st.recursive(
     max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 @given(args=st.lists(VALUES, max_size=3), kwargs=st.dictionaries(TEXT, VALUES, max_size=3))
-def test_what_is_accepted_round_trips_exactly(args: list[object], kwargs: dict[str, object]) -> None:
-    keep.using(queue_name="reports").enqueue(*args, **kwargs)
+def test_arbitrary_json_arguments_round_trip_unchanged(args: list[object], kwargs: dict[str, object]) -> None:
+    noop.using(queue_name="reports").enqueue(*args, **kwargs)
     (lease,) = claim(worker=WORKER, queues=["reports"])
     assert lease.arguments() == (args, kwargs)
     assert complete(lease) == Verdict.ACCEPTED
@@ -375,17 +375,17 @@ def test_what_is_accepted_round_trips_exactly(args: list[object], kwargs: dict[s
 @pytest.mark.parametrize(
     "change",
     [
-        lambda: keep.using(unique_key="k" * 256),
-        lambda: keep.using(unique_key="k" * 3000),
-        lambda: keep.using(unique_key=""),
-        lambda: keep.using(unique_key="a\x00b"),
-        lambda: keep.using(unique_key="\ud800"),
-        lambda: keep.using(unique_key=5),
-        lambda: keep.using(queue_name="q" * 300),
-        lambda: keep.using(queue_name="q\x00"),
+        lambda: noop.using(unique_key="k" * 256),
+        lambda: noop.using(unique_key="k" * 3000),
+        lambda: noop.using(unique_key=""),
+        lambda: noop.using(unique_key="a\x00b"),
+        lambda: noop.using(unique_key="\ud800"),
+        lambda: noop.using(unique_key=5),
+        lambda: noop.using(queue_name="q" * 300),
+        lambda: noop.using(queue_name="q\x00"),
     ],
 )
-def test_names_that_a_column_or_an_index_cannot_hold_are_refused_before_sql(
+def test_invalid_unique_key_or_queue_name_raises_before_any_query(
     change: Callable[[], object], settings
 ) -> None:
     """Reports 99, 131 and 149."""
@@ -395,23 +395,23 @@ def test_names_that_a_column_or_an_index_cannot_hold_are_refused_before_sql(
 
 
 @pytest.mark.django_db
-def test_the_longest_names_are_taken(settings) -> None:
+def test_long_unicode_unique_key_and_queue_name_are_accepted(settings) -> None:
     """Reports 131 and 149."""
     settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": []}}
     key, queue = "ключ😀-" * 42, "очередь😀-" * 11
-    result = keep.using(unique_key=key, queue_name=queue).enqueue()
-    assert keep.using(unique_key=key, queue_name=queue).enqueue().id == result.id
+    result = noop.using(unique_key=key, queue_name=queue).enqueue()
+    assert noop.using(unique_key=key, queue_name=queue).enqueue().id == result.id
     (lease,) = claim(worker=WORKER, queues=[queue])
     assert complete(lease) == Verdict.ACCEPTED
 
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("name", ["100%", "%s", "%(queue)s", "{queue}", "o'clock", "a\\b' --", "Überweisung"])
-def test_a_queue_may_have_any_name_and_a_task_any_priority(name: str, settings: Any) -> None:
+def test_special_queue_names_and_priorities_are_stored_unchanged(name: str, settings: Any) -> None:
     """They are part of the statement's text, which is kept for the next jobs."""
     settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": []}}
     for priority in (-100, 0, 100):
         for number in range(2):
-            keep.using(queue_name=name, priority=priority).enqueue(number)
+            noop.using(queue_name=name, priority=priority).enqueue(number)
     found = Job.objects.order_by("pk").values_list("queue", "priority", "payload__args__0")
     assert [*found] == [(name, priority, number) for priority in (-100, 0, 100) for number in range(2)]

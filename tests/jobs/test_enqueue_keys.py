@@ -21,7 +21,7 @@ WORKER = "somebody-1"
 
 
 @task
-def keep(*args: object, **kwargs: object) -> None:
+def noop(*args: object, **kwargs: object) -> None:
     """Do nothing with anything."""
 
 
@@ -30,12 +30,12 @@ def new_order(number: str) -> Order:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_duplicate_enqueue_returns_the_existing_job_and_the_caller_commits() -> None:
+def test_duplicate_enqueue_returns_existing_job_and_caller_commits() -> None:
     """Report 95."""
-    first = keep.using(unique_key="k", run_after=timedelta(hours=1)).enqueue("first")
+    first = noop.using(unique_key="k", run_after=timedelta(hours=1)).enqueue("first")
     with transaction.atomic():
         new_order("A")
-        second = keep.using(unique_key="k").enqueue("second")
+        second = noop.using(unique_key="k").enqueue("second")
         new_order("B")
     assert second.id == first.id
     assert second.args == ["first"]
@@ -45,30 +45,30 @@ def test_a_duplicate_enqueue_returns_the_existing_job_and_the_caller_commits() -
 
 
 @pytest.mark.django_db
-def test_a_duplicate_in_the_same_transaction_returns_the_existing_job() -> None:
-    assert keep.using(unique_key="k").enqueue().id == keep.using(unique_key="k").enqueue().id
+def test_duplicate_in_same_transaction_returns_existing_job() -> None:
+    assert noop.using(unique_key="k").enqueue().id == noop.using(unique_key="k").enqueue().id
     assert Job.objects.count() == 1
 
 
 @pytest.mark.django_db
-def test_a_duplicate_announces_nothing_a_second_time() -> None:
-    told: list[str] = []
+def test_duplicate_does_not_send_task_enqueued() -> None:
+    received: list[str] = []
 
-    def note(task_result, **kwargs) -> None:
-        told.append(task_result.id)
+    def receiver(task_result, **kwargs) -> None:
+        received.append(task_result.id)
 
-    task_enqueued.connect(note)
+    task_enqueued.connect(receiver)
     try:
-        first = keep.using(unique_key="k").enqueue()
-        keep.using(unique_key="k").enqueue()
+        first = noop.using(unique_key="k").enqueue()
+        noop.using(unique_key="k").enqueue()
     finally:
-        task_enqueued.disconnect(note)
-    assert told == [first.id]
+        task_enqueued.disconnect(receiver)
+    assert received == [first.id]
 
 
 @pytest.mark.django_db
-def test_the_key_is_held_while_the_job_lives_and_free_when_it_has_ended() -> None:
-    unique = keep.using(unique_key="k")
+def test_unique_key_is_held_until_job_finishes() -> None:
+    unique = noop.using(unique_key="k")
     first = unique.enqueue()
     (lease,) = claim(worker=WORKER)
     assert unique.enqueue().id == first.id
@@ -80,31 +80,31 @@ def test_the_key_is_held_while_the_job_lives_and_free_when_it_has_ended() -> Non
 
 
 @pytest.mark.django_db
-def test_no_key_is_no_key() -> None:
+def test_none_unique_key_disables_deduplication() -> None:
     """Report 99."""
     for _ in range(3):
-        keep.enqueue()
-        keep.using(unique_key=None).enqueue()
+        noop.enqueue()
+        noop.using(unique_key=None).enqueue()
     assert Job.objects.filter(unique_key=None).count() == 6
 
 
 @task(unique_key="one")
-def other(*args: object, **kwargs: object) -> None:
+def other_task(*args: object, **kwargs: object) -> None:
     """Do nothing, as another task."""
 
 
 @pytest.mark.django_db
-def test_a_key_belongs_to_its_task_whatever_the_queue() -> None:
-    first = keep.using(unique_key="one").enqueue()
-    assert not other.enqueue().existing
-    again = keep.using(unique_key="one", queue_name="receipts").enqueue()
+def test_unique_key_is_scoped_by_task_not_queue() -> None:
+    first = noop.using(unique_key="one").enqueue()
+    assert not other_task.enqueue().existing
+    again = noop.using(unique_key="one", queue_name="receipts").enqueue()
     assert (again.id, again.existing, first.existing) == (first.id, True, False)
 
 
 @pytest.mark.django_db
-def test_until_the_start_a_change_made_later_gets_a_job_of_its_own() -> None:
+def test_unique_until_start_frees_key_on_first_claim() -> None:
     """From its first claim on, for ever: also while it waits for a retry, or was given back unrun."""
-    index = keep.using(unique_key="k", unique_until="start")
+    index = noop.using(unique_key="k", unique_until="start")
     first = index.enqueue(1)
     assert index.enqueue(2).id == first.id
     (lease,) = claim(worker=WORKER)
@@ -119,18 +119,18 @@ def test_until_the_start_a_change_made_later_gets_a_job_of_its_own() -> None:
 
 
 @pytest.mark.django_db
-def test_a_running_job_that_holds_its_key_until_the_end_stands_for_one_until_the_start_too() -> None:
-    first = keep.using(unique_key="k").enqueue()
+def test_running_job_holding_key_deduplicates_unique_until_start_enqueue() -> None:
+    first = noop.using(unique_key="k").enqueue()
     claim(worker=WORKER)
-    assert keep.using(unique_key="k", unique_until="start").enqueue().id == first.id
+    assert noop.using(unique_key="k", unique_until="start").enqueue().id == first.id
 
 
 @pytest.mark.django_db
-def test_a_duplicate_replaces_all_that_a_waiting_job_was_given() -> None:
-    replacing = keep.using(unique_key="k", on_duplicate="replace")
+def test_replace_overwrites_arguments_and_options_of_waiting_job() -> None:
+    replacing = noop.using(unique_key="k", on_duplicate="replace")
     first = replacing.using(run_after=timedelta(hours=1), headers={"tenant": 1}).enqueue("old")
-    given = {"queue_name": "receipts", "priority": 9, "max_attempts": 2, "expires": timedelta(hours=3)}
-    second = replacing.using(run_after=timedelta(hours=2), limit=Limit("l", concurrency=1), **given).enqueue(
+    options = {"queue_name": "receipts", "priority": 9, "max_attempts": 2, "expires": timedelta(hours=3)}
+    second = replacing.using(run_after=timedelta(hours=2), limit=Limit("l", concurrency=1), **options).enqueue(
         "new"
     )
     assert (second.id, second.existing, second.args) == (first.id, True, ["new"])
@@ -145,9 +145,9 @@ def test_a_duplicate_replaces_all_that_a_waiting_job_was_given() -> None:
 
 
 @pytest.mark.django_db
-def test_a_job_that_is_replaced_between_two_attempts_begins_anew() -> None:
+def test_replace_between_attempts_resets_attempts_and_saved_effects() -> None:
     """What the first attempt has saved belongs to its arguments."""
-    replacing = keep.using(unique_key="k", on_duplicate="replace", max_attempts=2)
+    replacing = noop.using(unique_key="k", on_duplicate="replace", max_attempts=2)
     first = replacing.enqueue("old")
     (lease,) = claim(worker=WORKER)
     Effect.objects.create(job_id=lease.job_id, key="mail", generation=1, result="sent to old")
@@ -163,20 +163,20 @@ def test_a_job_that_is_replaced_between_two_attempts_begins_anew() -> None:
 
 
 @pytest.mark.django_db
-def test_a_running_job_is_not_replaced_but_returned() -> None:
-    first = keep.using(unique_key="k").enqueue("old")
+def test_running_job_is_not_replaced_but_returned() -> None:
+    first = noop.using(unique_key="k").enqueue("old")
     claim(worker=WORKER)
-    result = keep.using(unique_key="k", on_duplicate="replace").enqueue("new")
+    result = noop.using(unique_key="k", on_duplicate="replace").enqueue("new")
     assert (result.id, result.existing, result.args) == (first.id, True, ["old"])
     assert not Event.objects.exists()
 
 
 @pytest.mark.django_db
-def test_the_result_tells_how_its_job_was_unique() -> None:
-    task = keep.using(unique_key="k", unique_until="start", headers={"tenant": 42})
+def test_result_task_preserves_uniqueness_options() -> None:
+    task = noop.using(unique_key="k", unique_until="start", headers={"tenant": 42})
     result = task.enqueue()
     result.refresh()
-    assert result.task == keep.get_result(result.id).task == task
+    assert result.task == noop.get_result(result.id).task == task
     assert result.existing is False
 
 
@@ -185,23 +185,23 @@ def test_the_result_tells_how_its_job_was_unique() -> None:
     [{"unique_until": "started"}, {"on_duplicate": "update"}, {"unique_key": ""}, {"unique_key": 5}],
     ids=str,
 )
-def test_what_no_key_can_be_is_refused_with_the_option_and_its_value(change: dict[str, Any]) -> None:
+def test_invalid_uniqueness_option_error_names_option_and_value(change: dict[str, Any]) -> None:
     ((name, value),) = change.items()
     with pytest.raises(InvalidTask, match=f"{name} must be .*{value!r}"):
-        keep.using(**change)
+        noop.using(**change)
 
 
 @pytest.mark.django_db
-def test_a_retry_refused_for_its_key_names_the_job_that_holds_it() -> None:
-    old = keep.using(unique_key="k").enqueue()
+def test_retry_with_unique_key_conflict_reports_conflicting_job() -> None:
+    old = noop.using(unique_key="k").enqueue()
     assert old.cancel()
-    holder = keep.using(unique_key="k").enqueue()
+    holder = noop.using(unique_key="k").enqueue()
     reply = operations.retry(old)
     assert (reply.accepted, reply.holder) == (False, int(holder.id))
     assert str(reply) == f"another unfinished job has the same unique key: job {holder.id}"
 
 
-def in_threads(number: int, work: Callable[[int], object]) -> list[object]:
+def run_in_threads(number: int, work: Callable[[int], object]) -> list[object]:
     """Run `work` in threads that start together and close their connections."""
     start = threading.Barrier(number)
 
@@ -217,35 +217,35 @@ def in_threads(number: int, work: Callable[[int], object]) -> list[object]:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_eight_threads_enqueue_one_key_and_there_is_one_live_job() -> None:
-    for turn in range(5):
-        ids = in_threads(8, lambda index, turn=turn: keep.using(unique_key=f"k{turn}").enqueue(index).id)
+def test_concurrent_enqueues_with_same_key_create_one_job() -> None:
+    for iteration in range(5):
+        ids = run_in_threads(8, lambda index, iteration=iteration: noop.using(unique_key=f"k{iteration}").enqueue(index).id)
         assert len(set(ids)) == 1
     assert Job.objects.count() == 5
 
 
 @pytest.mark.django_db(transaction=True)
-def test_the_other_enqueues_of_a_key_succeed_when_the_first_ones_roll_back() -> None:
+def test_concurrent_duplicate_enqueues_succeed_when_some_roll_back() -> None:
     def work(index: int) -> str | None:
         try:
             with transaction.atomic():
-                result = keep.using(unique_key="k").enqueue(index)
+                result = noop.using(unique_key="k").enqueue(index)
                 if index < 4:
                     raise ZeroDivisionError
         except ZeroDivisionError:
             return None
         return result.id
 
-    ids = [found for found in in_threads(8, work) if found is not None]
+    ids = [found for found in run_in_threads(8, work) if found is not None]
     job = Job.objects.get()
     assert set(ids) == {str(job.pk)}
     assert job.payload["args"][0] >= 4
 
 
 @pytest.mark.django_db(transaction=True)
-def test_an_enqueue_waits_for_the_key_and_gets_a_job_of_its_own_after_a_rollback() -> None:
+def test_blocked_duplicate_creates_job_after_first_enqueue_rolls_back() -> None:
     inserted, waits = threading.Event(), threading.Event()
-    unique = keep.using(unique_key="k")
+    unique = noop.using(unique_key="k")
 
     def first() -> None:
         try:
@@ -290,24 +290,24 @@ def wait_for_blocked_insert() -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_key_that_is_taken_and_freed_all_the_time_never_fails_an_enqueue() -> None:
+def test_unique_enqueue_succeeds_during_concurrent_completions() -> None:
     stop = threading.Event()
 
     def consume() -> int:
-        ended = 0
+        completed = 0
         try:
             while not stop.is_set():
                 for lease in claim(worker=WORKER):
                     complete(lease)
-                    ended += 1
+                    completed += 1
         finally:
             connections.close_all()
-        return ended
+        return completed
 
     with ThreadPoolExecutor(1) as pool:
         consumer = pool.submit(consume)
         try:
-            ids = in_threads(4, lambda index: [keep.using(unique_key="k").enqueue().id for _ in range(50)])
+            ids = run_in_threads(4, lambda index: [noop.using(unique_key="k").enqueue().id for _ in range(50)])
         finally:
             stop.set()
         assert consumer.result(10) >= 1

@@ -16,7 +16,7 @@ from tests.support.tools import InThread, claim_one, expire, new_job, only_rejec
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
 BLOCKS = ("fence", "complete")
-both_blocks = pytest.mark.parametrize("block", BLOCKS)
+for_fence_and_complete = pytest.mark.parametrize("block", BLOCKS)
 
 
 @pytest.fixture
@@ -25,33 +25,33 @@ def context():
     return context_of(claim_one("A"))
 
 
-def write(number="1", using="default"):
+def create_order(number="1", using="default"):
     Order.objects.using(using).create(number=number, customer="c", email="c@example.com", amount=1)
 
 
-def numbers(using="default"):
+def order_numbers(using="default"):
     return set(Order.objects.using(using).values_list("number", flat=True))
 
 
-class Stopped(Exception):
+class IntentionalError(Exception):
     """What a block raises on its own account."""
 
 
-@both_blocks
-def test_the_owners_block_commits(block, context):
+@for_fence_and_complete
+def test_fenced_block_commits_with_current_lease(block, context):
     with getattr(context, block)():
-        write()
-    assert numbers() == {"1"}
+        create_order()
+    assert order_numbers() == {"1"}
     assert row(context.job_id).state == ("done" if block == "complete" else "running")
     assert not Rejection.objects.exists()
 
 
-@both_blocks
+@for_fence_and_complete
 @pytest.mark.parametrize("move", MOVES)
-def test_the_block_of_a_worker_whose_job_has_moved_on_is_not_even_entered(block, move, context):
+def test_fenced_block_is_not_entered_with_stale_lease(block, move, context):
     """The write is refused, says why, and leaves exactly one record of it. Report 27."""
-    moved, verdict = MOVES[move]
-    moved(context.claimed_job.lease)
+    lose_lease, verdict = MOVES[move]
+    lose_lease(context.claimed_job.lease)
     before = list(Job.objects.values())
     with pytest.raises(LeaseLost) as caught, getattr(context, block)():
         pytest.fail("the block was entered")
@@ -66,88 +66,88 @@ def test_the_block_of_a_worker_whose_job_has_moved_on_is_not_even_entered(block,
     assert context.lease_lost
 
 
-def test_a_refused_fences_rejection_outlives_the_callers_rollback_and_takes_the_callers_writes_along(context):
+def test_fence_rejection_record_survives_caller_rollback(context):
     reclaimed(context.claimed_job.lease)
     with pytest.raises(LeaseLost), transaction.atomic():
-        write("before")
+        create_order("before")
         with context.fence():
-            write("inside")
-    assert numbers() == set()
+            create_order("inside")
+    assert order_numbers() == set()
     assert only_rejection(context.job_id).action == "fence"
 
 
-def test_a_caller_that_catches_the_refusal_keeps_its_own_transaction(context):
+def test_catching_lease_lost_keeps_outer_transaction_usable(context):
     reclaimed(context.claimed_job.lease)
     with transaction.atomic():
-        write("before")
+        create_order("before")
         with pytest.raises(LeaseLost), context.fence():
-            write("inside")
-        write("after")
-    assert numbers() == {"before", "after"}
+            create_order("inside")
+        create_order("after")
+    assert order_numbers() == {"before", "after"}
     assert only_rejection(context.job_id).action == "fence"
 
 
-@both_blocks
-def test_a_block_that_raises_leaves_nothing_and_the_job_as_it_was(block, context):
-    with pytest.raises(Stopped), getattr(context, block)():
-        write()
-        raise Stopped
-    assert numbers() == set()
+@for_fence_and_complete
+def test_exception_rolls_back_fenced_block_and_leaves_job_running(block, context):
+    with pytest.raises(IntentionalError), getattr(context, block)():
+        create_order()
+        raise IntentionalError
+    assert order_numbers() == set()
     assert row(context.job_id).state == "running"
     assert not Rejection.objects.exists()
     with context.complete():  # nothing is spoilt by it
-        write("2")
-    assert numbers() == {"2"}
+        create_order("2")
+    assert order_numbers() == {"2"}
 
 
-@both_blocks
-def test_a_block_with_a_swallowed_database_error_commits_nothing(block, context):
+@for_fence_and_complete
+def test_block_with_swallowed_database_error_commits_nothing(block, context):
     with pytest.raises(DatabaseError), getattr(context, block)():
-        write()
+        create_order()
         with connection.cursor() as cursor, contextlib.suppress(DatabaseError):
             cursor.execute("SELECT 1/0")
-        write("2")
-    assert numbers() == set()
+        create_order("2")
+    assert order_numbers() == set()
     assert row(context.job_id).state == "running"
 
 
-@both_blocks
-def test_nobody_reclaims_a_job_while_its_fence_is_held_however_expired_its_lease_is(block, context):
+@for_fence_and_complete
+def test_job_cannot_be_reclaimed_inside_fenced_block(block, context):
     with getattr(context, block)():
-        write()
-        InThread(lambda: expire_skipped(context.job_id)).result()
+        create_order()
+        InThread(lambda: assert_row_locked(context.job_id)).result()
         assert InThread(lambda: claim.reclaim(worker="B")).result() == []
-    assert numbers() == {"1"}
+    assert order_numbers() == {"1"}
     assert not Rejection.objects.exists()
 
 
-def expire_skipped(job_id):
+def assert_row_locked(job_id):
     """Show that the row is locked: an UPDATE of it would wait."""
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("SELECT id FROM django_pgqueue_job WHERE id = %s FOR UPDATE SKIP LOCKED", [job_id])
         assert cursor.fetchall() == []
 
 
-def test_an_expired_lease_that_nobody_reclaimed_still_writes_under_token_fencing(context):
+def test_token_fencing_accepts_expired_unreclaimed_lease(context):
     expire(context.job_id)
     with context.fence():
-        write()
+        create_order()
     with context.complete():
-        write("2")
-    assert numbers() == {"1", "2"}
+        create_order("2")
+    assert order_numbers() == {"1", "2"}
     assert row(context.job_id).state == "done"
 
 
-@both_blocks
-def test_strict_fencing_refuses_an_expired_lease_although_nobody_reclaimed_it(block, context):
+@for_fence_and_complete
+def test_strict_fencing_rejects_expired_unreclaimed_lease(block, context):
     context = context_of(context.claimed_job.lease._replace(fencing="strict"))
     with context.fence():
-        write()
+        create_order()
     expire(context.job_id)
     with pytest.raises(LeaseLost) as caught, getattr(context, block)():
-        write("2")
+        create_order("2")
     assert caught.value.verdict == "expired"
-    assert numbers() == {"1"}
+    assert order_numbers() == {"1"}
     assert row(context.job_id).state == "running"
     assert (only_rejection(context.job_id).action, only_rejection(context.job_id).verdict) == (
         block,
@@ -155,20 +155,20 @@ def test_strict_fencing_refuses_an_expired_lease_although_nobody_reclaimed_it(bl
     )
 
 
-def test_a_fence_may_stand_in_another_and_in_a_completion(context):
+def test_fence_can_be_nested_in_fence_and_complete(context):
     with context.complete({"ok": True}):
         with context.fence():
-            write("1")
+            create_order("1")
             with context.fence():
-                write("2")
-        with pytest.raises(Stopped), context.fence():
-            write("3")
-            raise Stopped
-    assert numbers() == {"1", "2"}
+                create_order("2")
+        with pytest.raises(IntentionalError), context.fence():
+            create_order("3")
+            raise IntentionalError
+    assert order_numbers() == {"1", "2"}
     assert row(context.job_id).result == {"ok": True}
 
 
-def test_a_refusal_is_one_warning_line_without_a_traceback(context, caplog):
+def test_rejection_logs_one_warning_without_traceback(context, caplog):
     reclaimed(context.claimed_job.lease)
     with caplog.at_level(logging.DEBUG, "django_pgqueue"), pytest.raises(LeaseLost), context.fence():
         pass
@@ -180,16 +180,16 @@ def test_a_refusal_is_one_warning_line_without_a_traceback(context, caplog):
 # The heartbeat beside it
 
 
-def test_outcomes_written_around_the_fence_by_the_worker_are_what_the_row_says(context):
+def test_fenced_writes_persist_if_job_fails_later(context):
     """A job that fenced some writes and then failed keeps them, and fails."""
     with context.fence():
-        write()
+        create_order()
     consumer.fail(context.claimed_job.lease, ValueError("later"))
-    assert numbers() == {"1"}
+    assert order_numbers() == {"1"}
     assert row(context.job_id).state == "failed"
 
 
-def test_a_task_that_gives_up_inside_a_fence_that_it_holds_keeps_its_lease(context):
+def test_local_lease_timeout_inside_fence_does_not_mark_lease_lost(context):
     """The worker has not heard from the database for a lease, so `check()` raises; but the row says who owns it."""
     context.claimed_job.lease_state.deadline = 0.0
     with pytest.raises(LeaseLost) as caught, context.fence():

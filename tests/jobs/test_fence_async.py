@@ -20,7 +20,7 @@ from tests.support.tools import claim_one, new_job, new_jobs, only_rejection, ro
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
-both_blocks = pytest.mark.parametrize("block", ["fence", "complete"])
+for_fence_and_complete = pytest.mark.parametrize("block", ["fence", "complete"])
 
 
 @pytest.fixture
@@ -29,16 +29,16 @@ def context():
     return context_of(claim_one("A"))
 
 
-async def write(number="1", using="default"):
+async def create_order(number="1", using="default"):
     await Order.objects.using(using).acreate(number=number, customer="c", email="c@example.com", amount=1)
 
 
-def numbers():
+def order_numbers():
     return set(Order.objects.values_list("number", flat=True))
 
 
-@both_blocks
-def test_a_plain_with_on_the_event_loop_says_what_to_write(block, context):
+@for_fence_and_complete
+def test_sync_with_on_event_loop_suggests_async_with(block, context):
     @async_to_sync
     async def body():
         with getattr(context, block)():
@@ -48,19 +48,19 @@ def test_a_plain_with_on_the_event_loop_says_what_to_write(block, context):
         body()
 
 
-@both_blocks
-def test_the_owners_block_commits(block, context):
+@for_fence_and_complete
+def test_async_fenced_block_commits_with_current_lease(block, context):
     @async_to_sync
     async def body():
         async with getattr(context, block)():
-            await write()
+            await create_order()
 
     body()
-    assert numbers() == {"1"}
+    assert order_numbers() == {"1"}
     assert row(context.job_id).state == ("done" if block == "complete" else "running")
 
 
-def test_the_result_is_set_on_what_the_completion_yields(context):
+def test_result_set_on_completion_object_is_stored(context):
     @async_to_sync
     async def body():
         async with context.complete() as completion:
@@ -71,11 +71,11 @@ def test_the_result_is_set_on_what_the_completion_yields(context):
     assert context.claimed_job.run.completed
 
 
-@both_blocks
+@for_fence_and_complete
 @pytest.mark.parametrize("move", MOVES)
-def test_the_block_of_a_worker_whose_job_has_moved_on_is_not_entered(block, move, context):
-    moved, verdict = MOVES[move]
-    moved(context.claimed_job.lease)
+def test_async_fenced_block_is_not_entered_with_stale_lease(block, move, context):
+    lose_lease, verdict = MOVES[move]
+    lose_lease(context.claimed_job.lease)
 
     @async_to_sync
     async def body():
@@ -88,23 +88,23 @@ def test_the_block_of_a_worker_whose_job_has_moved_on_is_not_entered(block, move
     assert (only_rejection(context.job_id).action, only_rejection(context.job_id).verdict) == (block, verdict)
 
 
-@both_blocks
-def test_a_block_that_raises_leaves_nothing(block, context):
+@for_fence_and_complete
+def test_exception_rolls_back_async_fenced_block(block, context):
     @async_to_sync
     async def body():
         async with getattr(context, block)():
-            await write()
+            await create_order()
             raise asyncio.CancelledError
 
     with pytest.raises(asyncio.CancelledError):
         body()
-    assert numbers() == set()
+    assert order_numbers() == set()
     assert row(context.job_id).state == "running"
     assert not Rejection.objects.exists()
 
 
-@both_blocks
-def test_a_block_that_is_cancelled_on_its_way_in_is_no_transaction_around_the_rest(block, context):
+@for_fence_and_complete
+def test_cancellation_while_entering_block_leaves_no_open_transaction(block, context):
     """Its thread waits for the job's row, and has that only afterwards."""
 
     async def job():
@@ -112,15 +112,15 @@ def test_a_block_that_is_cancelled_on_its_way_in_is_no_transaction_around_the_re
             async with getattr(context, block)():
                 pytest.fail("the block was entered")
         except asyncio.CancelledError:
-            await write()  # the exception is still there, and with it the block
+            await create_order()  # the exception is still there, and with it the block
 
-    async def body(let_go):
+    async def body(release_lock):
         async with ThreadSensitiveContext():
             task = asyncio.ensure_future(job())
             await asyncio.sleep(0.1)
             task.cancel()
             await asyncio.sleep(0.1)
-            let_go()
+            release_lock()
             await task
             await sync_to_async(close_all_connections)()
 
@@ -128,12 +128,12 @@ def test_a_block_that_is_cancelled_on_its_way_in_is_no_transaction_around_the_re
         other.autocommit = False
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [context.job_id])
         asyncio.run(body(other.rollback))
-    assert numbers() == {"1"}
+    assert order_numbers() == {"1"}
     assert row(context.job_id).state == "running"
     assert not (context.claimed_job.run.completing or context.claimed_job.run.fenced)
 
 
-def test_a_completion_that_is_cancelled_during_its_commit_is_known(context, monkeypatch):
+def test_cancellation_during_commit_still_marks_job_completed(context, monkeypatch):
     """The commit happens, so that the attempt must not end as cancelled."""
     committing = threading.Event()
 
@@ -149,7 +149,7 @@ def test_a_completion_that_is_cancelled_during_its_commit_is_known(context, monk
 
     async def complete():
         async with context.complete():
-            await write()
+            await create_order()
 
     def encode_slowly(result):
         committing.set()
@@ -158,20 +158,20 @@ def test_a_completion_that_is_cancelled_during_its_commit_is_known(context, monk
 
     monkeypatch.setattr(fence, "encode_result", encode_slowly)
     asyncio.run(body())
-    assert numbers() == {"1"}
+    assert order_numbers() == {"1"}
     assert row(context.job_id).state == "done"
 
 
-def test_a_write_to_another_database_is_an_error(context):
+def test_write_to_another_database_is_error(context):
     @async_to_sync
     async def body():
         async with context.fence():
-            await write()
-            await write("2", using="other")
+            await create_order()
+            await create_order("2", using="other")
 
     with pytest.raises(CrossDatabaseWrite):
         body()
-    assert numbers() == set()
+    assert order_numbers() == set()
 
 
 def test_two_jobs_of_one_event_loop_do_not_share_a_transaction():
@@ -183,7 +183,7 @@ def test_two_jobs_of_one_event_loop_do_not_share_a_transaction():
         async with ThreadSensitiveContext():
             try:
                 async with context.complete(number):
-                    await write(number)
+                    await create_order(number)
                     await asyncio.wait_for(both_inside.wait(), 20)
                     if fails:
                         raise ZeroDivisionError
@@ -200,6 +200,6 @@ def test_two_jobs_of_one_event_loop_do_not_share_a_transaction():
 
     replies = asyncio.run(body())  # as in a worker: there is no thread above that asked for it
     assert [type(reply) for reply in replies] == [type(None), ZeroDivisionError]
-    assert numbers() == {"good"}
+    assert order_numbers() == {"good"}
     assert (row(good.job_id).state, row(bad.job_id).state) == ("done", "running")
     assert connections["default"].in_atomic_block is False

@@ -29,35 +29,35 @@ def context():
     return context_of(claim_one("A"))
 
 
-def write(number="1"):
+def create_order(number="1"):
     Order.objects.create(number=number, customer="c", email="c@example.com", amount=1)
 
 
-def numbers():
+def order_numbers():
     return set(Order.objects.values_list("number", flat=True))
 
 
-def seen_by_others(job_id):
+def get_committed_state(job_id):
     with session() as second:
         state = second.execute("SELECT state FROM django_pgqueue_job WHERE id = %s", [job_id]).fetchone()[0]
         return state, second.execute("SELECT count(*) FROM shop_order").fetchone()[0]
 
 
-def test_the_end_of_the_job_and_the_blocks_writes_become_visible_together(context):
+def test_completion_and_block_writes_commit_atomically(context):
     with context.complete():
-        write()
-        assert seen_by_others(context.job_id) == ("running", 0)
-    assert seen_by_others(context.job_id) == ("done", 1)
+        create_order()
+        assert get_committed_state(context.job_id) == ("running", 0)
+    assert get_committed_state(context.job_id) == ("done", 1)
 
 
-def test_the_result_is_given_at_the_start_or_set_inside_the_block(context):
+def test_result_set_inside_block_overrides_initial_result(context):
     with context.complete(result={"from": "the start"}) as completion:
         assert completion.result == {"from": "the start"}
         completion.result = {"from": ["the", "block"]}
     assert row(context.job_id).result == {"from": ["the", "block"]}
 
 
-def test_without_a_result_there_is_none(context):
+def test_completion_result_defaults_to_none(context):
     with context.complete():
         pass
     job = row(context.job_id)
@@ -66,30 +66,30 @@ def test_without_a_result_there_is_none(context):
 
 
 @pytest.mark.parametrize("result", [object(), float("nan"), {"k\x00": 1}, {(1,): 2}])
-def test_a_result_that_cannot_be_stored_rolls_the_block_back(result, context):
+def test_result_that_cannot_be_stored_rolls_block_back(result, context):
     with pytest.raises(InvalidPayload), context.complete(result):
-        write()
-    assert numbers() == set()
+        create_order()
+    assert order_numbers() == set()
     assert row(context.job_id).state == "running"
     assert not Rejection.objects.exists()
 
 
-def test_a_second_completion_is_no_rejection_but_its_block_is_not_entered(context):
+def test_second_completion_raises_without_recording_rejection(context):
     with context.complete(1):
-        write()
+        create_order()
     with pytest.raises(LeaseLost) as caught, context.complete(2):
-        write("2")
+        create_order("2")
     assert caught.value.verdict == Verdict.ALREADY_ACCEPTED
-    assert (row(context.job_id).result, numbers()) == (1, {"1"})
+    assert (row(context.job_id).result, order_numbers()) == (1, {"1"})
     assert not Rejection.objects.exists()
 
 
-def test_a_completion_inside_a_completion_is_a_mistake_that_is_named(context):
+def test_nested_complete_raises_runtime_error(context):
     with pytest.raises(RuntimeError, match="already completes the job"), context.complete(1):
-        write()
+        create_order()
         with context.complete(2):
             pass
-    assert numbers() == set()
+    assert order_numbers() == set()
     assert row(context.job_id).state == "running"
     with context.complete(3):
         pass
@@ -99,16 +99,16 @@ def test_a_completion_inside_a_completion_is_a_mistake_that_is_named(context):
 # Inside a transaction of the task's own
 
 
-class Stopped(Exception):
+class IntentionalError(Exception):
     """Raised by a task on purpose."""
 
 
-AROUND = {"atomic()": lambda context: transaction.atomic(), "fence()": lambda context: context.fence()}
+OUTER_BLOCKS = {"atomic()": lambda context: transaction.atomic(), "fence()": lambda context: context.fence()}
 
 
 @pytest.mark.parametrize("kind", ["sync", "async"])
-@pytest.mark.parametrize("around", AROUND)
-def test_a_completion_inside_a_transaction_that_may_still_roll_back_is_refused_at_its_start(
+@pytest.mark.parametrize("around", OUTER_BLOCKS)
+def test_complete_raises_inside_transaction(
     around, kind, context
 ):
     def complete():
@@ -121,26 +121,26 @@ def test_a_completion_inside_a_transaction_that_may_still_roll_back_is_refused_a
 
     with (
         pytest.raises(RuntimeError, match=r"complete\(\) inside a transaction.*the outermost block"),
-        AROUND[around](context),
+        OUTER_BLOCKS[around](context),
     ):
         complete() if kind == "sync" else async_to_sync(acomplete)()
-    assert seen_by_others(context.job_id) == ("running", 0)
+    assert get_committed_state(context.job_id) == ("running", 0)
     with context.complete(1):  # nothing is spoilt by it
-        write()
-    assert seen_by_others(context.job_id) == ("done", 1)
+        create_order()
+    assert get_committed_state(context.job_id) == ("done", 1)
 
 
-def test_a_completion_in_a_callback_of_the_tasks_own_commit_is_in_no_transaction(context):
+def test_complete_is_allowed_in_on_commit_callback(context):
     with transaction.atomic():
-        transaction.on_commit(partial(finish, context, "late"))
+        transaction.on_commit(partial(try_complete, context, "late"))
     assert row(context.job_id).result == "late"
 
 
 @pytest.mark.django_db(transaction=False)
-def test_the_transaction_of_a_test_case_is_none_that_a_completion_minds(context):
+def test_complete_is_allowed_in_test_case_transaction(context):
     with context.complete(1):
-        write()
-    assert (row(context.job_id).state, numbers()) == ("done", {"1"})
+        create_order()
+    assert (row(context.job_id).state, order_numbers()) == ("done", {"1"})
 
 
 def swallow_an_error():
@@ -148,26 +148,26 @@ def swallow_an_error():
         Order.objects.create(number="1" * 1000)
 
 
-@pytest.mark.parametrize("spoil", [partial(transaction.set_rollback, True), swallow_an_error])
-def test_a_block_that_is_to_be_rolled_back_does_not_complete_its_job(spoil, context):
+@pytest.mark.parametrize("mark_for_rollback", [partial(transaction.set_rollback, True), swallow_an_error])
+def test_block_marked_for_rollback_does_not_complete_job(mark_for_rollback, context):
     with (
         pytest.raises(transaction.TransactionManagementError, match="Cannot complete the job.*set_rollback"),
         context.complete(1),
     ):
-        write()
-        spoil()
+        create_order()
+        mark_for_rollback()
     assert context.claimed_job.run.completed is False
-    assert seen_by_others(context.job_id) == ("running", 0)
+    assert get_committed_state(context.job_id) == ("running", 0)
 
 
-@pytest.mark.parametrize("word", ["ROLLBACK", "COMMIT"])
-def test_a_block_whose_transaction_was_ended_in_sql_does_not_complete_its_job(word, context):
+@pytest.mark.parametrize("statement", ["ROLLBACK", "COMMIT"])
+def test_raw_commit_or_rollback_prevents_completion(statement, context):
     with (
         pytest.raises(transaction.TransactionManagementError, match="transaction is over"),
         context.complete(1),
     ):
-        write()
-        connection.cursor().execute(word)
+        create_order()
+        connection.cursor().execute(statement)
     assert context.claimed_job.run.completed is False
     assert row(context.job_id).state == "running"
 
@@ -178,14 +178,14 @@ def test_a_block_whose_transaction_was_ended_in_sql_does_not_complete_its_job(wo
 @task(takes_context=True)
 def complete_then_raise(context, error):
     with context.complete("by itself"):
-        write(str(context.job_id))
+        create_order(str(context.job_id))
     raise {"value": ValueError, "exit": SystemExit, "interrupt": KeyboardInterrupt}[error]("after the end")
 
 
 @task(takes_context=True)
 def complete_with_a_callback_that_raises(context):
     with context.complete("by itself"):
-        write(str(context.job_id))
+        create_order(str(context.job_id))
         transaction.on_commit(lambda: 1 / 0)
 
 
@@ -194,53 +194,53 @@ def complete_and_roll_back(context, how):
     """Return as if all was well, without the writes."""
     if how == "set_rollback() inside":
         with context.complete("never"):
-            write()
+            create_order()
             transaction.set_rollback(True)
     elif how == "set_rollback() around":
         with transaction.atomic():
             with context.complete("never"):
-                write()
+                create_order()
             transaction.set_rollback(True)
     elif how == "an error around":
-        with suppress(Stopped), transaction.atomic():
+        with suppress(IntentionalError), transaction.atomic():
             with context.complete("never"):
-                write()
-            raise Stopped
+                create_order()
+            raise IntentionalError
     elif how == "autocommit off":
         transaction.set_autocommit(False)
         with context.complete("never"):
-            write()
+            create_order()
 
 
 @task(transactional=True, max_attempts=1)
 def write_and_roll_back():
-    write()
+    create_order()
     transaction.set_rollback(True)
 
 
-LEFT_OPEN = []
+OPEN_TRANSACTIONS = []
 
 
-def enter_and_leave_open():
+def leak_atomic_block():
     def in_a_transaction():
         with transaction.atomic():
             yield
 
-    LEFT_OPEN.append(in_a_transaction())
-    next(LEFT_OPEN[-1])
+    OPEN_TRANSACTIONS.append(in_a_transaction())
+    next(OPEN_TRANSACTIONS[-1])
 
 
 @task(takes_context=True, max_attempts=1)
-def write_and_leave_open(context, block):
+def leak_atomic_in_fenced_block(context, block):
     with getattr(context, block)():
-        write()
-        enter_and_leave_open()
+        create_order()
+        leak_atomic_block()
 
 
 @task(transactional=True, max_attempts=1)
-def write_and_leave_open_in_its_own():
-    write()
-    enter_and_leave_open()
+def leak_atomic_in_transactional_task():
+    create_order()
+    leak_atomic_block()
 
 
 @task(takes_context=True)
@@ -250,41 +250,41 @@ def complete_then_return_another_result(context):
     return object()
 
 
-def ending_of(one, *args):
+def run_and_save_outcome(job_task, *args):
     """Run a task as a worker does, and send its ending as a worker does."""
-    one.enqueue(*args)
-    holding = holding_of(claim_one("A"))
-    ending = JobExecutor(Options(), on_options=lambda _: None).run(holding)
-    if ending is not None:
+    job_task.enqueue(*args)
+    claimed_job = holding_of(claim_one("A"))
+    outcome = JobExecutor(Options(), on_options=lambda _: None).run(claimed_job)
+    if outcome is not None:
         with transaction.atomic():
-            accepted = jobs_finish.save_outcomes([ending], using="default")
-        (reply,) = jobs_finish.resolve_write_results([ending], accepted, using="default")
-        return row(holding.lease.job_id), reply.verdict
-    return row(holding.lease.job_id), None
+            accepted = jobs_finish.save_outcomes([outcome], using="default")
+        (reply,) = jobs_finish.resolve_write_results([outcome], accepted, using="default")
+        return row(claimed_job.lease.job_id), reply.verdict
+    return row(claimed_job.lease.job_id), None
 
 
 @pytest.mark.parametrize("error", ["value", "exit", "interrupt"])
-def test_an_exception_after_the_completion_does_not_fail_the_job(error):
-    job, verdict = ending_of(complete_then_raise, error)
+def test_exception_after_completion_does_not_fail_job(error):
+    job, verdict = run_and_save_outcome(complete_then_raise, error)
     assert (job.state, job.result, verdict) == ("done", "by itself", Verdict.ACCEPTED)
-    assert (numbers(), Failure.objects.count(), Rejection.objects.count()) == ({str(job.pk)}, 0, 0)
+    assert (order_numbers(), Failure.objects.count(), Rejection.objects.count()) == ({str(job.pk)}, 0, 0)
 
 
-def test_what_it_raises_then_is_logged_with_its_message_and_traceback(caplog):
-    job, _ = ending_of(complete_then_raise, "value")
+def test_exception_after_completion_is_logged_with_traceback(caplog):
+    job, _ = run_and_save_outcome(complete_then_raise, "value")
     (record,) = [record for record in caplog.records if record.name == "django_pgqueue"]
     assert record.getMessage().endswith("committed its completion and then raised ValueError: after the end")
     assert (record.levelname, record.job_id, record.exc_info[0]) == ("WARNING", job.pk, ValueError)
 
 
-def test_a_callback_of_the_commit_that_raises_does_not_fail_the_job():
-    job, verdict = ending_of(complete_with_a_callback_that_raises)
+def test_on_commit_callback_error_does_not_fail_job():
+    job, verdict = run_and_save_outcome(complete_with_a_callback_that_raises)
     assert (job.state, job.result, verdict) == ("done", "by itself", Verdict.ACCEPTED)
-    assert (numbers(), Failure.objects.count(), Rejection.objects.count()) == ({str(job.pk)}, 0, 0)
+    assert (order_numbers(), Failure.objects.count(), Rejection.objects.count()) == ({str(job.pk)}, 0, 0)
 
 
 @pytest.mark.parametrize(
-    ("one", "args"),
+    ("job_task", "args"),
     [
         (complete_and_roll_back, ["set_rollback() inside"]),
         (complete_and_roll_back, ["set_rollback() around"]),
@@ -292,120 +292,120 @@ def test_a_callback_of_the_commit_that_raises_does_not_fail_the_job():
         (complete_and_roll_back, ["autocommit off"]),
         (write_and_roll_back, []),
     ],
-    ids=lambda given: given[0] if isinstance(given, list) and given else None,
+    ids=lambda value: value[0] if isinstance(value, list) and value else None,
 )
-def test_a_job_whose_writes_are_not_committed_is_not_done_although_its_body_returns(one, args):
-    job_id = int(one.enqueue(*args).id)
+def test_job_fails_if_completion_is_not_committed(job_task, args):
+    job_id = int(job_task.enqueue(*args).id)
     call_command("runworker", "--batch", verbosity=0)
-    assert (row(job_id).state, row(job_id).result, numbers()) == ("failed", None, set())
+    assert (row(job_id).state, row(job_id).result, order_numbers()) == ("failed", None, set())
     assert Failure.objects.get().kind == "error"
 
 
 @pytest.mark.parametrize(
-    ("one", "args"),
+    ("job_task", "args"),
     [
-        (write_and_leave_open, ["complete"]),
-        (write_and_leave_open, ["fence"]),
-        (write_and_leave_open_in_its_own, []),
+        (leak_atomic_in_fenced_block, ["complete"]),
+        (leak_atomic_in_fenced_block, ["fence"]),
+        (leak_atomic_in_transactional_task, []),
     ],
 )
-def test_a_block_in_which_another_transaction_is_left_open_fails_and_says_so(one, args):
+def test_unclosed_atomic_in_fenced_block_fails_job(job_task, args):
     """Django takes the end of the outer one for that of the inner one, and would commit nothing."""
-    job_id = int(one.enqueue(*args).id)
+    job_id = int(job_task.enqueue(*args).id)
     call_command("runworker", "--batch", verbosity=0)
-    LEFT_OPEN.clear()
-    assert (row(job_id).state, numbers()) == ("failed", set())
+    OPEN_TRANSACTIONS.clear()
+    assert (row(job_id).state, order_numbers()) == ("failed", set())
     assert "is still open" in Failure.objects.get().message
 
 
-def test_what_a_task_returns_after_its_completion_is_not_kept():
-    job, verdict = ending_of(complete_then_return_another_result)
+def test_return_value_after_completion_is_ignored():
+    job, verdict = run_and_save_outcome(complete_then_return_another_result)
     assert (job.state, job.result, verdict) == ("done", "by itself", Verdict.ACCEPTED)
 
 
 # Uncertain commits
 
 
-def test_a_completion_whose_reply_was_lost_is_settled_by_reading_the_row(context):
+def test_lost_commit_response_is_resolved_by_reading_job_row(context):
     """The block's writes are there once, the job is done, and the task goes on as if nothing had happened."""
     with bad_line(at="reply") as trap:
         with context.complete("once"):
-            write()
+            create_order()
         assert trap.caught.is_set()
         assert context.claimed_job.run.completed is True
-    assert seen_by_others(context.job_id) == ("done", 1)
+    assert get_committed_state(context.job_id) == ("done", 1)
     assert row(context.job_id).result == "once"
     assert not Rejection.objects.exists()
     # What the worker then sends for it is answered, and changes nothing.
     assert consumer.complete(context.claimed_job.lease, "once") == Verdict.ALREADY_ACCEPTED
 
 
-def test_a_completion_that_never_reached_the_server_has_not_happened(context):
+def test_lost_commit_request_leaves_job_running(context):
     with bad_line(at="request") as trap:
         with pytest.raises(OperationalError), context.complete("never"):
-            write()
+            create_order()
         assert trap.caught.is_set()
     assert context.claimed_job.run.completed is False
-    assert seen_by_others(context.job_id) == ("running", 0)
+    assert get_committed_state(context.job_id) == ("running", 0)
     assert not Rejection.objects.exists()
     with context.complete("at last"):  # the same generation, sent again
-        write()
-    assert seen_by_others(context.job_id) == ("done", 1)
+        create_order()
+    assert get_committed_state(context.job_id) == ("done", 1)
 
 
-@pytest.mark.parametrize("given_up", [False, True])
-def test_after_the_lost_reply_a_server_that_is_away_is_asked_until_it_answers_or_the_job_is_given_up(
-    given_up, context, monkeypatch
+@pytest.mark.parametrize("abandoned", [False, True])
+def test_commit_check_retries_until_database_responds_or_job_is_abandoned(
+    abandoned, context, monkeypatch
 ):
-    asked = []
+    calls = []
 
-    def away(*args, **kwargs):
-        asked.append(args)
-        if len(asked) == 3:
+    def raise_unavailable(*args, **kwargs):
+        calls.append(args)
+        if len(calls) == 3:
             monkeypatch.undo()
-            context.claimed_job.outcome_flags.decided = given_up
+            context.claimed_job.outcome_flags.decided = abandoned
         raise OperationalError("the server is away")
 
     monkeypatch.setattr(fence, "RECONNECT_INTERVAL_SECONDS", 0.01)
     with bad_line(at="reply"):
-        monkeypatch.setattr(fence, "classify_failed_writes", away)
-        with pytest.raises(OperationalError) if given_up else nullcontext(), context.complete("once"):
-            write()
-    assert len(asked) == 3
-    assert context.claimed_job.run.completed is not given_up
+        monkeypatch.setattr(fence, "classify_failed_writes", raise_unavailable)
+        with pytest.raises(OperationalError) if abandoned else nullcontext(), context.complete("once"):
+            create_order()
+    assert len(calls) == 3
+    assert context.claimed_job.run.completed is not abandoned
     assert consumer.complete(context.claimed_job.lease, "once") == Verdict.ALREADY_ACCEPTED
-    assert seen_by_others(context.job_id) == ("done", 1)
+    assert get_committed_state(context.job_id) == ("done", 1)
 
 
-def test_a_backend_that_ends_inside_the_block_leaves_nothing_and_the_job_running(context):
+def test_terminated_connection_rolls_back_block_and_leaves_job_running(context):
     with pytest.raises(OperationalError), context.complete():
-        write()
+        create_order()
         with session() as second:
             second.execute("SELECT pg_terminate_backend(%s, 10000)", [backend_pid()])
-        write("2")
-    assert seen_by_others(context.job_id) == ("running", 0)
+        create_order("2")
+    assert get_committed_state(context.job_id) == ("running", 0)
     assert not Rejection.objects.exists()
 
 
-def finish(context, name):
+def try_complete(context, name):
     """Complete with a write of its own; return whether that was accepted."""
     try:
         with context.complete(name):
-            write(f"{context.job_id} {name}")
+            create_order(f"{context.job_id} {name}")
     except LeaseLost:
         return False
     return True
 
 
-def test_two_generations_that_complete_at_once_have_one_winner_and_one_record():
+def test_concurrent_completions_accept_only_current_generation():
     jobs = []
     for _ in range(20):
         jobs.append(new_job())
         old = claim_one("A")
         newer = reclaimed(old)
-        both = [partial(finish, context_of(old), "old"), partial(finish, context_of(newer), "new")]
+        both = [partial(try_complete, context_of(old), "old"), partial(try_complete, context_of(newer), "new")]
         assert at_once(*both) == [False, True]
         assert row(old.job_id).result == "new"
-    assert numbers() == {f"{job_id} new" for job_id in jobs}
+    assert order_numbers() == {f"{job_id} new" for job_id in jobs}
     assert Rejection.objects.count() == 20
     assert Job.objects.exclude(state="done").count() == 0

@@ -12,7 +12,7 @@ from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.fence import is_read_only_sql
 from django_pgqueue.models import Failure, Job
 from testproject.shop.models import Order
-from tests.jobs.test_fence import both_blocks, numbers, write
+from tests.jobs.test_fence import for_fence_and_complete, order_numbers, create_order
 from tests.support.holding import context_of
 from tests.support.tools import claim_one, new_job, row
 
@@ -25,18 +25,18 @@ def context():
     return context_of(claim_one("A"))
 
 
-@both_blocks
-def test_a_write_to_another_database_is_an_error_that_names_both_and_rolls_the_block_back(block, context):
+@for_fence_and_complete
+def test_cross_database_write_raises_and_rolls_back_block(block, context):
     with (
         pytest.raises(CrossDatabaseWrite, match=r"'other'.*queue is in 'default'"),
         getattr(context, block)(),
     ):
-        write()
-        write("2", using="other")
-    assert numbers() == numbers("other") == set()
+        create_order()
+        create_order("2", using="other")
+    assert order_numbers() == order_numbers("other") == set()
     assert row(context.job_id).state == "running"
-    write("3", using="other")  # outside the block it is nobody's business
-    assert numbers("other") == {"3"}
+    create_order("3", using="other")  # outside the block it is nobody's business
+    assert order_numbers("other") == {"3"}
 
 
 @pytest.mark.parametrize(
@@ -53,31 +53,31 @@ def test_a_write_to_another_database_is_an_error_that_names_both_and_rolls_the_b
         "SAVEPOINT s",
     ],
 )
-def test_whatever_could_write_to_another_database_is_refused_before_it_is_sent(statement, context):
+def test_potential_write_to_other_database_raises_before_execution(statement, context):
     with pytest.raises(CrossDatabaseWrite), context.fence(), connections["other"].cursor() as cursor:
         cursor.execute(statement)
 
 
 def test_reads_of_another_database_are_allowed(context):
-    write("far", using="other")
+    create_order("far", using="other")
     with context.complete():
-        write(Order.objects.using("other").get().number)
-    assert numbers() == {"far"}
+        create_order(Order.objects.using("other").get().number)
+    assert order_numbers() == {"far"}
 
 
-def test_a_queue_on_another_alias_fences_that_alias_and_refuses_the_default_one():
+def test_fence_on_other_alias_forbids_writes_to_default_database():
     job_id = Job.objects.using("other").create(task="shop.tasks.nothing").pk
     (lease,) = claim.claim(worker="A", using="other")
     context = context_of(lease, using="other")
     with pytest.raises(CrossDatabaseWrite, match=r"'default'.*queue is in 'other'"), context.fence():
-        write()
+        create_order()
     with context.complete():
-        write("2", using="other")
-    assert (numbers(), numbers("other")) == (set(), {"2"})
+        create_order("2", using="other")
+    assert (order_numbers(), order_numbers("other")) == (set(), {"2"})
     assert Job.objects.using("other").get(pk=job_id).state == "done"
 
 
-READS = [
+READ_ONLY_STATEMENTS = [
     "SELECT 1",
     "/* a comment; */ SELECT 1",
     "-- a comment's quote\nSELECT 1",
@@ -94,14 +94,14 @@ READS = [
 ]
 
 
-@pytest.mark.parametrize("statement", READS, ids=str)
-def test_whatever_can_only_read_is_sent_however_it_is_written(statement, context):
+@pytest.mark.parametrize("statement", READ_ONLY_STATEMENTS, ids=str)
+def test_read_only_sql_on_other_database_is_allowed(statement, context):
     with context.fence(), connections["other"].cursor() as cursor:
         cursor.execute(statement)
         cursor.fetchall()
 
 
-def test_a_read_opens_another_database_whose_sessions_a_receiver_prepares(context):
+def test_connection_created_receiver_can_configure_other_database(context):
     def prepare(sender, connection, **kwargs):
         with connection.cursor() as cursor:
             cursor.execute("SET search_path TO public")
@@ -115,8 +115,8 @@ def test_a_read_opens_another_database_whose_sessions_a_receiver_prepares(contex
         connection_created.disconnect(prepare)
 
 
-def test_querysets_read_another_database_in_every_form(context):
-    write("far", using="other")
+def test_queryset_reads_on_other_database_are_allowed(context):
+    create_order("far", using="other")
     orders = Order.objects.using("other").values_list("number", flat=True)
     with context.complete():
         assert list(orders.union(orders.filter(number="near")).order_by()) == ["far"]
@@ -139,7 +139,7 @@ def test_querysets_read_another_database_in_every_form(context):
     ],
     ids=str,
 )
-def test_a_write_in_disguise_is_refused(statement, context):
+def test_obfuscated_cross_database_write_raises(statement, context):
     with (
         pytest.raises(CrossDatabaseWrite, match="'other'"),
         context.fence(),
@@ -148,19 +148,19 @@ def test_a_write_in_disguise_is_refused(statement, context):
         cursor.execute(statement)
 
 
-def test_the_begin_that_django_sends_to_sqlite_is_no_write():
+def test_begin_statement_counts_as_read_only():
     assert is_read_only_sql("BEGIN")
     assert not is_read_only_sql("BEGIN; DELETE FROM shop_order")
 
 
 @task(transactional=True, max_attempts=5)
-def lock_elsewhere():
+def lock_rows_in_other_database():
     list(Order.objects.using("other").select_for_update())
 
 
-def test_rows_locked_in_another_database_are_an_error_that_says_so_once():
+def test_select_for_update_on_other_database_fails_job_without_retry():
     """Django's own says that there is no transaction, and the task would be tried again four times."""
-    job_id = int(lock_elsewhere.enqueue().id)
+    job_id = int(lock_rows_in_other_database.enqueue().id)
     call_command("runworker", "--batch", verbosity=0)
     assert (row(job_id).state, row(job_id).attempts) == ("failed", 1)
     failure = Failure.objects.get()

@@ -30,116 +30,116 @@ from tests.support.tools import (
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
-fencings = pytest.mark.parametrize("fencing", ["token", "strict"])
+for_each_fencing_mode = pytest.mark.parametrize("fencing", ["token", "strict"])
 
 
-def short_lease(fencing="strict"):
+def short_lease_context(fencing="strict"):
     """Return the context of a job whose lease runs out at once, and which a renewal pushes ahead by LONG."""
     new_job()
     lease = claim_one("A", lease=timedelta(seconds=0.3))
     return context_of(lease._replace(fencing=fencing, duration=LONG))
 
 
-def write(number="1"):
+def create_order(number="1"):
     Order.objects.create(number=number, customer="c", email="c@example.com", amount=1)
 
 
-def numbers():
+def order_numbers():
     return set(Order.objects.values_list("number", flat=True))
 
 
-def outlast(context):
+def wait_for_lease_expiry(context):
     """Return once the lease has run out."""
     until(lambda: Job.objects.expired().filter(pk=context.job_id).exists(), "the lease has run out")
 
 
-def reclaimed_by_others():
+def reclaim_in_thread():
     return InThread(lambda: claim.reclaim(worker="B")).result()
 
 
 # Blocks that are longer than the lease
 
 
-@fencings
-def test_a_completion_that_takes_longer_than_the_lease_succeeds(fencing):
-    context = short_lease(fencing)
+@for_each_fencing_mode
+def test_completion_that_takes_longer_than_lease_succeeds(fencing):
+    context = short_lease_context(fencing)
     with context.complete("late"):
-        write()
-        outlast(context)
+        create_order()
+        wait_for_lease_expiry(context)
         with context.fence():  # the row is this block's already
-            write("2")
+            create_order("2")
     assert (row(context.job_id).state, row(context.job_id).result) == ("done", "late")
-    assert numbers() == {"1", "2"}
+    assert order_numbers() == {"1", "2"}
     assert not Rejection.objects.exists()
 
 
 @task(transactional=True, takes_context=True, fencing="strict", lease=timedelta(seconds=1))
 def charge_slowly(context):
-    write()
-    outlast(context)
+    create_order()
+    wait_for_lease_expiry(context)
     return "late"
 
 
-def test_a_strict_transactional_task_that_takes_longer_than_its_lease_succeeds():
+def test_strict_transactional_task_that_takes_longer_than_its_lease_succeeds():
     job_id = int(charge_slowly.enqueue().id)
     call_command("runworker", "--batch", "--lease", "1", verbosity=0)
     assert (row(job_id).state, row(job_id).generation, row(job_id).result) == ("done", 1, "late")
-    assert numbers() == {"1"}
+    assert order_numbers() == {"1"}
     assert not Rejection.objects.exists()
 
 
-@fencings
+@for_each_fencing_mode
 @pytest.mark.parametrize("kind", ["sync", "async"])
-def test_a_fence_that_takes_longer_than_the_lease_keeps_the_job(kind, fencing):
-    context = short_lease(fencing)
+def test_fence_that_takes_longer_than_lease_keeps_job(kind, fencing):
+    context = short_lease_context(fencing)
 
     async def afence():
         async with context.fence():
-            await sync_to_async(outlast)(context)
+            await sync_to_async(wait_for_lease_expiry)(context)
 
     if kind == "async":
         async_to_sync(afence)()
     else:
         with context.fence():
-            outlast(context)
-    assert reclaimed_by_others() == []
+            wait_for_lease_expiry(context)
+    assert reclaim_in_thread() == []
     assert not context.lease_lost
     with context.complete():
-        write()
+        create_order()
     assert row(context.job_id).state == "done"
 
 
-@fencings
+@for_each_fencing_mode
 @pytest.mark.parametrize("block", ["fence", "complete"])
-def test_so_does_one_that_raises(block, fencing):
+def test_long_fenced_block_that_raises_keeps_lease(block, fencing):
     """What it renewed would be rolled back with the rest."""
-    context = short_lease(fencing)
+    context = short_lease_context(fencing)
     with suppress(ZeroDivisionError), getattr(context, block)():
-        write()
-        outlast(context)
+        create_order()
+        wait_for_lease_expiry(context)
         raise ZeroDivisionError
-    assert reclaimed_by_others() == []
-    assert numbers() == set()
+    assert reclaim_in_thread() == []
+    assert order_numbers() == set()
 
 
-def test_a_fence_inside_a_long_transaction_of_the_tasks_own_keeps_the_job():
+def test_fence_in_long_outer_transaction_renews_lease_on_commit():
     new_job()
     context = context_of(claim_one("A", lease=timedelta(seconds=1)))
     with transaction.atomic():
         with context.fence():
-            write()
-        outlast(context)
+            create_order()
+        wait_for_lease_expiry(context)
         before = row(context.job_id).lease_until
     assert row(context.job_id).lease_until > before + timedelta(seconds=1)
 
 
-def test_an_effect_whose_save_comes_late_keeps_the_job():
-    context = short_lease("token")
-    context.once("mail", lambda: outlast(context))
-    assert reclaimed_by_others() == []
+def test_slow_once_call_renews_expired_lease():
+    context = short_lease_context("token")
+    context.once("mail", lambda: wait_for_lease_expiry(context))
+    assert reclaim_in_thread() == []
 
 
-def test_a_short_fence_sends_no_statement_for_the_lease():
+def test_short_fence_does_not_renew_lease():
     new_job()
     context = context_of(claim_one("A", lease=LONG))
     with (
@@ -152,28 +152,28 @@ def test_a_short_fence_sends_no_statement_for_the_lease():
     assert [query["sql"].split()[0] for query in queries] == ["BEGIN", "WITH", "COMMIT"]
 
 
-def test_a_heartbeat_does_not_give_up_a_strict_lease_that_runs_out_under_its_own_fence():
+def test_heartbeat_keeps_strict_lease_that_expires_inside_fence():
     """In a parent of processes nothing else tells of the fence."""
-    context = short_lease()
-    beats = context_of(context.claimed_job.lease)
-    with beating(beats.claimed_job), context.fence():
-        outlast(context)
-        seen = beats.claimed_job.lease_state.deadline
-        until(lambda: beats.claimed_job.lease_state.deadline > seen, "the heart has beaten")
-        assert not beats.lease_lost
+    context = short_lease_context()
+    heartbeat_context = context_of(context.claimed_job.lease)
+    with beating(heartbeat_context.claimed_job), context.fence():
+        wait_for_lease_expiry(context)
+        previous_deadline = heartbeat_context.claimed_job.lease_state.deadline
+        until(lambda: heartbeat_context.claimed_job.lease_state.deadline > previous_deadline, "the heart has beaten")
+        assert not heartbeat_context.lease_lost
     assert not Rejection.objects.exists()
 
 
-def test_a_strict_lease_that_has_expired_in_nobodys_hands_is_lost():
-    context = short_lease()
-    outlast(context)
+def test_renewal_of_expired_unlocked_strict_lease_is_rejected():
+    context = short_lease_context()
+    wait_for_lease_expiry(context)
     assert [reply.verdict for reply in claim.renew([context.claimed_job.lease]).lost] == ["expired"]
 
 
 @pytest.mark.parametrize("block", ["fence", "complete"])
-def test_a_strict_lease_that_runs_out_while_the_block_waits_for_the_row_is_refused(block):
+def test_strict_lease_expiring_during_lock_wait_is_rejected(block):
     """Whatever was asked before the wait: the row has not changed in it."""
-    context = short_lease()
+    context = short_lease_context()
 
     def enter():
         with getattr(context, block)():
@@ -183,7 +183,7 @@ def test_a_strict_lease_that_runs_out_while_the_block_waits_for_the_row_is_refus
         second.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [context.job_id])
         waiting = InThread(enter)
         wait_until_blocked(waiting.pid)
-        outlast(context)
+        wait_for_lease_expiry(context)
         second.rollback()
         with pytest.raises(LeaseLost) as caught:
             waiting.result()
@@ -193,7 +193,7 @@ def test_a_strict_lease_that_runs_out_while_the_block_waits_for_the_row_is_refus
 # Conflicts with other transactions
 
 
-def test_a_renewal_while_the_block_locks_the_row_is_no_conflict_of_the_job():
+def test_concurrent_renewal_does_not_fail_serializable_completion():
     """As by the heartbeat, under a role or a database whose default is SERIALIZABLE."""
     new_job()
     context = context_of(claim_one("A"))
@@ -202,7 +202,7 @@ def test_a_renewal_while_the_block_locks_the_row_is_no_conflict_of_the_job():
         with connection.cursor() as cursor:
             cursor.execute("SET default_transaction_isolation = 'serializable'")
         with context.complete():
-            write()
+            create_order()
 
     with session() as second:
         second.execute("UPDATE django_pgqueue_job SET lease_until = lease_until + interval '1 s'")
@@ -210,27 +210,27 @@ def test_a_renewal_while_the_block_locks_the_row_is_no_conflict_of_the_job():
         wait_until_blocked(waiting.pid)
         second.commit()
         waiting.result()
-    assert (row(context.job_id).state, numbers()) == ("done", {"1"})
+    assert (row(context.job_id).state, order_numbers()) == ("done", {"1"})
 
 
 @task(takes_context=True, max_attempts=1)
 def write_in_a_block(context, block):
     with getattr(context, block)():
-        write()
+        create_order()
 
 
 @task(transactional=True, max_attempts=1)
 def write_in_a_transaction():
-    write()
+    create_order()
 
 
 @task(takes_context=True, max_attempts=1)
 async def awrite_in_a_block(context, block):
     async with getattr(context, block)():
-        await sync_to_async(write)()
+        await sync_to_async(create_order)()
 
 
-def work_off(job_id):
+def run_until_finished(job_id):
     """Let a worker run the job until it has ended, without waiting for its time."""
     while row(job_id).state in ("ready", "scheduled"):
         Job.objects.filter(pk=job_id).update(run_after="2020-01-01T00:00Z")
@@ -240,7 +240,7 @@ def work_off(job_id):
 
 @pytest.mark.parametrize("code", ["40001", "40P01"], ids=["serialization", "deadlock"])
 @pytest.mark.parametrize(
-    ("one", "args"),
+    ("job_task", "args"),
     [
         (write_in_a_block, ["complete"]),
         (write_in_a_block, ["fence"]),
@@ -249,11 +249,11 @@ def work_off(job_id):
     ],
     ids=["complete", "fence", "transactional", "async"],
 )
-def test_a_block_that_had_to_yield_to_another_transaction_runs_again_and_uses_up_no_attempt(one, args, code):
-    job_id = int(one.enqueue(*args).id)
+def test_conflict_in_fenced_block_retries_without_using_attempt(job_task, args, code):
+    job_id = int(job_task.enqueue(*args).id)
     with conflicting("shop_order", times=2, code=code):
-        job = work_off(job_id)
-    assert (job.state, job.attempts, job.generation, numbers()) == ("done", 1, 3, {"1"})
+        job = run_until_finished(job_id)
+    assert (job.state, job.attempts, job.generation, order_numbers()) == ("done", 1, 3, {"1"})
     assert not Failure.objects.exists()
     assert list(Event.objects.order_by("id").values_list("generation", "kind", "note")) == [
         (1, "conflict", "a conflict"),
@@ -261,10 +261,10 @@ def test_a_block_that_had_to_yield_to_another_transaction_runs_again_and_uses_up
     ]
 
 
-def test_after_many_conflicts_in_a_row_the_next_one_is_a_failed_attempt():
+def test_too_many_consecutive_conflicts_fail_attempt():
     job_id = int(write_in_a_transaction.enqueue().id)
     with conflicting("shop_order", times=1000):
-        job = work_off(job_id)
+        job = run_until_finished(job_id)
     assert (job.state, job.attempts, job.generation) == ("failed", 1, MAX_UNCOUNTED_CONFLICTS + 1)
     assert Failure.objects.get().exception_class == "django.db.utils.OperationalError"
     assert Event.objects.filter(kind="conflict").count() == MAX_UNCOUNTED_CONFLICTS
@@ -273,43 +273,43 @@ def test_after_many_conflicts_in_a_row_the_next_one_is_a_failed_attempt():
 @task(max_attempts=1)
 def write_in_a_plain_transaction():
     with transaction.atomic():
-        write()
+        create_order()
 
 
 @task(takes_context=True, max_attempts=1)
 def write_after_a_fence(context):
     with suppress(OperationalError), context.fence():
-        write()
-    write()
+        create_order()
+    create_order()
 
 
 @task(takes_context=True, max_attempts=1)
 def write_after_the_commit(context):
     with context.fence():
-        transaction.on_commit(write)
+        transaction.on_commit(create_order)
 
 
-@pytest.mark.parametrize("one", [write_in_a_plain_transaction, write_after_a_fence, write_after_the_commit])
-def test_a_conflict_outside_of_the_jobs_own_blocks_is_an_error_like_any_other(one):
+@pytest.mark.parametrize("job_task", [write_in_a_plain_transaction, write_after_a_fence, write_after_the_commit])
+def test_conflict_outside_fenced_block_fails_attempt(job_task):
     """Nobody knows what the task has done besides."""
-    job_id = int(one.enqueue().id)
+    job_id = int(job_task.enqueue().id)
     with conflicting("shop_order", times=2):
-        job = work_off(job_id)
+        job = run_until_finished(job_id)
     assert (job.state, job.attempts, Event.objects.count()) == ("failed", 1, 0)
 
 
-def test_a_completion_that_had_to_yield_may_be_entered_again():
+def test_complete_can_be_reentered_after_conflict():
     new_job()
     context = context_of(claim_one("A"))
     with conflicting("shop_order", times=1):
         with pytest.raises(OperationalError), context.complete():
-            write()
+            create_order()
         with context.complete():
-            write()
-    assert (row(context.job_id).state, numbers()) == ("done", {"1"})
+            create_order()
+    assert (row(context.job_id).state, order_numbers()) == ("done", {"1"})
 
 
-def test_an_expired_lease_is_renewed_only_for_its_own_claim():
+def test_stale_lease_does_not_renew_reclaimed_job():
     new_job()
     lease = claim_one("A", lease=LONG)
     expire(lease.job_id)

@@ -17,7 +17,7 @@ from tests.support.writes import ENDINGS, complete, fail, release
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def test_an_accepted_write_that_is_rolled_back_leaves_the_job_running(lease):
+def test_accepted_write_that_is_rolled_back_leaves_job_running(lease):
     with transaction.atomic():
         assert complete(lease) == Verdict.ACCEPTED
         transaction.set_rollback(True)
@@ -25,7 +25,7 @@ def test_an_accepted_write_that_is_rolled_back_leaves_the_job_running(lease):
     assert complete(lease) == Verdict.ACCEPTED
 
 
-def test_a_failure_with_attempts_left_waits_for_its_delay_by_the_database_s_clock(lease):
+def test_retry_delay_uses_database_clock(lease):
     assert consumer.fail(lease, ValueError("wrong"), delay=timedelta(hours=1)) == Verdict.ACCEPTED
     job = row(lease.job_id)
     assert (job.state, job.attempts, job.generation, job.finished_at) == ("scheduled", 1, 1, None)
@@ -42,12 +42,12 @@ def test_a_failure_with_attempts_left_waits_for_its_delay_by_the_database_s_cloc
     assert (failure.exception_class, failure.message) == ("builtins.ValueError", "wrong")
 
 
-def test_a_failure_without_a_wait_is_ready_at_once(lease):
+def test_failure_with_zero_delay_is_ready_immediately(lease):
     assert consumer.fail(lease, ValueError(), delay=timedelta(0)) == Verdict.ACCEPTED
     assert claim_one("B").key[:2] == (lease.job_id, 2)
 
 
-def test_a_failure_that_is_not_to_be_retried_ends_the_job(lease):
+def test_failure_without_retry_fails_job(lease):
     assert fail(lease) == Verdict.ACCEPTED
     job = row(lease.job_id)
     assert (job.state, job.lease_until) == ("failed", None)
@@ -56,7 +56,7 @@ def test_a_failure_that_is_not_to_be_retried_ends_the_job(lease):
 
 
 @pytest.mark.parametrize("max_attempts", [1, 2, 3])
-def test_a_job_that_always_fails_starts_exactly_max_attempts_times(max_attempts):
+def test_job_that_always_fails_starts_exactly_max_attempts_times(max_attempts):
     """A delay for the last one too changes nothing. Reports 42 and 45."""
     job_id = new_job(max_attempts=max_attempts)
     starts = 0
@@ -68,7 +68,7 @@ def test_a_job_that_always_fails_starts_exactly_max_attempts_times(max_attempts)
     assert Failure.objects.count() == max_attempts
 
 
-def test_generation_only_counts_claims_and_attempts_also_go_down():
+def test_generation_never_decreases_when_attempts_do():
     """A counter that can be reset is no fence. Reports 41 and 47."""
     job_id = new_job(max_attempts=3)
 
@@ -98,7 +98,7 @@ def test_generation_only_counts_claims_and_attempts_also_go_down():
     assert row(job_id).worker_ids == ["a", "b", "c", "d", "e", "f"]
 
 
-def test_a_job_that_is_released_for_ever_never_runs_out_of_attempts():
+def test_repeated_releases_do_not_use_attempts():
     job_id = new_job(max_attempts=1)
     for generation in range(1, 11):
         lease = claim_one()
@@ -108,31 +108,31 @@ def test_a_job_that_is_released_for_ever_never_runs_out_of_attempts():
     assert (row(job_id).generation, row(job_id).attempts) == (11, 1)
 
 
-def test_started_at_is_the_first_claim_s_and_last_attempted_at_the_latest_one_s(lease):
+def test_reclaim_updates_last_attempted_at_but_not_started_at(lease):
     newer = reclaimed(lease)
     job = row(lease.job_id)
     assert job.started_at == lease.claimed_at < newer.claimed_at == job.last_attempted_at
 
 
-@pytest.mark.parametrize("ending", ["fail_and_retry", "release", "snooze"])
-def test_a_job_whose_cancellation_was_requested_ends_as_cancelled_instead_of_waiting_again(ending, lease):
+@pytest.mark.parametrize("outcome", ["fail_and_retry", "release", "snooze"])
+def test_cancel_request_overrides_retry_release_and_snooze(outcome, lease):
     assert transitions.cancel(lease.job_id).message == "cancellation requested"
-    assert ENDINGS[ending](lease) == Verdict.ACCEPTED
+    assert ENDINGS[outcome](lease) == Verdict.ACCEPTED
     job = row(lease.job_id)
     assert job.state == "cancelled"
     assert job.finished_at is not None
-    assert Failure.objects.count() == (1 if ending == "fail_and_retry" else 0)
-    assert ENDINGS[ending](lease) == Verdict.ALREADY_ACCEPTED
+    assert Failure.objects.count() == (1 if outcome == "fail_and_retry" else 0)
+    assert ENDINGS[outcome](lease) == Verdict.ALREADY_ACCEPTED
 
 
-@pytest.mark.parametrize(("ending", "state"), [("complete", "done"), ("fail", "failed")])
-def test_a_job_that_ends_in_spite_of_a_requested_cancellation_has_ended_so(ending, state, lease):
+@pytest.mark.parametrize(("outcome", "state"), [("complete", "done"), ("fail", "failed")])
+def test_completion_or_final_failure_overrides_cancel_request(outcome, state, lease):
     transitions.cancel(lease.job_id)
-    assert ENDINGS[ending](lease) == Verdict.ACCEPTED
+    assert ENDINGS[outcome](lease) == Verdict.ACCEPTED
     assert row(lease.job_id).state == state
 
 
-def test_an_owner_that_confirms_a_cancellation_leaves_a_failure_of_that_kind(lease):
+def test_acknowledged_cancellation_records_cancelled_failure(lease):
     transitions.cancel(lease.job_id)
     error = serialization.render_exception(ValueError("told to stop"))
     (reply,) = end_batch([outcomes.AttemptOutcome.failed(lease, error, None, "cancelled")])
@@ -140,14 +140,14 @@ def test_an_owner_that_confirms_a_cancellation_leaves_a_failure_of_that_kind(lea
     assert Failure.objects.get().kind == "cancelled"
 
 
-def test_no_failed_write_of_an_outcome_ends_the_job_halfway(lease):
+def test_invalid_result_leaves_job_running(lease):
     with pytest.raises(InvalidPayload):
         consumer.complete(lease, {"x": float("nan")})
     assert row(lease.job_id).state == "running"
     assert complete(lease) == Verdict.ACCEPTED
 
 
-def test_a_result_is_stored_and_a_retry_clears_it(lease):
+def test_result_is_stored_and_retry_clears_it(lease):
     consumer.complete(lease, {"mail": [1, "é", None]})
     assert row(lease.job_id).result == {"mail": [1, "é", None]}
     transitions.retry(lease.job_id)

@@ -19,48 +19,48 @@ from tests.support.writes import complete, fail, fail_and_retry, release, snooze
 pytestmark = pytest.mark.django_db(transaction=True)
 
 HOUR = timedelta(hours=1)
-TEXT = serialization.render_exception(ValueError("boom"))
+ERROR = serialization.render_exception(ValueError("boom"))
 
 
 def events() -> list[tuple[int, int, str, str, str]]:
     return list(Event.objects.order_by("pk").values_list("job_id", "generation", "kind", "actor", "note"))
 
 
-def given_back(lease):
+def released_after_start(lease):
     return AttemptOutcome.released(lease, started=True, note="the worker stops")
 
 
-def test_a_release_after_the_start_leaves_one_event(lease):
-    (reply,) = end_batch([given_back(lease)])
+def test_releasing_started_job_records_event(lease):
+    (reply,) = end_batch([released_after_start(lease)])
     assert (reply.verdict, reply.state) == ("accepted", "ready")
     assert events() == [(lease.job_id, 1, "released", "A", "the worker stops")]
     newer = claim_one("B")
     assert lease.claimed_at < Event.objects.get().created_at < newer.claimed_at
 
 
-def test_what_is_given_back_after_it_had_begun_is_due_from_then_on(lease):
+def test_release_resets_run_after_only_for_started_job(lease):
     """Else a job that ran for an hour would count as late once its worker stops; one that has not begun was due."""
     due = row(lease.job_id).run_after
     end_batch([AttemptOutcome.released(lease)])
     assert row(lease.job_id).run_after == due
     newer = claim_one("B")
-    end_batch([given_back(newer)])
+    end_batch([released_after_start(newer)])
     assert newer.claimed_at < row(lease.job_id).run_after <= claim_one("C").claimed_at
 
 
-def test_a_release_of_an_unrun_job_leaves_none(lease):
+def test_releasing_unstarted_job_records_no_event(lease):
     """Neither a worker's nor a consumer's."""
     end_batch([AttemptOutcome.released(lease)])
     assert release(claim_one("B")) == Verdict.ACCEPTED
     assert events() == []
 
 
-def test_a_consumer_says_whether_what_it_gives_back_had_begun(lease):
+def test_consumer_release_with_started_records_event(lease):
     assert consumer.release(lease, started=True) == Verdict.ACCEPTED
     assert events() == [(lease.job_id, 1, "released", "A", "")]
 
 
-def test_a_snooze_leaves_one_that_says_for_how_long(lease):
+def test_snooze_event_includes_delay(lease):
     """A release with a delay is one too."""
     end_batch([AttemptOutcome.snoozed(lease, HOUR)])
     transitions.run_now(lease.job_id)
@@ -71,23 +71,23 @@ def test_a_snooze_leaves_one_that_says_for_how_long(lease):
     ]
 
 
-@pytest.mark.parametrize("ending", [complete, fail, fail_and_retry])
-def test_other_endings_leave_none(ending, lease):
-    assert ending(lease) == Verdict.ACCEPTED
+@pytest.mark.parametrize("make_outcome", [complete, fail, fail_and_retry])
+def test_completion_and_failure_record_no_event(make_outcome, lease):
+    assert make_outcome(lease) == Verdict.ACCEPTED
     assert events() == []
 
 
-@pytest.mark.parametrize("ending", [given_back, lambda lease: AttemptOutcome.snoozed(lease, HOUR)])
-def test_a_refused_or_repeated_one_leaves_none(ending, lease):
+@pytest.mark.parametrize("make_outcome", [released_after_start, lambda lease: AttemptOutcome.snoozed(lease, HOUR)])
+def test_rejected_or_repeated_outcome_records_no_event(make_outcome, lease):
     newer = reclaimed(lease)
-    assert [reply.verdict for reply in end_batch([ending(lease)])] == ["superseded"]
+    assert [reply.verdict for reply in end_batch([make_outcome(lease)])] == ["superseded"]
     assert events() == []
-    assert [reply.verdict for reply in end_batch([ending(newer)])] == ["accepted"]
-    assert [reply.verdict for reply in end_batch([ending(newer)])] == ["already_accepted"]
+    assert [reply.verdict for reply in end_batch([make_outcome(newer)])] == ["accepted"]
+    assert [reply.verdict for reply in end_batch([make_outcome(newer)])] == ["already_accepted"]
     assert [(event[1], event[3]) for event in events()] == [(2, "B")]
 
 
-def test_it_is_gone_with_a_transaction_that_is_rolled_back(lease):
+def test_rollback_discards_snooze_event(lease):
     with transaction.atomic():
         assert snooze(lease) == Verdict.ACCEPTED
         assert len(events()) == 1
@@ -95,7 +95,7 @@ def test_it_is_gone_with_a_transaction_that_is_rolled_back(lease):
     assert (row(lease.job_id).state, events()) == ("running", [])
 
 
-def test_a_consumer_hears_of_an_event_that_cannot_be_written_and_still_has_its_lease(lease):
+def test_event_insert_error_raises_in_consumer_and_keeps_lease(lease):
     """The two are one transaction; a worker goes on without the record, as below."""
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_event ADD CONSTRAINT shut CHECK (kind <> 'snoozed')")
@@ -109,31 +109,31 @@ def test_a_consumer_hears_of_an_event_that_cannot_be_written_and_still_has_its_l
     assert snooze(lease) == Verdict.ACCEPTED
 
 
-REFUSED = {
+RECORDED_OUTCOMES = {
     "snoozed": (lambda lease: AttemptOutcome.snoozed(lease, HOUR), "event", "scheduled"),
-    "given back": (given_back, "event", "ready"),
-    "failed for now": (lambda lease: AttemptOutcome.failed(lease, TEXT, HOUR), "failure", "scheduled"),
-    "failed": (lambda lease: AttemptOutcome.failed(lease, TEXT, None), "failure", "failed"),
+    "given back": (released_after_start, "event", "ready"),
+    "failed for now": (lambda lease: AttemptOutcome.failed(lease, ERROR, HOUR), "failure", "scheduled"),
+    "failed": (lambda lease: AttemptOutcome.failed(lease, ERROR, None), "failure", "failed"),
 }
 
 
 @pytest.mark.parametrize(
-    "refusal", ["RAISE 'a trigger says no'", "PERFORM 1 / 0", "PERFORM * FROM no_such_table"]
+    "failing_sql", ["RAISE 'a trigger says no'", "PERFORM 1 / 0", "PERFORM * FROM no_such_table"]
 )
-@pytest.mark.parametrize("how", REFUSED)
-def test_a_record_that_cannot_be_kept_decides_nothing_about_its_job(how, refusal, caplog):
+@pytest.mark.parametrize("case", RECORDED_OUTCOMES)
+def test_outcome_is_saved_even_if_history_insert_fails(case, failing_sql, caplog):
     """A trigger, a sequence that is behind, a table that a rolling deploy has not made yet."""
-    ending_of, table, state = REFUSED[how]
+    make_outcome, table, state = RECORDED_OUTCOMES[case]
     new_jobs(2)
     batch = claim.claim(worker="A", limit=2)
     with connection.cursor() as cursor:
         cursor.execute(
-            f"CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {refusal}; RETURN NEW; END $$;"
+            f"CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {failing_sql}; RETURN NEW; END $$;"
             f"CREATE TRIGGER refuse BEFORE INSERT ON django_pgqueue_{table} FOR EACH ROW EXECUTE FUNCTION refuse()"
         )
     try:
         accepted = finish.save_outcomes_individually(
-            [ending_of(batch[0]), AttemptOutcome.done(batch[1])], using="default"
+            [make_outcome(batch[0]), AttemptOutcome.done(batch[1])], using="default"
         )
     finally:
         with connection.cursor() as cursor:
@@ -143,12 +143,12 @@ def test_a_record_that_cannot_be_kept_decides_nothing_about_its_job(how, refusal
     assert "could not be stored" in caplog.text
 
 
-def test_of_a_failure_whose_text_cannot_be_kept_a_constant_one_is_and_the_job_runs_again(lease):
+def test_unstorable_failure_message_uses_placeholder_and_job_is_retried(lease):
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_failure ADD CONSTRAINT short CHECK (length(message) < 60)")
     try:
         finish.save_outcomes_individually(
-            [AttemptOutcome.failed(lease, replace(TEXT, message="x" * 60), HOUR)], using="default"
+            [AttemptOutcome.failed(lease, replace(ERROR, message="x" * 60), HOUR)], using="default"
         )
     finally:
         with connection.cursor() as cursor:
@@ -157,20 +157,20 @@ def test_of_a_failure_whose_text_cannot_be_kept_a_constant_one_is_and_the_job_ru
     assert Failure.objects.get().message == finish.OUTCOME_NOT_SAVED_ERROR.message
 
 
-def test_in_a_batch_each_has_its_own_and_one_statement_is_for_all():
+def test_batch_inserts_events_in_one_statement():
     new_jobs(6)
     batch = claim.claim(worker="A", limit=6)
     newer = reclaimed(batch[5], "B")
-    endings = [
+    outcomes = [
         AttemptOutcome.done(batch[0]),
-        given_back(batch[1]),
+        released_after_start(batch[1]),
         AttemptOutcome.released(batch[2]),
         AttemptOutcome.snoozed(batch[3], HOUR),
         AttemptOutcome.failed(batch[4], finish.OUTCOME_NOT_SAVED_ERROR, None),
-        given_back(batch[5]),
+        released_after_start(batch[5]),
     ]
     with CaptureQueriesContext(connection) as captured, transaction.atomic():
-        assert len(finish.save_outcomes(endings, using="default")) == 5
+        assert len(finish.save_outcomes(outcomes, using="default")) == 5
     inserts = [query["sql"] for query in captured if "INSERT" in query["sql"]]
     assert len([sql for sql in inserts if "django_pgqueue_event" in sql]) == 1
     assert [event[:3] for event in events()] == [
@@ -181,22 +181,22 @@ def test_in_a_batch_each_has_its_own_and_one_statement_is_for_all():
     assert Failure.objects.filter(kind="error").count() == 1
 
 
-def test_a_batch_without_any_costs_no_statement():
+def test_batch_without_events_needs_no_extra_query():
     new_jobs(3)
     batch = claim.claim(worker="A", limit=3)
-    endings = [
+    outcomes = [
         AttemptOutcome.done(batch[0]),
         AttemptOutcome.done(batch[1], '"x"'),
         AttemptOutcome.released(batch[2]),
     ]
     with transaction.atomic(), CaptureQueriesContext(connection) as captured:
-        assert len(finish.save_outcomes(endings, using="default")) == 3
+        assert len(finish.save_outcomes(outcomes, using="default")) == 3
     assert len(captured) == 1
 
 
-def test_a_job_to_be_cancelled_that_is_given_back_ends_and_says_both(lease):
+def test_release_after_cancel_request_cancels_job_and_records_both_events(lease):
     transitions.cancel(lease.job_id, by="anna")
-    end_batch([given_back(lease)])
+    end_batch([released_after_start(lease)])
     assert row(lease.job_id).state == "cancelled"
     assert [event[2:4] for event in events()] == [("cancel_requested", "anna"), ("released", "A")]
 

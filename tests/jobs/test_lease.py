@@ -44,7 +44,7 @@ def job() -> Job:
     )
 
 
-def agrees(lease: Lease, job: Job) -> bool:
+def lease_matches_job(lease: Lease, job: Job) -> bool:
     job.refresh_from_db()
     columns = ("pk", "generation", "attempts", "max_attempts", "task", "queue", "priority", "backend")
     times = ("enqueued_at", "started_at", "last_attempted_at")
@@ -58,26 +58,26 @@ def agrees(lease: Lease, job: Job) -> bool:
     ) == (*(getattr(job, name) for name in (*columns, "worker_ids", *times)),)
 
 
-def test_each_field_of_a_claimed_lease_is_the_column_of_its_name(job: Job) -> None:
+def test_lease_fields_match_job_columns(job: Job) -> None:
     (lease,) = claim.claim(worker="me", lease=MINUTE)
-    assert agrees(lease, job)
+    assert lease_matches_job(lease, job)
     assert lease.arguments() == ([1], {"two": 2})
     assert (lease.worker, lease.duration, lease.fencing) == ("me", MINUTE, "token")
     assert (lease.key, lease.position) == ((job.pk, 12, lease.claimed), (-7, job.pk))
 
 
-def test_a_claim_a_reclaim_and_the_search_for_orphans_return_the_same_columns(job: Job) -> None:
+def test_claim_reclaim_and_search_for_orphans_return_same_columns(job: Job) -> None:
     (claimed,) = claim.claim(worker="me", lease=MINUTE)
     (orphan,) = claim.find_orphaned_leases(worker="me", known=(), lease=MINUTE, using="default")
     assert claimed.waited is not None and orphan.waited is None  # only a claim ends a wait
     assert orphan == claimed._replace(waited=None)
     Job.objects.update(lease_until=timezone.now() - MINUTE)
     (reclaimed,) = claim.reclaim(worker="you", lease=MINUTE)
-    assert agrees(reclaimed, job)
+    assert lease_matches_job(reclaimed, job)
     assert reclaimed.generation == 13
 
 
-def test_statements_take_leases_and_keys_as_columns(job: Job) -> None:
+def test_leases_are_encoded_as_array_parameters(job: Job) -> None:
     (lease,) = claim.claim(worker="me")
     assert build_lease_params([lease, lease]) == {
         "ids": f"{{{job.pk},{job.pk}}}",
@@ -95,7 +95,7 @@ def test_statements_take_leases_and_keys_as_columns(job: Job) -> None:
 @pytest.mark.parametrize("zone", ["UTC", "Europe/Berlin"])
 @pytest.mark.parametrize("use_tz", [True, False])
 @pytest.mark.django_db(transaction=True)
-def test_the_time_of_a_claim_comes_back_to_the_microsecond_also_while_a_clock_is_set_back(
+def test_claim_time_keeps_microseconds_during_dst_transition(
     use_tz: bool, zone: str, settings: Any, job: Job
 ) -> None:
     """The second 2:30 of an October night: as a naive time it cannot be told from the first."""
@@ -115,7 +115,7 @@ def test_the_time_of_a_claim_comes_back_to_the_microsecond_also_while_a_clock_is
     assert consumer.complete(found) == "accepted"
 
 
-def test_nothing_that_holds_a_lease_shows_its_payload_or_what_came_of_it() -> None:
+def test_reprs_do_not_expose_payload_result_or_error() -> None:
     """A log line, a traceback with values or a monitoring tool may show any of them."""
     secret = "hunter2"
     lease = claimed_from("default")._replace(payload=f'{{"args": ["{secret}"], "kwargs": {{}}}}')
@@ -124,7 +124,7 @@ def test_nothing_that_holds_a_lease_shows_its_payload_or_what_came_of_it() -> No
     request = EnqueueRequest(
         task="t", payload=lease.payload, queue="default", priority=0, max_attempts=1, backend="default"
     )
-    shown = [
+    objects = [
         lease,
         done,
         failed,
@@ -138,5 +138,5 @@ def test_nothing_that_holds_a_lease_shows_its_payload_or_what_came_of_it() -> No
         ),
         request,
     ]
-    assert [item for item in map(repr, shown) if secret in item] == []
+    assert [item for item in map(repr, objects) if secret in item] == []
     assert "job 1 " in repr(lease) and "generation 1" in repr(lease)

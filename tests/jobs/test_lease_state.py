@@ -16,37 +16,37 @@ from tests.support.tools import claim_one
 from tests.worker.held import hold
 
 
-def test_leases_run_out_while_the_host_sleeps() -> None:
+def test_lease_clock_includes_system_suspend() -> None:
     """CLOCK_MONOTONIC stands still then. In a time namespace the two clocks differ without a sleep."""
     code = "import time; from django_pgqueue.jobs.lease import uptime; print(uptime() - time.monotonic())"
-    told = subprocess.run(
+    process = subprocess.run(
         ["unshare", "--time", "--boottime", "3600", sys.executable, "-c", f"import django; {code}"],
         env={**os.environ, "DJANGO_SETTINGS_MODULE": "testproject.settings"},
         capture_output=True,
         text=True,
     )
-    if "unshare failed" in told.stderr:
-        pytest.skip(f"no time namespace here: {told.stderr}")
-    assert told.returncode == 0, told.stderr
-    assert float(told.stdout) == pytest.approx(3600, abs=1)
+    if "unshare failed" in process.stderr:
+        pytest.skip(f"no time namespace here: {process.stderr}")
+    assert process.returncode == 0, process.stderr
+    assert float(process.stdout) == pytest.approx(3600, abs=1)
 
 
 @task
-def nothing() -> None:
+def noop() -> None:
     """Do nothing."""
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_job_can_be_overdue_inside_its_own_completion_and_after_it_and_is_done_then() -> None:
+def test_timeout_during_or_after_completion_leaves_job_done() -> None:
     """The body of a transactional task is inside it; and whatever goes on after it keeps a slot. Report 135."""
     from django_pgqueue.jobs.fence import completion_block
 
-    nothing.enqueue()
-    holding = hold(claim_one())
-    holding.run.timeout, holding.run.started = 0.0, 0.0
-    with completion_block(holding):
-        assert holding.has_timed_out
-    assert holding.has_timed_out
-    ending = JobExecutor(Options(), on_options=lambda _: None).build_timeout_outcome(holding)
-    assert ending.finished_at == Job.objects.get().finished_at is not None
-    assert ending.state == Job.objects.get().state == "done"
+    noop.enqueue()
+    claimed_job = hold(claim_one())
+    claimed_job.run.timeout, claimed_job.run.started = 0.0, 0.0
+    with completion_block(claimed_job):
+        assert claimed_job.has_timed_out
+    assert claimed_job.has_timed_out
+    outcome = JobExecutor(Options(), on_options=lambda _: None).build_timeout_outcome(claimed_job)
+    assert outcome.finished_at == Job.objects.get().finished_at is not None
+    assert outcome.state == Job.objects.get().state == "done"

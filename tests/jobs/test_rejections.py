@@ -25,16 +25,16 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.fixture
-def told() -> Iterator[list[dict[str, Any]]]:
+def received_signals() -> Iterator[list[dict[str, Any]]]:
     """Note what receivers of `completion_rejected` are told."""
-    notes: list[dict[str, Any]] = []
+    calls: list[dict[str, Any]] = []
 
-    def receive(**given: Any) -> None:
-        del given["signal"]
-        notes.append(given)
+    def receive(**kwargs: Any) -> None:
+        del kwargs["signal"]
+        calls.append(kwargs)
 
     completion_rejected.connect(receive)
-    yield notes
+    yield calls
     completion_rejected.disconnect(receive)
 
 
@@ -48,7 +48,7 @@ def complete_in_a_block(lease):
         pass
 
 
-def effect(lease):
+def call_once(lease):
     with pytest.raises(LeaseLost):
         context_of(lease).once("mail", lambda: "sent")
 
@@ -59,19 +59,19 @@ WRITES = {
     "fail": (lambda lease: consumer.fail(lease, ValueError("hunter2")), "fail"),
     "release": (consumer.release, "release"),
     "fence()": (fence, "fence"),
-    "once()": (effect, "effect"),
+    "once()": (call_once, "effect"),
 }
 
 
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize("move", ["reclaimed", "spent", "deleted"])
-def test_receivers_are_told_who_wrote_what_against_which_generation(write, move, lease, told):
-    moved, verdict = MOVES[move]
-    moved(lease)
+def test_completion_rejected_signal_describes_rejected_write(write, move, lease, received_signals):
+    lose_lease, verdict = MOVES[move]
+    lose_lease(lease)
     send, action = WRITES[write]
     send(lease)
     rejection = Rejection.objects.get()
-    assert told == [
+    assert received_signals == [
         {
             "sender": Rejection,
             "job_id": lease.job_id,
@@ -87,7 +87,7 @@ def test_receivers_are_told_who_wrote_what_against_which_generation(write, move,
 
 
 @pytest.mark.parametrize("write", WRITES)
-def test_the_log_has_one_warning_line_without_a_traceback_or_a_payload(write, lease, caplog):
+def test_log_has_one_warning_line_without_traceback_or_payload(write, lease, caplog):
     Job.objects.update(payload={"args": ["hunter2"], "kwargs": {}})
     reclaimed(lease)
     with caplog.at_level(logging.DEBUG, "django_pgqueue"):
@@ -107,46 +107,46 @@ def test_the_log_has_one_warning_line_without_a_traceback_or_a_payload(write, le
 
 
 @pytest.mark.parametrize(
-    ("move", "why"),
+    ("move", "reason"),
     [
         (reclaimed, "superseded; the job is at generation 2"),
         (forgotten, "superseded; the database reissued this fencing token to another claim"),
         (lambda lease: Job.objects.all().delete(), "missing; the job no longer exists"),
     ],
 )
-def test_the_line_says_in_words_what_was_found(move, why, lease, caplog):
+def test_rejection_log_message_includes_reason(move, reason, lease, caplog):
     move(lease)
     complete(lease)
-    assert f"'complete' with fencing token 1 was rejected ({why})" in caplog.text
+    assert f"'complete' with fencing token 1 was rejected ({reason})" in caplog.text
 
 
-def test_a_receiver_that_raises_or_breaks_its_connection_changes_nothing(lease, told, caplog):
+def test_receiver_that_raises_or_breaks_its_connection_changes_nothing(lease, received_signals, caplog):
     from django.db import connection
 
-    def breaks(**given):
+    def close_and_raise(**kwargs):
         connection.close()
         raise RuntimeError("a receiver's own fault")
 
-    completion_rejected.connect(breaks)
+    completion_rejected.connect(close_and_raise)
     try:
         reclaimed(lease)
         assert consumer.complete(lease) == "superseded"
         with transaction.atomic():
             pass
     finally:
-        completion_rejected.disconnect(breaks)
-    assert len(told) == 1
+        completion_rejected.disconnect(close_and_raise)
+    assert len(received_signals) == 1
     assert Rejection.objects.count() == 1
 
 
-def test_receivers_are_told_when_the_record_is_there_for_all_to_see(lease):
+def test_rejection_is_committed_before_signal_is_sent(lease):
     """Also where the refused writer's own transaction rolls back afterwards."""
-    seen = []
+    counts = []
 
-    def receive(job_id, **given):
+    def receive(job_id, **kwargs):
         from tests.support.tools import InThread
 
-        seen.append(InThread(lambda: Rejection.objects.filter(job_id=job_id).count()).result())
+        counts.append(InThread(lambda: Rejection.objects.filter(job_id=job_id).count()).result())
 
     completion_rejected.connect(receive)
     try:
@@ -155,26 +155,26 @@ def test_receivers_are_told_when_the_record_is_there_for_all_to_see(lease):
             pass
     finally:
         completion_rejected.disconnect(receive)
-    assert seen == [1]
+    assert counts == [1]
 
 
-def test_a_refused_heartbeat_is_a_lost_lease_and_told_as_that_once(lease, told, caplog):
+def test_rejected_renewal_sends_lease_lost_once(lease, received_signals, caplog):
     lost = []
 
-    def receive(**given):
-        lost.append((given["sender"], given["job_id"], given["generation"], given["worker"]))
+    def receive(**kwargs):
+        lost.append((kwargs["sender"], kwargs["job_id"], kwargs["generation"], kwargs["worker"]))
 
     lease_lost.connect(receive)
-    holding = holding_of(lease)
+    claimed_job = holding_of(lease)
     try:
         reclaimed(lease)
-        with caplog.at_level(logging.DEBUG, "django_pgqueue"), beating(holding):
-            until(lambda: holding.lease_state.lost, "the heartbeat has learned of it", within=PATIENCE)
+        with caplog.at_level(logging.DEBUG, "django_pgqueue"), beating(claimed_job):
+            until(lambda: claimed_job.lease_state.lost, "the heartbeat has learned of it", within=PATIENCE)
             until(lambda: lost, "receivers were told", within=PATIENCE)
     finally:
         lease_lost.disconnect(receive)
     assert lost == [(Job, lease.job_id, 1, "A")]
-    assert told == []
+    assert received_signals == []
     assert [item.event for item in caplog.records if item.name == "django_pgqueue"] == ["lease_lost"]
     assert [(item.action, item.verdict) for item in Rejection.objects.all()] == [("renew", "superseded")]
 
@@ -182,7 +182,7 @@ def test_a_refused_heartbeat_is_a_lost_lease_and_told_as_that_once(lease, told, 
 # How late
 
 
-def set_back(job_id: int, column: str, ago: timedelta) -> None:
+def backdate(job_id: int, column: str, ago: timedelta) -> None:
     from django.db.models.functions import Now
 
     Job.objects.filter(pk=job_id).update(**{column: Now() - ago})
@@ -192,9 +192,9 @@ def set_back(job_id: int, column: str, ago: timedelta) -> None:
     ("move", "column"),
     [("reclaimed", "last_attempted_at"), ("spent", "finished_at"), ("cancelled", "finished_at")],
 )
-def test_late_by_is_the_time_since_the_loss(move, column, lease):
+def test_late_by_is_time_since_lease_was_lost(move, column, lease):
     MOVES[move][0](lease)
-    set_back(lease.job_id, column, timedelta(minutes=7))
+    backdate(lease.job_id, column, timedelta(minutes=7))
     consumer.complete(lease)
     assert timedelta(minutes=7) <= Rejection.objects.get().late_by < timedelta(minutes=8)
 
@@ -208,7 +208,7 @@ def test_late_by_of_an_expired_lease_counts_from_its_end(lease):
 
 
 @pytest.mark.parametrize("move", ["released", "deleted"])
-def test_late_by_is_empty_where_the_row_does_not_tell(move, lease):
+def test_late_by_is_none_for_released_or_deleted_job(move, lease):
     MOVES[move][0](lease)
     consumer.complete(lease)
     assert Rejection.objects.get().late_by is None
@@ -216,19 +216,19 @@ def test_late_by_is_empty_where_the_row_does_not_tell(move, lease):
 
 def test_late_by_is_never_negative(lease):
     reclaimed(lease)
-    set_back(lease.job_id, "last_attempted_at", timedelta(minutes=-5))
+    backdate(lease.job_id, "last_attempted_at", timedelta(minutes=-5))
     consumer.complete(lease)
     assert Rejection.objects.get().late_by == timedelta(0)
 
 
-def test_a_rejection_says_how_long_after_the_loss_the_write_came(lease):
+def test_late_by_is_measured_from_reclaim(lease):
     newer = reclaimed(lease)
     Job.objects.filter(pk=lease.job_id).update(last_attempted_at=newer.claimed_at - timedelta(minutes=7))
     complete(lease)
     assert timedelta(minutes=7) <= only_rejection(lease.job_id).late_by < timedelta(minutes=8)
 
 
-def test_the_lateness_after_an_end_counts_from_the_end_and_after_a_release_is_unknown(lease):
+def test_late_by_is_measured_from_finish_and_unknown_after_release(lease):
     spend(lease)
     Job.objects.update(finished_at=row(lease.job_id).finished_at - timedelta(minutes=9))
     complete(lease)
@@ -242,7 +242,7 @@ def test_the_lateness_after_an_end_counts_from_the_end_and_after_a_release_is_un
 
 
 @every_write
-def test_a_rejection_survives_the_rollback_of_the_caller_s_transaction(action, lease):
+def test_rejection_record_survives_exception_in_caller_transaction(action, lease):
     reclaimed(lease)
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         assert PLAIN_WRITES[action](lease) == Verdict.SUPERSEDED
@@ -250,7 +250,7 @@ def test_a_rejection_survives_the_rollback_of_the_caller_s_transaction(action, l
     assert only_rejection(lease.job_id).action == action
 
 
-def test_a_rejection_is_written_with_autocommit_off_too(lease):
+def test_rejection_is_written_with_autocommit_off_too(lease):
     reclaimed(lease)
     transaction.set_autocommit(False)
     try:
@@ -261,46 +261,46 @@ def test_a_rejection_is_written_with_autocommit_off_too(lease):
     assert only_rejection(lease.job_id).action == "complete"
 
 
-def test_a_refused_write_leaves_the_caller_s_transaction_usable_and_on_its_own_connection(lease):
+def test_rejected_write_leaves_caller_transaction_usable(lease):
     reclaimed(lease)
-    mine = connection.connection
+    original = connection.connection
     with transaction.atomic():
         complete(lease)
-        assert connection.connection is mine
+        assert connection.connection is original
         job_id = new_job()
     assert row(job_id).state == "ready"
 
 
-def test_a_refusal_is_told_once_to_receivers_and_to_the_log_without_a_payload(lease, caplog):
+def test_rejection_is_signalled_and_logged_once_without_payload(lease, caplog):
     """The log knows the job by its number only, and a receiver that raises changes nothing.
 
     Reports 127 and 138.
     """
     Job.objects.update(payload={"args": ["hunter2-marker"], "kwargs": {}})
-    told = []
+    received_signals = []
 
-    def raises(sender, **given):
+    def raises(sender, **kwargs):
         raise RuntimeError("a receiver's own fault")
 
-    def listens(sender, **given):
-        told.append((sender, given))
+    def record_signal(sender, **kwargs):
+        received_signals.append((sender, kwargs))
 
     reclaimed(lease)
     completion_rejected.connect(raises)
-    completion_rejected.connect(listens)
+    completion_rejected.connect(record_signal)
     try:
         with caplog.at_level(logging.WARNING, "django_pgqueue"):
             assert complete(lease) == Verdict.SUPERSEDED
     finally:
         completion_rejected.disconnect(raises)
-        completion_rejected.disconnect(listens)
+        completion_rejected.disconnect(record_signal)
 
-    ((sender, given),) = told
+    ((sender, kwargs),) = received_signals
     rejection = only_rejection(lease.job_id)
     assert sender is Rejection
-    assert given.pop("late_by") == rejection.late_by
-    del given["signal"]
-    assert given == {
+    assert kwargs.pop("late_by") == rejection.late_by
+    del kwargs["signal"]
+    assert kwargs == {
         "job_id": lease.job_id,
         "generation": 1,
         "current_generation": 2,
@@ -313,15 +313,15 @@ def test_a_refusal_is_told_once_to_receivers_and_to_the_log_without_a_payload(le
     assert "hunter2" not in caplog.text
 
 
-BODIES = {"raises": "RAISE EXCEPTION 'the ledger is full';", "returns nothing": "RETURN NULL;"}
+TRIGGER_BODIES = {"raises": "RAISE EXCEPTION 'the ledger is full';", "returns nothing": "RETURN NULL;"}
 
 
-@pytest.fixture(params=BODIES)
-def broken_ledger(request):
+@pytest.fixture(params=TRIGGER_BODIES)
+def broken_rejection_table(request):
     with connection.cursor() as cursor:
         cursor.execute(
             "CREATE FUNCTION refuse_row() RETURNS trigger LANGUAGE plpgsql AS"
-            f" $$ BEGIN {BODIES[request.param]} END $$"
+            f" $$ BEGIN {TRIGGER_BODIES[request.param]} END $$"
         )
         cursor.execute(
             "CREATE TRIGGER refuse BEFORE INSERT ON django_pgqueue_rejection"
@@ -332,8 +332,8 @@ def broken_ledger(request):
         cursor.execute("DROP FUNCTION refuse_row CASCADE")
 
 
-@pytest.mark.usefixtures("broken_ledger")
-def test_a_refusal_that_cannot_be_recorded_is_still_a_refusal_and_is_logged(caplog):
+@pytest.mark.usefixtures("broken_rejection_table")
+def test_write_is_rejected_and_logged_even_if_recording_fails(caplog):
     Job.objects.create(task="shop.tasks.send")
     (first,) = claim.claim(worker="A")
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
@@ -346,14 +346,14 @@ def test_a_refusal_that_cannot_be_recorded_is_still_a_refusal_and_is_logged(capl
 
 
 @task
-def nothing() -> None:
+def noop() -> None:
     """Do nothing."""
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_rolled_back_caller_leaves_a_refusal_on_record() -> None:
+def test_rejection_record_survives_set_rollback() -> None:
     """The ledger is written in a transaction of its own. Report 27."""
-    nothing.enqueue()
+    noop.enqueue()
     first = claim_one()
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
     claim.reclaim(worker="B")

@@ -28,14 +28,14 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @every_write
-def test_the_owner_s_write_is_accepted_and_leaves_no_rejection(action, lease):
+def test_write_with_current_lease_is_accepted(action, lease):
     assert WRITES[action](lease) == Verdict.ACCEPTED
     assert not Rejection.objects.exists()
 
 
 @every_write
 @pytest.mark.parametrize("move", MOVES)
-def test_a_write_for_a_job_that_has_moved_on_is_refused_and_changes_nothing(action, move, lease):
+def test_stale_write_is_rejected_and_changes_nothing(action, move, lease):
     """Every worker-side write with an old generation. Reports 15, 27 and 38."""
     moved, verdict, state = MOVES[move]
     moved(lease)
@@ -53,7 +53,7 @@ def test_a_write_for_a_job_that_has_moved_on_is_refused_and_changes_nothing(acti
 
 
 @every_write
-def test_an_expired_lease_that_nobody_reclaimed_is_refused_under_strict_fencing_only(action, lease):
+def test_expired_unreclaimed_lease_is_rejected_only_with_strict_fencing(action, lease):
     strict = lease._replace(fencing="strict")
     assert renew(strict) == Verdict.ACCEPTED
     expire(lease.job_id, ago=timedelta(minutes=1))
@@ -67,48 +67,48 @@ def test_an_expired_lease_that_nobody_reclaimed_is_refused_under_strict_fencing_
     assert WRITES[action](lease) == Verdict.ACCEPTED
 
 
-SAME = [("complete", "complete"), ("release", "release"), ("release", "snooze"), ("snooze", "release")]
-SAME += [("snooze", "snooze"), ("fail", "fail"), ("fail", "fail_and_retry"), ("fail_and_retry", "fail")]
-SAME += [("fail_and_retry", "fail_and_retry")]
+EQUIVALENT_OUTCOMES = [("complete", "complete"), ("release", "release"), ("release", "snooze"), ("snooze", "release")]
+EQUIVALENT_OUTCOMES += [("snooze", "snooze"), ("fail", "fail"), ("fail", "fail_and_retry"), ("fail_and_retry", "fail")]
+EQUIVALENT_OUTCOMES += [("fail_and_retry", "fail_and_retry")]
 
 
 @pytest.mark.parametrize(("first", "second"), [(first, second) for first in ENDINGS for second in ENDINGS])
-def test_a_second_ending_of_one_generation_is_already_accepted_if_it_is_the_same_and_else_refused(
+def test_second_outcome_is_rejected_unless_equivalent_to_first(
     first, second, lease
 ):
     """The reply of an earlier commit may have been lost: asking again is answered, and records no refusal."""
     assert ENDINGS[first](lease) == Verdict.ACCEPTED
     before = list(Job.objects.values()), list(Failure.objects.values())
-    same = (first, second) in SAME
+    same = (first, second) in EQUIVALENT_OUTCOMES
     assert ENDINGS[second](lease) == (Verdict.ALREADY_ACCEPTED if same else Verdict.NOT_RUNNING)
     assert (list(Job.objects.values()), list(Failure.objects.values())) == before
     assert Rejection.objects.count() == (0 if same else 1)
 
 
-@pytest.mark.parametrize("ending", ENDINGS)
-def test_a_renewal_after_the_own_ending_is_not_running(ending, lease):
-    ENDINGS[ending](lease)
+@pytest.mark.parametrize("outcome", ENDINGS)
+def test_renewal_after_outcome_is_rejected_as_not_running(outcome, lease):
+    ENDINGS[outcome](lease)
     assert renew(lease) == Verdict.NOT_RUNNING
     assert only_rejection(lease.job_id).action == "renew"
 
 
-def test_a_claim_that_was_never_committed_owns_nothing(lease):
+def test_completion_for_uncommitted_claim_is_rejected(lease):
     """A worker that believes in a rolled-back claim of a later generation is refused."""
-    never = lease._replace(generation=2)
-    assert consumer.complete(never) == Verdict.NOT_RUNNING
+    uncommitted = lease._replace(generation=2)
+    assert consumer.complete(uncommitted) == Verdict.NOT_RUNNING
     rejection = only_rejection(lease.job_id)
     assert (rejection.generation, rejection.current_generation, rejection.late_by) == (2, 1, None)
     assert complete(lease) == Verdict.ACCEPTED
 
 
-def test_a_batch_gives_each_its_own_verdict():
+def test_batch_returns_separate_verdict_for_each_job():
     """One statement for accepted, repeated, superseded, expired, ended and deleted jobs alike.
 
     Reports 76 and 141.
     """
     ids = new_jobs(6)
-    held = dict(zip(ids, claim.claim(worker="A", limit=6), strict=True))
-    good, twice, moved, late, ended, gone = (held[job_id] for job_id in ids)
+    leases = dict(zip(ids, claim.claim(worker="A", limit=6), strict=True))
+    good, twice, moved, late, ended, gone = (leases[job_id] for job_id in ids)
     complete(twice)
     reclaimed(moved)
     late = late._replace(fencing="strict")
@@ -116,8 +116,8 @@ def test_a_batch_gives_each_its_own_verdict():
     release(ended)
     row(gone.job_id).delete()
 
-    asked = [outcomes.AttemptOutcome.done(item) for item in (gone, ended, late, moved, twice, good)]
-    replies = {reply.outcome.lease.job_id: str(reply.verdict) for reply in end_batch(asked)}
+    completions = [outcomes.AttemptOutcome.done(item) for item in (gone, ended, late, moved, twice, good)]
+    replies = {reply.outcome.lease.job_id: str(reply.verdict) for reply in end_batch(completions)}
     assert [replies[job_id] for job_id in ids] == [
         "accepted",
         "already_accepted",
@@ -129,7 +129,7 @@ def test_a_batch_gives_each_its_own_verdict():
     assert Rejection.objects.count() == 4
 
 
-SENT = {
+OUTCOME_WRITES = {
     "complete": (lambda lease: consumer.complete(lease, 1), "done"),
     "fail": (lambda lease: consumer.fail(lease, ValueError()), "failed"),
     "fail and retry": (lambda lease: consumer.fail(lease, ValueError(), delay=timedelta(0)), "ready"),
@@ -139,11 +139,11 @@ SENT = {
 
 
 @pytest.mark.parametrize("at", ["reply", "request"])
-@pytest.mark.parametrize("write", SENT)
-def test_a_write_that_is_sent_again_gets_the_verdict_of_the_first(write: str, at: str) -> None:
+@pytest.mark.parametrize("write", OUTCOME_WRITES)
+def test_write_resent_after_connection_loss_is_applied_once(write: str, at: str) -> None:
     job_id = new_job()
     lease = claim_one("A")
-    send, state = SENT[write]
+    send, state = OUTCOME_WRITES[write]
     with bad_line(at=at), pytest.raises(OperationalError):
         send(lease)
     assert row(job_id).state == (state if at == "reply" else "running")
@@ -154,13 +154,13 @@ def test_a_write_that_is_sent_again_gets_the_verdict_of_the_first(write: str, at
 
 
 @pytest.mark.parametrize("write", ["fail and retry", "release"])
-def test_an_ending_that_went_through_is_still_already_accepted_when_the_job_has_been_claimed_again(
+def test_repeated_outcome_is_already_accepted_after_next_claim(
     write: str,
 ) -> None:
     """The next claim may come before the worker can ask; the ledger must not accuse it of being stale."""
     job_id = new_job()
     lease = claim_one("A")
-    send, _ = SENT[write]
+    send, _ = OUTCOME_WRITES[write]
     assert send(lease) == Verdict.ACCEPTED
     newer = claim_one("B")
     assert newer.generation == 2
@@ -171,11 +171,11 @@ def test_an_ending_that_went_through_is_still_already_accepted_when_the_job_has_
     assert consumer.complete(newer) == Verdict.ACCEPTED
 
 
-@pytest.mark.parametrize("write", SENT)
-def test_a_generation_whose_lease_ran_out_gets_no_credit_for_that(write: str) -> None:
+@pytest.mark.parametrize("write", OUTCOME_WRITES)
+def test_outcome_after_reclaim_is_rejected_as_superseded(write: str) -> None:
     new_job()
     lease = claim_one("A")
     reclaimed(lease)
-    send, _ = SENT[write]
+    send, _ = OUTCOME_WRITES[write]
     assert send(lease) == Verdict.SUPERSEDED
     assert Rejection.objects.count() == 1

@@ -21,7 +21,7 @@ from django_pgqueue.models import Job
 from tests.support.tools import claim_one, new_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
-SOON = Backoff(base=timedelta(milliseconds=10), cap=timedelta(milliseconds=10), jitter=0)
+SHORT_BACKOFF = Backoff(base=timedelta(milliseconds=10), cap=timedelta(milliseconds=10), jitter=0)
 
 
 @task(max_attempts=1)
@@ -34,7 +34,7 @@ async def afail() -> None:
     raise LookupError("no such order")
 
 
-@task(max_attempts=2, backoff=SOON)
+@task(max_attempts=2, backoff=SHORT_BACKOFF)
 def fail_twice() -> None:
     raise LookupError("not yet")
 
@@ -51,7 +51,7 @@ def succeed() -> None:
 
 
 @task(max_attempts=1, takes_context=True)
-def fail_once_it_has_failed(context: JobContext) -> None:
+def raise_after_finalization(context: JobContext) -> None:
     """Raise after the lease has expired, and somebody else has ended the job."""
     with transaction.atomic():  # or this worker's heartbeat may renew it in between
         Job.objects.filter(pk=context.job_id).update(lease_until="2000-01-01T00:00Z")
@@ -65,7 +65,7 @@ def run_worker() -> None:
 
 
 @pytest.fixture
-def heard(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
+def logs(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
     """Capture every logger except Django's task logger, with a `task_finished` receiver connected."""
 
     def listen(**kwargs: object) -> None:
@@ -86,10 +86,10 @@ def heard(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
     ],
     ids=["task", "async task", "timeout"],
 )
-def test_a_job_that_has_failed_is_one_error_with_its_traceback(heard, job, kind: str, cause: str) -> None:
+def test_failed_job_logs_one_error_with_traceback(logs, job, kind: str, cause: str) -> None:
     result = job.enqueue()
     run_worker()
-    (record,) = [record for record in heard.records if record.levelno >= logging.ERROR]
+    (record,) = [record for record in logs.records if record.levelno >= logging.ERROR]
     assert record.name == "django_pgqueue"
     assert record.exc_info[0].__name__ == cause
     assert (record.event, record.kind, record.job_id) == ("failed", kind, int(result.id))
@@ -98,28 +98,28 @@ def test_a_job_that_has_failed_is_one_error_with_its_traceback(heard, job, kind:
     assert "\n" not in record.getMessage()
 
 
-def test_an_attempt_that_is_tried_again_is_one_warning_that_says_when(heard) -> None:
+def test_retried_attempt_logs_warning_with_delay(logs) -> None:
     fail_twice.enqueue()
     run_worker()
-    first, last = (record for record in heard.records if record.levelno >= logging.WARNING)
+    first, last = (record for record in logs.records if record.levelno >= logging.WARNING)
     assert (first.levelname, first.event, first.attempt) == ("WARNING", "attempt_failed", 1)
     assert first.getMessage().endswith("attempt 1 of 2 failed: LookupError: not yet; retrying in 0.0 s")
     assert (last.levelname, last.event, last.attempt) == ("ERROR", "failed", 2)
 
 
-def test_a_job_that_is_done_is_one_line_with_its_duration(heard) -> None:
+def test_successful_job_logs_one_record_with_duration(logs) -> None:
     result = succeed.enqueue()
     run_worker()
-    ended = [
-        record for record in heard.records if "done" in record.getMessage() or "SUCC" in record.getMessage()
+    done_records = [
+        record for record in logs.records if "done" in record.getMessage() or "SUCC" in record.getMessage()
     ]
-    (record,) = ended
+    (record,) = done_records
     assert (record.levelname, record.event, record.job_id) == ("INFO", "done", int(result.id))
     assert (record.task, record.attempt) == (succeed.module_path, 1)
     assert 0 <= record.duration < 60
 
 
-def test_a_job_that_is_done_makes_no_line_that_nobody_reads(caplog) -> None:
+def test_success_is_not_logged_when_info_is_disabled(caplog) -> None:
     new_job()
     done = WriteResult(outcome=AttemptOutcome.done(claim_one("A")), state=State.DONE)
     with caplog.at_level(logging.INFO, "django_pgqueue"):
@@ -128,33 +128,33 @@ def test_a_job_that_is_done_makes_no_line_that_nobody_reads(caplog) -> None:
             assert not should_log_outcome(done)
 
 
-def test_without_a_line_of_the_queues_own_that_of_django_appears(caplog) -> None:
+def test_django_task_logger_logs_success_once(caplog) -> None:
     with caplog.at_level(logging.INFO, TASKS_PACKAGE):
         succeed.enqueue()
         run_worker()
     assert len([record for record in caplog.records if "state=SUCCESSFUL" in record.getMessage()]) == 1
 
 
-def test_a_job_whose_last_lease_has_expired_is_one_error(heard) -> None:
+def test_lease_expiry_on_last_attempt_logs_one_error(logs) -> None:
     job = new_job(max_attempts=1)
     claim.claim(worker="A")
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
     ExhaustedJobFinalizer(using="default").run_once()
-    (record,) = [record for record in heard.records if record.levelno >= logging.WARNING]
+    (record,) = [record for record in logs.records if record.levelno >= logging.WARNING]
     assert (record.levelname, record.event, record.kind) == ("ERROR", "failed", "lease_expired")
     assert (record.job_id, record.worker, record.attempt) == (job, "A", 1)
     assert record.duration >= 0
 
 
-def test_an_attempt_that_fails_once_its_job_has_failed_is_no_second_error(heard) -> None:
+def test_stale_attempt_of_failed_job_logs_no_second_error(logs) -> None:
     """Its worker was frozen, or cut off: another one has ended the job, and said so."""
-    fail_once_it_has_failed.enqueue()
+    raise_after_finalization.enqueue()
     run_worker()
-    errors = [record for record in heard.records if record.levelno >= logging.ERROR]
+    errors = [record for record in logs.records if record.levelno >= logging.ERROR]
     assert [(record.event, record.kind) for record in errors] == [("failed", "lease_expired")]
 
 
-def test_a_cancelled_job_is_no_error(heard) -> None:
+def test_cancelled_job_logs_warning(logs) -> None:
     from django_pgqueue.operations import transitions
 
     new_job(task=f"{__name__}.succeed")
@@ -162,12 +162,12 @@ def test_a_cancelled_job_is_no_error(heard) -> None:
     transitions.cancel(lease.job_id)
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
     ExhaustedJobFinalizer(using="default").run_once()
-    (record,) = [record for record in heard.records if record.levelno >= logging.WARNING]
+    (record,) = [record for record in logs.records if record.levelno >= logging.WARNING]
     assert (record.levelname, record.event) == ("WARNING", "cancelled")
 
 
 @pytest.mark.parametrize("debug", [False, True])
-def test_a_worker_shows_each_job_that_is_done_only_with_debug_or_if_asked_for_more(debug: bool) -> None:
+def test_worker_logs_successes_only_with_debug_or_high_verbosity(debug: bool) -> None:
     from django_pgqueue.management.commands.runworker import get_log_levels
 
     with override_settings(DEBUG=debug):

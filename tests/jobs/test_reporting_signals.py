@@ -25,7 +25,7 @@ from django_pgqueue.signals import completion_rejected, job_failed
 from testproject.shop.models import Order
 
 SIGNALS = {"enqueued": task_enqueued, "started": task_started, "finished": task_finished}
-AT_ONCE = Backoff(base=timedelta(0), cap=timedelta(0))
+NO_BACKOFF = Backoff(base=timedelta(0), cap=timedelta(0))
 Listen = Callable[[Signal, Callable[..., None]], None]
 
 
@@ -39,7 +39,7 @@ async def treble(number: int) -> int:
     return number * 3
 
 
-@task(max_attempts=2, backoff=AT_ONCE)
+@task(max_attempts=2, backoff=NO_BACKOFF)
 def always_fail() -> None:
     raise LookupError("no")
 
@@ -61,29 +61,29 @@ def listen() -> Iterator[Listen]:
 
 
 @pytest.fixture
-def told(listen: Listen) -> list[tuple[str, type, Any]]:
+def received_signals(listen: Listen) -> list[tuple[str, type, Any]]:
     """Return the list that every signal of `django.tasks` is noted in."""
-    notes: list[tuple[str, type, Any]] = []
+    calls: list[tuple[str, type, Any]] = []
     for name, signal in SIGNALS.items():
 
-        def note(sender: type, task_result: Any, name: str = name, **kwargs: Any) -> None:
-            notes.append((name, sender, task_result))
+        def record_signal(sender: type, task_result: Any, name: str = name, **kwargs: Any) -> None:
+            calls.append((name, sender, task_result))
 
-        listen(signal, note)
-    return notes
+        listen(signal, record_signal)
+    return calls
 
 
 @pytest.mark.django_db(transaction=True)
-def test_the_signals_of_django_tasks_are_sent_by_the_backend_class(told) -> None:
+def test_signals_of_django_tasks_are_sent_by_backend_class(received_signals) -> None:
     """Report 138."""
     result = double.enqueue(21)
     run_worker()
-    assert [(name, sender) for name, sender, _ in told] == [
+    assert [(name, sender) for name, sender, _ in received_signals] == [
         ("enqueued", PgQueueBackend),
         ("started", PgQueueBackend),
         ("finished", PgQueueBackend),
     ]
-    enqueued, started, finished = (task_result for _, _, task_result in told)
+    enqueued, started, finished = (task_result for _, _, task_result in received_signals)
     assert {enqueued.id, started.id, finished.id} == {result.id}
     assert [enqueued.status, started.status, finished.status] == [
         TaskResultStatus.READY,
@@ -97,20 +97,20 @@ def test_the_signals_of_django_tasks_are_sent_by_the_backend_class(told) -> None
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_failed_job_has_finished_once_although_it_started_twice(told, listen) -> None:
+def test_retried_job_sends_task_started_twice_and_task_finished_once(received_signals, listen) -> None:
     """Report 138."""
     failed: list[dict[str, Any]] = []
     listen(job_failed, lambda **kwargs: failed.append(kwargs))
     result = always_fail.enqueue()
     run_worker()
-    assert [name for name, _, _ in told] == ["enqueued", "started", "started", "finished"]
-    finished = told[-1][2]
+    assert [name for name, _, _ in received_signals] == ["enqueued", "started", "started", "finished"]
+    finished = received_signals[-1][2]
     assert (finished.status, finished.attempts) == (TaskResultStatus.FAILED, 2)
     assert finished.errors[-1].exception_class is LookupError
-    (notice,) = failed
-    assert notice["sender"] is Job
-    assert (str(notice["job_id"]), notice["generation"], notice["queue"]) == (result.id, 2, "default")
-    assert (notice["task"], notice["kind"]) == (always_fail.module_path, FailureKind.ERROR)
+    (signal_kwargs,) = failed
+    assert signal_kwargs["sender"] is Job
+    assert (str(signal_kwargs["job_id"]), signal_kwargs["generation"], signal_kwargs["queue"]) == (result.id, 2, "default")
+    assert (signal_kwargs["task"], signal_kwargs["kind"]) == (always_fail.module_path, FailureKind.ERROR)
 
 
 @pytest.mark.django_db(transaction=True)
@@ -118,8 +118,8 @@ def test_a_failed_job_has_finished_once_although_it_started_twice(told, listen) 
     "argument", ["9" * 5000, "[" * 3000 + "]" * 3000], ids=["5,000 digits", "3,000 levels"]
 )
 @pytest.mark.parametrize("lost", [False, True])
-def test_a_job_whose_arguments_python_cannot_read_is_told_of_as_any_other(
-    told, argument: str, lost: bool
+def test_signals_are_sent_for_job_with_undecodable_arguments(
+    received_signals, argument: str, lost: bool
 ) -> None:
     """Plain SQL may have written them; also one that ends because its lease ran out. Report 213."""
     with connection.cursor() as cursor:
@@ -130,23 +130,23 @@ def test_a_job_whose_arguments_python_cannot_read_is_told_of_as_any_other(
     if lost:
         claim(worker="w-1")
         Job.objects.update(lease_until="2000-01-01T00:00Z")
-        (spent,) = finalize_exhausted_jobs()
-        send_terminated_job_signals(spent, using="default")
+        (exhausted,) = finalize_exhausted_jobs()
+        send_terminated_job_signals(exhausted, using="default")
     else:
         run_worker()
-    assert [name for name, _, _ in told] == (["finished"] if lost else ["started", "finished"])
-    assert told[-1][2].status == TaskResultStatus.FAILED
+    assert [name for name, _, _ in received_signals] == (["finished"] if lost else ["started", "finished"])
+    assert received_signals[-1][2].status == TaskResultStatus.FAILED
 
 
-def refuse(**kwargs: Any) -> None:
+def failing_receiver(**kwargs: Any) -> None:
     raise RuntimeError("a receiver of the user's")
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_receiver_that_raises_changes_nothing(listen: Listen, told) -> None:
+def test_receiver_that_raises_changes_nothing(listen: Listen, received_signals) -> None:
     """Report 138."""
     for signal in (*SIGNALS.values(), job_failed):
-        listen(signal, refuse)
+        listen(signal, failing_receiver)
     with transaction.atomic():
         good, bad = double.enqueue(21), always_fail.enqueue()
         Order.objects.create(number="the caller's own", amount=1)
@@ -159,7 +159,7 @@ def test_a_receiver_that_raises_changes_nothing(listen: Listen, told) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_receiver_that_breaks_its_connection_changes_nothing(listen: Listen) -> None:
+def test_receiver_that_breaks_its_connection_changes_nothing(listen: Listen) -> None:
     """Report 138."""
 
     def break_connection(**kwargs: Any) -> None:
@@ -180,34 +180,34 @@ def test_a_receiver_that_breaks_its_connection_changes_nothing(listen: Listen) -
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_receiver_may_use_the_database_also_for_an_async_task(listen: Listen) -> None:
+def test_receiver_may_use_database_also_for_async_task(listen: Listen) -> None:
     """As under Django's own backend; a monitoring app keeps rows of what it hears."""
-    seen = []
+    states = []
 
-    def look(task_result: Any, **kwargs: Any) -> None:
-        seen.append((task_result.id, Job.objects.get(pk=task_result.id).state))
+    def record_state(task_result: Any, **kwargs: Any) -> None:
+        states.append((task_result.id, Job.objects.get(pk=task_result.id).state))
 
-    listen(task_started, look)
-    listen(task_finished, look)
+    listen(task_started, record_state)
+    listen(task_finished, record_state)
     result = treble.enqueue(14)
     run_worker()
     result.refresh()
-    assert (seen, result.return_value) == ([(result.id, "running"), (result.id, "done")], 42)
+    assert (states, result.return_value) == ([(result.id, "running"), (result.id, "done")], 42)
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_logging_handler_that_raises_changes_nothing(listen: Listen) -> None:
+def test_logging_handler_that_raises_changes_nothing(listen: Listen) -> None:
     """Report 138."""
 
-    class Broken(logging.Handler):
+    class FailingHandler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
             raise RuntimeError("a handler of the user's")
 
     for signal in (*SIGNALS.values(), job_failed):  # Django logs what a receiver raised
-        listen(signal, refuse)
+        listen(signal, failing_receiver)
     names = ("django_pgqueue", "django.tasks", "django_tasks", "django.dispatch")
     loggers = [logging.getLogger(name) for name in names]
-    handler = Broken()
+    handler = FailingHandler()
     for logger in loggers:
         logger.addHandler(handler)
     try:
@@ -223,7 +223,7 @@ def test_a_logging_handler_that_raises_changes_nothing(listen: Listen) -> None:
 
 
 @task(takes_context=True)
-def be_overtaken(context: JobContext) -> str:
+def lose_lease(context: JobContext) -> str:
     """Lose the job to another claim while running."""
     Job.objects.filter(pk=context.job_id).update(lease_until="2000-01-01T00:00Z")
     Job.objects.filter(pk=context.job_id).update(
@@ -233,33 +233,33 @@ def be_overtaken(context: JobContext) -> str:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_refused_completion_is_told_and_is_no_finish(listen: Listen, told) -> None:
+def test_rejected_completion_sends_completion_rejected_not_task_finished(listen: Listen, received_signals) -> None:
     rejected: list[dict[str, Any]] = []
     listen(completion_rejected, lambda **kwargs: rejected.append(kwargs))
-    listen(completion_rejected, refuse)
-    result = be_overtaken.enqueue()
+    listen(completion_rejected, failing_receiver)
+    result = lose_lease.enqueue()
     run_worker()
-    assert [name for name, _, _ in told] == ["enqueued", "started"]
-    (notice,) = rejected
-    assert (str(notice["job_id"]), notice["generation"], notice["current_generation"]) == (result.id, 1, 2)
-    assert (notice["action"], notice["verdict"]) == (Action.COMPLETE, Verdict.SUPERSEDED)
+    assert [name for name, _, _ in received_signals] == ["enqueued", "started"]
+    (signal_kwargs,) = rejected
+    assert (str(signal_kwargs["job_id"]), signal_kwargs["generation"], signal_kwargs["current_generation"]) == (result.id, 1, 2)
+    assert (signal_kwargs["action"], signal_kwargs["verdict"]) == (Action.COMPLETE, Verdict.SUPERSEDED)
     assert Job.objects.get().state == State.RUNNING
 
 
 @pytest.mark.django_db
-def test_the_enqueued_signal_is_sent_inside_the_callers_transaction(told) -> None:
+def test_enqueued_signal_is_sent_inside_callers_transaction(received_signals) -> None:
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         double.enqueue(1)
-        assert [name for name, _, _ in told] == ["enqueued"]
+        assert [name for name, _, _ in received_signals] == ["enqueued"]
         raise ZeroDivisionError
 
 
 @pytest.mark.django_db
-def test_the_lower_level_sends_no_signals_of_django_tasks(told) -> None:
+def test_consumer_api_sends_no_task_started_or_task_finished(received_signals) -> None:
     double.enqueue(1)
     (lease,) = claim(worker="w-1")
     complete(lease, 2)
-    assert [name for name, _, _ in told] == ["enqueued"]
+    assert [name for name, _, _ in received_signals] == ["enqueued"]
 
 
 @pytest.mark.django_db(transaction=True)
@@ -281,7 +281,7 @@ def test_django_logs_successes_and_failures(caplog) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_task_finished_is_also_sent_for_a_job_that_its_last_lease_s_end_has_failed():
+def test_task_finished_is_sent_when_last_lease_expires():
     """Whoever waits for the end of a job hears of every end. Reports 8 and 138."""
     from django_pgqueue.backend import PgQueueBackend
     from django_pgqueue.compat import task_finished
@@ -289,17 +289,17 @@ def test_task_finished_is_also_sent_for_a_job_that_its_last_lease_s_end_has_fail
     from django_pgqueue.maintenance.expire import ExhaustedJobFinalizer
     from django_pgqueue.models import Job
 
-    heard = []
+    received = []
 
-    def note(sender, task_result, **kwargs):
-        heard.append((sender, task_result.id, str(task_result.status), len(task_result.errors)))
+    def record_signal(sender, task_result, **kwargs):
+        received.append((sender, task_result.id, str(task_result.status), len(task_result.errors)))
 
     job = Job.objects.create(task="no.such.task", max_attempts=1)
     jobs_claim.claim(worker="A")
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
-    task_finished.connect(note)
+    task_finished.connect(record_signal)
     try:
         assert ExhaustedJobFinalizer(using="default").run_once() == 1
     finally:
-        task_finished.disconnect(note)
-    assert heard == [(PgQueueBackend, str(job.pk), "FAILED", 1)]
+        task_finished.disconnect(record_signal)
+    assert received == [(PgQueueBackend, str(job.pk), "FAILED", 1)]

@@ -30,27 +30,27 @@ WORKER = "somebody-1"
 
 
 @pytest.mark.django_db
-def test_a_ready_job() -> None:
+def test_ready_job_has_ready_status() -> None:
     result = succeed.enqueue(1)
-    for one in (result, succeed.get_result(result.id)):
-        assert (one.status, one.is_finished, one.attempts) == (TaskResultStatus.READY, False, 0)
-        assert (one.started_at, one.finished_at, one.last_attempted_at) == (None, None, None)
-        assert (one.errors, one.worker_ids, one.backend) == ([], [], "default")
-        assert (one.args, one.kwargs, one.task) == ([1], {}, succeed)
+    for task_result in (result, succeed.get_result(result.id)):
+        assert (task_result.status, task_result.is_finished, task_result.attempts) == (TaskResultStatus.READY, False, 0)
+        assert (task_result.started_at, task_result.finished_at, task_result.last_attempted_at) == (None, None, None)
+        assert (task_result.errors, task_result.worker_ids, task_result.backend) == ([], [], "default")
+        assert (task_result.args, task_result.kwargs, task_result.task) == ([1], {}, succeed)
         with pytest.raises(ValueError, match="not finished"):
-            one.return_value  # noqa: B018
+            task_result.return_value  # noqa: B018
     assert succeed.get_result(result.id).enqueued_at == result.enqueued_at
 
 
 @pytest.mark.django_db
-def test_a_scheduled_job() -> None:
+def test_scheduled_job_has_ready_status() -> None:
     result = succeed.using(run_after=timedelta(hours=1)).enqueue()
-    again = succeed.get_result(result.id)
-    assert again.status == result.status == TaskResultStatus.READY
-    assert again.task == result.task == succeed.using(run_after=timedelta(hours=1))
+    fetched = succeed.get_result(result.id)
+    assert fetched.status == result.status == TaskResultStatus.READY
+    assert fetched.task == result.task == succeed.using(run_after=timedelta(hours=1))
 
 
-AT = datetime(2020, 2, 29, 12, 30, 15, 123456, tzinfo=timezone(timedelta(hours=9)))
+RUN_AFTER = datetime(2020, 2, 29, 12, 30, 15, 123456, tzinfo=timezone(timedelta(hours=9)))
 
 
 @pytest.mark.django_db
@@ -58,8 +58,8 @@ AT = datetime(2020, 2, 29, 12, 30, 15, 123456, tzinfo=timezone(timedelta(hours=9
     "changes",
     [
         {},
-        {"run_after": AT},
-        {"run_after": AT.replace(year=2096)},
+        {"run_after": RUN_AFTER},
+        {"run_after": RUN_AFTER.replace(year=2096)},
         {"run_after": timedelta(days=36_000, microseconds=1)},
         {"run_after": timedelta(hours=-1)},
         {"priority": -7, "queue_name": "reports", "unique_key": "k", "max_attempts": 9},
@@ -67,37 +67,37 @@ AT = datetime(2020, 2, 29, 12, 30, 15, 123456, tzinfo=timezone(timedelta(hours=9
     ],
     ids=str,
 )
-def test_a_result_that_is_read_back_equals_the_one_of_its_enqueue(changes: dict[str, Any]) -> None:
+def test_fetched_result_equals_enqueue_result(changes: dict[str, Any]) -> None:
     """Also after a retry, which gives the row another time."""
     task = succeed.using(**changes)
     result = task.enqueue({1: (2, b"text")})
-    again = succeed.get_result(result.id)
-    assert again == result
-    assert again.task == result.task == task
+    fetched = succeed.get_result(result.id)
+    assert fetched == result
+    assert fetched.task == result.task == task
 
     Job.objects.update(state="ready", run_after="2020-01-01T00:00Z")
     (lease,) = claim(worker=WORKER)
-    seen_by_the_job = result_from_lease(lease, status=TaskResultStatus.RUNNING, task=succeed).task
-    assert (seen_by_the_job.run_after, seen_by_the_job.run_in) == (task.run_after, task.run_in)
+    running_task = result_from_lease(lease, status=TaskResultStatus.RUNNING, task=succeed).task
+    assert (running_task.run_after, running_task.run_in) == (task.run_after, task.run_in)
     fail(lease, ValueError("no"), delay=timedelta(days=1))
     assert succeed.get_result(result.id).task == task
 
 
 @pytest.mark.django_db
-def test_jobs_that_were_enqueued_together_have_the_task_that_they_were_enqueued_with() -> None:
-    for task in (succeed.using(run_after=AT), succeed.using(run_after=timedelta(hours=1)), succeed):
+def test_bulk_results_preserve_task_options() -> None:
+    for task in (succeed.using(run_after=RUN_AFTER), succeed.using(run_after=timedelta(hours=1)), succeed):
         assert [result.task for result in task.enqueue_many([1, 2])] == [task] * 2
 
 
 @pytest.mark.django_db
-def test_a_job_that_sql_has_scheduled_tells_its_time() -> None:
+def test_result_of_directly_inserted_job_has_run_after() -> None:
     at = datetime(2096, 1, 1, tzinfo=UTC)
     job = Job.objects.create(task=succeed.module_path, state="scheduled", run_after=at)
     assert succeed.get_result(str(job.pk)).task == succeed.using(run_after=at)
 
 
 @pytest.mark.django_db
-def test_a_running_job() -> None:
+def test_running_job_has_running_status() -> None:
     result = succeed.enqueue()
     claim(worker=WORKER)
     result.refresh()
@@ -109,7 +109,7 @@ def test_a_running_job() -> None:
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("value", [None, 0, "", False, [], {"a": [1, None]}, "text", 1.5, [1, [2]]])
-def test_a_successful_job_keeps_its_return_value(value: Any) -> None:
+def test_successful_job_keeps_its_return_value(value: Any) -> None:
     result = succeed.enqueue()
     (lease,) = claim(worker=WORKER)
     assert complete(lease, value) == Verdict.ACCEPTED
@@ -121,7 +121,7 @@ def test_a_successful_job_keeps_its_return_value(value: Any) -> None:
 
 
 @pytest.mark.django_db
-def test_a_failed_job_lists_every_error() -> None:
+def test_failed_job_lists_every_error() -> None:
     result = succeed.using(max_attempts=2).enqueue()
     for number in (1, 2):
         (lease,) = claim(worker=f"w-{number}")
@@ -140,7 +140,7 @@ def test_a_failed_job_lists_every_error() -> None:
 
 
 @pytest.mark.django_db
-def test_a_job_whose_lease_expired_for_good_has_failed_with_lease_lost() -> None:
+def test_lease_expiry_on_last_attempt_reports_lease_lost_error() -> None:
     result = succeed.using(max_attempts=1).enqueue()
     claim(worker=WORKER)
     Job.objects.update(lease_until="2000-01-01T00:00Z")
@@ -152,7 +152,7 @@ def test_a_job_whose_lease_expired_for_good_has_failed_with_lease_lost() -> None
 
 
 @pytest.mark.django_db
-def test_a_cancelled_job_has_failed() -> None:
+def test_cancelled_job_has_failed_status() -> None:
     result = succeed.enqueue()
     cancel(int(result.id))
     result.refresh()
@@ -163,7 +163,7 @@ def test_a_cancelled_job_has_failed() -> None:
 
 
 @pytest.mark.django_db
-def test_a_job_that_an_operator_retries_is_ready_again_and_keeps_its_history() -> None:
+def test_job_that_operator_retries_is_ready_again_and_keeps_its_history() -> None:
     result = succeed.using(max_attempts=1).enqueue()
     (lease,) = claim(worker=WORKER)
     fail(lease, ValueError("no"))
@@ -174,7 +174,7 @@ def test_a_job_that_an_operator_retries_is_ready_again_and_keeps_its_history() -
 
 
 @pytest.mark.django_db
-def test_a_result_costs_two_queries_whatever_has_happened() -> None:
+def test_refresh_uses_two_queries_regardless_of_error_count() -> None:
     result = succeed.using(max_attempts=9).enqueue()
     for _ in range(5):
         (lease,) = claim(worker=WORKER)
@@ -187,7 +187,7 @@ def test_a_result_costs_two_queries_whatever_has_happened() -> None:
 # Rows that this code did not write
 
 
-def row(**columns: Any) -> TaskResult:
+def create_result(**columns: Any) -> TaskResult:
     job = Job.objects.create(task=columns.pop("task", f"{__name__}.succeed"), **columns)
     return task_backends["default"].get_result(str(job.pk))
 
@@ -206,9 +206,9 @@ def row(**columns: Any) -> TaskResult:
         "x" * 500,
     ],
 )
-def test_the_result_of_a_task_whose_code_is_gone_is_readable(path: str) -> None:
+def test_result_of_task_whose_code_is_gone_is_readable(path: str) -> None:
     """Report 103."""
-    result = row(task=path)
+    result = create_result(task=path)
     assert result.status == TaskResultStatus.READY
     assert result.task.name == path.rpartition(".")[2]
     with pytest.raises(ImportError, match="no longer exists"):
@@ -218,16 +218,16 @@ def test_the_result_of_a_task_whose_code_is_gone_is_readable(path: str) -> None:
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("body", ["1 / 0", "def broken(:", "raise SystemExit(3)"])
-def test_the_result_of_a_task_whose_module_is_broken_is_readable(tmp_path, monkeypatch, body: str) -> None:
+def test_result_of_task_whose_module_is_broken_is_readable(tmp_path, monkeypatch, body: str) -> None:
     (tmp_path / "broken_module.py").write_text(body)
     monkeypatch.syspath_prepend(tmp_path)
     sys.modules.pop("broken_module", None)
-    assert row(task="broken_module.send").task.name == "send"
+    assert create_result(task="broken_module.send").task.name == "send"
 
 
 @pytest.mark.django_db
-def test_the_result_of_a_job_whose_queue_is_gone_is_readable() -> None:
-    result = row(queue="gone", priority=7)
+def test_result_of_job_whose_queue_is_gone_is_readable() -> None:
+    result = create_result(queue="gone", priority=7)
     assert (result.task.queue_name, result.task.priority) == ("gone", 7)
     assert result.task.func is succeed.func
     result.refresh()
@@ -235,9 +235,9 @@ def test_the_result_of_a_job_whose_queue_is_gone_is_readable() -> None:
 
 
 @pytest.mark.django_db
-def test_the_result_of_a_job_whose_backend_is_gone_is_readable() -> None:
+def test_result_of_job_whose_backend_is_gone_is_readable() -> None:
     """Report 139."""
-    assert row(backend="gone").backend == "gone"
+    assert create_result(backend="gone").backend == "gone"
 
 
 @pytest.mark.django_db
@@ -245,7 +245,7 @@ def test_the_result_of_a_job_whose_backend_is_gone_is_readable() -> None:
     "payload",
     [[], None, 5, "text", {}, {"args": 5}, {"args": None, "kwargs": []}, {"args": {"a": 1}, "kwargs": [1]}],
 )
-def test_the_result_of_a_job_with_another_payload_is_readable(payload: Any) -> None:
+def test_result_with_malformed_payload_is_readable(payload: Any) -> None:
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO django_pgqueue_job (task, payload) VALUES (%s, %s::jsonb) RETURNING id",
@@ -256,16 +256,16 @@ def test_the_result_of_a_job_with_another_payload_is_readable(payload: Any) -> N
 
 
 @pytest.mark.django_db
-def test_a_state_of_a_newer_version_counts_as_not_finished() -> None:
+def test_unknown_state_counts_as_unfinished() -> None:
     """Report 137."""
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_job DROP CONSTRAINT pgqueue_job_state")
-    result = row(state="paused")
+    result = create_result(state="paused")
     assert (result.status, result.is_finished) == (TaskResultStatus.READY, False)
     assert claim(worker=WORKER) == []
 
 
-def written_by_sql(payload: str, value: str) -> TaskResult:
+def create_result_with_sql(payload: str, value: str) -> TaskResult:
     """Return the result of a job that is done, with columns of this JSON text."""
     with connection.cursor() as cursor:
         cursor.execute(
@@ -277,26 +277,26 @@ def written_by_sql(payload: str, value: str) -> TaskResult:
 
 
 @pytest.mark.django_db
-def test_a_number_that_python_cannot_read_is_text_in_a_result() -> None:
+def test_oversized_integer_is_returned_as_string() -> None:
     """Plain SQL may have written it."""
     digits = "9" * 5000
-    result = written_by_sql(f'{{"args": [{digits}, 1], "kwargs": {{"a": 2}}}}', digits)
+    result = create_result_with_sql(f'{{"args": [{digits}, 1], "kwargs": {{"a": 2}}}}', digits)
     assert (result.args, result.kwargs, result.return_value) == ([digits, 1], {"a": 2}, digits)
 
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("levels", [600, 3000, 6000])
-def test_levels_that_python_cannot_walk_leave_a_result_readable(levels: int) -> None:
+def test_result_with_deeply_nested_json_is_readable(levels: int) -> None:
     """How many that are depends on the Python."""
     nested = "[" * levels + "]" * levels
-    result = written_by_sql(f'{{"args": {nested}, "kwargs": {{}}}}', nested)
+    result = create_result_with_sql(f'{{"args": {nested}, "kwargs": {{}}}}', nested)
     assert (result.status, result.kwargs) == (TaskResultStatus.SUCCESSFUL, {})
     assert len(result.args) <= 1
     assert result.return_value
 
 
 @pytest.mark.django_db(transaction=True)
-def test_old_jobs_run_and_rows_of_a_newer_version_are_left_alone() -> None:
+def test_worker_ignores_unknown_states_and_columns() -> None:
     """Report 137."""
     with connection.cursor() as cursor:
         cursor.execute(
@@ -304,11 +304,11 @@ def test_old_jobs_run_and_rows_of_a_newer_version_are_left_alone() -> None:
             " DROP CONSTRAINT pgqueue_job_state"
         )
     try:
-        strange, old = row(state="paused"), succeed.enqueue("x")
+        unknown_state, old = create_result(state="paused"), succeed.enqueue("x")
         run_worker()
         old.refresh()
         assert old.return_value == "x"
-        assert Job.objects.get(pk=strange.id).state == "paused"
+        assert Job.objects.get(pk=unknown_state.id).state == "paused"
     finally:
         Job.objects.all().delete()
         names = ", ".join(f"'{state}'" for state in State.values)
@@ -319,7 +319,7 @@ def test_old_jobs_run_and_rows_of_a_newer_version_are_left_alone() -> None:
             )
 
 
-def test_the_sender_of_an_alias_follows_the_settings() -> None:
+def test_signal_sender_follows_settings_changes() -> None:
     """A receiver in a test under other settings hears of the backend that these name."""
     assert get_signal_sender("default") is PgQueueBackend
     tasks = {"default": {"BACKEND": f"{TASKS_PACKAGE}.backends.dummy.DummyBackend"}}
@@ -332,7 +332,7 @@ def test_the_sender_of_an_alias_follows_the_settings() -> None:
 
 
 @pytest.mark.django_db
-def test_attempts_count_every_claim_also_those_whose_workers_are_forgotten() -> None:
+def test_attempts_counts_all_claims_when_worker_ids_are_truncated() -> None:
     result = succeed.enqueue()
     workers = [f"w-{number}" for number in range(1, 104)]
     for name in workers:

@@ -17,12 +17,12 @@ from django_pgqueue.models import Event, Job
 from tests.support.tools import InThread, claim_one
 from tests.worker.batches import run_worker, succeed
 
-anywhere = pytest.mark.django_db
-committed = pytest.mark.django_db(transaction=True)
+with_db = pytest.mark.django_db
+with_transactional_db = pytest.mark.django_db(transaction=True)
 
 
-@committed
-def test_a_result_is_cancelled_with_an_honest_answer() -> None:
+@with_transactional_db
+def test_cancel_reports_whether_job_was_cancelled_or_only_requested() -> None:
     result = succeed.enqueue()
     assert isinstance(result, JobResult)
     claim_one()
@@ -31,16 +31,16 @@ def test_a_result_is_cancelled_with_an_honest_answer() -> None:
     assert str(succeed.get_result(succeed.enqueue().id).cancel()) == "cancelled"
 
 
-@committed
-def test_a_finished_job_is_returned_with_its_value_and_the_result_is_the_same_object() -> None:
+@with_transactional_db
+def test_wait_on_finished_job_returns_refreshed_self() -> None:
     result = succeed.enqueue(7)
     run_worker()
     assert result.wait(timeout=0) is result
     assert (result.return_value, result.status) == (7, TaskResultStatus.SUCCESSFUL)
 
 
-@committed
-def test_a_wait_ends_with_the_job_in_whatever_way() -> None:
+@with_transactional_db
+def test_wait_returns_when_job_fails() -> None:
     result = succeed.enqueue()
     lease = claim_one()
     waiting = InThread(lambda: result.wait(timeout=timedelta(seconds=60)))
@@ -48,8 +48,8 @@ def test_a_wait_ends_with_the_job_in_whatever_way() -> None:
     assert waiting.result().errors[0].exception_class is ValueError
 
 
-@committed
-def test_a_wait_that_is_over_names_the_state_and_what_to_look_at() -> None:
+@with_transactional_db
+def test_wait_timeout_message_includes_state_and_hint() -> None:
     result = succeed.enqueue()
     with pytest.raises(
         TimeoutError, match=r"still ready after 0\.05 s\. Check that a worker is running for queue 'default'"
@@ -60,16 +60,16 @@ def test_a_wait_that_is_over_names_the_state_and_what_to_look_at() -> None:
         result.wait(timedelta(0))
 
 
-@committed
-def test_a_deleted_job_is_not_waited_for() -> None:
+@with_transactional_db
+def test_wait_on_deleted_job_raises() -> None:
     result = succeed.enqueue()
     Job.objects.all().delete()
     with pytest.raises(TaskResultDoesNotExist):
         result.wait()
 
 
-@committed
-def test_nobody_waits_for_what_no_worker_can_see() -> None:
+@with_transactional_db
+def test_wait_on_uncommitted_job_raises() -> None:
     with transaction.atomic():
         result = succeed.enqueue()
         with transaction.atomic(), pytest.raises(RuntimeError, match="workers cannot see it yet"):
@@ -88,8 +88,8 @@ def test_nobody_waits_for_what_no_worker_can_see() -> None:
             result.wait(timeout=0)
 
 
-@committed
-def test_a_transaction_that_sees_no_news_waits_for_none() -> None:
+@with_transactional_db
+def test_wait_in_repeatable_read_transaction_raises() -> None:
     result = succeed.enqueue()
     with transaction.atomic():
         with connection.cursor() as cursor:
@@ -98,8 +98,8 @@ def test_a_transaction_that_sees_no_news_waits_for_none() -> None:
             result.wait(timeout=5)
 
 
-@anywhere
-def test_in_a_test_case_s_own_transaction_the_cure_is_run_jobs() -> None:
+@with_db
+def test_wait_in_test_case_transaction_suggests_run_jobs() -> None:
     result = succeed.enqueue()
     with pytest.raises(RuntimeError, match=r"django_pgqueue\.testing\.run_jobs\(\)"):
         result.wait(timeout=5)
@@ -107,15 +107,15 @@ def test_in_a_test_case_s_own_transaction_the_cure_is_run_jobs() -> None:
     assert result.wait(timeout=5).return_value == 3
 
 
-@committed
+@with_transactional_db
 @pytest.mark.parametrize("timeout", ["5", True, float("nan")])
-def test_a_timeout_that_is_no_time_is_named(timeout: object) -> None:
+def test_invalid_wait_timeout_raises_type_error(timeout: object) -> None:
     with pytest.raises(TypeError, match="timeout must be a timedelta, a number of seconds or None"):
         succeed.enqueue().wait(timeout=timeout)
 
 
-@committed
-def test_a_coroutine_waits_and_cancels_too() -> None:
+@with_transactional_db
+def test_result_can_be_awaited_and_cancelled_from_async_code() -> None:
     result = succeed.enqueue()
 
     async def use() -> tuple[str, str]:
@@ -127,8 +127,8 @@ def test_a_coroutine_waits_and_cancels_too() -> None:
     assert async_to_sync(use)() == ("cancelled", TaskResultStatus.FAILED)
 
 
-@anywhere
-def test_on_an_event_loop_the_plain_form_names_its_twin() -> None:
+@with_db
+def test_sync_methods_on_event_loop_suggest_async_variants() -> None:
     result = succeed.enqueue()
 
     async def use() -> None:
@@ -142,7 +142,7 @@ def test_on_an_event_loop_the_plain_form_names_its_twin() -> None:
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("alias", ["removed", "replaced"])
-def test_a_job_can_be_cancelled_after_its_backend_has_left_the_settings(alias: str, settings) -> None:
+def test_job_can_be_cancelled_after_its_backend_has_left_settings(alias: str, settings) -> None:
     dummy = TaskResult.__module__.removesuffix(".base") + ".backends.dummy.DummyBackend"
     settings.TASKS = {**settings.TASKS, "replaced": {"BACKEND": dummy}}
     job = Job.objects.create(task="shop.gone", backend=alias)

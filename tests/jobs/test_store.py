@@ -28,11 +28,11 @@ from tests.worker.test_cleanup_reuse import run
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-KEPT = "SELECT count(*) FROM pg_prepared_statements WHERE name IN ('pgqueue_hold', 'pgqueue_end')"
+COUNT_PREPARED_SQL = "SELECT count(*) FROM pg_prepared_statements WHERE name IN ('pgqueue_hold', 'pgqueue_end')"
 
 
 @pytest.fixture(autouse=True)
-def lasting(monkeypatch: pytest.MonkeyPatch) -> None:
+def persistent_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a session stay with its thread, as only then anything is kept for it."""
     monkeypatch.setitem(connections.settings["default"], "CONN_MAX_AGE", None)
 
@@ -45,30 +45,30 @@ def contexts() -> list[JobContext]:
     return [context_of(claim_one("A")) for _ in range(4)]
 
 
-def ask(statement: str) -> Any:
+def execute_sql(statement: str) -> Any:
     with connection.cursor() as cursor:
         cursor.execute(statement)
         return cursor.fetchone()[0] if cursor.description else None
 
 
-def finish(
+def completing_job(
     context: JobContext, *, before: str = "", inside: str = "", result: Any = None
 ) -> Callable[[], Any]:
     """Return a job that writes something in its completion, and says then how many statements are kept."""
 
     def job() -> Any:
         if before:
-            ask(before)
+            execute_sql(before)
         with context.complete(result):
             Order.objects.create(number=str(context.job_id), amount=1)
             if inside:
-                ask(inside)
-        return ask(KEPT)
+                execute_sql(inside)
+        return execute_sql(COUNT_PREPARED_SQL)
 
     return job
 
 
-def ended(contexts: list[JobContext]) -> list[tuple[str, bool]]:
+def get_outcomes(contexts: list[JobContext]) -> list[tuple[str, bool]]:
     """Return the states of these jobs, and whether what they wrote is there."""
     return [
         (row(context.job_id).state, Order.objects.filter(number=str(context.job_id)).exists())
@@ -79,18 +79,18 @@ def ended(contexts: list[JobContext]) -> list[tuple[str, bool]]:
 DONE = ("done", True)
 
 
-def test_a_completed_job_costs_four_round_trips_with_its_own_write_and_the_cleaning(
+def test_completion_with_one_write_takes_four_round_trips(
     contexts: list[JobContext], tmp_path: Path
 ) -> None:
     """BEGIN with the lock of its row, the write, the end with COMMIT; and what makes the session new."""
     with (tmp_path / "trace").open("w+b") as trace:
 
-        def trips() -> int:
+        def count_round_trips() -> int:
             return (tmp_path / "trace").read_bytes().count(b"ReadyForQuery")
 
         def complete(context: JobContext) -> Callable[[], int]:
             def job() -> int:
-                before = trips()
+                before = count_round_trips()
                 with context.complete():
                     Order.objects.create(number=str(context.job_id), amount=1)
                 return before
@@ -98,114 +98,114 @@ def test_a_completed_job_costs_four_round_trips_with_its_own_write_and_the_clean
             return job
 
         def begin() -> None:
-            finish(contexts[0])()
+            completing_job(contexts[0])()
             connection.connection.pgconn.trace(trace.fileno())
 
-        _, first, second, last = run(begin, complete(contexts[1]), complete(contexts[2]), trips)
+        _, first, second, last = run(begin, complete(contexts[1]), complete(contexts[2]), count_round_trips)
     assert (second - first, last - second) == (4, 4)
-    assert ended(contexts[:3]) == [DONE] * 3
+    assert get_outcomes(contexts[:3]) == [DONE] * 3
 
 
-def test_a_lost_lease_is_refused_as_on_any_session(contexts: list[JobContext]) -> None:
+def test_prepared_completion_rejects_stale_lease(contexts: list[JobContext]) -> None:
     newer = reclaimed(contexts[1].claimed_job.lease)
-    first, _ = run(finish(contexts[0]), lambda: pytest.raises(LeaseLost, finish(contexts[1])).value.verdict)
+    first, _ = run(completing_job(contexts[0]), lambda: pytest.raises(LeaseLost, completing_job(contexts[1])).value.verdict)
     assert first == 2
-    assert ended(contexts[:2]) == [DONE, ("running", False)]
+    assert get_outcomes(contexts[:2]) == [DONE, ("running", False)]
     assert Rejection.objects.get(job_id=newer.job_id).verdict == "superseded"
 
 
 @pytest.mark.parametrize("result", [None, {"a 'quoted' \\ text": ["é", None]}])
-def test_the_result_and_the_time_are_those_of_the_row(contexts: list[JobContext], result: Any) -> None:
-    run(finish(contexts[0], result=result))
+def test_completion_stores_result_and_finish_time(contexts: list[JobContext], result: Any) -> None:
+    run(completing_job(contexts[0], result=result))
     job = row(contexts[0].job_id)
     assert (job.result, job.lease_until) == (result, None)
     assert contexts[0].claimed_job.run.finished_at == job.finished_at
 
 
 @pytest.mark.parametrize(("at", "expected"), [("reply", DONE), ("request", ("running", False))])
-def test_a_commit_whose_reply_was_lost_is_settled_by_the_row(
+def test_uncertain_commit_is_resolved_by_reading_job_row(
     contexts: list[JobContext], at: str, expected: tuple[str, bool]
 ) -> None:
-    kept = []
+    prepared_counts = []
 
-    def lose() -> None:
+    def interrupted_job() -> None:
         context = contexts[0]
         with bad_line(at=at) as trap:
             with nullcontext() if at == "reply" else pytest.raises(OperationalError), context.complete():
                 Order.objects.create(number=str(context.job_id), amount=1)
-                kept.append(ask(KEPT))
+                prepared_counts.append(execute_sql(COUNT_PREPARED_SQL))
             assert trap.caught.is_set()
 
-    run(lose, finish(contexts[1]))
-    assert kept == [2]
-    assert ended(contexts[:2]) == [expected, DONE]
+    run(interrupted_job, completing_job(contexts[1]))
+    assert prepared_counts == [2]
+    assert get_outcomes(contexts[:2]) == [expected, DONE]
     assert contexts[0].claimed_job.run.completed is (at == "reply")
 
 
 @pytest.mark.parametrize("encoding", ["LATIN1", "SJIS"])
-def test_the_result_is_the_same_in_whatever_encoding_the_job_speaks(
+def test_result_is_independent_of_client_encoding(
     contexts: list[JobContext], encoding: str
 ) -> None:
-    run(finish(contexts[0]), finish(contexts[1], before=f"SET client_encoding TO {encoding}", result="§"))
+    run(completing_job(contexts[0]), completing_job(contexts[1], before=f"SET client_encoding TO {encoding}", result="§"))
     assert row(contexts[1].job_id).result == "§"
 
 
-def test_a_session_that_the_server_has_ended_is_an_outage_at_the_begin_of_a_block(
+def test_terminated_connection_on_fence_entry_counts_as_outage(
     contexts: list[JobContext],
 ) -> None:
     """So that a job may be tried again for it, as for any lost session."""
 
-    def lose() -> None:
-        ask("SELECT 1")
+    def interrupted_job() -> None:
+        execute_sql("SELECT 1")
         with session() as second:
             second.execute("SELECT pg_terminate_backend(%s, 10000)", [connection.connection.info.backend_pid])
         with pytest.raises(OperationalError) as caught, contexts[1].fence():
             pass
         assert is_outage(caught.value)
 
-    run(finish(contexts[0]), lose)
+    run(completing_job(contexts[0]), interrupted_job)
 
 
-@pytest.mark.parametrize("late", ["a foreign key", "a trigger that divides by zero"])
-def test_what_the_commit_refuses_ends_no_job(contexts: list[JobContext], late: str) -> None:
+@pytest.mark.parametrize("deferred_check", ["a foreign key", "a trigger that divides by zero"])
+def test_deferred_constraint_error_leaves_job_running(contexts: list[JobContext], deferred_check: str) -> None:
     """Deferred constraints are checked in the round trip that ends the job: the error is the caller's, as ever."""
-    error = IntegrityError if late == "a foreign key" else DataError
+    error = IntegrityError if deferred_check == "a foreign key" else DataError
 
-    def refused() -> None:
+    def fail_on_commit() -> None:
         with pytest.raises(error), contexts[1].complete():
             Order.objects.create(number=str(contexts[1].job_id), amount=1)
-            if late == "a foreign key":
+            if deferred_check == "a foreign key":
                 Rendering.objects.create(order_id=0, job_id=0, generation=0)
             else:
-                ask("CREATE TEMP TABLE checked (n int) ON COMMIT DROP")
-                ask(
+                execute_sql("CREATE TEMP TABLE checked (n int) ON COMMIT DROP")
+                execute_sql(
                     "CREATE FUNCTION pg_temp.divide() RETURNS trigger LANGUAGE plpgsql"
                     " AS 'BEGIN NEW.n := 1 / NEW.n; RETURN NEW; END'"
                 )
-                ask(
+                execute_sql(
                     "CREATE CONSTRAINT TRIGGER late AFTER INSERT ON checked DEFERRABLE INITIALLY DEFERRED"
                     " FOR EACH ROW EXECUTE FUNCTION pg_temp.divide()"
                 )
-                ask("INSERT INTO checked VALUES (0)")
+                execute_sql("INSERT INTO checked VALUES (0)")
 
-    run(finish(contexts[0]), refused, finish(contexts[2]))
-    assert ended(contexts[:3]) == [DONE, ("running", False), DONE]
+    run(completing_job(contexts[0]), fail_on_commit, completing_job(contexts[2]))
+    assert get_outcomes(contexts[:3]) == [DONE, ("running", False), DONE]
 
 
-def test_a_block_that_was_committed_in_sql_cannot_write_for_a_job_that_has_moved_on(
+def test_completion_is_rejected_if_job_is_reclaimed_after_raw_commit(
     contexts: list[JobContext],
 ) -> None:
     """Its second transaction has not locked the job's row, so the end itself must stop the COMMIT after it."""
 
-    def lose() -> None:
+    def interrupted_job() -> None:
         with pytest.raises(LeaseLost) as caught, contexts[1].complete():
-            ask("COMMIT")
+            execute_sql("COMMIT")
             InThread(lambda: reclaimed(contexts[1].claimed_job.lease)).result()
             Order.objects.create(number=str(contexts[1].job_id), amount=1)
         assert caught.value.verdict == "superseded"
 
-    run(finish(contexts[0]), lose, finish(contexts[2]))
-    assert ended(contexts[:3]) == [DONE, ("running", False), DONE]
+    run(completing_job(contexts[0]), interrupted_job, completing_job(contexts[2]))
+    assert get_outcomes(contexts[:3]) == [DONE, ("running", False), DONE]
     assert row(contexts[1].job_id).generation == 2
 
 
@@ -224,28 +224,28 @@ def test_write_after_raw_transaction_end_is_rolled_back(
             pytest.raises(TransactionManagementError, match="transaction is over"),
             context.fence() if block == "fence" else context.complete(),
         ):
-            ask(statement)
+            execute_sql(statement)
             Order.objects.create(number=str(context.job_id), amount=1)
 
     if prepared:
-        run(job, finish(contexts[1]))
+        run(job, completing_job(contexts[1]))
     else:
         job()
-        finish(contexts[1])()
-    assert ended(contexts[:2]) == [("running", False), DONE]
+        completing_job(contexts[1])()
+    assert get_outcomes(contexts[:2]) == [("running", False), DONE]
     assert not Rejection.objects.exists()
 
 
 def test_raw_rollback_in_nested_fence_commits_nothing(contexts: list[JobContext]) -> None:
     with pytest.raises(OperationalError, match="savepoint"), atomic(), contexts[0].fence():
-        ask("ROLLBACK")
+        execute_sql("ROLLBACK")
         Order.objects.create(number="1", amount=1)
     assert not Order.objects.exists()
 
 
 def test_fence_is_rejected_if_job_is_reclaimed_after_raw_commit(contexts: list[JobContext]) -> None:
     with pytest.raises(LeaseLost), contexts[0].fence():
-        ask("COMMIT")
+        execute_sql("COMMIT")
         InThread(lambda: reclaimed(contexts[0].claimed_job.lease)).result()
         Order.objects.create(number="1", amount=1)
     assert not Order.objects.exists()
@@ -254,22 +254,22 @@ def test_fence_is_rejected_if_job_is_reclaimed_after_raw_commit(contexts: list[J
 
 def test_lost_reply_to_the_row_lock_does_not_block_the_retry(contexts: list[JobContext]) -> None:
     contexts[0].claimed_job.connections = ConnectionTracker()
-    hold = store.lock_job
+    original_lock_job = store.lock_job
 
     def lose_reply(*args: Any) -> None:
-        patched.side_effect = hold
-        hold(*args)
+        patched.side_effect = original_lock_job
+        original_lock_job(*args)
         # Break only the client's end, so that the server process keeps the lock.
         descriptor = connection.connection.fileno()
         cleanup.callback(os.close, os.dup(descriptor))
         with socket.socket() as unconnected:
             os.dup2(unconnected.fileno(), descriptor)
-        ask("SELECT 1")
+        execute_sql("SELECT 1")
 
     with ExitStack() as cleanup, mock.patch.object(store, "lock_job", side_effect=lose_reply) as patched:
-        run(finish(contexts[0]))
+        run(completing_job(contexts[0]))
     assert patched.call_count == 2
-    assert ended(contexts[:1]) == [DONE]
+    assert get_outcomes(contexts[:1]) == [DONE]
 
 
 def test_lock_timeout_on_entry_is_not_retried(contexts: list[JobContext]) -> None:
@@ -277,7 +277,7 @@ def test_lock_timeout_on_entry_is_not_retried(contexts: list[JobContext]) -> Non
 
     def job() -> None:
         with pytest.raises(OperationalError, match="lock timeout"):
-            finish(contexts[0], before="SET lock_timeout = 1")()
+            completing_job(contexts[0], before="SET lock_timeout = 1")()
 
     with session() as second, second.transaction():
         second.execute("SELECT FROM django_pgqueue_job FOR UPDATE")
@@ -287,15 +287,15 @@ def test_lock_timeout_on_entry_is_not_retried(contexts: list[JobContext]) -> Non
 # What a kept statement survives
 
 
-def fail(context: JobContext) -> Callable[[], Any]:
+def failing_job(context: JobContext) -> Callable[[], Any]:
     def job() -> None:
         with pytest.raises(ProgrammingError), context.complete():
-            ask("SELECT no_such_column")
+            execute_sql("SELECT no_such_column")
 
     return job
 
 
-def alter() -> None:
+def alter_job_table() -> None:
     with session() as second:
         second.execute("ALTER TABLE django_pgqueue_job ADD COLUMN of_a_test int")
         second.execute("ALTER TABLE django_pgqueue_job DROP COLUMN of_a_test")
@@ -314,49 +314,49 @@ def alter() -> None:
         "DEALLOCATE pgqueue_hold",
     ],
 )
-def test_whatever_a_job_has_set_or_made_the_server_forget_its_completion_works(
+def test_completion_works_after_setting_changes_or_deallocate(
     contexts: list[JobContext], before: str
 ) -> None:
-    run(finish(contexts[0]), finish(contexts[1], before=before), finish(contexts[2]))
-    assert ended(contexts[:3]) == [DONE] * 3
+    run(completing_job(contexts[0]), completing_job(contexts[1], before=before), completing_job(contexts[2]))
+    assert get_outcomes(contexts[:3]) == [DONE] * 3
 
 
-def test_they_outlive_a_rolled_back_block_and_a_change_of_the_table(contexts: list[JobContext]) -> None:
-    kept = run(finish(contexts[0]), fail(contexts[1]), alter, finish(contexts[2]))
-    assert kept == [2, None, None, 2]
-    assert ended(contexts[:3]) == [DONE, ("running", False), DONE]
+def test_prepared_statements_survive_rollback_and_alter_table(contexts: list[JobContext]) -> None:
+    prepared_counts = run(completing_job(contexts[0]), failing_job(contexts[1]), alter_job_table, completing_job(contexts[2]))
+    assert prepared_counts == [2, None, None, 2]
+    assert get_outcomes(contexts[:3]) == [DONE, ("running", False), DONE]
 
 
-def test_a_block_that_makes_the_server_forget_them_is_a_conflict_once_and_then_works(
+def test_deallocate_inside_block_conflicts_once_then_succeeds(
     contexts: list[JobContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its transaction is lost, and nothing of it happened."""
     monkeypatch.setattr(store, "_tasks_that_deallocate", set())
-    forget = finish(contexts[1], inside="DEALLOCATE ALL")
+    deallocating_job = completing_job(contexts[1], inside="DEALLOCATE ALL")
 
-    def lose() -> bool:
+    def interrupted_job() -> bool:
         with pytest.raises(ProgrammingError) as caught:
-            forget()
+            deallocating_job()
         return is_conflict(caught.value) and contexts[1].claimed_job.run.conflict is caught.value
 
-    assert run(finish(contexts[0]), lose, lambda: ended(contexts[1:2]), forget)[1:3] == [
+    assert run(completing_job(contexts[0]), interrupted_job, lambda: get_outcomes(contexts[1:2]), deallocating_job)[1:3] == [
         True,
         [("running", False)],
     ]
-    assert ended(contexts[:2]) == [DONE] * 2
+    assert get_outcomes(contexts[:2]) == [DONE] * 2
 
 
-def test_behind_a_pooler_nothing_is_kept(contexts: list[JobContext]) -> None:
+def test_statements_are_not_prepared_behind_pooler(contexts: list[JobContext]) -> None:
     """The session is another client's the next moment."""
     with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
-        assert run(finish(contexts[0]), finish(contexts[1])) == [0, 0]
-    assert ended(contexts[:2]) == [DONE] * 2
+        assert run(completing_job(contexts[0]), completing_job(contexts[1])) == [0, 0]
+    assert get_outcomes(contexts[:2]) == [DONE] * 2
 
 
 @pytest.mark.parametrize(
     "options", [{"isolation_level": psycopg.IsolationLevel.SERIALIZABLE}, {"prepare_threshold": 0}]
 )
-def test_whoever_sets_up_the_driver_gets_what_it_asks_for(
+def test_fenced_block_respects_psycopg_options(
     contexts: list[JobContext], options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = connections.settings["default"]
@@ -364,20 +364,20 @@ def test_whoever_sets_up_the_driver_gets_what_it_asks_for(
 
     def isolation() -> str:
         with contexts[1].fence():
-            return str(ask("SHOW transaction_isolation"))
+            return str(execute_sql("SHOW transaction_isolation"))
 
-    _, seen = run(finish(contexts[0]), isolation)
-    assert seen == ("serializable" if "isolation_level" in options else "read committed")
-    assert ended(contexts[:1]) == [DONE]
+    _, output = run(completing_job(contexts[0]), isolation)
+    assert output == ("serializable" if "isolation_level" in options else "read committed")
+    assert get_outcomes(contexts[:1]) == [DONE]
 
 
-def test_their_plans_read_no_more_of_a_full_table_than_they_must(contexts: list[JobContext]) -> None:
+def test_cached_plan_uses_index_after_table_grows(contexts: list[JobContext]) -> None:
     """Made while it had a handful of rows, and not made again."""
 
-    def often() -> None:
+    def cache_generic_plan() -> None:
         """Until the server takes the plan that it keeps; it knows how small the table is."""
-        ask("ALTER TABLE django_pgqueue_job SET (autovacuum_enabled = false)")
-        ask("VACUUM ANALYZE django_pgqueue_job")
+        execute_sql("ALTER TABLE django_pgqueue_job SET (autovacuum_enabled = false)")
+        execute_sql("VACUUM ANALYZE django_pgqueue_job")
         for _ in range(10):
             with contexts[3].fence():
                 pass
@@ -395,32 +395,32 @@ def test_their_plans_read_no_more_of_a_full_table_than_they_must(contexts: list[
             return str(cursor.fetchall())
 
     try:
-        seen = run(often, fill, plan)[-1]
+        output = run(cache_generic_plan, fill, plan)[-1]
     finally:
         with session() as second:
             second.execute("ALTER TABLE django_pgqueue_job RESET (autovacuum_enabled)")
             second.commit()
-    assert "Index Scan" in seen
-    assert "Seq Scan" not in seen
+    assert "Index Scan" in output
+    assert "Seq Scan" not in output
 
 
-def test_a_block_that_waits_while_the_table_is_rewritten_finds_its_row(contexts: list[JobContext]) -> None:
+def test_completion_succeeds_after_waiting_for_table_rewrite(contexts: list[JobContext]) -> None:
     """To the snapshot with which its statement began, every row of the new table is from the future."""
 
     def finish_meanwhile() -> None:
-        ask("SELECT 1")
-        waits = connection.connection.info.backend_pid
+        execute_sql("SELECT 1")
+        waiting_pid = connection.connection.info.backend_pid
 
         def commit_once_it_waits() -> None:
-            wait_until_blocked(waits)
+            wait_until_blocked(waiting_pid)
             second.execute("COMMIT")
 
         with session() as second:
             second.execute("BEGIN")
             second.execute("ALTER TABLE django_pgqueue_job ALTER attempts TYPE integer USING attempts + 0")
             rewriting = InThread(commit_once_it_waits)
-            finish(contexts[1])()
+            completing_job(contexts[1])()
             rewriting.result()
 
-    run(finish(contexts[0]), finish_meanwhile)
-    assert ended(contexts[:2]) == [DONE, DONE]
+    run(completing_job(contexts[0]), finish_meanwhile)
+    assert get_outcomes(contexts[:2]) == [DONE, DONE]

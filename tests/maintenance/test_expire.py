@@ -31,26 +31,26 @@ def write(key: str, text: str | int) -> None:
     """Do nothing."""
 
 
-def test_a_job_that_waits_in_whatever_way_ends_as_cancelled_with_an_event() -> None:
+def test_expired_waiting_job_is_cancelled_with_event() -> None:
     waiting = {
         "ready": new_job(expires_at=PAST),
         "scheduled": new_job(expires_at=PAST, state="scheduled", run_after=timezone.now() + HOUR),
         "blocked": new_job(expires_at=PAST, state="blocked", limit_key="k", limit_concurrency=1),
     }
     others = [new_job(), new_job(expires_at=timezone.now() + HOUR), new_job(expires_at=PAST, state="done")]
-    told: list[list[str]] = []
-    chore = expire.JobExpirer(using="default", on_limits_freed=lambda keys: told.append(list(keys)))
-    assert (chore.run_once(), chore.run_once()) == (3, 0)
+    freed_keys: list[list[str]] = []
+    expirer = expire.JobExpirer(using="default", on_limits_freed=lambda keys: freed_keys.append(list(keys)))
+    assert (expirer.run_once(), expirer.run_once()) == (3, 0)
     assert {row(job_id).state for job_id in waiting.values()} == {"cancelled"}
     assert all(row(job_id).finished_at for job_id in waiting.values())
     assert [row(job_id).state for job_id in others] == ["ready", "ready", "done"]
     assert sorted(Event.objects.values_list("job_id", "kind")) == [
         (pk, "expired") for pk in sorted(waiting.values())
     ]
-    assert told == [["k"]]  # the place in its limit is somebody else's now
+    assert freed_keys == [["k"]]  # the place in its limit is somebody else's now
 
 
-def test_what_the_task_says_counts_from_the_enqueue_and_using_says_it_for_one_job() -> None:
+def test_expires_counts_from_enqueue_and_can_be_overridden() -> None:
     for result, expected in (
         (greet.enqueue(), HOUR),
         (greet.using(unique_key="b", expires=2 * HOUR).enqueue(), 2 * HOUR),
@@ -59,23 +59,23 @@ def test_what_the_task_says_counts_from_the_enqueue_and_using_says_it_for_one_jo
         assert job.expires_at - job.enqueued_at == expected
 
 
-def test_its_key_is_free_and_receivers_hear_of_it_as_of_other_cancellations() -> None:
-    result, heard = greet.enqueue(), []
+def test_expiry_frees_unique_key_and_sends_task_finished() -> None:
+    result, received = greet.enqueue(), []
 
-    def hear(sender: Any, task_result: Any, **kwargs: Any) -> None:
-        heard.append((task_result.id, task_result.status))
+    def receiver(sender: Any, task_result: Any, **kwargs: Any) -> None:
+        received.append((task_result.id, task_result.status))
 
     Job.objects.update(expires_at=PAST)
-    task_finished.connect(hear)
+    task_finished.connect(receiver)
     try:
         assert expire.expire() == 1
     finally:
-        task_finished.disconnect(hear)
-    assert heard == [(result.id, TaskResultStatus.FAILED)]
+        task_finished.disconnect(receiver)
+    assert received == [(result.id, TaskResultStatus.FAILED)]
     assert not greet.enqueue().existing
 
 
-def test_an_expired_job_that_still_waits_stands_for_no_new_one() -> None:
+def test_duplicate_enqueue_replaces_expired_waiting_job() -> None:
     """No worker runs that could have cancelled it; once one does, the new request must not go with the old."""
     first = write.enqueue("a", "old")
     assert write.enqueue("a", "too soon").args == ["a", "old"]
@@ -89,7 +89,7 @@ def test_an_expired_job_that_still_waits_stands_for_no_new_one() -> None:
     assert expire.expire() == 0
 
 
-def test_one_that_has_begun_does_not_expire_and_goes_on_standing_for_others() -> None:
+def test_started_job_still_deduplicates_after_expiry_time() -> None:
     first = write.enqueue("a", "old")
     consumer.fail(claim_one(), ValueError(), delay=timedelta(0))
     Job.objects.update(expires_at=PAST)
@@ -97,13 +97,13 @@ def test_one_that_has_begun_does_not_expire_and_goes_on_standing_for_others() ->
     assert Job.objects.get().pk == int(first.id)
 
 
-@pytest.mark.parametrize("how", ["fail", "snooze", "reclaim"])
-def test_a_job_that_has_begun_once_is_not_ended_by_it(how: str) -> None:
+@pytest.mark.parametrize("action", ["fail", "snooze", "reclaim"])
+def test_started_job_does_not_expire(action: str) -> None:
     job_id = new_job(expires_at=timezone.now() + HOUR)
     lease = claim_one()
-    if how == "fail":
+    if action == "fail":
         consumer.fail(lease, ValueError(), delay=timedelta(0))
-    elif how == "snooze":
+    elif action == "snooze":
         consumer.release(lease, delay=HOUR)
     else:
         Job.objects.update(lease_until=PAST)
@@ -114,7 +114,7 @@ def test_a_job_that_has_begun_once_is_not_ended_by_it(how: str) -> None:
     assert row(job_id).state in ("ready", "scheduled")
 
 
-def test_a_job_that_was_given_back_unbegun_still_expires() -> None:
+def test_job_released_before_start_still_expires() -> None:
     job_id = new_job(expires_at=timezone.now() + HOUR)
     consumer.release(claim_one())
     Job.objects.update(expires_at=PAST)
@@ -122,7 +122,7 @@ def test_a_job_that_was_given_back_unbegun_still_expires() -> None:
     assert (row(job_id).state, row(job_id).generation, row(job_id).started_at) == ("cancelled", 1, None)
 
 
-def test_an_operators_retry_lets_it_run_whenever_that_is() -> None:
+def test_manual_retry_clears_expiry() -> None:
     job_id = new_job(expires_at=PAST)
     expire.expire()
     assert operations.retry(job_id)
@@ -130,40 +130,40 @@ def test_an_operators_retry_lets_it_run_whenever_that_is() -> None:
     assert claim_one().expires_in is None
 
 
-def test_one_that_an_operator_puts_off_beyond_its_time_runs_all_the_same() -> None:
+def test_rescheduling_past_expiry_clears_expiry() -> None:
     sooner, later = (new_job(expires_at=timezone.now() + 2 * HOUR) for _ in range(2))
     assert operations.reschedule(sooner, run_after=HOUR)
     assert operations.reschedule(later, run_after=3 * HOUR)
     assert (row(sooner).expires_at is None, row(later).expires_at) == (False, None)
 
 
-@pytest.mark.parametrize("how", ["run_now", "reschedule"])
-def test_one_that_has_expired_and_that_an_operator_lets_run_now_does(how: str) -> None:
+@pytest.mark.parametrize("action", ["run_now", "reschedule"])
+def test_running_expired_job_now_prevents_cancellation(action: str) -> None:
     job_id = new_job(state="scheduled", run_after=timezone.now() + HOUR, expires_at=PAST)
-    now = {} if how == "run_now" else {"run_after": timezone.now() - HOUR}
-    assert getattr(operations, how)(job_id, **now).state == "ready"
+    now = {} if action == "run_now" else {"run_after": timezone.now() - HOUR}
+    assert getattr(operations, action)(job_id, **now).state == "ready"
     assert expire.expire() == 0
 
 
-def test_a_row_that_somebody_holds_or_the_database_refuses_holds_up_no_other() -> None:
-    held, refused, free = (new_job(expires_at=PAST) for _ in range(3))
+def test_locked_or_failing_row_does_not_block_expiry_of_others() -> None:
+    locked, failing, free = (new_job(expires_at=PAST) for _ in range(3))
     with connection.cursor() as cursor:
         cursor.execute(
             "CREATE FUNCTION stay() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN"
-            f" IF NEW.id = {refused} THEN RAISE 'it stays'; END IF; RETURN NEW; END $$;"
+            f" IF NEW.id = {failing} THEN RAISE 'it stays'; END IF; RETURN NEW; END $$;"
             "CREATE TRIGGER stay BEFORE UPDATE ON django_pgqueue_job FOR EACH ROW EXECUTE FUNCTION stay()"
         )
     try:
         with session() as other:
-            other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [held])
+            other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked])
             assert expire.expire() == 1
     finally:
         with connection.cursor() as cursor:
             cursor.execute("DROP FUNCTION stay CASCADE")
-    assert [row(job_id).state for job_id in (held, refused, free)] == ["ready", "ready", "cancelled"]
+    assert [row(job_id).state for job_id in (locked, failing, free)] == ["ready", "ready", "cancelled"]
 
 
-def test_a_time_that_no_job_could_keep_is_refused() -> None:
+def test_invalid_expires_option_raises() -> None:
     with pytest.raises(
         InvalidTask, match=r"expires \(1:00:00, measured from enqueueing\) must be longer than run_after"
     ):

@@ -14,14 +14,14 @@ WORKER = "somebody-1"
 
 
 @task
-def keep(*args: object, **kwargs: object) -> None:
+def noop(*args: object, **kwargs: object) -> None:
     """Do nothing with anything."""
 
 
 @pytest.mark.django_db
-def test_a_scheduled_job_is_promoted_when_its_time_has_come_and_not_before() -> None:
-    keep.using(run_after=timedelta(hours=1)).enqueue("later")
-    due = keep.using(run_after=timedelta(hours=1)).enqueue("due")
+def test_scheduled_job_is_promoted_only_when_due() -> None:
+    noop.using(run_after=timedelta(hours=1)).enqueue("later")
+    due = noop.using(run_after=timedelta(hours=1)).enqueue("due")
     assert promote() == 0
     Job.objects.filter(pk=due.id).update(run_after=timezone.now() - timedelta(seconds=1))
     assert promote() == 1

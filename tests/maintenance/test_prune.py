@@ -29,17 +29,17 @@ def prune(
 
 
 @pytest.mark.parametrize(
-    ("state", "kept_for"), [("done", DAY), ("failed", 14 * DAY), ("cancelled", 14 * DAY)]
+    ("state", "retention"), [("done", DAY), ("failed", 14 * DAY), ("cancelled", 14 * DAY)]
 )
-def test_an_ended_job_is_kept_for_its_time_and_no_longer(state, kept_for):
-    (young,) = ended(state, kept_for - timedelta(minutes=1))
-    (old,) = ended(state, kept_for + timedelta(minutes=1))
+def test_finished_job_is_pruned_after_retention_period(state, retention):
+    (recent,) = ended(state, retention - timedelta(minutes=1))
+    (old,) = ended(state, retention + timedelta(minutes=1))
     assert prune() == 1
-    assert left() == {young}
+    assert left() == {recent}
     assert old not in left()
 
 
-def test_none_keeps_them_for_ever():
+def test_none_retention_keeps_jobs_forever():
     done, failed = ended("done", 3000 * DAY), ended("failed", 3000 * DAY)
     assert prune(keep_done=None, keep_failed=None) == 0
     assert prune(keep_done=None) == 1
@@ -49,7 +49,7 @@ def test_none_keeps_them_for_ever():
     assert left() == set(failed)
 
 
-def test_zero_deletes_what_has_ended_at_the_next_turn():
+def test_zero_retention_prunes_finished_jobs_on_next_run():
     new_job()
     consumer.complete(claim_one())
     assert prune(keep_done=timedelta(0)) == 1
@@ -68,7 +68,7 @@ def test_running_and_waiting_jobs_are_never_deleted_however_old():
     assert left() == set(ids)
 
 
-def test_the_records_of_a_job_go_with_it_and_those_of_others_stay():
+def test_pruning_deletes_only_related_failures_and_effects():
     jobs = new_jobs(2)
     for old in claim.claim(worker="A", limit=2):
         Effect.objects.create(job_id=old.job_id, key="mail", generation=1)
@@ -81,7 +81,7 @@ def test_the_records_of_a_job_go_with_it_and_those_of_others_stay():
         assert set(model.objects.values_list("job_id", flat=True)) == {jobs[1]}
 
 
-def test_a_row_that_somebody_has_locked_is_left_for_the_next_turn():
+def test_locked_job_is_pruned_on_later_run():
     ids = ended("done", 2 * DAY, 3)
     with connection.cursor() as cursor:
         cursor.execute("SET lock_timeout = '1s'")
@@ -94,7 +94,7 @@ def test_a_row_that_somebody_has_locked_is_left_for_the_next_turn():
         cursor.execute("RESET lock_timeout")
 
 
-def test_a_job_that_an_operator_retries_at_this_moment_is_not_deleted():
+def test_concurrently_retried_job_is_not_pruned():
     (job_id,) = ended("failed", 20 * DAY)
     with session() as other:
         other.execute(
@@ -107,56 +107,56 @@ def test_a_job_that_an_operator_retries_at_this_moment_is_not_deleted():
     assert row(job_id).state == "ready"
 
 
-def test_the_walk_goes_past_rows_that_are_kept_for_longer():
+def test_scan_continues_past_jobs_with_longer_retention():
     kept = ended("failed", 2 * DAY, 25)
     ended("done", 2 * DAY, 10)
     assert prune(page=10) == 10
     assert left() == set(kept)
 
 
-def test_one_turn_deletes_at_most_one_page_and_the_next_goes_on_from_there():
+def test_each_run_prunes_at_most_one_page_of_jobs():
     ended("done", 2 * DAY, 25)
-    chore = pruner(DAY, DAY, page=10)
-    assert [chore.run_once() for _ in range(4)] == [10, 10, 5, 0]
-    assert not chore.is_scanning
+    step = pruner(DAY, DAY, page=10)
+    assert [step.run_once() for _ in range(4)] == [10, 10, 5, 0]
+    assert not step.is_scanning
 
 
-def test_the_walk_ends_at_the_first_page_of_young_jobs():
+def test_scan_stops_at_first_page_with_recent_jobs():
     ended("done", 2 * DAY, 5)
     new_jobs(5)  # one of the second page is young
     ended("done", 2 * DAY, 10)  # out of the order of their ids: not reached, they wait for a later walk
-    chore = pruner(DAY, DAY, page=10)
-    assert chore.run_once() == 5
-    assert not chore.is_scanning
+    step = pruner(DAY, DAY, page=10)
+    assert step.run_once() == 5
+    assert not step.is_scanning
 
 
 # By state and queue
 
 
-def in_queue(queue: str, state: str, ago: timedelta, count: int = 1, **columns: str) -> set[int]:
+def create_finished_in_queue(queue: str, state: str, ago: timedelta, count: int = 1, **columns: str) -> set[int]:
     ids = ended(state, ago, count)
     Job.objects.filter(pk__in=ids).update(queue=queue, **columns)
     return set(ids)
 
 
-def test_each_state_and_each_queue_has_its_own_time_and_those_kept_longer_stop_no_walk():
+def test_retention_applies_per_state_and_queue():
     options = Options(
         keep_done={"emails": timedelta(hours=1), "audit": None},
         keep_failed=7 * DAY,
         keep_cancelled={"*": timedelta(0), "audit": 30 * DAY},
     )
     hours = timedelta(hours=2)
-    kept = in_queue("audit", "done", 400 * DAY, 30) | in_queue("audit", "cancelled", 29 * DAY, 30)
-    kept |= in_queue("default", "done", 0.9 * DAY, 30) | in_queue("emails", "failed", 6 * DAY, 30)
-    in_queue("emails", "done", hours, 5)
-    in_queue("default", "done", 1.1 * DAY, 5)
-    in_queue("emails", "cancelled", hours, 5)
-    in_queue("audit", "failed", 8 * DAY, 5)
+    kept = create_finished_in_queue("audit", "done", 400 * DAY, 30) | create_finished_in_queue("audit", "cancelled", 29 * DAY, 30)
+    kept |= create_finished_in_queue("default", "done", 0.9 * DAY, 30) | create_finished_in_queue("emails", "failed", 6 * DAY, 30)
+    create_finished_in_queue("emails", "done", hours, 5)
+    create_finished_in_queue("default", "done", 1.1 * DAY, 5)
+    create_finished_in_queue("emails", "cancelled", hours, 5)
+    create_finished_in_queue("audit", "failed", 8 * DAY, 5)
     assert walk(JobPruner(using="default", rules=get_retention_rules(options), page=10)) == 20
     assert left() == kept
 
 
-def test_a_job_scheduled_for_next_year_stops_no_walk():
+def test_far_future_scheduled_job_does_not_stop_pruning():
     far = new_jobs(10, state="scheduled", run_after=Now() + 365 * DAY)
     Job.objects.update(enqueued_at=Now() - 3 * DAY)
     ended("done", 2 * DAY, 5)
@@ -164,30 +164,30 @@ def test_a_job_scheduled_for_next_year_stops_no_walk():
     assert left() == set(far)
 
 
-def test_jobs_that_are_kept_for_long_are_read_once_an_hour_and_what_is_due_sooner_each_time():
+def test_next_scan_skips_jobs_with_long_retention():
     """Report 71: 40,000 that are kept would else stand before it in each walk."""
-    long = in_queue("audit", "done", 2 * DAY, 30)
-    soon = in_queue("emails", "done", timedelta(minutes=50), 1)
+    long = create_finished_in_queue("audit", "done", 2 * DAY, 30)
+    soon = create_finished_in_queue("emails", "done", timedelta(minutes=50), 1)
     options = Options(keep_done={"emails": timedelta(hours=1), "audit": None})
-    chore = JobPruner(using="default", rules=get_retention_rules(options), page=10)
-    assert walk(chore) == 0
+    step = JobPruner(using="default", rules=get_retention_rules(options), page=10)
+    assert walk(step) == 0
     Job.objects.filter(pk__in=soon).update(finished_at=Now() - timedelta(minutes=61))
-    with CaptureQueriesContext(connection) as asked:
-        assert chore.run_once() == 1
-    assert sum("django_pgqueue_job" in query["sql"] for query in asked) == 1
+    with CaptureQueriesContext(connection) as queries:
+        assert step.run_once() == 1
+    assert sum("django_pgqueue_job" in query["sql"] for query in queries) == 1
     assert left() == long
 
 
-def test_the_next_turn_comes_soon_where_jobs_are_kept_for_moments():
+def test_short_retention_shortens_prune_interval():
     assert pruner(timedelta(0)).get_next_delay() < 5
     assert pruner(DAY).get_next_delay() > 60
 
 
-def test_what_would_be_deleted_is_counted_by_state_and_queue_and_nothing_changes():
-    in_queue("emails", "done", 2 * DAY, 3)
-    in_queue("emails", "failed", 15 * DAY, 2)
-    in_queue("default", "done", 2 * DAY, 4)
-    in_queue("default", "done", DAY / 2, 4)
+def test_count_prunable_jobs_groups_by_state_and_queue_without_deleting():
+    create_finished_in_queue("emails", "done", 2 * DAY, 3)
+    create_finished_in_queue("emails", "failed", 15 * DAY, 2)
+    create_finished_in_queue("default", "done", 2 * DAY, 4)
+    create_finished_in_queue("default", "done", DAY / 2, 4)
     new_jobs(3)
     found = count_prunable_jobs(get_retention_rules(Options()), using="default")
     assert found == {("done", "emails"): 3, ("failed", "emails"): 2, ("done", "default"): 4}
@@ -195,7 +195,7 @@ def test_what_would_be_deleted_is_counted_by_state_and_queue_and_nothing_changes
     assert prune() == found.total()
 
 
-def test_two_pruners_at_once_delete_each_job_once():
+def test_concurrent_pruners_delete_each_job_once():
     ended("done", 2 * DAY, 300)
     kept = ended("done", timedelta(0), 10)
     counts = at_once(lambda: prune(page=20), lambda: prune(page=20))
@@ -204,10 +204,10 @@ def test_two_pruners_at_once_delete_each_job_once():
     assert left() == set(kept)
 
 
-def test_a_pruner_and_workers_at_once_do_not_disturb_each_other():
+def test_pruning_does_not_interfere_with_workers():
     ended("done", 2 * DAY, 200)
     new_jobs(100)
-    over = threading.Event()
+    finished = threading.Event()
 
     def work():
         try:
@@ -215,11 +215,11 @@ def test_a_pruner_and_workers_at_once_do_not_disturb_each_other():
                 for lease in batch:
                     assert consumer.complete(lease) == "accepted"
         finally:
-            over.set()
+            finished.set()
 
     def keep_pruning():
         deleted = 0
-        while not over.is_set():
+        while not finished.is_set():
             deleted += prune(page=20)
         return deleted + prune(page=20)
 
@@ -235,7 +235,7 @@ def test_rows_of_workers_that_were_not_seen_for_a_day_are_deleted():
     assert [worker.pk for worker in Worker.objects.all()] == ["alive"]
 
 
-def test_a_lock_on_rows_of_workers_holds_up_no_upkeep():
+def test_locked_worker_rows_do_not_block_pruning():
     """Promoting due jobs is the same thread's."""
     Worker.objects.create(id="dead", host="h", pid=1, concurrency=1)
     Worker.objects.update(seen_at=Now() - 2 * DAY)
@@ -257,12 +257,12 @@ def lease():
     return claim_one("A")
 
 
-def test_a_rejection_is_kept_for_its_own_time_whatever_became_of_its_job():
+def test_rejection_retention_is_independent_of_job():
     """It answers why a job ran twice: mostly of one that its second worker has done."""
     pruned, kept, deleted = new_jobs(3)
-    held = claim.claim(worker="A", limit=3)
-    newer = [reclaimed(lease) for lease in held]
-    for lease in held:
+    leases = claim.claim(worker="A", limit=3)
+    newer = [reclaimed(lease) for lease in leases]
+    for lease in leases:
         consumer.complete(lease)
     consumer.complete(newer[0])
     Job.objects.filter(pk=deleted).delete()
@@ -274,7 +274,7 @@ def test_a_rejection_is_kept_for_its_own_time_whatever_became_of_its_job():
     assert Rejection.objects.get().job_id == kept
 
 
-def happened(ago: timedelta, count: int = 1, job_id: int = 1) -> list[int]:
+def create_events(ago: timedelta, count: int = 1, job_id: int = 1) -> list[int]:
     """Insert events of so long ago."""
     rows = Event.objects.bulk_create(
         [Event(job_id=job_id, generation=1, kind="released", created_at=Now() - ago) for _ in range(count)]
@@ -282,78 +282,78 @@ def happened(ago: timedelta, count: int = 1, job_id: int = 1) -> list[int]:
     return [row.pk for row in rows]
 
 
-def kept_events() -> list[int]:
+def remaining_event_ids() -> list[int]:
     return list(Event.objects.order_by("pk").values_list("pk", flat=True))
 
 
 def prune_events(keep: timedelta | None = 14 * DAY, page: int = 2000) -> int:
     """Walk all the way."""
-    chore = RecordPruner(records=Event, using="default", keep=keep, page=page)
+    step = RecordPruner(records=Event, using="default", keep=keep, page=page)
     deleted = 0
-    while (count := chore.run_once()) or chore.after:
+    while (count := step.run_once()) or step.after:
         deleted += count
     return deleted
 
 
-def test_an_event_is_kept_for_its_time_and_no_longer_whatever_became_of_its_job():
-    live, (done,) = new_job(), ended("done", 2 * DAY)
-    for job_id in (live, done, 987654321):
-        happened(14 * DAY + timedelta(minutes=1), job_id=job_id)
-    young = [pk for job_id in (live, done, 987654321) for pk in happened(13 * DAY, job_id=job_id)]
+def test_event_retention_is_independent_of_job():
+    unfinished, (done,) = new_job(), ended("done", 2 * DAY)
+    for job_id in (unfinished, done, 987654321):
+        create_events(14 * DAY + timedelta(minutes=1), job_id=job_id)
+    recent = [pk for job_id in (unfinished, done, 987654321) for pk in create_events(13 * DAY, job_id=job_id)]
     assert prune() == 1  # the job that is done; its events stay
     assert Event.objects.count() == 6
     assert prune_events() == 3
-    assert kept_events() == young
+    assert remaining_event_ids() == recent
 
 
-def test_none_keeps_events_for_ever_and_zero_not_at_all():
-    happened(3000 * DAY)
-    happened(timedelta(0))
+def test_none_retention_keeps_all_events_and_zero_prunes_all():
+    create_events(3000 * DAY)
+    create_events(timedelta(0))
     assert prune_events(None) == 0
     assert prune_events(timedelta(0)) == 2
 
 
-def test_one_turn_deletes_at_most_one_page_of_events_and_the_next_goes_on_from_there():
-    old = happened(20 * DAY, 25)
-    young = happened(DAY, 30)
-    chore = RecordPruner(records=Event, using="default", keep=14 * DAY, page=10)
-    assert chore.run_once() == 10
-    assert chore.after == old[9]
-    assert [chore.run_once() for _ in range(3)] == [10, 5, 0]
-    assert chore.after == 0
-    assert kept_events() == young
+def test_each_run_prunes_at_most_one_page_of_events():
+    old = create_events(20 * DAY, 25)
+    recent = create_events(DAY, 30)
+    step = RecordPruner(records=Event, using="default", keep=14 * DAY, page=10)
+    assert step.run_once() == 10
+    assert step.after == old[9]
+    assert [step.run_once() for _ in range(3)] == [10, 5, 0]
+    assert step.after == 0
+    assert remaining_event_ids() == recent
 
 
-def test_the_walk_ends_at_the_first_page_with_an_event_that_is_kept():
-    old = happened(20 * DAY, 5)
-    young = happened(DAY, 10)
-    behind = happened(20 * DAY, 5)  # out of the order of their ids: they wait for a later walk
+def test_scan_stops_at_first_page_with_recent_event():
+    old = create_events(20 * DAY, 5)
+    recent = create_events(DAY, 10)
+    behind = create_events(20 * DAY, 5)  # out of the order of their ids: they wait for a later walk
     assert prune_events(page=10) == 5
-    assert not set(kept_events()) & set(old)
-    assert kept_events() == young + behind
+    assert not set(remaining_event_ids()) & set(old)
+    assert remaining_event_ids() == recent + behind
 
 
-def test_an_event_that_somebody_has_locked_is_left_for_a_later_walk():
-    ids = happened(20 * DAY, 15)
+def test_locked_event_is_pruned_on_later_scan():
+    ids = create_events(20 * DAY, 15)
     with connection.cursor() as cursor:
         cursor.execute("SET lock_timeout = '1s'")
     try:
         with session() as other:
             other.execute("SELECT id FROM django_pgqueue_event WHERE id = %s FOR UPDATE", [ids[3]])
             assert prune_events(page=10) == 14
-            assert kept_events() == [ids[3]]
+            assert remaining_event_ids() == [ids[3]]
     finally:
         with connection.cursor() as cursor:
             cursor.execute("RESET lock_timeout")
     assert prune_events() == 1
 
 
-def test_two_at_once_prune_each_event_once():
-    happened(20 * DAY, 300)
-    young = happened(DAY, 10)
+def test_concurrent_pruners_delete_each_event_once():
+    create_events(20 * DAY, 300)
+    recent = create_events(DAY, 10)
     counts = at_once(lambda: prune_events(page=20), lambda: prune_events(page=20))
     assert sum(counts) + prune_events(page=20) == 300
-    assert kept_events() == young
+    assert remaining_event_ids() == recent
 
 
 # What the database will not delete
@@ -377,25 +377,25 @@ def insert_uploads(ids: list[int]) -> None:
         cursor.execute('INSERT INTO "shop_Up%%load" (job_id) SELECT unnest(%s)', [ids])
 
 
-def test_jobs_to_which_rows_of_another_app_refer_are_spared_and_named_once_and_all_others_go(upload, caplog):
-    referred, plain = ended("done", 2 * DAY, 1500), ended("done", 2 * DAY, 30)
-    upload(referred)
-    chore = pruner(DAY, DAY, page=1000)
-    with CaptureQueriesContext(connection) as asked:
-        assert chore.run_once() == 30
-    assert left() == set(referred) and not set(plain) & left()
-    assert len(asked) <= 15  # however many they are
+def test_jobs_referenced_by_foreign_key_are_skipped_and_logged_once(upload, caplog):
+    referenced, plain = ended("done", 2 * DAY, 1500), ended("done", 2 * DAY, 30)
+    upload(referenced)
+    step = pruner(DAY, DAY, page=1000)
+    with CaptureQueriesContext(connection) as queries:
+        assert step.run_once() == 30
+    assert left() == set(referenced) and not set(plain) & left()
+    assert len(queries) <= 15  # however many they are
     for _ in range(3):
         ended("done", 2 * DAY, 5)
-        with CaptureQueriesContext(connection) as asked:
-            assert chore.run_once() == 5
-        assert len(asked) <= 10
+        with CaptureQueriesContext(connection) as queries:
+            assert step.run_once() == 5
+        assert len(queries) <= 10
     assert caplog.text.count('Jobs referenced by "shop_Up%load".job_id cannot be pruned') == 1
     assert "db_constraint=False" in caplog.text
 
 
 @pytest.fixture
-def kept_by_trigger():
+def delete_blocking_trigger():
     """Let the database refuse to delete whatever has the priority or the generation 7."""
     with connection.cursor() as cursor:
         cursor.execute(
@@ -411,37 +411,37 @@ def kept_by_trigger():
         cursor.execute("DROP FUNCTION refuse CASCADE")
 
 
-def test_a_job_that_a_trigger_keeps_is_passed_over_and_named_once(kept_by_trigger, caplog):
+def test_job_protected_by_trigger_is_skipped_and_logged_once(delete_blocking_trigger, caplog):
     ids = ended("done", 2 * DAY, 50)
     kept = {ids[0], ids[20], ids[21]}
     Job.objects.filter(pk__in=kept).update(priority=7)
-    chore = pruner(DAY, DAY)
-    assert chore.run_once() == 47
+    step = pruner(DAY, DAY)
+    assert step.run_once() == 47
     assert left() == kept
-    assert chore.run_once() == 0
+    assert step.run_once() == 0
     for job_id in kept:
         assert caplog.text.count(f"Job {job_id} cannot be pruned: database error (kept for") == 1
 
 
-def test_thousands_that_a_trigger_keeps_do_not_starve_the_others(kept_by_trigger):
+def test_many_undeletable_jobs_do_not_starve_pruning(delete_blocking_trigger):
     """A turn looks for a few of them, and goes on behind them."""
     kept = ended("done", 2 * DAY, 500)
     Job.objects.update(priority=7)
     others = ended("done", 2 * DAY, 100)
-    chore = pruner(DAY, DAY, page=250)
-    turns = 0
+    step = pruner(DAY, DAY, page=250)
+    runs = 0
     while set(others) & left():
-        with CaptureQueriesContext(connection) as asked:
-            chore.run_once()
-        assert len(asked) < 1000
-        turns += 1
-    assert turns < 8
+        with CaptureQueriesContext(connection) as queries:
+            step.run_once()
+        assert len(queries) < 1000
+        runs += 1
+    assert runs < 8
     assert left() == set(kept)
 
 
-def test_an_event_that_a_trigger_keeps_is_passed_over(kept_by_trigger):
-    happened(20 * DAY, 30)
-    kept = kept_events()[10]
+def test_event_protected_by_trigger_is_skipped(delete_blocking_trigger):
+    create_events(20 * DAY, 30)
+    kept = remaining_event_ids()[10]
     Event.objects.filter(pk=kept).update(generation=7)
     assert prune_events() == 29
-    assert kept_events() == [kept]
+    assert remaining_event_ids() == [kept]

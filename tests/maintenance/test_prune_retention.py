@@ -22,7 +22,7 @@ from tests.support.rows import DAY, ended, left, walk
 from tests.support.tools import claim_one, new_job
 
 
-def test_events_and_refused_writes_are_kept_as_long_as_any_failed_job() -> None:
+def test_record_retention_equals_longest_failed_job_retention() -> None:
     assert get_record_retention(get_retention_rules(Options())) == 14 * DAY
     assert (
         get_record_retention(get_retention_rules(Options(keep_failed={"emails": DAY, "*": 3 * DAY})))
@@ -32,7 +32,7 @@ def test_events_and_refused_writes_are_kept_as_long_as_any_failed_job() -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_each_job_is_kept_as_its_own_backend_says_whichever_worker_prunes(settings: Any) -> None:
+def test_each_job_uses_retention_of_its_backend(settings: Any) -> None:
     backend = {**settings.TASKS["default"], "OPTIONS": {}}
     settings.TASKS = {
         "default": backend,
@@ -47,7 +47,7 @@ def test_each_job_is_kept_as_its_own_backend_says_whichever_worker_prunes(settin
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_job_kept_for_no_time_is_there_for_a_lease_so_that_its_end_can_be_asked_for() -> None:
+def test_zero_retention_keeps_job_for_one_lease_duration() -> None:
     """A worker to whom the reply to its ending was lost, and `result.wait()`, still read the row."""
     options = Options(keep_done=timedelta(0), keep_failed=timedelta(0), keep_cancelled=timedelta(0))
     rules = get_all_retention_rules(options, "default", lease=timedelta(seconds=45))
@@ -60,8 +60,8 @@ def test_a_job_kept_for_no_time_is_there_for_a_lease_so_that_its_end_can_be_aske
     job_id = new_job()
     lease = claim_one()
     assert consumer.complete(lease) == "accepted"
-    chore = JobPruner(using="default", rules=rules)
-    assert walk(chore) == 0
+    job_pruner = JobPruner(using="default", rules=rules)
+    assert walk(job_pruner) == 0
     assert consumer.complete(lease) == "already_accepted"
     Job.objects.filter(pk=job_id).update(finished_at=Now() - timedelta(seconds=46))
-    assert walk(chore) == 1
+    assert walk(job_pruner) == 1
