@@ -45,7 +45,7 @@ def latin_database(django_db_setup: None, django_db_blocker: Any) -> Iterator[No
 
 @pytest.fixture
 def latin(settings: Any) -> str:
-    """Let the queue keep its jobs there."""
+    """Configure the queue to use the LATIN1 database."""
     backend = f"{PgQueueBackend.__module__}.{PgQueueBackend.__qualname__}"
     settings.TASKS = {"default": {"BACKEND": backend, "OPTIONS": {"DATABASE": "latin"}}}
     return "latin"

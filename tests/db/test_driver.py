@@ -1,4 +1,4 @@
-"""A warm session survives a change of the tables that its kept statements read."""
+"""Tests for the psycopg integration, including prepared statements invalidated by schema changes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ AddColumn = Callable[[], None]
 
 @pytest.fixture
 def add_column(stage: Stage) -> Iterator[AddColumn]:
-    """Make a table of the project's own; give what adds a column to it, on a session apart."""
+    """Create a table and provide a function that adds a column to it from another connection."""
     stage.sql("DROP TABLE IF EXISTS pantry")
     stage.sql("CREATE TABLE pantry (jars int)")
     stage.sql("INSERT INTO pantry VALUES (3)")
@@ -53,7 +53,7 @@ def read() -> int:
 
 
 def run_with_prepared_statements(work: Callable[[], Any]) -> Any:
-    """Do `work` on a thread whose session keeps its statements, as the worker's loop does."""
+    """Call `work` on a thread whose connection prepares statements, as the worker loop's does."""
 
     def body() -> Any:
         use_dedicated_connection("default", name="pgqueue test loop")
@@ -114,7 +114,7 @@ def test_stale_statement_mid_transaction_is_retried_as_conflict(add_column: AddC
 def test_deallocated_statement_is_prepared_again(add_column: AddColumn) -> None:
     def work() -> int:
         read()
-        connection.connection.pgconn.exec_(b"DEALLOCATE ALL")  # the driver does not hear of it
+        connection.connection.pgconn.exec_(b"DEALLOCATE ALL")  # Bypasses psycopg's cache.
         return read()
 
     assert run_with_prepared_statements(work) == 1
@@ -132,20 +132,20 @@ def test_unrelated_errors_are_not_stale_statement_errors() -> None:
 
 @task
 def read_table() -> int:
-    """Read on the job's own session, which lasts."""
+    """Query the table on the job's persistent connection."""
     return read()
 
 
 @task(takes_context=True)
 def read_table_in_fence(context: JobContext) -> int:
-    """Read in a block that the job's row guards."""
+    """Query the table inside a fenced block."""
     with context.fence():
         return read()
 
 
 @task(transactional=True)
 def read_table_in_transaction() -> int:
-    """Read in the transaction that ends the job."""
+    """Query the table in the transaction that completes the job."""
     return read()
 
 
@@ -174,8 +174,8 @@ def restore_schema(stage: Stage) -> Iterator[None]:
 
 @pytest.fixture
 def prepare_job_statements(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Let jobs' sessions last, and the server keep each of their statements at once."""
-    connection.ensure_connection()  # the test's own one is as ever
+    """Give jobs persistent connections that prepare every statement on first use."""
+    connection.ensure_connection()  # Open the test's connection with the original settings.
     configured = connections.settings["default"]
     options = {**configured["OPTIONS"], "server_side_binding": True, "prepare_threshold": 0}
     with monkeypatch.context() as patch:
@@ -186,7 +186,7 @@ def prepare_job_statements(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.fixture
 def run(prepare_job_statements: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Task], None]]:
-    """Give a function that lets one warm worker run a job."""
+    """Provide a function that runs a task on a single long-lived worker."""
     monkeypatch.setattr(executor, "CONFLICT_DELAY_SECONDS", (0.0, 0.01))
     worker = Worker(WorkerSettings(using="default", options=Options(), concurrency=1, listen=False))
     running = InThread(worker.run)

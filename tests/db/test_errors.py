@@ -1,4 +1,4 @@
-"""What an error of the database means, and which ones are tried again."""
+"""Tests for classifying and retrying database errors."""
 
 import psycopg
 import pytest
@@ -17,9 +17,9 @@ from django_pgqueue.db.errors import MAX_CONFLICT_ATTEMPTS, is_connect_failure, 
         "SELECT repeat('x', 2000000000)::jsonb",
         "DO $$ BEGIN RAISE 'no' USING ERRCODE = '54000'; END $$",
         "DO $$ BEGIN RAISE 'a trigger says no'; END $$",
-        # Django has the same name for these as for a lost connection.
+        # Django raises the same exception class for these as for a lost connection.
         "DO $$ BEGIN RAISE 'no' USING ERRCODE = 'HV000'; END $$",
-        "DO $$ BEGIN RAISE 'no' USING ERRCODE = '38XYZ'; END $$",  # and psycopg has none
+        "DO $$ BEGIN RAISE 'no' USING ERRCODE = '38XYZ'; END $$",  # Unknown to psycopg.
         "SELECT * FROM no_such_table",
     ],
 )
@@ -65,7 +65,7 @@ def test_conflict_retries_are_bounded(conflict):
     ],
 )
 def test_non_conflict_errors_are_not_retried(error, cause):
-    """A lost connection leaves the commit uncertain: that is settled by reading the row, not by a second run."""
+    """After a lost connection the commit may have succeeded, so a retry would be unsafe."""
     runs = []
 
     def raise_error():
@@ -78,13 +78,13 @@ def test_non_conflict_errors_are_not_retried(error, cause):
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("reason", ["no server", "no place", "no place in the pool"])
+@pytest.mark.parametrize("reason", ["no server", "connection limit", "pool exhausted"])
 def test_connect_failure_is_distinguished_from_lost_connection(reason: str) -> None:
     role = f"limited_{connection.settings_dict['NAME']}"
     failing_connection = connection.copy()
     if reason == "no server":
         failing_connection.settings_dict["HOST"] = "/nonexistent"
-    elif reason == "no place":
+    elif reason == "connection limit":
         failing_connection.settings_dict["USER"] = role
     else:
         failing_connection.alias = "a pool of its own"
@@ -93,14 +93,14 @@ def test_connect_failure_is_distinguished_from_lost_connection(reason: str) -> N
         cursor.execute(f'CREATE ROLE "{role}" LOGIN CONNECTION LIMIT 0')
     first = failing_connection.copy(alias=failing_connection.alias)
     try:
-        if reason == "no place in the pool":
+        if reason == "pool exhausted":
             first.pool.open(wait=True)
             first.ensure_connection()
         with pytest.raises(OperationalError) as caught:
             failing_connection.ensure_connection()
     finally:
         first.close()
-        if reason == "no place in the pool":
+        if reason == "pool exhausted":
             first.close_pool()
         with connection.cursor() as cursor:
             cursor.execute(f'DROP ROLE "{role}"')

@@ -1,4 +1,4 @@
-"""How rows are found that the database refuses to change, and for how long they are passed over."""
+"""Tests for isolating rows that cause database errors and skipping them with backoff."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_bisect_propagates_outage() -> None:
         raise OperationalError("gone") from psycopg.OperationalError("gone")
 
     with pytest.raises(OperationalError):
-        bisect_on_error(work, [1, 2], lambda item, error: pytest.fail("it says nothing about a row"))
+        bisect_on_error(work, [1, 2], lambda item, error: pytest.fail("an outage was attributed to a row"))
 
 
 def test_failing_row_backs_off_exponentially_and_is_logged_once(monkeypatch, caplog) -> None:

@@ -1,4 +1,4 @@
-"""The enqueuer's hints: they cost it nothing, and polling finds what they miss."""
+"""Tests for the best-effort notifications that wake workers."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ def noop(text: str = "") -> None:
 
 @pytest.fixture(autouse=True)
 def reset_throttle() -> None:
-    """Forget the hints of earlier tests: the throttle is the process's."""
+    """Reset the process-wide notification throttle."""
     notify._sent_at.clear()
 
 
 @pytest.fixture
 def sent(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, bool]]:
-    """Note each NOTIFY with whether it was sent inside a transaction."""
+    """Record each NOTIFY and whether it was sent inside a transaction."""
     notifications: list[tuple[str, bool]] = []
     send = notify._send
 
@@ -55,7 +55,7 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, bool]]:
 
 @pytest.fixture
 def get_notifications() -> Iterator[Callable[[], list[tuple[str, str]]]]:
-    """Listen, and give what has come so far: a marker of the test's own says that nothing is on its way any more."""
+    """Provide a function that returns the notifications received so far, using a marker to detect the end."""
     with session("a listener") as listening:
         listening.autocommit = True
         for channel in (READY, SCHEDULED, CANCELLED, "marker"):
@@ -69,7 +69,7 @@ def get_notifications() -> Iterator[Callable[[], list[tuple[str, str]]]]:
                 if notification.channel == "marker":
                     return notifications
                 notifications.append((notification.channel, notification.payload))
-            raise AssertionError("the marker did not come")
+            raise AssertionError("The marker notification was not received.")
 
         yield collect
 
@@ -102,12 +102,11 @@ def test_rolled_back_enqueue_sends_no_notification(sent, get_notifications):
             transaction.set_rollback(True)
         Order.objects.create(number="1", amount=1)
     assert (sent, get_notifications()) == ([], [])
-    noop.enqueue()  # and it has not used up the throttle
+    noop.enqueue()  # The rollbacks did not trigger the throttle.
     assert len(sent) == 1
 
 
 def test_notification_has_no_payload(sent):
-    """Report 149."""
     noop.enqueue("x" * 1_000_000)
     noop.using(queue_name="reports").enqueue("ж" * 10_000)
     assert set(sent) == {(f"NOTIFY {READY}", False)}  # a second one, if 50 ms have passed
@@ -115,7 +114,6 @@ def test_notification_has_no_payload(sent):
 
 @pytest.mark.parametrize("inside", [True, False])
 def test_notification_error_does_not_fail_enqueue(inside, monkeypatch, caplog):
-    """Report 149."""
     tried = []
 
     def failing_send(channel: str, connection: Any) -> None:
@@ -129,13 +127,13 @@ def test_notification_error_does_not_fail_enqueue(inside, monkeypatch, caplog):
             result = noop.enqueue()
     else:
         result = noop.enqueue()
-    assert Job.objects.get().pk == int(result.id)  # the connection works on
+    assert Job.objects.get().pk == int(result.id)  # The connection is still usable.
     assert tried == [READY]
     assert Order.objects.count() == inside
 
 
 def test_enqueue_succeeds_when_notify_statement_fails(caplog):
-    """As a standby that was just promoted behind a pooler may answer: the statement itself fails."""
+    """NOTIFY itself can fail, for example during a failover behind a pooler."""
     original = notify.CHANNELS.copy()
     notify.CHANNELS.update(dict.fromkeys(original, "1 is no name"))
     try:
@@ -171,7 +169,7 @@ def test_threads_of_a_process_share_the_throttle(get_notifications):
 
 
 class EnqueueQueryCountTests(TestCase):
-    """A project's own tests count queries and callbacks; both are the same whatever was enqueued just before."""
+    """Query and callback counts in a project's tests must not depend on the throttle."""
 
     def test_each_enqueue_is_one_query_and_one_callback(self):
         for _ in range(3):
@@ -184,7 +182,6 @@ class EnqueueQueryCountTests(TestCase):
 
 
 def test_notification_does_not_affect_query_count(sent, django_assert_num_queries):
-    """Report 209."""
     for _ in range(3):
         with django_assert_num_queries(1):
             noop.enqueue()
@@ -229,7 +226,7 @@ def test_no_notification_is_sent_when_listen_is_disabled(sent, settings):
 
 @pytest.mark.django_db(transaction=True)
 def test_enqueue_with_autocommit_off_joins_manual_transaction() -> None:
-    """Django knows of no commit there, so no hint is sent; polling finds the job. Report 93."""
+    """Django has no commit hook in this mode, so no notification is sent. Workers find the job by polling."""
     connection.set_autocommit(False)
     try:
         noop.enqueue()
@@ -242,7 +239,7 @@ def test_enqueue_with_autocommit_off_joins_manual_transaction() -> None:
 
 
 def test_cancelling_running_job_notifies_after_commit(sent, get_notifications):
-    """However soon after the one before: a worker does not poll for it."""
+    """Cancellation notifications are not throttled, because workers do not poll for cancellations."""
     running = [new_job(), new_job()]
     for _ in running:
         claim_one()

@@ -1,4 +1,4 @@
-"""What a worker says at once if it cannot work on a database: a missing right, an older schema."""
+"""Tests for the worker's startup checks of privileges and migrations."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ QUOTED_ROLE = '"pgqueue ""poor"" role"'
 
 @pytest.fixture
 def restricted_db(stage: Stage) -> Iterator[Stage]:
-    """Give a stage whose workers have a role with all rights but those that a test takes away."""
+    """Create a role with all table and sequence privileges, so that a test can revoke some."""
     stage.sql(f"CREATE ROLE {QUOTED_ROLE} LOGIN")
     stage.sql(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {QUOTED_ROLE}")
     stage.sql(f"GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {QUOTED_ROLE}")

@@ -1,4 +1,4 @@
-"""Which database holds the queue."""
+"""Tests for selecting the queue's database alias."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def backend(**options):
     ],
 )
 def test_queue_database_follows_backend_option_or_routers(settings, tasks, routers, expected):
-    """The DATABASE option if all backends agree on it, else the routers. Reports 114 and 117."""
+    """The DATABASE option applies if all backends agree on it. Otherwise the routers decide."""
     settings.TASKS = tasks
     settings.DATABASE_ROUTERS = routers
     assert queue_database() == expected

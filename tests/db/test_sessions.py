@@ -1,4 +1,4 @@
-"""The guards of a worker's sessions, and the notes of who opened them."""
+"""Tests for the timeouts, keepalives and tracking of a worker's connections."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def get_setting(name: str) -> str:
 
 @pytest.fixture(autouse=True)
 def fresh_connection() -> Iterator[None]:
-    """Let what a test does to this thread's session end with it."""
+    """Use a new connection for each test, so that session settings do not leak."""
     connection.close()
     yield
     connection.close()
@@ -100,7 +100,7 @@ def test_keepalive_defaults_apply_on_any_thread_unless_overridden(
 
 
 def test_session_settings_are_not_applied_behind_pooler() -> None:
-    """The session is another client's the next moment."""
+    """A pooler can give the server connection to another client after each transaction."""
     with configure_worker_connections(lease=LEASE, name="pgqueue w job"):
         with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
             connection.ensure_connection()
@@ -109,7 +109,7 @@ def test_session_settings_are_not_applied_behind_pooler() -> None:
 
 
 def test_unsupported_session_setting_is_skipped() -> None:
-    """As `client_connection_check_interval` on a server that runs on Windows."""
+    """For example, Windows servers do not support `client_connection_check_interval`."""
     connection.ensure_connection()
     assert sessions.apply_session_settings(
         connection, {"no_such_setting": "1", "client_connection_check_interval": "3000"}
@@ -135,7 +135,7 @@ def get_service_settings(service: ServiceThread) -> dict[str, str]:
 
 
 def test_service_connection_disables_idle_session_timeout() -> None:
-    """Else it is lost between two beats, again and again."""
+    """Otherwise the server could keep closing the connection between heartbeats."""
     database = connection.settings_dict["NAME"]
     with connection.cursor() as cursor:
         cursor.execute(f"ALTER DATABASE \"{database}\" SET idle_session_timeout = '1min'")
@@ -151,7 +151,8 @@ def test_service_connection_disables_idle_session_timeout() -> None:
 def test_service_connection_caps_idle_in_transaction_timeout(
     configured: str, expected: str
 ) -> None:
-    database = connection.settings_dict["NAME"]  # of this test alone, as no role is
+    # Unlike roles, the database is not shared with parallel tests.
+    database = connection.settings_dict["NAME"]
     with connection.cursor() as cursor:
         cursor.execute(f'ALTER DATABASE "{database}" SET {IDLE_TIMEOUT} = %s', [configured])
     try:
@@ -185,7 +186,7 @@ def test_service_connection_idle_in_transaction_is_terminated() -> None:
     assert "idle-in-transaction" in str(error)
 
 
-# The session before
+# Terminating a stale backend
 
 
 def open_connection(name: str) -> psycopg.Connection:
@@ -220,7 +221,7 @@ def test_backend_with_reused_pid_is_not_terminated() -> None:
 
 
 def test_backend_waiting_for_synchronous_standby_is_not_terminated() -> None:
-    """To end it would make it count without the standby's word."""
+    """Terminating the backend would make its commit visible before the standby acknowledges it."""
     with mock.patch.object(
         sessions, "_TERMINATE_BACKEND", "SELECT 'waits' FROM (SELECT %s::int, %s::int, %s::int) AS given"
     ):
@@ -231,7 +232,7 @@ def test_backend_waiting_for_synchronous_standby_is_not_terminated() -> None:
             replace_connection("default", 1)
 
 
-# The notes
+# Connection tracking
 
 
 def test_tracked_connections_can_be_shut_down_from_another_thread() -> None:
@@ -248,7 +249,7 @@ def test_tracked_connections_can_be_shut_down_from_another_thread() -> None:
         cursor.execute("SELECT pg_sleep(20)")
     timer.join()
     connection.close()
-    tracker.shut_down_sockets()  # of one that is closed: nothing to do
+    tracker.shut_down_sockets()  # Closed connections are ignored.
 
 
 def test_untracked_connection_is_not_shut_down() -> None:

@@ -1,4 +1,4 @@
-"""`enqueue_many`: many jobs in a few statements, all or nothing, in the caller's transaction."""
+"""Tests for atomic bulk enqueueing with `enqueue_many()`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def add(one: object = 0, two: object = 0) -> None:
 
 @task(max_attempts=7, priority=10, queue_name="reports")
 def with_options(one: object) -> None:
-    """Have options of its own."""
+    """A task with non-default options."""
 
 
 def payloads() -> list[dict[str, object]]:
@@ -94,7 +94,7 @@ def test_each_batch_allocates_ids_in_one_query():
     with CaptureQueriesContext(connection) as queries:
         add.enqueue_many(range(2 * MAX_BATCH_JOBS))
     statements = [query["sql"] for query in queries if "nextval" in query["sql"] or "INSERT" in query["sql"]]
-    assert len(statements) == 2  # COPY is not among what Django captures
+    assert len(statements) == 2  # Django does not capture COPY.
 
 
 def test_copy_preserves_special_characters_in_arguments():
@@ -183,7 +183,7 @@ def test_input_generator_can_query_same_database():
 
 @pytest.mark.slow
 def test_large_generator_uses_bounded_memory():
-    """Counted are the interpreter's memory blocks (tracemalloc says the same, in eight times the time)."""
+    """Count allocated memory blocks, because tracemalloc is eight times slower."""
     count = 200_000
     blocks = []
 

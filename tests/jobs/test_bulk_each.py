@@ -1,4 +1,4 @@
-"""`enqueue_many` of jobs with keys, limits, headers or a time to expire: duplicates stand in their places."""
+"""Tests for `enqueue_many()` with unique keys, limits, headers and expiry."""
 
 from __future__ import annotations
 
@@ -22,16 +22,15 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 @task(unique_key="order-{order}")
 def bill(order: int, note: str = "") -> None:
-    """Be unique for each order."""
+    """A task with one unique key per order."""
 
 
 @task
 def plain(number: int) -> None:
-    """Have no options."""
+    """A task with default options."""
 
 
 def test_duplicates_return_existing_jobs_in_input_order() -> None:
-    """Report 96."""
     existing_results = [bill.enqueue(order) for order in (3, 7, 8)]
     calls = [(order, "new") for order in [*range(1000), 5, 5]]
     results = bill.enqueue_many(calls)
@@ -57,7 +56,6 @@ def test_calls_with_same_unique_key_create_one_job() -> None:
 
 
 def test_none_unique_key_disables_deduplication() -> None:
-    """Report 99."""
     odd = plain.using(unique_key=lambda number: f"{number}" if number % 2 else None)
     results = odd.enqueue_many([0, 1, 0, 1, 0])
     assert [result.existing for result in results] == [False, False, False, True, False]
@@ -65,7 +63,7 @@ def test_none_unique_key_disables_deduplication() -> None:
 
 
 def test_job_ids_follow_call_order_not_key_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So jobs of one priority are claimed in the order of the calls."""
+    """ID order determines the claim order of jobs with equal priority."""
     monkeypatch.setattr(bulk, "MAX_BATCH_JOBS", 3)
     ids = list(bill.enqueue_many([9, 1, 8, 2, 7, 3, 6, 4]).ids)
     assert ids == sorted(ids)

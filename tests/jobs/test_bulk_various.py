@@ -1,4 +1,4 @@
-"""Jobs that have nothing in common, enqueued together."""
+"""Tests for bulk enqueueing of jobs with different tasks and options."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a claim and a reclaim take: order, queues, limits, and rows at the edge of a counter's type."""
+"""Tests for claiming and reclaiming jobs: order, queues, batch size and counter overflow."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ def claimed_ids(**kwargs):
 
 
 def locked_ids():
-    """Return the ids that another session cannot lock now."""
+    """Return the IDs of the jobs that another connection cannot lock."""
     with session() as other:
         rows = other.execute("SELECT id FROM django_pgqueue_job FOR UPDATE SKIP LOCKED").fetchall()
     return set(Job.objects.values_list("id", flat=True)) - {row[0] for row in rows}
 
 
 def test_claim_orders_by_priority_then_id():
-    """Higher first, as in django.tasks. Report 122."""
+    """Higher first, as in django.tasks."""
     low, middle, high, later_high = (new_job(priority=priority) for priority in (-100, 0, 100, 100))
     assert [claim_one().job_id for _ in range(4)] == [high, later_high, middle, low]
 
@@ -63,7 +63,6 @@ def test_claim_takes_only_ready_jobs_in_requested_queues():
 
 
 def test_empty_queue_list_claims_nothing_and_none_claims_all_queues():
-    """An empty list is never "all" by accident. Report 124."""
     a, b = new_job(queue="a"), new_job(queue="b")
     assert claimed_ids(queues=[], limit=10) == []
     assert claimed_ids(limit=0) == []
@@ -74,7 +73,7 @@ def test_empty_queue_list_claims_nothing_and_none_claims_all_queues():
     "name", ["a,b", "%", "_", "*", "queue with 'quotes'", 'a"b', "файл", "{x}", "%s", "x" * 100]
 )
 def test_queue_names_match_literally(name):
-    """Neither LIKE nor array syntax nor formatting touches a name. Report 124."""
+    """Queue names are not interpreted as LIKE patterns, array syntax or format strings."""
     new_job(queue="other")
     job_id = new_job(queue=name)
     assert set(claim.get_ready_queues(using="default")) == {"other", name}
@@ -88,7 +87,7 @@ def test_queues_are_claimed_in_listed_order():
 
 @pytest.mark.parametrize("queues", [["a"], ["a", "b"], ["b", "a", "c"], None])
 def test_claim_locks_only_claimed_rows(queues):
-    """The limit is in each queue's walk and over all of them: no row is locked in passing."""
+    """LIMIT applies to each queue's scan and to the total, so no extra rows are locked."""
     for queue in "abc":
         new_jobs(20, queue=queue)
     with transaction.atomic():
@@ -99,9 +98,8 @@ def test_claim_locks_only_claimed_rows(queues):
 
 @pytest.mark.slow
 def test_claim_respects_limit_with_stale_planner_statistics():
-    """Django's own form for a sliced update claimed 201 rows instead of 5: the sub-select ran once per row.
-
-    The planner believes the table to be nearly empty, and is left with nested loops only, as it chose there.
+    """A sliced ORM update can exceed its limit, because a nested loop reruns the subquery for each row. Stale
+    statistics and disabled plan nodes force that plan here.
     """
     new_job(state="cancelled")
     Job.objects.all().delete()
@@ -115,7 +113,7 @@ def test_claim_respects_limit_with_stale_planner_statistics():
         cursor.execute("SAVEPOINT before")
         plain = sliced.filter(pk__in=sliced.values("pk")[:5]).update(queue="taken")
         cursor.execute("ROLLBACK TO SAVEPOINT before")
-        assert plain > 5  # what this test guards against can happen here
+        assert plain > 5  # The setup reproduces the problem.
 
         assert len(claim.claim(worker="A", limit=5)) == 5
         assert len(claim.claim(worker="A", limit=5, queues=["default", "other"])) == 5
@@ -128,7 +126,6 @@ def test_claim_respects_limit_with_stale_planner_statistics():
 
 
 def test_reclaim_respects_queue_selection_and_exclusion():
-    """Exclusion holds for expired jobs too. Report 124."""
     ids = {queue: new_job(queue=queue) for queue in "abc"}
     claim.claim(worker="A", limit=3)
     expire(*ids.values())
@@ -139,10 +136,6 @@ def test_reclaim_respects_queue_selection_and_exclusion():
 
 
 def test_reclaim_skips_healthy_exhausted_and_cancelling_jobs():
-    """Long healthy jobs, spent ones and ones to be cancelled in front do not hide an orphan behind.
-
-    Report 9.
-    """
     healthy, exhausted, stopping = new_jobs(50), new_jobs(50, max_attempts=1), new_jobs(50)
     orphan = new_job()
     assert len(claim.claim(worker="A", limit=151)) == 151
@@ -154,10 +147,7 @@ def test_reclaim_skips_healthy_exhausted_and_cancelling_jobs():
 
 
 def test_reclaim_does_not_require_worker_row():
-    """Recovery depends on the job's own lease only, and other orphans occupy nothing.
-
-    Reports 1, 2, 5 and 13.
-    """
+    """Recovery depends only on the job's lease."""
     orphans = new_jobs(20)
     claim.claim(worker="same name", limit=20)
     expire(*orphans)
@@ -166,7 +156,7 @@ def test_reclaim_does_not_require_worker_row():
 
 
 def test_renewal_ignores_other_leases_with_same_worker_name():
-    """Renewals name (job, generation) pairs, never a worker. Report 2."""
+    """A renewal matches on job ID and generation, not on the worker name."""
     old, own = new_job(), new_job()
     claim_one("same name")
     lease = claim_one("same name")
@@ -177,7 +167,7 @@ def test_renewal_ignores_other_leases_with_same_worker_name():
 
 
 def test_reclaim_uses_stored_deadline_not_own_lease_duration():
-    """The deadline is stored in the row by the claimer. Report 136."""
+    """The deadline is stored in the row by the claimer."""
     new_job()
     claim_one("A", lease=timedelta(seconds=60))
     assert claim.reclaim(worker="B", lease=timedelta(milliseconds=1)) == []
@@ -192,7 +182,6 @@ def test_expired_lease_is_taken_by_reclaim_but_not_claim():
 
 
 def test_job_at_max_generation_is_skipped():
-    """An overflow in one row cannot stop the others. Report 160."""
     last = new_job(priority=100, generation=MAX_GENERATION)
     last_but_one = new_job(priority=100, generation=MAX_GENERATION - 1)
     usual = new_job()
@@ -212,7 +201,7 @@ def recover_lease(job_id):
 
 
 def test_expired_lease_at_max_generation_fails_job():
-    """No row is both unfinished and never again claimable. Reports 46 and 160."""
+    """A job that can never be claimed again must not stay unfinished."""
     job_id = new_job(generation=MAX_GENERATION - 1, max_attempts=5)
     claim_one()
     expire(job_id)
@@ -222,7 +211,6 @@ def test_expired_lease_at_max_generation_fails_job():
 
 
 def test_attempt_counter_does_not_overflow():
-    """The last start is counted, not overflown; the next failure ends the job. Reports 44 and 160."""
     edge = new_job(attempts=MAX_INT32 - 1, max_attempts=MAX_INT32, priority=100)
     usual = new_job()
     leases = claim.claim(worker="A", limit=2)
@@ -232,7 +220,6 @@ def test_attempt_counter_does_not_overflow():
 
 
 def test_ids_and_generations_past_32_bits_work():
-    """Reports 78 and 160."""
     job_id = new_job(id=2**31 + 5, generation=2**40)
     lease = claim_one()
     assert (lease.job_id, lease.generation) == (job_id, 2**40 + 1)
@@ -241,7 +228,7 @@ def test_ids_and_generations_past_32_bits_work():
 
 
 def test_job_inserted_with_raw_sql_can_be_claimed():
-    """From any language: every natural default is in the database."""
+    """Column defaults are defined in the database, so other languages can enqueue jobs."""
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO django_pgqueue_job (task, payload) VALUES ('shop.tasks.x', "
@@ -269,10 +256,7 @@ def lease():
 
 
 def test_reclaim_records_lease_expired_failure(lease):
-    """A lost lease is one used attempt; its failure names the lost worker and generation.
-
-    Reports 14 and 41.
-    """
+    """An expired lease uses one attempt. The failure records the previous worker and generation."""
     job_before = row(lease.job_id)
     reclaimed(lease, "B")
     failure = Failure.objects.get()
@@ -310,13 +294,12 @@ def test_claim_with_lost_response_is_recovered_by_worker_id(at: str) -> None:
     found = claim.find_orphaned_leases(**find)
     assert [item.key[:2] for item in found] == ([(Job.objects.get().pk, 1)] if at == "reply" else [])
     if at == "request":
-        claim.claim(worker="B")  # the same number, and not this worker's
+        claim.claim(worker="B")  # Same generation, different worker.
         assert claim.find_orphaned_leases(**find) == []
 
 
 @pytest.mark.django_db(transaction=True)
 def test_extreme_column_values_do_not_block_other_jobs() -> None:
-    """Report 160."""
     good = succeed.enqueue("good")
     columns: list[dict[str, Any]] = [
         {"generation": 2**63 - 1},
@@ -338,7 +321,6 @@ def test_extreme_column_values_do_not_block_other_jobs() -> None:
 
 @pytest.mark.django_db
 def test_ids_and_generations_are_64_bits_wide() -> None:
-    """Report 160."""
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT table_name, column_name FROM information_schema.columns"
@@ -360,7 +342,7 @@ def test_ids_and_generations_are_64_bits_wide() -> None:
     }
 
 
-# A job of many claims
+# Jobs that are claimed many times
 
 REPEAT_CLAIM_SQL = """
     SET synchronous_commit = off;
@@ -373,7 +355,7 @@ REPEAT_CLAIM_SQL = """
 
 
 def claim_and_release(times: int) -> None:
-    """Do so on the server, with the statement that workers send."""
+    """Claim and release the job repeatedly in a server-side loop, using the worker's claim statement."""
     statements = []
 
     def capture_claim(execute, statement, params, many, context):
@@ -392,10 +374,10 @@ def claim_and_release(times: int) -> None:
 
 
 def measure_claim_wal_bytes() -> int:
-    """Return how many bytes of WAL a claim writes, at the least.
+    """Return the smallest WAL size of several claims, in bytes.
 
-    The first change of a page after a checkpoint writes all of it, and other tests on the server cause some. A page
-    that is full of old versions sends the new one to another page, with an entry in each index.
+    Taking the minimum excludes full-page writes after checkpoints, which other tests can trigger. VACUUM
+    frees space so that the new row version stays on its page and needs no index entries.
     """
     with connection.cursor() as cursor:
         cursor.execute("VACUUM django_pgqueue_job")

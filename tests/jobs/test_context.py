@@ -1,4 +1,4 @@
-"""What a running job can ask of its context: who it is, and whether it still owns itself."""
+"""Tests for the job identity and lease status that `JobContext` exposes."""
 
 import time
 from datetime import timedelta
@@ -30,7 +30,7 @@ def test_context_exposes_job_id_generation_and_attempt():
     assert (second.job_id, second.generation, second.attempt) == (job_id, 2, 2)
     consumer.release(second.claimed_job.lease)
     third = context_of(claim_one())
-    assert (third.generation, third.attempt) == (3, 2)  # the run that was given back does not count
+    assert (third.generation, third.attempt) == (3, 2)  # A release does not use an attempt.
 
 
 def test_idempotency_key_is_stable_across_attempts_and_manual_retry():
@@ -71,9 +71,9 @@ def test_check_raises_after_heartbeat_detects_lost_lease():
     with beating(context.claimed_job):
         context.check()
         assert context.lease_lost is False
-        with transaction.atomic():  # no beat comes between the expiry and the reclaim
+        with transaction.atomic():  # Prevent a heartbeat between the expiry and the reclaim.
             reclaimed(context.claimed_job.lease)
-        until(lambda: context.lease_lost, "the heartbeat has learned of it", within=PATIENCE)
+        until(lambda: context.lease_lost, "the heartbeat detects the lost lease", within=PATIENCE)
     with pytest.raises(LeaseLost) as caught:
         context.check()
     assert (caught.value.job_id, caught.value.generation) == (context.job_id, 1)
@@ -88,7 +88,7 @@ def test_unrenewed_lease_counts_as_lost():
     assert context.lease_lost
     with pytest.raises(LeaseLost):
         context.check()
-    claimed_job.record_renewal(sent_at=uptime())  # "unknown" was not "lost": the database says it still is ours
+    claimed_job.record_renewal(sent_at=uptime())  # A successful renewal makes the lease valid again.
     context.check()
 
 
@@ -99,7 +99,7 @@ def test_check_raises_job_cancelled_without_losing_lease():
         assert transitions.cancel(context.job_id).message == "cancellation requested"
         until(
             lambda: context.claimed_job.lease_state.cancel_requested,
-            "the heartbeat has seen it",
+            "the heartbeat detects the cancellation",
             within=PATIENCE,
         )
         with pytest.raises(JobCancelled) as caught:
@@ -131,7 +131,7 @@ def test_remaining_time_counts_from_task_start_and_is_never_negative():
     assert (context.remaining, context.deadline) == (None, None)
     run = context.claimed_job.run
     run.timeout = 60.0
-    assert context.remaining == timedelta(seconds=60)  # its function has not been called
+    assert context.remaining == timedelta(seconds=60)  # The task has not started yet.
     run.started = time.monotonic() - 50
     assert timedelta(seconds=0) < context.remaining <= timedelta(seconds=10)
     assert context.deadline.utcoffset() == timedelta(0)

@@ -1,4 +1,4 @@
-"""`context.once()`: an effect outside the database is not repeated by a later attempt."""
+"""Tests for `context.once()`, which stops later attempts from repeating an external side effect."""
 
 import json
 from datetime import timedelta
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "othe
 
 
 class FakeMailer:
-    """An outside service that counts."""
+    """A fake external service that records its calls."""
 
     def __init__(self, answer="sent"):
         self.answer = answer
@@ -118,7 +118,7 @@ def test_stale_attempt_does_not_overwrite_saved_result(context):
 
 @pytest.mark.parametrize("saved", [False, True])
 def test_once_in_stale_attempt_raises_without_calling_function(saved, context):
-    """What it would find under its job's id may be another job's, and whoever owns the job will have the effect."""
+    """The job ID may have been reused, so a stale attempt must not read saved results either."""
     newer = context_of(reclaimed(context.claimed_job.lease))
     if saved:
         newer.once("mail", lambda: "sent")
@@ -136,7 +136,7 @@ def test_once_raises_after_job_is_failed_or_released(end, context):
 
 
 def test_stale_attempt_cannot_read_result_of_job_with_reused_id(context):
-    """After TRUNCATE ... RESTART IDENTITY, or a failover that lost commits."""
+    """IDs can be reused after TRUNCATE ... RESTART IDENTITY or a failover that lost commits."""
     Job.objects.all().delete()
     Job.objects.create(pk=context.job_id, task="another")
     newer = context_of(claim_one("B"))
@@ -201,7 +201,7 @@ def test_nested_aonce_with_same_name_raises(context):
 
 
 def test_concurrent_once_with_same_name_raises(context):
-    """The second is refused while the first is under way, and gets the saved result afterwards."""
+    """A second thread gets an error during the first call, and the saved result after it."""
 
     def send():
         with pytest.raises(RuntimeError, match="on another thread"):
@@ -220,7 +220,7 @@ def test_different_jobs_can_use_same_once_name_concurrently():
 
 
 def test_transaction_conflict_on_save_does_not_repeat_call(context):
-    """The save is a transaction of the queue's own, and is simply sent again."""
+    """The result is saved in a separate transaction, which is retried."""
     mailer = FakeMailer()
     with conflicting("django_pgqueue_effect", times=2):
         assert context.once("mail", mailer.send) == "sent"
@@ -300,7 +300,7 @@ def test_aonce_raises_for_unserializable_result(context):
 
 
 def test_once_raises_before_call_if_autocommit_is_off(context):
-    """Autocommit is off: the fence that saves the result would be refused."""
+    """The result cannot be saved with autocommit off, so the function must not run."""
     transaction.set_autocommit(False)
     try:
         with pytest.raises(RuntimeError, match="autocommit is off"):

@@ -30,12 +30,12 @@ from django_pgqueue.serialization import MAX_PAYLOAD_BYTES
 from testproject.shop.models import Order
 
 T = TypeVar("T")
-WORKER = "somebody-1"
+WORKER = "worker-1"
 
 
 @task
 def noop(*args: object, **kwargs: object) -> None:
-    """Do nothing with anything."""
+    """Accept any arguments and do nothing."""
 
 
 @task
@@ -60,7 +60,7 @@ def use_second_connection() -> Iterator[None]:
 
 
 def run_async(view: Callable[[], Coroutine[Any, Any, T]]) -> T:
-    """Run a coroutine in a loop of its own, and close the connections of the thread that did its queries."""
+    """Run a coroutine in a new event loop, then close the connections that it used."""
 
     async def run() -> T:
         try:
@@ -81,7 +81,6 @@ def count_committed_jobs() -> int:
 
 @pytest.mark.django_db(transaction=True)
 def test_job_is_invisible_until_caller_commits() -> None:
-    """Report 93."""
     with transaction.atomic():
         order = new_order("A-1")
         result = count_orders.enqueue(order.number)
@@ -100,7 +99,6 @@ def test_job_is_invisible_until_caller_commits() -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_caller_rollback_discards_job() -> None:
-    """Reports 28 and 93."""
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         noop.enqueue()
         raise ZeroDivisionError
@@ -109,7 +107,6 @@ def test_caller_rollback_discards_job() -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_savepoint_rollback_discards_only_inner_job() -> None:
-    """Report 93."""
     with transaction.atomic():
         outer = noop.enqueue("outer")
         with pytest.raises(ZeroDivisionError), transaction.atomic():
@@ -120,10 +117,9 @@ def test_savepoint_rollback_discards_only_inner_job() -> None:
 
 
 class EnqueueInTestCaseTests(TestCase):
-    """A TestCase never commits."""
+    """Enqueueing inside a Django TestCase, which never commits."""
 
     def test_job_is_visible_immediately_in_test_case(self) -> None:
-        """Report 94."""
         result = noop.enqueue(1)
         assert Job.objects.get().pk == int(result.id)
         result.refresh()
@@ -139,7 +135,6 @@ class EnqueueInTestCaseTests(TestCase):
 
 @pytest.mark.django_db(transaction=True)
 def test_enqueueing_from_async_code_works() -> None:
-    """Report 100."""
 
     async def view() -> str:
         return (await noop.aenqueue(1, two=[2])).id
@@ -150,7 +145,6 @@ def test_enqueueing_from_async_code_works() -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_aenqueue_joins_caller_transaction() -> None:
-    """Report 100."""
 
     def in_transaction() -> int:
         with pytest.raises(ZeroDivisionError), transaction.atomic():
@@ -166,7 +160,7 @@ def test_aenqueue_joins_caller_transaction() -> None:
     assert run_async(view) == 0
 
 
-# What the row says
+# Stored columns
 
 
 @pytest.mark.django_db
@@ -175,7 +169,7 @@ def test_enqueue_stores_all_options() -> None:
         1, a="b"
     )
     job = Job.objects.get(pk=result.id)
-    assert job.task == f"{__name__}.keep"
+    assert job.task == f"{__name__}.noop"
     assert (job.priority, job.queue, job.max_attempts, job.unique_key) == (-100, "receipts", 9, "order-1")
     assert (job.backend, job.state, job.attempts, job.generation) == ("default", State.READY, 0, 0)
     assert job.payload == {"args": [1], "kwargs": {"a": "b"}}
@@ -272,7 +266,7 @@ INVALID_ARGUMENTS = [
     pytest.param([{1}], {}, r"args\[0\] is a builtins.set", id="set"),
     pytest.param([b"\xff"], {}, r"args\[0\] is not UTF-8", id="bytes"),
     pytest.param(
-        [{1: "x", "1": "y"}], {}, r"args\[0\] has two keys that become the same string", id="two keys in one"
+        [{1: "x", "1": "y"}], {}, r"args\[0\] has two keys that become the same string", id="colliding keys"
     ),
     pytest.param([{uuid.UUID(int=0): 1}], {}, r"args\[0\] has the key UUID", id="UUID key"),
     pytest.param([10**5000], {}, "cannot be encoded as JSON", id="a number of 5000 digits"),
@@ -286,7 +280,6 @@ INVALID_ARGUMENTS = [
 def test_invalid_argument_raises_before_any_query(
     args: list[object], kwargs: dict[str, object], message: str
 ) -> None:
-    """Reports 31, 32, 101 and 154."""
     with transaction.atomic():
         new_order("before")
         with CaptureQueriesContext(connection) as queries, pytest.raises(InvalidPayload, match=message) as e:
@@ -306,7 +299,6 @@ def test_circular_argument_raises_invalid_payload() -> None:
 
 @pytest.mark.django_db
 def test_maximum_size_payload_is_accepted() -> None:
-    """Report 149."""
     max_length = MAX_PAYLOAD_BYTES - len(json.dumps({"args": [""], "kwargs": {}}, separators=(",", ":")))
     result = noop.using(queue_name="receipts").enqueue("x" * max_length)
     assert len(Job.objects.get(pk=result.id).payload["args"][0]) == max_length
@@ -331,7 +323,6 @@ SPECIAL_STRINGS = [
 @pytest.mark.django_db
 @pytest.mark.parametrize("text", SPECIAL_STRINGS)
 def test_special_strings_round_trip_unchanged(text: str) -> None:
-    """Reports 101 and 154."""
     noop.enqueue(text, {text: [text]}, **{text: text})
     (lease,) = claim(worker=WORKER)
     assert lease.arguments() == ([text, {text: [text]}], {text: text})
@@ -340,7 +331,6 @@ def test_special_strings_round_trip_unchanged(text: str) -> None:
 @pytest.mark.django_db
 @pytest.mark.parametrize("number", [0, -1, 2**63, 10**40, 1.0, 0.1, 1e15, 1e16, 1e23, -1.5e300, 5e-324, 1e-7])
 def test_every_number_keeps_its_value_and_its_type(number: float) -> None:
-    """Report 101."""
     noop.enqueue(number, n=[number])
     (lease,) = claim(worker=WORKER)
     (args, kwargs) = lease.arguments()
@@ -388,7 +378,6 @@ def test_arbitrary_json_arguments_round_trip_unchanged(args: list[object], kwarg
 def test_invalid_unique_key_or_queue_name_raises_before_any_query(
     change: Callable[[], object], settings
 ) -> None:
-    """Reports 99, 131 and 149."""
     settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": []}}
     with pytest.raises(InvalidTask, match="unique_key|queue_name"):  # without database access: no SQL at all
         change()
@@ -396,7 +385,6 @@ def test_invalid_unique_key_or_queue_name_raises_before_any_query(
 
 @pytest.mark.django_db
 def test_long_unicode_unique_key_and_queue_name_are_accepted(settings) -> None:
-    """Reports 131 and 149."""
     settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": []}}
     key, queue = "ключ😀-" * 42, "очередь😀-" * 11
     result = noop.using(unique_key=key, queue_name=queue).enqueue()
@@ -408,7 +396,7 @@ def test_long_unicode_unique_key_and_queue_name_are_accepted(settings) -> None:
 @pytest.mark.django_db
 @pytest.mark.parametrize("name", ["100%", "%s", "%(queue)s", "{queue}", "o'clock", "a\\b' --", "Überweisung"])
 def test_special_queue_names_and_priorities_are_stored_unchanged(name: str, settings: Any) -> None:
-    """They are part of the statement's text, which is kept for the next jobs."""
+    """The queue name and priority are embedded in the cached SQL statement."""
     settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": []}}
     for priority in (-100, 0, 100):
         for number in range(2):

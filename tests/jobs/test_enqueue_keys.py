@@ -1,4 +1,4 @@
-"""Unique keys: at most one live job of each, and the caller always goes on."""
+"""Tests for unique keys, which allow at most one unfinished job per key."""
 
 import threading
 from collections.abc import Callable
@@ -17,12 +17,12 @@ from django_pgqueue.jobs.claim import claim
 from django_pgqueue.models import Effect, Event, Job
 from testproject.shop.models import Order
 
-WORKER = "somebody-1"
+WORKER = "worker-1"
 
 
 @task
 def noop(*args: object, **kwargs: object) -> None:
-    """Do nothing with anything."""
+    """Accept any arguments and do nothing."""
 
 
 def new_order(number: str) -> Order:
@@ -31,7 +31,6 @@ def new_order(number: str) -> Order:
 
 @pytest.mark.django_db(transaction=True)
 def test_duplicate_enqueue_returns_existing_job_and_caller_commits() -> None:
-    """Report 95."""
     first = noop.using(unique_key="k", run_after=timedelta(hours=1)).enqueue("first")
     with transaction.atomic():
         new_order("A")
@@ -81,7 +80,6 @@ def test_unique_key_is_held_until_job_finishes() -> None:
 
 @pytest.mark.django_db
 def test_none_unique_key_disables_deduplication() -> None:
-    """Report 99."""
     for _ in range(3):
         noop.enqueue()
         noop.using(unique_key=None).enqueue()
@@ -90,7 +88,7 @@ def test_none_unique_key_disables_deduplication() -> None:
 
 @task(unique_key="one")
 def other_task(*args: object, **kwargs: object) -> None:
-    """Do nothing, as another task."""
+    """A second no-op task, with a fixed unique key."""
 
 
 @pytest.mark.django_db
@@ -103,7 +101,7 @@ def test_unique_key_is_scoped_by_task_not_queue() -> None:
 
 @pytest.mark.django_db
 def test_unique_until_start_frees_key_on_first_claim() -> None:
-    """From its first claim on, for ever: also while it waits for a retry, or was given back unrun."""
+    """The key stays free even if the job is later released or retried."""
     index = noop.using(unique_key="k", unique_until="start")
     first = index.enqueue(1)
     assert index.enqueue(2).id == first.id
@@ -114,7 +112,7 @@ def test_unique_until_start_frees_key_on_first_claim() -> None:
     assert index.enqueue(5).id == second.id
     (lease,) = claim(worker=WORKER)
     assert fail(lease, ValueError(), delay=None) == Verdict.ACCEPTED
-    assert operations.retry(first), "a retry never meets its successor"
+    assert operations.retry(first), "the retry must not conflict with the newer job"
     assert Job.objects.filter(state="ready").count() == 2
 
 
@@ -146,7 +144,7 @@ def test_replace_overwrites_arguments_and_options_of_waiting_job() -> None:
 
 @pytest.mark.django_db
 def test_replace_between_attempts_resets_attempts_and_saved_effects() -> None:
-    """What the first attempt has saved belongs to its arguments."""
+    """Results saved by the first attempt are only valid for the old arguments."""
     replacing = noop.using(unique_key="k", on_duplicate="replace", max_attempts=2)
     first = replacing.enqueue("old")
     (lease,) = claim(worker=WORKER)
@@ -157,9 +155,9 @@ def test_replace_between_attempts_resets_attempts_and_saved_effects() -> None:
     assert until_start.enqueue("new").id == first.id
     job = Job.objects.get()
     assert (job.attempts, job.max_attempts, job.generation) == (0, 1, 1)
-    assert job.enqueued_at > before, "the idempotency key is made of it"
+    assert job.enqueued_at > before, "enqueued_at must change to give a new idempotency key"
     assert not Effect.objects.exists()
-    assert until_start.enqueue("newest").id == first.id, "it holds its key until the end, for it has begun"
+    assert until_start.enqueue("newest").id == first.id, "the replaced job must keep its key until it finishes"
 
 
 @pytest.mark.django_db
@@ -286,7 +284,7 @@ def wait_for_blocked_insert() -> None:
             if cursor.fetchone()[0]:
                 return
         threading.Event().wait(0.02)
-    raise AssertionError("no insert waits")
+    raise AssertionError("Timed out waiting for an INSERT to block on a lock.")
 
 
 @pytest.mark.django_db(transaction=True)

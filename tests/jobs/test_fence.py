@@ -34,7 +34,7 @@ def order_numbers(using="default"):
 
 
 class IntentionalError(Exception):
-    """What a block raises on its own account."""
+    """Raised by a test to abort a fenced block."""
 
 
 @for_fence_and_complete
@@ -49,7 +49,7 @@ def test_fenced_block_commits_with_current_lease(block, context):
 @for_fence_and_complete
 @pytest.mark.parametrize("move", MOVES)
 def test_fenced_block_is_not_entered_with_stale_lease(block, move, context):
-    """The write is refused, says why, and leaves exactly one record of it. Report 27."""
+    """The exception gives the reason, and exactly one rejection is recorded."""
     lose_lease, verdict = MOVES[move]
     lose_lease(context.claimed_job.lease)
     before = list(Job.objects.values())
@@ -95,7 +95,7 @@ def test_exception_rolls_back_fenced_block_and_leaves_job_running(block, context
     assert order_numbers() == set()
     assert row(context.job_id).state == "running"
     assert not Rejection.objects.exists()
-    with context.complete():  # nothing is spoilt by it
+    with context.complete():  # The context is still usable.
         create_order("2")
     assert order_numbers() == {"2"}
 
@@ -122,7 +122,7 @@ def test_job_cannot_be_reclaimed_inside_fenced_block(block, context):
 
 
 def assert_row_locked(job_id):
-    """Show that the row is locked: an UPDATE of it would wait."""
+    """Assert that another transaction has locked the job's row."""
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("SELECT id FROM django_pgqueue_job WHERE id = %s FOR UPDATE SKIP LOCKED", [job_id])
         assert cursor.fetchall() == []
@@ -177,11 +177,10 @@ def test_rejection_logs_one_warning_without_traceback(context, caplog):
     assert "\n" not in record.getMessage()
 
 
-# The heartbeat beside it
+# Interaction with the worker
 
 
 def test_fenced_writes_persist_if_job_fails_later(context):
-    """A job that fenced some writes and then failed keeps them, and fails."""
     with context.fence():
         create_order()
     consumer.fail(context.claimed_job.lease, ValueError("later"))
@@ -190,10 +189,10 @@ def test_fenced_writes_persist_if_job_fails_later(context):
 
 
 def test_local_lease_timeout_inside_fence_does_not_mark_lease_lost(context):
-    """The worker has not heard from the database for a lease, so `check()` raises; but the row says who owns it."""
+    """`check()` raises because no renewal was confirmed in time, but the row lock proves ownership."""
     context.claimed_job.lease_state.deadline = 0.0
     with pytest.raises(LeaseLost) as caught, context.fence():
         context.check()
     assert caught.value.verdict == ""
-    assert context.claimed_job.lease_state.lost is False  # or no heartbeat would renew it any more
+    assert context.claimed_job.lease_state.lost is False  # The heartbeat must keep renewing it.
     assert not Rejection.objects.exists()

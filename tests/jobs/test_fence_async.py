@@ -1,4 +1,4 @@
-"""The same fence in async tasks: `async with`, `aonce`."""
+"""Tests for `context.fence()` and `context.complete()` in async tasks."""
 
 import asyncio
 import threading
@@ -105,14 +105,14 @@ def test_exception_rolls_back_async_fenced_block(block, context):
 
 @for_fence_and_complete
 def test_cancellation_while_entering_block_leaves_no_open_transaction(block, context):
-    """Its thread waits for the job's row, and has that only afterwards."""
+    """The database thread acquires the row lock only after the coroutine is cancelled."""
 
     async def job():
         try:
             async with getattr(context, block)():
                 pytest.fail("the block was entered")
         except asyncio.CancelledError:
-            await create_order()  # the exception is still there, and with it the block
+            await create_order()  # The active exception still references the context manager.
 
     async def body(release_lock):
         async with ThreadSensitiveContext():
@@ -134,7 +134,7 @@ def test_cancellation_while_entering_block_leaves_no_open_transaction(block, con
 
 
 def test_cancellation_during_commit_still_marks_job_completed(context, monkeypatch):
-    """The commit happens, so that the attempt must not end as cancelled."""
+    """The commit succeeds, so the attempt must not be recorded as cancelled."""
     committing = threading.Event()
 
     async def body():
@@ -175,7 +175,7 @@ def test_write_to_another_database_is_error(context):
 
 
 def test_two_jobs_of_one_event_loop_do_not_share_a_transaction():
-    """Both are inside their blocks at once; one rolls back, the other commits."""
+    """Both jobs are inside `complete()` concurrently. One rolls back and the other commits."""
     new_jobs(2)
     good, bad = (context_of(lease) for lease in claim.claim(worker="A", limit=2))
 
@@ -198,7 +198,7 @@ def test_two_jobs_of_one_event_loop_do_not_share_a_transaction():
             return_exceptions=True,
         )
 
-    replies = asyncio.run(body())  # as in a worker: there is no thread above that asked for it
+    replies = asyncio.run(body())  # As in a worker, there is no outer async_to_sync() call.
     assert [type(reply) for reply in replies] == [type(None), ZeroDivisionError]
     assert order_numbers() == {"good"}
     assert (row(good.job_id).state, row(bad.job_id).state) == ("done", "running")

@@ -1,4 +1,4 @@
-"""`with context.complete()`: the job ends in the commit of its block, or neither happens."""
+"""Tests for `context.complete()`, which commits the block's writes and the job's completion atomically."""
 
 from contextlib import nullcontext, suppress
 from functools import partial
@@ -96,7 +96,7 @@ def test_nested_complete_raises_runtime_error(context):
     assert row(context.job_id).result == 3
 
 
-# Inside a transaction of the task's own
+# Inside a transaction opened by the task
 
 
 class IntentionalError(Exception):
@@ -125,7 +125,7 @@ def test_complete_raises_inside_transaction(
     ):
         complete() if kind == "sync" else async_to_sync(acomplete)()
     assert get_committed_state(context.job_id) == ("running", 0)
-    with context.complete(1):  # nothing is spoilt by it
+    with context.complete(1):  # The context is still usable.
         create_order()
     assert get_committed_state(context.job_id) == ("done", 1)
 
@@ -191,7 +191,7 @@ def complete_with_a_callback_that_raises(context):
 
 @task(takes_context=True, max_attempts=1)
 def complete_and_roll_back(context, how):
-    """Return as if all was well, without the writes."""
+    """Try to return normally without committing the completion block."""
     if how == "set_rollback() inside":
         with context.complete("never"):
             create_order()
@@ -251,7 +251,7 @@ def complete_then_return_another_result(context):
 
 
 def run_and_save_outcome(job_task, *args):
-    """Run a task as a worker does, and send its ending as a worker does."""
+    """Run a task and save its outcome as a worker would. Return the job and the write's verdict."""
     job_task.enqueue(*args)
     claimed_job = holding_of(claim_one("A"))
     outcome = JobExecutor(Options(), on_options=lambda _: None).run(claimed_job)
@@ -310,7 +310,7 @@ def test_job_fails_if_completion_is_not_committed(job_task, args):
     ],
 )
 def test_unclosed_atomic_in_fenced_block_fails_job(job_task, args):
-    """Django takes the end of the outer one for that of the inner one, and would commit nothing."""
+    """Django would treat the exit of the outer block as the exit of the inner block, and commit nothing."""
     job_id = int(job_task.enqueue(*args).id)
     call_command("runworker", "--batch", verbosity=0)
     OPEN_TRANSACTIONS.clear()
@@ -327,7 +327,7 @@ def test_return_value_after_completion_is_ignored():
 
 
 def test_lost_commit_response_is_resolved_by_reading_job_row(context):
-    """The block's writes are there once, the job is done, and the task goes on as if nothing had happened."""
+    """The writes are committed once, the job is done, and the task continues normally."""
     with bad_line(at="reply") as trap:
         with context.complete("once"):
             create_order()
@@ -336,7 +336,7 @@ def test_lost_commit_response_is_resolved_by_reading_job_row(context):
     assert get_committed_state(context.job_id) == ("done", 1)
     assert row(context.job_id).result == "once"
     assert not Rejection.objects.exists()
-    # What the worker then sends for it is answered, and changes nothing.
+    # A repeated completion from the worker changes nothing.
     assert consumer.complete(context.claimed_job.lease, "once") == Verdict.ALREADY_ACCEPTED
 
 
@@ -364,7 +364,7 @@ def test_commit_check_retries_until_database_responds_or_job_is_abandoned(
         if len(calls) == 3:
             monkeypatch.undo()
             context.claimed_job.outcome_flags.decided = abandoned
-        raise OperationalError("the server is away")
+        raise OperationalError("the server is unavailable")
 
     monkeypatch.setattr(fence, "RECONNECT_INTERVAL_SECONDS", 0.01)
     with bad_line(at="reply"):
@@ -388,7 +388,7 @@ def test_terminated_connection_rolls_back_block_and_leaves_job_running(context):
 
 
 def try_complete(context, name):
-    """Complete with a write of its own; return whether that was accepted."""
+    """Create an order inside `complete()` and return whether the completion was accepted."""
     try:
         with context.complete(name):
             create_order(f"{context.job_id} {name}")

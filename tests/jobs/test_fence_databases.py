@@ -1,4 +1,4 @@
-"""A fenced block reads other databases than the queue's, and writes to none."""
+"""A fenced block can read from any database, but can only write to the queue's database."""
 
 import pytest
 from django.core.management import call_command
@@ -35,7 +35,7 @@ def test_cross_database_write_raises_and_rolls_back_block(block, context):
         create_order("2", using="other")
     assert order_numbers() == order_numbers("other") == set()
     assert row(context.job_id).state == "running"
-    create_order("3", using="other")  # outside the block it is nobody's business
+    create_order("3", using="other")  # Allowed outside the block.
     assert order_numbers("other") == {"3"}
 
 
@@ -159,7 +159,7 @@ def lock_rows_in_other_database():
 
 
 def test_select_for_update_on_other_database_fails_job_without_retry():
-    """Django's own says that there is no transaction, and the task would be tried again four times."""
+    """Django's error would only report a missing transaction, and the job would be retried four times."""
     job_id = int(lock_rows_in_other_database.enqueue().id)
     call_command("runworker", "--batch", verbosity=0)
     assert (row(job_id).state, row(job_id).attempts) == ("failed", 1)

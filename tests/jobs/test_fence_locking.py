@@ -1,4 +1,4 @@
-"""What a fenced block does for the lease of its job, which nobody else can renew meanwhile; and in a conflict."""
+"""Tests for lease renewal and transaction conflicts while a fenced block locks the job's row."""
 
 from contextlib import suppress
 from datetime import timedelta
@@ -34,7 +34,7 @@ for_each_fencing_mode = pytest.mark.parametrize("fencing", ["token", "strict"])
 
 
 def short_lease_context(fencing="strict"):
-    """Return the context of a job whose lease runs out at once, and which a renewal pushes ahead by LONG."""
+    """Return a context whose lease expires in 0.3 seconds but has a long duration once renewed."""
     new_job()
     lease = claim_one("A", lease=timedelta(seconds=0.3))
     return context_of(lease._replace(fencing=fencing, duration=LONG))
@@ -49,7 +49,6 @@ def order_numbers():
 
 
 def wait_for_lease_expiry(context):
-    """Return once the lease has run out."""
     until(lambda: Job.objects.expired().filter(pk=context.job_id).exists(), "the lease has run out")
 
 
@@ -66,7 +65,7 @@ def test_completion_that_takes_longer_than_lease_succeeds(fencing):
     with context.complete("late"):
         create_order()
         wait_for_lease_expiry(context)
-        with context.fence():  # the row is this block's already
+        with context.fence():  # The outer block already holds the row lock.
             create_order("2")
     assert (row(context.job_id).state, row(context.job_id).result) == ("done", "late")
     assert order_numbers() == {"1", "2"}
@@ -112,7 +111,7 @@ def test_fence_that_takes_longer_than_lease_keeps_job(kind, fencing):
 @for_each_fencing_mode
 @pytest.mark.parametrize("block", ["fence", "complete"])
 def test_long_fenced_block_that_raises_keeps_lease(block, fencing):
-    """What it renewed would be rolled back with the rest."""
+    """A renewal inside the block would be rolled back with the block's writes."""
     context = short_lease_context(fencing)
     with suppress(ZeroDivisionError), getattr(context, block)():
         create_order()
@@ -153,13 +152,13 @@ def test_short_fence_does_not_renew_lease():
 
 
 def test_heartbeat_keeps_strict_lease_that_expires_inside_fence():
-    """In a parent of processes nothing else tells of the fence."""
+    """With a process pool, the row lock is the parent's only evidence of the child's fence."""
     context = short_lease_context()
     heartbeat_context = context_of(context.claimed_job.lease)
     with beating(heartbeat_context.claimed_job), context.fence():
         wait_for_lease_expiry(context)
         previous_deadline = heartbeat_context.claimed_job.lease_state.deadline
-        until(lambda: heartbeat_context.claimed_job.lease_state.deadline > previous_deadline, "the heart has beaten")
+        until(lambda: heartbeat_context.claimed_job.lease_state.deadline > previous_deadline, "the next heartbeat")
         assert not heartbeat_context.lease_lost
     assert not Rejection.objects.exists()
 
@@ -172,7 +171,7 @@ def test_renewal_of_expired_unlocked_strict_lease_is_rejected():
 
 @pytest.mark.parametrize("block", ["fence", "complete"])
 def test_strict_lease_expiring_during_lock_wait_is_rejected(block):
-    """Whatever was asked before the wait: the row has not changed in it."""
+    """The row is unchanged, so PostgreSQL does not recheck conditions evaluated before the wait."""
     context = short_lease_context()
 
     def enter():
@@ -194,7 +193,7 @@ def test_strict_lease_expiring_during_lock_wait_is_rejected(block):
 
 
 def test_concurrent_renewal_does_not_fail_serializable_completion():
-    """As by the heartbeat, under a role or a database whose default is SERIALIZABLE."""
+    """Simulate a heartbeat when the default isolation level is SERIALIZABLE."""
     new_job()
     context = context_of(claim_one("A"))
 
@@ -231,7 +230,7 @@ async def awrite_in_a_block(context, block):
 
 
 def run_until_finished(job_id):
-    """Let a worker run the job until it has ended, without waiting for its time."""
+    """Run a worker until the job finishes, skipping retry delays."""
     while row(job_id).state in ("ready", "scheduled"):
         Job.objects.filter(pk=job_id).update(run_after="2020-01-01T00:00Z")
         call_command("runworker", "--batch", verbosity=0)
@@ -291,7 +290,7 @@ def write_after_the_commit(context):
 
 @pytest.mark.parametrize("job_task", [write_in_a_plain_transaction, write_after_a_fence, write_after_the_commit])
 def test_conflict_outside_fenced_block_fails_attempt(job_task):
-    """Nobody knows what the task has done besides."""
+    """The task may already have had other side effects, so the attempt counts."""
     job_id = int(job_task.enqueue().id)
     with conflicting("shop_order", times=2):
         job = run_until_finished(job_id)

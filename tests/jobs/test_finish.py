@@ -1,4 +1,4 @@
-"""The endings of jobs, and the accounting of attempts and generations."""
+"""Tests for saving attempt outcomes and counting attempts and generations."""
 
 from datetime import timedelta
 
@@ -57,7 +57,7 @@ def test_failure_without_retry_fails_job(lease):
 
 @pytest.mark.parametrize("max_attempts", [1, 2, 3])
 def test_job_that_always_fails_starts_exactly_max_attempts_times(max_attempts):
-    """A delay for the last one too changes nothing. Reports 42 and 45."""
+    """A retry delay is ignored on the last attempt."""
     job_id = new_job(max_attempts=max_attempts)
     starts = 0
     while claimed := claim.claim(worker="A"):
@@ -69,7 +69,7 @@ def test_job_that_always_fails_starts_exactly_max_attempts_times(max_attempts):
 
 
 def test_generation_never_decreases_when_attempts_do():
-    """A counter that can be reset is no fence. Reports 41 and 47."""
+    """The generation is the fencing token, so it must never be reset."""
     job_id = new_job(max_attempts=3)
 
     def counters():

@@ -1,4 +1,4 @@
-"""Endings that give a job back leave an event, with the ending or not at all."""
+"""Releasing or snoozing a job records an event in the same transaction."""
 
 from dataclasses import replace
 from datetime import timedelta
@@ -39,7 +39,7 @@ def test_releasing_started_job_records_event(lease):
 
 
 def test_release_resets_run_after_only_for_started_job(lease):
-    """Else a job that ran for an hour would count as late once its worker stops; one that has not begun was due."""
+    """Otherwise a job that ran for an hour would appear an hour overdue when its worker stops."""
     due = row(lease.job_id).run_after
     end_batch([AttemptOutcome.released(lease)])
     assert row(lease.job_id).run_after == due
@@ -49,7 +49,6 @@ def test_release_resets_run_after_only_for_started_job(lease):
 
 
 def test_releasing_unstarted_job_records_no_event(lease):
-    """Neither a worker's nor a consumer's."""
     end_batch([AttemptOutcome.released(lease)])
     assert release(claim_one("B")) == Verdict.ACCEPTED
     assert events() == []
@@ -61,7 +60,7 @@ def test_consumer_release_with_started_records_event(lease):
 
 
 def test_snooze_event_includes_delay(lease):
-    """A release with a delay is one too."""
+    """A release with a delay also counts as a snooze."""
     end_batch([AttemptOutcome.snoozed(lease, HOUR)])
     transitions.run_now(lease.job_id)
     consumer.release(claim_one("B"), delay=timedelta(seconds=90))
@@ -96,7 +95,7 @@ def test_rollback_discards_snooze_event(lease):
 
 
 def test_event_insert_error_raises_in_consumer_and_keeps_lease(lease):
-    """The two are one transaction; a worker goes on without the record, as below."""
+    """The outcome and event share a transaction. Unlike a consumer, a worker retries without the event."""
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_event ADD CONSTRAINT shut CHECK (kind <> 'snoozed')")
     try:
@@ -111,8 +110,8 @@ def test_event_insert_error_raises_in_consumer_and_keeps_lease(lease):
 
 RECORDED_OUTCOMES = {
     "snoozed": (lambda lease: AttemptOutcome.snoozed(lease, HOUR), "event", "scheduled"),
-    "given back": (released_after_start, "event", "ready"),
-    "failed for now": (lambda lease: AttemptOutcome.failed(lease, ERROR, HOUR), "failure", "scheduled"),
+    "released": (released_after_start, "event", "ready"),
+    "failed with retry": (lambda lease: AttemptOutcome.failed(lease, ERROR, HOUR), "failure", "scheduled"),
     "failed": (lambda lease: AttemptOutcome.failed(lease, ERROR, None), "failure", "failed"),
 }
 
@@ -122,7 +121,7 @@ RECORDED_OUTCOMES = {
 )
 @pytest.mark.parametrize("case", RECORDED_OUTCOMES)
 def test_outcome_is_saved_even_if_history_insert_fails(case, failing_sql, caplog):
-    """A trigger, a sequence that is behind, a table that a rolling deploy has not made yet."""
+    """Possible causes are a trigger, an out-of-date sequence, or a table missing during a rolling deploy."""
     make_outcome, table, state = RECORDED_OUTCOMES[case]
     new_jobs(2)
     batch = claim.claim(worker="A", limit=2)

@@ -1,4 +1,4 @@
-"""A lease as a value: its fields are the columns that a claim returns."""
+"""Tests for `Lease`, whose fields are the columns that a claim returns."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MINUTE = timedelta(minutes=1)
 
 @pytest.fixture
 def job() -> Job:
-    """Give a ready job no two columns of which are alike."""
+    """Return a ready job with a distinct value in each column."""
     return Job.objects.create(
         task="shop.tasks.send",
         payload={"args": [1], "kwargs": {"two": 2}},
@@ -69,7 +69,7 @@ def test_lease_fields_match_job_columns(job: Job) -> None:
 def test_claim_reclaim_and_search_for_orphans_return_same_columns(job: Job) -> None:
     (claimed,) = claim.claim(worker="me", lease=MINUTE)
     (orphan,) = claim.find_orphaned_leases(worker="me", known=(), lease=MINUTE, using="default")
-    assert claimed.waited is not None and orphan.waited is None  # only a claim ends a wait
+    assert claimed.waited is not None and orphan.waited is None  # Only a claim measures wait time.
     assert orphan == claimed._replace(waited=None)
     Job.objects.update(lease_until=timezone.now() - MINUTE)
     (reclaimed,) = claim.reclaim(worker="you", lease=MINUTE)
@@ -98,7 +98,7 @@ def test_leases_are_encoded_as_array_parameters(job: Job) -> None:
 def test_claim_time_keeps_microseconds_during_dst_transition(
     use_tz: bool, zone: str, settings: Any, job: Job
 ) -> None:
-    """The second 2:30 of an October night: as a naive time it cannot be told from the first."""
+    """2:30 occurs twice in Berlin when daylight saving time ends, so the naive time is ambiguous."""
     second = datetime(2026, 10, 25, 1, 30, 0, 123457, tzinfo=UTC)
     settings.USE_TZ, settings.TIME_ZONE = use_tz, zone
     connection.close()
@@ -116,7 +116,7 @@ def test_claim_time_keeps_microseconds_during_dst_transition(
 
 
 def test_reprs_do_not_expose_payload_result_or_error() -> None:
-    """A log line, a traceback with values or a monitoring tool may show any of them."""
+    """Reprs can appear in logs, tracebacks and monitoring tools."""
     secret = "hunter2"
     lease = claimed_from("default")._replace(payload=f'{{"args": ["{secret}"], "kwargs": {{}}}}')
     error = render_exception(ValueError(secret))

@@ -1,4 +1,4 @@
-"""A lease as the threads of a worker share it."""
+"""Tests for the lease state that a worker's threads share."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.worker.held import hold
 
 
 def test_lease_clock_includes_system_suspend() -> None:
-    """CLOCK_MONOTONIC stands still then. In a time namespace the two clocks differ without a sleep."""
+    """CLOCK_MONOTONIC stops during suspend. A time namespace simulates that by offsetting CLOCK_BOOTTIME."""
     code = "import time; from django_pgqueue.jobs.lease import uptime; print(uptime() - time.monotonic())"
     process = subprocess.run(
         ["unshare", "--time", "--boottime", "3600", sys.executable, "-c", f"import django; {code}"],
@@ -38,7 +38,7 @@ def noop() -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_timeout_during_or_after_completion_leaves_job_done() -> None:
-    """The body of a transactional task is inside it; and whatever goes on after it keeps a slot. Report 135."""
+    """The timeout still applies: transactional tasks run inside the block, and code after it occupies a slot."""
     from django_pgqueue.jobs.fence import completion_block
 
     noop.enqueue()

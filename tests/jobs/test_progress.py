@@ -1,4 +1,4 @@
-"""How far a job is, by its own word: when it is written, by whom, and until when it holds."""
+"""Tests for validating, saving and clearing job progress."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def stored_progress(job_id: int) -> Progress | None:
 
 
 def flush_progress(*claimed_jobs: ClaimedJob) -> None:
-    """Do what a beat does for progress, on this thread."""
+    """Run the heartbeat's progress update on the current thread."""
     heartbeat = Heartbeat(using="default", name="test", interval_seconds=1, get_jobs=list, get_worker_row=dict)
     heartbeat._write_progress(list(claimed_jobs))
 
@@ -43,10 +43,10 @@ def test_progress_appears_in_result_after_heartbeat() -> None:
     assert result.progress is None
     with beating(context.claimed_job):
         context.progress(0.4, "rows read")
-        until(lambda: result.refresh() or result.progress, "the row has it", within=PATIENCE)
+        until(lambda: result.refresh() or result.progress, "progress is saved", within=PATIENCE)
         assert result.progress == (0.4, "rows read") == (result.progress.fraction, result.progress.note)
         context.progress(1)
-        until(lambda: stored_progress(job_id) == (1.0, ""), "the row has the next", within=PATIENCE)
+        until(lambda: stored_progress(job_id) == (1.0, ""), "the new progress is saved", within=PATIENCE)
 
 
 def test_heartbeat_writes_only_changed_progress_in_one_query() -> None:

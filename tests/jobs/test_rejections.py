@@ -1,4 +1,4 @@
-"""Refused writes as people meet them: a signal, one line in the log, how late it was, and how long it is kept."""
+"""Tests for the signals, log messages and records that rejected writes produce."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 @pytest.fixture
 def received_signals() -> Iterator[list[dict[str, Any]]]:
-    """Note what receivers of `completion_rejected` are told."""
+    """Collect the keyword arguments of each `completion_rejected` signal."""
     calls: list[dict[str, Any]] = []
 
     def receive(**kwargs: Any) -> None:
@@ -140,7 +140,7 @@ def test_receiver_that_raises_or_breaks_its_connection_changes_nothing(lease, re
 
 
 def test_rejection_is_committed_before_signal_is_sent(lease):
-    """Also where the refused writer's own transaction rolls back afterwards."""
+    """This also applies if the caller's transaction rolls back afterwards."""
     counts = []
 
     def receive(job_id, **kwargs):
@@ -169,8 +169,8 @@ def test_rejected_renewal_sends_lease_lost_once(lease, received_signals, caplog)
     try:
         reclaimed(lease)
         with caplog.at_level(logging.DEBUG, "django_pgqueue"), beating(claimed_job):
-            until(lambda: claimed_job.lease_state.lost, "the heartbeat has learned of it", within=PATIENCE)
-            until(lambda: lost, "receivers were told", within=PATIENCE)
+            until(lambda: claimed_job.lease_state.lost, "the heartbeat detects the lost lease", within=PATIENCE)
+            until(lambda: lost, "lease_lost is sent", within=PATIENCE)
     finally:
         lease_lost.disconnect(receive)
     assert lost == [(Job, lease.job_id, 1, "A")]
@@ -179,7 +179,7 @@ def test_rejected_renewal_sends_lease_lost_once(lease, received_signals, caplog)
     assert [(item.action, item.verdict) for item in Rejection.objects.all()] == [("renew", "superseded")]
 
 
-# How late
+# Rejection.late_by
 
 
 def backdate(job_id: int, column: str, ago: timedelta) -> None:
@@ -272,10 +272,7 @@ def test_rejected_write_leaves_caller_transaction_usable(lease):
 
 
 def test_rejection_is_signalled_and_logged_once_without_payload(lease, caplog):
-    """The log knows the job by its number only, and a receiver that raises changes nothing.
-
-    Reports 127 and 138.
-    """
+    """The log identifies the job only by ID. An exception in a receiver has no effect."""
     Job.objects.update(payload={"args": ["hunter2-marker"], "kwargs": {}})
     received_signals = []
 
@@ -352,7 +349,7 @@ def noop() -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_rejection_record_survives_set_rollback() -> None:
-    """The ledger is written in a transaction of its own. Report 27."""
+    """Rejections are recorded in a separate transaction."""
     noop.enqueue()
     first = claim_one()
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")

@@ -1,4 +1,4 @@
-"""What each write of a worker is told: accepted, already accepted, or why it was refused."""
+"""Tests for the verdict on each worker write: accepted, already accepted, or rejected with a reason."""
 
 from __future__ import annotations
 
@@ -36,7 +36,6 @@ def test_write_with_current_lease_is_accepted(action, lease):
 @every_write
 @pytest.mark.parametrize("move", MOVES)
 def test_stale_write_is_rejected_and_changes_nothing(action, move, lease):
-    """Every worker-side write with an old generation. Reports 15, 27 and 38."""
     moved, verdict, state = MOVES[move]
     moved(lease)
     before = list(Job.objects.values()), list(Failure.objects.values())
@@ -76,7 +75,7 @@ EQUIVALENT_OUTCOMES += [("fail_and_retry", "fail_and_retry")]
 def test_second_outcome_is_rejected_unless_equivalent_to_first(
     first, second, lease
 ):
-    """The reply of an earlier commit may have been lost: asking again is answered, and records no refusal."""
+    """A worker resends an outcome if the commit response was lost. That must not record a rejection."""
     assert ENDINGS[first](lease) == Verdict.ACCEPTED
     before = list(Job.objects.values()), list(Failure.objects.values())
     same = (first, second) in EQUIVALENT_OUTCOMES
@@ -93,7 +92,6 @@ def test_renewal_after_outcome_is_rejected_as_not_running(outcome, lease):
 
 
 def test_completion_for_uncommitted_claim_is_rejected(lease):
-    """A worker that believes in a rolled-back claim of a later generation is refused."""
     uncommitted = lease._replace(generation=2)
     assert consumer.complete(uncommitted) == Verdict.NOT_RUNNING
     rejection = only_rejection(lease.job_id)
@@ -102,10 +100,6 @@ def test_completion_for_uncommitted_claim_is_rejected(lease):
 
 
 def test_batch_returns_separate_verdict_for_each_job():
-    """One statement for accepted, repeated, superseded, expired, ended and deleted jobs alike.
-
-    Reports 76 and 141.
-    """
     ids = new_jobs(6)
     leases = dict(zip(ids, claim.claim(worker="A", limit=6), strict=True))
     good, twice, moved, late, ended, gone = (leases[job_id] for job_id in ids)
@@ -157,7 +151,7 @@ def test_write_resent_after_connection_loss_is_applied_once(write: str, at: str)
 def test_repeated_outcome_is_already_accepted_after_next_claim(
     write: str,
 ) -> None:
-    """The next claim may come before the worker can ask; the ledger must not accuse it of being stale."""
+    """Another claim can happen before the worker resends its outcome. That must not record a rejection."""
     job_id = new_job()
     lease = claim_one("A")
     send, _ = OUTCOME_WRITES[write]
@@ -167,7 +161,7 @@ def test_repeated_outcome_is_already_accepted_after_next_claim(
     assert send(lease) == Verdict.ALREADY_ACCEPTED
     assert row(job_id).generation == 2
     assert not Rejection.objects.exists()
-    assert consumer.complete(lease) == Verdict.SUPERSEDED  # another write is another matter
+    assert consumer.complete(lease) == Verdict.SUPERSEDED  # A different outcome is rejected.
     assert consumer.complete(newer) == Verdict.ACCEPTED
 
 

@@ -52,8 +52,8 @@ def succeed() -> None:
 
 @task(max_attempts=1, takes_context=True)
 def raise_after_finalization(context: JobContext) -> None:
-    """Raise after the lease has expired, and somebody else has ended the job."""
-    with transaction.atomic():  # or this worker's heartbeat may renew it in between
+    """Raise after the lease has expired and maintenance has failed the job."""
+    with transaction.atomic():  # Stop the heartbeat from renewing the lease in between.
         Job.objects.filter(pk=context.job_id).update(lease_until="2000-01-01T00:00Z")
         assert ExhaustedJobFinalizer(using="default").run_once() == 1
     context.claimed_job.lease_state.lost = True
@@ -147,7 +147,7 @@ def test_lease_expiry_on_last_attempt_logs_one_error(logs) -> None:
 
 
 def test_stale_attempt_of_failed_job_logs_no_second_error(logs) -> None:
-    """Its worker was frozen, or cut off: another one has ended the job, and said so."""
+    """Another worker has failed the job and logged it while this worker was frozen or disconnected."""
     raise_after_finalization.enqueue()
     run_worker()
     errors = [record for record in logs.records if record.levelno >= logging.ERROR]

@@ -1,4 +1,4 @@
-"""The signals of `django.tasks`: each is sent, with the right sender and result, whatever a receiver does."""
+"""Tests for sending the `django.tasks` signals, including to receivers that fail."""
 
 import logging
 from collections.abc import Callable, Iterator
@@ -50,7 +50,7 @@ def run_worker() -> None:
 
 @pytest.fixture
 def listen() -> Iterator[Listen]:
-    """Give a function that connects a receiver until the test ends."""
+    """Provide a function that connects a receiver for the duration of the test."""
     with ExitStack() as receivers:
 
         def connect(signal: Signal, receiver: Callable[..., None]) -> None:
@@ -62,7 +62,7 @@ def listen() -> Iterator[Listen]:
 
 @pytest.fixture
 def received_signals(listen: Listen) -> list[tuple[str, type, Any]]:
-    """Return the list that every signal of `django.tasks` is noted in."""
+    """Return a list that collects every `django.tasks` signal."""
     calls: list[tuple[str, type, Any]] = []
     for name, signal in SIGNALS.items():
 
@@ -75,7 +75,6 @@ def received_signals(listen: Listen) -> list[tuple[str, type, Any]]:
 
 @pytest.mark.django_db(transaction=True)
 def test_signals_of_django_tasks_are_sent_by_backend_class(received_signals) -> None:
-    """Report 138."""
     result = double.enqueue(21)
     run_worker()
     assert [(name, sender) for name, sender, _ in received_signals] == [
@@ -98,7 +97,6 @@ def test_signals_of_django_tasks_are_sent_by_backend_class(received_signals) -> 
 
 @pytest.mark.django_db(transaction=True)
 def test_retried_job_sends_task_started_twice_and_task_finished_once(received_signals, listen) -> None:
-    """Report 138."""
     failed: list[dict[str, Any]] = []
     listen(job_failed, lambda **kwargs: failed.append(kwargs))
     result = always_fail.enqueue()
@@ -121,7 +119,7 @@ def test_retried_job_sends_task_started_twice_and_task_finished_once(received_si
 def test_signals_are_sent_for_job_with_undecodable_arguments(
     received_signals, argument: str, lost: bool
 ) -> None:
-    """Plain SQL may have written them; also one that ends because its lease ran out. Report 213."""
+    """Raw SQL can store JSON that Python cannot decode."""
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO django_pgqueue_job (task, payload, max_attempts) VALUES (%s, %s::jsonb, 1)",
@@ -144,7 +142,6 @@ def failing_receiver(**kwargs: Any) -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_receiver_that_raises_changes_nothing(listen: Listen, received_signals) -> None:
-    """Report 138."""
     for signal in (*SIGNALS.values(), job_failed):
         listen(signal, failing_receiver)
     with transaction.atomic():
@@ -160,7 +157,6 @@ def test_receiver_that_raises_changes_nothing(listen: Listen, received_signals) 
 
 @pytest.mark.django_db(transaction=True)
 def test_receiver_that_breaks_its_connection_changes_nothing(listen: Listen) -> None:
-    """Report 138."""
 
     def break_connection(**kwargs: Any) -> None:
         from django.db import connection
@@ -181,7 +177,7 @@ def test_receiver_that_breaks_its_connection_changes_nothing(listen: Listen) -> 
 
 @pytest.mark.django_db(transaction=True)
 def test_receiver_may_use_database_also_for_async_task(listen: Listen) -> None:
-    """As under Django's own backend; a monitoring app keeps rows of what it hears."""
+    """Django's built-in backend allows this, and monitoring apps rely on it."""
     states = []
 
     def record_state(task_result: Any, **kwargs: Any) -> None:
@@ -197,7 +193,6 @@ def test_receiver_may_use_database_also_for_async_task(listen: Listen) -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_logging_handler_that_raises_changes_nothing(listen: Listen) -> None:
-    """Report 138."""
 
     class FailingHandler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
@@ -282,7 +277,6 @@ def test_django_logs_successes_and_failures(caplog) -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_task_finished_is_sent_when_last_lease_expires():
-    """Whoever waits for the end of a job hears of every end. Reports 8 and 138."""
     from django_pgqueue.backend import PgQueueBackend
     from django_pgqueue.compat import task_finished
     from django_pgqueue.jobs import claim as jobs_claim

@@ -1,4 +1,4 @@
-"""Results as `django.tasks` defines them, and what becomes of jobs whose outcome is hard to keep."""
+"""Tests for building `django.tasks` results from job rows, including malformed rows."""
 
 import json
 import sys
@@ -23,7 +23,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.operations.transitions import cancel, retry
 from tests.worker.batches import run_worker, succeed
 
-WORKER = "somebody-1"
+WORKER = "worker-1"
 
 
 # Statuses
@@ -68,7 +68,7 @@ RUN_AFTER = datetime(2020, 2, 29, 12, 30, 15, 123456, tzinfo=timezone(timedelta(
     ids=str,
 )
 def test_fetched_result_equals_enqueue_result(changes: dict[str, Any]) -> None:
-    """Also after a retry, which gives the row another time."""
+    """The result's task is also unchanged by a retry, which updates `run_after` in the row."""
     task = succeed.using(**changes)
     result = task.enqueue({1: (2, b"text")})
     fetched = succeed.get_result(result.id)
@@ -207,7 +207,6 @@ def create_result(**columns: Any) -> TaskResult:
     ],
 )
 def test_result_of_task_whose_code_is_gone_is_readable(path: str) -> None:
-    """Report 103."""
     result = create_result(task=path)
     assert result.status == TaskResultStatus.READY
     assert result.task.name == path.rpartition(".")[2]
@@ -236,7 +235,6 @@ def test_result_of_job_whose_queue_is_gone_is_readable() -> None:
 
 @pytest.mark.django_db
 def test_result_of_job_whose_backend_is_gone_is_readable() -> None:
-    """Report 139."""
     assert create_result(backend="gone").backend == "gone"
 
 
@@ -257,7 +255,6 @@ def test_result_with_malformed_payload_is_readable(payload: Any) -> None:
 
 @pytest.mark.django_db
 def test_unknown_state_counts_as_unfinished() -> None:
-    """Report 137."""
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_job DROP CONSTRAINT pgqueue_job_state")
     result = create_result(state="paused")
@@ -266,7 +263,7 @@ def test_unknown_state_counts_as_unfinished() -> None:
 
 
 def create_result_with_sql(payload: str, value: str) -> TaskResult:
-    """Return the result of a job that is done, with columns of this JSON text."""
+    """Insert a done job with the given raw JSON payload and return value, and return its result."""
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO django_pgqueue_job (task, state, payload, result) VALUES (%s, 'done', %s::jsonb, %s::jsonb)"
@@ -278,7 +275,7 @@ def create_result_with_sql(payload: str, value: str) -> TaskResult:
 
 @pytest.mark.django_db
 def test_oversized_integer_is_returned_as_string() -> None:
-    """Plain SQL may have written it."""
+    """Raw SQL can store an integer that exceeds Python's digit limit."""
     digits = "9" * 5000
     result = create_result_with_sql(f'{{"args": [{digits}, 1], "kwargs": {{"a": 2}}}}', digits)
     assert (result.args, result.kwargs, result.return_value) == ([digits, 1], {"a": 2}, digits)
@@ -287,7 +284,7 @@ def test_oversized_integer_is_returned_as_string() -> None:
 @pytest.mark.django_db
 @pytest.mark.parametrize("levels", [600, 3000, 6000])
 def test_result_with_deeply_nested_json_is_readable(levels: int) -> None:
-    """How many that are depends on the Python."""
+    """The nesting limit depends on the Python version."""
     nested = "[" * levels + "]" * levels
     result = create_result_with_sql(f'{{"args": {nested}, "kwargs": {{}}}}', nested)
     assert (result.status, result.kwargs) == (TaskResultStatus.SUCCESSFUL, {})
@@ -297,7 +294,6 @@ def test_result_with_deeply_nested_json_is_readable(levels: int) -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_worker_ignores_unknown_states_and_columns() -> None:
-    """Report 137."""
     with connection.cursor() as cursor:
         cursor.execute(
             "ALTER TABLE django_pgqueue_job ADD COLUMN colour text NOT NULL DEFAULT 'red',"
@@ -320,7 +316,6 @@ def test_worker_ignores_unknown_states_and_columns() -> None:
 
 
 def test_signal_sender_follows_settings_changes() -> None:
-    """A receiver in a test under other settings hears of the backend that these name."""
     assert get_signal_sender("default") is PgQueueBackend
     tasks = {"default": {"BACKEND": f"{TASKS_PACKAGE}.backends.dummy.DummyBackend"}}
     with override_settings(TASKS=tasks):

@@ -1,4 +1,4 @@
-"""A job in the hands of whoever enqueued it: cancelled, or waited for."""
+"""Tests for `JobResult.cancel()`, `JobResult.wait()` and their async variants."""
 
 from __future__ import annotations
 
@@ -80,10 +80,10 @@ def test_wait_on_uncommitted_job_raises() -> None:
             RuntimeError, match=f"job {nested.id}: it was enqueued or changed in this transaction"
         ):
             nested.wait(timeout=5)
-    with transaction.atomic(), pytest.raises(TimeoutError):  # of an earlier one it is allowed
+    with transaction.atomic(), pytest.raises(TimeoutError):  # The job is committed by now.
         result.wait(timeout=0)
     with transaction.atomic():
-        succeed.enqueue()  # its own number is a new one
+        succeed.enqueue()  # Assigns a new transaction ID.
         with pytest.raises(TimeoutError):
             result.wait(timeout=0)
 

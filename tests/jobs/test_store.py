@@ -1,4 +1,4 @@
-"""The statements that the server keeps for a job's own row: how many there are, and what they survive."""
+"""Tests for the prepared statements that lock and complete a job's row."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ COUNT_PREPARED_SQL = "SELECT count(*) FROM pg_prepared_statements WHERE name IN 
 
 @pytest.fixture(autouse=True)
 def persistent_connections(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let a session stay with its thread, as only then anything is kept for it."""
+    """Enable persistent connections, which prepared statements require."""
     monkeypatch.setitem(connections.settings["default"], "CONN_MAX_AGE", None)
 
 
 @pytest.fixture
 def contexts() -> list[JobContext]:
-    """Return those of four jobs that run."""
+    """Return the contexts of four running jobs."""
     for _ in range(4):
         new_job()
     return [context_of(claim_one("A")) for _ in range(4)]
@@ -54,7 +54,7 @@ def execute_sql(statement: str) -> Any:
 def completing_job(
     context: JobContext, *, before: str = "", inside: str = "", result: Any = None
 ) -> Callable[[], Any]:
-    """Return a job that writes something in its completion, and says then how many statements are kept."""
+    """Return a callable that creates an order in `complete()` and returns the prepared statement count."""
 
     def job() -> Any:
         if before:
@@ -69,7 +69,7 @@ def completing_job(
 
 
 def get_outcomes(contexts: list[JobContext]) -> list[tuple[str, bool]]:
-    """Return the states of these jobs, and whether what they wrote is there."""
+    """Return each job's state and whether its order exists."""
     return [
         (row(context.job_id).state, Order.objects.filter(number=str(context.job_id)).exists())
         for context in contexts
@@ -82,7 +82,9 @@ DONE = ("done", True)
 def test_completion_with_one_write_takes_four_round_trips(
     contexts: list[JobContext], tmp_path: Path
 ) -> None:
-    """BEGIN with the lock of its row, the write, the end with COMMIT; and what makes the session new."""
+    """The round trips are BEGIN with the row lock, the write, completion with COMMIT, and the connection
+    reset.
+    """
     with (tmp_path / "trace").open("w+b") as trace:
 
         def count_round_trips() -> int:
@@ -153,7 +155,7 @@ def test_result_is_independent_of_client_encoding(
 def test_terminated_connection_on_fence_entry_counts_as_outage(
     contexts: list[JobContext],
 ) -> None:
-    """So that a job may be tried again for it, as for any lost session."""
+    """This allows the job to be retried, as after any lost connection."""
 
     def interrupted_job() -> None:
         execute_sql("SELECT 1")
@@ -168,7 +170,7 @@ def test_terminated_connection_on_fence_entry_counts_as_outage(
 
 @pytest.mark.parametrize("deferred_check", ["a foreign key", "a trigger that divides by zero"])
 def test_deferred_constraint_error_leaves_job_running(contexts: list[JobContext], deferred_check: str) -> None:
-    """Deferred constraints are checked in the round trip that ends the job: the error is the caller's, as ever."""
+    """Deferred constraints are checked in the round trip that completes the job. The caller gets the error."""
     error = IntegrityError if deferred_check == "a foreign key" else DataError
 
     def fail_on_commit() -> None:
@@ -195,7 +197,7 @@ def test_deferred_constraint_error_leaves_job_running(contexts: list[JobContext]
 def test_completion_is_rejected_if_job_is_reclaimed_after_raw_commit(
     contexts: list[JobContext],
 ) -> None:
-    """Its second transaction has not locked the job's row, so the end itself must stop the COMMIT after it."""
+    """The second transaction has no row lock, so the completion statement must prevent the COMMIT."""
 
     def interrupted_job() -> None:
         with pytest.raises(LeaseLost) as caught, contexts[1].complete():
@@ -284,7 +286,7 @@ def test_lock_timeout_on_entry_is_not_retried(contexts: list[JobContext]) -> Non
         run(job)
 
 
-# What a kept statement survives
+# Prepared statement invalidation
 
 
 def failing_job(context: JobContext) -> Callable[[], Any]:
@@ -330,7 +332,7 @@ def test_prepared_statements_survive_rollback_and_alter_table(contexts: list[Job
 def test_deallocate_inside_block_conflicts_once_then_succeeds(
     contexts: list[JobContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its transaction is lost, and nothing of it happened."""
+    """The first transaction is rolled back completely."""
     monkeypatch.setattr(store, "_tasks_that_deallocate", set())
     deallocating_job = completing_job(contexts[1], inside="DEALLOCATE ALL")
 
@@ -347,7 +349,7 @@ def test_deallocate_inside_block_conflicts_once_then_succeeds(
 
 
 def test_statements_are_not_prepared_behind_pooler(contexts: list[JobContext]) -> None:
-    """The session is another client's the next moment."""
+    """A pooler can give the server connection to another client after each transaction."""
     with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
         assert run(completing_job(contexts[0]), completing_job(contexts[1])) == [0, 0]
     assert get_outcomes(contexts[:2]) == [DONE] * 2
@@ -372,10 +374,10 @@ def test_fenced_block_respects_psycopg_options(
 
 
 def test_cached_plan_uses_index_after_table_grows(contexts: list[JobContext]) -> None:
-    """Made while it had a handful of rows, and not made again."""
+    """The plan is cached while the table is tiny and is not rebuilt."""
 
     def cache_generic_plan() -> None:
-        """Until the server takes the plan that it keeps; it knows how small the table is."""
+        """Run the statement on the small, analyzed table until PostgreSQL uses a generic plan."""
         execute_sql("ALTER TABLE django_pgqueue_job SET (autovacuum_enabled = false)")
         execute_sql("VACUUM ANALYZE django_pgqueue_job")
         for _ in range(10):
@@ -405,9 +407,9 @@ def test_cached_plan_uses_index_after_table_grows(contexts: list[JobContext]) ->
 
 
 def test_completion_succeeds_after_waiting_for_table_rewrite(contexts: list[JobContext]) -> None:
-    """To the snapshot with which its statement began, every row of the new table is from the future."""
+    """Rows of the rewritten table are invisible to a snapshot taken before the rewrite."""
 
-    def finish_meanwhile() -> None:
+    def complete_during_rewrite() -> None:
         execute_sql("SELECT 1")
         waiting_pid = connection.connection.info.backend_pid
 
@@ -422,5 +424,5 @@ def test_completion_succeeds_after_waiting_for_table_rewrite(contexts: list[JobC
             completing_job(contexts[1])()
             rewriting.result()
 
-    run(completing_job(contexts[0]), finish_meanwhile)
+    run(completing_job(contexts[0]), complete_during_rewrite)
     assert get_outcomes(contexts[:2]) == [DONE, DONE]

@@ -1,4 +1,4 @@
-"""Jobs that were to begin by a time, and have not."""
+"""Tests for cancelling jobs that did not start before `expires_at`."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_expired_waiting_job_is_cancelled_with_event() -> None:
     assert sorted(Event.objects.values_list("job_id", "kind")) == [
         (pk, "expired") for pk in sorted(waiting.values())
     ]
-    assert freed_keys == [["k"]]  # the place in its limit is somebody else's now
+    assert freed_keys == [["k"]]  # Capacity under the limit is freed.
 
 
 def test_expires_counts_from_enqueue_and_can_be_overridden() -> None:
@@ -76,7 +76,7 @@ def test_expiry_frees_unique_key_and_sends_task_finished() -> None:
 
 
 def test_duplicate_enqueue_replaces_expired_waiting_job() -> None:
-    """No worker runs that could have cancelled it; once one does, the new request must not go with the old."""
+    """Otherwise the new request would be lost when a worker cancels the expired job."""
     first = write.enqueue("a", "old")
     assert write.enqueue("a", "too soon").args == ["a", "old"]
     Job.objects.update(expires_at=PAST)

@@ -1,4 +1,4 @@
-"""Jobs whose last lease ran out."""
+"""Tests for finishing jobs whose lease expired and that must not be reclaimed."""
 
 import pytest
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def test_lease_expiry_fails_exhausted_jobs_and_applies_cancel_requests():
-    """A worker lost in the last allowed attempt; the row ends, with a failure that says so. Report 8."""
+    """Each finished job gets a failure record with the reason."""
     exhausted, cancelled, retryable, healthy = new_jobs(4, max_attempts=2)
     Job.objects.filter(pk=exhausted).update(max_attempts=1)
     claim.claim(worker="A", limit=4)
@@ -39,7 +39,7 @@ def test_lease_expiry_fails_exhausted_jobs_and_applies_cancel_requests():
 
 @every_write
 def test_write_after_cancellation_on_lease_expiry_is_rejected(action, lease):
-    """It was not this write that ended the job, so it is not "already accepted"."""
+    """Maintenance finished the job, so the write does not count as already accepted."""
     transitions.cancel(lease.job_id)
     expire(lease.job_id)
     assert maintenance_expire.finalize_exhausted_jobs()[0].state == "cancelled"

@@ -1,4 +1,4 @@
-"""Scheduled jobs whose time has come."""
+"""Tests for making scheduled jobs ready when they are due."""
 
 from datetime import timedelta
 
@@ -10,12 +10,12 @@ from django_pgqueue.jobs.claim import claim
 from django_pgqueue.maintenance.promote import promote
 from django_pgqueue.models import Job
 
-WORKER = "somebody-1"
+WORKER = "worker-1"
 
 
 @task
 def noop(*args: object, **kwargs: object) -> None:
-    """Do nothing with anything."""
+    """Accept any arguments and do nothing."""
 
 
 @pytest.mark.django_db

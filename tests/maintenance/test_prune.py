@@ -1,4 +1,4 @@
-"""Retention: what is deleted, what is kept, and that it disturbs nobody."""
+"""Tests for pruning old jobs, events, rejections and worker rows."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 def prune(
     keep_done: timedelta | None = DAY, keep_failed: timedelta | None = 14 * DAY, page: int = 2000
 ) -> int:
-    """Walk all the way."""
+    """Run a full pruning scan and return the number of deleted jobs."""
     return walk(pruner(keep_done, keep_failed, page))
 
 
@@ -57,7 +57,7 @@ def test_zero_retention_prunes_finished_jobs_on_next_run():
 
 
 def test_running_and_waiting_jobs_are_never_deleted_however_old():
-    """Also those with a stale end of an earlier life. Report 117."""
+    """This applies even if `finished_at` is left over from an earlier run."""
     ids = [
         new_job(),
         new_job(state="scheduled"),
@@ -123,8 +123,8 @@ def test_each_run_prunes_at_most_one_page_of_jobs():
 
 def test_scan_stops_at_first_page_with_recent_jobs():
     ended("done", 2 * DAY, 5)
-    new_jobs(5)  # one of the second page is young
-    ended("done", 2 * DAY, 10)  # out of the order of their ids: not reached, they wait for a later walk
+    new_jobs(5)  # Recent jobs end the scan.
+    ended("done", 2 * DAY, 10)  # Old jobs with higher IDs are left for a later scan.
     step = pruner(DAY, DAY, page=10)
     assert step.run_once() == 5
     assert not step.is_scanning
@@ -165,7 +165,7 @@ def test_far_future_scheduled_job_does_not_stop_pruning():
 
 
 def test_next_scan_skips_jobs_with_long_retention():
-    """Report 71: 40,000 that are kept would else stand before it in each walk."""
+    """Jobs with long retention are rescanned only hourly, so that they do not slow down every scan."""
     long = create_finished_in_queue("audit", "done", 2 * DAY, 30)
     soon = create_finished_in_queue("emails", "done", timedelta(minutes=50), 1)
     options = Options(keep_done={"emails": timedelta(hours=1), "audit": None})
@@ -199,7 +199,7 @@ def test_concurrent_pruners_delete_each_job_once():
     ended("done", 2 * DAY, 300)
     kept = ended("done", timedelta(0), 10)
     counts = at_once(lambda: prune(page=20), lambda: prune(page=20))
-    # What one has locked the other skips: perhaps a second walk is needed, never a second deletion.
+    # Each pruner skips the other's locked rows, so another scan may be needed.
     assert sum(counts) + prune(page=20) == 300
     assert left() == set(kept)
 
@@ -236,7 +236,7 @@ def test_rows_of_workers_that_were_not_seen_for_a_day_are_deleted():
 
 
 def test_locked_worker_rows_do_not_block_pruning():
-    """Promoting due jobs is the same thread's."""
+    """Blocking would also delay the promotion of due jobs, which runs on the same thread."""
     Worker.objects.create(id="dead", host="h", pid=1, concurrency=1)
     Worker.objects.update(seen_at=Now() - 2 * DAY)
     ended("done", 2 * DAY, 3)
@@ -258,7 +258,7 @@ def lease():
 
 
 def test_rejection_retention_is_independent_of_job():
-    """It answers why a job ran twice: mostly of one that its second worker has done."""
+    """A rejection explains why a job ran twice, which is still useful after the job is pruned."""
     pruned, kept, deleted = new_jobs(3)
     leases = claim.claim(worker="A", limit=3)
     newer = [reclaimed(lease) for lease in leases]
@@ -275,7 +275,7 @@ def test_rejection_retention_is_independent_of_job():
 
 
 def create_events(ago: timedelta, count: int = 1, job_id: int = 1) -> list[int]:
-    """Insert events of so long ago."""
+    """Create events of the given age and return their IDs."""
     rows = Event.objects.bulk_create(
         [Event(job_id=job_id, generation=1, kind="released", created_at=Now() - ago) for _ in range(count)]
     )
@@ -287,7 +287,7 @@ def remaining_event_ids() -> list[int]:
 
 
 def prune_events(keep: timedelta | None = 14 * DAY, page: int = 2000) -> int:
-    """Walk all the way."""
+    """Run a full pruning scan and return the number of deleted events."""
     step = RecordPruner(records=Event, using="default", keep=keep, page=page)
     deleted = 0
     while (count := step.run_once()) or step.after:
@@ -327,7 +327,7 @@ def test_each_run_prunes_at_most_one_page_of_events():
 def test_scan_stops_at_first_page_with_recent_event():
     old = create_events(20 * DAY, 5)
     recent = create_events(DAY, 10)
-    behind = create_events(20 * DAY, 5)  # out of the order of their ids: they wait for a later walk
+    behind = create_events(20 * DAY, 5)  # Old events with higher IDs are left for a later scan.
     assert prune_events(page=10) == 5
     assert not set(remaining_event_ids()) & set(old)
     assert remaining_event_ids() == recent + behind
@@ -356,12 +356,12 @@ def test_concurrent_pruners_delete_each_event_once():
     assert remaining_event_ids() == recent
 
 
-# What the database will not delete
+# Rows that cannot be deleted
 
 
 @pytest.fixture
 def upload():
-    """Make a table of another app that refers to jobs, as Django makes it for a plain ForeignKey."""
+    """Create a table with a Django-style foreign key to the job table."""
     with connection.cursor() as cursor:
         cursor.execute(
             'CREATE TABLE "shop_Up%load" (id serial, job_id bigint REFERENCES django_pgqueue_job'
@@ -384,7 +384,7 @@ def test_jobs_referenced_by_foreign_key_are_skipped_and_logged_once(upload, capl
     with CaptureQueriesContext(connection) as queries:
         assert step.run_once() == 30
     assert left() == set(referenced) and not set(plain) & left()
-    assert len(queries) <= 15  # however many they are
+    assert len(queries) <= 15  # Independent of the number of referenced jobs.
     for _ in range(3):
         ended("done", 2 * DAY, 5)
         with CaptureQueriesContext(connection) as queries:
@@ -396,7 +396,7 @@ def test_jobs_referenced_by_foreign_key_are_skipped_and_logged_once(upload, capl
 
 @pytest.fixture
 def delete_blocking_trigger():
-    """Let the database refuse to delete whatever has the priority or the generation 7."""
+    """Add triggers that prevent deleting jobs with priority 7 and events with generation 7."""
     with connection.cursor() as cursor:
         cursor.execute(
             "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS"
@@ -424,7 +424,7 @@ def test_job_protected_by_trigger_is_skipped_and_logged_once(delete_blocking_tri
 
 
 def test_many_undeletable_jobs_do_not_starve_pruning(delete_blocking_trigger):
-    """A turn looks for a few of them, and goes on behind them."""
+    """Each run isolates a limited number of failing rows, then continues after them."""
     kept = ended("done", 2 * DAY, 500)
     Job.objects.update(priority=7)
     others = ended("done", 2 * DAY, 100)

@@ -1,4 +1,4 @@
-"""Which rules hold for which jobs."""
+"""Tests for building retention rules from the backend options."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_each_job_uses_retention_of_its_backend(settings: Any) -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_zero_retention_keeps_job_for_one_lease_duration() -> None:
-    """A worker to whom the reply to its ending was lost, and `result.wait()`, still read the row."""
+    """`result.wait()` and workers that lost a commit response still need to read the row."""
     options = Options(keep_done=timedelta(0), keep_failed=timedelta(0), keep_cancelled=timedelta(0))
     rules = get_all_retention_rules(options, "default", lease=timedelta(seconds=45))
     assert {rule.keep for rule in rules if not rule.backend} == {timedelta(seconds=45)}
