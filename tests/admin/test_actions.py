@@ -16,7 +16,7 @@ from django.test import Client
 from django_pgqueue.admin import actions
 from django_pgqueue.models import Event, Job
 from django_pgqueue.operations import transitions
-from tests.admin.reading import get_form_data, get_page_text
+from tests.admin.helpers import get_form_data, get_page_text
 
 JOBS = "/admin/django_pgqueue/job/"
 MakeJob = Callable[..., Job]

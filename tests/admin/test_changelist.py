@@ -8,7 +8,7 @@ from django.test import Client
 
 from django_pgqueue.admin import changelist
 from django_pgqueue.models import Event, Failure, Job, Rejection, Worker
-from tests.admin.reading import capture_queries, get_page_text
+from tests.admin.helpers import capture_queries, get_page_text
 
 BASE = "/admin/django_pgqueue/"
 JOBS = f"{BASE}job/"
@@ -57,7 +57,7 @@ def test_changelist_runs_no_count_or_distinct_query(url: str, superuser_client: 
         assert not re.match(r"\s*SELECT\s+(COUNT|DISTINCT)\b", statement, re.IGNORECASE), statement
 
 
-def test_the_large_columns_are_not_read_for_a_list(superuser_client: Client, make_job: MakeJob) -> None:
+def test_large_columns_are_not_read_for_a_list(superuser_client: Client, make_job: MakeJob) -> None:
     make_job(payload={"args": ["large"], "kwargs": {}}, result={"large": True})
     for statement in capture_queries(superuser_client, JOBS):
         assert not re.search(r'"(payload|result|traceback)"', statement)

@@ -11,7 +11,7 @@ from django.utils import timezone
 
 from django_pgqueue.admin import changelist
 from django_pgqueue.models import Job
-from tests.admin.reading import capture_queries, get_page_text
+from tests.admin.helpers import capture_queries, get_page_text
 from tests.admin.test_speed import count_buffers
 
 JOBS = "/admin/django_pgqueue/job/"

@@ -10,7 +10,7 @@ from django.test import Client
 from django.utils import timezone
 
 from django_pgqueue.models import Event, Job, Rejection, Worker
-from tests.admin.reading import get_row_cells, get_page_text
+from tests.admin.helpers import get_row_cells, get_page_text
 
 BASE = "/admin/django_pgqueue/"
 JOBS = f"{BASE}job/"
@@ -30,7 +30,7 @@ def test_age_column_depends_on_job_state(superuser_client: Client, make_job: Mak
     assert get_row_cells(page, ended)["age"] == "finished 2 d 3 h ago"
 
 
-def test_the_list_shows_attempts_generation_lease_and_the_last_worker(
+def test_list_shows_attempts_generation_lease_and_the_last_worker(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
     now = timezone.now()

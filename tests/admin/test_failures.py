@@ -13,7 +13,7 @@ from django.utils import timezone
 
 from django_pgqueue.admin import failures, filters
 from django_pgqueue.models import Event, Failure, Job
-from tests.admin.reading import get_page_text
+from tests.admin.helpers import get_page_text
 
 FAILURES = "/admin/django_pgqueue/failure/"
 GROUPS = f"{FAILURES}groups/"

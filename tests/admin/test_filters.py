@@ -8,7 +8,7 @@ from django.test import Client
 from django.utils import timezone
 
 from django_pgqueue.models import Job
-from tests.admin.reading import get_page_text
+from tests.admin.helpers import get_page_text
 
 BASE = "/admin/django_pgqueue/"
 JOBS = f"{BASE}job/"
@@ -60,14 +60,14 @@ def test_jobs_are_filtered_by_task_and_by_whether_they_ran_again(superuser_clien
 
 def test_jobs_are_filtered_by_the_age_that_their_column_shows(superuser_client: Client, make_job: MakeJob) -> None:
     now = timezone.now()
-    long_ago, lately = now - timedelta(hours=2), now - timedelta(minutes=2)
+    long_ago, recently = now - timedelta(hours=2), now - timedelta(minutes=2)
     old = [
         make_job("ready", run_after=long_ago),
         make_job("running", last_attempted_at=long_ago),
         make_job("done", finished_at=long_ago),
     ]
     make_job("scheduled", run_after=now + timedelta(days=1))
-    young = [make_job("ready", run_after=lately), make_job("failed", finished_at=lately, run_after=long_ago)]
+    young = [make_job("ready", run_after=recently), make_job("failed", finished_at=recently, run_after=long_ago)]
     assert listed(superuser_client, "age=over-1h") == [job.pk for job in reversed(old)]
     assert listed(superuser_client, "age=1h") == [job.pk for job in reversed(young)]
     assert listed(superuser_client, "age=over-1h&state=ready") == [old[0].pk]

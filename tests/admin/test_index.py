@@ -60,7 +60,7 @@ def test_overview_shows_problems_with_links(client, unserved_job):
         ("view_event", [], ["Queue reports", "app.tasks.fails", "worker-one", "Ran twice", "Problems"]),
     ],
 )
-def test_the_page_shows_only_what_the_user_may_view(client, unserved_job, permission, visible, hidden):
+def test_page_shows_only_what_the_user_may_view(client, unserved_job, permission, visible, hidden):
     user = User.objects.create_user("staff", is_staff=True)
     user.user_permissions.add(Permission.objects.get(codename=permission))
     client.force_login(user)

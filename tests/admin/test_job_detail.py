@@ -109,7 +109,7 @@ def test_hundreds_of_failures_and_claims_are_shown_in_part_and_linked(
     assert f"{BASE}event/?job={job.pk}" in page.content.decode()
 
 
-def test_the_page_takes_the_same_number_of_queries_for_any_history(superuser_client: Client, make_job: MakeJob) -> None:
+def test_page_takes_the_same_number_of_queries_for_any_history(superuser_client: Client, make_job: MakeJob) -> None:
     plain, busy = make_job(), make_job("done", worker_ids=["a"] * 30, generation=30)
     for number in range(30):
         Failure.objects.create(job=busy, generation=number, kind="error", traceback="t")
@@ -152,12 +152,12 @@ def test_only_arguments_and_result_can_be_downloaded(path: str, superuser_client
     assert superuser_client.get(f"{JOBS}{make_job().pk}/download/{path}/").status_code == 404
 
 
-def test_an_absent_result_or_job_is_not_found(superuser_client: Client, make_job: MakeJob) -> None:
+def test_absent_result_or_job_is_not_found(superuser_client: Client, make_job: MakeJob) -> None:
     assert superuser_client.get(f"{JOBS}{make_job().pk}/download/result/").status_code == 404
     assert superuser_client.get(f"{JOBS}999999/download/payload/").status_code == 404
 
 
-def test_the_pages_have_nothing_to_edit_or_save(superuser_client: Client, make_job: MakeJob) -> None:
+def test_pages_have_nothing_to_edit_or_save(superuser_client: Client, make_job: MakeJob) -> None:
     job = make_job("running")
     page = superuser_client.get(f"{JOBS}{job.pk}/change/").content.decode()
     assert 'name="_save"' not in page

@@ -13,7 +13,7 @@ from django.utils import timezone
 
 from django_pgqueue import consumer
 from django_pgqueue.models import Failure, Job, Rejection
-from tests.admin.reading import get_page_text
+from tests.admin.helpers import get_page_text
 from tests.support.tools import claim_one, new_job, reclaimed
 
 JOBS = "/admin/django_pgqueue/job/"

@@ -14,8 +14,8 @@ from tests.admin.conftest import JOBS
 MakeJob = Callable[..., Job]
 
 
-def get_detail_html(boss: Client, job_id: int) -> str:
-    return boss.get(f"{JOBS}{job_id}/change/").content.decode()
+def get_detail_html(client: Client, job_id: int) -> str:
+    return client.get(f"{JOBS}{job_id}/change/").content.decode()
 
 
 def test_detail_page_shows_unique_key_and_when_it_is_released(superuser_client: Client, make_job: MakeJob) -> None:
@@ -38,14 +38,14 @@ def test_retry_conflict_links_to_job_holding_unique_key(superuser_client: Client
     assert "currently held by" not in get_detail_html(superuser_client, holder.pk)
 
 
-def test_a_search_finds_jobs_by_their_unique_key(superuser_client: Client, make_job: MakeJob) -> None:
+def test_search_finds_jobs_by_their_unique_key(superuser_client: Client, make_job: MakeJob) -> None:
     wanted = make_job("ready", unique_key="order-42")
     make_job("ready", unique_key="order-4")
     response = superuser_client.get(JOBS, {"q": "order-42"})
     assert [job.pk for job in response.context["cl"].result_list] == [wanted.pk]
 
 
-def test_the_job_that_holds_a_key_is_found_however_old_it_is(
+def test_job_that_holds_a_key_is_found_however_old_it_is(
     superuser_client: Client, make_job: MakeJob, insert_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(changelist, "MAX_SCANNED_ROWS", 20)

@@ -10,7 +10,7 @@ from django.test import Client
 from django_pgqueue import chain, consumer, group, operations, task
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring import explain
-from tests.admin.reading import capture_queries, get_page_text
+from tests.admin.helpers import capture_queries, get_page_text
 from tests.support.tools import claim_one
 
 pytestmark = pytest.mark.django_db(transaction=True)

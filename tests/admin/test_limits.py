@@ -15,7 +15,7 @@ from django.utils import timezone
 
 from django_pgqueue import Rate, operations
 from django_pgqueue.models import Job, LimitState
-from tests.admin.reading import get_form_data, capture_queries, get_page_text
+from tests.admin.helpers import get_form_data, capture_queries, get_page_text
 
 LIMITS = "/admin/django_pgqueue/limitstate/"
 JOBS = "/admin/django_pgqueue/job/"
@@ -50,7 +50,7 @@ def test_list_shows_effective_limit_and_job_counts(
     assert "1 limit" in get_page_text(superuser_client.get(f"{LIMITS}?numbers=set&q=tenant/42"))
 
 
-def test_the_list_has_the_same_queries_for_any_number_of_limits(superuser_client: Client, blocked_job: Job) -> None:
+def test_list_has_the_same_queries_for_any_number_of_limits(superuser_client: Client, blocked_job: Job) -> None:
     one = capture_queries(superuser_client, LIMITS)
     LimitState.objects.bulk_create([LimitState(key=f"k{number}", concurrency=1) for number in range(30)])
     assert len(capture_queries(superuser_client, LIMITS)) == len(one)

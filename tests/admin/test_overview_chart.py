@@ -7,7 +7,7 @@ from django.db.models.functions import Now
 from django.test import Client
 
 from django_pgqueue.models import JobStats
-from tests.admin.reading import get_page_text
+from tests.admin.helpers import get_page_text
 
 INDEX = "/admin/django_pgqueue/"
 BAR = re.compile(
@@ -24,9 +24,9 @@ def create_stats(ago: timedelta, **counts: float) -> None:
         )
 
 
-def parse_charts(boss: Client) -> dict[str, tuple[list[tuple[str, ...]], list[list[str]]]]:
+def parse_charts(client: Client) -> dict[str, tuple[list[tuple[str, ...]], list[list[str]]]]:
     """Map each chart's title to its bars and table rows, excluding timestamps."""
-    page = boss.get(INDEX).content.decode()
+    page = client.get(INDEX).content.decode()
     found = {}
     for figure in re.findall(r"<figure.*?</figure>", page, re.DOTALL):
         title = re.search(r'aria-label="([^"]+)"', figure)

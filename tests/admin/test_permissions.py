@@ -119,7 +119,7 @@ def test_each_button_requires_its_own_permission(button_name: str, make_staff_cl
 
 
 @pytest.mark.parametrize("button_name", BUTTON_ACTIONS)
-def test_a_get_never_changes_anything(button_name: str, superuser_client: Client, make_job: MakeJob) -> None:
+def test_get_never_changes_anything(button_name: str, superuser_client: Client, make_job: MakeJob) -> None:
     job = make_job(ACTION_REQUIREMENTS[BUTTON_ACTIONS[button_name]][0])
     before = snapshot()
     assert superuser_client.get(f"{JOBS}{job.pk}/{button_name}/").status_code == 405
@@ -177,7 +177,7 @@ def test_staff_without_permissions_see_nothing(make_staff_client: Staff, make_jo
     assert "Job queue" not in client.get("/admin/").content.decode()
 
 
-def test_a_superuser_sees_and_does_everything(superuser_client: Client, make_job: MakeJob) -> None:
+def test_superuser_sees_and_does_everything(superuser_client: Client, make_job: MakeJob) -> None:
     job = make_job("failed")
     page = superuser_client.get(JOBS).content.decode()
     for action in ACTION_REQUIREMENTS:

@@ -16,7 +16,7 @@ from django.utils import timezone
 
 from django_pgqueue import operations
 from django_pgqueue.models import Job
-from tests.admin.reading import get_form_data
+from tests.admin.helpers import get_form_data
 
 QUEUES = "/admin/django_pgqueue/queue/"
 Staff = Callable[..., Client]

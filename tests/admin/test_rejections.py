@@ -8,7 +8,7 @@ from django.test import Client
 from django.utils import timezone
 
 from django_pgqueue.models import Job, Rejection
-from tests.admin.reading import get_row_cells, get_page_text
+from tests.admin.helpers import get_row_cells, get_page_text
 
 BASE = "/admin/django_pgqueue/"
 JOBS = f"{BASE}job/"

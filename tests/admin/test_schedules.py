@@ -12,7 +12,7 @@ from django.test import Client
 
 from django_pgqueue import task
 from django_pgqueue.models import Job, Schedule
-from tests.admin.reading import get_form_data, capture_queries, get_page_text
+from tests.admin.helpers import get_form_data, capture_queries, get_page_text
 
 SCHEDULES = "/admin/django_pgqueue/schedule/"
 XSS_PAYLOAD = '"><script>alert(7)</script>'
@@ -73,7 +73,7 @@ def test_schedule_list_shows_next_run_with_constant_query_count(superuser_client
     assert len(capture_queries(superuser_client, SCHEDULES)) == before
 
 
-def test_the_page_has_the_next_occurrences_the_error_and_the_last_job(
+def test_page_has_the_next_occurrences_the_error_and_the_last_job(
     superuser_client: Client, make_job: Callable[..., Job]
 ) -> None:
     job = make_job("failed")

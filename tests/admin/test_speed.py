@@ -8,7 +8,7 @@ from django.db import connection
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
-from tests.admin.reading import capture_queries
+from tests.admin.helpers import capture_queries
 
 JOBS = "/admin/django_pgqueue/job/"
 FAILURES = "/admin/django_pgqueue/failure/"

@@ -9,7 +9,7 @@ from django.test import Client
 from django.utils import timezone
 
 from django_pgqueue.models import Job, Worker
-from tests.admin.reading import get_form_data, get_page_text
+from tests.admin.helpers import get_form_data, get_page_text
 
 BASE = "/admin/django_pgqueue/"
 
@@ -61,7 +61,7 @@ def test_drain_requires_permission_and_confirms_select_across(
     assert not Worker.objects.filter(drain_requested_at=None).exists()
 
 
-def test_a_workers_page_lists_the_jobs_that_it_runs(
+def test_workers_page_lists_the_jobs_that_it_runs(
     superuser_client: Client, make_staff_client: Callable[..., Client], make_job: Callable[..., Job]
 ) -> None:
     Worker.objects.create(id="a:1", host="h", pid=1, concurrency=4, running=2)

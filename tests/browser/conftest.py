@@ -14,7 +14,7 @@ from django_pgqueue.admin.base import ReadOnlyAdmin
 from tests.support import incident
 from tests.support.incident import Incident
 
-from .visitor import PageChecker, open_browser
+from .checker import PageChecker, open_browser
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
@@ -52,7 +52,7 @@ def superuser_client(transactional_db: None) -> Client:
 
 
 @pytest.fixture
-def visitor(
+def checker(
     strict_csp: None,
     browser: Browser,
     live_server: Any,

@@ -16,7 +16,7 @@ from PIL import Image
 from django_pgqueue.admin.base import ReadOnlyAdmin
 from tests.support.incident import Incident
 
-from .visitor import DESKTOP, PageChecker
+from .checker import DESKTOP, PageChecker
 
 pytestmark = pytest.mark.browser
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
@@ -24,17 +24,17 @@ COLOURS = 64  # This palette is sufficient and reduces the files to a third of t
 APP = "/admin/django_pgqueue/"
 
 
-def test_take_screenshots(sample_incident: Incident, visitor: PageChecker, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_take_screenshots(sample_incident: Incident, checker: PageChecker, monkeypatch: pytest.MonkeyPatch) -> None:
     """Take the screenshots in light mode with the navigation sidebar closed."""
     monkeypatch.setattr(ReadOnlyAdmin, "list_per_page", 12)
-    visitor.page.set_viewport_size({"width": DESKTOP[0], "height": DESKTOP[1]})
-    visitor.page.add_init_script("localStorage.setItem('django.admin.navSidebarIsOpen', 'false')")
+    checker.page.set_viewport_size({"width": DESKTOP[0], "height": DESKTOP[1]})
+    checker.page.add_init_script("localStorage.setItem('django.admin.navSidebarIsOpen', 'false')")
     IMAGES.mkdir(exist_ok=True)
     for name, address in (
         ("overview", APP),
         ("job", f"{APP}job/{sample_incident.ran_twice}/change/"),
         ("jobs", f"{APP}job/"),
     ):
-        visitor.open(address)
-        taken = Image.open(BytesIO(visitor.page.screenshot(animations="disabled")))
+        checker.open(address)
+        taken = Image.open(BytesIO(checker.page.screenshot(animations="disabled")))
         taken.convert("RGB").quantize(COLOURS).save(IMAGES / f"{name}.png", optimize=True)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.incident import BEHIND, DEAD, SAME_FAILURES, STUCK, SYNC, UNSERVED, Incident
 
-from .visitor import DESKTOP, PageChecker
+from .checker import DESKTOP, PageChecker
 
 pytestmark = pytest.mark.browser
 # Returns the text that is visible without scrolling.
@@ -17,10 +17,10 @@ VISIBLE_TEXT_JS = """() => [...document.querySelectorAll("#content :is(li, tr, p
     .map(item => item.innerText.replace(/\\s+/g, " "))"""
 
 
-def test_overview_explains_incident_without_scrolling(sample_incident: Incident, visitor: PageChecker) -> None:
-    visitor.page.set_viewport_size({"width": DESKTOP[0], "height": DESKTOP[1]})
-    visitor.open("/admin/django_pgqueue/")
-    lines = visitor.page.evaluate(VISIBLE_TEXT_JS)
+def test_overview_explains_incident_without_scrolling(sample_incident: Incident, checker: PageChecker) -> None:
+    checker.page.set_viewport_size({"width": DESKTOP[0], "height": DESKTOP[1]})
+    checker.open("/admin/django_pgqueue/")
+    lines = checker.page.evaluate(VISIBLE_TEXT_JS)
     answers = {
         "Is a worker alive?": [
             "Workers: 2 alive, 1 draining, 1 dead",

@@ -12,7 +12,7 @@ from django_pgqueue.models import Job
 from tests.support.incident import Incident
 
 from .pages import MODELS, get_page_urls, find_confirmation_forms
-from .visitor import PageChecker
+from .checker import PageChecker
 
 pytestmark = pytest.mark.browser
 INJECT_SCRIPT_JS = """() => {
@@ -24,39 +24,39 @@ INJECT_SCRIPT_JS = """() => {
 
 @pytest.mark.parametrize("model", MODELS, ids=lambda model: model.__name__)
 def test_model_pages_pass_accessibility_and_csp_checks(
-    model: type[Model], sample_incident: Incident, visitor: PageChecker, superuser_client: Client
+    model: type[Model], sample_incident: Incident, checker: PageChecker, superuser_client: Client
 ) -> None:
     opened = get_page_urls(model, get_sample_pk(model, sample_incident), superuser_client)
     assert len(opened) > 1
     for url in opened:
-        visitor.open(url)
-        visitor.check_page()
-    assert not visitor.problems, "\n".join(visitor.problems)
+        checker.open(url)
+        checker.check_page()
+    assert not checker.problems, "\n".join(checker.problems)
 
 
-def test_confirmation_pages_pass_accessibility_and_csp_checks(sample_incident: Incident, visitor: PageChecker, superuser_client: Client) -> None:
+def test_confirmation_pages_pass_accessibility_and_csp_checks(sample_incident: Incident, checker: PageChecker, superuser_client: Client) -> None:
     forms = [each for model in MODELS for each in find_confirmation_forms(model, get_sample_pk(model, sample_incident), superuser_client)]
     assert len(forms) > 2
-    visitor.open("/admin/")
+    checker.open("/admin/")
     for url, fields in forms:
-        visitor.send(url, fields)
-        visitor.check_page()
-    assert not visitor.problems, "\n".join(visitor.problems)
+        checker.send(url, fields)
+        checker.check_page()
+    assert not checker.problems, "\n".join(checker.problems)
 
 
 @pytest.mark.parametrize("url", ["", "job/{}/change/"], ids=["overview", "failed job"])
-def test_overview_and_failed_job_pass_accessibility_and_csp_checks(url: str, sample_incident: Incident, visitor: PageChecker) -> None:
-    visitor.open(f"/admin/django_pgqueue/{url.format(sample_incident.one_of_the_failed)}")
-    visitor.check_page()
-    assert not visitor.problems, "\n".join(visitor.problems)
+def test_overview_and_failed_job_pass_accessibility_and_csp_checks(url: str, sample_incident: Incident, checker: PageChecker) -> None:
+    checker.open(f"/admin/django_pgqueue/{url.format(sample_incident.one_of_the_failed)}")
+    checker.check_page()
+    assert not checker.problems, "\n".join(checker.problems)
 
 
-def test_inline_script_is_blocked_and_reported(visitor: PageChecker) -> None:
+def test_inline_script_is_blocked_and_reported(checker: PageChecker) -> None:
     """Verify that the Content Security Policy is enforced during the page tests."""
-    visitor.open("/admin/django_pgqueue/")
-    visitor.page.evaluate(INJECT_SCRIPT_JS)
-    assert visitor.page.evaluate("window.hasRun") is None
-    assert "Content Security Policy" in "".join(visitor.problems)
+    checker.open("/admin/django_pgqueue/")
+    checker.page.evaluate(INJECT_SCRIPT_JS)
+    assert checker.page.evaluate("window.hasRun") is None
+    assert "Content Security Policy" in "".join(checker.problems)
 
 
 def get_sample_pk(model: type[Model], night: Incident) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from .visitor import PageChecker
+from .checker import PageChecker
 
 pytestmark = pytest.mark.browser
 OVERVIEW_URL = "/admin/django_pgqueue/"
@@ -14,11 +14,11 @@ SET_HIDDEN_JS = """hidden => {
 }"""
 
 
-def test_overview_refreshes_only_while_visible_and_not_paused(transactional_db: None, visitor: PageChecker) -> None:
-    page, requests = visitor.page, []
+def test_overview_refreshes_only_while_visible_and_not_paused(transactional_db: None, checker: PageChecker) -> None:
+    page, requests = checker.page, []
     page.on("request", lambda request: requests.append(request.url) if "refresh" in request.url else None)
     page.clock.install()
-    visitor.open(OVERVIEW_URL)
+    checker.open(OVERVIEW_URL)
 
     def time_shown() -> str:
         return page.locator("#pgqueue-overview time").first.get_attribute("datetime") or ""
@@ -42,4 +42,4 @@ def test_overview_refreshes_only_while_visible_and_not_paused(transactional_db: 
     before = len(requests)
     page.clock.run_for(60_000)
     assert len(requests) == before
-    assert visitor.problems == []
+    assert checker.problems == []

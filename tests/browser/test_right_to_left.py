@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.incident import Incident
 
-from .visitor import PageChecker
+from .checker import PageChecker
 
 pytestmark = pytest.mark.browser
 BASE = "/admin/django_pgqueue/"
@@ -40,20 +40,20 @@ TEXT_ORDER_JS = """() => {
 }"""
 
 
-def test_latin_text_keeps_its_order_on_rtl_pages(sample_incident: Incident, visitor: PageChecker, settings: Any) -> None:
+def test_latin_text_keeps_its_order_on_rtl_pages(sample_incident: Incident, checker: PageChecker, settings: Any) -> None:
     settings.LANGUAGE_CODE = "he"
     text_pairs = []
     for url in ("", "job/", f"job/{sample_incident.ran_twice}/change/", "rejection/", "worker/", "schedule/"):
-        visitor.open(BASE + url)
-        assert visitor.page.locator("html[dir=rtl]").count() == 1
-        text_pairs += visitor.page.evaluate(TEXT_ORDER_JS)
+        checker.open(BASE + url)
+        assert checker.page.locator("html[dir=rtl]").count() == 1
+        text_pairs += checker.page.evaluate(TEXT_ORDER_JS)
     assert ["1of5", "1of5"] in text_pairs
     assert [pair for pair in text_pairs if pair[0] != pair[1]] == []
 
 
-def test_latin_text_is_reordered_on_rtl_page_without_app_styles(sample_incident: Incident, visitor: PageChecker, settings: Any) -> None:
+def test_latin_text_is_reordered_on_rtl_page_without_app_styles(sample_incident: Incident, checker: PageChecker, settings: Any) -> None:
     """Verify that the text order check fails without the app's CSS."""
     settings.LANGUAGE_CODE = "he"
-    visitor.open(f"{BASE}job/")
-    visitor.page.evaluate("document.body.classList.remove('app-django_pgqueue')")
-    assert ["1of5", "of51"] in visitor.page.evaluate(TEXT_ORDER_JS)
+    checker.open(f"{BASE}job/")
+    checker.page.evaluate("document.body.classList.remove('app-django_pgqueue')")
+    assert ["1of5", "of51"] in checker.page.evaluate(TEXT_ORDER_JS)

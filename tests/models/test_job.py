@@ -29,7 +29,7 @@ def execute(statement: str, *values: object) -> list[tuple]:
 
 
 @pytest.mark.django_db
-def test_a_plain_insert_is_a_valid_enqueue_that_can_be_claimed() -> None:
+def test_plain_insert_is_a_valid_enqueue_that_can_be_claimed() -> None:
     payload = json.dumps({"args": ["from", 1], "kwargs": {"any": "language"}})
     ((job_id,),) = execute(
         "INSERT INTO django_pgqueue_job (task, payload) VALUES (%s, %s) RETURNING id",
@@ -48,14 +48,14 @@ def test_a_plain_insert_is_a_valid_enqueue_that_can_be_claimed() -> None:
 
 
 @pytest.mark.django_db
-def test_a_payload_may_be_left_out() -> None:
+def test_payload_may_be_left_out() -> None:
     execute("INSERT INTO django_pgqueue_job (task) VALUES ('shop.tasks.send')")
     (lease,) = claim(worker="w-1")
     assert lease.arguments() == ([], {})
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_job_from_plain_sql_runs_in_a_worker_with_its_result() -> None:
+def test_job_from_plain_sql_runs_in_a_worker_with_its_result() -> None:
     ((job_id,),) = execute(
         "INSERT INTO django_pgqueue_job (task, payload) VALUES (%s, %s) RETURNING id",
         shout.module_path,
@@ -149,7 +149,7 @@ def test_deleting_job_deletes_failures_and_keeps_rejections() -> None:
 
 
 @pytest.mark.django_db
-def test_the_jobs_table_has_its_storage_parameters() -> None:
+def test_jobs_table_has_its_storage_parameters() -> None:
     ((options,),) = execute("SELECT reloptions FROM pg_class WHERE oid = 'django_pgqueue_job'::regclass")
     assert set(options) == {
         "fillfactor=75",
@@ -162,7 +162,7 @@ def test_the_jobs_table_has_its_storage_parameters() -> None:
 
 
 @pytest.mark.django_db
-def test_the_jobs_table_has_partial_indexes_and_its_primary_key_only() -> None:
+def test_jobs_table_has_partial_indexes_and_its_primary_key_only() -> None:
     rows = execute(
         "SELECT c.relname, i.indisunique, pg_get_expr(i.indpred, i.indrelid), pg_get_indexdef(i.indexrelid)"
         " FROM pg_index AS i JOIN pg_class AS c ON c.oid = i.indexrelid"

@@ -93,7 +93,7 @@ def test_vacuum_does_not_truncate_queue_tables() -> None:
 
 
 class Project:
-    """A copy of the test project's settings with changes, on a database of its own."""
+    """A copy of the test project's settings with changes, on a separate database."""
 
     def __init__(self, folder: Path, url: str) -> None:
         self.folder = folder
@@ -245,7 +245,7 @@ def shout(text):
 
 
 @pytest.mark.slow
-def test_a_router_may_send_the_whole_app_to_another_database(project: Project) -> None:
+def test_router_may_send_the_whole_app_to_another_database(project: Project) -> None:
     project.add("own_router.py", ROUTER)
     project.add("own_tasks.py", OWN_TASKS)
     code = LIST_TABLES_CODE + (

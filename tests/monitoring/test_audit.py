@@ -385,7 +385,7 @@ def test_reported_job_ids_are_capped():
     assert found["finished-has-timestamp"] == sorted(ids)[:MAX_REPORTED_IDS]
 
 
-def test_a_clean_database_ends_with_exit_code_0_and_a_line_for_each_invariant():
+def test_clean_database_ends_with_exit_code_0_and_a_line_for_each_invariant():
     populate_queue()
     out = StringIO()
     assert call_command("pgqueue", "audit", stdout=out, no_color=True) is None
@@ -401,7 +401,7 @@ def test_text_report_lists_offending_job_ids():
     assert f"FAILED  A job has a lease if and only if it is running (jobs {job_id})" in out.getvalue()
 
 
-def test_the_json_report_is_one_object_of_a_stable_shape():
+def test_json_report_is_one_object_of_a_stable_shape():
     out = StringIO()
     call_command("pgqueue", "audit", "--json", stdout=out)
     report = json.loads(out.getvalue())

@@ -38,7 +38,7 @@ def test_explanation_of_waiting_job_gives_reason() -> None:
     assert said(due)[0] == "Was due at T; waiting for a worker to mark it as ready."
 
 
-def test_a_blocked_job_names_its_prerequisite_or_its_limit() -> None:
+def test_blocked_job_names_its_prerequisite_or_its_limit() -> None:
     first, second = chain(step.s(), step.s()).enqueue()
     assert said(int(second.id)) == [f"blocked: waiting for job {first.id} (ready)"]
     LimitState.objects.create(key="k", concurrency=1)

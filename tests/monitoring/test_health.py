@@ -90,7 +90,7 @@ def test_health_of_served_queue_follows_job_counts_and_ages(counts: dict[str, An
     assert classify(make_status(**counts), claimed=SECOND) == health
 
 
-def test_a_queue_is_stuck_once_nothing_is_claimed_from_it_while_jobs_are_due() -> None:
+def test_queue_is_stuck_once_nothing_is_claimed_from_it_while_jobs_are_due() -> None:
     waits = make_status(ready=5, oldest_due_age=6 * MINUTE)
     assert classify(waits, claimed=2 * MINUTE) == QueueHealth.BEHIND
     assert classify(waits, claimed=7 * MINUTE) == QueueHealth.STUCK
@@ -173,7 +173,7 @@ def test_dead_worker_is_reported_longer_if_it_has_orphaned_jobs() -> None:
     )
 
 
-def test_a_job_that_waits_for_a_slot_is_behind_and_not_stuck() -> None:
+def test_job_that_waits_for_a_slot_is_behind_and_not_stuck() -> None:
     waits = {"ready": 1, "running": 4, "oldest_due_age": 6 * MINUTE}
     full = make_worker(running=4)
     assert classify(make_status(**waits), workers=[full]) == QueueHealth.BEHIND

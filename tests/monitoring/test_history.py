@@ -32,7 +32,7 @@ def test_attempt_timestamps_match_database_records() -> None:
     assert (done.claimed_at, done.ended_at, done.rejections) == (job.last_attempted_at, job.finished_at, ())
 
 
-def test_a_retried_job_waits_since_its_retry_and_an_unknown_time_stays_unknown() -> None:
+def test_retried_job_waits_since_its_retry_and_an_unknown_time_stays_unknown() -> None:
     job_id = new_job()
     consumer.complete(claim_one())
     operations.retry(job_id)

@@ -38,7 +38,7 @@ def get_queue_overview(name: str) -> Any:
     return found
 
 
-def test_an_empty_queue_has_no_problems() -> None:
+def test_empty_queue_has_no_problems() -> None:
     found = operations.overview()
     assert (found.problems, found.workers, found.failures, found.reruns) == ((), (), (), ())
     assert {queue.health for queue in found.queues} == {"idle"}

@@ -76,7 +76,7 @@ def test_oldest_snapshot_holder_is_identified() -> None:
         pytest.param(None, OLD_SNAPSHOT_TRANSACTIONS - 1, None, id="below transaction threshold"),
     ],
 )
-def test_a_snapshot_is_a_problem_once_it_is_old(
+def test_snapshot_is_a_problem_once_it_is_old(
     since: datetime | None, transactions: int, span: str | None
 ) -> None:
     snapshot = OldestSnapshot(

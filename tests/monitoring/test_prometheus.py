@@ -76,7 +76,7 @@ def test_only_rejected_completions_are_counted() -> None:
     assert counts() == (superseded + 1, total + 1)
 
 
-def test_a_histogram_adds_up_over_the_tasks_of_a_queue() -> None:
+def test_histogram_adds_up_over_the_tasks_of_a_queue() -> None:
     collector = StatsCollector()
     collector.record_claims([claimed_from("q")._replace(task=task, waited=0.3) for task in "ab"])
     collector.record_outcomes([make_done_result(1), make_done_result(1), make_done_result(3), make_done_result(MAX_TRACKED_ATTEMPTS + 5)])
@@ -190,7 +190,7 @@ def test_dashboard_has_no_hardcoded_data_source() -> None:
     assert {*re.findall(r'"type": "prometheus",\s*"uid": "(.*?)"', text)} == {"${datasource}"}
 
 
-def test_the_docs_list_every_metric_with_its_type_and_its_labels(
+def test_docs_list_every_metric_with_its_type_and_its_labels(
     exported: dict[str, tuple[str, set[str]]],
 ) -> None:
     queue_section, worker_section = PAGE.split("## Worker metrics")

@@ -125,7 +125,7 @@ def test_flush_retried_after_lost_reply_does_not_double_count(monkeypatch: pytes
         patch.setattr(stats, "atomic_with_lock_timeout", disconnect_after_commit)
         flush.run_once()
     assert totals()["claimed"] == 1
-    collector.record_claims([claimed_from("q")])  # meanwhile
+    collector.record_claims([claimed_from("q")])  # Recorded before the retry.
     assert flush.run_once(), "there is more to write"
     assert totals()["claimed"] == 1
     assert not flush.run_once()

@@ -19,7 +19,7 @@ def test_bucket_upper_bounds_are_inclusive() -> None:
     ]
 
 
-def test_a_quantile_lies_within_the_bucket_that_has_it() -> None:
+def test_quantile_lies_within_the_bucket_that_has_it() -> None:
     counts = [0] * BUCKET_COUNT
     counts[get_bucket_index(0.2)] = 90
     counts[get_bucket_index(50.0)] = 10

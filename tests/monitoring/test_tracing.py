@@ -105,7 +105,7 @@ def get_linked_span_ids(spans: list[ReadableSpan]) -> list[Any]:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_job_enqueued_in_async_code_carries_the_trace_too(traces: SpanRecorder) -> None:
+def test_job_enqueued_in_async_code_carries_the_trace_too(traces: SpanRecorder) -> None:
     async def request() -> None:
         with traces.span("request"):
             await greet.aenqueue("Ada")

@@ -10,7 +10,7 @@ from django.test import Client
 from django.utils import timezone, translation
 
 from django_pgqueue.models import Job
-from tests.admin.reading import get_page_text
+from tests.admin.helpers import get_page_text
 from tests.support.languages import PACKAGE, marked
 
 CATALOGUE = PACKAGE / "locale/de/LC_MESSAGES/django.po"

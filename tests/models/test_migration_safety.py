@@ -38,7 +38,7 @@ UNSAFE_SQL_PATTERNS = {
     r"DROP INDEX (?!CONCURRENTLY)": "blocks queries behind the slowest reader: do it concurrently",
     r"ADD CONSTRAINT \S+ UNIQUE": "builds an index while blocking writes: create a unique index, concurrently",
     r"ADD CONSTRAINT \S+ (CHECK|FOREIGN)(?!.* NOT VALID)": "reads the whole table while blocking writes: use"
-    " AddConstraintNotValid, and ValidateConstraint in a migration of its own",
+    " AddConstraintNotValid, and ValidateConstraint in a separate migration",
     r"ADD COLUMN .*( UNIQUE| REFERENCES )": "builds an index, or locks another table: add a plain column first",
     r"ADD COLUMN .*( GENERATED |_uuid\(|clock_timestamp\(|random\()": "rewrites the table: use a constant default",
     r"ADD COLUMN (?!.* DEFAULT ).* NOT NULL": "adds a column that old code leaves out: use null=True or a db_default",
