@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 from dataclasses import dataclass
 
-from testproject.lab.waiting import Unreached
+from testproject.lab.waiting import WaitTimeout
 
 from .bars import LIMITS
 from .bench import Bench
@@ -68,7 +68,7 @@ def against(bench: Bench) -> None:
     for name in bench.others:
         try:
             _measure(bench, name)
-        except (RuntimeError, Unreached) as error:
+        except (RuntimeError, WaitTimeout) as error:
             bench.results.notes.setdefault("failures", {})[name] = str(error)
             print(f"  {name}: {error}", flush=True)
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from testproject.lab.processes import Process
-from testproject.lab.waiting import Unreached
+from testproject.lab.waiting import WaitTimeout
 
 from .server import WORK
 
@@ -77,6 +77,6 @@ class Project:
             finally:
                 for worker in workers:
                     worker.stop()
-                with suppress(Unreached):  # those that are left are killed
+                with suppress(WaitTimeout):  # those that are left are killed
                     for worker in workers:
                         worker.wait(STOP_SECONDS)

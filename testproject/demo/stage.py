@@ -10,7 +10,7 @@ from typing import Self
 
 from testproject import MANAGE
 from testproject.lab.processes import Process, WorkerProcess
-from testproject.lab.waiting import Unreached, until
+from testproject.lab.waiting import WaitTimeout, until
 
 from .limits import DemoFailed, defer_signals
 
@@ -79,7 +79,7 @@ class WorkerCluster:
 
         try:
             until(condition, description, within=within, meanwhile=poll_workers)
-        except Unreached as error:
+        except WaitTimeout as error:
             raise DemoFailed(f"timed out after {within.seconds} s waiting until {description}") from error
 
     def _check_workers(self) -> None:

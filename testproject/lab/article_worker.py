@@ -19,9 +19,9 @@ from typing import Any
 import psycopg
 
 LEASE_SECONDS = 1.0
-BEAT_SECONDS = 0.3
+HEARTBEAT_SECONDS = 0.3
 POLL_SECONDS = 0.1
-LOOK_SECONDS = 0.02
+GATE_POLL_SECONDS = 0.02
 
 CLAIM = """
 UPDATE lab_article_job
@@ -69,79 +69,79 @@ class Worker:
         """Go on until killed, or until the lab is gone."""
         lab = os.getppid()
         while os.getppid() == lab:
-            given = {"worker": self._name, "lease": LEASE_SECONDS}
-            claimed = self._session.execute(CLAIM, given).fetchone()
+            params = {"worker": self._name, "lease": LEASE_SECONDS}
+            claimed = self._session.execute(CLAIM, params).fetchone()
             if claimed is None:
                 threading.Event().wait(POLL_SECONDS)
                 continue
-            mine = Attempt(id=claimed[0], attempt=claimed[1], worker=self._name, lease=LEASE_SECONDS)
+            claim = Attempt(id=claimed[0], attempt=claimed[1], worker=self._name, lease=LEASE_SECONDS)
             try:
-                self._run(mine)
+                self._run(claim)
             except Superseded:
-                self._mark(mine, "lost")
+                self._record_checkpoint(claim, "lost")
 
-    def _run(self, mine: Attempt) -> None:
+    def _run(self, claim: Attempt) -> None:
         """Render, send the mail, finish."""
-        with self._kept(mine) as lost:
-            self._pass_gate(mine, "render", lost)
+        with self._keep_lease(claim) as lost:
+            self._wait_for_gate(claim, "render", lost)
             # The last look before the end; whatever comes now can still find the lease lost.
             if lost.is_set():
                 raise Superseded
-            receipt = f"job-{mine.id}" if "--key" in self._flags else f"attempt-{mine.attempt}"
+            receipt = f"job-{claim.id}" if "--key" in self._flags else f"attempt-{claim.attempt}"
             self._session.execute(MAIL, [f"receipt-{receipt}"])
-            self._pass_gate(mine, "finish")
-            self._finish(mine)
-            self._mark(mine, "finished")
+            self._wait_for_gate(claim, "finish")
+            self._finish(claim)
+            self._record_checkpoint(claim, "finished")
 
-    def _finish(self, mine: Attempt) -> None:
+    def _finish(self, claim: Attempt) -> None:
         """Have the effect and complete: blindly, or in one transaction that the attempt's number guards."""
         if "--fence" not in self._flags:
-            self._session.execute(EFFECT, asdict(mine))
-            self._session.execute(UNFENCED, asdict(mine))
+            self._session.execute(EFFECT, asdict(claim))
+            self._session.execute(UNFENCED, asdict(claim))
             return
         with self._session.transaction():
-            if not self._session.execute(FENCED, asdict(mine)).rowcount:
+            if not self._session.execute(FENCED, asdict(claim)).rowcount:
                 raise Superseded
-            self._session.execute(EFFECT, asdict(mine))
+            self._session.execute(EFFECT, asdict(claim))
 
     @contextmanager
-    def _kept(self, mine: Attempt) -> Iterator[threading.Event]:
+    def _keep_lease(self, claim: Attempt) -> Iterator[threading.Event]:
         """Keep the lease while the block runs, if there is a heartbeat; the event tells that it is lost."""
-        over, lost = threading.Event(), threading.Event()
-        heart = threading.Thread(target=self._beat, args=(mine, over, lost), daemon=True)
+        stopped, lost = threading.Event(), threading.Event()
+        heartbeat = threading.Thread(target=self._renew_lease, args=(claim, stopped, lost), daemon=True)
         if "--heartbeat" in self._flags:
-            heart.start()
+            heartbeat.start()
         try:
             yield lost
         finally:
-            over.set()
-            if heart.ident is not None:
-                heart.join()
+            stopped.set()
+            if heartbeat.ident is not None:
+                heartbeat.join()
 
-    def _beat(self, mine: Attempt, over: threading.Event, lost: threading.Event) -> None:
+    def _renew_lease(self, claim: Attempt, stopped: threading.Event, lost: threading.Event) -> None:
         """Renew on a session of its own. A refused renewal and a lost session both count as a lost lease."""
         try:
             with self._connect(f"article {self._name} heartbeat") as session:
                 renewed = True
-                while renewed and not over.wait(BEAT_SECONDS):
-                    renewed = session.execute(RENEW, asdict(mine)).rowcount == 1
+                while renewed and not stopped.wait(HEARTBEAT_SECONDS):
+                    renewed = session.execute(RENEW, asdict(claim)).rowcount == 1
         except psycopg.Error:
             renewed = False
         if not renewed:
             lost.set()
 
-    def _mark(self, mine: Attempt, point: str) -> None:
+    def _record_checkpoint(self, claim: Attempt, point: str) -> None:
         """Tell the lab where this attempt is."""
-        self._session.execute("INSERT INTO lab_marks VALUES (%s, %s, %s)", [mine.id, mine.attempt, point])
+        self._session.execute("INSERT INTO lab_marks VALUES (%s, %s, %s)", [claim.id, claim.attempt, point])
 
-    def _pass_gate(self, mine: Attempt, point: str, lost: threading.Event | None = None) -> None:
+    def _wait_for_gate(self, claim: Attempt, point: str, lost: threading.Event | None = None) -> None:
         """Wait until the lab lets this attempt pass the point, or the lease is known to be lost."""
-        self._mark(mine, point)
-        gate = [f"{point} {mine.attempt}"]
+        self._record_checkpoint(claim, point)
+        gate = [f"{point} {claim.attempt}"]
         while not self._session.execute("SELECT FROM lab_gates WHERE name = %s", gate).rowcount:
             if lost is not None and lost.is_set():
                 return
-            threading.Event().wait(LOOK_SECONDS)
+            threading.Event().wait(GATE_POLL_SECONDS)
             if os.getppid() == 1:
                 sys.exit("the lab is gone")
 

@@ -17,7 +17,7 @@ from .points import CLAIM, END
 from .processes import WorkerProcess
 from .proxy import Proxy
 from .servers import Server
-from .stage import Stage
+from .stage import ScenarioContext
 from .traps import Trap
 from .waiting import pause
 
@@ -25,8 +25,8 @@ LETTERS = "ABCD"
 CONCURRENCY = 4
 # What a worker may have at once: loop, heartbeat, upkeep, and one for each slot. One that is lost without a word may
 # stand beside its successor until the server gives it up.
-MOST_SESSIONS = 3 + CONCURRENCY
-GIVEN_UP_WITHIN_SECONDS = 25.0
+MAX_CONNECTIONS = 3 + CONCURRENCY
+DEAD_CONNECTION_TIMEOUT_SECONDS = 25.0
 # How often each strikes, in relation; `crash` and what only TCP can show only if the server is the lab's own.
 WEIGHTS = {
     "kill": 4,
@@ -52,7 +52,7 @@ ABORTED = -signal.SIGABRT
 
 
 @dataclass(slots=True)
-class Seat:
+class ProxiedWorker:
     """One of the workers, with its proxy, and when what was done to it ends (monotonic seconds)."""
 
     letter: str
@@ -62,30 +62,30 @@ class Seat:
     open_at: float | None = None
     end_trap: Callable[[Trap], None] | None = None
     end_trap_at: float | None = None
-    crowded_since: float | None = None
+    over_limit_since: float | None = None
     stopped_children: dict[int, float] = field(default_factory=dict)
-    leaving: list[WorkerProcess] = field(default_factory=list)
+    draining: list[WorkerProcess] = field(default_factory=list)
 
 
-class Chaos:
+class FaultInjector:
     """Strikes, and undoes in time what does not undo itself. `server` is what may be crashed, None: nothing."""
 
-    def __init__(self, stage: Stage, server: Server | None) -> None:
+    def __init__(self, stage: ScenarioContext, server: Server | None) -> None:
         self._stage = stage
         self._server = server
         self._random = stage.random
-        self.struck: Counter[str] = Counter()
+        self.fault_counts: Counter[str] = Counter()
         self.exit_codes: Counter[int] = Counter()
         # For each worker name, the monotonic times at which a fault that affected the worker began or ended.
         self.fault_times: defaultdict[str, list[float]] = defaultdict(list)
-        self.most_sessions = 0
-        self.crowded: list[str] = []
-        self.seats = [self._seat(letter, stage.proxy()) for letter in LETTERS]
+        self.peak_connections = 0
+        self.connection_violations: list[str] = []
+        self.workers = [self._start_proxied_worker(letter, stage.proxy()) for letter in LETTERS]
 
-    def _seat(self, letter: str, proxy: Proxy) -> Seat:
-        return Seat(letter, proxy, self._worker(letter, proxy))
+    def _start_proxied_worker(self, letter: str, proxy: Proxy) -> ProxiedWorker:
+        return ProxiedWorker(letter, proxy, self._start_worker(letter, proxy))
 
-    def _worker(self, letter: str, proxy: Proxy) -> WorkerProcess:
+    def _start_worker(self, letter: str, proxy: Proxy) -> WorkerProcess:
         """Start a worker; the last one runs its jobs in child processes."""
         pool = "processes" if letter == LETTERS[-1] else "threads"
         return self._stage.worker(
@@ -98,190 +98,190 @@ class Chaos:
             env={"PGQUEUE_LAB_STARTS": "1"},
         )
 
-    def strike(self) -> None:
+    def inject_fault(self) -> None:
         """Inject one random fault."""
         names = [name for name in WEIGHTS if name not in NEED_A_SERVER or self._server]
         (name,) = self._random.choices(names, [WEIGHTS[name] for name in names])
-        self.struck[name] += 1
-        seat = self._random.choice(self.seats)
-        getattr(self, f"_{name}")(seat)
+        self.fault_counts[name] += 1
+        proxied = self._random.choice(self.workers)
+        getattr(self, f"_{name}")(proxied)
         if name in AFFECT_ALL_WORKERS:
-            self._record_fault(*self.seats)
+            self._record_fault(*self.workers)
         elif name in AFFECT_ONE_WORKER:
-            self._record_fault(seat)
+            self._record_fault(proxied)
 
-    def _record_fault(self, *seats: Seat) -> None:
-        for seat in seats:
-            self.fault_times[seat.process.name].append(time.monotonic())
+    def _record_fault(self, *workers: ProxiedWorker) -> None:
+        for proxied in workers:
+            self.fault_times[proxied.process.name].append(time.monotonic())
 
-    def replace_worker(self, seat: Seat) -> None:
+    def replace_worker(self, proxied: ProxiedWorker) -> None:
         """Start a new worker in place of one that was killed."""
-        seat.thaw_at = None
-        seat.process = self._worker(seat.letter, seat.proxy)
+        proxied.thaw_at = None
+        proxied.process = self._start_worker(proxied.letter, proxied.proxy)
 
-    def _kill(self, seat: Seat) -> None:
-        seat.process.kill()
-        self.replace_worker(seat)
+    def _kill(self, proxied: ProxiedWorker) -> None:
+        proxied.process.kill()
+        self.replace_worker(proxied)
 
-    def _stop(self, seat: Seat) -> None:
-        if seat.thaw_at is None and seat.process.returncode is None:
-            seat.process.freeze()
-            seat.thaw_at = time.monotonic() + self._random.uniform(0.5, 6.0)
+    def _stop(self, proxied: ProxiedWorker) -> None:
+        if proxied.thaw_at is None and proxied.process.returncode is None:
+            proxied.process.freeze()
+            proxied.thaw_at = time.monotonic() + self._random.uniform(0.5, 6.0)
 
-    def _child(self, seat: Seat) -> None:
+    def _child(self, proxied: ProxiedWorker) -> None:
         """Kill or stop a child process of the last worker; half the time in a message that nobody reads."""
-        seat = self.seats[-1]
-        if seat.thaw_at is not None or seat.process.returncode is not None:
+        proxied = self.workers[-1]
+        if proxied.thaw_at is not None or proxied.process.returncode is not None:
             return
         if self._random.random() < 0.5:
-            seat.process.freeze()
+            proxied.process.freeze()
             pause(0.2)
-        children = children_of(seat.process.pid)
+        children = get_child_pids(proxied.process.pid)
         if children:
             child = self._random.choice(children)
             number = self._random.choice((signal.SIGKILL, signal.SIGSTOP))
             with suppress(ProcessLookupError):
                 os.kill(child, number)
             if number == signal.SIGSTOP:
-                seat.stopped_children[child] = time.monotonic() + self._random.uniform(0.5, 4.0)
-        seat.process.thaw()
+                proxied.stopped_children[child] = time.monotonic() + self._random.uniform(0.5, 4.0)
+        proxied.process.thaw()
 
-    def _swallow(self, seat: Seat) -> None:
-        self._set_trap(seat, at="request", end=Trap.swallow)
+    def _swallow(self, proxied: ProxiedWorker) -> None:
+        self._set_trap(proxied, at="request", end=Trap.blackhole)
 
-    def _lose(self, seat: Seat) -> None:
-        self._set_trap(seat, at=self._random.choice(("request", "reply")), end=Trap.drop)
+    def _lose(self, proxied: ProxiedWorker) -> None:
+        self._set_trap(proxied, at=self._random.choice(("request", "reply")), end=Trap.drop)
 
-    def _delay(self, seat: Seat) -> None:
-        self._set_trap(seat, at=self._random.choice(("request", "reply")), end=Trap.let_go)
+    def _delay(self, proxied: ProxiedWorker) -> None:
+        self._set_trap(proxied, at=self._random.choice(("request", "reply")), end=Trap.forward)
 
-    def _set_trap(self, seat: Seat, *, at: str, end: Callable[[Trap], None]) -> None:
+    def _set_trap(self, proxied: ProxiedWorker, *, at: str, end: Callable[[Trap], None]) -> None:
         """Hold the next commit of a claim or an ending; `tidy` lets it end so once it is caught."""
-        if seat.end_trap is None:
-            seat.proxy.set_trap(self._random.choice((CLAIM, END)), at=at)
-            seat.end_trap, seat.end_trap_at = end, None
+        if proxied.end_trap is None:
+            proxied.proxy.set_trap(self._random.choice((CLAIM, END)), at=at)
+            proxied.end_trap, proxied.end_trap_at = end, None
 
-    def _dark(self, seat: Seat) -> None:
+    def _dark(self, proxied: ProxiedWorker) -> None:
         role = self._random.choice(("loop", "heartbeat", "maintenance", "job 0", "job 1", "job", None))
         requests, replies = self._random.choice(((True, True), (True, False), (False, True)))
-        seat.proxy.darken(role, requests=requests, replies=replies)
+        proxied.proxy.blackhole(role, requests=requests, replies=replies)
 
-    def _hog(self, seat: Seat) -> None:
-        self._stage.enqueue_quietly("hog")
+    def _hog(self, proxied: ProxiedWorker) -> None:
+        self._stage.enqueue_unrecorded("hog")
 
-    def _cut(self, seat: Seat) -> None:
-        seat.proxy.cut()
+    def _cut(self, proxied: ProxiedWorker) -> None:
+        proxied.proxy.cut()
 
-    def _freeze(self, seat: Seat) -> None:
-        seat.proxy.freeze()
-        seat.open_at = time.monotonic() + self._random.uniform(0.5, 6.0)
+    def _freeze(self, proxied: ProxiedWorker) -> None:
+        proxied.proxy.freeze()
+        proxied.open_at = time.monotonic() + self._random.uniform(0.5, 6.0)
 
-    def _refuse(self, seat: Seat) -> None:
-        seat.proxy.refusing = True
-        seat.proxy.cut()
-        seat.open_at = time.monotonic() + self._random.uniform(0.5, 3.0)
+    def _refuse(self, proxied: ProxiedWorker) -> None:
+        proxied.proxy.refusing = True
+        proxied.proxy.cut()
+        proxied.open_at = time.monotonic() + self._random.uniform(0.5, 3.0)
 
-    def _terminate(self, seat: Seat) -> None:
-        self._stage.facts.value(
+    def _terminate(self, proxied: ProxiedWorker) -> None:
+        self._stage.observer.value(
             "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity"
             " WHERE datname = current_database() AND application_name LIKE 'pgqueue worker-%'"
         )
 
-    def _restart(self, seat: Seat) -> None:
+    def _restart(self, proxied: ProxiedWorker) -> None:
         """SIGTERM; its successor starts at once, while it drains."""
-        if seat.thaw_at is None and seat.process.works:
-            seat.process.stop()
-            seat.leaving.append(seat.process)
-            seat.process = self._worker(seat.letter, seat.proxy)
+        if proxied.thaw_at is None and proxied.process.is_ready:
+            proxied.process.stop()
+            proxied.draining.append(proxied.process)
+            proxied.process = self._start_worker(proxied.letter, proxied.proxy)
 
-    def _crash(self, seat: Seat) -> None:
+    def _crash(self, proxied: ProxiedWorker) -> None:
         assert self._server is not None
-        self._record_fault(*self.seats)  # A worker may reconnect before this method returns.
+        self._record_fault(*self.workers)  # A worker may reconnect before this method returns.
         try:
             self._server.stop(immediately=True)
         finally:
             self._server.start()
-        self._stage.facts.reconnect()
+        self._stage.observer.reconnect()
 
-    def tidy(self, *, all_of_it: bool = False) -> None:
+    def clear_faults(self, *, force: bool = False) -> None:
         """End the faults that are due to end (all of them with `all_of_it`), and replace workers that have exited."""
         now = time.monotonic()
-        for seat in self.seats:
-            if seat.thaw_at is not None and (all_of_it or now >= seat.thaw_at):
-                self._record_fault(seat)
-                seat.process.thaw()
-                seat.thaw_at = None
-            if seat.open_at is not None and (all_of_it or now >= seat.open_at):
-                self._record_fault(seat)
-                seat.proxy.refusing = False
-                seat.proxy.thaw()
-                seat.open_at = None
-            self._tidy_trap(seat, all_of_it=all_of_it)
-            for child, at in [*seat.stopped_children.items()]:
-                if all_of_it or now >= at:
-                    del seat.stopped_children[child]
+        for proxied in self.workers:
+            if proxied.thaw_at is not None and (force or now >= proxied.thaw_at):
+                self._record_fault(proxied)
+                proxied.process.thaw()
+                proxied.thaw_at = None
+            if proxied.open_at is not None and (force or now >= proxied.open_at):
+                self._record_fault(proxied)
+                proxied.proxy.refusing = False
+                proxied.proxy.thaw()
+                proxied.open_at = None
+            self._release_trap(proxied, force=force)
+            for child, at in [*proxied.stopped_children.items()]:
+                if force or now >= at:
+                    del proxied.stopped_children[child]
                     with suppress(ProcessLookupError):
                         os.kill(child, signal.SIGCONT)
-            for process in [*seat.leaving]:
+            for process in [*proxied.draining]:
                 if process.returncode is not None:
                     self.exit_codes[process.returncode] += 1
-                    seat.leaving.remove(process)
-            if seat.process.returncode is not None:
-                self.exit_codes[seat.process.returncode] += 1
-                seat.process = self._worker(seat.letter, seat.proxy)
+                    proxied.draining.remove(process)
+            if proxied.process.returncode is not None:
+                self.exit_codes[proxied.process.returncode] += 1
+                proxied.process = self._start_worker(proxied.letter, proxied.proxy)
 
     def stop(self) -> None:
         """End every worker gracefully, and count how each ended."""
-        for seat in self.seats:
-            seat.process.wait_working()
-            seat.process.stop()
-            seat.leaving.append(seat.process)
-        for seat in self.seats:
-            for process in seat.leaving:
+        for proxied in self.workers:
+            proxied.process.wait_working()
+            proxied.process.stop()
+            proxied.draining.append(proxied.process)
+        for proxied in self.workers:
+            for process in proxied.draining:
                 self.exit_codes[process.wait(30)] += 1
-            seat.leaving.clear()
+            proxied.draining.clear()
 
-    def _tidy_trap(self, seat: Seat, *, all_of_it: bool) -> None:
-        trap, now = seat.proxy.trap, time.monotonic()
-        if trap is None or seat.end_trap is None:
+    def _release_trap(self, proxied: ProxiedWorker, *, force: bool) -> None:
+        trap, now = proxied.proxy.trap, time.monotonic()
+        if trap is None or proxied.end_trap is None:
             return
-        if all_of_it and not trap.caught.is_set():
-            seat.proxy.trap = seat.end_trap = None
+        if force and not trap.caught.is_set():
+            proxied.proxy.trap = proxied.end_trap = None
             return
-        if trap.caught.is_set() and seat.end_trap_at is None:
-            late = seat.end_trap is Trap.let_go
-            seat.end_trap_at = now + (self._random.uniform(0.5, 6.0) if late else 0.0)
-        if seat.end_trap_at is not None and (all_of_it or now >= seat.end_trap_at):
-            self._record_fault(seat)
-            seat.end_trap(trap)
-            seat.proxy.trap = seat.end_trap = None
+        if trap.caught.is_set() and proxied.end_trap_at is None:
+            late = proxied.end_trap is Trap.forward
+            proxied.end_trap_at = now + (self._random.uniform(0.5, 6.0) if late else 0.0)
+        if proxied.end_trap_at is not None and (force or now >= proxied.end_trap_at):
+            self._record_fault(proxied)
+            proxied.end_trap(trap)
+            proxied.proxy.trap = proxied.end_trap = None
 
-    def count_sessions(self) -> None:
+    def count_connections(self) -> None:
         """Look whether a worker has more sessions than it may, and for how long."""
-        rows = self._stage.facts.raw.execute(_SESSIONS).fetchall()
+        rows = self._stage.observer.raw.execute(_SESSIONS).fetchall()
         held = {str(worker): int(count) for worker, count in rows}
         now = time.monotonic()
-        for seat in self.seats:
-            count = held.get(seat.process.id, 0) if seat.process.works else 0
-            self.most_sessions = max(self.most_sessions, count)
-            if count <= MOST_SESSIONS or seat.thaw_at is not None:
-                seat.crowded_since = None
-            elif seat.crowded_since is None:
-                seat.crowded_since = now
-            elif now - seat.crowded_since > GIVEN_UP_WITHIN_SECONDS:
-                self.crowded.append(f"{seat.process.id}: {count}")
-                seat.crowded_since = None
+        for proxied in self.workers:
+            count = held.get(proxied.process.id, 0) if proxied.process.is_ready else 0
+            self.peak_connections = max(self.peak_connections, count)
+            if count <= MAX_CONNECTIONS or proxied.thaw_at is not None:
+                proxied.over_limit_since = None
+            elif proxied.over_limit_since is None:
+                proxied.over_limit_since = now
+            elif now - proxied.over_limit_since > DEAD_CONNECTION_TIMEOUT_SECONDS:
+                self.connection_violations.append(f"{proxied.process.id}: {count}")
+                proxied.over_limit_since = None
 
 
-def children_of(pid: int) -> list[int]:
+def get_child_pids(pid: int) -> list[int]:
     """Return the child processes that run jobs; none where the system does not tell."""
-    found = []
+    pids = []
     for thread in Path(f"/proc/{pid}/task").glob("*/children"):  # each thread has those that it has started
         with suppress(OSError):
             for text in thread.read_text().split():
                 if b"spawn_main" in Path(f"/proc/{text}/cmdline").read_bytes():
-                    found.append(int(text))
-    return found
+                    pids.append(int(text))
+    return pids
 
 
 _SESSIONS = """
@@ -290,4 +290,4 @@ _SESSIONS = """
 """
 
 # What a statement of the lab may meet while the server is being struck.
-STRUCK = (psycopg.OperationalError, psycopg.InterfaceError)
+CONNECTION_ERRORS = (psycopg.OperationalError, psycopg.InterfaceError)

@@ -24,13 +24,13 @@ class _Program(ctypes.Structure):
     _fields_ = [("length", ctypes.c_ushort), ("instructions", ctypes.POINTER(_Instruction))]
 
 
-def deafen(end: socket.socket) -> None:
+def drop_incoming_packets(sock: socket.socket) -> None:
     """Let the other side's packets, keepalive probes too, get no answer, as if this host were gone.
 
     Only on Linux and for TCP; elsewhere the socket stays as it is, and what is read from it must be thrown away.
     """
-    if not sys.platform.startswith("linux") or end.family == socket.AF_UNIX:
+    if not sys.platform.startswith("linux") or sock.family == socket.AF_UNIX:
         return
-    nothing = (_Instruction * 1)(_Instruction(_RETURN, 0, 0, 0))
+    drop_all = (_Instruction * 1)(_Instruction(_RETURN, 0, 0, 0))
     with suppress(OSError):  # it has just ended
-        end.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, bytes(_Program(1, nothing)))
+        sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, bytes(_Program(1, drop_all)))

@@ -14,8 +14,8 @@ import psycopg
 
 from django_pgqueue import __version__
 
-from .recorder import Log
-from .stage import LEASE_SECONDS, Place
+from .recorder import ScenarioLog
+from .stage import LEASE_SECONDS, LabEnvironment
 
 FORMAT = 1
 SCHEMA = Path(__file__).with_name("evidence.schema.json")
@@ -30,7 +30,7 @@ _SERVER_SETTINGS = (
 )
 
 
-def surroundings(place: Place) -> tuple[dict[str, Any], dict[str, Any]]:
+def describe_environment(place: LabEnvironment) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the environment and the server's settings."""
     with place.target.connect() as session:
         settings = {
@@ -48,10 +48,10 @@ def surroundings(place: Place) -> tuple[dict[str, Any], dict[str, Any]]:
     return environment, settings
 
 
-def document(
-    logs: Sequence[Log],
+def build_evidence(
+    logs: Sequence[ScenarioLog],
     *,
-    place: Place,
+    place: LabEnvironment,
     seed: int,
     environment: dict[str, Any],
     server_settings: dict[str, Any],
@@ -102,7 +102,7 @@ def document(
     }
 
 
-def verdict(logs: Sequence[Log], *, interrupted: bool = False) -> str:
+def verdict(logs: Sequence[ScenarioLog], *, interrupted: bool = False) -> str:
     """Return `passed` only if nothing failed, something passed, and the run came to its end."""
     failed = interrupted or any(log.verdict == "failed" for log in logs)
     return "passed" if not failed and any(log.verdict == "passed" for log in logs) else "failed"

@@ -7,10 +7,10 @@ from datetime import timedelta
 from django_pgqueue.monitoring.audit import INVARIANTS, Invariant
 
 from .session import Session
-from .stage import Stage
-from .waiting import Unreached, until
+from .stage import ScenarioContext
+from .waiting import WaitTimeout, until
 
-MOST_IDS = 20
+MAX_REPORTED_IDS = 20
 SETTLE_WITHIN = timedelta(seconds=10)
 
 # DESIGN: every transition that the rules allow, (from, to, generation's step).
@@ -23,7 +23,7 @@ ALLOWED = """
     ('cancelled', 'blocked', 0), ('done', 'blocked', 0)
 """
 
-OF_THE_LAB = (
+LAB_INVARIANTS = (
     Invariant(
         name="allowed-changes",
         text="Every change of a job is one that the rules allow, and generations only rise",
@@ -66,44 +66,44 @@ OF_THE_LAB = (
     ),
 )
 
-_UNSETTLED = """
+_BUSY_CONNECTIONS = """
     SELECT count(*) FROM pg_stat_activity
     WHERE datname = current_database() AND pid <> pg_backend_pid() AND application_name LIKE 'pgqueue %%'
       AND state IS DISTINCT FROM 'idle' AND backend_type = 'client backend'
 """
 
 
-def check(stage: Stage, *, ended: bool = True) -> None:
+def check(stage: ScenarioContext, *, ended: bool = True) -> None:
     """Assert all of them, and that no session is left in a transaction; with `ended` also that every job has ended."""
-    facts = stage.facts
-    for invariant in (*INVARIANTS, *OF_THE_LAB):
-        broken = _offending(facts, invariant)
+    facts = stage.observer
+    for invariant in (*INVARIANTS, *LAB_INVARIANTS):
+        broken = _find_violations(facts, invariant)
         stage.check(
             f"{invariant.name}: {invariant.text}",
             not broken,
-            {"ids": broken[:MOST_IDS], "count": len(broken)},
+            {"ids": broken[:MAX_REPORTED_IDS], "count": len(broken)},
         )
     if ended:
-        live = facts.value(
+        unfinished = facts.value(
             "SELECT count(*) FROM django_pgqueue_job WHERE state IN ('scheduled', 'blocked', 'ready', 'running')"
         )
-        stage.check("every job has ended", live == 0, live)
+        stage.check("every job has ended", unfinished == 0, unfinished)
     try:
-        until(lambda: facts.value(_UNSETTLED) == 0, "sessions settle", within=SETTLE_WITHIN)
+        until(lambda: facts.value(_BUSY_CONNECTIONS) == 0, "sessions settle", within=SETTLE_WITHIN)
         settled = True
-    except Unreached:
+    except WaitTimeout:
         settled = False
     stage.check(
         "sessions and transactions are back to normal",
         settled,
         None
         if settled
-        else facts.quietly(
+        else facts.run_unrecorded(
             "SELECT application_name, state, wait_event, query FROM pg_stat_activity"
             " WHERE datname = current_database() AND state <> 'idle' AND pid <> pg_backend_pid()"
         ),
     )
 
 
-def _offending(facts: Session, invariant: Invariant) -> list[int]:
+def _find_violations(facts: Session, invariant: Invariant) -> list[int]:
     return [row[0] for row in facts.raw.execute(invariant.statement).fetchall()]

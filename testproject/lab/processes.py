@@ -17,21 +17,21 @@ from pathlib import Path
 from typing import Any, Self
 
 from .target import NoServer, Target
-from .waiting import Unreached, until
+from .waiting import WaitTimeout, until
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 LAST_LINES = 25
-WORKS = "; lease "
+STARTUP_MARKER = "; lease "
 
 
 def environment(target: Target, facts: Target, options: dict[str, Any]) -> dict[str, str]:
     """Return the environment of a child of the lab: `target` for its work, `facts` for what it tells the lab."""
-    given = {"database": target.settings(), "facts": dict(facts.params), "options": options}
+    config = {"database": target.settings(), "facts": dict(facts.params), "options": options}
     path = [str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])]
     return {
         **{key: value for key, value in os.environ.items() if not key.startswith(("PG", "DJANGO_"))},
         "DJANGO_SETTINGS_MODULE": "testproject.lab.settings",
-        "PGQUEUE_LAB": json.dumps(given),
+        "PGQUEUE_LAB": json.dumps(config),
         "PGQUEUE_LAB_PARENT": str(os.getpid()),
         "PYTHONPATH": os.pathsep.join(path),
     }
@@ -39,15 +39,15 @@ def environment(target: Target, facts: Target, options: dict[str, Any]) -> dict[
 
 def migrate(target: Target, folder: Path) -> None:
     """Make the queue's tables in a fresh database. Raises NoServer with the error output."""
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "django", "migrate", "--verbosity", "0", "--skip-checks"],
         env=environment(target, target, {}),
         cwd=folder,
         capture_output=True,
         text=True,
     )
-    if done.returncode:
-        last = done.stderr.strip().rpartition("\n")[2]
+    if result.returncode:
+        last = result.stderr.strip().rpartition("\n")[2]
         raise NoServer(f"the queue's tables could not be made in {target.name}: {last}")
 
 
@@ -147,16 +147,16 @@ class Process:
     def wait_for(self, holds: Callable[[], object], seconds: float = 20.0, what: str = "it holds") -> None:
         """Return once `holds()`. Raises Unreached, with its last lines, if it ends before, or not in time."""
 
-        def must_live() -> None:
+        def check_alive() -> None:
             # Looked at once more: its last words may have come between the look and its end.
             if self.returncode is not None and not holds():
-                raise Unreached(f"{self.name} ended with {self.returncode} before {what}\n{self.last_lines}")
+                raise WaitTimeout(f"{self.name} ended with {self.returncode} before {what}\n{self.last_lines}")
 
         until(
             holds,
             lambda: f"{what}\n{self.last_lines}",
             within=timedelta(seconds=seconds),
-            meanwhile=must_live,
+            meanwhile=check_alive,
         )
 
     def wait_for_output(self, text: str, seconds: float = 30.0) -> None:
@@ -180,7 +180,7 @@ class WorkerProcess(Process):
         super().__init__(name, [sys.executable, *django, "runworker", *flags], log=log, env=env, cwd=cwd)
 
     @property
-    def has_said_its_id(self) -> bool:
+    def has_printed_id(self) -> bool:
         """Whether the whole line is there that begins with it."""
         return any(line.startswith("Worker ") for line in self.output.split("\n")[:-1])
 
@@ -190,16 +190,16 @@ class WorkerProcess(Process):
         for line in self.output.splitlines():
             if line.startswith("Worker "):
                 return line.split()[1].rstrip(":")
-        raise Unreached(f"{self.name} has not said its id\n{self.last_lines}")
+        raise WaitTimeout(f"{self.name} has not said its id\n{self.last_lines}")
 
     @property
-    def works(self) -> bool:
+    def is_ready(self) -> bool:
         """Whether it has said that it works, so that it takes a SIGTERM as a wish; false before its end, too."""
-        return self.returncode is None and WORKS in self.output
+        return self.returncode is None and STARTUP_MARKER in self.output
 
     def wait_working(self) -> None:
         """Return once it has said that it works. Raises Unreached, with its last lines."""
-        self.wait_for_output(WORKS)
+        self.wait_for_output(STARTUP_MARKER)
 
 
 class Children:

@@ -7,10 +7,10 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
-from .darkness import deafen
+from .darkness import drop_incoming_packets
 from .target import Target
 from .traps import Trap
-from .wire import FLUSH, Requests, Transaction
+from .wire import FLUSH, RequestParser, TransactionTracker
 
 CHUNK = 65536
 REPLY_SECONDS = 60.0
@@ -24,14 +24,14 @@ class Proxy:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._open = threading.Event()
         self._open.set()
-        self._links: set[Link] = set()
+        self._links: set[ProxyConnection] = set()
         self._lock = threading.Lock()
         self.trap: Trap | None = None
         self._isolating_trap: Trap | None = None
         self.refusing = False
         port = str(self._listener.getsockname()[1])
         plain = {"sslmode": "disable", "gssencmode": "disable"}  # the proxy reads what passes
-        self.target = target.without("hostaddr").but(host="127.0.0.1", port=port, **plain)
+        self.target = target.without("hostaddr").with_params(host="127.0.0.1", port=port, **plain)
 
     def __enter__(self) -> Proxy:
         threading.Thread(target=self._accept, name="lab-proxy", daemon=True).start()
@@ -49,7 +49,7 @@ class Proxy:
         self.trap = Trap(marker, at=at, role=role, isolate=isolate)
         return self.trap
 
-    def isolate(self, link: Link, trap: Trap) -> None:
+    def isolate(self, link: ProxyConnection, trap: Trap) -> None:
         """Close every connection except `link`, and refuse new connections until `trap` is released."""
         with self._lock:
             self._isolating_trap = trap
@@ -72,7 +72,7 @@ class Proxy:
         for link in links:
             link.close()
 
-    def darken(self, role: str | None = None, *, requests: bool = True, replies: bool = True) -> int:
+    def blackhole(self, role: str | None = None, *, requests: bool = True, replies: bool = True) -> int:
         """Swallow for ever what passes on the connections of now whose application name ends so; return how many.
 
         None means all of them, "" those that gave no name when they were opened.
@@ -86,10 +86,10 @@ class Proxy:
                 if role is None or (link.application.endswith(role) if role else not link.application)
             ]
         for link in chosen:
-            link.darken(requests=requests, replies=replies)
+            link.blackhole(requests=requests, replies=replies)
         return len(chosen)
 
-    def pass_through(self) -> None:
+    def wait_until_unfrozen(self) -> None:
         """Return once bytes may pass."""
         self._open.wait()
 
@@ -107,7 +107,7 @@ class Proxy:
                         client.close()
                         raise
                     with self._lock:
-                        self._links.add(link := Link(self, client, server))
+                        self._links.add(link := ProxyConnection(self, client, server))
                         trap = self._isolating_trap
                     if trap is None or trap.is_released:
                         link.start()
@@ -121,47 +121,47 @@ class Proxy:
         connection.connect(f"{self._host}/.s.PGSQL.{self._port}")
         return connection
 
-    def forget(self, link: Link) -> None:
+    def forget(self, link: ProxyConnection) -> None:
         """Drop a link that has ended."""
         with self._lock:
             self._links.discard(link)
 
 
-class Link:
+class ProxyConnection:
     """One client's connection and its way to the server: a thread for each direction."""
 
     def __init__(self, proxy: Proxy, client: socket.socket, server: socket.socket) -> None:
         self._proxy, self._client, self._server = proxy, client, server
         self._server.settimeout(None)
         self._held = False
-        self._requests = Requests()
-        self._transaction = Transaction()
-        self._has_heard = threading.Condition()  # something of the server
-        self._dark: set[socket.socket] = set()  # what these say is swallowed
+        self._requests = RequestParser()
+        self._transaction = TransactionTracker()
+        self._reply_received = threading.Condition()  # something of the server
+        self._blackholed: set[socket.socket] = set()  # what these say is swallowed
 
     @property
     def application(self) -> str:
         """What its client says that it is."""
         return self._requests.application
 
-    def darken(self, *, requests: bool, replies: bool) -> None:
+    def blackhole(self, *, requests: bool, replies: bool) -> None:
         """Swallow what its client says, what the server says, or both."""
         if requests:
-            self._dark.add(self._client)
+            self._blackholed.add(self._client)
         if replies:
-            self._dark.add(self._server)
+            self._blackholed.add(self._server)
         if requests and replies:
-            deafen(self._client)
-            deafen(self._server)
+            drop_incoming_packets(self._client)
+            drop_incoming_packets(self._server)
 
     def start(self) -> None:
         """Start both directions."""
-        for source, sink, look in (
+        for source, sink, inspect in (
             (self._client, self._server, self._on_request),
             (self._server, self._client, self._on_reply),
         ):
             threading.Thread(
-                target=self._pump, args=(source, sink, look), name="lab-link", daemon=True
+                target=self._forward, args=(source, sink, inspect), name="lab-link", daemon=True
             ).start()
 
     def close(self) -> None:
@@ -173,52 +173,52 @@ class Link:
                 end.close()
         self._proxy.forget(self)
 
-    def _pump(
-        self, source: socket.socket, sink: socket.socket, look: Callable[[bytes], bytes | None]
+    def _forward(
+        self, source: socket.socket, sink: socket.socket, inspect: Callable[[bytes], bytes | None]
     ) -> None:
         with suppress(OSError):
             while chunk := source.recv(CHUNK):
-                self._proxy.pass_through()
-                if source in self._dark:
+                self._proxy.wait_until_unfrozen()
+                if source in self._blackholed:
                     continue
-                passes = look(chunk)
+                passes = inspect(chunk)
                 if passes is None:
                     break
-                if source not in self._dark:  # it may have become so while a trap held this
+                if source not in self._blackholed:  # it may have become so while a trap held this
                     sink.sendall(passes)
-        if source not in self._dark:  # else nobody hears of its end either
+        if source not in self._blackholed:  # else nobody hears of its end either
             self.close()
 
     def _on_request(self, chunk: bytes) -> bytes | None:
         """Return the complete messages to forward to the server, or None to close the connection."""
         passes = b""
-        for message, said in self._requests.feed(chunk):
-            trap = self._armed()
+        for message, sql in self._requests.feed(chunk):
+            trap = self._get_armed_trap()
             self._transaction.marker = b"" if trap is None else trap.marker
             if trap is not None and trap.at == "before":
-                if trap.marker in said:
+                if trap.marker in sql:
                     self._server.sendall(passes)
                     passes = b""
                     if not self._hold(trap):
                         return None
-            elif trap is not None and (said.startswith(b"COMMIT") or b"; COMMIT" in said):
+            elif trap is not None and (sql.startswith(b"COMMIT") or b"; COMMIT" in sql):
                 if any(self._transaction.open):  # in a pipeline the client has not waited for what it changes
                     self._server.sendall(passes + FLUSH)
                     passes = b""
-                    with self._has_heard:
-                        self._has_heard.wait_for(lambda: not any(self._transaction.open), REPLY_SECONDS)
+                    with self._reply_received:
+                        self._reply_received.wait_for(lambda: not any(self._transaction.open), REPLY_SECONDS)
                 # The change may come in one message with its COMMIT.
-                is_it = self._transaction.has_changed or trap.marker in said
-                if is_it and trap.isolate:
+                is_match = self._transaction.has_changed or trap.marker in sql
+                if is_match and trap.isolate:
                     self._proxy.isolate(self, trap)
-                self._held = is_it and trap.at == "reply"
-                if is_it and trap.at == "request" and not self._hold(trap):
+                self._held = is_match and trap.at == "reply"
+                if is_match and trap.at == "request" and not self._hold(trap):
                     return None
-            self._transaction.ask(message, said)
+            self._transaction.track_request(message, sql)
             passes += message
         return passes
 
-    def _armed(self) -> Trap | None:
+    def _get_armed_trap(self) -> Trap | None:
         """Return the trap if it is for this connection, and has caught nothing yet."""
         trap = self._proxy.trap
         if trap is None or trap.caught.is_set() or self._held or not self.application.endswith(trap.role):
@@ -227,16 +227,16 @@ class Link:
 
     def _hold(self, trap: Trap) -> bool:
         passes = trap.hold()
-        if trap.dark:
-            self.darken(requests=True, replies=True)
+        if trap.blackholed:
+            self.blackhole(requests=True, replies=True)
         return passes
 
     def _on_reply(self, chunk: bytes) -> bytes | None:
         # Read the flag before waking the request thread, or an earlier reply could be mistaken for the COMMIT's.
         is_commit_reply = self._held
-        with self._has_heard:
-            self._transaction.hear(chunk)
-            self._has_heard.notify_all()
+        with self._reply_received:
+            self._transaction.track_reply(chunk)
+            self._reply_received.notify_all()
         trap = self._proxy.trap
         if trap is not None and is_commit_reply and not trap.caught.is_set() and not self._hold(trap):
             return None

@@ -18,22 +18,22 @@ from typing import IO, Any
 from django.db import connections
 
 from . import tables
-from .evidence import document, surroundings, verdict, write
+from .evidence import build_evidence, describe_environment, verdict, write
 from .processes import migrate
-from .recorder import Log, Recorder
+from .recorder import ScenarioLog, Recorder
 from .scenario import Scenario, Skip
 from .scenarios import ALL
 from .servers import embedded
-from .stage import Place, Stage
-from .target import ALIAS, configured, disposable, is_pooled, reachable
-from .waiting import Unreached
+from .stage import LabEnvironment, ScenarioContext
+from .target import ALIAS, get_configured_target, temporary_database, is_pooled, register_alias
+from .waiting import WaitTimeout
 
 FAILED, NOTHING_RAN, INTERRUPTED = 1, 3, 130
 LOGS_SHOWN = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Wish:
+class LabOptions:
     """What the caller asks for: `embedded` None means the server of the alias `using`, "" the wheel's programs."""
 
     using: str
@@ -49,7 +49,7 @@ class UnknownScenario(ValueError):
     """A name that no scenario has."""
 
 
-def chosen(names: Sequence[str] | None) -> list[Scenario]:
+def select_scenarios(names: Sequence[str] | None) -> list[Scenario]:
     """Return the scenarios of these names, in their own order; None: those that run by default."""
     if names is None:
         return [scenario for scenario in ALL if scenario.by_default]
@@ -59,38 +59,38 @@ def chosen(names: Sequence[str] | None) -> list[Scenario]:
     return [scenario for scenario in ALL if scenario.name in names]
 
 
-def run(wish: Wish, out: IO[str]) -> int:
+def run(options: LabOptions, out: IO[str]) -> int:
     """Run, print, write the evidence and leave nothing behind. Returns the exit code."""
-    logs: list[Log] = []
+    logs: list[ScenarioLog] = []
     interrupted = False
     began_at = datetime.now(UTC)
-    with _interruptible() as shield, _place(wish) as place:
-        environment, settings = surroundings(place)
+    with _interruptible() as ignore_signals, _create_environment(options) as place:
+        environment, settings = describe_environment(place)
         out.write(f"PostgreSQL {environment['postgresql']}, database {place.target.name}")
-        out.write(f"{', through a pooler' if place.pooled else ''}, seed {wish.seed}\n")
+        out.write(f"{', through a pooler' if place.pooled else ''}, seed {options.seed}\n")
         try:
-            for scenario in wish.scenarios:
-                logs.append(log := Log(name=scenario.name, title=scenario.title, group=scenario.group))
-                _tell(scenario, log, place, wish, out)
+            for scenario in options.scenarios:
+                logs.append(log := ScenarioLog(name=scenario.name, title=scenario.title, group=scenario.group))
+                _run_scenario(scenario, log, place, options, out)
         except KeyboardInterrupt:
             interrupted = True
             logs[-1].verdict, logs[-1].reason = "failed", "interrupted"
         finally:
-            shield()
-        if wish.evidence:
+            ignore_signals()
+        if options.evidence:
             write(
-                wish.evidence,
-                document(
+                options.evidence,
+                build_evidence(
                     logs,
                     place=place,
-                    seed=wish.seed,
+                    seed=options.seed,
                     environment=environment,
                     server_settings=settings,
                     began_at=began_at,
                     interrupted=interrupted,
                 ),
             )
-    _sum_up(logs, out)
+    _print_summary(logs, out)
     if interrupted:
         return INTERRUPTED
     if all(log.verdict == "skipped" for log in logs):
@@ -99,26 +99,26 @@ def run(wish: Wish, out: IO[str]) -> int:
 
 
 @contextmanager
-def _place(wish: Wish) -> Iterator[Place]:
+def _create_environment(options: LabOptions) -> Iterator[LabEnvironment]:
     folder = Path(tempfile.mkdtemp(prefix="pgqueue-lab-"))
     with ExitStack() as stack:
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
-        server = None if wish.embedded is None else stack.enter_context(embedded(folder, wish.embedded))
-        target = stack.enter_context(disposable(server.target() if server else configured(wish.using)))
+        server = None if options.embedded is None else stack.enter_context(embedded(folder, options.embedded))
+        target = stack.enter_context(temporary_database(server.target() if server else get_configured_target(options.using)))
         migrate(target, folder)
         with target.connect() as session:
             tables.create(session)
-        stack.enter_context(reachable(target))
-        yield Place(target=target, pooled=is_pooled(target), listen=wish.listen, folder=folder, server=server)
+        stack.enter_context(register_alias(target))
+        yield LabEnvironment(target=target, pooled=is_pooled(target), listen=options.listen, folder=folder, server=server)
 
 
-def _tell(scenario: Scenario, log: Log, place: Place, wish: Wish, out: IO[str]) -> None:
+def _run_scenario(scenario: Scenario, log: ScenarioLog, place: LabEnvironment, options: LabOptions, out: IO[str]) -> None:
     out.write(f"\n== {scenario.name}: {scenario.title}\n")
-    recorder = Recorder(log, out, pause=wish.pause)
+    recorder = Recorder(log, out, pause=options.pause)
     recorder.names[place.target.name] = "<database>"
     recorder.names[str(place.folder)] = "<folder>"
     began = time.monotonic()
-    with Stage(place, recorder, seed=wish.seed) as stage:
+    with ScenarioContext(place, recorder, seed=options.seed) as stage:
         try:
             connections[ALIAS].close()
             with place.target.connect() as session:
@@ -128,7 +128,7 @@ def _tell(scenario: Scenario, log: Log, place: Place, wish: Wish, out: IO[str]) 
             log.verdict, log.reason = "skipped", str(skip)
         except KeyboardInterrupt:
             raise
-        except Unreached as error:
+        except WaitTimeout as error:
             recorder.check(str(error).partition("\n")[0], False, str(error))
         except Exception as error:
             recorder.check(f"the scenario comes to its end ({type(error).__name__})", False, str(error))
@@ -144,7 +144,7 @@ def _tell(scenario: Scenario, log: Log, place: Place, wish: Wish, out: IO[str]) 
     out.flush()
 
 
-def _sum_up(logs: Sequence[Log], out: IO[str]) -> None:
+def _print_summary(logs: Sequence[ScenarioLog], out: IO[str]) -> None:
     out.write("\n")
     for log in logs:
         held = sum(1 for step in log.steps if step.get("holds"))
@@ -165,7 +165,7 @@ def _interruptible() -> Iterator[Callable[[], None]]:
 
     previous: dict[signal.Signals, Any] = {}
 
-    def shield() -> None:
+    def ignore_signals() -> None:
         for number in previous:
             signal.signal(number, signal.SIG_IGN)
 
@@ -175,7 +175,7 @@ def _interruptible() -> Iterator[Callable[[], None]]:
     except ValueError:  # not the main thread: its owner has the signals
         pass
     try:
-        yield shield
+        yield ignore_signals
     finally:
         for number, handler in previous.items():
             signal.signal(number, handler)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from .stage import Stage
+    from .stage import ScenarioContext
 
 
 class Skip(Exception):
@@ -21,7 +21,7 @@ class Scenario:
     name: str
     title: str
     group: str
-    run: Callable[[Stage], None]
+    run: Callable[[ScenarioContext], None]
     by_default: bool = True
 
 
@@ -34,10 +34,10 @@ class Scenarios:
 
     def add(
         self, name: str, title: str, *, by_default: bool = True
-    ) -> Callable[[Callable[[Stage], None]], Callable[[Stage], None]]:
+    ) -> Callable[[Callable[[ScenarioContext], None]], Callable[[ScenarioContext], None]]:
         """Decorate a function that tells a scenario."""
 
-        def wrap(run: Callable[[Stage], None]) -> Callable[[Stage], None]:
+        def wrap(run: Callable[[ScenarioContext], None]) -> Callable[[ScenarioContext], None]:
             self.all.append(
                 Scenario(name=name, title=title, group=self.group, run=run, by_default=by_default)
             )

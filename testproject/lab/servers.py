@@ -24,13 +24,13 @@ from psycopg import sql
 from .programs import find_programs, major_version
 from .sockets import folder_for, make_private
 from .target import NoServer, Target
-from .waiting import Unreached, until
+from .waiting import WaitTimeout, until
 
 PORT = "5432"
 SUPERUSER = "postgres"
 MAINTENANCE = "postgres"
 START_WITHIN = timedelta(seconds=60)
-LOOK_EVERY = timedelta(milliseconds=100)
+POLL_INTERVAL = timedelta(milliseconds=100)
 NO_ANSWER = 2  # of pg_isready; 1: it is starting
 # For a server that root starts from a private directory. /var/tmp is on disk and survives a reboot.
 SHARED_TEMP_DIRECTORIES = (Path("/var/tmp"), Path("/tmp"))
@@ -96,7 +96,7 @@ class Server:
         """Make the data folder, beside its place and then renamed: an initdb that is killed leaves no half of one."""
         self.data.parent.mkdir(parents=True, exist_ok=True)
         fresh = Path(tempfile.mkdtemp(prefix="new-", dir=self.data.parent))
-        self._give(fresh)
+        self._chown(fresh)
         try:
             self._run("initdb", "-U", SUPERUSER, "-A", "trust", "-E", "UTF8", "--locale=C", "-D", fresh)
         except NoServer:
@@ -114,12 +114,12 @@ class Server:
         if not self.data.exists():
             self.create()
         if self.sockets != self.data:
-            given = pwd.getpwnam(self._user) if self._user else None
-            owner, group = (given.pw_uid, given.pw_gid) if given else (os.geteuid(), os.getegid())
+            account = pwd.getpwnam(self._user) if self._user else None
+            owner, group = (account.pw_uid, account.pw_gid) if account else (os.geteuid(), os.getegid())
             make_private(self.sockets, owner=owner, group=group)
         try:
-            until(self._answers_or_starts, "it answers", within=START_WITHIN, every=LOOK_EVERY)
-        except Unreached:
+            until(self._probe_or_start, "it answers", within=START_WITHIN, every=POLL_INTERVAL)
+        except WaitTimeout:
             raise NoServer(
                 f"the server in {self.data} did not start within {START_WITHIN.seconds} s: "
                 f"see {self.data / 'log'}"
@@ -130,7 +130,7 @@ class Server:
     def stop(self, immediately: bool = False) -> None:
         """Stop it if it runs, ending its sessions; immediately: as in a crash, without a word to its clients."""
         self.thaw()
-        self._forget_the_dead()
+        self._remove_stale_pid_file()
         if self.pid is not None:
             self._run("pg_ctl", "stop", "-w", "-m", "immediate" if immediately else "fast", "-D", self.data)
         if self.sockets != self.data:
@@ -161,7 +161,7 @@ class Server:
         """Return a new standby that has copied this running server and follows it; not yet started."""
         other = self.sibling(name)
         other.data.mkdir(mode=0o700)
-        self._give(other.data)
+        self._chown(other.data)
         source = f"host={self.sockets} port={self.port} user={SUPERUSER} application_name={name}"
         self._run("pg_basebackup", "-D", other.data, "-R", "-X", "stream", "-c", "fast", "-d", source)
         for lock in other.data.glob(".s.PGSQL.*"):  # copied along, it would say that the socket is taken
@@ -172,13 +172,13 @@ class Server:
         """Make a standby the primary."""
         self._run("pg_ctl", "promote", "-w", "-D", self.data)
 
-    def _answers_or_starts(self) -> bool:
+    def _probe_or_start(self) -> bool:
         """Start it when nobody answers; let it be while it is starting or recovering."""
         answer = self._call(
             "pg_isready", "-q", "-d", MAINTENANCE, "-p", self.port, "-h", self.sockets
         ).returncode
         if answer == NO_ANSWER:
-            self._forget_the_dead()
+            self._remove_stale_pid_file()
             options = f"-k {shlex.quote(str(self.sockets))}"
             if self.tcp is not None:  # the socket's name has the port too
                 options += f" -c listen_addresses=127.0.0.1 -p {self.tcp}"
@@ -187,7 +187,7 @@ class Server:
             )
         return answer == 0
 
-    def _forget_the_dead(self) -> None:
+    def _remove_stale_pid_file(self) -> None:
         """Remove a pid file whose number no longer belongs to a PostgreSQL: another program may have it now."""
         pid = self.pid
         if pid is None and not self._pid_file.exists():
@@ -210,7 +210,7 @@ class Server:
             if not known.rowcount:
                 session.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(self.database)))
 
-    def _give(self, folder: Path) -> None:
+    def _chown(self, folder: Path) -> None:
         if self._user:
             owner = pwd.getpwnam(self._user)
             os.chown(folder, owner.pw_uid, owner.pw_gid, follow_symlinks=False)

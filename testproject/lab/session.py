@@ -25,13 +25,13 @@ class Session:
 
     def run(self, statement: str, *values: object) -> Any:
         """Run a statement, show and keep it with its reply: rows, the command's tag, or {"error": …}."""
-        shown = shown_statement(statement, values)
-        self._recorder.ask(self.name, shown)
-        reply = self.quietly(statement, *values)
+        shown = format_statement(statement, values)
+        self._recorder.announce_statement(self.name, shown)
+        reply = self.run_unrecorded(statement, *values)
         self._recorder.statement(self.name, shown, reply)
         return reply
 
-    def quietly(self, statement: str, *values: object) -> Any:
+    def run_unrecorded(self, statement: str, *values: object) -> Any:
         """Run a statement that is not part of the story; return the same reply."""
         try:
             cursor = self.raw.execute(statement, list(values) or None)
@@ -39,7 +39,7 @@ class Session:
             return {"error": f"{error.sqlstate} {type(error).__name__}"}
         if cursor.description is None:
             return cursor.statusmessage
-        return [[_plain(value) for value in row] for row in cursor.fetchall()]
+        return [[_to_json_value(value) for value in row] for row in cursor.fetchall()]
 
     def value(self, statement: str, *values: object) -> Any:
         """Return the first value of a statement that is not part of the story."""
@@ -50,26 +50,26 @@ class Session:
         """Wait for a server that was away, and open the session anew."""
         self._target = target or self._target
 
-        def opens() -> bool:
+        def try_connect() -> bool:
             with suppress(psycopg.OperationalError):
                 self.raw = self._target.connect(self.application)
                 return True
             return False
 
         self.raw.close()
-        until(opens, f"session {self.name} opens", within=timedelta(minutes=1))
+        until(try_connect, f"session {self.name} opens", within=timedelta(minutes=1))
 
     def close(self) -> None:
         """Close the session; what it had not committed is rolled back."""
         self.raw.close()
 
 
-def shown_statement(statement: str, values: tuple[object, ...]) -> str:
+def format_statement(statement: str, values: tuple[object, ...]) -> str:
     """Return a statement with its values in their places, as a reader would type it."""
     for value in values:
         statement = statement.replace("%s", repr(value), 1)
     return statement
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     return value if value is None or isinstance(value, bool | int | float | str | list | dict) else str(value)

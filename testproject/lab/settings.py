@@ -13,14 +13,14 @@ from typing import Any
 from django_pgqueue.retry import Backoff
 
 # {"database": a DATABASES entry, "options": {"lease": seconds, "listen": bool, "fencing": str}}
-GIVEN: dict[str, Any] = json.loads(os.environ.get("PGQUEUE_LAB", "{}"))
-_OPTIONS: dict[str, Any] = GIVEN.get("options", {})
+LAB_CONFIG: dict[str, Any] = json.loads(os.environ.get("PGQUEUE_LAB", "{}"))
+_OPTIONS: dict[str, Any] = LAB_CONFIG.get("options", {})
 
 SECRET_KEY = "only for the lab's own processes"
 USE_TZ = True
 TIME_ZONE = "UTC"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
-DATABASES = {"default": GIVEN.get("database", {"ENGINE": "django.db.backends.dummy"})}
+DATABASES = {"default": LAB_CONFIG.get("database", {"ENGINE": "django.db.backends.dummy"})}
 INSTALLED_APPS = ["django_pgqueue", "testproject.lab"]
 TASKS = {
     "default": {

@@ -20,7 +20,7 @@ from .scenario import Skip
 from .servers import Server
 from .session import Session
 from .target import Target
-from .waiting import PATIENCE, until
+from .waiting import DEFAULT_TIMEOUT, until
 
 TASKS = "testproject.lab.tasks"
 # Long enough for a busy machine to beat in time, short enough to wait for.
@@ -36,7 +36,7 @@ ENQUEUE_LIMITED = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Place:
+class LabEnvironment:
     """Where the lab runs: the disposable database, whether a pooler stands before it, the lab's own server if any."""
 
     target: Target
@@ -46,10 +46,10 @@ class Place:
     server: Server | None = None
 
 
-class Stage:
+class ScenarioContext:
     """One scenario's own sessions, processes and proxies; leaving it ends them all."""
 
-    def __init__(self, place: Place, recorder: Recorder, *, seed: int) -> None:
+    def __init__(self, place: LabEnvironment, recorder: Recorder, *, seed: int) -> None:
         self.place = place
         self.target = place.target
         self.record = recorder
@@ -57,9 +57,9 @@ class Stage:
         self.folder = place.folder / recorder.log.name
         self._children = Children(self.folder)
         self._stack = ExitStack()
-        self._facts: Session | None = None
+        self._observer: Session | None = None
 
-    def __enter__(self) -> Stage:
+    def __enter__(self) -> ScenarioContext:
         return self
 
     def __exit__(self, *exc_info: object) -> None:
@@ -72,11 +72,11 @@ class Stage:
         return self._children.all
 
     @property
-    def facts(self) -> Session:
+    def observer(self) -> Session:
         """The session by which the lab looks at what has happened."""
-        if self._facts is None:
-            self._facts = self.session("facts")
-        return self._facts
+        if self._observer is None:
+            self._observer = self.session("facts")
+        return self._observer
 
     def session(self, name: str, target: Target | None = None) -> Session:
         """Open a named session."""
@@ -93,9 +93,9 @@ class Stage:
             raise Skip(f"the server refuses an unencrypted connection through the proxy: {error}") from None
         return proxy
 
-    def database_on(self, server: Server) -> Target:
+    def create_database(self, server: Server) -> Target:
         """Make a database with all tables on a running server of the scenario's own, and return it."""
-        self.session(server.data.name, server.target()).quietly("CREATE DATABASE lab")
+        self.session(server.data.name, server.target()).run_unrecorded("CREATE DATABASE lab")
         target = server.target("lab")
         migrate(target, self.folder)
         with target.connect() as session:
@@ -142,56 +142,56 @@ class Stage:
         count: int = 1,
         *,
         max_attempts: int = 1000,
-        at_once: int | None = None,
+        concurrency_limit: int | None = None,
         **kwargs: Any,
     ) -> list[int]:
         """Insert jobs of one of the lab's tasks, as any language could; `at_once` of them may be in hand, or all."""
         values = f"{TASKS}.{task}", json.dumps({"args": [], "kwargs": kwargs}), max_attempts
-        if at_once is None:
-            return [row[0] for row in self.facts.run(ENQUEUE, *values, count)]
-        return [row[0] for row in self.facts.run(ENQUEUE_LIMITED, *values, at_once, count)]
+        if concurrency_limit is None:
+            return [row[0] for row in self.observer.run(ENQUEUE, *values, count)]
+        return [row[0] for row in self.observer.run(ENQUEUE_LIMITED, *values, concurrency_limit, count)]
 
-    def enqueue_quietly(self, task: str) -> None:
+    def enqueue_unrecorded(self, task: str) -> None:
         """Insert a job that is not part of the story; or none, if the server is away."""
-        self.facts.quietly(ENQUEUE, f"{TASKS}.{task}", '{"args": [], "kwargs": {}}', 1000, 1)
+        self.observer.run_unrecorded(ENQUEUE, f"{TASKS}.{task}", '{"args": [], "kwargs": {}}', 1000, 1)
 
     def open_gate(self, name: str) -> None:
         """Let the jobs that wait for the gate go on."""
-        self.facts.quietly("INSERT INTO lab_gates VALUES (%s) ON CONFLICT DO NOTHING", name)
+        self.observer.run_unrecorded("INSERT INTO lab_gates VALUES (%s) ON CONFLICT DO NOTHING", name)
         self.record.event(f"the gate {name!r} is opened")
 
-    def until(self, what: str, holds: Callable[[], object], *, within: timedelta = PATIENCE) -> None:
+    def until(self, what: str, holds: Callable[[], object], *, within: timedelta = DEFAULT_TIMEOUT) -> None:
         """Wait for a fact. Raises Unreached."""
         until(holds, what, within=within)
         self.record.event(f"seen: {what}")
 
-    def until_row(self, what: str, statement: str, *values: object, within: timedelta = PATIENCE) -> None:
+    def wait_for_query(self, what: str, statement: str, *values: object, within: timedelta = DEFAULT_TIMEOUT) -> None:
         """Wait until a statement returns true."""
-        self.until(what, lambda: self.facts.value(statement, *values), within=within)
+        self.until(what, lambda: self.observer.value(statement, *values), within=within)
 
-    def until_reached(self, job_id: int, generation: int = 1, point: str = "body") -> None:
+    def wait_for_checkpoint(self, job_id: int, generation: int = 1, point: str = "body") -> None:
         """Wait until a generation of a job says that it has reached a point."""
-        self.until_row(
+        self.wait_for_query(
             f"generation {generation} of job {job_id} has reached {point!r}",
             "SELECT EXISTS (SELECT FROM lab_marks WHERE job_id = %s AND generation = %s AND point = %s)",
             *(job_id, generation, point),
         )
 
-    def until_state(
-        self, job_id: int, state: str, generation: int | None = None, *, within: timedelta = PATIENCE
+    def wait_for_state(
+        self, job_id: int, state: str, generation: int | None = None, *, within: timedelta = DEFAULT_TIMEOUT
     ) -> None:
         """Wait until a job is in a state, by any generation or by this one."""
         of = "" if generation is None else f" at generation {generation}"
-        self.until_row(
+        self.wait_for_query(
             f"job {job_id} is {state}{of}",
             "SELECT state = %s AND generation = COALESCE(%s, generation) FROM django_pgqueue_job WHERE id = %s",
             *(state, generation, job_id),
             within=within,
         )
 
-    def until_all_ended(self, *, within: timedelta = timedelta(seconds=30)) -> None:
+    def wait_for_all_jobs(self, *, within: timedelta = timedelta(seconds=30)) -> None:
         """Wait until no job is live."""
-        self.until_row(
+        self.wait_for_query(
             "every job has ended",
             "SELECT count(*) = 0 FROM django_pgqueue_job WHERE state IN ('scheduled', 'blocked', 'ready', 'running')",
             within=within,
@@ -203,7 +203,7 @@ class Stage:
 
     def check_value(self, text: str, statement: str, expected: object) -> bool:
         """Assert the value of a statement, which is shown."""
-        reply = self.facts.run(statement)
+        reply = self.observer.run(statement)
         value = reply[0][0] if isinstance(reply, list) and reply else reply
         return self.record.check(text, value == expected, value)
 
@@ -220,14 +220,14 @@ class Stage:
             code = worker.wait(30)
             self.record.check(f"{worker.name} stopped gracefully", code == 0, code)
 
-    def need(self, program: str) -> str:
+    def require_program(self, program: str) -> str:
         """Return the path of a program. Raises Skip if it is not installed."""
         path = shutil.which(program) or shutil.which(program, path="/usr/sbin:/usr/local/sbin")
         if path is None:
             raise Skip(f"{program} is not installed")
         return path
 
-    def need_server(self) -> Server:
+    def require_server(self) -> Server:
         """Return the server that the lab has started. Raises Skip if it has not."""
         if self.place.server is None:
             raise Skip("it stops the server, so it needs --embedded")

@@ -35,7 +35,7 @@ class Target:
         """Name of the database."""
         return self.params["dbname"]
 
-    def but(self, **changes: str) -> Target:
+    def with_params(self, **changes: str) -> Target:
         """Return the same with other parameters."""
         return Target(params={**self.params, **changes})
 
@@ -54,35 +54,35 @@ class Target:
     def settings(self) -> dict[str, Any]:
         """Return an entry of DATABASES."""
         options = {key: value for key, value in self.params.items() if key not in _DJANGO_KEYS}
-        given = {name: self.params.get(key, "") for key, name in _DJANGO_KEYS.items()}
-        return {"ENGINE": "django.db.backends.postgresql", **given, "OPTIONS": options}
+        fields = {name: self.params.get(key, "") for key, name in _DJANGO_KEYS.items()}
+        return {"ENGINE": "django.db.backends.postgresql", **fields, "OPTIONS": options}
 
 
-def configured(using: str) -> Target:
+def get_configured_target(using: str) -> Target:
     """Return the database of an alias, as its connection really came about."""
     connection = connections[using]
     connection.ensure_connection()
     info = connection.connection.info
-    params = {key: value for key, value in info.get_parameters().items() if key not in _NOT_OURS}
+    params = {key: value for key, value in info.get_parameters().items() if key not in _EXCLUDED_PARAMS}
     if info.password:
         params["password"] = info.password
     return Target(params={**params, "host": info.host, "port": str(info.port), "dbname": info.dbname})
 
 
 # What the lab sets by itself, or what belongs to one session.
-_NOT_OURS = frozenset(
+_EXCLUDED_PARAMS = frozenset(
     {"application_name", "fallback_application_name", "client_encoding", "options", "connect_timeout"}
 )
 
 
 @contextmanager
-def disposable(server: Target) -> Iterator[Target]:
+def temporary_database(server: Target) -> Iterator[Target]:
     """Make a database of a random name beside `server`'s, and drop it whatever happens.
 
     The session that makes it is in the configured database, which a pooler surely knows; nothing is read or
     written there.
     """
-    target = server.but(dbname=f"{PREFIX}{secrets.token_hex(4)}")
+    target = server.with_params(dbname=f"{PREFIX}{secrets.token_hex(4)}")
     name = sql.Identifier(target.name)
     try:
         with server.connect() as session:
@@ -100,7 +100,7 @@ def disposable(server: Target) -> Iterator[Target]:
 
 
 @contextmanager
-def reachable(target: Target) -> Iterator[None]:
+def register_alias(target: Target) -> Iterator[None]:
     """Let Django reach the database under ALIAS while the block runs."""
     entry = connections.configure_settings({DEFAULT_DB_ALIAS: target.settings()})[DEFAULT_DB_ALIAS]
     entry["DISABLE_SERVER_SIDE_CURSORS"] = True

@@ -16,54 +16,54 @@ from .waiting import pause
 MANY_ATTEMPTS = 1000
 
 
-class Broken(Exception):
+class IntentionalFailure(Exception):
     """A job that fails on purpose."""
 
 
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
 def plain(context: JobContext, gate: str | None = None, seconds: float = 0.0) -> int:
     """Have one unfenced effect: at-least-once, as for anything outside a fence."""
-    _begin(context)
-    _reach(context, "body", gate, seconds)
-    _effect(context, "plain")
+    _record_start(context)
+    _wait_at_checkpoint(context, "body", gate, seconds)
+    _write_effect(context, "plain")
     return context.generation
 
 
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
 def fenced(context: JobContext, gate: str | None = None, seconds: float = 0.0) -> None:
     """Have one effect under a fence, and one that commits together with the completion."""
-    _begin(context)
-    _reach(context, "body", gate, seconds)
+    _record_start(context)
+    _wait_at_checkpoint(context, "body", gate, seconds)
     with context.fence():
-        _effect(context, "fenced")
+        _write_effect(context, "fenced")
     with context.complete(result=context.generation):
-        _effect(context, "completing")
+        _write_effect(context, "completing")
 
 
 @task(takes_context=True, transactional=True, max_attempts=MANY_ATTEMPTS)
 def transactional(context: JobContext, gate: str | None = None, seconds: float = 0.0) -> int:
     """Have one effect in a body that is one transaction with the completion."""
-    _begin(context)
-    _effect(context, "transactional")
-    _reach(context, "body", gate, seconds)
+    _record_start(context)
+    _write_effect(context, "transactional")
+    _wait_at_checkpoint(context, "body", gate, seconds)
     return context.generation
 
 
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
 def mail(context: JobContext, gate: str | None = None, keyed: bool = True, fail_first: bool = False) -> Any:
     """Send a mail once, saving the reply, then perhaps fail: the next attempt gets the saved reply."""
-    _begin(context)
+    _record_start(context)
     reply = context.once("mail", facts.send_mail, context.idempotency_key if keyed else None)
-    _reach(context, "sent", gate, 0.0)
+    _wait_at_checkpoint(context, "sent", gate, 0.0)
     if fail_first and context.attempt == 1:
-        raise Broken("after the mail")
+        raise IntentionalFailure("after the mail")
     return reply
 
 
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
 def outside(context: JobContext, gate: str | None = None, seconds: float = 0.0) -> str:
     """Need nothing of the queue's database, so that an outage there is only the worker's to bear."""
-    facts.tell(context.job_id, context.generation, "body")
+    facts.record_checkpoint(context.job_id, context.generation, "body")
     if gate is not None:
         facts.wait_for_gate(gate)
     pause(seconds)
@@ -73,17 +73,17 @@ def outside(context: JobContext, gate: str | None = None, seconds: float = 0.0) 
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
 def flaky(context: JobContext, failures: int = 1) -> int:
     """Fail a few times, then have an effect."""
-    _begin(context)
+    _record_start(context)
     if context.attempt <= failures:
-        raise Broken(f"attempt {context.attempt}")
-    _effect(context, "plain")
+        raise IntentionalFailure(f"attempt {context.attempt}")
+    _write_effect(context, "plain")
     return context.attempt
 
 
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
 def polite(context: JobContext) -> None:
     """Wait until told that the lease is lost or the job is cancelled."""
-    facts.tell(context.job_id, context.generation, "body")
+    facts.record_checkpoint(context.job_id, context.generation, "body")
     while True:
         context.check()
         pause(0.02)
@@ -92,44 +92,44 @@ def polite(context: JobContext) -> None:
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
 def bulky(context: JobContext, gate: str | None = None, size: int = 400_000) -> str:
     """Have an unfenced effect and a large result: with child processes it is on its way for a while."""
-    _begin(context)
-    _effect(context, "plain")
+    _record_start(context)
+    _write_effect(context, "plain")
     if gate is not None and context.generation == 1:
-        _reach(context, "body", gate, 0.0)
-        facts.tell(context.job_id, context.generation, "returns")
+        _wait_at_checkpoint(context, "body", gate, 0.0)
+        facts.record_checkpoint(context.job_id, context.generation, "returns")
     return "x" * size
 
 
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
 def hog(context: JobContext, seconds: int = 8) -> None:
     """Hold the interpreter in a C call, in the first generation: no other thread of the process can run meanwhile."""
-    _begin(context)
+    _record_start(context)
     if context.generation == 1:
-        facts.tell(context.job_id, context.generation, "body")
+        facts.record_checkpoint(context.job_id, context.generation, "body")
         ctypes.PyDLL(None).sleep(seconds)
-    _effect(context, "plain")
+    _write_effect(context, "plain")
 
 
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
 def filler(context: JobContext, seconds: float) -> None:
     """Occupy a slot without using the ORM, so that the job stays short enough to prefetch on a busy machine."""
-    _begin(context)
+    _record_start(context)
     pause(seconds)
 
 
-def _begin(context: JobContext) -> None:
-    facts.note_start(context.job_id, context.generation, context.claimed_job.lease.worker)
+def _record_start(context: JobContext) -> None:
+    facts.record_start(context.job_id, context.generation, context.claimed_job.lease.worker)
 
 
-def _reach(context: JobContext, point: str, gate: str | None, seconds: float) -> None:
+def _wait_at_checkpoint(context: JobContext, point: str, gate: str | None, seconds: float) -> None:
     if gate is not None:
-        facts.tell(context.job_id, context.generation, point)
+        facts.record_checkpoint(context.job_id, context.generation, point)
         facts.wait_for_gate(gate)
     if seconds:
         pause(seconds)
 
 
-def _effect(context: JobContext, kind: str) -> None:
+def _write_effect(context: JobContext, kind: str) -> None:
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO lab_effects (job_id, generation, kind, worker) VALUES (%s, %s, %s, %s)",

@@ -27,7 +27,7 @@ class Trap:
         self.isolate = isolate
         self.caught = threading.Event()
         self.cut = False
-        self.dark = False
+        self.blackholed = False
         self._released = threading.Event()
 
     @property
@@ -46,11 +46,11 @@ class Trap:
         self.cut = True
         self._released.set()
 
-    def swallow(self) -> None:
+    def blackhole(self) -> None:
         """Swallow what is held, and all that comes after it, in both directions: neither side hears of anything."""
-        self.dark = True
+        self.blackholed = True
         self._released.set()
 
-    def let_go(self) -> None:
+    def forward(self) -> None:
         """Let the held bytes pass."""
         self._released.set()

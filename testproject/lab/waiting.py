@@ -7,28 +7,28 @@ import time
 from collections.abc import Callable
 from datetime import timedelta
 
-LOOK_EVERY = timedelta(milliseconds=20)
-PATIENCE = timedelta(seconds=60)
+POLL_INTERVAL = timedelta(milliseconds=20)
+DEFAULT_TIMEOUT = timedelta(seconds=60)
 
 
-class Unreached(AssertionError):
+class WaitTimeout(AssertionError):
     """A fact that was waited for did not come true in time."""
 
 
 def until(
-    holds: Callable[[], object],
+    condition: Callable[[], object],
     what: str | Callable[[], str],
     *,
-    within: timedelta = PATIENCE,
-    every: timedelta = LOOK_EVERY,
+    within: timedelta = DEFAULT_TIMEOUT,
+    every: timedelta = POLL_INTERVAL,
     meanwhile: Callable[[], object] = lambda: None,
 ) -> None:
     """Return once `holds()`; call `meanwhile` between two looks. Raises Unreached, naming `what`, after `within`."""
     deadline = time.monotonic() + within.total_seconds()
-    while not holds():
+    while not condition():
         if time.monotonic() > deadline:
             name = what if isinstance(what, str) else what()
-            raise Unreached(f"not within {within.total_seconds():g} s: {name}")
+            raise WaitTimeout(f"not within {within.total_seconds():g} s: {name}")
         meanwhile()
         pause(every.total_seconds())
 

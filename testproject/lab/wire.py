@@ -13,13 +13,13 @@ _CHANGED_ROWS = re.compile(rb"(?:UPDATE|INSERT 0) [1-9]")
 FLUSH = b"H\0\0\0\4"
 
 
-class Requests:
+class RequestParser:
     """One client's messages, with the SQL also of those that only name a statement which the server keeps."""
 
     def __init__(self) -> None:
         self._buffer = b""
         self._has_started = False
-        self._kept: dict[bytes, bytes] = {}
+        self._prepared: dict[bytes, bytes] = {}
         self.application = ""  # what the connection's first message says that it is
 
     def feed(self, chunk: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -45,18 +45,18 @@ class Requests:
     def _sql(self, message: bytes) -> bytes:
         kind, body = message[:1], message[5:]
         if kind == b"Q":
-            return _EXECUTE.sub(lambda found: self._kept.get(found[1], found[0]), body)
+            return _EXECUTE.sub(lambda found: self._prepared.get(found[1], found[0]), body)
         if kind == b"P":
             name, text, _ = body.split(b"\0", 2)
-            self._kept[name] = text
+            self._prepared[name] = text
             return text
         if kind == b"B":
             _, name, _ = body.split(b"\0", 2)
-            return self._kept.get(name, b"")
+            return self._prepared.get(name, b"")
         return b""
 
 
-class Transaction:
+class TransactionTracker:
     """Whether the statement with `marker` in it has changed rows in the current transaction, also in a pipeline.
 
     `open` are the statements without a reply yet, each whether it is that one; None is the end of a pipeline.
@@ -69,19 +69,19 @@ class Transaction:
         self._bound = b""
         self._buffer = b""
 
-    def ask(self, message: bytes, said: bytes) -> None:
+    def track_request(self, message: bytes, sql: bytes) -> None:
         """Note a message of the client."""
         kind = message[:1]
         if kind == b"B":
-            self._bound = said
+            self._bound = sql
         elif kind in (b"E", b"Q"):
-            said = self._bound if kind == b"E" else said
-            self.has_changed = self.has_changed and b"BEGIN" not in said
-            self.open.append(bool(self.marker) and self.marker in said)
+            sql = self._bound if kind == b"E" else sql
+            self.has_changed = self.has_changed and b"BEGIN" not in sql
+            self.open.append(bool(self.marker) and self.marker in sql)
         if kind in (b"S", b"Q"):
             self.open.append(None)
 
-    def hear(self, chunk: bytes) -> None:
+    def track_reply(self, chunk: bytes) -> None:
         """Note what the server says."""
         self._buffer += chunk
         while len(self._buffer) > 4 and len(self._buffer) > int.from_bytes(self._buffer[1:5]):

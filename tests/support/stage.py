@@ -84,7 +84,7 @@ class Stage:
         for worker in workers:
             worker.wait_for(
                 lambda worker=worker: (
-                    worker.has_said_its_id
+                    worker.has_printed_id
                     and self.count("django_pgqueue_worker", "id = %s", worker.id, url=url) == 1
                 ),
                 what="the worker works",

@@ -65,7 +65,7 @@ ONE_JOB = "INSERT INTO lab_article_job (payload) VALUES (jsonb_build_object('ord
 
 def set_up(session: Session, schema: str) -> None:
     """Make one queue's tables in the disposable database, in place of the other's."""
-    session.quietly("DROP TABLE IF EXISTS lab_article_job, lab_article_effect")
+    session.run_unrecorded("DROP TABLE IF EXISTS lab_article_job, lab_article_effect")
     for statement in schema.split(";"):
         if statement.strip():
             session.run(statement)

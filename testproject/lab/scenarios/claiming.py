@@ -10,18 +10,18 @@ from typing import Any
 
 from ..scenario import Scenarios
 from ..session import Session
-from ..stage import Stage
+from ..stage import ScenarioContext
 from .article_sql import EXPIRE, GENERATION_CLAIM, GENERATION_COMPLETE, GENERATION_SCHEMA, TWO_JOBS, set_up
 
 scenarios = Scenarios("articles")
 
 
 @scenarios.add("skip-locked", "A locked job is skipped, not waited for, and claimed once its lock is gone")
-def skip_locked(stage: Stage) -> None:
+def skip_locked(stage: ScenarioContext) -> None:
     locker, claimer = _two_jobs(stage)
     locker.run("BEGIN")
     locker.run("SELECT id FROM lab_article_job WHERE id = 1 FOR UPDATE")
-    stage.until_row(
+    stage.wait_for_query(
         "the locker's transaction is open",
         "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE application_name = %s AND state = 'idle in transaction')",
         locker.application,
@@ -34,7 +34,7 @@ def skip_locked(stage: Stage) -> None:
 
 
 @scenarios.add("lease-and-reclaim", "An expired lease makes the job claimable again, at the next generation")
-def lease_and_reclaim(stage: Stage) -> None:
+def lease_and_reclaim(stage: ScenarioContext) -> None:
     first, second = _two_jobs(stage)
     reply = first.run(GENERATION_CLAIM)
     stage.check("the first worker has job 1 at generation 1", reply == [[1, 1]], reply)
@@ -49,7 +49,7 @@ def lease_and_reclaim(stage: Stage) -> None:
 @scenarios.add(
     "stale-completion", "The old generation's completion changes no row, the current one's changes one"
 )
-def stale_completion(stage: Stage) -> None:
+def stale_completion(stage: ScenarioContext) -> None:
     first, second = _two_jobs(stage)
     first.run(GENERATION_CLAIM)
     first.run(EXPIRE, 1)
@@ -65,7 +65,7 @@ def stale_completion(stage: Stage) -> None:
 @scenarios.add(
     "rolled-back-claim", "A claim that is rolled back never was: same generation next, another owner"
 )
-def rolled_back_claim(stage: Stage) -> None:
+def rolled_back_claim(stage: ScenarioContext) -> None:
     first, second = _two_jobs(stage)
     first.run("BEGIN")
     reply = first.run(GENERATION_CLAIM)
@@ -84,7 +84,7 @@ def rolled_back_claim(stage: Stage) -> None:
 
 
 @scenarios.add("cancel-under-lock", "A cancelled statement, and its transaction's end, free the candidate")
-def cancel_under_lock(stage: Stage) -> None:
+def cancel_under_lock(stage: ScenarioContext) -> None:
     first, second = _two_jobs(stage)
     pid = first.value("SELECT pg_backend_pid()") if stage.place.pooled else first.raw.info.backend_pid
     first.run("BEGIN")
@@ -93,17 +93,17 @@ def cancel_under_lock(stage: Stage) -> None:
     first.run("SELECT id FROM lab_article_job WHERE id = 1 FOR UPDATE")
     replies: list[Any] = []
     sleeper = threading.Thread(
-        target=lambda: replies.append(first.quietly("SELECT pg_sleep(30)")), daemon=True
+        target=lambda: replies.append(first.run_unrecorded("SELECT pg_sleep(30)")), daemon=True
     )
     sleeper.start()
-    stage.until_row(
+    stage.wait_for_query(
         "the first worker holds job 1 and is busy",
         "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE pid = %s AND wait_event = 'PgSleep')",
         pid,
     )
     reply = second.run(GENERATION_CLAIM)
     stage.check("meanwhile a claim skips job 1", reply == [[2, 1]], reply)
-    stage.facts.value("SELECT pg_cancel_backend(%s)", pid)
+    stage.observer.value("SELECT pg_cancel_backend(%s)", pid)
     sleeper.join(20)
     stage.check(
         "the statement was cancelled (SQLSTATE 57014)", replies == [{"error": "57014 QueryCanceled"}], replies
@@ -119,9 +119,9 @@ def cancel_under_lock(stage: Stage) -> None:
     stage.check("after its end job 1 can be claimed, at generation 1", reply == [[1, 1]], reply)
 
 
-def _two_jobs(stage: Stage) -> tuple[Session, Session]:
+def _two_jobs(stage: ScenarioContext) -> tuple[Session, Session]:
     """Make the table with two jobs; return two sessions."""
     first, second = stage.session("first"), stage.session("second")
-    set_up(stage.facts, GENERATION_SCHEMA)
-    stage.facts.run(TWO_JOBS)
+    set_up(stage.observer, GENERATION_SCHEMA)
+    stage.observer.run(TWO_JOBS)
     return first, second

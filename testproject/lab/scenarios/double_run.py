@@ -14,7 +14,7 @@ from pathlib import Path
 from .. import article_worker
 from ..processes import Process
 from ..scenario import Scenarios
-from ..stage import Stage
+from ..stage import ScenarioContext
 from .article_sql import ATTEMPT_SCHEMA, ONE_JOB, set_up
 
 scenarios = Scenarios("articles")
@@ -25,7 +25,7 @@ EFFECTS = "SELECT job_id, attempt, worker FROM lab_article_effect ORDER BY attem
 @scenarios.add(
     "double-run", "An unfenced worker whose lease expires in the middle of a job: two effects for one job"
 )
-def double_run(stage: Stage) -> None:
+def double_run(stage: ScenarioContext) -> None:
     _enqueue(stage)
     _start(stage, "A")
     _until(stage, 1, "render")
@@ -33,20 +33,20 @@ def double_run(stage: Stage) -> None:
     _until(stage, 2, "render", "the lease expires in the middle of the job, and B claims attempt 2")
     for attempt in (1, 2):
         _finish(stage, attempt)
-    effects = stage.facts.run(EFFECTS)
+    effects = stage.observer.run(EFFECTS)
     stage.check(
         "two side effects for one job: the double run happens", effects == [[1, 1, "A"], [1, 2, "B"]], effects
     )
 
 
 @scenarios.add("heartbeat", "Fix 1: a heartbeat keeps the lease ahead of a slow job")
-def heartbeat(stage: Stage) -> None:
+def heartbeat(stage: ScenarioContext) -> None:
     _enqueue(stage)
     _start(stage, "A", "--heartbeat")
     _until(stage, 1, "render")
-    first_end = stage.facts.value("SELECT lease_until FROM lab_article_job WHERE id = 1")
+    first_end = stage.observer.value("SELECT lease_until FROM lab_article_job WHERE id = 1")
     _start(stage, "B", "--heartbeat")
-    stage.until_row(
+    stage.wait_for_query(
         "the first lease is over, and B has asked for work since",
         "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE application_name = 'article B' AND query_start > %s)",
         first_end,
@@ -55,16 +55,16 @@ def heartbeat(stage: Stage) -> None:
         "the lease was pushed ahead: still attempt 1", "SELECT attempt FROM lab_article_job WHERE id = 1", 1
     )
     _finish(stage, 1)
-    effects = stage.facts.run(EFFECTS)
+    effects = stage.observer.run(EFFECTS)
     stage.check("the slow job has finished once", effects == [[1, 1, "A"]], effects)
 
 
 @scenarios.add(
     "heartbeat-is-not-enough", "Paused after its last check, a worker writes again: a heartbeat alone lets it"
 )
-def heartbeat_is_not_enough(stage: Stage) -> None:
+def heartbeat_is_not_enough(stage: ScenarioContext) -> None:
     _paused_after_the_last_check(stage, "--heartbeat")
-    effects = stage.facts.run(EFFECTS)
+    effects = stage.observer.run(EFFECTS)
     stage.check(
         "two effects again: paused, replaced, thawed, written", effects == [[1, 1, "A"], [1, 2, "B"]], effects
     )
@@ -73,11 +73,11 @@ def heartbeat_is_not_enough(stage: Stage) -> None:
 @scenarios.add(
     "fencing-token", "Fix 2: the token, checked in the effect's own transaction, refuses the paused worker"
 )
-def fencing_token(stage: Stage) -> None:
+def fencing_token(stage: ScenarioContext) -> None:
     _paused_after_the_last_check(stage, "--heartbeat", "--fence")
-    effects = stage.facts.run(EFFECTS)
+    effects = stage.observer.run(EFFECTS)
     stage.check("one effect, by the attempt that owns the job", effects == [[1, 2, "B"]], effects)
-    mails = stage.facts.run("SELECT count(*) FROM lab_mails")
+    mails = stage.observer.run("SELECT count(*) FROM lab_mails")
     stage.check(
         "but the mail, outside the transaction and keyed by the attempt, went out twice",
         mails == [[2]],
@@ -89,17 +89,17 @@ def fencing_token(stage: Stage) -> None:
     "idempotency-key",
     "Fix 3: a key derived from the job, not from the attempt, lets the receiver drop the double",
 )
-def idempotency_key(stage: Stage) -> None:
+def idempotency_key(stage: ScenarioContext) -> None:
     _paused_after_the_last_check(stage, "--heartbeat", "--fence", "--key")
-    mails = stage.facts.run("SELECT key, sent FROM lab_mails")
+    mails = stage.observer.run("SELECT key, sent FROM lab_mails")
     stage.check(
         "two requests reached the mail service, one mail went out", mails == [["receipt-job-1", 2]], mails
     )
-    effects = stage.facts.run(EFFECTS)
+    effects = stage.observer.run(EFFECTS)
     stage.check("one effect in the database", effects == [[1, 2, "B"]], effects)
 
 
-def _paused_after_the_last_check(stage: Stage, *flags: str) -> None:
+def _paused_after_the_last_check(stage: ScenarioContext, *flags: str) -> None:
     _enqueue(stage)
     paused = _start(stage, "A", *flags)
     _open(stage, "render 1")
@@ -112,18 +112,18 @@ def _paused_after_the_last_check(stage: Stage, *flags: str) -> None:
     _open(stage, "finish 1")
     paused.thaw()
     stage.record.event("SIGCONT to A: it goes on where it was")
-    stage.until_row(
+    stage.wait_for_query(
         "A has come to its end, whatever it wrote",
         "SELECT EXISTS (SELECT FROM lab_marks WHERE generation = 1 AND point IN ('finished', 'lost'))",
     )
 
 
-def _enqueue(stage: Stage) -> None:
-    set_up(stage.facts, ATTEMPT_SCHEMA)
-    stage.facts.run(ONE_JOB)
+def _enqueue(stage: ScenarioContext) -> None:
+    set_up(stage.observer, ATTEMPT_SCHEMA)
+    stage.observer.run(ONE_JOB)
 
 
-def _start(stage: Stage, name: str, *flags: str) -> Process:
+def _start(stage: ScenarioContext, name: str, *flags: str) -> Process:
     script = Path(article_worker.__file__)
     env = {**os.environ, "PGQUEUE_LAB_DSN": json.dumps(dict(stage.target.params))}
     process = stage.process(name, [sys.executable, str(script), name, *flags], env=env)
@@ -133,19 +133,19 @@ def _start(stage: Stage, name: str, *flags: str) -> Process:
     return process
 
 
-def _until(stage: Stage, attempt: int, point: str, what: str = "") -> None:
-    stage.until_row(
+def _until(stage: ScenarioContext, attempt: int, point: str, what: str = "") -> None:
+    stage.wait_for_query(
         what or f"attempt {attempt} has reached {point!r}",
         "SELECT EXISTS (SELECT FROM lab_marks WHERE generation = %s AND point = %s)",
         *(attempt, point),
     )
 
 
-def _open(stage: Stage, gate: str) -> None:
-    stage.facts.quietly("INSERT INTO lab_gates VALUES (%s)", gate)
+def _open(stage: ScenarioContext, gate: str) -> None:
+    stage.observer.run_unrecorded("INSERT INTO lab_gates VALUES (%s)", gate)
 
 
-def _finish(stage: Stage, attempt: int) -> None:
+def _finish(stage: ScenarioContext, attempt: int) -> None:
     _open(stage, f"render {attempt}")
     _open(stage, f"finish {attempt}")
     _until(stage, attempt, "finished", f"attempt {attempt} has finished")

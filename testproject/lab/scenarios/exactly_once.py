@@ -6,7 +6,7 @@ from django_pgqueue.operations import transitions
 
 from .. import invariants, points
 from ..scenario import Scenarios
-from ..stage import Stage
+from ..stage import ScenarioContext
 from ..target import ALIAS
 
 scenarios = Scenarios("exactly-once")
@@ -15,15 +15,15 @@ scenarios = Scenarios("exactly-once")
 @scenarios.add(
     "effects", "fence(), complete(), transactional tasks and retries: each database effect exactly once"
 )
-def effects(stage: Stage) -> None:
+def effects(stage: ScenarioContext) -> None:
     stage.enqueue("fenced", 20)
     stage.enqueue("transactional", 20)
     stage.enqueue("flaky", 10, failures=2)
     for letter in "AB":
         stage.worker(letter, concurrency=4)
-    stage.until_all_ended()
+    stage.wait_for_all_jobs()
     stage.stop_workers()
-    rows = stage.facts.run("SELECT kind, count(*) FROM lab_effects GROUP BY kind ORDER BY kind")
+    rows = stage.observer.run("SELECT kind, count(*) FROM lab_effects GROUP BY kind ORDER BY kind")
     expected = [["completing", 20], ["fenced", 20], ["plain", 10], ["transactional", 20]]
     stage.check("each job had each of its effects once", rows == expected, rows)
     stage.check_value("20 failures are on record", "SELECT count(*) FROM django_pgqueue_failure", 20)
@@ -36,12 +36,12 @@ def effects(stage: Stage) -> None:
 
 
 @scenarios.add("saved-effect", "once(): a failure after the mail runs the job again, but does not send again")
-def saved_effect(stage: Stage) -> None:
+def saved_effect(stage: ScenarioContext) -> None:
     stage.enqueue("mail", fail_first=True)
     stage.worker("A")
-    stage.until_state(1, "done", 2)
+    stage.wait_for_state(1, "done", 2)
     stage.stop_workers()
-    rows = stage.facts.run("SELECT count(*), sum(sent) FROM lab_mails")
+    rows = stage.observer.run("SELECT count(*), sum(sent) FROM lab_mails")
     stage.check("two attempts, one mail", rows == [[1, "1"]] or rows == [[1, 1]], rows)
     stage.check_value(
         "the second attempt got the saved reply", "SELECT result::text FROM django_pgqueue_job", '"accepted"'
@@ -52,15 +52,15 @@ def saved_effect(stage: Stage) -> None:
 @scenarios.add(
     "cancel-running", "A running job is cancelled: its worker is told, and the job ends as cancelled"
 )
-def cancel_running(stage: Stage) -> None:
+def cancel_running(stage: ScenarioContext) -> None:
     stage.enqueue("polite")
     stage.worker("A")
-    stage.until_reached(1)
+    stage.wait_for_checkpoint(1)
     reply = transitions.cancel(1, using=ALIAS)
     stage.record.call("outcomes.cancel(1)", reply.message)
     stage.check("the owner is asked", reply.message == "cancellation requested", reply.message)
-    stage.until_state(1, "cancelled", 1)
-    rows = stage.facts.run("SELECT kind, generation FROM django_pgqueue_failure")
+    stage.wait_for_state(1, "cancelled", 1)
+    rows = stage.observer.run("SELECT kind, generation FROM django_pgqueue_failure")
     stage.check("the attempt is on record as cancelled", rows == [["cancelled", 1]], rows)
     stage.stop_workers()
     invariants.check(stage)
@@ -69,23 +69,23 @@ def cancel_running(stage: Stage) -> None:
 @scenarios.add(
     "crash-before-the-record", "A crash between the mail and its record: sent again, and only the key helps"
 )
-def crash_before_the_record(stage: Stage) -> None:
+def crash_before_the_record(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
     for keyed, mails in ((True, 1), (False, 2)):
-        stage.facts.quietly("TRUNCATE lab_mails")
+        stage.observer.run_unrecorded("TRUNCATE lab_mails")
         (job_id,) = stage.enqueue("mail", keyed=keyed)
         trap = proxy.set_trap(points.EFFECT, at="request")
-        doomed = stage.worker("A", via=proxy.target, wait=False)
+        victim = stage.worker("A", via=proxy.target, wait=False)
         stage.until(
             "the mail is sent, and the commit of its record held before the server", trap.caught.is_set
         )
-        doomed.kill()
+        victim.kill()
         trap.drop()
         stage.record.event("SIGKILL to worker-A")
         stage.worker("B")
-        stage.until_state(job_id, "done", 2)
+        stage.wait_for_state(job_id, "done", 2)
         stage.stop_workers()
-        rows = stage.facts.run("SELECT count(*), sum(sent)::int FROM lab_mails")
+        rows = stage.observer.run("SELECT count(*), sum(sent)::int FROM lab_mails")
         how = (
             "with the job's key, the receiver drops the second"
             if keyed

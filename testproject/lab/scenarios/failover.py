@@ -8,7 +8,7 @@ from datetime import timedelta
 from .. import invariants
 from ..scenario import Scenarios
 from ..servers import Server
-from ..stage import Stage
+from ..stage import ScenarioContext
 from ..waiting import pause
 
 scenarios = Scenarios("failover")
@@ -17,27 +17,27 @@ scenarios = Scenarios("failover")
 @scenarios.add(
     "server-restart", "The server is stopped while a job runs and started again: the job is completed once"
 )
-def server_restart(stage: Stage) -> None:
-    server = stage.need_server()
+def server_restart(stage: ScenarioContext) -> None:
+    server = stage.require_server()
     stage.enqueue("outside", seconds=1.5)
     worker = stage.worker("A", lease=60)
-    stage.until_reached(1)
+    stage.wait_for_checkpoint(1)
     with ExitStack() as stack:
         stack.callback(server.start)
         server.stop()
         stage.record.event("the server is stopped (fast), and the job ends meanwhile")
         worker.wait_for_output("database is unavailable")
     stage.record.event("the server is started")
-    stage.facts.reconnect()
-    stage.until_state(1, "done", 1)
+    stage.observer.reconnect()
+    stage.wait_for_state(1, "done", 1)
     stage.stop_workers()
     invariants.check(stage)
 
 
 @scenarios.add("server-crash", "The server crashes three times under load: nothing is lost or done twice")
-def server_crash(stage: Stage) -> None:
-    server = stage.need_server()
-    _load(stage)
+def server_crash(stage: ScenarioContext) -> None:
+    server = stage.require_server()
+    _start_load(stage)
     with ExitStack() as stack:
         stack.callback(server.start)
         for _ in range(3):
@@ -45,8 +45,8 @@ def server_crash(stage: Stage) -> None:
             server.stop(immediately=True)
             stage.record.event("the server crashes (immediate stop), and is started again")
             server.start()
-    stage.facts.reconnect()
-    stage.until_all_ended(within=timedelta(minutes=1))
+    stage.observer.reconnect()
+    stage.wait_for_all_jobs(within=timedelta(minutes=1))
     stage.stop_workers()
     stage.check_value(
         "every job is done", "SELECT count(*) FROM django_pgqueue_job WHERE state = 'done'", 150
@@ -57,41 +57,41 @@ def server_crash(stage: Stage) -> None:
 @scenarios.add(
     "failover", "The primary dies, its synchronous standby is promoted: what was committed is there"
 )
-def failover(stage: Stage) -> None:
-    primary = stage.need_server().sibling("primary")
+def failover(stage: ScenarioContext) -> None:
+    primary = stage.require_server().sibling("primary")
     with ExitStack() as stack:
         stack.callback(primary.close)
         primary.start()
         standby = primary.standby("standby")
         stack.callback(standby.close)
         standby.start()
-        _follow(stage, primary)
-        target = stage.database_on(primary)
-        both = target.but(
+        _enable_synchronous_replication(stage, primary)
+        target = stage.create_database(primary)
+        both = target.with_params(
             host=f"{primary.sockets},{standby.sockets}", port="5432,5432", target_session_attrs="read-write"
         )
         stage.target = both
-        _load(stage)
-        stage.until_row(
+        _start_load(stage)
+        stage.wait_for_query(
             "some jobs are done", "SELECT count(*) >= 10 FROM django_pgqueue_job WHERE state = 'done'"
         )
-        known = stage.facts.quietly("SELECT id FROM django_pgqueue_job WHERE state = 'done'")
+        known = stage.observer.run_unrecorded("SELECT id FROM django_pgqueue_job WHERE state = 'done'")
         primary.stop(immediately=True)
         stage.record.event("the primary crashes")
         standby.promote()
         stage.record.event("the standby is promoted; the workers' DSN names both")
-        stage.facts.reconnect()
-        stage.until_all_ended(within=timedelta(minutes=1))
+        stage.observer.reconnect()
+        stage.wait_for_all_jobs(within=timedelta(minutes=1))
         stage.stop_workers()
         stage.check_value(
             "every job is done", "SELECT count(*) FROM django_pgqueue_job WHERE state = 'done'", 150
         )
-        still = stage.facts.value(
+        still_done = stage.observer.value(
             "SELECT count(*) FROM django_pgqueue_job WHERE state = 'done' AND id = ANY (%s)",
             [row[0] for row in known],
         )
-        stage.check("every job that was seen done before is done", still == len(known), [still, len(known)])
-        stage.record.figure("jobs done before the failover", len(known))
+        stage.check("every job that was seen done before is done", still_done == len(known), [still_done, len(known)])
+        stage.record.measurement("jobs done before the failover", len(known))
         invariants.check(stage)
 
 
@@ -100,42 +100,42 @@ def failover(stage: Stage) -> None:
     "The primary dies before its asynchronous standby has its last claims: their numbers are given out again,"
     " and the late writers of the lost ones are refused",
 )
-def async_failover(stage: Stage) -> None:
-    primary = stage.need_server().sibling("async-primary")
+def async_failover(stage: ScenarioContext) -> None:
+    primary = stage.require_server().sibling("async-primary")
     with ExitStack() as stack:
         stack.callback(primary.close)
         primary.start()
-        target = stage.database_on(primary)
+        target = stage.create_database(primary)
         standby = primary.standby("async-standby")
         stack.callback(standby.close)
         standby.start()
-        stage.target = target.but(
+        stage.target = target.with_params(
             host=f"{primary.sockets},{standby.sockets}", port="5432,5432", target_session_attrs="read-write"
         )
         known = stage.enqueue("fenced", 3, gate="old")
-        lost = _lose_what_comes_next(stage, primary, standby)
+        lost = _enqueue_unreplicated_jobs(stage, primary, standby)
         late = stage.worker("A", concurrency=len(known) + len(lost))
         for job_id in (*known, *lost):
-            stage.until_reached(job_id)
+            stage.wait_for_checkpoint(job_id)
         late.freeze()  # else it might ask for its jobs before anybody else has them
         stage.record.event("worker-A is stopped")
         primary.stop(immediately=True)
         stage.record.event("the primary crashes; its standby has none of these claims, nor the last jobs")
         standby.promote()
         stage.record.event("the standby is promoted; the workers' DSN names both")
-        stage.facts.reconnect()
+        stage.observer.reconnect()
         new = stage.enqueue("fenced", 12, gate="new")
-        again = sorted(set(new) & set(lost))
-        stage.check("ids were given out again, for other jobs", again == lost, [again, lost])
+        reused_ids = sorted(set(new) & set(lost))
+        stage.check("ids were given out again, for other jobs", reused_ids == lost, [reused_ids, lost])
         stage.worker("B", concurrency=len(known) + len(new))
         for job_id in (*known, *new):
-            stage.until_reached(job_id)
+            stage.wait_for_checkpoint(job_id)
         late.thaw()
         stage.record.event("worker-A goes on")
         for action in ("renew", "fence"):
             if action == "fence":
                 stage.open_gate("old")
-            stage.until_row(
+            stage.wait_for_query(
                 f"each {action} of worker-A is refused as superseded, by a claim of the same number",
                 "SELECT count(DISTINCT job_id) = %s FROM django_pgqueue_rejection WHERE action = %s"
                 " AND verdict = 'superseded' AND generation = current_generation AND claimed_at < seen_claimed_at"
@@ -148,7 +148,7 @@ def async_failover(stage: Stage) -> None:
             0,
         )
         stage.open_gate("new")
-        stage.until_all_ended()
+        stage.wait_for_all_jobs()
         stage.stop_workers()
         stage.check_value(
             "no fenced effect is worker-A's",
@@ -163,7 +163,7 @@ def async_failover(stage: Stage) -> None:
         invariants.check(stage)
 
 
-def _lose_what_comes_next(stage: Stage, primary: Server, standby: Server) -> list[int]:
+def _enqueue_unreplicated_jobs(stage: ScenarioContext, primary: Server, standby: Server) -> list[int]:
     """Cut the standby off, and enqueue jobs that it will never hear of; return their ids."""
     on_primary = stage.session("primary", primary.target())
     on_standby = stage.session("standby", standby.target())
@@ -175,30 +175,30 @@ def _lose_what_comes_next(stage: Stage, primary: Server, standby: Server) -> lis
         ),
     )
     on_standby.run("ALTER SYSTEM SET primary_conninfo = ''")
-    on_standby.quietly("SELECT pg_reload_conf()")
+    on_standby.run_unrecorded("SELECT pg_reload_conf()")
     stage.until(
         "the standby is cut off",
         lambda: on_primary.value("SELECT count(*) = 0 FROM pg_stat_replication"),
     )
     # A server logs sequences 32 numbers ahead, so that many are not given out again.
-    stage.facts.quietly(
+    stage.observer.run_unrecorded(
         "SELECT nextval(pg_get_serial_sequence('django_pgqueue_job', 'id')) FROM generate_series(1, 32)"
     )
     return stage.enqueue("fenced", 5, gate="old")
 
 
-def _load(stage: Stage) -> None:
+def _start_load(stage: ScenarioContext) -> None:
     for task in ("plain", "fenced", "transactional"):
         stage.enqueue(task, 50, seconds=0.1)
     for letter in "AB":
         stage.worker(letter, concurrency=2)
 
 
-def _follow(stage: Stage, primary: Server) -> None:
+def _enable_synchronous_replication(stage: ScenarioContext, primary: Server) -> None:
     """Make the primary wait for its standby at every commit."""
     session = stage.session("primary", primary.target())
     session.run("ALTER SYSTEM SET synchronous_standby_names = '*'")
-    session.quietly("SELECT pg_reload_conf()")
+    session.run_unrecorded("SELECT pg_reload_conf()")
     stage.until(
         "the standby is synchronous",
         lambda: session.value("SELECT EXISTS (SELECT FROM pg_stat_replication WHERE sync_state = 'sync')"),

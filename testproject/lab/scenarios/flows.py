@@ -9,7 +9,7 @@ from django_pgqueue.policies.workflows import WorkflowStage, enqueue_workflow
 
 from .. import invariants, points
 from ..scenario import Scenarios
-from ..stage import TASKS, Stage
+from ..stage import TASKS, ScenarioContext
 from ..target import ALIAS
 
 scenarios = Scenarios("flows")
@@ -27,25 +27,25 @@ WAITS = "SELECT next_run_at > clock_timestamp() FROM django_pgqueue_schedule"
     "flow-killed-at-end",
     "SIGKILL in the commit that ends a step, and between it and the release of the next: each step has one effect",
 )
-def killed_at_end(stage: Stage) -> None:
+def killed_at_end(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
     first, second, third = _enqueue(
         stage, [_step("transactional")], [_step("transactional")], [_step("fenced")]
     )
     for letter, at, state in (("A", "request", "running"), ("B", "reply", "done")):
         trap = proxy.set_trap(points.END, at=at, isolate=True)
-        doomed = stage.worker(letter, via=proxy.target, wait=False)
+        victim = stage.worker(letter, via=proxy.target, wait=False)
         stage.until(f"the commit that ends the first step is held, at its {at}", trap.caught.is_set)
         stage.check_value(
             f"for others that step is {state}",
             f"SELECT state FROM django_pgqueue_job WHERE id = {first}",
             state,
         )
-        doomed.kill()
-        stage.record.event(f"SIGKILL to {doomed.name}")
+        victim.kill()
+        stage.record.event(f"SIGKILL to {victim.name}")
         trap.drop()
         _check_waiting(stage, [second, third])
-    _let_another_finish(stage, "C")
+    _finish_on_new_worker(stage, "C")
     _check_effects(stage, [[first, "transactional", 2], [second, "transactional", 1], *_fenced(third)])
 
 
@@ -53,18 +53,18 @@ def killed_at_end(stage: Stage) -> None:
     "flow-killed-after-release",
     "SIGKILL after the commit that ends a step, releases the next and claims it: that one is taken over",
 )
-def killed_after_release(stage: Stage) -> None:
+def killed_after_release(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
     first, second = _enqueue(stage, [_step("plain")], [_step("plain")])
     trap = proxy.set_trap(points.END, at="reply")
-    doomed = stage.worker("A", via=proxy.target, wait=False)
+    victim = stage.worker("A", via=proxy.target, wait=False)
     stage.until("the first step's end is committed and the reply held", trap.caught.is_set)
-    rows = stage.facts.run("SELECT state, generation FROM django_pgqueue_job ORDER BY id")
+    rows = stage.observer.run("SELECT state, generation FROM django_pgqueue_job ORDER BY id")
     stage.check("one commit has ended it and claimed the next", rows == [["done", 1], ["running", 1]], rows)
-    doomed.kill()
+    victim.kill()
     stage.record.event("SIGKILL to worker-A, which has not heard of it")
     trap.drop()
-    _let_another_finish(stage, "B")
+    _finish_on_new_worker(stage, "B")
     _check_effects(stage, [[first, "plain", 1], [second, "plain", 2]])
 
 
@@ -72,26 +72,26 @@ def killed_after_release(stage: Stage) -> None:
     "flow-two-ends",
     "Two workers end the last two steps that a third needs, neither sees the other's, and one dies: it runs once",
 )
-def two_ends(stage: Stage) -> None:
+def concurrent_completions(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
     one, other, last = _enqueue(
         stage, [_step("plain", gate="one"), _step("plain", gate="other")], [_step("plain")]
     )
-    doomed = stage.worker("A", via=proxy.target)
-    stage.until_reached(one)
+    victim = stage.worker("A", via=proxy.target)
+    stage.wait_for_checkpoint(one)
     stage.worker("B")
-    stage.until_reached(other)
+    stage.wait_for_checkpoint(other)
     trap = proxy.set_trap(points.END, at="request")
     stage.open_gate("one")
     stage.until("worker-A's commit is held before the server", trap.caught.is_set)
     stage.open_gate("other")
-    stage.until_state(other, "done", 1)
+    stage.wait_for_state(other, "done", 1)
     _check_waiting(stage, [last])
-    doomed.kill()
+    victim.kill()
     stage.record.event("SIGKILL to worker-A, whose commit is on its way")
-    trap.let_go()
-    stage.until_state(one, "done", 1)
-    stage.until_all_ended()
+    trap.forward()
+    stage.wait_for_state(one, "done", 1)
+    stage.wait_for_all_jobs()
     stage.stop_workers()
     _check_effects(stage, [[one, "plain", 1], [other, "plain", 1], [last, "plain", 1]])
 
@@ -100,21 +100,21 @@ def two_ends(stage: Stage) -> None:
     "flow-killed-after-failure",
     "SIGKILL after a step has failed for good: another worker cancels what needs it, and runs what takes any end",
 )
-def killed_after_failure(stage: Stage) -> None:
+def killed_after_failure(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
     failed, cancelled, cleaned = _enqueue(
         stage, [_step("flaky", max_attempts=1)], [_step("plain")], [_step("plain")], allow_failure=True
     )
     trap = proxy.set_trap(points.END, at="reply", isolate=True)
-    doomed = stage.worker("A", via=proxy.target, wait=False)
+    victim = stage.worker("A", via=proxy.target, wait=False)
     stage.until("the failure is committed and the reply held", trap.caught.is_set)
-    doomed.kill()
+    victim.kill()
     stage.record.event("SIGKILL to worker-A, which has cancelled nothing")
     trap.drop()
-    stage.until_state(failed, "failed", 1)
+    stage.wait_for_state(failed, "failed", 1)
     _check_waiting(stage, [cancelled, cleaned])
-    _let_another_finish(stage, "B")
-    stage.until_state(cancelled, "cancelled", 0)
+    _finish_on_new_worker(stage, "B")
+    stage.wait_for_state(cancelled, "cancelled", 0)
     _check_effects(stage, [[cleaned, "plain", 1]])
 
 
@@ -122,23 +122,23 @@ def killed_after_failure(stage: Stage) -> None:
     "schedule-killed-in-occurrence",
     "SIGKILL between a schedule's lock and the commit, or right after that: its occurrence gets one job",
 )
-def killed_in_occurrence(stage: Stage) -> None:
+def killed_in_occurrence(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
-    for number, at, (doomed_letter, letter) in ((1, "request", "AB"), (2, "reply", "CD")):
+    for number, at, (victim_letter, letter) in ((1, "request", "AB"), (2, "reply", "CD")):
         trap = proxy.set_trap(points.ADVANCE, at=at)
-        doomed = stage.worker(doomed_letter, via=proxy.target)
-        stage.facts.run(SCHEDULE if number == 1 else "UPDATE django_pgqueue_schedule SET next_run_at = now()")
+        victim = stage.worker(victim_letter, via=proxy.target)
+        stage.observer.run(SCHEDULE if number == 1 else "UPDATE django_pgqueue_schedule SET next_run_at = now()")
         stage.until(f"the commit that makes the occurrence's job is held, at its {at}", trap.caught.is_set)
         stage.worker(letter)
         seen = 0 if at == "request" else 2
         stage.check_value(f"others see {seen} jobs of occurrences", JOBS_OF_OCCURRENCES, seen)
-        doomed.kill()
-        stage.record.event(f"SIGKILL to {doomed.name}")
+        victim.kill()
+        stage.record.event(f"SIGKILL to {victim.name}")
         trap.drop()
-        stage.until_row("the occurrence has its job, which is done", HAS_DONE, number)
-        stage.until_row("the schedule waits for the next one", WAITS)
+        stage.wait_for_query("the occurrence has its job, which is done", HAS_DONE, number)
+        stage.wait_for_query("the schedule waits for the next one", WAITS)
         stage.stop_workers()
-    rows = stage.facts.run("SELECT kind, count(*) FROM lab_effects GROUP BY kind")
+    rows = stage.observer.run("SELECT kind, count(*) FROM lab_effects GROUP BY kind")
     stage.check("two occurrences had one effect each", rows == [["transactional", 2]], rows)
     invariants.check(stage)
 
@@ -148,7 +148,7 @@ def _step(task: str, *, max_attempts: int = 1000, **kwargs: object) -> EnqueueRe
     return EnqueueRequest(f"{TASKS}.{task}", payload, "default", 0, max_attempts, "default")
 
 
-def _enqueue(stage: Stage, *links: list[EnqueueRequest], allow_failure: bool = False) -> list[int]:
+def _enqueue(stage: ScenarioContext, *links: list[EnqueueRequest], allow_failure: bool = False) -> list[int]:
     """Enqueue a flow; with `allow_failure` the last link runs whatever becomes of the one before."""
     flow = [WorkflowStage(link, allow_failure and number == len(links)) for number, link in enumerate(links, 1)]
     ids = [*enqueue_workflow(flow, using=ALIAS).ids]
@@ -156,16 +156,16 @@ def _enqueue(stage: Stage, *links: list[EnqueueRequest], allow_failure: bool = F
     return ids
 
 
-def _check_waiting(stage: Stage, job_ids: list[int]) -> None:
-    rows = stage.facts.run(
+def _check_waiting(stage: ScenarioContext, job_ids: list[int]) -> None:
+    rows = stage.observer.run(
         "SELECT state, generation FROM django_pgqueue_job WHERE id = ANY (%s::bigint[])", job_ids
     )
     stage.check("what needs it still waits", rows == [["blocked", 0]] * len(job_ids), rows)
 
 
-def _let_another_finish(stage: Stage, letter: str) -> None:
+def _finish_on_new_worker(stage: ScenarioContext, letter: str) -> None:
     stage.worker(letter)
-    stage.until_all_ended()
+    stage.wait_for_all_jobs()
     stage.stop_workers()
 
 
@@ -173,7 +173,7 @@ def _fenced(job_id: int) -> list[list[object]]:
     return [[job_id, "fenced", 1], [job_id, "completing", 1]]
 
 
-def _check_effects(stage: Stage, expected: list[list[object]]) -> None:
-    rows = stage.facts.run("SELECT job_id, kind, generation FROM lab_effects ORDER BY job_id, n")
+def _check_effects(stage: ScenarioContext, expected: list[list[object]]) -> None:
+    rows = stage.observer.run("SELECT job_id, kind, generation FROM lab_effects ORDER BY job_id, n")
     stage.check("the effects, with their jobs and generations", rows == expected, rows)
     invariants.check(stage)

@@ -11,7 +11,7 @@ from django_pgqueue.jobs import claim
 
 from ..scenario import Scenarios
 from ..session import Session
-from ..stage import Stage
+from ..stage import ScenarioContext
 from ..target import ALIAS
 from .article_sql import GENERATION_CLAIM, GENERATION_INDEXES, GENERATION_SCHEMA, set_up
 
@@ -24,8 +24,8 @@ BUDGET = 30
 @scenarios.add(
     "claim-plan", f"Beside {DONE:,} finished jobs: the combined claim walks them, ours touches {BUDGET} pages"
 )
-def claim_plan(stage: Stage) -> None:
-    session = stage.facts
+def claim_plan(stage: ScenarioContext) -> None:
+    session = stage.observer
     set_up(session, GENERATION_SCHEMA)
     payload = """'{"order_id": 42}'"""
     session.run(
@@ -81,19 +81,19 @@ def _mogrified(cursor: Any, statement: str, parameters: Any) -> str:
         return client.mogrify(statement, parameters)
 
 
-def _plan(stage: Stage, session: Session, name: str, statement: str) -> tuple[int, list[str]]:
-    session.quietly("BEGIN")
+def _plan(stage: ScenarioContext, session: Session, name: str, statement: str) -> tuple[int, list[str]]:
+    session.run_unrecorded("BEGIN")
     text = f"EXPLAIN (ANALYZE, BUFFERS, COSTS OFF, FORMAT JSON) {statement}"
-    stage.record.ask("facts", text)
-    reply = session.quietly(text)
-    session.quietly("ROLLBACK")
+    stage.record.announce_statement("facts", text)
+    reply = session.run_unrecorded(text)
+    session.run_unrecorded("ROLLBACK")
     plan = reply[0][0] if isinstance(reply[0][0], list) else json.loads(reply[0][0])
     top = plan[0]["Plan"]
     buffers = top["Shared Hit Blocks"] + top["Shared Read Blocks"]
     indexes = sorted(set(_indexes(top)))
     stage.record.statement("facts", text, {"indexes": indexes})
-    stage.record.figure(f"{name}: buffers", buffers)
-    stage.record.figure(f"{name}: milliseconds", plan[0]["Execution Time"])
+    stage.record.measurement(f"{name}: buffers", buffers)
+    stage.record.measurement(f"{name}: milliseconds", plan[0]["Execution Time"])
     return buffers, indexes
 
 

@@ -16,7 +16,7 @@ from django_pgqueue.models import Rejection
 from django_pgqueue.operations import transitions
 
 from ..scenario import Scenarios
-from ..stage import Stage
+from ..stage import ScenarioContext
 from ..target import ALIAS
 
 scenarios = Scenarios("articles")
@@ -27,14 +27,14 @@ SHORT = timedelta(milliseconds=150)
 @scenarios.add(
     "late-completion", "A late result that nobody has reclaimed: accepted by token, refused when strict"
 )
-def late_completion(stage: Stage) -> None:
+def late_completion(stage: ScenarioContext) -> None:
     stage.enqueue("plain", 2)
     for fencing, verdict, state in (
         (Fencing.TOKEN, "accepted", "done"),
         (Fencing.STRICT, "expired", "running"),
     ):
         lease = _claim(stage, "A", lease=SHORT)._replace(fencing=fencing)
-        stage.until_row(
+        stage.wait_for_query(
             f"the lease on job {lease.job_id} has expired by the database's clock",
             "SELECT lease_until < clock_timestamp() FROM django_pgqueue_job WHERE id = %s",
             lease.job_id,
@@ -50,15 +50,15 @@ def late_completion(stage: Stage) -> None:
 
 
 @scenarios.add("stale-writes", "Every write of a replaced worker is refused and kept, with who, what and why")
-def stale_writes(stage: Stage) -> None:
+def stale_writes(stage: ScenarioContext) -> None:
     stage.enqueue("plain")
     old = _claim(stage, "A", lease=SHORT)
-    stage.until_row(
+    stage.wait_for_query(
         "the lease has expired",
         "SELECT lease_until < statement_timestamp() FROM django_pgqueue_job WHERE id = 1",
     )
     (new,) = claim.reclaim(worker="worker-B", using=ALIAS)
-    stage.record.call("leases.reclaim(worker='worker-B')", _shown(new))
+    stage.record.call("leases.reclaim(worker='worker-B')", _describe_lease(new))
     stage.check("the job is reclaimed at generation 2", new.generation == 2, new.generation)
     renewal = claim.renew([old], using=ALIAS)
     stage.record.call("leases.renew([generation 1])", [str(lost.verdict) for lost in renewal.lost])
@@ -83,24 +83,24 @@ def stale_writes(stage: Stage) -> None:
 @scenarios.add(
     "lost-claim-commit", "A rolled-back claim leaves nothing; the worker's id tells whose a number is"
 )
-def lost_claim_commit(stage: Stage) -> None:
+def lost_claim_commit(stage: ScenarioContext) -> None:
     stage.enqueue("plain")
     with transaction.atomic(using=ALIAS):
         (first,) = claim.claim(worker="worker-A", queues=["default"], using=ALIAS)
-        stage.record.call("leases.claim(worker='worker-A'), not committed", _shown(first))
+        stage.record.call("leases.claim(worker='worker-A'), not committed", _describe_lease(first))
         transaction.set_rollback(True, using=ALIAS)
     stage.record.event("the claim is rolled back")
     second = _claim(stage, "B")
     stage.check("worker B gets the same generation", second.generation == first.generation, second.generation)
-    mine = claim.find_orphaned_leases(worker="worker-A", known=[], lease=second.duration, using=ALIAS)
-    stage.record.call("leases.orphans(worker='worker-A')", len(mine))
-    stage.check("worker A, asking by its id, finds that it owns nothing", mine == [], len(mine))
+    orphaned = claim.find_orphaned_leases(worker="worker-A", known=[], lease=second.duration, using=ALIAS)
+    stage.record.call("leases.orphans(worker='worker-A')", len(orphaned))
+    stage.check("worker A, asking by its id, finds that it owns nothing", orphaned == [], len(orphaned))
 
 
 @scenarios.add(
     "cancel-while-claimed", "A cancellation meets an uncommitted claim: it waits, then asks the owner"
 )
-def cancel_while_claimed(stage: Stage) -> None:
+def cancel_while_claimed(stage: ScenarioContext) -> None:
     stage.enqueue("plain")
     replies: list[Any] = []
 
@@ -110,10 +110,10 @@ def cancel_while_claimed(stage: Stage) -> None:
 
     with transaction.atomic(using=ALIAS):
         (lease,) = claim.claim(worker="worker-A", queues=["default"], using=ALIAS)
-        stage.record.call("leases.claim(worker='worker-A'), not committed", _shown(lease))
+        stage.record.call("leases.claim(worker='worker-A'), not committed", _describe_lease(lease))
         canceller = threading.Thread(target=cancel, daemon=True)
         canceller.start()
-        stage.until_row(
+        stage.wait_for_query(
             "outcomes.cancel(1) waits for the claim's row lock",
             "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() "
             "AND wait_event_type = 'Lock' AND query LIKE '%%cancel_requested_at%%')",
@@ -128,15 +128,15 @@ def cancel_while_claimed(stage: Stage) -> None:
     stage.check("the owner learns it with its next heartbeat", lease.key in renewal.cancel_requested)
 
 
-def _claim(stage: Stage, letter: str, *, lease: timedelta = LEASE.default) -> Lease:
+def _claim(stage: ScenarioContext, letter: str, *, lease: timedelta = LEASE.default) -> Lease:
     (claimed,) = claim.claim(worker=f"worker-{letter}", queues=["default"], lease=lease, using=ALIAS)
     stage.record.call(
-        f"leases.claim(worker='worker-{letter}', lease={lease.total_seconds():g} s)", _shown(claimed)
+        f"leases.claim(worker='worker-{letter}', lease={lease.total_seconds():g} s)", _describe_lease(claimed)
     )
     return claimed
 
 
-def _complete(stage: Stage, lease: Lease, how: str = "") -> str:
+def _complete(stage: ScenarioContext, lease: Lease, how: str = "") -> str:
     return _call(
         stage,
         f"outcomes.complete(job {lease.job_id}, generation {lease.generation}{how})",
@@ -144,17 +144,17 @@ def _complete(stage: Stage, lease: Lease, how: str = "") -> str:
     )
 
 
-def _call(stage: Stage, text: str, verdict: object) -> str:
+def _call(stage: ScenarioContext, text: str, verdict: object) -> str:
     stage.record.call(text, str(verdict))
     return str(verdict)
 
 
-def _shown(lease: Lease) -> dict[str, object]:
+def _describe_lease(lease: Lease) -> dict[str, object]:
     return {"job_id": lease.job_id, "generation": lease.generation, "worker": lease.worker}
 
 
-def _check_rejections(stage: Stage, expected: list[list[object]]) -> None:
-    rows = stage.facts.run(
+def _check_rejections(stage: ScenarioContext, expected: list[list[object]]) -> None:
+    rows = stage.observer.run(
         "SELECT action, verdict, generation, current_generation FROM django_pgqueue_rejection ORDER BY id"
     )
     stage.check("every refusal, and nothing else, is on record", rows == expected, rows)

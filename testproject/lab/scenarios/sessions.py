@@ -6,7 +6,7 @@ from datetime import timedelta
 
 from .. import invariants
 from ..scenario import Scenarios, Skip
-from ..stage import LEASE_SECONDS, Stage
+from ..stage import LEASE_SECONDS, ScenarioContext
 from ..waiting import pause
 
 scenarios = Scenarios("sessions")
@@ -18,18 +18,18 @@ TERMINATE = (
 
 
 @scenarios.add("terminate-all", "pg_terminate_backend on every session of two busy workers, again and again")
-def terminate_all(stage: Stage) -> None:
+def terminate_all(stage: ScenarioContext) -> None:
     for task in ("plain", "fenced", "transactional"):
         stage.enqueue(task, 40, seconds=0.05)
     for letter in "AB":
         stage.worker(letter, concurrency=4)
     ended = 0
     for _ in range(8):
-        ended += stage.facts.value(TERMINATE, "pgqueue worker-%")
+        ended += stage.observer.value(TERMINATE, "pgqueue worker-%")
         pause(0.2)
     stage.record.event("eight times: pg_terminate_backend on every session of the workers")
-    stage.record.figure("sessions ended", ended)
-    stage.until_all_ended(within=timedelta(minutes=1))
+    stage.record.measurement("sessions ended", ended)
+    stage.wait_for_all_jobs(within=timedelta(minutes=1))
     stage.stop_workers()
     stage.check_value(
         "every job is done", "SELECT count(*) FROM django_pgqueue_job WHERE state = 'done'", 120
@@ -40,39 +40,39 @@ def terminate_all(stage: Stage) -> None:
 @scenarios.add(
     "terminate-heartbeat", "The heartbeat's session is ended for two leases: the job keeps its lease"
 )
-def terminate_heartbeat(stage: Stage) -> None:
+def terminate_heartbeat(stage: ScenarioContext) -> None:
     if stage.place.pooled:
         raise Skip("behind a pooler no server session is the heartbeat's own")
     stage.enqueue("plain", gate="go")
     stage.worker("A", lease=2 * LEASE_SECONDS)
-    stage.until_reached(1)
+    stage.wait_for_checkpoint(1)
     stage.worker("B", lease=2 * LEASE_SECONDS)
-    ends = stage.facts.value("SELECT lease_until + interval '4 seconds' FROM django_pgqueue_job")
+    ends = stage.observer.value("SELECT lease_until + interval '4 seconds' FROM django_pgqueue_job")
     ended = 0
-    while stage.facts.value("SELECT clock_timestamp() < %s", ends):
-        ended += stage.facts.value(TERMINATE, "pgqueue worker-A%heartbeat")
+    while stage.observer.value("SELECT clock_timestamp() < %s", ends):
+        ended += stage.observer.value(TERMINATE, "pgqueue worker-A%heartbeat")
         pause(0.7)
     stage.record.event("for two leases: pg_terminate_backend on the heartbeat's session whenever it has one")
-    stage.record.figure("sessions ended", ended)
+    stage.record.measurement("sessions ended", ended)
     stage.check("the heartbeat had sessions to end", ended > 0, ended)
     stage.open_gate("go")
-    stage.until_state(1, "done", 1)
+    stage.wait_for_state(1, "done", 1)
     stage.stop_workers()
     invariants.check(stage)
 
 
 @scenarios.add("terminate-listener", "The loop's session, which listens, is ended: every job is found")
-def terminate_listener(stage: Stage) -> None:
+def terminate_listener(stage: ScenarioContext) -> None:
     if stage.place.pooled:
         raise Skip("behind a pooler no server session is the loop's own")
     stage.worker("A")
     (first,) = stage.enqueue("plain")
-    stage.until_state(first, "done", 1)
-    ended = stage.facts.value(TERMINATE, "pgqueue worker-A%loop")
+    stage.wait_for_state(first, "done", 1)
+    ended = stage.observer.value(TERMINATE, "pgqueue worker-A%loop")
     stage.record.event("pg_terminate_backend on the loop's session")
     stage.check("the loop had a session to end", ended == 1, ended)
     (second,) = stage.enqueue("plain")
-    stage.until_state(second, "done", 1)
+    stage.wait_for_state(second, "done", 1)
     stage.stop_workers()
     invariants.check(stage)
 
@@ -80,13 +80,13 @@ def terminate_listener(stage: Stage) -> None:
 @scenarios.add(
     "read-only", "The database turns read-only in the middle of a job, and back: the job ends once, as done"
 )
-def read_only(stage: Stage) -> None:
+def read_only(stage: ScenarioContext) -> None:
     jobs = [*stage.enqueue("outside", gate="go"), *stage.enqueue("plain")]
     worker = stage.worker("A", lease=60)
-    stage.until_reached(jobs[0])
+    stage.wait_for_checkpoint(jobs[0])
     try:
         _set_read_only(stage, "on")
-        _despite_read_only(stage, "INSERT INTO lab_gates VALUES ('go')")
+        _run_read_write(stage, "INSERT INTO lab_gates VALUES ('go')")
         worker.wait_for_output("database is unavailable")
         stage.record.event("worker-A has tried to write the job's ending")
         stage.check_value(
@@ -100,27 +100,27 @@ def read_only(stage: Stage) -> None:
         _set_read_only(stage, "off")
         worker.thaw()
     for job_id in jobs:
-        stage.until_state(job_id, "done", 1)
+        stage.wait_for_state(job_id, "done", 1)
     stage.stop_workers()
     stage.check_value("no attempt was recorded as failed", "SELECT count(*) FROM django_pgqueue_failure", 0)
     invariants.check(stage)
 
 
-def _set_read_only(stage: Stage, value: str) -> None:
+def _set_read_only(stage: ScenarioContext, value: str) -> None:
     statement = f'ALTER DATABASE "{stage.target.name}" SET default_transaction_read_only = {value}'
-    _despite_read_only(stage, statement)
+    _run_read_write(stage, statement)
     # All of them, its own at last: behind a pooler any server session may serve the worker next.
-    stage.facts.value(
+    stage.observer.value(
         "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE datname = current_database()"
         " AND pid <> pg_backend_pid() AND backend_type = 'client backend'"
     )
-    stage.facts.quietly("SELECT pg_terminate_backend(pg_backend_pid())")
-    stage.facts.reconnect()
+    stage.observer.run_unrecorded("SELECT pg_terminate_backend(pg_backend_pid())")
+    stage.observer.reconnect()
     stage.record.event("every session is ended, so that the new ones have it")
 
 
-def _despite_read_only(stage: Stage, statement: str) -> None:
+def _run_read_write(stage: ScenarioContext, statement: str) -> None:
     """Run a statement in a transaction that is not read-only; a SET would stay behind in a pooler's session."""
-    stage.facts.quietly("BEGIN READ WRITE")
-    stage.facts.run(statement)
-    stage.facts.quietly("COMMIT")
+    stage.observer.run_unrecorded("BEGIN READ WRITE")
+    stage.observer.run(statement)
+    stage.observer.run_unrecorded("COMMIT")

@@ -21,12 +21,12 @@ from typing import Any
 from django_pgqueue.jobs.claim import GRACE_AFTER_OUTAGE_SECONDS
 
 from .. import invariants
-from ..chaos import ABORTED, CONCURRENCY, MOST_SESSIONS, STRUCK, Chaos
+from ..chaos import ABORTED, CONCURRENCY, MAX_CONNECTIONS, CONNECTION_ERRORS, FaultInjector
 from ..scenario import Scenarios
 from ..servers import Server
-from ..stage import LEASE_SECONDS, TASKS, Stage
+from ..stage import LEASE_SECONDS, TASKS, ScenarioContext
 from ..waiting import pause, until
-from .dark import far_server
+from .dark import tcp_server
 
 scenarios = Scenarios("soak")
 
@@ -141,19 +141,19 @@ class LostLease:
     "Minutes of random faults, one each second: of workers, children, connections, commits and the server",
     by_default=False,
 )
-def soak(stage: Stage) -> None:
+def soak(stage: ScenarioContext) -> None:
     with ExitStack() as stack:
         server = None
         if stage.place.server is not None:
-            server = stack.enter_context(far_server(stage))
+            server = stack.enter_context(tcp_server(stage))
         _soak(stage, server)
 
 
-def _soak(stage: Stage, server: Server | None) -> None:
+def _soak(stage: ScenarioContext, server: Server | None) -> None:
     seconds = float(os.environ.get("PGQUEUE_SOAK_SECONDS", "600"))
     jobs = int(os.environ.get("PGQUEUE_SOAK_JOBS", "20000"))
     stage.record.event("PGQUEUE_SOAK_SECONDS and PGQUEUE_SOAK_JOBS set its length and its load")
-    chaos = Chaos(stage, server)
+    chaos = FaultInjector(stage, server)
     run = SoakRun(stage, chaos)
     began = time.monotonic()
     rounds = max(round(seconds / ROUND_SECONDS), 2)
@@ -163,25 +163,25 @@ def _soak(stage: Stage, server: Server | None) -> None:
         run.crash_worker(single_attempts=number % 2 == 1)
         stage.record.note(
             f"{time.monotonic() - began:6.0f} s: round {number + 1} of {rounds}, {run.enqueued} jobs enqueued,"
-            f" {chaos.struck.total()} faults"
+            f" {chaos.fault_counts.total()} faults"
         )
-    stage.until_all_ended(within=DRAINS_WITHIN)
-    chaos.tidy()
-    stage.record.figure("seconds", round(time.monotonic() - began, 1))
-    stage.record.figure("faults", dict(chaos.struck))
+    stage.wait_for_all_jobs(within=DRAINS_WITHIN)
+    chaos.clear_faults()
+    stage.record.measurement("seconds", round(time.monotonic() - began, 1))
+    stage.record.measurement("faults", dict(chaos.fault_counts))
     chaos.stop()
     run.check_recovery()
-    _conclude(stage, run.enqueued, chaos)
+    _check_results(stage, run.enqueued, chaos)
     invariants.check(stage)
 
 
 class SoakRun:
     """Drives the load and the faults, and collects the observations that the recovery checks need."""
 
-    def __init__(self, stage: Stage, chaos: Chaos) -> None:
+    def __init__(self, stage: ScenarioContext, chaos: FaultInjector) -> None:
         self._stage = stage
         self._chaos = chaos
-        self._clock_offset: float = stage.facts.value(NOW) - time.monotonic()
+        self._clock_offset: float = stage.observer.value(NOW) - time.monotonic()
         self._last_locked_at: dict[tuple[int, int], float] = {}  # By job ID and generation.
         self._crashed_at: dict[str, float] = {}  # By worker ID.
         self.enqueued = 0
@@ -195,8 +195,8 @@ class SoakRun:
             enqueued += self._enqueue([self._build_random_job() for _ in range(due - enqueued)])
             if elapsed >= faults + 1:
                 faults += 1
-                self._chaos.strike()
-            self._chaos.tidy()
+                self._chaos.inject_fault()
+            self._chaos.clear_faults()
             self._tick()
 
     def wait_for_healthy_workers(self) -> None:
@@ -205,10 +205,10 @@ class SoakRun:
 
         def are_healthy() -> bool:
             nonlocal unhealthy_at
-            self._chaos.tidy(all_of_it=True)
-            claiming = {worker for (worker,) in self._stage.facts.raw.execute(RECENTLY_CLAIMING_WORKERS)}
-            all_claim = all(seat.process.works and seat.process.id in claiming for seat in self._chaos.seats)
-            if not (all_claim and self._stage.facts.value(ONLY_BACKLOG_IS_READY)):
+            self._chaos.clear_faults(force=True)
+            claiming = {worker for (worker,) in self._stage.observer.raw.execute(RECENTLY_CLAIMING_WORKERS)}
+            all_claim = all(seat.process.is_ready and seat.process.id in claiming for seat in self._chaos.workers)
+            if not (all_claim and self._stage.observer.value(ONLY_BACKLOG_IS_READY)):
                 unhealthy_at = time.monotonic()
             return time.monotonic() - unhealthy_at > GRACE_AFTER_OUTAGE_SECONDS
 
@@ -220,8 +220,8 @@ class SoakRun:
         Args:
             single_attempts: Kill the worker during a burst of jobs with max_attempts=1, which it must not prefetch.
         """
-        facts = self._stage.facts
-        seat = self._stage.random.choice(self._chaos.seats)
+        facts = self._stage.observer
+        seat = self._stage.random.choice(self._chaos.workers)
         worker = seat.process.id
         if single_attempts:
             job = _build_job("filler", {"seconds": 0.2}, priority=max(PRIORITIES), max_attempts=1)
@@ -247,14 +247,14 @@ class SoakRun:
     def check_recovery(self) -> None:
         """Assert the recovery bound, and that no crash failed more than one job per slot."""
         stage = self._stage
-        lost = [LostLease(*row) for row in stage.facts.raw.execute(LOST_LEASES)]
+        lost = [LostLease(*row) for row in stage.observer.raw.execute(LOST_LEASES)]
         bounded = [lease for lease in lost if not lease.is_isolated]
-        stage.record.figure("lost leases", len(lost))
-        stage.record.figure("lost leases of isolated jobs", len(lost) - len(bounded))
+        stage.record.measurement("lost leases", len(lost))
+        stage.record.measurement("lost leases of isolated jobs", len(lost) - len(bounded))
         self._check_controlled_crashes(bounded)
         self._check_reclaim_delays([lease for lease in bounded if not lease.is_failed])
         failures = count_failures_per_crash(lost)
-        stage.record.figure("most jobs failed by one crash", max(failures.values(), default=0))
+        stage.record.measurement("most jobs failed by one crash", max(failures.values(), default=0))
         excessive = {worker: count for worker, count in failures.items() if count > CONCURRENCY}
         stage.check("no crash failed more than one job per slot", not excessive, excessive)
 
@@ -265,7 +265,7 @@ class SoakRun:
             if crashed_at is not None and lease.expired_at > crashed_at:
                 seconds = round(lease.recovered_at - crashed_at, 2)
                 durations[lease.worker] = max(durations.get(lease.worker, 0.0), seconds)
-        self._stage.record.figure("seconds to recover from each controlled crash", sorted(durations.values()))
+        self._stage.record.measurement("seconds to recover from each controlled crash", sorted(durations.values()))
         self._stage.check(
             f"the jobs of each controlled crash were recovered within the lease + {RECOVERY_SECONDS:g} s",
             durations and max(durations.values()) <= LEASE_SECONDS + RECOVERY_SECONDS,
@@ -274,7 +274,7 @@ class SoakRun:
 
     def _check_reclaim_delays(self, leases: Sequence[LostLease]) -> None:
         stage = self._stage
-        claim_times = dict(stage.facts.raw.execute(READY_CLAIM_TIMES).fetchall())
+        claim_times = dict(stage.observer.raw.execute(READY_CLAIM_TIMES).fetchall())
         fault_times = {
             worker: [at + self._clock_offset for at in self._chaos.fault_times[worker.rpartition("-")[0]]]
             for worker in claim_times
@@ -284,8 +284,8 @@ class SoakRun:
             locked_at = self._last_locked_at.get((lease.job_id, lease.generation), 0.0)
             delays[lease.job_id] = round(measure_reclaim_delay(lease, claim_times, fault_times, locked_at), 2)
         longest = max((lease.recovered_at - lease.expired_at for lease in leases), default=0.0)
-        stage.record.figure("most seconds from expiry to reclaim, including outages", round(longest, 2))
-        stage.record.figure(
+        stage.record.measurement("most seconds from expiry to reclaim, including outages", round(longest, 2))
+        stage.record.measurement(
             "most seconds that a healthy worker skipped an expired job", max(delays.values(), default=0)
         )
         late = [(job_id, delay) for job_id, delay in delays.items() if delay > RECOVERY_SECONDS]
@@ -300,14 +300,14 @@ class SoakRun:
 
     def _tick(self) -> None:
         """Refill the backlog, sample connections and row locks, and wait for one tick."""
-        facts = self._stage.facts
-        with suppress(*STRUCK):
+        facts = self._stage.observer
+        with suppress(*CONNECTION_ERRORS):
             ready = facts.value("SELECT count(*) FROM django_pgqueue_job WHERE state = 'ready'")
             job = _build_job(
                 "filler", {"seconds": BACKLOG_JOB_SECONDS}, priority=min(PRIORITIES), max_attempts=5
             )
             self._enqueue([job] * (BACKLOG_SIZE - ready))
-            self._chaos.count_sessions()
+            self._chaos.count_connections()
             for job_id, generation, now in facts.raw.execute(LOCKED_EXPIRED_JOBS):
                 self._last_locked_at[job_id, generation] = now
         pause(TICK_SECONDS)
@@ -328,9 +328,9 @@ class SoakRun:
         if not jobs:
             return 0
         try:
-            self._stage.facts.raw.execute(ENQUEUE, [json.dumps(jobs)])
-        except STRUCK:
-            self._stage.facts.reconnect()
+            self._stage.observer.raw.execute(ENQUEUE, [json.dumps(jobs)])
+        except CONNECTION_ERRORS:
+            self._stage.observer.reconnect()
             return 0
         self.enqueued += len(jobs)
         return len(jobs)
@@ -392,11 +392,11 @@ def _build_job(task: str, kwargs: dict[str, Any], *, priority: int, max_attempts
     return {"task": f"{TASKS}.{task}", "payload": payload, "priority": priority, "max_attempts": max_attempts}
 
 
-def _conclude(stage: Stage, enqueued: int, chaos: Chaos) -> None:
-    facts = stage.facts
-    there = facts.value("SELECT count(*) FROM django_pgqueue_job")
+def _check_results(stage: ScenarioContext, enqueued: int, chaos: FaultInjector) -> None:
+    facts = stage.observer
+    job_count = facts.value("SELECT count(*) FROM django_pgqueue_job")
     stage.check(
-        "zero lost: every job whose enqueue was confirmed is there", there >= enqueued, [there, enqueued]
+        "zero lost: every job whose enqueue was confirmed is there", job_count >= enqueued, [job_count, enqueued]
     )
     not_done = [job_id for (job_id,) in facts.raw.execute(UNEXPLAINED_OUTCOMES)]
     stage.check(
@@ -406,15 +406,15 @@ def _conclude(stage: Stage, enqueued: int, chaos: Chaos) -> None:
     )
     stage.check(
         "every worker that was asked to stop ended with 0; only one whose job held the interpreter was aborted",
-        set(chaos.exit_codes) <= {0, ABORTED} and chaos.exit_codes[ABORTED] <= chaos.struck["hog"],
+        set(chaos.exit_codes) <= {0, ABORTED} and chaos.exit_codes[ABORTED] <= chaos.fault_counts["hog"],
         dict(chaos.exit_codes),
     )
     stage.check(
-        f"no worker had more than {MOST_SESSIONS} sessions for longer than the server believes in a lost one",
-        not chaos.crowded,
-        chaos.crowded,
+        f"no worker had more than {MAX_CONNECTIONS} sessions for longer than the server believes in a lost one",
+        not chaos.connection_violations,
+        chaos.connection_violations,
     )
-    stage.record.figure("most sessions of one worker", chaos.most_sessions)
+    stage.record.measurement("most sessions of one worker", chaos.peak_connections)
     for text, statement in STARTS.items():
         found = [row[0] for row in facts.raw.execute(statement).fetchall()]
         stage.check(text, not found, {"ids": found[:20], "count": len(found)})
@@ -441,4 +441,4 @@ def _conclude(stage: Stage, enqueued: int, chaos: Chaos) -> None:
         " FROM django_pgqueue_failure GROUP BY 1) AS f",
     }
     for name, statement in figures.items():
-        stage.record.figure(name, facts.value(statement))
+        stage.record.measurement(name, facts.value(statement))

@@ -14,27 +14,27 @@ import psycopg
 
 from .. import invariants
 from ..scenario import Scenarios
-from ..stage import LEASE_SECONDS, Stage
+from ..stage import LEASE_SECONDS, ScenarioContext
 from ..target import Target
 
 scenarios = Scenarios("surroundings")
 
-OFF = "10m"
+CLOCK_SKEW = "10m"
 
 
 @scenarios.add(
-    "clocks", f"Workers whose clocks are {OFF} ahead and behind: only the database's clock judges a lease"
+    "clocks", f"Workers whose clocks are {CLOCK_SKEW} ahead and behind: only the database's clock judges a lease"
 )
-def clocks(stage: Stage) -> None:
-    faketime = stage.need("faketime")
+def clocks(stage: ScenarioContext) -> None:
+    faketime = stage.require_program("faketime")
     stage.enqueue("outside", 2, gate="long")
     stage.enqueue("plain", 10)
-    stage.worker("A", concurrency=4, env=_clock(faketime, f"+{OFF}"))
-    stage.worker("B", concurrency=4, env=_clock(faketime, f"-{OFF}"))
-    stage.record.event(f"worker-A's clock is {OFF} ahead, worker-B's {OFF} behind")
+    stage.worker("A", concurrency=4, env=_get_faketime_env(faketime, f"+{CLOCK_SKEW}"))
+    stage.worker("B", concurrency=4, env=_get_faketime_env(faketime, f"-{CLOCK_SKEW}"))
+    stage.record.event(f"worker-A's clock is {CLOCK_SKEW} ahead, worker-B's {CLOCK_SKEW} behind")
     for job_id in (1, 2):
-        stage.until_reached(job_id)
-    stage.until_row(
+        stage.wait_for_checkpoint(job_id)
+    stage.wait_for_query(
         "the long jobs have outlasted their first lease twice",
         "SELECT clock_timestamp() > max(started_at) + %s * interval '1 second' FROM django_pgqueue_job WHERE id <= 2",
         3 * LEASE_SECONDS,
@@ -43,8 +43,8 @@ def clocks(stage: Stage) -> None:
     stage.check_value("nothing was reclaimed", "SELECT count(*) FROM django_pgqueue_failure", 0)
     stage.check_value("no write was refused", "SELECT count(*) FROM django_pgqueue_rejection", 0)
     (orphan,) = stage.enqueue("outside", gate="orphan")
-    stage.until_reached(orphan)
-    stage.record.figure("the wrong clock of", _owner(stage, orphan))
+    stage.wait_for_checkpoint(orphan)
+    stage.record.measurement("the wrong clock of", _owner(stage, orphan))
     for process in stage.processes:
         if _owner(stage, orphan) == process.name:
             process.kill()
@@ -53,13 +53,13 @@ def clocks(stage: Stage) -> None:
     stage.record.event("SIGKILL to the worker that runs one more job; the other takes over")
     stage.open_gate("orphan")
     stage.open_gate("long")
-    stage.until_all_ended()
+    stage.wait_for_all_jobs()
     stage.check_value(
         "the orphan was reclaimed once, when its lease had expired",
         f"SELECT generation FROM django_pgqueue_job WHERE id = {orphan}",
         2,
     )
-    early = stage.facts.value(
+    early = stage.observer.value(
         "SELECT count(*) FROM django_pgqueue_failure WHERE kind = 'lease_expired'"
         " AND created_at < substring(message from "
         "'expired at (.+?);')::timestamptz"
@@ -70,18 +70,18 @@ def clocks(stage: Stage) -> None:
 
 
 @scenarios.add("pgbouncer", "Workers behind pgbouncer in transaction mode: jobs, a SIGKILL, and nothing lost")
-def pgbouncer(stage: Stage) -> None:
-    pooled = _start_pgbouncer(stage, stage.need("pgbouncer"))
+def pgbouncer(stage: ScenarioContext) -> None:
+    pooled = _start_pgbouncer(stage, stage.require_program("pgbouncer"))
     for task in ("plain", "fenced", "transactional"):
         stage.enqueue(task, 40, seconds=0.02)
-    doomed = stage.worker("A", via=pooled, concurrency=4, listen=False)
-    stage.until_row(
+    victim = stage.worker("A", via=pooled, concurrency=4, listen=False)
+    stage.wait_for_query(
         "some jobs are done", "SELECT count(*) >= 10 FROM django_pgqueue_job WHERE state = 'done'"
     )
-    doomed.kill()
+    victim.kill()
     stage.record.event("SIGKILL to worker-A")
     stage.worker("B", via=pooled, concurrency=4, listen=False)
-    stage.until_all_ended(within=timedelta(minutes=1))
+    stage.wait_for_all_jobs(within=timedelta(minutes=1))
     stage.stop_workers()
     stage.check_value(
         "every job is done", "SELECT count(*) FROM django_pgqueue_job WHERE state = 'done'", 120
@@ -89,7 +89,7 @@ def pgbouncer(stage: Stage) -> None:
     invariants.check(stage)
 
 
-def _clock(faketime: str, offset: str) -> dict[str, str]:
+def _get_faketime_env(faketime: str, offset: str) -> dict[str, str]:
     """Return what makes a process see another wall clock, as faketime itself would set it; not its monotonic clock."""
     shown = subprocess.run(
         [faketime, "-m", "-f", offset, "env"], capture_output=True, text=True, check=True
@@ -99,12 +99,12 @@ def _clock(faketime: str, offset: str) -> dict[str, str]:
     return {**env, "FAKETIME_DONT_FAKE_MONOTONIC": "1", "DONT_FAKE_MONOTONIC": "1"}
 
 
-def _owner(stage: Stage, job_id: int) -> str:
-    worker = str(stage.facts.value("SELECT worker_ids[1] FROM django_pgqueue_job WHERE id = %s", job_id))
+def _owner(stage: ScenarioContext, job_id: int) -> str:
+    worker = str(stage.observer.value("SELECT worker_ids[1] FROM django_pgqueue_job WHERE id = %s", job_id))
     return worker.rpartition("-")[0]
 
 
-def _start_pgbouncer(stage: Stage, program: str) -> Target:
+def _start_pgbouncer(stage: ScenarioContext, program: str) -> Target:
     """Start a pgbouncer of its own before the disposable database; return the way through it."""
     port = _free_port()
     passed_on = ("host", "port", "user", "password")
@@ -118,26 +118,26 @@ def _start_pgbouncer(stage: Stage, program: str) -> Target:
     )
     user = None
     if os.geteuid() == 0:  # pgbouncer refuses root
-        user = _who_reaches(stage.target)
+        user = _get_socket_owner(stage.target)
         for path in (stage.place.folder, stage.folder):
             path.chmod(0o711)
         os.chown(settings, pwd.getpwnam(user).pw_uid, -1)
     process = stage.process("pgbouncer", [program, str(settings)], env=dict(os.environ), user=user)
     stage.record.event("pgbouncer started: pool_mode = transaction, 4 server connections")
     changes = {"host": "127.0.0.1", "port": str(port), "sslmode": "disable"}
-    target = stage.target.without("hostaddr").but(**changes)
-    stage.until("pgbouncer lets the lab in", lambda: _answers(target) or process.returncode is not None)
+    target = stage.target.without("hostaddr").with_params(**changes)
+    stage.until("pgbouncer lets the lab in", lambda: _can_connect(target) or process.returncode is not None)
     return target
 
 
-def _answers(target: Target) -> bool:
+def _can_connect(target: Target) -> bool:
     with suppress(psycopg.OperationalError):
         target.connect().close()
         return True
     return False
 
 
-def _who_reaches(target: Target) -> str:
+def _get_socket_owner(target: Target) -> str:
     """Return a user other than root that may open the server's socket: its owner."""
     host = target.params["host"]
     if host.startswith("/") and (owner := Path(host, f".s.PGSQL.{target.params['port']}").stat().st_uid):

@@ -65,7 +65,7 @@ def test_forked_process_does_not_take_idle_connection(stage: Stage) -> None:
 def test_silently_dropped_connection_costs_no_attempt(lonely: Stage, proxy: Proxy) -> None:
     worker = behind(lonely, proxy, *FLAGS)
     pid = run(lonely, "ask")
-    assert proxy.darken("job 0") == 1
+    assert proxy.blackhole("job 0") == 1
     lonely.stays(
         lambda: bool(lonely.sessions(worker, "job")), PING_AFTER_SECONDS, "the connection stays open"
     )

@@ -35,7 +35,7 @@ def within(seconds: float) -> Iterator[None]:
 
 def cut_the_power(proxy: Proxy, worker: Worker) -> None:
     """Let the worker's host be gone: no packet of it comes any more, and none is answered."""
-    assert proxy.darken() > 0
+    assert proxy.blackhole() > 0
     worker.kill()
 
 
@@ -92,7 +92,7 @@ def test_a_service_whose_session_is_dark_goes_on_with_a_new_one_and_the_old_one_
     lonely.wait_note("started", held)
     lonely.wait(lambda: len(lonely.sessions(worker, role)) == 1, "the session is there")
     (before,) = lonely.sessions(worker, role)
-    assert proxy.darken(role, requests=direction == "requests", replies=direction == "replies") == 1
+    assert proxy.blackhole(role, requests=direction == "requests", replies=direction == "replies") == 1
     lonely.wait(
         lambda: [row["pid"] != before["pid"] for row in lonely.sessions(worker, role)] == [True],
         lambda: f"the session is replaced; {lonely.sessions(worker, role)}\n{lonely.logs()}",
@@ -119,7 +119,7 @@ def test_a_heartbeat_whose_session_is_dark_loses_no_lease_of_a_few_seconds(
     lonely.worker(*lease, name="thief")
     for _ in range(2):
         before = lonely.job(held)["lease_until"]
-        assert proxy.darken("heartbeat") > 0
+        assert proxy.blackhole("heartbeat") > 0
         lonely.wait(
             lambda before=before: lonely.job(held)["lease_until"] > before, "it is renewed", seconds=20
         )
@@ -156,8 +156,8 @@ def test_a_lost_reply_to_a_jobs_own_commit_is_settled_by_its_row_and_frees_the_s
     job = lonely.enqueue(task)
     assert trap.caught.wait(60)
     # The thread of an async task's synchronous parts gives its session the worker's name after it is open.
-    assert proxy.darken("" if task == "acomplete_at_once" else "job 0", requests=False) == 1
-    trap.let_go()
+    assert proxy.blackhole("" if task == "acomplete_at_once" else "job 0", requests=False) == 1
+    trap.forward()
     later = lonely.enqueue("mark")
     lonely.wait_state(later, "done", seconds=15)
     assert lonely.brief(job) == expected
@@ -175,8 +175,8 @@ def test_a_child_process_settles_a_lost_reply_to_its_jobs_own_commit_by_itself(
     trap = proxy.set_trap(END, at="reply")
     job = lonely.enqueue("complete_at_once")
     assert trap.caught.wait(60)
-    assert proxy.darken("job", requests=False) == 1
-    trap.let_go()
+    assert proxy.blackhole("job", requests=False) == 1
+    trap.forward()
     lonely.wait_state(lonely.enqueue("mark"), "done", seconds=15)
     assert lonely.brief(job) == ("done", 1, 1)
     assert (lonely.failures(job), lonely.rejections(job)) == ([], [])
@@ -193,8 +193,8 @@ def test_a_lost_reply_to_the_commit_of_a_fence_is_an_error_of_the_job_which_runs
     lonely.sql("CREATE TABLE IF NOT EXISTS fenced_note (job_id bigint)")
     job = lonely.enqueue("note_under_a_fence")
     assert trap.caught.wait(60)
-    proxy.darken("job 0", requests=False)
-    trap.let_go()
+    proxy.blackhole("job 0", requests=False)
+    trap.forward()
     lonely.wait_state(job, "done", seconds=20)
     assert lonely.brief(job) == ("done", 2, 2)
     assert lonely.failures(job) == [(1, "error", "django.db.utils.OperationalError")]

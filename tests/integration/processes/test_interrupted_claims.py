@@ -39,7 +39,7 @@ def test_no_job_is_lost_or_run_twice_whichever_part_of_the_exchange_the_server_h
     if way == "cut":
         trap.drop()
     else:
-        trap.swallow()
+        trap.blackhole()
     lonely.wait_all_done(JOBS, seconds=60)
     assert len(lonely.notes("ran")) == JOBS
     assert lonely.count("django_pgqueue_failure") == lonely.count("django_pgqueue_rejection") == 0

@@ -112,7 +112,7 @@ def test_a_batch_does_not_end_before_it_has_run_what_was_locked(stage: Stage, lo
     with stage.connect() as outsider, outsider.transaction():
         outsider.execute(lock)
         worker = stage.worker("--batch", "--lease", "4", wait=False)
-        worker.wait_for(lambda: worker.has_said_its_id, what="it has started")
+        worker.wait_for(lambda: worker.has_printed_id, what="it has started")
         threading.Event().wait(2.5)
         assert worker.returncode is None
     assert worker.wait() == 0

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.project.lab.runs import Run, lab_command
+from tests.project.lab.runs import LabResult, lab_command
 
 
 @pytest.fixture(scope="session")
@@ -18,10 +18,10 @@ def server_url() -> str:
 
 
 @pytest.fixture
-def lab(tmp_path: Path, server_url: str) -> Callable[..., Run]:
+def lab(tmp_path: Path, server_url: str) -> Callable[..., LabResult]:
     """Give a function that runs `manage.py pgqueue_lab FLAGS`."""
 
-    def run(*flags: str, url: str = server_url) -> Run:
+    def run(*flags: str, url: str = server_url) -> LabResult:
         path = tmp_path / "evidence.json"
         path.unlink(missing_ok=True)
         done = subprocess.run(
@@ -33,6 +33,6 @@ def lab(tmp_path: Path, server_url: str) -> Callable[..., Run]:
             text=True,
             timeout=60,
         )
-        return Run(done.returncode, done.stdout, json.loads(path.read_text()) if path.exists() else {})
+        return LabResult(done.returncode, done.stdout, json.loads(path.read_text()) if path.exists() else {})
 
     return run

@@ -12,7 +12,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 @dataclass(frozen=True)
-class Run:
+class LabResult:
     """What one run of the command printed, returned and wrote."""
 
     code: int
@@ -34,7 +34,7 @@ def dsn(url: str, name: str | None = None) -> str:
     return parts._replace(scheme="postgresql", path=f"/{name}" if name else parts.path).geturl()
 
 
-def exists(url: str, name: str) -> bool:
+def database_exists(url: str, name: str) -> bool:
     """Whether the server has a database of this name."""
     with psycopg.connect(dsn(url, "postgres"), autocommit=True) as session:
         return bool(session.execute("SELECT FROM pg_database WHERE datname = %s", [name]).rowcount)

@@ -7,7 +7,7 @@ import psycopg
 import pytest
 
 from testproject.lab.proxy import Proxy
-from testproject.lab.target import configured
+from testproject.lab.target import get_configured_target
 
 
 @pytest.mark.django_db
@@ -15,7 +15,7 @@ from testproject.lab.target import configured
 def test_other_connections_fail_until_trap_is_released(at: str) -> None:
     with (
         ThreadPoolExecutor(1) as executor,
-        Proxy(configured("default")) as proxy,
+        Proxy(get_configured_target("default")) as proxy,
         closing(proxy.target.connect()) as writer,
         closing(proxy.target.connect()) as other,
     ):
@@ -31,6 +31,6 @@ def test_other_connections_fail_until_trap_is_released(at: str) -> None:
             with pytest.raises(psycopg.OperationalError):
                 proxy.target.connect()
         finally:
-            trap.let_go()
+            trap.forward()
             commit.result(30)
         proxy.target.connect().close()

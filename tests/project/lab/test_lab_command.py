@@ -14,16 +14,16 @@ import pytest
 
 from testproject.lab.evidence import SCHEMA
 from testproject.lab.scenarios import ALL
-from tests.project.lab.runs import ROOT, Run, dsn, exists, lab_command
+from tests.project.lab.runs import ROOT, LabResult, dsn, database_exists, lab_command
 
 COMMITTED = ROOT / "docs" / "evidence"
 # Tables of the lab and of the queue, all of which the scenarios fill.
-TAKEN = ["django_pgqueue_job", "lab_article_effect", "lab_article_job", "lab_effects"]
+EXISTING_TABLES = ["django_pgqueue_job", "lab_article_effect", "lab_article_job", "lab_effects"]
 QUICK = "skip-locked,stale-completion,late-completion,stale-writes"
 
 
 @pytest.fixture
-def inhabited_database(server_url: str) -> Iterator[str]:
+def populated_database(server_url: str) -> Iterator[str]:
     """Give the address of a database that has tables of the names that the lab uses, with rows."""
     name = f"inhabited_{secrets.token_hex(4)}"
     parts = server_url.partition("?")
@@ -31,65 +31,65 @@ def inhabited_database(server_url: str) -> Iterator[str]:
         session.execute(f"CREATE DATABASE {name}")
         try:
             with psycopg.connect(dsn(server_url, name), autocommit=True) as inside:
-                for table in TAKEN:
+                for table in EXISTING_TABLES:
                     inside.execute(f"CREATE TABLE {table} AS SELECT 1 AS id, 'precious' AS word")
             yield f"{parts[0].rpartition('/')[0]}/{name}{parts[1]}{parts[2]}"
         finally:
             session.execute(f"DROP DATABASE {name} WITH (FORCE)")
 
 
-def test_the_articles_scenarios_hold_and_leave_evidence(lab: Callable[..., Run], server_url: str) -> None:
+def test_article_scenarios_pass_and_write_evidence(lab: Callable[..., LabResult], server_url: str) -> None:
     run = lab("--only", QUICK, "--seed", "7")
     assert run.code == 0, run.output
     assert "claim gets job 2 at generation 1" in run.output
     assert "4 passed, 0 failed, 0 skipped" in run.output
     assert run.evidence["verdict"] == "passed"
     assert [scenario["name"] for scenario in run.evidence["scenarios"]] == QUICK.split(",")
-    assert not exists(server_url, run.evidence["volatile"]["database"])
+    assert not database_exists(server_url, run.evidence["volatile"]["database"])
 
 
 @pytest.mark.slow
-def test_a_real_worker_and_the_proxy_settle_a_lost_reply(lab: Callable[..., Run]) -> None:
+def test_worker_recovers_from_lost_claim_reply(lab: Callable[..., LabResult]) -> None:
     run = lab("--only", "lost-claim-reply", "--no-listen")
     assert run.code == 0, run.output
     assert run.evidence["settings"]["listen"] is False
 
 
 @pytest.mark.nightly
-def test_a_limit_outlives_the_workers_that_hold_its_places(lab: Callable[..., Run]) -> None:
+def test_limit_and_paused_queue_scenarios_pass(lab: Callable[..., LabResult]) -> None:
     run = lab("--only", "limit-killed-holder,limit-crash-before-admission,paused-queue")
     assert run.code == 0, run.output
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("name", [scenario.name for scenario in ALL if scenario.group == "flows"])
-def test_flows_and_schedules_outlive_the_workers_that_carry_them_on(
-    lab: Callable[..., Run], name: str
+def test_workflows_and_schedules_survive_worker_crashes(
+    lab: Callable[..., LabResult], name: str
 ) -> None:
     run = lab("--only", name)
     assert run.code == 0, run.output
 
 
 @pytest.mark.nightly
-def test_two_runs_differ_only_where_the_evidence_says_so(lab: Callable[..., Run]) -> None:
+def test_runs_with_same_seed_differ_only_in_volatile_section(lab: Callable[..., LabResult]) -> None:
     first, second = (lab("--only", f"{QUICK},double-run", "--seed", "7") for _ in range(2))
     assert first.stable == second.stable
     assert first.evidence["volatile"] != second.evidence["volatile"]
 
 
 @pytest.mark.slow
-def test_existing_tables_are_not_touched(lab: Callable[..., Run], inhabited_database: str) -> None:
-    run = lab("--only", "skip-locked,late-completion,double-run", url=inhabited_database)
+def test_existing_tables_are_not_touched(lab: Callable[..., LabResult], populated_database: str) -> None:
+    run = lab("--only", "skip-locked,late-completion,double-run", url=populated_database)
     assert run.code == 0, run.output
-    with psycopg.connect(dsn(inhabited_database)) as session:
+    with psycopg.connect(dsn(populated_database)) as session:
         tables = session.execute("SELECT relname FROM pg_stat_user_tables ORDER BY 1").fetchall()
-        assert [name for (name,) in tables] == TAKEN
+        assert [name for (name,) in tables] == EXISTING_TABLES
         for (name,) in tables:
             assert session.execute(f"SELECT * FROM {name}").fetchall() == [(1, "precious")]
 
 
 @pytest.mark.slow
-def test_ctrl_c_is_a_failure_that_leaves_nothing_behind(tmp_path: Path, server_url: str) -> None:
+def test_ctrl_c_fails_run_and_drops_database(tmp_path: Path, server_url: str) -> None:
     path = tmp_path / "evidence.json"
     with subprocess.Popen(
         lab_command("--step", "--only", "skip-locked", "--evidence", str(path)),
@@ -108,18 +108,18 @@ def test_ctrl_c_is_a_failure_that_leaves_nothing_behind(tmp_path: Path, server_u
     assert process.returncode == 130, rest
     evidence = json.loads(path.read_text())
     assert (evidence["verdict"], evidence["interrupted"]) == ("failed", True)
-    assert not exists(server_url, evidence["volatile"]["database"])
+    assert not database_exists(server_url, evidence["volatile"]["database"])
 
 
-def test_an_unknown_scenario_is_wrong_usage(lab: Callable[..., Run]) -> None:
+def test_unknown_scenario_is_usage_error(lab: Callable[..., LabResult]) -> None:
     run = lab("--only", "no-such-thing")
     assert run.code == 2
     assert "no scenario is called no-such-thing" in run.output
 
 
 @pytest.mark.slow
-def test_a_scenario_that_cannot_run_here_is_skipped_with_its_reason_and_never_passes(
-    lab: Callable[..., Run],
+def test_unsupported_scenario_is_skipped_with_reason(
+    lab: Callable[..., LabResult],
 ) -> None:
     run = lab("--only", "server-restart")
     assert run.code == 3
@@ -131,7 +131,7 @@ def test_a_scenario_that_cannot_run_here_is_skipped_with_its_reason_and_never_pa
     assert run.evidence["verdict"] == "failed"
 
 
-def test_the_list_names_every_scenario_once() -> None:
+def test_list_option_prints_each_scenario_once() -> None:
     done = subprocess.run(lab_command("--list"), capture_output=True, text=True, check=True)
     names = [line.split()[1] for line in done.stdout.splitlines()]
     assert names == [scenario.name for scenario in ALL]
@@ -139,7 +139,7 @@ def test_the_list_names_every_scenario_once() -> None:
 
 
 @pytest.mark.slow
-def test_new_evidence_and_the_committed_one_follow_the_schema(lab: Callable[..., Run]) -> None:
+def test_new_and_committed_evidence_files_match_schema(lab: Callable[..., LabResult]) -> None:
     schema = json.loads(SCHEMA.read_text())
     validator = jsonschema.Draft202012Validator
     validator.check_schema(schema)

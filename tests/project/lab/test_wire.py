@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from testproject.lab.wire import Requests
+from testproject.lab.wire import RequestParser
 
 SSL = struct.pack("!II", 8, 80877103)
 STARTUP = struct.pack("!II", 8 + 9, 196608) + b"user\0a\0\0\0"
@@ -25,12 +25,12 @@ STREAM = SSL + STARTUP + QUERY + PARSE + SYNC + BIND + SYNC + UNNAMED + BIND
 
 
 @pytest.mark.parametrize("size", [1, 2, 7, 50, len(STREAM)])
-def test_the_statements_of_a_stream_are_found_however_it_is_cut(size: int) -> None:
-    requests = Requests()
+def test_statements_are_parsed_for_any_chunk_size(size: int) -> None:
+    requests = RequestParser()
     found = b" ".join(
-        said
+        sql
         for start in range(0, len(STREAM), size)
-        for _, said in requests.feed(STREAM[start : start + size])
+        for _, sql in requests.feed(STREAM[start : start + size])
     )
     assert found.count(b"BEGIN") == 1
     assert found.count(b"UPDATE kept") == 3  # sent once, and run twice by its name

@@ -19,7 +19,7 @@ from tempfile import TemporaryDirectory
 from psycopg.conninfo import conninfo_to_dict
 
 from testproject import embedded
-from testproject.lab.target import Target, disposable
+from testproject.lab.target import Target, temporary_database
 
 ROOT = Path(__file__).parents[3]
 # What depends on how it was installed; the README's command runs all.
@@ -61,7 +61,7 @@ def run_a_job(wheel: Path, folder: Path) -> None:
     """Install the wheel alone, and let a worker of a new project do a job. Raises AssertionError if it has not."""
     programs = environment(folder / "venv", str(wheel))
     server = embedded.database_url(ROOT / ".pgdata", os.environ.get("PGQUEUE_DATABASE_URL", ""))
-    with disposable(Target(params=conninfo_to_dict(server))) as database:
+    with temporary_database(Target(params=conninfo_to_dict(server))) as database:
         env = {**bare(), "SITE_DATABASE": json.dumps(database.settings())}
 
         def run(*command: str) -> None:

@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 from psycopg.conninfo import conninfo_to_dict
 
 from testproject import MANAGE, embedded
-from testproject.lab.target import Target, disposable
+from testproject.lab.target import Target, temporary_database
 from tests.support.stage import Stage
 
 ROOT = Path(__file__).parents[3]
@@ -45,7 +45,7 @@ def main() -> None:
     server = embedded.database_url(ROOT / ".pgdata", os.environ.get("PGQUEUE_DATABASE_URL", ""))
     with (
         TemporaryDirectory(prefix="limits-") as folder,
-        disposable(Target(params=conninfo_to_dict(server))) as database,
+        temporary_database(Target(params=conninfo_to_dict(server))) as database,
     ):
         stage = Stage(urlsplit(server)._replace(path=f"/{database.name}").geturl(), Path(folder))
         try:

@@ -14,11 +14,11 @@ from django_pgqueue.db.routing import queue_database
 from django_pgqueue.management.base import PipeSafeCommand, parse_integer, usage_error
 
 from ...keys import wait_for_key
-from ...runner import FAILED, INTERRUPTED, NOTHING_RAN, UnknownScenario, Wish, chosen, run
+from ...runner import FAILED, INTERRUPTED, NOTHING_RAN, UnknownScenario, LabOptions, select_scenarios, run
 from ...scenarios import ALL
 from ...target import NoServer
 
-MEANING = {
+EXIT_MESSAGES = {
     FAILED: "not every assertion held",
     NOTHING_RAN: "every scenario was skipped",
     INTERRUPTED: "interrupted",
@@ -63,17 +63,17 @@ class Command(PipeSafeCommand):
                 self.stdout.write(f"{scenario.group:<12} {scenario.name:<28} {title}")
             return
         try:
-            code = run(_wish(options), cast(IO[str], self.stdout._out))
+            code = run(_parse_options(options), cast(IO[str], self.stdout._out))
         except (NoServer, OperationalError) as error:
             raise usage_error(f"no server to work on: {error}") from None
         if code:
-            raise CommandError(MEANING[code], returncode=code)
+            raise CommandError(EXIT_MESSAGES[code], returncode=code)
 
 
-def _wish(options: dict[str, Any]) -> Wish:
+def _parse_options(options: dict[str, Any]) -> LabOptions:
     names = [name.strip() for name in options["only"].split(",")] if options["only"] else None
     try:
-        scenarios = chosen(names)
+        scenarios = select_scenarios(names)
     except UnknownScenario as error:
         raise usage_error(f"--only: {error}") from None
     using = options["database"] or queue_database()
@@ -84,7 +84,7 @@ def _wish(options: dict[str, Any]) -> Wish:
     seed = random.randrange(2**31)
     if options["seed"] is not None:
         seed = parse_integer("--seed", options["seed"], Bound(None, 0, 2**63))
-    return Wish(
+    return LabOptions(
         using=using,
         scenarios=scenarios,
         seed=seed,

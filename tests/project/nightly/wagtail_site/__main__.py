@@ -21,7 +21,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from testproject import embedded
 from testproject.lab.processes import Process
-from testproject.lab.target import Target, disposable
+from testproject.lab.target import Target, temporary_database
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[3]
@@ -32,7 +32,7 @@ def main() -> None:
     server = embedded.database_url(ROOT / ".pgdata", os.environ.get("PGQUEUE_DATABASE_URL", ""))
     with (
         TemporaryDirectory(prefix="wagtail-") as folder,
-        disposable(Target(params=conninfo_to_dict(server))) as database,
+        temporary_database(Target(params=conninfo_to_dict(server))) as database,
     ):
         programs = install(Path(folder, "venv"))
         work(programs, make_site(programs, Path(folder, "site")), database)
