@@ -1,1 +1,1 @@
-"""Scenarios that prove the queue's guarantees on a real server, with real faults, and keep the evidence."""
+"""Fault injection scenarios that test the queue's guarantees on a real server and record the evidence."""

@@ -1,4 +1,4 @@
-"""The app that the lab's own worker processes have installed: they die with the lab."""
+"""The Django app installed in the lab's worker processes."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from django_pgqueue.worker.pools.spawn import die_with_parent
 
 
 class LabConfig(AppConfig):
-    """Ends this process, even while it is stopped, when the lab that started it is gone (Linux)."""
+    """Kills a worker process, even a paused one, when the lab that started it exits (Linux only)."""
 
     name = "testproject.lab"
     label = "pgqueue_lab"
 
     def ready(self) -> None:
-        """Ask the kernel for SIGKILL at the parent's death; a worker's own child is the worker's to end."""
+        """Request SIGKILL on the parent's exit if the parent is the lab. Workers manage their own children."""
         parent = os.getppid()
         if str(parent) == os.environ.get("PGQUEUE_LAB_PARENT"):
             die_with_parent(parent)

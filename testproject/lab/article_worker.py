@@ -1,8 +1,8 @@
-"""A worker that lacks what its flags do not give it: `article_worker.py NAME [--heartbeat] [--fence] [--key]`.
+"""A minimal standalone worker: `article_worker.py NAME [--heartbeat] [--fence] [--key]`.
 
-After "Your SKIP LOCKED Queue Can Run a Job Twice. Heartbeats and Fencing Tokens Make It Safe", in this project's
-words: each flag is one of that article's three fixes. Run as a script in a process of its own; it knows nothing of
-the package. The time that a job takes is not slept away: the job waits at gates that the lab opens.
+Each flag enables one of the three fixes in the article "Your SKIP LOCKED Queue Can Run a Job Twice.
+Heartbeats and Fencing Tokens Make It Safe". The script does not use django_pgqueue. To simulate slow work, a
+job waits at gates that the lab opens.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ MAIL = "INSERT INTO lab_mails (key) VALUES (%s) ON CONFLICT (key) DO UPDATE SET 
 
 
 class Superseded(Exception):
-    """The job has moved on to a later attempt."""
+    """Raised when this attempt has lost the job's lease."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,14 +59,14 @@ class Attempt:
 
 
 class Worker:
-    """Claims jobs on a session of its own and runs them one by one."""
+    """Claims and runs jobs one at a time on a dedicated connection."""
 
     def __init__(self, name: str, flags: set[str], database: dict[str, Any]) -> None:
         self._name, self._flags, self._database = name, flags, database
         self._session = self._connect(f"article {name}")
 
     def work(self) -> None:
-        """Go on until killed, or until the lab is gone."""
+        """Run jobs until the process is killed or the lab exits."""
         lab = os.getppid()
         while os.getppid() == lab:
             params = {"worker": self._name, "lease": LEASE_SECONDS}
@@ -81,10 +81,10 @@ class Worker:
                 self._record_checkpoint(claim, "lost")
 
     def _run(self, claim: Attempt) -> None:
-        """Render, send the mail, finish."""
+        """Simulate rendering a receipt, send the email, and complete the job."""
         with self._keep_lease(claim) as lost:
             self._wait_for_gate(claim, "render", lost)
-            # The last look before the end; whatever comes now can still find the lease lost.
+            # This is the last lease check. The lease can still be lost after it.
             if lost.is_set():
                 raise Superseded
             receipt = f"job-{claim.id}" if "--key" in self._flags else f"attempt-{claim.attempt}"
@@ -94,7 +94,9 @@ class Worker:
             self._record_checkpoint(claim, "finished")
 
     def _finish(self, claim: Attempt) -> None:
-        """Have the effect and complete: blindly, or in one transaction that the attempt's number guards."""
+        """Write the effect and complete the job. With --fence, check the fencing token in the same
+        transaction.
+        """
         if "--fence" not in self._flags:
             self._session.execute(EFFECT, asdict(claim))
             self._session.execute(UNFENCED, asdict(claim))
@@ -106,7 +108,9 @@ class Worker:
 
     @contextmanager
     def _keep_lease(self, claim: Attempt) -> Iterator[threading.Event]:
-        """Keep the lease while the block runs, if there is a heartbeat; the event tells that it is lost."""
+        """With --heartbeat, renew the lease during the block. Yield an event that is set if the lease is
+        lost.
+        """
         stopped, lost = threading.Event(), threading.Event()
         heartbeat = threading.Thread(target=self._renew_lease, args=(claim, stopped, lost), daemon=True)
         if "--heartbeat" in self._flags:
@@ -119,7 +123,7 @@ class Worker:
                 heartbeat.join()
 
     def _renew_lease(self, claim: Attempt, stopped: threading.Event, lost: threading.Event) -> None:
-        """Renew on a session of its own. A refused renewal and a lost session both count as a lost lease."""
+        """Renew the lease on a separate connection. Set `lost` on a rejection or a database error."""
         try:
             with self._connect(f"article {self._name} heartbeat") as session:
                 renewed = True
@@ -131,7 +135,7 @@ class Worker:
             lost.set()
 
     def _record_checkpoint(self, claim: Attempt, point: str) -> None:
-        """Tell the lab where this attempt is."""
+        """Record that the attempt has reached a checkpoint."""
         self._session.execute("INSERT INTO lab_marks VALUES (%s, %s, %s)", [claim.id, claim.attempt, point])
 
     def _wait_for_gate(self, claim: Attempt, point: str, lost: threading.Event | None = None) -> None:
@@ -143,7 +147,7 @@ class Worker:
                 return
             threading.Event().wait(GATE_POLL_SECONDS)
             if os.getppid() == 1:
-                sys.exit("the lab is gone")
+                sys.exit("The lab process has exited.")
 
     def _connect(self, application: str) -> psycopg.Connection[Any]:
         return psycopg.connect(

@@ -1,4 +1,4 @@
-"""Random faults for the soak: each second one of them strikes one of the workers, or the server."""
+"""Random fault injection into workers, connections and the server, for the soak test."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from .waiting import pause
 
 LETTERS = "ABCD"
 CONCURRENCY = 4
-# What a worker may have at once: loop, heartbeat, upkeep, and one for each slot. One that is lost without a word may
-# stand beside its successor until the server gives it up.
+# A worker has one connection per slot, plus the loop, heartbeat and maintenance connections. A half-open
+# connection can exist alongside its replacement until the server times it out.
 MAX_CONNECTIONS = 3 + CONCURRENCY
 DEAD_CONNECTION_TIMEOUT_SECONDS = 25.0
-# How often each strikes, in relation; `crash` and what only TCP can show only if the server is the lab's own.
+# The relative frequency of each fault. Those in NEED_A_SERVER require a server that the lab started.
 WEIGHTS = {
     "kill": 4,
     "stop": 3,
@@ -53,7 +53,7 @@ ABORTED = -signal.SIGABRT
 
 @dataclass(slots=True)
 class ProxiedWorker:
-    """One of the workers, with its proxy, and when what was done to it ends (monotonic seconds)."""
+    """A worker process, its proxy, and the monotonic times at which its current faults end."""
 
     letter: str
     proxy: Proxy
@@ -68,7 +68,7 @@ class ProxiedWorker:
 
 
 class FaultInjector:
-    """Strikes, and undoes in time what does not undo itself. `server` is what may be crashed, None: nothing."""
+    """Injects random faults and clears them later. The server is crashed only if `server` is given."""
 
     def __init__(self, stage: ScenarioContext, server: Server | None) -> None:
         self._stage = stage
@@ -129,7 +129,9 @@ class FaultInjector:
             proxied.thaw_at = time.monotonic() + self._random.uniform(0.5, 6.0)
 
     def _child(self, proxied: ProxiedWorker) -> None:
-        """Kill or stop a child process of the last worker; half the time in a message that nobody reads."""
+        """Kill or pause a pool child. Half the time, pause its parent first so that a message may be in
+        flight.
+        """
         proxied = self.workers[-1]
         if proxied.thaw_at is not None or proxied.process.returncode is not None:
             return
@@ -156,7 +158,7 @@ class FaultInjector:
         self._set_trap(proxied, at=self._random.choice(("request", "reply")), end=Trap.forward)
 
     def _set_trap(self, proxied: ProxiedWorker, *, at: str, end: Callable[[Trap], None]) -> None:
-        """Hold the next commit of a claim or an ending; `tidy` lets it end so once it is caught."""
+        """Intercept the next commit of a claim or outcome. `clear_faults()` releases it by calling `end`."""
         if proxied.end_trap is None:
             proxied.proxy.set_trap(self._random.choice((CLAIM, END)), at=at)
             proxied.end_trap, proxied.end_trap_at = end, None
@@ -188,7 +190,7 @@ class FaultInjector:
         )
 
     def _restart(self, proxied: ProxiedWorker) -> None:
-        """SIGTERM; its successor starts at once, while it drains."""
+        """Send SIGTERM to a worker and start a replacement while it drains."""
         if proxied.thaw_at is None and proxied.process.is_ready:
             proxied.process.stop()
             proxied.draining.append(proxied.process)
@@ -204,7 +206,7 @@ class FaultInjector:
         self._stage.observer.reconnect()
 
     def clear_faults(self, *, force: bool = False) -> None:
-        """End the faults that are due to end (all of them with `all_of_it`), and replace workers that have exited."""
+        """Clear the faults that are due to end (all with `force`), and replace workers that have exited."""
         now = time.monotonic()
         for proxied in self.workers:
             if proxied.thaw_at is not None and (force or now >= proxied.thaw_at):
@@ -231,7 +233,7 @@ class FaultInjector:
                 proxied.process = self._start_worker(proxied.letter, proxied.proxy)
 
     def stop(self) -> None:
-        """End every worker gracefully, and count how each ended."""
+        """Shut down all workers gracefully and count their exit codes."""
         for proxied in self.workers:
             proxied.process.wait_working()
             proxied.process.stop()
@@ -257,7 +259,7 @@ class FaultInjector:
             proxied.proxy.trap = proxied.end_trap = None
 
     def count_connections(self) -> None:
-        """Look whether a worker has more sessions than it may, and for how long."""
+        """Count each worker's connections, and record workers that exceed the limit for too long."""
         rows = self._stage.observer.raw.execute(_SESSIONS).fetchall()
         held = {str(worker): int(count) for worker, count in rows}
         now = time.monotonic()
@@ -274,9 +276,9 @@ class FaultInjector:
 
 
 def get_child_pids(pid: int) -> list[int]:
-    """Return the child processes that run jobs; none where the system does not tell."""
+    """Return the PIDs of a worker's pool children, or an empty list if /proc is unavailable."""
     pids = []
-    for thread in Path(f"/proc/{pid}/task").glob("*/children"):  # each thread has those that it has started
+    for thread in Path(f"/proc/{pid}/task").glob("*/children"):  # Linux lists children per thread.
         with suppress(OSError):
             for text in thread.read_text().split():
                 if b"spawn_main" in Path(f"/proc/{text}/cmdline").read_bytes():
@@ -289,5 +291,5 @@ _SESSIONS = """
     WHERE datname = current_database() AND application_name LIKE 'pgqueue worker-%' GROUP BY 1
 """
 
-# What a statement of the lab may meet while the server is being struck.
+# Errors that the lab's own queries can raise during a server fault.
 CONNECTION_ERRORS = (psycopg.OperationalError, psycopg.InterfaceError)

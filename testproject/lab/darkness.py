@@ -1,4 +1,4 @@
-"""A TCP socket that hears nothing any more: the kernel drops whatever comes for it, without an acknowledgement."""
+"""Simulates an unreachable host with a socket filter that drops all incoming TCP packets."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 from contextlib import suppress
 
 _SO_ATTACH_FILTER = 26
-_RETURN = 0x06  # BPF_RET | BPF_K: let so many bytes of the packet pass
+_RETURN = 0x06  # BPF_RET | BPF_K: accept the first k bytes of the packet.
 
 
 class _Instruction(ctypes.Structure):
@@ -25,12 +25,13 @@ class _Program(ctypes.Structure):
 
 
 def drop_incoming_packets(sock: socket.socket) -> None:
-    """Let the other side's packets, keepalive probes too, get no answer, as if this host were gone.
+    """Make the kernel drop incoming packets, including keepalive probes, without acknowledging them.
 
-    Only on Linux and for TCP; elsewhere the socket stays as it is, and what is read from it must be thrown away.
+    This works only for TCP on Linux. Otherwise the socket is unchanged, and the caller must discard what it
+    reads.
     """
     if not sys.platform.startswith("linux") or sock.family == socket.AF_UNIX:
         return
     drop_all = (_Instruction * 1)(_Instruction(_RETURN, 0, 0, 0))
-    with suppress(OSError):  # it has just ended
+    with suppress(OSError):  # The socket may already be closed.
         sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, bytes(_Program(1, drop_all)))

@@ -1,4 +1,4 @@
-"""The evidence of one run as one JSON document; what differs from run to run stands apart in `volatile`."""
+"""Builds the JSON report of a lab run. Values that vary between runs are under the `volatile` key."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def build_evidence(
     began_at: datetime,
     interrupted: bool = False,
 ) -> dict[str, Any]:
-    """Return everything that was done and seen."""
+    """Return the JSON report with the run's environment and every scenario's steps."""
     return {
         "format": FORMAT,
         "verdict": verdict(logs, interrupted=interrupted),
@@ -103,12 +103,12 @@ def build_evidence(
 
 
 def verdict(logs: Sequence[ScenarioLog], *, interrupted: bool = False) -> str:
-    """Return `passed` only if nothing failed, something passed, and the run came to its end."""
+    """Return "passed" if the run was not interrupted, no scenario failed, and at least one passed."""
     failed = interrupted or any(log.verdict == "failed" for log in logs)
     return "passed" if not failed and any(log.verdict == "passed" for log in logs) else "failed"
 
 
 def write(path: Path, evidence: dict[str, Any]) -> None:
-    """Write the document so that two of them can be compared line by line."""
+    """Write the evidence as indented JSON, so that runs can be diffed."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(evidence, indent=1, ensure_ascii=False, default=str) + "\n")

@@ -1,4 +1,4 @@
-"""How a job tells the lab where it is, and waits for the lab: on sessions of its own, beside its transaction."""
+"""Lets tasks report progress to the lab and wait for it, on connections outside the job's transaction."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ GATE_OPENS_WITHIN = timedelta(minutes=2)
 
 
 def record_checkpoint(job_id: int, generation: int, point: str) -> None:
-    """Say that the job has reached a point; committed at once, whatever its own transaction does."""
+    """Record that the job has reached a checkpoint. The row commits independently of the job's transaction."""
     with _connect() as session:
         session.execute(
             "INSERT INTO lab_marks VALUES (%s, %s, %s, %s)", [job_id, generation, point, os.getpid()]
@@ -28,10 +28,10 @@ def record_checkpoint(job_id: int, generation: int, point: str) -> None:
 
 
 def record_start(job_id: int, generation: int, worker: str) -> None:
-    """Keep that a claim of the job was started, if the lab asks for it, on a session that the thread keeps."""
+    """Record the start of an attempt on a thread-local connection, if PGQUEUE_LAB_STARTS is set."""
     if not RECORD_STARTS:
         return
-    start = uuid.uuid4()  # so that a note whose reply was lost is not a second start
+    start = uuid.uuid4()  # Makes the insert idempotent when it is retried after a lost reply.
     statement = "INSERT INTO lab_starts (id, job_id, generation, worker) VALUES (%s, %s, %s, %s) ON CONFLICT DO NOTHING"
 
     def try_insert() -> bool:
@@ -42,11 +42,11 @@ def record_start(job_id: int, generation: int, worker: str) -> None:
             return True
         return False
 
-    until(try_insert, "the start is noted", within=GATE_OPENS_WITHIN)
+    until(try_insert, "the attempt's start is recorded", within=GATE_OPENS_WITHIN)
 
 
 def wait_for_gate(name: str) -> None:
-    """Return once the lab has opened the gate, whatever happens to the sessions by which it is looked at."""
+    """Block until the lab opens the named gate, reconnecting if the connection is lost."""
     with ExitStack() as sessions:
         held: list[psycopg.Connection[Any]] = []
 
@@ -61,7 +61,7 @@ def wait_for_gate(name: str) -> None:
 
 
 def send_mail(key: str | None) -> str:
-    """Stand in for a mail service: it takes every mail, and drops one whose key it has seen."""
+    """Simulate an email service that deduplicates requests by idempotency key."""
     with _connect() as session:
         session.execute(
             "INSERT INTO lab_mails (key) VALUES (COALESCE(%s, gen_random_uuid()::text)) "

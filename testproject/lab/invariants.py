@@ -1,4 +1,4 @@
-"""What must hold after every fault: the audit's invariants, and those that need the lab's own history and effects."""
+"""Invariants checked after each fault: those of `pgqueue audit`, plus checks on the lab's own tables."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .waiting import WaitTimeout, until
 MAX_REPORTED_IDS = 20
 SETTLE_WITHIN = timedelta(seconds=10)
 
-# DESIGN: every transition that the rules allow, (from, to, generation's step).
+# The valid transitions, as (old state, new state, generation increment).
 ALLOWED = """
     ('scheduled', 'ready', 0), ('ready', 'running', 1), ('running', 'running', 1), ('running', 'failed', 0),
     ('running', 'done', 0), ('running', 'scheduled', 0), ('running', 'ready', 0), ('ready', 'cancelled', 0),
@@ -26,13 +26,13 @@ ALLOWED = """
 LAB_INVARIANTS = (
     Invariant(
         name="allowed-changes",
-        text="Every change of a job is one that the rules allow, and generations only rise",
+        text="Every state transition is valid, and generations never decrease",
         statement=f"""SELECT job_id AS id FROM lab_history
             WHERE (was, state, generation - was_generation) NOT IN ({ALLOWED})""",
     ),
     Invariant(
         name="one-accepted-ending",
-        text="At most one ending was accepted per job and generation",
+        text="At most one outcome was accepted per job and generation",
         statement="""SELECT job_id AS id FROM lab_history WHERE was = 'running' AND state <> 'running'
             GROUP BY job_id, generation HAVING count(*) > 1""",
     ),
@@ -58,7 +58,7 @@ LAB_INVARIANTS = (
     ),
     Invariant(
         name="owner-not-refused",
-        text="No refused completion came from the generation that completed the job",
+        text="No rejected completion came from the generation that completed the job",
         statement="""SELECT r.job_id AS id FROM django_pgqueue_rejection AS r
             JOIN django_pgqueue_job AS j ON j.id = r.job_id
             WHERE r.action = 'complete' AND j.state = 'done' AND r.generation = j.generation
@@ -74,7 +74,7 @@ _BUSY_CONNECTIONS = """
 
 
 def check(stage: ScenarioContext, *, ended: bool = True) -> None:
-    """Assert all of them, and that no session is left in a transaction; with `ended` also that every job has ended."""
+    """Check all invariants and that no transaction is left open. With `ended`, all jobs must be finished."""
     facts = stage.observer
     for invariant in (*INVARIANTS, *LAB_INVARIANTS):
         broken = _find_violations(facts, invariant)
@@ -87,14 +87,14 @@ def check(stage: ScenarioContext, *, ended: bool = True) -> None:
         unfinished = facts.value(
             "SELECT count(*) FROM django_pgqueue_job WHERE state IN ('scheduled', 'blocked', 'ready', 'running')"
         )
-        stage.check("every job has ended", unfinished == 0, unfinished)
+        stage.check("every job has finished", unfinished == 0, unfinished)
     try:
-        until(lambda: facts.value(_BUSY_CONNECTIONS) == 0, "sessions settle", within=SETTLE_WITHIN)
+        until(lambda: facts.value(_BUSY_CONNECTIONS) == 0, "worker connections are idle", within=SETTLE_WITHIN)
         settled = True
     except WaitTimeout:
         settled = False
     stage.check(
-        "sessions and transactions are back to normal",
+        "all worker connections are idle, with no open transaction",
         settled,
         None
         if settled

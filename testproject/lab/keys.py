@@ -1,4 +1,4 @@
-"""One key press, for `--step`."""
+"""Reads a single key press for the `--step` option."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import sys
 try:
     import termios
     import tty
-except ImportError:  # no terminals of this kind: a line is read instead
+except ImportError:  # Without termios, read a whole line instead.
     termios = tty = None  # type: ignore[assignment]
 
 
 def wait_for_key() -> None:
-    """Wait for a key, or for a line where the input is no terminal. Ctrl-C interrupts."""
+    """Wait for a key press, or for a line if stdin is not a terminal."""
     if termios is None or not sys.stdin.isatty():
         sys.stdin.readline()
         return

@@ -1,4 +1,4 @@
-"""Statements of a worker before whose commit, or before the reply to it, a trap may hold it."""
+"""SQL fragments that identify the worker statements whose commits the proxy can intercept."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from django_pgqueue.policies import schedules
 
 
 def _validate_marker(marker: str, *statements: str) -> str:
-    """Return the words by which a statement is known on its way, if it has them. Raises LookupError."""
+    """Return `marker`, or raise LookupError if any of the statements does not contain it."""
     if not all(marker in statement for statement in statements):
-        raise LookupError(f"a trap looks for {marker!r}, which its statement no longer has")
+        raise LookupError(f"The trap marker {marker!r} no longer occurs in its SQL statement.")
     return marker
 
 

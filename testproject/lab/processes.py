@@ -1,6 +1,6 @@
-"""Real child processes that can be frozen, thawed, stopped and killed: workers, what stands beside them, migrations.
+"""Subprocess wrappers for starting, pausing and killing workers and other programs.
 
-Importing this needs neither settings nor models: a project's settings and its tests use it too.
+Settings modules import this module, so it must not depend on Django settings or models.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ STARTUP_MARKER = "; lease "
 
 
 def environment(target: Target, facts: Target, options: dict[str, Any]) -> dict[str, str]:
-    """Return the environment of a child of the lab: `target` for its work, `facts` for what it tells the lab."""
+    """Return a subprocess's environment. It runs jobs through `target` and reports progress through `facts`."""
     config = {"database": target.settings(), "facts": dict(facts.params), "options": options}
     path = [str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])]
     return {
@@ -38,7 +38,7 @@ def environment(target: Target, facts: Target, options: dict[str, Any]) -> dict[
 
 
 def migrate(target: Target, folder: Path) -> None:
-    """Make the queue's tables in a fresh database. Raises NoServer with the error output."""
+    """Apply the queue's migrations to a new database, or raise NoServer with the error."""
     result = subprocess.run(
         [sys.executable, "-m", "django", "migrate", "--verbosity", "0", "--skip-checks"],
         env=environment(target, target, {}),
@@ -48,11 +48,11 @@ def migrate(target: Target, folder: Path) -> None:
     )
     if result.returncode:
         last = result.stderr.strip().rpartition("\n")[2]
-        raise NoServer(f"the queue's tables could not be made in {target.name}: {last}")
+        raise NoServer(f"Could not migrate database {target.name}: {last}")
 
 
 class Process:
-    """A real child process with all of its environment, its output in `log`. Leaving it kills and reaps it."""
+    """A subprocess that writes its output to `log`. Exiting the context manager kills and reaps it."""
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class Process:
         self.log = log
         log.parent.mkdir(parents=True, exist_ok=True)
         with log.open("ab") as output:
-            # A session of its own: Ctrl-C at the terminal is for the parent, which then ends its children.
+            # Use a new session so that Ctrl-C reaches only the parent, which then stops its children.
             self._process = subprocess.Popen(
                 command,
                 env={**env, "PYTHONUNBUFFERED": "1"},
@@ -93,64 +93,64 @@ class Process:
 
     @property
     def returncode(self) -> int | None:
-        """The exit code, None while it lives."""
+        """The exit code, or None while the process is running."""
         return self._process.poll()
 
     @property
     def output(self) -> str:
-        """Everything it has written."""
+        """The process's combined stdout and stderr so far."""
         return self.log.read_text(errors="replace")
 
     @property
     def last_lines(self) -> str:
-        """The end of what it has written."""
+        """The last lines of the process's output."""
         return "\n".join(self.output.splitlines()[-LAST_LINES:])
 
     def send(self, number: int) -> None:
-        """Send a signal; one that has ended gets none."""
+        """Send a signal, unless the process has exited."""
         self._process.send_signal(number)
 
     def freeze(self) -> None:
-        """SIGSTOP, and wait until the kernel has stopped it."""
+        """Send SIGSTOP and wait until the process is paused."""
         self.send(signal.SIGSTOP)
-        with suppress(ChildProcessError):  # it has ended, and whoever waits for it is told
+        with suppress(ChildProcessError):  # The process has already exited.
             os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WNOWAIT)
 
     def thaw(self) -> None:
-        """SIGCONT."""
+        """Resume the process with SIGCONT."""
         self.send(signal.SIGCONT)
 
     def stop(self) -> None:
-        """SIGTERM; `wait` tells how it went."""
+        """Send SIGTERM without waiting for the process to exit."""
         self.send(signal.SIGTERM)
 
     def kill(self) -> None:
-        """SIGKILL, and reap; nothing to do for one that has ended."""
+        """Send SIGKILL and reap the process, unless it has already exited."""
         self._process.kill()
         self._process.wait()
 
     def close(self) -> None:
-        """Kill and reap, frozen or not, if it still lives."""
+        """Kill and reap the process, even if it is paused."""
         self.kill()
 
     def wait(self, seconds: float = 60.0) -> int:
-        """Return the exit code. Raises Unreached, with its last lines."""
+        """Wait for the process to exit and return its exit code, or raise WaitTimeout."""
         until(
             lambda: self.returncode is not None,
-            lambda: f"{self.name} ends\n{self.last_lines}",
+            lambda: f"{self.name} exits\n{self.last_lines}",
             within=timedelta(seconds=seconds),
         )
         code = self.returncode
         assert code is not None
         return code
 
-    def wait_for(self, holds: Callable[[], object], seconds: float = 20.0, what: str = "it holds") -> None:
-        """Return once `holds()`. Raises Unreached, with its last lines, if it ends before, or not in time."""
+    def wait_for(self, holds: Callable[[], object], seconds: float = 20.0, what: str = "the condition is true") -> None:
+        """Wait until `holds()` is true. Raise WaitTimeout on timeout or if the process exits first."""
 
         def check_alive() -> None:
-            # Looked at once more: its last words may have come between the look and its end.
+            # Check again, because the condition may have become true just before the process exited.
             if self.returncode is not None and not holds():
-                raise WaitTimeout(f"{self.name} ended with {self.returncode} before {what}\n{self.last_lines}")
+                raise WaitTimeout(f"{self.name} exited with {self.returncode} before {what}\n{self.last_lines}")
 
         until(
             holds,
@@ -160,12 +160,12 @@ class Process:
         )
 
     def wait_for_output(self, text: str, seconds: float = 30.0) -> None:
-        """Return once it has written `text`. Raises Unreached, with its last lines."""
-        self.wait_for(lambda: text in self.output, seconds, f"it says {text!r}")
+        """Wait until the output contains `text`, or raise WaitTimeout."""
+        self.wait_for(lambda: text in self.output, seconds, f"the output contains {text!r}")
 
 
 class WorkerProcess(Process):
-    """A real `runworker FLAGS`: of the project of `manage`, its manage.py, or of `env`'s DJANGO_SETTINGS_MODULE."""
+    """A `runworker` subprocess, started through the `manage` script or with `python -m django`."""
 
     def __init__(
         self,
@@ -181,29 +181,29 @@ class WorkerProcess(Process):
 
     @property
     def has_printed_id(self) -> bool:
-        """Whether the whole line is there that begins with it."""
+        """Whether the worker has printed the complete startup line that contains its ID."""
         return any(line.startswith("Worker ") for line in self.output.split("\n")[:-1])
 
     @property
     def id(self) -> str:
-        """The worker's id, from the line it prints at its start. Raises Unreached if it has not."""
+        """The worker ID from the startup line. Raises WaitTimeout if the line has not been printed."""
         for line in self.output.splitlines():
             if line.startswith("Worker "):
                 return line.split()[1].rstrip(":")
-        raise WaitTimeout(f"{self.name} has not said its id\n{self.last_lines}")
+        raise WaitTimeout(f"{self.name} has not printed its ID\n{self.last_lines}")
 
     @property
     def is_ready(self) -> bool:
-        """Whether it has said that it works, so that it takes a SIGTERM as a wish; false before its end, too."""
+        """Whether the worker is running and has finished starting, so that it handles SIGTERM gracefully."""
         return self.returncode is None and STARTUP_MARKER in self.output
 
     def wait_working(self) -> None:
-        """Return once it has said that it works. Raises Unreached, with its last lines."""
+        """Wait until the worker has finished starting, or raise WaitTimeout."""
         self.wait_for_output(STARTUP_MARKER)
 
 
 class Children:
-    """The processes of one stage, each with a numbered log in `folder`; `close` kills and reaps them all."""
+    """A group of subprocesses, each with a numbered log file in `folder`."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -211,14 +211,14 @@ class Children:
         folder.mkdir(parents=True, exist_ok=True)
 
     def close(self) -> None:
-        """End them, frozen or not."""
+        """Kill and reap all processes, including paused ones."""
         for process in self.all:
             process.close()
 
     def process(
         self, name: str, command: Sequence[str | Path], *, env: Mapping[str, str], user: str | None = None
     ) -> Process:
-        """Start any program, in the folder."""
+        """Start a program with `folder` as its working directory."""
         process = Process(name, command, log=self._log(name), env=env, cwd=self.folder, user=user)
         self.all.append(process)
         return process
@@ -226,7 +226,7 @@ class Children:
     def worker(
         self, name: str, *flags: str, env: Mapping[str, str], manage: Path | None = None
     ) -> WorkerProcess:
-        """Start a worker that goes by `name`, in the folder: a project that lies where this one works is not loaded."""
+        """Start a worker in `folder`, so that it cannot import a project from the caller's working directory."""
         flags = ("--worker-id", name, *flags)
         log = self._log(name)
         worker = WorkerProcess(*flags, log=log, env=env, name=name, manage=manage, cwd=self.folder)

@@ -1,4 +1,4 @@
-"""A small TCP proxy between a worker and its server that can freeze, cut, refuse, go dark, and hold one commit."""
+"""A TCP proxy that injects network faults between a worker and PostgreSQL, and can intercept a commit."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ REPLY_SECONDS = 60.0
 
 
 class Proxy:
-    """Listens on a free local port; every connection to it is one to the target. Use it as a context manager."""
+    """A context manager that forwards connections from a free local port to the target database."""
 
     def __init__(self, target: Target) -> None:
         self._host, self._port = target.params["host"], int(target.params.get("port") or 5432)
@@ -30,7 +30,7 @@ class Proxy:
         self._isolating_trap: Trap | None = None
         self.refusing = False
         port = str(self._listener.getsockname()[1])
-        plain = {"sslmode": "disable", "gssencmode": "disable"}  # the proxy reads what passes
+        plain = {"sslmode": "disable", "gssencmode": "disable"}  # The proxy must parse the traffic.
         self.target = target.without("hostaddr").with_params(host="127.0.0.1", port=port, **plain)
 
     def __enter__(self) -> Proxy:
@@ -58,11 +58,11 @@ class Proxy:
             other.close()
 
     def freeze(self) -> None:
-        """Let nothing pass, in either direction; connections stay open, as in a partition."""
+        """Simulate a network partition: stop forwarding in both directions, but keep connections open."""
         self._open.clear()
 
     def thaw(self) -> None:
-        """Let everything pass again, what was held first."""
+        """Resume forwarding, starting with the delayed data."""
         self._open.set()
 
     def cut(self) -> None:
@@ -73,11 +73,11 @@ class Proxy:
             link.close()
 
     def blackhole(self, role: str | None = None, *, requests: bool = True, replies: bool = True) -> int:
-        """Swallow for ever what passes on the connections of now whose application name ends so; return how many.
+        """Permanently discard traffic on matching open connections, and return how many matched.
 
-        None means all of them, "" those that gave no name when they were opened.
-        They stay open, as when a host or the way to it is gone without a word: with both directions dark, no end
-        even gets an answer to its keepalives. New connections work.
+        `role` is a suffix of the application name. None matches all connections, and "" matches unnamed ones.
+        The connections stay open. If both directions are discarded, keepalives also go unanswered. New
+        connections are unaffected.
         """
         with self._lock:
             chosen = [
@@ -90,17 +90,17 @@ class Proxy:
         return len(chosen)
 
     def wait_until_unfrozen(self) -> None:
-        """Return once bytes may pass."""
+        """Block while forwarding is paused by `freeze()`."""
         self._open.wait()
 
     def _accept(self) -> None:
-        with suppress(OSError):  # closed
+        with suppress(OSError):  # The listening socket was closed.
             while True:
                 client, _ = self._listener.accept()
                 if self.refusing:
                     client.close()
                     continue
-                with suppress(OSError):  # the server is away: the client sees its connection closed
+                with suppress(OSError):  # If the server is unavailable, close the client's connection.
                     try:
                         server = self._connect()
                     except OSError:
@@ -122,13 +122,13 @@ class Proxy:
         return connection
 
     def forget(self, link: ProxyConnection) -> None:
-        """Drop a link that has ended."""
+        """Stop tracking a closed connection."""
         with self._lock:
             self._links.discard(link)
 
 
 class ProxyConnection:
-    """One client's connection and its way to the server: a thread for each direction."""
+    """One proxied connection, with a forwarding thread for each direction."""
 
     def __init__(self, proxy: Proxy, client: socket.socket, server: socket.socket) -> None:
         self._proxy, self._client, self._server = proxy, client, server
@@ -136,16 +136,16 @@ class ProxyConnection:
         self._held = False
         self._requests = RequestParser()
         self._transaction = TransactionTracker()
-        self._reply_received = threading.Condition()  # something of the server
-        self._blackholed: set[socket.socket] = set()  # what these say is swallowed
+        self._reply_received = threading.Condition()
+        self._blackholed: set[socket.socket] = set()  # Data from these sockets is discarded.
 
     @property
     def application(self) -> str:
-        """What its client says that it is."""
+        """The application_name from the client's startup message."""
         return self._requests.application
 
     def blackhole(self, *, requests: bool, replies: bool) -> None:
-        """Swallow what its client says, what the server says, or both."""
+        """Discard the client's requests, the server's replies, or both."""
         if requests:
             self._blackholed.add(self._client)
         if replies:
@@ -155,7 +155,7 @@ class ProxyConnection:
             drop_incoming_packets(self._server)
 
     def start(self) -> None:
-        """Start both directions."""
+        """Start the two forwarding threads."""
         for source, sink, inspect in (
             (self._client, self._server, self._on_request),
             (self._server, self._client, self._on_reply),
@@ -165,7 +165,7 @@ class ProxyConnection:
             ).start()
 
     def close(self) -> None:
-        """Close both ends."""
+        """Close the client and server sockets."""
         for end in (self._client, self._server):
             with suppress(OSError):
                 end.shutdown(socket.SHUT_RDWR)
@@ -184,9 +184,9 @@ class ProxyConnection:
                 passes = inspect(chunk)
                 if passes is None:
                     break
-                if source not in self._blackholed:  # it may have become so while a trap held this
+                if source not in self._blackholed:  # This may have changed while a trap held the data.
                     sink.sendall(passes)
-        if source not in self._blackholed:  # else nobody hears of its end either
+        if source not in self._blackholed:  # A blackholed connection must not propagate the close either.
             self.close()
 
     def _on_request(self, chunk: bytes) -> bytes | None:
@@ -202,7 +202,8 @@ class ProxyConnection:
                     if not self._hold(trap):
                         return None
             elif trap is not None and (sql.startswith(b"COMMIT") or b"; COMMIT" in sql):
-                if any(self._transaction.open):  # in a pipeline the client has not waited for what it changes
+                # In pipeline mode, the marked statement's row count may not have arrived yet.
+                if any(self._transaction.open):
                     self._server.sendall(passes + FLUSH)
                     passes = b""
                     with self._reply_received:
@@ -219,7 +220,7 @@ class ProxyConnection:
         return passes
 
     def _get_armed_trap(self) -> Trap | None:
-        """Return the trap if it is for this connection, and has caught nothing yet."""
+        """Return the proxy's trap if it applies to this connection and has not been triggered."""
         trap = self._proxy.trap
         if trap is None or trap.caught.is_set() or self._held or not self.application.endswith(trap.role):
             return None

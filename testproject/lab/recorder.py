@@ -1,4 +1,4 @@
-"""What a scenario did and saw, shown live and kept for the evidence."""
+"""Prints a scenario's steps as they happen and records them for the evidence file."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ INDENT = "    "
 
 @dataclass(slots=True, kw_only=True)
 class ScenarioLog:
-    """Everything about one scenario. `steps` is stable between runs; `figures`, `seconds` and `logs` are not."""
+    """The results of one scenario. `steps` is reproducible; `figures`, `seconds` and `logs` vary by run."""
 
     name: str
     title: str
@@ -30,7 +30,7 @@ class ScenarioLog:
 
 
 class Recorder:
-    """Writes one scenario's steps. `names` maps what differs from run to run to what stands for it."""
+    """Prints and records one scenario's steps. `names` maps run-specific strings to placeholders."""
 
     def __init__(self, log: ScenarioLog, out: IO[str], *, pause: Callable[[], None] | None = None) -> None:
         self.log = log
@@ -46,26 +46,26 @@ class Recorder:
             self._pause()
 
     def statement(self, session: str, statement: str, reply: object) -> None:
-        """Keep a statement with its reply."""
+        """Record an SQL statement and its result."""
         self._show(f"{INDENT}= {_format_reply(reply)}")
         self._record_step(kind="statement", session=session, text=collapse_whitespace(statement), reply=reply)
 
     def call(self, text: str, reply: object) -> None:
-        """Keep a call of the package with its reply."""
+        """Record a call to django_pgqueue and its return value."""
         self._show(f"  {text}")
         self._show(f"{INDENT}= {_format_reply(reply)}")
         self._record_step(kind="call", text=text, reply=reply)
 
     def event(self, text: str) -> None:
-        """Keep something that was done to a process, a connection or a server, or a fact that was awaited."""
+        """Record an action on a process, connection or server, or an awaited condition."""
         self._show(f"* {text}")
         self._record_step(kind="event", text=text)
 
     def check(self, text: str, holds: bool, seen: object = None) -> bool:
-        """Keep an assertion; one that does not hold fails the scenario, which still goes on."""
+        """Record an assertion. A false assertion fails the scenario without stopping it."""
         self._show(
-            f"{'  held: ' if holds else '  DID NOT HOLD: '}{text}"
-            + ("" if holds else f"; seen: {_format_reply(seen)}")
+            f"{'  ok: ' if holds else '  FAILED: '}{text}"
+            + ("" if holds else f"; got: {_format_reply(seen)}")
         )
         step: dict[str, Any] = {"kind": "assertion", "text": text, "holds": holds}
         self._record_step(**step, **({} if holds else {"seen": seen}))
@@ -74,12 +74,12 @@ class Recorder:
         return holds
 
     def measurement(self, name: str, value: object) -> None:
-        """Keep a number that differs from run to run."""
+        """Record a measurement that varies between runs."""
         self._show(f"  {name}: {value}")
         self.log.figures[name] = value
 
     def note(self, text: str) -> None:
-        """Show a line that is not kept."""
+        """Print text without adding it to the evidence."""
         self._show(text)
 
     def _record_step(self, **step: Any) -> None:
@@ -89,7 +89,7 @@ class Recorder:
         self._began = now
 
     def normalize(self, text: str) -> str:
-        """Replace what differs from run to run: names given in `names`, suffixes of worker ids, times."""
+        """Replace timestamps, worker ID suffixes and the strings in `names`, so that runs are comparable."""
         for original, replacement in self.names.items():
             text = text.replace(original, replacement)
         for pattern, replacement in _VOLATILE:

@@ -1,4 +1,4 @@
-"""Runs scenarios one after the other on one disposable database, and sums up."""
+"""Runs scenarios sequentially in a temporary database and prints a summary."""
 
 from __future__ import annotations
 
@@ -34,7 +34,11 @@ LOGS_SHOWN = 8
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LabOptions:
-    """What the caller asks for: `embedded` None means the server of the alias `using`, "" the wheel's programs."""
+    """The options of a lab run.
+
+    `embedded` is the PostgreSQL bin directory for a temporary server, "" to detect that directory, or None to
+    use the server of the database alias `using`.
+    """
 
     using: str
     scenarios: Sequence[Scenario]
@@ -46,21 +50,21 @@ class LabOptions:
 
 
 class UnknownScenario(ValueError):
-    """A name that no scenario has."""
+    """Raised when a requested scenario does not exist."""
 
 
 def select_scenarios(names: Sequence[str] | None) -> list[Scenario]:
-    """Return the scenarios of these names, in their own order; None: those that run by default."""
+    """Return the named scenarios in registration order, or the default scenarios if `names` is None."""
     if names is None:
         return [scenario for scenario in ALL if scenario.by_default]
     unknown = sorted(set(names) - {scenario.name for scenario in ALL})
     if unknown:
-        raise UnknownScenario(f"no scenario is called {', '.join(unknown)}; --list shows them all")
+        raise UnknownScenario(f"unknown scenario {', '.join(unknown)}; use --list to see the names")
     return [scenario for scenario in ALL if scenario.name in names]
 
 
 def run(options: LabOptions, out: IO[str]) -> int:
-    """Run, print, write the evidence and leave nothing behind. Returns the exit code."""
+    """Run the scenarios, write the evidence, clean up, and return the exit code."""
     logs: list[ScenarioLog] = []
     interrupted = False
     began_at = datetime.now(UTC)
@@ -131,7 +135,7 @@ def _run_scenario(scenario: Scenario, log: ScenarioLog, place: LabEnvironment, o
         except WaitTimeout as error:
             recorder.check(str(error).partition("\n")[0], False, str(error))
         except Exception as error:
-            recorder.check(f"the scenario comes to its end ({type(error).__name__})", False, str(error))
+            recorder.check(f"the scenario raises no exception ({type(error).__name__})", False, str(error))
             recorder.note(traceback.format_exc())
             log.logs["traceback"] = traceback.format_exc()
         if log.verdict == "failed":
@@ -148,7 +152,7 @@ def _print_summary(logs: Sequence[ScenarioLog], out: IO[str]) -> None:
     out.write("\n")
     for log in logs:
         held = sum(1 for step in log.steps if step.get("holds"))
-        detail = log.reason if log.verdict == "skipped" else f"{held} assertions held"
+        detail = log.reason if log.verdict == "skipped" else f"{held} assertions passed"
         out.write(f"{log.verdict:>8}  {log.name:<28} {log.seconds:5.1f} s  {detail}\n")
     counts = {kind: sum(log.verdict == kind for log in logs) for kind in ("passed", "failed", "skipped")}
     out.write(", ".join(f"{number} {kind}" for kind, number in counts.items()) + "\n")
@@ -157,7 +161,7 @@ def _print_summary(logs: Sequence[ScenarioLog], out: IO[str]) -> None:
 
 @contextmanager
 def _interruptible() -> Iterator[Callable[[], None]]:
-    """Turn SIGTERM into KeyboardInterrupt; what is yielded makes the clean-up deaf to both."""
+    """Turn SIGTERM into KeyboardInterrupt. Yield a function that ignores SIGINT and SIGTERM for cleanup."""
     signals = (signal.SIGINT, signal.SIGTERM)
 
     def interrupt(number: int, frame: FrameType | None) -> None:
@@ -172,7 +176,7 @@ def _interruptible() -> Iterator[Callable[[], None]]:
     try:
         for number in signals:
             previous[number] = signal.signal(number, interrupt)
-    except ValueError:  # not the main thread: its owner has the signals
+    except ValueError:  # Only the main thread can install signal handlers.
         pass
     try:
         yield ignore_signals

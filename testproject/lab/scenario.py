@@ -1,4 +1,4 @@
-"""What a scenario is, and the list of them."""
+"""Classes for defining and registering lab scenarios."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ if TYPE_CHECKING:
 
 
 class Skip(Exception):
-    """Raised by a scenario that cannot run here; its text is the reason, and the evidence says so."""
+    """Raised to skip a scenario. The message is recorded as the reason."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scenario:
-    """One story: `run` tells it on a stage. `by_default` False: only when it is named."""
+    """A named fault test. If `by_default` is false, it runs only when selected with --only."""
 
     name: str
     title: str
@@ -26,7 +26,7 @@ class Scenario:
 
 
 class Scenarios:
-    """The scenarios of one module, in the order in which they stand."""
+    """A registry of one module's scenarios, in definition order."""
 
     def __init__(self, group: str) -> None:
         self.group = group
@@ -35,7 +35,7 @@ class Scenarios:
     def add(
         self, name: str, title: str, *, by_default: bool = True
     ) -> Callable[[Callable[[ScenarioContext], None]], Callable[[ScenarioContext], None]]:
-        """Decorate a function that tells a scenario."""
+        """Return a decorator that registers a function as a scenario."""
 
         def wrap(run: Callable[[ScenarioContext], None]) -> Callable[[ScenarioContext], None]:
             self.all.append(

@@ -1,4 +1,4 @@
-"""A database session that a reader can follow: every statement with its reply."""
+"""A database connection that prints and records statements and their results."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .waiting import until
 
 
 class Session:
-    """One named session in autocommit mode; BEGIN and ROLLBACK are statements like any other."""
+    """A named autocommit connection. Use explicit BEGIN and ROLLBACK statements for transactions."""
 
     def __init__(self, name: str, target: Target, recorder: Recorder) -> None:
         self.name = name
@@ -24,7 +24,7 @@ class Session:
         self._recorder = recorder
 
     def run(self, statement: str, *values: object) -> Any:
-        """Run a statement, show and keep it with its reply: rows, the command's tag, or {"error": …}."""
+        """Execute and record a statement. Return its rows, its command tag, or {"error": ...}."""
         shown = format_statement(statement, values)
         self._recorder.announce_statement(self.name, shown)
         reply = self.run_unrecorded(statement, *values)
@@ -32,7 +32,7 @@ class Session:
         return reply
 
     def run_unrecorded(self, statement: str, *values: object) -> Any:
-        """Run a statement that is not part of the story; return the same reply."""
+        """Execute a statement like `run()`, without printing or recording it."""
         try:
             cursor = self.raw.execute(statement, list(values) or None)
         except psycopg.Error as error:
@@ -42,12 +42,12 @@ class Session:
         return [[_to_json_value(value) for value in row] for row in cursor.fetchall()]
 
     def value(self, statement: str, *values: object) -> Any:
-        """Return the first value of a statement that is not part of the story."""
+        """Execute a query without recording it, and return the first value or None."""
         row = self.raw.execute(statement, list(values) or None).fetchone()
         return None if row is None else row[0]
 
     def reconnect(self, target: Target | None = None) -> None:
-        """Wait for a server that was away, and open the session anew."""
+        """Reconnect, waiting up to a minute for the server to become available."""
         self._target = target or self._target
 
         def try_connect() -> bool:
@@ -57,15 +57,15 @@ class Session:
             return False
 
         self.raw.close()
-        until(try_connect, f"session {self.name} opens", within=timedelta(minutes=1))
+        until(try_connect, f"connection {self.name} opens", within=timedelta(minutes=1))
 
     def close(self) -> None:
-        """Close the session; what it had not committed is rolled back."""
+        """Close the connection, rolling back any open transaction."""
         self.raw.close()
 
 
 def format_statement(statement: str, values: tuple[object, ...]) -> str:
-    """Return a statement with its values in their places, as a reader would type it."""
+    """Return the statement with its parameters substituted, for display only."""
     for value in values:
         statement = statement.replace("%s", repr(value), 1)
     return statement

@@ -1,4 +1,4 @@
-"""The settings of the lab's worker processes: this app alone, on the disposable database.
+"""Minimal settings for the lab's worker processes, which use the temporary database.
 
 The user's project is not loaded there, so that no scenario can run its code or touch its tables.
 """

@@ -1,4 +1,4 @@
-"""Where a server's socket lies, if its data folder's path is too long for one: a folder that nobody else can make."""
+"""Provides a private socket directory for a server whose data path is too long for a Unix socket."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ LONGEST_SOCKET_PATH = 100
 
 
 def folder_for(data: Path, port: str) -> Path:
-    """Return the folder for the socket of the server in `data`, which every process finds by itself."""
+    """Return the socket directory for the server in `data`. The result is the same in every process."""
     if len(os.fsencode(data / f".s.PGSQL.{port}")) <= LONGEST_SOCKET_PATH:
         return data
     return Path(tempfile.gettempdir(), f"pgqueue-{hashlib.sha256(os.fsencode(data)).hexdigest()[:12]}")
 
 
 def make_private(folder: Path, *, owner: int, group: int) -> None:
-    """Make a folder whose name anybody can foresee. Raises NoServer if it is there, and not the owner's alone.
+    """Create a directory that only `owner` can access, or raise NoServer if an unsafe path already exists.
 
-    Whoever had made it before, or had put a link in its place, could answer as the server.
+    The name is predictable, so another user could create it first and impersonate the server.
     """
     with suppress(FileExistsError):
         folder.mkdir(mode=0o700)

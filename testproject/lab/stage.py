@@ -1,4 +1,4 @@
-"""What a scenario works with: sessions, workers, proxies, gates, and the facts it waits for."""
+"""The API that scenarios use to start workers, enqueue jobs, wait for conditions and make assertions."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from .target import Target
 from .waiting import DEFAULT_TIMEOUT, until
 
 TASKS = "testproject.lab.tasks"
-# Long enough for a busy machine to beat in time, short enough to wait for.
+# Long enough for heartbeats on a busy machine, and short enough to wait for expiry.
 LEASE_SECONDS = 2.0
 ENQUEUE = (
     "INSERT INTO django_pgqueue_job (task, payload, max_attempts)"
@@ -37,7 +37,7 @@ ENQUEUE_LIMITED = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LabEnvironment:
-    """Where the lab runs: the disposable database, whether a pooler stands before it, the lab's own server if any."""
+    """The temporary database, working directory and optional embedded server that all scenarios share."""
 
     target: Target
     pooled: bool
@@ -47,7 +47,7 @@ class LabEnvironment:
 
 
 class ScenarioContext:
-    """One scenario's own sessions, processes and proxies; leaving it ends them all."""
+    """A context manager that owns one scenario's connections, processes and proxies."""
 
     def __init__(self, place: LabEnvironment, recorder: Recorder, *, seed: int) -> None:
         self.place = place
@@ -68,24 +68,24 @@ class ScenarioContext:
 
     @property
     def processes(self) -> list[Process]:
-        """Every process of the scenario, also those that have ended, in the order of their start."""
+        """All processes that the scenario started, in order, including those that have exited."""
         return self._children.all
 
     @property
     def observer(self) -> Session:
-        """The session by which the lab looks at what has happened."""
+        """The connection that the scenario uses to set up and inspect the database."""
         if self._observer is None:
             self._observer = self.session("facts")
         return self._observer
 
     def session(self, name: str, target: Target | None = None) -> Session:
-        """Open a named session."""
+        """Open a named connection that is closed when the scenario finishes."""
         session = Session(name, target or self.target, self.record)
         self._stack.callback(session.close)
         return session
 
     def proxy(self, target: Target | None = None) -> Proxy:
-        """Open a proxy before the server. Raises Skip if the server takes no plain connection by it."""
+        """Start a proxy to the server. Raise Skip if an unencrypted connection through it fails."""
         proxy = self._stack.enter_context(Proxy(target or self.target))
         try:
             proxy.target.connect().close()
@@ -94,7 +94,7 @@ class ScenarioContext:
         return proxy
 
     def create_database(self, server: Server) -> Target:
-        """Make a database with all tables on a running server of the scenario's own, and return it."""
+        """Create a database with the queue and lab tables on `server`, and return its connection parameters."""
         self.session(server.data.name, server.target()).run_unrecorded("CREATE DATABASE lab")
         target = server.target("lab")
         migrate(target, self.folder)
@@ -105,7 +105,7 @@ class ScenarioContext:
     def process(
         self, name: str, command: Sequence[str], *, env: dict[str, str], user: str | None = None
     ) -> Process:
-        """Start a process that ends with the scenario; its output goes to a file of its own."""
+        """Start a subprocess with its own log file. It is killed when the scenario finishes."""
         return self._children.process(name, command, env=env, user=user)
 
     def worker(
@@ -123,7 +123,7 @@ class ScenarioContext:
         quiet: bool = False,
         pool: str = "threads",
     ) -> WorkerProcess:
-        """Start a real `runworker` named `worker-LETTER`, and wait until it says that it works."""
+        """Start a `runworker` process named `worker-LETTER` and, by default, wait until it is ready."""
         options: dict[str, Any] = {"lease": lease, "fencing": fencing}
         options["listen"] = self.place.listen if listen is None else listen
         name = f"worker-{letter}"
@@ -145,23 +145,23 @@ class ScenarioContext:
         concurrency_limit: int | None = None,
         **kwargs: Any,
     ) -> list[int]:
-        """Insert jobs of one of the lab's tasks, as any language could; `at_once` of them may be in hand, or all."""
+        """Insert `count` jobs for a lab task with raw SQL, and return their IDs."""
         values = f"{TASKS}.{task}", json.dumps({"args": [], "kwargs": kwargs}), max_attempts
         if concurrency_limit is None:
             return [row[0] for row in self.observer.run(ENQUEUE, *values, count)]
         return [row[0] for row in self.observer.run(ENQUEUE_LIMITED, *values, concurrency_limit, count)]
 
     def enqueue_unrecorded(self, task: str) -> None:
-        """Insert a job that is not part of the story; or none, if the server is away."""
+        """Insert a job without recording the statement, ignoring database errors."""
         self.observer.run_unrecorded(ENQUEUE, f"{TASKS}.{task}", '{"args": [], "kwargs": {}}', 1000, 1)
 
     def open_gate(self, name: str) -> None:
-        """Let the jobs that wait for the gate go on."""
+        """Resume the tasks that are waiting at the named gate."""
         self.observer.run_unrecorded("INSERT INTO lab_gates VALUES (%s) ON CONFLICT DO NOTHING", name)
         self.record.event(f"the gate {name!r} is opened")
 
     def until(self, what: str, holds: Callable[[], object], *, within: timedelta = DEFAULT_TIMEOUT) -> None:
-        """Wait for a fact. Raises Unreached."""
+        """Wait until `holds()` is true and record the event, or raise WaitTimeout."""
         until(holds, what, within=within)
         self.record.event(f"seen: {what}")
 
@@ -170,7 +170,7 @@ class ScenarioContext:
         self.until(what, lambda: self.observer.value(statement, *values), within=within)
 
     def wait_for_checkpoint(self, job_id: int, generation: int = 1, point: str = "body") -> None:
-        """Wait until a generation of a job says that it has reached a point."""
+        """Wait until the given generation of a job reaches a checkpoint in its task."""
         self.wait_for_query(
             f"generation {generation} of job {job_id} has reached {point!r}",
             "SELECT EXISTS (SELECT FROM lab_marks WHERE job_id = %s AND generation = %s AND point = %s)",
@@ -180,7 +180,7 @@ class ScenarioContext:
     def wait_for_state(
         self, job_id: int, state: str, generation: int | None = None, *, within: timedelta = DEFAULT_TIMEOUT
     ) -> None:
-        """Wait until a job is in a state, by any generation or by this one."""
+        """Wait until a job has the given state and, if specified, generation."""
         of = "" if generation is None else f" at generation {generation}"
         self.wait_for_query(
             f"job {job_id} is {state}{of}",
@@ -190,25 +190,25 @@ class ScenarioContext:
         )
 
     def wait_for_all_jobs(self, *, within: timedelta = timedelta(seconds=30)) -> None:
-        """Wait until no job is live."""
+        """Wait until all jobs are finished."""
         self.wait_for_query(
-            "every job has ended",
+            "every job has finished",
             "SELECT count(*) = 0 FROM django_pgqueue_job WHERE state IN ('scheduled', 'blocked', 'ready', 'running')",
             within=within,
         )
 
     def check(self, text: str, holds: object, seen: object = None) -> bool:
-        """Assert something."""
+        """Record an assertion. `seen` is the observed value to report if it fails."""
         return self.record.check(text, bool(holds), seen)
 
     def check_value(self, text: str, statement: str, expected: object) -> bool:
-        """Assert the value of a statement, which is shown."""
+        """Run and record a query, and check that its first value equals `expected`."""
         reply = self.observer.run(statement)
         value = reply[0][0] if isinstance(reply, list) and reply else reply
         return self.record.check(text, value == expected, value)
 
     def stop_workers(self) -> None:
-        """Stop every living worker gracefully, and assert that each says 0."""
+        """Stop all running workers gracefully, and check that each exits with status 0."""
         workers = [process for process in self.processes if isinstance(process, WorkerProcess)]
         living = sorted(
             (worker for worker in workers if worker.returncode is None), key=lambda worker: worker.name
@@ -230,5 +230,5 @@ class ScenarioContext:
     def require_server(self) -> Server:
         """Return the server that the lab has started. Raises Skip if it has not."""
         if self.place.server is None:
-            raise Skip("it stops the server, so it needs --embedded")
+            raise Skip("this scenario controls the server, so it requires --embedded")
         return self.place.server

@@ -1,4 +1,4 @@
-"""The lab's own tables in the disposable database: what jobs did, and every change of a job as the server saw it."""
+"""The lab's tables and triggers, which record side effects and every job state transition."""
 
 from __future__ import annotations
 
@@ -64,13 +64,13 @@ _ALL = """
 
 
 def create(session: psycopg.Connection) -> None:
-    """Create them, with the triggers that watch the queue's table."""
+    """Create the lab's tables and triggers."""
     with session.transaction():
         session.execute(CREATE)
 
 
 def empty(session: psycopg.Connection) -> None:
-    """Empty the queue's tables and the lab's, ids beginning with 1 again. Ends what still holds a lock on them."""
+    """Terminate other connections to release their locks, then truncate all tables and reset their IDs."""
     session.execute(
         "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database() "
         "AND pid <> pg_backend_pid() AND backend_type = 'client backend'"

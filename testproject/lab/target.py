@@ -1,4 +1,4 @@
-"""Where a scenario happens: a database by its libpq parameters, and the disposable one the lab makes and drops."""
+"""Connection parameters and temporary databases for the lab."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ _DJANGO_KEYS = {"dbname": "NAME", "user": "USER", "password": "PASSWORD", "host"
 
 
 class NoServer(Exception):
-    """There is no server, or no database on it, for the lab; the text says why and what to do."""
+    """Raised when a PostgreSQL server or database cannot be set up."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Target:
-    """One database, as plain libpq parameters; children get it whatever made the connection (service files, pools)."""
+    """A database's resolved libpq connection parameters, which can be passed to subprocesses."""
 
     params: Mapping[str, str]
 
@@ -36,15 +36,15 @@ class Target:
         return self.params["dbname"]
 
     def with_params(self, **changes: str) -> Target:
-        """Return the same with other parameters."""
+        """Return a copy with the given parameters added or replaced."""
         return Target(params={**self.params, **changes})
 
     def without(self, *names: str) -> Target:
-        """Return the same without these parameters."""
+        """Return a copy without the named parameters."""
         return Target(params={key: value for key, value in self.params.items() if key not in names})
 
     def connect(self, application: str = APPLICATION, **changes: Any) -> psycopg.Connection[Any]:
-        """Open a session in autocommit mode, fit for a transaction pooler."""
+        """Open an autocommit connection without prepared statements, so that it works through a pooler."""
         return psycopg.connect(
             **{"connect_timeout": "10", **self.params, "application_name": application, **changes},
             autocommit=True,
@@ -52,14 +52,14 @@ class Target:
         )
 
     def settings(self) -> dict[str, Any]:
-        """Return an entry of DATABASES."""
+        """Return the parameters as an entry for the DATABASES setting."""
         options = {key: value for key, value in self.params.items() if key not in _DJANGO_KEYS}
         fields = {name: self.params.get(key, "") for key, name in _DJANGO_KEYS.items()}
         return {"ENGINE": "django.db.backends.postgresql", **fields, "OPTIONS": options}
 
 
 def get_configured_target(using: str) -> Target:
-    """Return the database of an alias, as its connection really came about."""
+    """Connect to a database alias and return the parameters that the connection actually uses."""
     connection = connections[using]
     connection.ensure_connection()
     info = connection.connection.info
@@ -69,7 +69,7 @@ def get_configured_target(using: str) -> Target:
     return Target(params={**params, "host": info.host, "port": str(info.port), "dbname": info.dbname})
 
 
-# What the lab sets by itself, or what belongs to one session.
+# Parameters that the lab sets itself or that are specific to one connection.
 _EXCLUDED_PARAMS = frozenset(
     {"application_name", "fallback_application_name", "client_encoding", "options", "connect_timeout"}
 )
@@ -77,10 +77,10 @@ _EXCLUDED_PARAMS = frozenset(
 
 @contextmanager
 def temporary_database(server: Target) -> Iterator[Target]:
-    """Make a database of a random name beside `server`'s, and drop it whatever happens.
+    """Create a randomly named database on the server, and drop it when the block exits.
 
-    The session that makes it is in the configured database, which a pooler surely knows; nothing is read or
-    written there.
+    Both statements run in the configured database, because a pooler is sure to accept that name. Its tables
+    are not accessed.
     """
     target = server.with_params(dbname=f"{PREFIX}{secrets.token_hex(4)}")
     name = sql.Identifier(target.name)
@@ -89,9 +89,9 @@ def temporary_database(server: Target) -> Iterator[Target]:
             session.execute(sql.SQL("CREATE DATABASE {} TEMPLATE template0 ENCODING 'UTF8'").format(name))
     except psycopg.errors.InsufficientPrivilege:
         role = server.params.get("user", "the role")
-        raise NoServer(f"{role} may not create a database; ALTER ROLE {role} CREATEDB allows it") from None
+        raise NoServer(f"{role} cannot create databases. Run: ALTER ROLE {role} CREATEDB") from None
     except psycopg.Error as error:
-        raise NoServer(f"no database could be made: {error}") from None
+        raise NoServer(f"Could not create the temporary database: {error}") from None
     try:
         yield target
     finally:
@@ -101,7 +101,7 @@ def temporary_database(server: Target) -> Iterator[Target]:
 
 @contextmanager
 def register_alias(target: Target) -> Iterator[None]:
-    """Let Django reach the database under ALIAS while the block runs."""
+    """Register the database with Django as ALIAS for the duration of the block."""
     entry = connections.configure_settings({DEFAULT_DB_ALIAS: target.settings()})[DEFAULT_DB_ALIAS]
     entry["DISABLE_SERVER_SIDE_CURSORS"] = True
     entry["OPTIONS"]["application_name"] = APPLICATION
@@ -115,7 +115,7 @@ def register_alias(target: Target) -> Iterator[None]:
 
 
 def is_pooled(target: Target) -> bool:
-    """Whether a pooler answers in the server's place: it makes up the pid that it tells its clients."""
+    """Detect a pooler by comparing the PID reported at connection time with pg_backend_pid()."""
     with target.connect() as session:
         return bool(session.info.backend_pid != _pid(session))
 

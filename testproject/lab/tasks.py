@@ -1,4 +1,4 @@
-"""What the lab's workers run. Each leaves rows behind from which the guarantees can be checked."""
+"""The lab's tasks. They write rows that scenarios use to verify the queue's guarantees."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ MANY_ATTEMPTS = 1000
 
 
 class IntentionalFailure(Exception):
-    """A job that fails on purpose."""
+    """Raised by a task to fail an attempt on purpose."""
 
 
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
 def plain(context: JobContext, gate: str | None = None, seconds: float = 0.0) -> int:
-    """Have one unfenced effect: at-least-once, as for anything outside a fence."""
+    """Write one unfenced row, with at-least-once semantics."""
     _record_start(context)
     _wait_at_checkpoint(context, "body", gate, seconds)
     _write_effect(context, "plain")
@@ -31,7 +31,7 @@ def plain(context: JobContext, gate: str | None = None, seconds: float = 0.0) ->
 
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
 def fenced(context: JobContext, gate: str | None = None, seconds: float = 0.0) -> None:
-    """Have one effect under a fence, and one that commits together with the completion."""
+    """Write one row inside fence() and another inside complete()."""
     _record_start(context)
     _wait_at_checkpoint(context, "body", gate, seconds)
     with context.fence():
@@ -42,7 +42,7 @@ def fenced(context: JobContext, gate: str | None = None, seconds: float = 0.0) -
 
 @task(takes_context=True, transactional=True, max_attempts=MANY_ATTEMPTS)
 def transactional(context: JobContext, gate: str | None = None, seconds: float = 0.0) -> int:
-    """Have one effect in a body that is one transaction with the completion."""
+    """Write one row in the same transaction as the job's completion."""
     _record_start(context)
     _write_effect(context, "transactional")
     _wait_at_checkpoint(context, "body", gate, seconds)
@@ -51,7 +51,7 @@ def transactional(context: JobContext, gate: str | None = None, seconds: float =
 
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
 def mail(context: JobContext, gate: str | None = None, keyed: bool = True, fail_first: bool = False) -> Any:
-    """Send a mail once, saving the reply, then perhaps fail: the next attempt gets the saved reply."""
+    """Send an email through once(). With `fail_first`, fail the first attempt after sending."""
     _record_start(context)
     reply = context.once("mail", facts.send_mail, context.idempotency_key if keyed else None)
     _wait_at_checkpoint(context, "sent", gate, 0.0)
@@ -62,7 +62,7 @@ def mail(context: JobContext, gate: str | None = None, keyed: bool = True, fail_
 
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
 def outside(context: JobContext, gate: str | None = None, seconds: float = 0.0) -> str:
-    """Need nothing of the queue's database, so that an outage there is only the worker's to bear."""
+    """Wait without using Django's connection, so that a database outage affects only the worker."""
     facts.record_checkpoint(context.job_id, context.generation, "body")
     if gate is not None:
         facts.wait_for_gate(gate)
@@ -72,7 +72,7 @@ def outside(context: JobContext, gate: str | None = None, seconds: float = 0.0) 
 
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
 def flaky(context: JobContext, failures: int = 1) -> int:
-    """Fail a few times, then have an effect."""
+    """Fail the first `failures` attempts, then write one row."""
     _record_start(context)
     if context.attempt <= failures:
         raise IntentionalFailure(f"attempt {context.attempt}")
@@ -82,7 +82,7 @@ def flaky(context: JobContext, failures: int = 1) -> int:
 
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
 def polite(context: JobContext) -> None:
-    """Wait until told that the lease is lost or the job is cancelled."""
+    """Call context.check() until it raises because the lease is lost or the job is cancelled."""
     facts.record_checkpoint(context.job_id, context.generation, "body")
     while True:
         context.check()
@@ -91,7 +91,7 @@ def polite(context: JobContext) -> None:
 
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
 def bulky(context: JobContext, gate: str | None = None, size: int = 400_000) -> str:
-    """Have an unfenced effect and a large result: with child processes it is on its way for a while."""
+    """Write one unfenced row and return a result large enough to fill a pool child's socket buffer."""
     _record_start(context)
     _write_effect(context, "plain")
     if gate is not None and context.generation == 1:
@@ -102,7 +102,7 @@ def bulky(context: JobContext, gate: str | None = None, size: int = 400_000) -> 
 
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
 def hog(context: JobContext, seconds: int = 8) -> None:
-    """Hold the interpreter in a C call, in the first generation: no other thread of the process can run meanwhile."""
+    """Hold the GIL in a C call during the first generation, blocking all other threads."""
     _record_start(context)
     if context.generation == 1:
         facts.record_checkpoint(context.job_id, context.generation, "body")

@@ -1,4 +1,4 @@
-"""Holds one commit of a worker, before the server has seen it or before the worker hears of it."""
+"""Intercepts a worker's COMMIT, or the server's reply to it, in the proxy."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import threading
 class Trap:
     """Holds the COMMIT of the first transaction in which a given statement changed rows.
 
-    The `caught` event is set once the trap holds a connection. Release it with `drop()`, `let_go()` or `swallow()`.
+    The `caught` event is set once the trap holds a connection. Release it with `drop()`, `forward()` or `blackhole()`.
 
     Args:
         marker: Text that identifies the statement.
@@ -32,25 +32,25 @@ class Trap:
 
     @property
     def is_released(self) -> bool:
-        """Whether `drop()`, `let_go()` or `swallow()` has been called."""
+        """Whether `drop()`, `forward()` or `blackhole()` has been called."""
         return self._released.is_set()
 
     def hold(self) -> bool:
-        """Wait until released; return whether the bytes may pass."""
+        """Block until the trap is released. Return False if the connection must be closed."""
         self.caught.set()
         self._released.wait()
         return not self.cut
 
     def drop(self) -> None:
-        """Cut the held connection: the request was never sent, or its reply is lost."""
+        """Close the intercepted connection, losing the request or its reply."""
         self.cut = True
         self._released.set()
 
     def blackhole(self) -> None:
-        """Swallow what is held, and all that comes after it, in both directions: neither side hears of anything."""
+        """Discard the intercepted data and all later traffic, without closing the connection."""
         self.blackholed = True
         self._released.set()
 
     def forward(self) -> None:
-        """Let the held bytes pass."""
+        """Forward the intercepted data to its destination."""
         self._released.set()

@@ -1,4 +1,4 @@
-"""Wait for a fact, never for a guess."""
+"""Polling helpers for waiting on a condition with a timeout."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ DEFAULT_TIMEOUT = timedelta(seconds=60)
 
 
 class WaitTimeout(AssertionError):
-    """A fact that was waited for did not come true in time."""
+    """Raised when an awaited condition does not become true in time."""
 
 
 def until(
@@ -23,16 +23,19 @@ def until(
     every: timedelta = POLL_INTERVAL,
     meanwhile: Callable[[], object] = lambda: None,
 ) -> None:
-    """Return once `holds()`; call `meanwhile` between two looks. Raises Unreached, naming `what`, after `within`."""
+    """Poll until `condition()` is true, calling `meanwhile` between polls.
+
+    After `within`, raise WaitTimeout with the description `what`.
+    """
     deadline = time.monotonic() + within.total_seconds()
     while not condition():
         if time.monotonic() > deadline:
             name = what if isinstance(what, str) else what()
-            raise WaitTimeout(f"not within {within.total_seconds():g} s: {name}")
+            raise WaitTimeout(f"Timed out after {within.total_seconds():g} s waiting until: {name}")
         meanwhile()
         pause(every.total_seconds())
 
 
 def pause(seconds: float) -> None:
-    """Let time pass: for the load of a soak, never to hope that something has happened."""
+    """Sleep for `seconds`. To wait for a condition, use `until()` instead."""
     threading.Event().wait(seconds)

@@ -1,4 +1,4 @@
-"""Reads what a PostgreSQL client and its server say to each other, as far as the proxy's traps need it."""
+"""Parses enough of the PostgreSQL wire protocol for the proxy to recognize statements and commits."""
 
 from __future__ import annotations
 
@@ -9,27 +9,27 @@ from collections.abc import Iterator
 _SSL_OR_GSS = (80877103, 80877104)
 _EXECUTE = re.compile(rb"EXECUTE (\w+)")
 _CHANGED_ROWS = re.compile(rb"(?:UPDATE|INSERT 0) [1-9]")
-# With this the server says at once what it would else keep until the end of a pipeline.
+# The Flush message makes the server send results that it would buffer until the end of a pipeline.
 FLUSH = b"H\0\0\0\4"
 
 
 class RequestParser:
-    """One client's messages, with the SQL also of those that only name a statement which the server keeps."""
+    """Splits a client's byte stream into messages, resolving prepared statement names to their SQL."""
 
     def __init__(self) -> None:
         self._buffer = b""
         self._has_started = False
         self._prepared: dict[bytes, bytes] = {}
-        self.application = ""  # what the connection's first message says that it is
+        self.application = ""  # The application_name from the startup message.
 
     def feed(self, chunk: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Give the messages that these bytes complete, each with its SQL."""
+        """Buffer `chunk` and yield (message, SQL) for each complete message."""
         self._buffer += chunk
         while (message := self._next()) is not None:
             yield message, self._sql(message) if self._has_started else b""
 
     def _next(self) -> bytes | None:
-        """Return the next whole message, with its type; the first ones of a connection have none."""
+        """Return the next complete message, or None. Startup messages have no type byte."""
         start = 1 if self._has_started else 0
         size = start + int.from_bytes(self._buffer[start : start + 4])
         if len(self._buffer) < max(start + 4, size):
@@ -57,9 +57,10 @@ class RequestParser:
 
 
 class TransactionTracker:
-    """Whether the statement with `marker` in it has changed rows in the current transaction, also in a pipeline.
+    """Tracks whether a statement that contains `marker` has changed rows in the current transaction.
 
-    `open` are the statements without a reply yet, each whether it is that one; None is the end of a pipeline.
+    `open` has an entry for each statement that awaits a reply, which is True if the statement contains the
+    marker. None marks the end of a pipeline.
     """
 
     def __init__(self) -> None:
@@ -70,7 +71,7 @@ class TransactionTracker:
         self._buffer = b""
 
     def track_request(self, message: bytes, sql: bytes) -> None:
-        """Note a message of the client."""
+        """Update the pending statements from a client message."""
         kind = message[:1]
         if kind == b"B":
             self._bound = sql
@@ -82,7 +83,7 @@ class TransactionTracker:
             self.open.append(None)
 
     def track_reply(self, chunk: bytes) -> None:
-        """Note what the server says."""
+        """Match server replies to pending statements, and record whether the marked one changed rows."""
         self._buffer += chunk
         while len(self._buffer) > 4 and len(self._buffer) > int.from_bytes(self._buffer[1:5]):
             size = 1 + int.from_bytes(self._buffer[1:5])

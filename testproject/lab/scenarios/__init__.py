@@ -1,4 +1,4 @@
-"""All scenarios, in the order in which they are told."""
+"""All lab scenarios, in execution order."""
 
 from __future__ import annotations
 

@@ -1,10 +1,11 @@
-"""Two queues as small as can be, after two articles; in this project's words, and to the same effect.
+"""SQL for two minimal queues, adapted from two articles.
 
-By generation: after "PostgreSQL job queues with SKIP LOCKED and expiring leases". One statement claims whatever is
-ready or expired, lowest id first; the completion asks for the generation and for a lease that still holds.
+The GENERATION_* statements follow "PostgreSQL job queues with SKIP LOCKED and expiring leases". One statement
+claims the ready or expired job with the lowest ID. Completion requires the current generation and a valid
+lease.
 
-By attempt: after "Your SKIP LOCKED Queue Can Run a Job Twice. Heartbeats and Fencing Tokens Make It Safe". Beside
-the jobs stands a table in which every effect leaves a row; `article_worker.py` works on them.
+ATTEMPT_SCHEMA follows "Your SKIP LOCKED Queue Can Run a Job Twice. Heartbeats and Fencing Tokens Make It
+Safe". It adds a table with one row per side effect, and is used by `article_worker.py`.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ ONE_JOB = "INSERT INTO lab_article_job (payload) VALUES (jsonb_build_object('ord
 
 
 def set_up(session: Session, schema: str) -> None:
-    """Make one queue's tables in the disposable database, in place of the other's."""
+    """Drop the example queue's tables and recreate them from `schema`."""
     session.run_unrecorded("DROP TABLE IF EXISTS lab_article_job, lab_article_effect")
     for statement in schema.split(";"):
         if statement.strip():

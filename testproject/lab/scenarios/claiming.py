@@ -1,6 +1,6 @@
-"""SKIP LOCKED, expiring leases, and the generation that refuses a stale worker, step by step on one small table.
+"""Scenarios that demonstrate SKIP LOCKED, lease expiry and fencing on a minimal table.
 
-After "PostgreSQL job queues with SKIP LOCKED and expiring leases".
+Based on the article "PostgreSQL job queues with SKIP LOCKED and expiring leases".
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def lease_and_reclaim(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "stale-completion", "The old generation's completion changes no row, the current one's changes one"
+    "stale-completion", "A stale completion updates no rows, and the current owner's completion succeeds"
 )
 def stale_completion(stage: ScenarioContext) -> None:
     first, second = _two_jobs(stage)
@@ -63,7 +63,7 @@ def stale_completion(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "rolled-back-claim", "A claim that is rolled back never was: same generation next, another owner"
+    "rolled-back-claim", "After a claim is rolled back, the next worker gets the same generation"
 )
 def rolled_back_claim(stage: ScenarioContext) -> None:
     first, second = _two_jobs(stage)
@@ -74,21 +74,21 @@ def rolled_back_claim(stage: ScenarioContext) -> None:
     )
     first.run("ROLLBACK")
     reply = second.run("SELECT state, generation, lease_until FROM lab_article_job WHERE id = 1")
-    stage.check("for everybody else job 1 was ready all the while", reply == [["ready", 0, None]], reply)
+    stage.check("other connections still see job 1 as ready", reply == [["ready", 0, None]], reply)
     reply = second.run(GENERATION_CLAIM)
     stage.check(
-        "the second worker gets the same number: (id, generation) cannot name a claim whose commit is uncertain",
+        "the second worker gets the same generation, so (id, generation) does not identify a claim",
         reply == [[1, 1]],
         reply,
     )
 
 
-@scenarios.add("cancel-under-lock", "A cancelled statement, and its transaction's end, free the candidate")
+@scenarios.add("cancel-under-lock", "Cancelling a statement and rolling back unlocks the job")
 def cancel_under_lock(stage: ScenarioContext) -> None:
     first, second = _two_jobs(stage)
     pid = first.value("SELECT pg_backend_pid()") if stage.place.pooled else first.raw.info.backend_pid
     first.run("BEGIN")
-    if stage.place.pooled:  # the server session is only ours inside the transaction
+    if stage.place.pooled:  # A pooler pins the backend only during a transaction.
         pid = first.value("SELECT pg_backend_pid()")
     first.run("SELECT id FROM lab_article_job WHERE id = 1 FOR UPDATE")
     replies: list[Any] = []
@@ -102,7 +102,7 @@ def cancel_under_lock(stage: ScenarioContext) -> None:
         pid,
     )
     reply = second.run(GENERATION_CLAIM)
-    stage.check("meanwhile a claim skips job 1", reply == [[2, 1]], reply)
+    stage.check("a concurrent claim skips job 1", reply == [[2, 1]], reply)
     stage.observer.value("SELECT pg_cancel_backend(%s)", pid)
     sleeper.join(20)
     stage.check(
@@ -110,17 +110,17 @@ def cancel_under_lock(stage: ScenarioContext) -> None:
     )
     failed = first.run("SELECT 1")
     stage.check(
-        "the transaction block is aborted, and takes nothing but its end",
+        "the aborted transaction accepts no further queries",
         failed == {"error": "25P02 InFailedSqlTransaction"},
         failed,
     )
     first.run("ROLLBACK")
     reply = second.run(GENERATION_CLAIM)
-    stage.check("after its end job 1 can be claimed, at generation 1", reply == [[1, 1]], reply)
+    stage.check("after the rollback, job 1 can be claimed, at generation 1", reply == [[1, 1]], reply)
 
 
 def _two_jobs(stage: ScenarioContext) -> tuple[Session, Session]:
-    """Make the table with two jobs; return two sessions."""
+    """Create the table with two jobs, and return two connections."""
     first, second = stage.session("first"), stage.session("second")
     set_up(stage.observer, GENERATION_SCHEMA)
     stage.observer.run(TWO_JOBS)

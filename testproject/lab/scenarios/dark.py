@@ -1,4 +1,4 @@
-"""Half-open connections: the other side is gone without a word. On a server of the lab's own that listens on TCP."""
+"""Scenarios with half-open TCP connections, where the peer disappears without closing them."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from ..stage import LEASE_SECONDS, ScenarioContext
 
 scenarios = Scenarios("dark")
 
-# DESIGN: what a host that is gone held is taken up again within its lease and this.
+# The jobs of an unreachable host must be recovered within the lease plus this time.
 GRACE = timedelta(seconds=15)
 LONG_LEASE = 120.0
-# The worker's own sessions: loop, heartbeat, upkeep. And one for its only job.
+# The worker has loop, heartbeat and maintenance connections, plus one for its single slot.
 SERVICES, SLOTS = 3, 1
 
 
 @scenarios.add(
-    "power-cut", "A worker's host is gone in the middle of a claim's commit, then of a job's own commit"
+    "power-cut", "A worker's host loses power while committing a claim, then a completion"
 )
 def power_cut(stage: ScenarioContext) -> None:
     with tcp_server(stage):
@@ -34,17 +34,17 @@ def power_cut(stage: ScenarioContext) -> None:
             worker = stage.worker(letter, via=proxy.target, concurrency=count, listen=False, wait=False)
             stage.enqueue(task, count)
             what = "the claim" if marker == points.CLAIM else "the job's own completion"
-            stage.until(f"the commit of {what} is on its way", trap.caught.is_set)
+            stage.until(f"the commit of {what} is intercepted", trap.caught.is_set)
             proxy.blackhole()
             worker.kill()
-            stage.record.event(f"the host of worker-{letter} is gone: no packet of it comes or is answered")
+            stage.record.event(f"the host of worker-{letter} is unreachable: all packets are dropped")
             gone_at = time.monotonic()
             survivor = stage.worker("C" if letter == "A" else "D", concurrency=4)
             limit = timedelta(seconds=LEASE_SECONDS) + GRACE
             stage.wait_for_all_jobs(within=limit + timedelta(seconds=10))
             elapsed = time.monotonic() - gone_at
             stage.check(
-                f"what it held ended within its lease and {GRACE.seconds} s", elapsed < limit.total_seconds()
+                f"the worker's jobs finished within the lease + {GRACE.seconds} s", elapsed < limit.total_seconds()
             )
             stage.record.measurement(f"seconds after the power cut in {what}", round(elapsed, 1))
             survivor.stop()
@@ -52,13 +52,13 @@ def power_cut(stage: ScenarioContext) -> None:
         _finish(stage, 33)
 
 
-@scenarios.add("dark-requests", "What a worker says is swallowed, on each of its connections: it goes on")
+@scenarios.add("dark-requests", "A worker recovers when its requests are dropped on all connections")
 def dark_requests(stage: ScenarioContext) -> None:
     _blackhole_connections(stage, at="request")
 
 
 @scenarios.add(
-    "dark-replies", "What the server says is swallowed, on each connection of a worker: it goes on"
+    "dark-replies", "A worker recovers when the server's replies are dropped on all connections"
 )
 def dark_replies(stage: ScenarioContext) -> None:
     _blackhole_connections(stage, at="reply")
@@ -78,22 +78,23 @@ def _blackhole_connections(stage: ScenarioContext, *, at: str) -> None:
         )
         trap = proxy.set_trap(points.END, at=at)
         (job,) = stage.enqueue("fenced")
-        stage.until("the commit of the job's own block is held", trap.caught.is_set)
+        stage.until("the commit of the job's complete() block is intercepted", trap.caught.is_set)
         dark = proxy.blackhole(requests=at == "request", replies=at == "reply")
         trap.forward()
-        stage.record.event(f"{dark} connections are dark: every {at} on them is swallowed")
-        stage.check("each thread had its own", dark >= SERVICES + SLOTS - 1, dark)
-        # Settled by the row: a commit that never came is an error of the attempt, one that did is its end.
+        stage.record.event(f"every {at} is now dropped on {dark} connections")
+        stage.check("each thread had its own connection", dark >= SERVICES + SLOTS - 1, dark)
+        # The worker reads the row to resolve the uncertain commit. If the commit was lost, the job is
+        # retried.
         stage.wait_for_state(job, "done", 1 if at == "reply" else 2, within=timedelta(seconds=60))
         (later,) = stage.enqueue("plain")
         stage.wait_for_state(later, "done", 1, within=timedelta(seconds=60))
         stage.until(
-            "the dark sessions are ended, and none is there twice",
+            "the half-open connections are closed",
             lambda: _count_connections(stage, worker) <= SERVICES + SLOTS,
             within=timedelta(seconds=30),
         )
         rejections = stage.observer.value("SELECT count(*) FROM django_pgqueue_rejection")
-        stage.check("nothing was refused", rejections == 0, rejections)
+        stage.check("no write was rejected", rejections == 0, rejections)
         _finish(stage, 3)
 
 
@@ -115,7 +116,7 @@ def _finish(stage: ScenarioContext, jobs: int) -> None:
 
 @contextmanager
 def tcp_server(stage: ScenarioContext) -> Iterator[Server]:
-    """Run a server of this scenario's own, reached by TCP: only that has keepalives and acknowledgements."""
+    """Run a separate server over TCP, because Unix sockets have no keepalives or acknowledgements."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     server = stage.require_server().sibling(f"far-{port}", tcp=port)

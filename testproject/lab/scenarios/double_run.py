@@ -1,7 +1,7 @@
-"""A job that runs twice, and what each of heartbeat, fencing token and key puts right.
+"""Scenarios that show how heartbeats, fencing tokens and idempotency keys address duplicate execution.
 
-After "Your SKIP LOCKED Queue Can Run a Job Twice. Heartbeats and Fencing Tokens Make It Safe". Real processes run
-`article_worker.py` on its own two tables; a gate stands for the time that a job takes.
+Based on the article "Your SKIP LOCKED Queue Can Run a Job Twice. Heartbeats and Fencing Tokens Make It Safe".
+Subprocesses run `article_worker.py`, and gates simulate slow jobs.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def double_run(stage: ScenarioContext) -> None:
     )
 
 
-@scenarios.add("heartbeat", "Fix 1: a heartbeat keeps the lease ahead of a slow job")
+@scenarios.add("heartbeat", "Fix 1: a heartbeat extends the lease of a slow job")
 def heartbeat(stage: ScenarioContext) -> None:
     _enqueue(stage)
     _start(stage, "A", "--heartbeat")
@@ -47,12 +47,12 @@ def heartbeat(stage: ScenarioContext) -> None:
     first_end = stage.observer.value("SELECT lease_until FROM lab_article_job WHERE id = 1")
     _start(stage, "B", "--heartbeat")
     stage.wait_for_query(
-        "the first lease is over, and B has asked for work since",
+        "B has polled since the original lease expiry time",
         "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE application_name = 'article B' AND query_start > %s)",
         first_end,
     )
     stage.check_value(
-        "the lease was pushed ahead: still attempt 1", "SELECT attempt FROM lab_article_job WHERE id = 1", 1
+        "the lease was renewed: still attempt 1", "SELECT attempt FROM lab_article_job WHERE id = 1", 1
     )
     _finish(stage, 1)
     effects = stage.observer.run(EFFECTS)
@@ -60,18 +60,18 @@ def heartbeat(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "heartbeat-is-not-enough", "Paused after its last check, a worker writes again: a heartbeat alone lets it"
+    "heartbeat-is-not-enough", "A heartbeat alone does not stop a paused worker from writing a duplicate"
 )
 def heartbeat_is_not_enough(stage: ScenarioContext) -> None:
     _paused_after_the_last_check(stage, "--heartbeat")
     effects = stage.observer.run(EFFECTS)
     stage.check(
-        "two effects again: paused, replaced, thawed, written", effects == [[1, 1, "A"], [1, 2, "B"]], effects
+        "both the resumed worker and its replacement wrote the effect", effects == [[1, 1, "A"], [1, 2, "B"]], effects
     )
 
 
 @scenarios.add(
-    "fencing-token", "Fix 2: the token, checked in the effect's own transaction, refuses the paused worker"
+    "fencing-token", "Fix 2: a fencing token rejects the paused worker's write"
 )
 def fencing_token(stage: ScenarioContext) -> None:
     _paused_after_the_last_check(stage, "--heartbeat", "--fence")
@@ -87,7 +87,7 @@ def fencing_token(stage: ScenarioContext) -> None:
 
 @scenarios.add(
     "idempotency-key",
-    "Fix 3: a key derived from the job, not from the attempt, lets the receiver drop the double",
+    "Fix 3: a per-job idempotency key lets the receiver discard the duplicate",
 )
 def idempotency_key(stage: ScenarioContext) -> None:
     _paused_after_the_last_check(stage, "--heartbeat", "--fence", "--key")
@@ -111,9 +111,9 @@ def _paused_after_the_last_check(stage: ScenarioContext, *flags: str) -> None:
     _finish(stage, 2)
     _open(stage, "finish 1")
     paused.thaw()
-    stage.record.event("SIGCONT to A: it goes on where it was")
+    stage.record.event("SIGCONT to A: the attempt resumes")
     stage.wait_for_query(
-        "A has come to its end, whatever it wrote",
+        "A has finished or abandoned its attempt",
         "SELECT EXISTS (SELECT FROM lab_marks WHERE generation = 1 AND point IN ('finished', 'lost'))",
     )
 

@@ -1,4 +1,4 @@
-"""The four ways a job can write, without faults and with a crash between an effect and its record."""
+"""Scenarios for side effects with fence(), complete(), once() and transactional tasks."""
 
 from __future__ import annotations
 
@@ -50,15 +50,15 @@ def saved_effect(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "cancel-running", "A running job is cancelled: its worker is told, and the job ends as cancelled"
+    "cancel-running", "Cancelling a running job notifies its worker and stops the job"
 )
 def cancel_running(stage: ScenarioContext) -> None:
     stage.enqueue("polite")
     stage.worker("A")
     stage.wait_for_checkpoint(1)
     reply = transitions.cancel(1, using=ALIAS)
-    stage.record.call("outcomes.cancel(1)", reply.message)
-    stage.check("the owner is asked", reply.message == "cancellation requested", reply.message)
+    stage.record.call("transitions.cancel(1)", reply.message)
+    stage.check("cancellation is requested", reply.message == "cancellation requested", reply.message)
     stage.wait_for_state(1, "cancelled", 1)
     rows = stage.observer.run("SELECT kind, generation FROM django_pgqueue_failure")
     stage.check("the attempt is on record as cancelled", rows == [["cancelled", 1]], rows)
@@ -67,7 +67,7 @@ def cancel_running(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "crash-before-the-record", "A crash between the mail and its record: sent again, and only the key helps"
+    "crash-before-the-record", "A crash before once() saves its result resends the email, unless a key deduplicates it"
 )
 def crash_before_the_record(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
@@ -77,7 +77,7 @@ def crash_before_the_record(stage: ScenarioContext) -> None:
         trap = proxy.set_trap(points.EFFECT, at="request")
         victim = stage.worker("A", via=proxy.target, wait=False)
         stage.until(
-            "the mail is sent, and the commit of its record held before the server", trap.caught.is_set
+            "the email is sent, and the commit that records it is intercepted", trap.caught.is_set
         )
         victim.kill()
         trap.drop()

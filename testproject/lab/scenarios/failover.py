@@ -1,4 +1,4 @@
-"""The server itself: stopped, crashed, and replaced by its promoted standby. Only on servers of the lab's own."""
+"""Scenarios that restart, crash or fail over the PostgreSQL server. They require --embedded."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def server_restart(stage: ScenarioContext) -> None:
     with ExitStack() as stack:
         stack.callback(server.start)
         server.stop()
-        stage.record.event("the server is stopped (fast), and the job ends meanwhile")
+        stage.record.event("the server is stopped (fast) while the task finishes")
         worker.wait_for_output("database is unavailable")
     stage.record.event("the server is started")
     stage.observer.reconnect()
@@ -55,7 +55,7 @@ def server_crash(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "failover", "The primary dies, its synchronous standby is promoted: what was committed is there"
+    "failover", "Failover to a synchronous standby preserves all committed work"
 )
 def failover(stage: ScenarioContext) -> None:
     primary = stage.require_server().sibling("primary")
@@ -90,15 +90,15 @@ def failover(stage: ScenarioContext) -> None:
             "SELECT count(*) FROM django_pgqueue_job WHERE state = 'done' AND id = ANY (%s)",
             [row[0] for row in known],
         )
-        stage.check("every job that was seen done before is done", still_done == len(known), [still_done, len(known)])
+        stage.check("jobs completed before the failover are still done", still_done == len(known), [still_done, len(known)])
         stage.record.measurement("jobs done before the failover", len(known))
         invariants.check(stage)
 
 
 @scenarios.add(
     "async-failover",
-    "The primary dies before its asynchronous standby has its last claims: their numbers are given out again,"
-    " and the late writers of the lost ones are refused",
+    "Failover to an asynchronous standby loses claims and reuses their generations,"
+    " but writes from the lost claims are rejected",
 )
 def async_failover(stage: ScenarioContext) -> None:
     primary = stage.require_server().sibling("async-primary")
@@ -117,7 +117,7 @@ def async_failover(stage: ScenarioContext) -> None:
         late = stage.worker("A", concurrency=len(known) + len(lost))
         for job_id in (*known, *lost):
             stage.wait_for_checkpoint(job_id)
-        late.freeze()  # else it might ask for its jobs before anybody else has them
+        late.freeze()  # Otherwise worker A could check its jobs before worker B has claimed them.
         stage.record.event("worker-A is stopped")
         primary.stop(immediately=True)
         stage.record.event("the primary crashes; its standby has none of these claims, nor the last jobs")
@@ -126,24 +126,24 @@ def async_failover(stage: ScenarioContext) -> None:
         stage.observer.reconnect()
         new = stage.enqueue("fenced", 12, gate="new")
         reused_ids = sorted(set(new) & set(lost))
-        stage.check("ids were given out again, for other jobs", reused_ids == lost, [reused_ids, lost])
+        stage.check("the lost job IDs were reused for new jobs", reused_ids == lost, [reused_ids, lost])
         stage.worker("B", concurrency=len(known) + len(new))
         for job_id in (*known, *new):
             stage.wait_for_checkpoint(job_id)
         late.thaw()
-        stage.record.event("worker-A goes on")
+        stage.record.event("worker-A resumes")
         for action in ("renew", "fence"):
             if action == "fence":
                 stage.open_gate("old")
             stage.wait_for_query(
-                f"each {action} of worker-A is refused as superseded, by a claim of the same number",
+                f"each {action} by worker-A is rejected as superseded by a claim with the same generation",
                 "SELECT count(DISTINCT job_id) = %s FROM django_pgqueue_rejection WHERE action = %s"
                 " AND verdict = 'superseded' AND generation = current_generation AND claimed_at < seen_claimed_at"
                 " AND worker LIKE 'worker-A-%%'",
                 *(len(known) + len(lost), action),
             )
         stage.check_value(
-            "nothing of the new jobs has ended",
+            "all new jobs are still running",
             f"SELECT count(*) FROM django_pgqueue_job WHERE id >= {min(new)} AND state <> 'running'",
             0,
         )
@@ -156,7 +156,7 @@ def async_failover(stage: ScenarioContext) -> None:
             0,
         )
         stage.check_value(
-            "every job that the new primary knows is done",
+            "every job on the new primary is done",
             "SELECT count(*) FROM django_pgqueue_job WHERE state = 'done'",
             len(known) + len(new),
         )
@@ -164,11 +164,11 @@ def async_failover(stage: ScenarioContext) -> None:
 
 
 def _enqueue_unreplicated_jobs(stage: ScenarioContext, primary: Server, standby: Server) -> list[int]:
-    """Cut the standby off, and enqueue jobs that it will never hear of; return their ids."""
+    """Disconnect the standby, enqueue jobs on the primary only, and return their IDs."""
     on_primary = stage.session("primary", primary.target())
     on_standby = stage.session("standby", standby.target())
     stage.until(
-        "the standby has everything",
+        "the standby has caught up",
         lambda: (
             on_standby.value("SELECT pg_last_wal_replay_lsn()")
             == on_primary.value("SELECT pg_current_wal_lsn()")
@@ -177,10 +177,10 @@ def _enqueue_unreplicated_jobs(stage: ScenarioContext, primary: Server, standby:
     on_standby.run("ALTER SYSTEM SET primary_conninfo = ''")
     on_standby.run_unrecorded("SELECT pg_reload_conf()")
     stage.until(
-        "the standby is cut off",
+        "the standby is disconnected",
         lambda: on_primary.value("SELECT count(*) = 0 FROM pg_stat_replication"),
     )
-    # A server logs sequences 32 numbers ahead, so that many are not given out again.
+    # PostgreSQL logs sequences 32 values ahead. Skip those values, because the standby will not reuse them.
     stage.observer.run_unrecorded(
         "SELECT nextval(pg_get_serial_sequence('django_pgqueue_job', 'id')) FROM generate_series(1, 32)"
     )

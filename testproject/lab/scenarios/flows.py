@@ -1,4 +1,4 @@
-"""Jobs that wait for others, and occurrences of schedules, where a worker dies at each commit that they depend on."""
+"""Scenarios that kill a worker at each commit that advances a workflow or a schedule."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ WAITS = "SELECT next_run_at > clock_timestamp() FROM django_pgqueue_schedule"
 
 @scenarios.add(
     "flow-killed-at-end",
-    "SIGKILL in the commit that ends a step, and between it and the release of the next: each step has one effect",
+    "SIGKILL before and after a workflow step's completion commits: each step has one effect",
 )
 def killed_at_end(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
@@ -35,9 +35,9 @@ def killed_at_end(stage: ScenarioContext) -> None:
     for letter, at, state in (("A", "request", "running"), ("B", "reply", "done")):
         trap = proxy.set_trap(points.END, at=at, isolate=True)
         victim = stage.worker(letter, via=proxy.target, wait=False)
-        stage.until(f"the commit that ends the first step is held, at its {at}", trap.caught.is_set)
+        stage.until(f"the first step's completion is intercepted at the commit's {at}", trap.caught.is_set)
         stage.check_value(
-            f"for others that step is {state}",
+            f"other connections see the step as {state}",
             f"SELECT state FROM django_pgqueue_job WHERE id = {first}",
             state,
         )
@@ -51,18 +51,18 @@ def killed_at_end(stage: ScenarioContext) -> None:
 
 @scenarios.add(
     "flow-killed-after-release",
-    "SIGKILL after the commit that ends a step, releases the next and claims it: that one is taken over",
+    "SIGKILL after one commit completes a step and claims the next: the next step is reclaimed",
 )
 def killed_after_release(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
     first, second = _enqueue(stage, [_step("plain")], [_step("plain")])
     trap = proxy.set_trap(points.END, at="reply")
     victim = stage.worker("A", via=proxy.target, wait=False)
-    stage.until("the first step's end is committed and the reply held", trap.caught.is_set)
+    stage.until("the first step's completion is committed and the reply held", trap.caught.is_set)
     rows = stage.observer.run("SELECT state, generation FROM django_pgqueue_job ORDER BY id")
-    stage.check("one commit has ended it and claimed the next", rows == [["done", 1], ["running", 1]], rows)
+    stage.check("one commit completed the first step and claimed the next", rows == [["done", 1], ["running", 1]], rows)
     victim.kill()
-    stage.record.event("SIGKILL to worker-A, which has not heard of it")
+    stage.record.event("SIGKILL to worker-A before it receives the reply")
     trap.drop()
     _finish_on_new_worker(stage, "B")
     _check_effects(stage, [[first, "plain", 1], [second, "plain", 2]])
@@ -70,7 +70,7 @@ def killed_after_release(stage: ScenarioContext) -> None:
 
 @scenarios.add(
     "flow-two-ends",
-    "Two workers end the last two steps that a third needs, neither sees the other's, and one dies: it runs once",
+    "Two workers complete a job's prerequisites concurrently and one is killed: the job runs once",
 )
 def concurrent_completions(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
@@ -88,7 +88,7 @@ def concurrent_completions(stage: ScenarioContext) -> None:
     stage.wait_for_state(other, "done", 1)
     _check_waiting(stage, [last])
     victim.kill()
-    stage.record.event("SIGKILL to worker-A, whose commit is on its way")
+    stage.record.event("SIGKILL to worker-A, whose commit is in flight")
     trap.forward()
     stage.wait_for_state(one, "done", 1)
     stage.wait_for_all_jobs()
@@ -98,7 +98,7 @@ def concurrent_completions(stage: ScenarioContext) -> None:
 
 @scenarios.add(
     "flow-killed-after-failure",
-    "SIGKILL after a step has failed for good: another worker cancels what needs it, and runs what takes any end",
+    "SIGKILL after a step fails permanently: another worker cancels dependents unless they allow failure",
 )
 def killed_after_failure(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
@@ -120,7 +120,7 @@ def killed_after_failure(stage: ScenarioContext) -> None:
 
 @scenarios.add(
     "schedule-killed-in-occurrence",
-    "SIGKILL between a schedule's lock and the commit, or right after that: its occurrence gets one job",
+    "SIGKILL before or after the scheduler's commit: each occurrence gets exactly one job",
 )
 def killed_in_occurrence(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
@@ -128,15 +128,15 @@ def killed_in_occurrence(stage: ScenarioContext) -> None:
         trap = proxy.set_trap(points.ADVANCE, at=at)
         victim = stage.worker(victim_letter, via=proxy.target)
         stage.observer.run(SCHEDULE if number == 1 else "UPDATE django_pgqueue_schedule SET next_run_at = now()")
-        stage.until(f"the commit that makes the occurrence's job is held, at its {at}", trap.caught.is_set)
+        stage.until(f"enqueueing the occurrence is intercepted at the commit's {at}", trap.caught.is_set)
         stage.worker(letter)
         seen = 0 if at == "request" else 2
-        stage.check_value(f"others see {seen} jobs of occurrences", JOBS_OF_OCCURRENCES, seen)
+        stage.check_value(f"other connections see {seen} periodic jobs", JOBS_OF_OCCURRENCES, seen)
         victim.kill()
         stage.record.event(f"SIGKILL to {victim.name}")
         trap.drop()
-        stage.wait_for_query("the occurrence has its job, which is done", HAS_DONE, number)
-        stage.wait_for_query("the schedule waits for the next one", WAITS)
+        stage.wait_for_query("the occurrence's job is done", HAS_DONE, number)
+        stage.wait_for_query("the schedule has advanced to the next occurrence", WAITS)
         stage.stop_workers()
     rows = stage.observer.run("SELECT kind, count(*) FROM lab_effects GROUP BY kind")
     stage.check("two occurrences had one effect each", rows == [["transactional", 2]], rows)
@@ -149,10 +149,10 @@ def _step(task: str, *, max_attempts: int = 1000, **kwargs: object) -> EnqueueRe
 
 
 def _enqueue(stage: ScenarioContext, *links: list[EnqueueRequest], allow_failure: bool = False) -> list[int]:
-    """Enqueue a flow; with `allow_failure` the last link runs whatever becomes of the one before."""
+    """Enqueue a workflow. With `allow_failure`, the last stage runs even if the previous stage fails."""
     flow = [WorkflowStage(link, allow_failure and number == len(links)) for number, link in enumerate(links, 1)]
     ids = [*enqueue_workflow(flow, using=ALIAS).ids]
-    stage.record.call(f"enqueue a flow of {' → '.join(str(len(link)) for link in links)} jobs", ids)
+    stage.record.call(f"enqueue a workflow of {' → '.join(str(len(link)) for link in links)} jobs", ids)
     return ids
 
 
@@ -160,7 +160,7 @@ def _check_waiting(stage: ScenarioContext, job_ids: list[int]) -> None:
     rows = stage.observer.run(
         "SELECT state, generation FROM django_pgqueue_job WHERE id = ANY (%s::bigint[])", job_ids
     )
-    stage.check("what needs it still waits", rows == [["blocked", 0]] * len(job_ids), rows)
+    stage.check("the dependent jobs are still blocked", rows == [["blocked", 0]] * len(job_ids), rows)
 
 
 def _finish_on_new_worker(stage: ScenarioContext, letter: str) -> None:
@@ -175,5 +175,5 @@ def _fenced(job_id: int) -> list[list[object]]:
 
 def _check_effects(stage: ScenarioContext, expected: list[list[object]]) -> None:
     rows = stage.observer.run("SELECT job_id, kind, generation FROM lab_effects ORDER BY job_id, n")
-    stage.check("the effects, with their jobs and generations", rows == expected, rows)
+    stage.check("the effects were written by the expected jobs and generations", rows == expected, rows)
     invariants.check(stage)

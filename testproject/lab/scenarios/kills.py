@@ -1,4 +1,4 @@
-"""SIGKILL at named points: whatever a worker had not committed never was, and the rest is taken over."""
+"""Scenarios that kill a worker at exact points and check that another worker recovers its job."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from ..stage import ScenarioContext
 scenarios = Scenarios("kills")
 
 
-@scenarios.add("kill-after-claim", "SIGKILL after the claim's commit, before the worker knows of it")
+@scenarios.add("kill-after-claim", "SIGKILL after a claim commits, before the worker receives the reply")
 def after_claim(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
     trap = proxy.set_trap(points.CLAIM, at="reply")
     stage.enqueue("plain")
     victim = stage.worker("A", via=proxy.target, wait=False)
     stage.until("worker-A's claim is committed and its reply held", trap.caught.is_set)
-    stage.check_value("others see the job running", "SELECT state FROM django_pgqueue_job", "running")
+    stage.check_value("other connections see the job running", "SELECT state FROM django_pgqueue_job", "running")
     _kill(stage, victim)
     trap.drop()
     _reclaim_on_new_worker(stage)
@@ -39,7 +39,7 @@ def in_body(stage: ScenarioContext) -> None:
     invariants.check(stage)
 
 
-@scenarios.add("kill-in-transaction", "SIGKILL in a transactional body: its writes are gone, and happen once")
+@scenarios.add("kill-in-transaction", "SIGKILL in a transactional task: its writes are rolled back and retried")
 def in_transaction(stage: ScenarioContext) -> None:
     stage.enqueue("transactional", gate="go")
     victim = stage.worker("A")
@@ -61,9 +61,9 @@ def before_completion(stage: ScenarioContext) -> None:
         (job_id,) = stage.enqueue(task)
         trap = proxy.set_trap(points.END, at="request")
         victim = stage.worker("A", via=proxy.target, wait=False)
-        stage.until(f"the commit that ends the {task} job is held before the server", trap.caught.is_set)
+        stage.until(f"the {task} job's completion is intercepted before it commits", trap.caught.is_set)
         stage.check_value(
-            "for others the job still runs",
+            "other connections still see the job as running",
             f"SELECT state FROM django_pgqueue_job WHERE id = {job_id}",
             "running",
         )
@@ -75,7 +75,7 @@ def before_completion(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "kill-after-completion", "SIGKILL after the completion's commit: done is done, and runs no more"
+    "kill-after-completion", "SIGKILL after the completion commits: the job does not run again"
 )
 def after_completion(stage: ScenarioContext) -> None:
     proxy = stage.proxy()

@@ -1,4 +1,4 @@
-"""What holds jobs back, and the deaths of those who should let them go: a limit's places, a paused queue's jobs."""
+"""Scenarios that kill workers while jobs wait for a concurrency limit or a paused queue."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from ..stage import LEASE_SECONDS, ScenarioContext
 scenarios = Scenarios("limits")
 
 PEAK_ACTIVE_JOBS = """
-    SELECT max(in_hand) FROM (
+    SELECT max(active) FROM (
         SELECT sum((state IN ('ready', 'running'))::int - (was IN ('ready', 'running'))::int) OVER (ORDER BY n)
-                   AS in_hand
+                   AS active
         FROM lab_history
     ) AS counted
 """
 
 
 @scenarios.add(
-    "limit-killed-holder", "SIGKILL to the worker that has a limit's only place: it is free with the lease"
+    "limit-killed-holder", "SIGKILL under a concurrency limit of 1: the job is reclaimed before others start"
 )
 def killed_holder(stage: ScenarioContext) -> None:
     held, *others = stage.enqueue("plain", 3, concurrency_limit=1, gate="go")
     victim = stage.worker("A")
     stage.wait_for_checkpoint(held)
     victim.kill()
-    stage.record.event("SIGKILL to worker-A, which has the limit's only place")
+    stage.record.event("SIGKILL to worker-A, which runs the limit's only active job")
     stage.worker("B")
     stage.wait_for_checkpoint(held, 2)
     _check_blocked(stage, others)
@@ -38,16 +38,16 @@ def killed_holder(stage: ScenarioContext) -> None:
 
 @scenarios.add(
     "limit-crash-before-admission",
-    "SIGKILL between a job's end and the next admission: another worker finds the free place",
+    "SIGKILL between completing a job and unblocking the next: another worker unblocks it",
 )
 def crash_before_unblock(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
     trap = proxy.set_trap(points.END, at="reply", isolate=True)
     first, *others = stage.enqueue("fenced", 3, concurrency_limit=1)
     victim = stage.worker("A", via=proxy.target, wait=False)
-    stage.until("the commit that ends the first job is through and its reply held", trap.caught.is_set)
+    stage.until("the first job's completion is committed and its reply held", trap.caught.is_set)
     victim.kill()
-    stage.record.event("SIGKILL to worker-A, which has admitted nothing since")
+    stage.record.event("SIGKILL to worker-A before it unblocks the next job")
     trap.drop()
     stage.wait_for_state(first, "done", 1)
     _check_blocked(stage, others)
@@ -59,7 +59,7 @@ def crash_before_unblock(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "paused-queue", "A paused queue: an expired lease and due jobs wait there, a job's own time runs out"
+    "paused-queue", "In a paused queue, jobs are not claimed or reclaimed, but expires_at still applies"
 )
 def paused_queue(stage: ScenarioContext) -> None:
     (lost,) = stage.enqueue("plain", gate="go")
@@ -78,7 +78,7 @@ def paused_queue(stage: ScenarioContext) -> None:
     stage.worker("B")
     stage.wait_for_state(late, "cancelled", 0)
     stage.wait_for_query(
-        "the lease is over, and as long again",
+        "the lease has been expired for a full lease period",
         f"SELECT lease_until + interval '{LEASE_SECONDS} seconds' < clock_timestamp() FROM django_pgqueue_job"
         " WHERE id = %s",
         lost,
@@ -86,7 +86,7 @@ def paused_queue(stage: ScenarioContext) -> None:
     rows = stage.observer.run(
         "SELECT id, state, generation FROM django_pgqueue_job WHERE id <> %s ORDER BY id", late
     )
-    stage.check("nobody took the others", rows == [[lost, "running", 1], [waiting, "ready", 0]], rows)
+    stage.check("no worker claimed the other jobs", rows == [[lost, "running", 1], [waiting, "ready", 0]], rows)
     stage.observer.run("UPDATE django_pgqueue_queue SET paused_at = NULL")
     stage.open_gate("go")
     stage.wait_for_state(lost, "done", 2)
@@ -99,8 +99,8 @@ def _check_blocked(stage: ScenarioContext, job_ids: list[int]) -> None:
     rows = stage.observer.run(
         "SELECT state, generation FROM django_pgqueue_job WHERE id = ANY (%s::bigint[])", job_ids
     )
-    stage.check("the others are still blocked", rows == [["blocked", 0]] * len(job_ids), rows)
+    stage.check("the other jobs are still blocked", rows == [["blocked", 0]] * len(job_ids), rows)
 
 
 def _check_one_at_a_time(stage: ScenarioContext) -> None:
-    stage.check_value("never was more than one of them ready or running", PEAK_ACTIVE_JOBS, 1)
+    stage.check_value("at most one job was ready or running at any time", PEAK_ACTIVE_JOBS, 1)

@@ -1,4 +1,4 @@
-"""Somebody else's lock on a running job, and a worker without a free slot beside an orphan."""
+"""Scenarios in which a row lock or a lack of free slots delays reclaiming a job."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ scenarios = Scenarios("locks")
 
 
 @scenarios.add(
-    "row-lock", "A running job's row is locked for two leases: neither lost nor taken over meanwhile"
+    "row-lock", "A running job is not lost or reclaimed while another connection locks its row"
 )
 def row_lock(stage: ScenarioContext) -> None:
     stage.enqueue("plain", gate="go")
@@ -21,15 +21,15 @@ def row_lock(stage: ScenarioContext) -> None:
     locker.run("BEGIN")
     locker.run("SELECT id FROM django_pgqueue_job WHERE id = 1 FOR UPDATE")
     stage.wait_for_query(
-        "the lease is over, and as long again",
+        "the lease has been expired for a full lease period",
         "SELECT lease_until + interval '2 seconds' < clock_timestamp() FROM django_pgqueue_job",
     )
-    stage.check_value("nobody has reclaimed it", "SELECT generation FROM django_pgqueue_job", 1)
-    stage.check_value("no renewal was refused", "SELECT count(*) FROM django_pgqueue_rejection", 0)
+    stage.check_value("the job was not reclaimed", "SELECT generation FROM django_pgqueue_job", 1)
+    stage.check_value("no renewal was rejected", "SELECT count(*) FROM django_pgqueue_rejection", 0)
     stage.open_gate("go")
     (other,) = stage.enqueue("plain")
     stage.wait_for_state(other, "done", 1)
-    stage.record.event("so worker-B, and perhaps A, take other jobs meanwhile")
+    stage.record.event("other jobs still run while the row is locked")
     locker.run("COMMIT")
     stage.wait_for_state(1, "done")
     stage.record.measurement(
@@ -41,7 +41,7 @@ def row_lock(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "full-registry", "A full worker and two orphans: the spent one fails, the other waits for a slot"
+    "full-registry", "With no free slots, an expired job fails if it is out of attempts and otherwise waits"
 )
 def full_registry(stage: ScenarioContext) -> None:
     orphan, exhausted = stage.enqueue("plain", gate="go")[0], stage.enqueue("plain", gate="go", max_attempts=1)[0]
@@ -57,7 +57,7 @@ def full_registry(stage: ScenarioContext) -> None:
     stage.record.event("SIGKILL to worker-A, which has two jobs")
     stage.wait_for_state(exhausted, "failed", 1)
     stage.wait_for_query(
-        "every first lease has been over for another one",
+        "two lease periods have passed since the last job started",
         "SELECT clock_timestamp() > max(started_at) + interval '4 seconds' FROM django_pgqueue_job",
     )
     stage.check_value(

@@ -1,4 +1,4 @@
-"""A proxy between worker and server cuts, freezes and refuses: an uncertain commit is settled by reading the row."""
+"""Network fault scenarios, in which a worker resolves an uncertain commit by reading the job's row."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from ..stage import ScenarioContext
 
 scenarios = Scenarios("network")
 
-# So long that nothing here can have waited for it.
+# Long enough that no scenario can pass by waiting for the lease to expire.
 LONG_LEASE = 120.0
 
 
 @scenarios.add(
-    "lost-claim-reply", "A claim's commit, its reply lost: its worker finds it without waiting for the lease"
+    "lost-claim-reply", "A claim's reply is lost: the worker recovers the job before the lease expires"
 )
 def lost_claim_reply(stage: ScenarioContext) -> None:
     _cut_one_commit(stage, points.CLAIM, at="reply", task="plain")
     stage.wait_for_state(1, "done", 2)
     rows = stage.observer.run("SELECT was, state, generation FROM lab_history WHERE job_id = 1 ORDER BY n")
     stage.check(
-        "the claim was released by its own generation, then claimed anew",
+        "the claim was released by its own generation, then claimed again",
         rows
         == [
             ["ready", "running", 1],
@@ -32,11 +32,11 @@ def lost_claim_reply(stage: ScenarioContext) -> None:
         ],
         rows,
     )
-    stage.check_value("the attempt was given back", "SELECT attempts FROM django_pgqueue_job", 1)
+    stage.check_value("the released claim did not use an attempt", "SELECT attempts FROM django_pgqueue_job", 1)
     _finish(stage)
 
 
-@scenarios.add("lost-claim", "A claim is cut off before its commit: it never was")
+@scenarios.add("lost-claim", "The connection closes before a claim commits: the claim is rolled back")
 def lost_claim(stage: ScenarioContext) -> None:
     _cut_one_commit(stage, points.CLAIM, at="request", task="plain")
     stage.wait_for_state(1, "done", 1)
@@ -44,18 +44,18 @@ def lost_claim(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "lost-completion-reply", "A completion's commit, its reply lost: done by this generation is accepted"
+    "lost-completion-reply", "A completion's reply is lost: the job is done and does not run again"
 )
 def lost_completion_reply(stage: ScenarioContext) -> None:
     for task in ("plain", "fenced", "transactional"):
         job_id = _cut_one_commit(stage, points.END, at="reply", task=task)
         stage.wait_for_state(job_id, "done", 1)
     _finish(stage)
-    stage.check_value("none of them ran twice", "SELECT max(generation) FROM django_pgqueue_job", 1)
+    stage.check_value("no job ran twice", "SELECT max(generation) FROM django_pgqueue_job", 1)
 
 
 @scenarios.add(
-    "lost-completion", "A completion is cut off before its commit: sent again, by the same generation"
+    "lost-completion", "The connection closes before a completion commits: the worker retries"
 )
 def lost_completion(stage: ScenarioContext) -> None:
     _cut_one_commit(stage, points.END, at="request", task="plain")
@@ -72,7 +72,7 @@ def lost_completion(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "partition", "A worker is cut off in the body, replaced, and comes back: its completion is refused"
+    "partition", "A job is reclaimed during a network partition: the stale completion is rejected"
 )
 def partition(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
@@ -80,15 +80,15 @@ def partition(stage: ScenarioContext) -> None:
     stage.worker("A", via=proxy.target)
     stage.wait_for_checkpoint(1)
     proxy.freeze()
-    stage.record.event("nothing passes between worker-A and the server; its connections stay open")
+    stage.record.event("traffic is blocked between worker-A and the server; its connections stay open")
     stage.worker("B")
     stage.wait_for_checkpoint(1, 2)
     stage.open_gate("go")
     stage.wait_for_state(1, "done", 2)
     proxy.thaw()
-    stage.record.event("everything passes again")
+    stage.record.event("the network partition ends")
     stage.wait_for_query(
-        "worker-A's completion is refused as superseded, and kept",
+        "worker-A's completion is rejected as superseded and recorded",
         "SELECT EXISTS (SELECT FROM django_pgqueue_rejection WHERE action = 'complete' AND verdict = 'superseded'"
         " AND worker LIKE 'worker-A-%%')",
         within=timedelta(seconds=40),
@@ -112,7 +112,7 @@ def refused(stage: ScenarioContext) -> None:
     proxy.refusing = False
     stage.record.event("connections are accepted again")
     stage.wait_for_state(1, "done", 1)
-    stage.check_value("its result was kept", "SELECT result::text FROM django_pgqueue_job", '"finished"')
+    stage.check_value("the job's result was saved", "SELECT result::text FROM django_pgqueue_job", '"finished"')
     _finish(stage)
 
 
@@ -124,7 +124,7 @@ def _cut_one_commit(stage: ScenarioContext, marker: str, *, at: str, task: str) 
     where = "before the server has seen it" if at == "request" else "after the server has committed it"
     stage.until(f"a commit of the {task} job is held {where}", trap.caught.is_set)
     trap.drop()
-    stage.record.event("its connection is cut there")
+    stage.record.event("the intercepted connection is closed")
     stage.wait_for_state(job_id, "done")
     worker.stop()
     code = worker.wait()

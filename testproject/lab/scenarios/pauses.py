@@ -1,4 +1,4 @@
-"""SIGSTOP at named points, a replacement, SIGCONT: the paused worker cannot end or write what is no longer its own."""
+"""Scenarios that pause a worker, let another reclaim its job, and check that stale writes are rejected."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ scenarios = Scenarios("pauses")
 
 
 @scenarios.add(
-    "pause-in-body", "Paused in the body and replaced: the late completion is refused and recorded"
+    "pause-in-body", "A worker is paused during a task: its stale completion is rejected and recorded"
 )
 def in_body(stage: ScenarioContext) -> None:
     _paused_in_body(stage, "plain")
     _await_rejection(stage, "complete")
     rows = stage.observer.run("SELECT kind, generation FROM lab_effects ORDER BY generation")
     stage.check(
-        "an effect outside any fence happened twice: hence the key",
+        "the unfenced effect happened twice, so it needs an idempotency key",
         rows == [["plain", 1], ["plain", 2]],
         rows,
     )
@@ -26,7 +26,7 @@ def in_body(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "pause-before-fence", "Paused before its fence and replaced: the fenced writes are refused too"
+    "pause-before-fence", "A worker is paused before fence(): its stale writes are rejected"
 )
 def before_fence(stage: ScenarioContext) -> None:
     _paused_in_body(stage, "fenced")
@@ -37,7 +37,7 @@ def before_fence(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "pause-in-transaction", "Paused inside a transactional body: its row lock keeps the job its own"
+    "pause-in-transaction", "A worker is paused in a transactional task: its row lock prevents a reclaim"
 )
 def in_transaction(stage: ScenarioContext) -> None:
     stage.enqueue("transactional", gate="go")
@@ -46,10 +46,10 @@ def in_transaction(stage: ScenarioContext) -> None:
     _freeze(stage, paused)
     stage.worker("B")
     stage.wait_for_query(
-        "the lease has been over for another one",
+        "the lease has been expired for a full lease period",
         "SELECT lease_until + interval '2 seconds' < clock_timestamp() FROM django_pgqueue_job",
     )
-    stage.check_value("nobody has reclaimed the locked row", "SELECT generation FROM django_pgqueue_job", 1)
+    stage.check_value("the locked job was not reclaimed", "SELECT generation FROM django_pgqueue_job", 1)
     _thaw(stage, paused)
     stage.open_gate("go")
     stage.wait_for_state(1, "done", 1)
@@ -59,7 +59,7 @@ def in_transaction(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "pause-after-claim", "Paused after its claim's commit and replaced: whatever it does then is refused"
+    "pause-after-claim", "A worker is paused after a claim commits: its stale writes are rejected"
 )
 def after_claim(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
@@ -72,7 +72,7 @@ def after_claim(stage: ScenarioContext) -> None:
     stage.wait_for_state(1, "done", 2)
     trap.forward()
     _thaw(stage, paused)
-    # Which write comes first is left to chance: the body's fence, the heartbeat, or giving the job back unrun.
+    # The first rejected write may be the fence, the lease renewal or the release of the unstarted job.
     _await_rejection(stage, "%")
     rows = stage.observer.run("SELECT kind, generation FROM lab_effects ORDER BY n")
     stage.check("each effect happened once, by the owner", rows == [["fenced", 2], ["completing", 2]], rows)
@@ -80,17 +80,17 @@ def after_claim(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "pause-before-completion", "Paused with its completion uncommitted, cut off and replaced: refused"
+    "pause-before-completion", "A worker is paused and disconnected before its completion commits: the retry is rejected"
 )
 def before_completion(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
     trap = proxy.set_trap(points.END, at="request")
     stage.enqueue("plain")
     paused = stage.worker("A", via=proxy.target, wait=False)
-    stage.until("the commit that ends the job is held before the server", trap.caught.is_set)
+    stage.until("the completion is intercepted before it commits", trap.caught.is_set)
     _freeze(stage, paused)
     trap.drop()
-    stage.record.event("its connection is cut: the server rolls the completion back")
+    stage.record.event("the connection is closed: the server rolls the completion back")
     stage.worker("B")
     stage.wait_for_state(1, "done", 2)
     _thaw(stage, paused)
@@ -98,7 +98,7 @@ def before_completion(stage: ScenarioContext) -> None:
     _finish(stage)
 
 
-@scenarios.add("pause-after-completion", "Paused after its completion's commit: nothing is left to refuse")
+@scenarios.add("pause-after-completion", "A worker is paused after its completion commits: no write is rejected")
 def after_completion(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
     trap = proxy.set_trap(points.END, at="reply")
@@ -110,7 +110,7 @@ def after_completion(stage: ScenarioContext) -> None:
     trap.forward()
     _thaw(stage, paused)
     _finish(stage)
-    stage.check_value("no write was refused", "SELECT count(*) FROM django_pgqueue_rejection", 0)
+    stage.check_value("no write was rejected", "SELECT count(*) FROM django_pgqueue_rejection", 0)
 
 
 def _paused_in_body(stage: ScenarioContext, task: str) -> None:
@@ -127,7 +127,7 @@ def _paused_in_body(stage: ScenarioContext, task: str) -> None:
 
 def _await_rejection(stage: ScenarioContext, action: str) -> None:
     stage.wait_for_query(
-        f"worker-A's {action.replace('%', 'write')} by generation 1 is refused as superseded by generation 2, and kept",
+        f"worker-A's {action.replace('%', 'write')} by generation 1 is rejected as superseded by generation 2, and recorded",
         "SELECT EXISTS (SELECT FROM django_pgqueue_rejection WHERE action LIKE %s AND verdict = 'superseded'"
         " AND generation = 1 AND current_generation = 2 AND worker LIKE 'worker-A-%%' AND late_by IS NOT NULL)",
         action,

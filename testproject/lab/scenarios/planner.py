@@ -1,4 +1,4 @@
-"""The planner's choice for the articles' combined claim against the package's, beside a long history."""
+"""Compares the query plans of the articles' claim and django_pgqueue's claim with many finished jobs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ BUDGET = 30
 
 
 @scenarios.add(
-    "claim-plan", f"Beside {DONE:,} finished jobs: the combined claim walks them, ours touches {BUDGET} pages"
+    "claim-plan", f"The articles' claim scans {DONE:,} finished jobs; ours reads at most {BUDGET} pages"
 )
 def claim_plan(stage: ScenarioContext) -> None:
     session = stage.observer
@@ -50,7 +50,7 @@ def claim_plan(stage: ScenarioContext) -> None:
         combined_nodes,
     )
     stage.check("the package's claim uses pgqueue_job_ready", "pgqueue_job_ready" in our_nodes, our_nodes)
-    stage.check(f"it touches at most {BUDGET} buffers", ours <= BUDGET, ours)
+    stage.check(f"the package's claim touches at most {BUDGET} buffers", ours <= BUDGET, ours)
     stage.check(
         "the combined claim touches more than 50 times as many", combined > 50 * ours, [combined, ours]
     )
@@ -60,7 +60,7 @@ def claim_plan(stage: ScenarioContext) -> None:
 
 
 def _our_claim(session: Session) -> str:
-    """Return the claim as the package sends it, by catching it on its way."""
+    """Capture and return the SQL that django_pgqueue executes to claim a job."""
     caught: list[str] = []
 
     def catch(execute: Any, statement: str, parameters: Any, many: bool, context: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The package's own leases where the first article leaves a choice: late results, cancellation, lost claims."""
+"""Scenarios for how django_pgqueue handles late completions, cancellation and rolled-back claims."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SHORT = timedelta(milliseconds=150)
 
 
 @scenarios.add(
-    "late-completion", "A late result that nobody has reclaimed: accepted by token, refused when strict"
+    "late-completion", "A completion after lease expiry is accepted by token fencing and rejected by strict fencing"
 )
 def late_completion(stage: ScenarioContext) -> None:
     stage.enqueue("plain", 2)
@@ -49,7 +49,7 @@ def late_completion(stage: ScenarioContext) -> None:
     _check_rejections(stage, [["complete", "expired", 1, 1]])
 
 
-@scenarios.add("stale-writes", "Every write of a replaced worker is refused and kept, with who, what and why")
+@scenarios.add("stale-writes", "Every write by a stale worker is rejected and recorded")
 def stale_writes(stage: ScenarioContext) -> None:
     stage.enqueue("plain")
     old = _claim(stage, "A", lease=SHORT)
@@ -58,22 +58,22 @@ def stale_writes(stage: ScenarioContext) -> None:
         "SELECT lease_until < statement_timestamp() FROM django_pgqueue_job WHERE id = 1",
     )
     (new,) = claim.reclaim(worker="worker-B", using=ALIAS)
-    stage.record.call("leases.reclaim(worker='worker-B')", _describe_lease(new))
+    stage.record.call("claim.reclaim(worker='worker-B')", _describe_lease(new))
     stage.check("the job is reclaimed at generation 2", new.generation == 2, new.generation)
     renewal = claim.renew([old], using=ALIAS)
-    stage.record.call("leases.renew([generation 1])", [str(lost.verdict) for lost in renewal.lost])
+    stage.record.call("claim.renew([generation 1])", [str(lost.verdict) for lost in renewal.lost])
     error = RuntimeError("too late")
     replies = [
         _complete(stage, old),
-        _call(stage, "outcomes.fail(generation 1)", consumer.fail(old, error, using=ALIAS)),
-        _call(stage, "outcomes.release(generation 1)", consumer.release(old, using=ALIAS)),
+        _call(stage, "consumer.fail(generation 1)", consumer.fail(old, error, using=ALIAS)),
+        _call(stage, "consumer.release(generation 1)", consumer.release(old, using=ALIAS)),
     ]
     stage.check("complete, fail and release are superseded", replies == ["superseded"] * 3, replies)
     reply = _complete(stage, new)
     stage.check("the owner's completion is accepted", reply == "accepted", reply)
     reply = _complete(stage, new)
     stage.check(
-        "sent again by the same generation, it is already accepted", reply == "already_accepted", reply
+        "repeating the completion returns already_accepted", reply == "already_accepted", reply
     )
     _check_rejections(
         stage, [[action, "superseded", 1, 2] for action in ("renew", "complete", "fail", "release")]
@@ -81,24 +81,24 @@ def stale_writes(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "lost-claim-commit", "A rolled-back claim leaves nothing; the worker's id tells whose a number is"
+    "lost-claim-commit", "After a rolled-back claim, the worker ID identifies the job's owner"
 )
 def lost_claim_commit(stage: ScenarioContext) -> None:
     stage.enqueue("plain")
     with transaction.atomic(using=ALIAS):
         (first,) = claim.claim(worker="worker-A", queues=["default"], using=ALIAS)
-        stage.record.call("leases.claim(worker='worker-A'), not committed", _describe_lease(first))
+        stage.record.call("claim.claim(worker='worker-A'), not committed", _describe_lease(first))
         transaction.set_rollback(True, using=ALIAS)
     stage.record.event("the claim is rolled back")
     second = _claim(stage, "B")
     stage.check("worker B gets the same generation", second.generation == first.generation, second.generation)
     orphaned = claim.find_orphaned_leases(worker="worker-A", known=[], lease=second.duration, using=ALIAS)
-    stage.record.call("leases.orphans(worker='worker-A')", len(orphaned))
-    stage.check("worker A, asking by its id, finds that it owns nothing", orphaned == [], len(orphaned))
+    stage.record.call("claim.find_orphaned_leases(worker='worker-A')", len(orphaned))
+    stage.check("worker A finds no leases under its ID", orphaned == [], len(orphaned))
 
 
 @scenarios.add(
-    "cancel-while-claimed", "A cancellation meets an uncommitted claim: it waits, then asks the owner"
+    "cancel-while-claimed", "Cancelling a job waits for an uncommitted claim, then notifies the owner"
 )
 def cancel_while_claimed(stage: ScenarioContext) -> None:
     stage.enqueue("plain")
@@ -110,28 +110,28 @@ def cancel_while_claimed(stage: ScenarioContext) -> None:
 
     with transaction.atomic(using=ALIAS):
         (lease,) = claim.claim(worker="worker-A", queues=["default"], using=ALIAS)
-        stage.record.call("leases.claim(worker='worker-A'), not committed", _describe_lease(lease))
+        stage.record.call("claim.claim(worker='worker-A'), not committed", _describe_lease(lease))
         canceller = threading.Thread(target=cancel, daemon=True)
         canceller.start()
         stage.wait_for_query(
-            "outcomes.cancel(1) waits for the claim's row lock",
+            "transitions.cancel(1) waits for the claim's row lock",
             "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() "
             "AND wait_event_type = 'Lock' AND query LIKE '%%cancel_requested_at%%')",
         )
     canceller.join(20)
-    stage.record.call("outcomes.cancel(1)", replies)
+    stage.record.call("transitions.cancel(1)", replies)
     stage.check(
-        "the claim won, so its owner is asked to stop", replies == ["cancellation requested"], replies
+        "the claim committed first, so cancellation is requested", replies == ["cancellation requested"], replies
     )
     renewal = claim.renew([lease], using=ALIAS)
-    stage.record.call("leases.renew([generation 1])", {"cancel_requested": len(renewal.cancel_requested)})
-    stage.check("the owner learns it with its next heartbeat", lease.key in renewal.cancel_requested)
+    stage.record.call("claim.renew([generation 1])", {"cancel_requested": len(renewal.cancel_requested)})
+    stage.check("the next heartbeat reports the cancellation request", lease.key in renewal.cancel_requested)
 
 
 def _claim(stage: ScenarioContext, letter: str, *, lease: timedelta = LEASE.default) -> Lease:
     (claimed,) = claim.claim(worker=f"worker-{letter}", queues=["default"], lease=lease, using=ALIAS)
     stage.record.call(
-        f"leases.claim(worker='worker-{letter}', lease={lease.total_seconds():g} s)", _describe_lease(claimed)
+        f"claim.claim(worker='worker-{letter}', lease={lease.total_seconds():g} s)", _describe_lease(claimed)
     )
     return claimed
 
@@ -139,7 +139,7 @@ def _claim(stage: ScenarioContext, letter: str, *, lease: timedelta = LEASE.defa
 def _complete(stage: ScenarioContext, lease: Lease, how: str = "") -> str:
     return _call(
         stage,
-        f"outcomes.complete(job {lease.job_id}, generation {lease.generation}{how})",
+        f"consumer.complete(job {lease.job_id}, generation {lease.generation}{how})",
         consumer.complete(lease, using=ALIAS),
     )
 
@@ -157,9 +157,9 @@ def _check_rejections(stage: ScenarioContext, expected: list[list[object]]) -> N
     rows = stage.observer.run(
         "SELECT action, verdict, generation, current_generation FROM django_pgqueue_rejection ORDER BY id"
     )
-    stage.check("every refusal, and nothing else, is on record", rows == expected, rows)
+    stage.check("exactly the expected rejections are recorded", rows == expected, rows)
     stage.check(
-        "each says who, and how late",
+        "each rejection records the worker and how late the write was",
         not Rejection.objects.using(ALIAS).filter(late_by=None).exists()
         and not Rejection.objects.using(ALIAS).exclude(worker="worker-A").exists(),
     )

@@ -1,4 +1,4 @@
-"""The server ends a worker's sessions, or refuses to write: nothing is lost, and the worker carries on."""
+"""Scenarios in which the server terminates a worker's connections or becomes read-only."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ TERMINATE = (
 )
 
 
-@scenarios.add("terminate-all", "pg_terminate_backend on every session of two busy workers, again and again")
+@scenarios.add("terminate-all", "All connections of two busy workers are terminated repeatedly")
 def terminate_all(stage: ScenarioContext) -> None:
     for task in ("plain", "fenced", "transactional"):
         stage.enqueue(task, 40, seconds=0.05)
@@ -27,7 +27,7 @@ def terminate_all(stage: ScenarioContext) -> None:
     for _ in range(8):
         ended += stage.observer.value(TERMINATE, "pgqueue worker-%")
         pause(0.2)
-    stage.record.event("eight times: pg_terminate_backend on every session of the workers")
+    stage.record.event("all worker connections were terminated eight times")
     stage.record.measurement("sessions ended", ended)
     stage.wait_for_all_jobs(within=timedelta(minutes=1))
     stage.stop_workers()
@@ -38,11 +38,11 @@ def terminate_all(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "terminate-heartbeat", "The heartbeat's session is ended for two leases: the job keeps its lease"
+    "terminate-heartbeat", "The heartbeat connection is terminated repeatedly: the job keeps its lease"
 )
 def terminate_heartbeat(stage: ScenarioContext) -> None:
     if stage.place.pooled:
-        raise Skip("behind a pooler no server session is the heartbeat's own")
+        raise Skip("the heartbeat has no dedicated backend behind a pooler")
     stage.enqueue("plain", gate="go")
     stage.worker("A", lease=2 * LEASE_SECONDS)
     stage.wait_for_checkpoint(1)
@@ -52,25 +52,25 @@ def terminate_heartbeat(stage: ScenarioContext) -> None:
     while stage.observer.value("SELECT clock_timestamp() < %s", ends):
         ended += stage.observer.value(TERMINATE, "pgqueue worker-A%heartbeat")
         pause(0.7)
-    stage.record.event("for two leases: pg_terminate_backend on the heartbeat's session whenever it has one")
+    stage.record.event("the heartbeat connection was terminated repeatedly for two lease periods")
     stage.record.measurement("sessions ended", ended)
-    stage.check("the heartbeat had sessions to end", ended > 0, ended)
+    stage.check("at least one heartbeat connection was terminated", ended > 0, ended)
     stage.open_gate("go")
     stage.wait_for_state(1, "done", 1)
     stage.stop_workers()
     invariants.check(stage)
 
 
-@scenarios.add("terminate-listener", "The loop's session, which listens, is ended: every job is found")
+@scenarios.add("terminate-listener", "The LISTEN connection is terminated: new jobs still run")
 def terminate_listener(stage: ScenarioContext) -> None:
     if stage.place.pooled:
-        raise Skip("behind a pooler no server session is the loop's own")
+        raise Skip("the worker loop has no dedicated backend behind a pooler")
     stage.worker("A")
     (first,) = stage.enqueue("plain")
     stage.wait_for_state(first, "done", 1)
     ended = stage.observer.value(TERMINATE, "pgqueue worker-A%loop")
-    stage.record.event("pg_terminate_backend on the loop's session")
-    stage.check("the loop had a session to end", ended == 1, ended)
+    stage.record.event("pg_terminate_backend on the loop's connection")
+    stage.check("the worker loop's connection was terminated", ended == 1, ended)
     (second,) = stage.enqueue("plain")
     stage.wait_for_state(second, "done", 1)
     stage.stop_workers()
@@ -78,7 +78,7 @@ def terminate_listener(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "read-only", "The database turns read-only in the middle of a job, and back: the job ends once, as done"
+    "read-only", "The database is temporarily read-only during a job: the job is completed once"
 )
 def read_only(stage: ScenarioContext) -> None:
     jobs = [*stage.enqueue("outside", gate="go"), *stage.enqueue("plain")]
@@ -88,9 +88,9 @@ def read_only(stage: ScenarioContext) -> None:
         _set_read_only(stage, "on")
         _run_read_write(stage, "INSERT INTO lab_gates VALUES ('go')")
         worker.wait_for_output("database is unavailable")
-        stage.record.event("worker-A has tried to write the job's ending")
+        stage.record.event("worker-A has tried to write the job's outcome")
         stage.check_value(
-            "while nothing can be written, the job stays the worker's own",
+            "the job stays running while the database is read-only",
             f"SELECT state FROM django_pgqueue_job WHERE id = {jobs[0]}",
             "running",
         )
@@ -109,18 +109,18 @@ def read_only(stage: ScenarioContext) -> None:
 def _set_read_only(stage: ScenarioContext, value: str) -> None:
     statement = f'ALTER DATABASE "{stage.target.name}" SET default_transaction_read_only = {value}'
     _run_read_write(stage, statement)
-    # All of them, its own at last: behind a pooler any server session may serve the worker next.
+    # Terminate every backend, this one last, because a pooler could assign any of them to the worker.
     stage.observer.value(
         "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE datname = current_database()"
         " AND pid <> pg_backend_pid() AND backend_type = 'client backend'"
     )
     stage.observer.run_unrecorded("SELECT pg_terminate_backend(pg_backend_pid())")
     stage.observer.reconnect()
-    stage.record.event("every session is ended, so that the new ones have it")
+    stage.record.event("all connections are terminated so that the setting takes effect")
 
 
 def _run_read_write(stage: ScenarioContext, statement: str) -> None:
-    """Run a statement in a transaction that is not read-only; a SET would stay behind in a pooler's session."""
+    """Run a statement in a READ WRITE transaction. A SET would leak into a pooled connection."""
     stage.observer.run_unrecorded("BEGIN READ WRITE")
     stage.observer.run(statement)
     stage.observer.run_unrecorded("COMMIT")

@@ -1,4 +1,4 @@
-"""The soak: random faults under a standing backlog. Run by `.ci/nightly` and by `--only soak`.
+"""The soak test: random faults under a constant backlog. Run by `.ci/nightly` and by `--only soak`.
 
 Each round injects one fault per second, lets the workers recover, and then kills one worker while nothing else is
 wrong. Recovery from that controlled crash is timed with no allowances. Recovery during the random faults is timed by
@@ -54,7 +54,7 @@ RECOVERY_SECONDS = 5.0
 TICK_SECONDS = 0.1
 DRAINS_WITHIN = timedelta(minutes=3)
 
-# What the tables must say of every start, so that nobody has to guess why a job ran twice.
+# Checks that the queue's tables explain every repeated execution. Each query returns the violations.
 STARTS = {
     "no claim was started twice": "SELECT job_id FROM lab_starts GROUP BY job_id, generation HAVING count(*) > 1",
     "every start but the last of a job is explained by a failure, an event or a rejection of its generation": """
@@ -75,7 +75,7 @@ ENQUEUE = """
 
 NOW = "SELECT date_part('epoch', clock_timestamp())"
 
-# Expired jobs that nobody can reclaim, because a stopped or disconnected worker still holds the row lock.
+# Expired jobs that no worker can reclaim, because a stopped or disconnected worker still holds the row lock.
 LOCKED_EXPIRED_JOBS = """
     SELECT id, generation, date_part('epoch', clock_timestamp()) FROM django_pgqueue_job
     WHERE state = 'running' AND lease_until < statement_timestamp() AND id NOT IN (
@@ -138,7 +138,7 @@ class LostLease:
 
 @scenarios.add(
     "soak",
-    "Minutes of random faults, one each second: of workers, children, connections, commits and the server",
+    "One random worker, network or server fault per second, for several minutes",
     by_default=False,
 )
 def soak(stage: ScenarioContext) -> None:
@@ -152,7 +152,7 @@ def soak(stage: ScenarioContext) -> None:
 def _soak(stage: ScenarioContext, server: Server | None) -> None:
     seconds = float(os.environ.get("PGQUEUE_SOAK_SECONDS", "600"))
     jobs = int(os.environ.get("PGQUEUE_SOAK_JOBS", "20000"))
-    stage.record.event("PGQUEUE_SOAK_SECONDS and PGQUEUE_SOAK_JOBS set its length and its load")
+    stage.record.event("PGQUEUE_SOAK_SECONDS and PGQUEUE_SOAK_JOBS set the duration and the number of jobs")
     chaos = FaultInjector(stage, server)
     run = SoakRun(stage, chaos)
     began = time.monotonic()
@@ -396,7 +396,7 @@ def _check_results(stage: ScenarioContext, enqueued: int, chaos: FaultInjector) 
     facts = stage.observer
     job_count = facts.value("SELECT count(*) FROM django_pgqueue_job")
     stage.check(
-        "zero lost: every job whose enqueue was confirmed is there", job_count >= enqueued, [job_count, enqueued]
+        "no successfully enqueued job was lost", job_count >= enqueued, [job_count, enqueued]
     )
     not_done = [job_id for (job_id,) in facts.raw.execute(UNEXPLAINED_OUTCOMES)]
     stage.check(
@@ -405,12 +405,12 @@ def _check_results(stage: ScenarioContext, enqueued: int, chaos: FaultInjector) 
         {"ids": not_done[:20], "count": len(not_done)},
     )
     stage.check(
-        "every worker that was asked to stop ended with 0; only one whose job held the interpreter was aborted",
+        "every stopped worker exited with status 0, unless it was aborted for a GIL stall",
         set(chaos.exit_codes) <= {0, ABORTED} and chaos.exit_codes[ABORTED] <= chaos.fault_counts["hog"],
         dict(chaos.exit_codes),
     )
     stage.check(
-        f"no worker had more than {MAX_CONNECTIONS} sessions for longer than the server believes in a lost one",
+        f"no worker exceeded {MAX_CONNECTIONS} connections for longer than the dead connection timeout",
         not chaos.connection_violations,
         chaos.connection_violations,
     )

@@ -1,4 +1,4 @@
-"""What stands around a worker: a clock that is wrong, and a pooler in transaction mode."""
+"""Scenarios with clock skew and with PgBouncer in transaction mode."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CLOCK_SKEW = "10m"
 
 
 @scenarios.add(
-    "clocks", f"Workers whose clocks are {CLOCK_SKEW} ahead and behind: only the database's clock judges a lease"
+    "clocks", f"Worker clocks are skewed by {CLOCK_SKEW}: leases depend only on the database clock"
 )
 def clocks(stage: ScenarioContext) -> None:
     faketime = stage.require_program("faketime")
@@ -41,7 +41,7 @@ def clocks(stage: ScenarioContext) -> None:
     )
     # The generation does not show this: it also increases after a worker releases a prefetched job.
     stage.check_value("nothing was reclaimed", "SELECT count(*) FROM django_pgqueue_failure", 0)
-    stage.check_value("no write was refused", "SELECT count(*) FROM django_pgqueue_rejection", 0)
+    stage.check_value("no write was rejected", "SELECT count(*) FROM django_pgqueue_rejection", 0)
     (orphan,) = stage.enqueue("outside", gate="orphan")
     stage.wait_for_checkpoint(orphan)
     stage.record.measurement("the wrong clock of", _owner(stage, orphan))
@@ -50,7 +50,7 @@ def clocks(stage: ScenarioContext) -> None:
             process.kill()
         else:
             stage.record.names[process.name] = "the other worker"
-    stage.record.event("SIGKILL to the worker that runs one more job; the other takes over")
+    stage.record.event("SIGKILL to the worker that runs the newest job, so that the other worker reclaims it")
     stage.open_gate("orphan")
     stage.open_gate("long")
     stage.wait_for_all_jobs()
@@ -64,12 +64,12 @@ def clocks(stage: ScenarioContext) -> None:
         " AND created_at < substring(message from "
         "'expired at (.+?);')::timestamptz"
     )
-    stage.check("no lease was taken before its end, by the database's clock", early == 0, early)
+    stage.check("no job was reclaimed before its lease expired on the database clock", early == 0, early)
     stage.stop_workers()
     invariants.check(stage)
 
 
-@scenarios.add("pgbouncer", "Workers behind pgbouncer in transaction mode: jobs, a SIGKILL, and nothing lost")
+@scenarios.add("pgbouncer", "A worker is killed behind PgBouncer in transaction mode: no job is lost")
 def pgbouncer(stage: ScenarioContext) -> None:
     pooled = _start_pgbouncer(stage, stage.require_program("pgbouncer"))
     for task in ("plain", "fenced", "transactional"):
@@ -90,7 +90,7 @@ def pgbouncer(stage: ScenarioContext) -> None:
 
 
 def _get_faketime_env(faketime: str, offset: str) -> dict[str, str]:
-    """Return what makes a process see another wall clock, as faketime itself would set it; not its monotonic clock."""
+    """Return the faketime environment variables that offset the wall clock but not the monotonic clock."""
     shown = subprocess.run(
         [faketime, "-m", "-f", offset, "env"], capture_output=True, text=True, check=True
     ).stdout
@@ -105,7 +105,7 @@ def _owner(stage: ScenarioContext, job_id: int) -> str:
 
 
 def _start_pgbouncer(stage: ScenarioContext, program: str) -> Target:
-    """Start a pgbouncer of its own before the disposable database; return the way through it."""
+    """Start PgBouncer in front of the temporary database, and return its connection parameters."""
     port = _free_port()
     passed_on = ("host", "port", "user", "password")
     server = " ".join(f"{key}='{value}'" for key, value in stage.target.params.items() if key in passed_on)
@@ -117,7 +117,7 @@ def _start_pgbouncer(stage: ScenarioContext, program: str) -> Target:
         "pool_mode = transaction\ndefault_pool_size = 4\nserver_fast_close = 1\n"
     )
     user = None
-    if os.geteuid() == 0:  # pgbouncer refuses root
+    if os.geteuid() == 0:  # PgBouncer cannot run as root.
         user = _get_socket_owner(stage.target)
         for path in (stage.place.folder, stage.folder):
             path.chmod(0o711)
@@ -126,7 +126,7 @@ def _start_pgbouncer(stage: ScenarioContext, program: str) -> Target:
     stage.record.event("pgbouncer started: pool_mode = transaction, 4 server connections")
     changes = {"host": "127.0.0.1", "port": str(port), "sslmode": "disable"}
     target = stage.target.without("hostaddr").with_params(**changes)
-    stage.until("pgbouncer lets the lab in", lambda: _can_connect(target) or process.returncode is not None)
+    stage.until("pgbouncer accepts connections", lambda: _can_connect(target) or process.returncode is not None)
     return target
 
 

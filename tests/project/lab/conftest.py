@@ -1,4 +1,4 @@
-"""Run the lab's command in a process of its own, on a server that the tests have anyway."""
+"""Fixtures that run `pgqueue_lab` in a subprocess against the test server."""
 
 import json
 import os
@@ -13,13 +13,13 @@ from tests.project.lab.runs import LabResult, lab_command
 
 @pytest.fixture(scope="session")
 def server_url() -> str:
-    """Give the address of the server that the settings name."""
+    """Return the URL of the configured database."""
     return os.environ["PGQUEUE_DATABASE_URL"]
 
 
 @pytest.fixture
 def lab(tmp_path: Path, server_url: str) -> Callable[..., LabResult]:
-    """Give a function that runs `manage.py pgqueue_lab FLAGS`."""
+    """Return a function that runs `manage.py pgqueue_lab FLAGS`."""
 
     def run(*flags: str, url: str = server_url) -> LabResult:
         path = tmp_path / "evidence.json"

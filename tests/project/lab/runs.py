@@ -1,4 +1,4 @@
-"""What the lab's tests share."""
+"""Helpers for the lab's tests."""
 
 import sys
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 @dataclass(frozen=True)
 class LabResult:
-    """What one run of the command printed, returned and wrote."""
+    """The exit code, output and evidence of one `pgqueue_lab` run."""
 
     code: int
     output: str
@@ -29,7 +29,7 @@ def lab_command(*flags: str) -> list[str]:
 
 
 def dsn(url: str, name: str | None = None) -> str:
-    """Return the libpq form of a PGQUEUE_DATABASE_URL, perhaps of another database on its server."""
+    """Convert a database URL to a libpq URI, optionally replacing the database name."""
     parts = urlsplit(url)
     return parts._replace(scheme="postgresql", path=f"/{name}" if name else parts.path).geturl()
 

@@ -1,4 +1,4 @@
-"""`manage.py pgqueue_lab` end to end: what it prints, returns, writes, and leaves alone."""
+"""End-to-end tests for `manage.py pgqueue_lab`."""
 
 import json
 import os
@@ -24,7 +24,7 @@ QUICK = "skip-locked,stale-completion,late-completion,stale-writes"
 
 @pytest.fixture
 def populated_database(server_url: str) -> Iterator[str]:
-    """Give the address of a database that has tables of the names that the lab uses, with rows."""
+    """Yield the URL of a database with populated tables that have the same names as the lab's."""
     name = f"inhabited_{secrets.token_hex(4)}"
     parts = server_url.partition("?")
     with psycopg.connect(dsn(server_url, "postgres"), autocommit=True) as session:
@@ -100,7 +100,7 @@ def test_ctrl_c_fails_run_and_drops_database(tmp_path: Path, server_url: str) ->
         text=True,
     ) as process:
         assert process.stdout is not None
-        for line in process.stdout:  # it waits for a key before the first statement
+        for line in process.stdout:  # --step waits for a key before the first statement.
             if "CREATE TABLE lab_article_job" in line:
                 break
         process.send_signal(signal.SIGINT)
@@ -114,7 +114,7 @@ def test_ctrl_c_fails_run_and_drops_database(tmp_path: Path, server_url: str) ->
 def test_unknown_scenario_is_usage_error(lab: Callable[..., LabResult]) -> None:
     run = lab("--only", "no-such-thing")
     assert run.code == 2
-    assert "no scenario is called no-such-thing" in run.output
+    assert "unknown scenario no-such-thing" in run.output
 
 
 @pytest.mark.slow
@@ -126,7 +126,7 @@ def test_unsupported_scenario_is_skipped_with_reason(
     (scenario,) = run.evidence["scenarios"]
     assert (scenario["verdict"], scenario["reason"]) == (
         "skipped",
-        "it stops the server, so it needs --embedded",
+        "this scenario controls the server, so it requires --embedded",
     )
     assert run.evidence["verdict"] == "failed"
 

@@ -1,4 +1,4 @@
-"""A scenario that fails: the command says so, exits with 1, and still leaves nothing behind."""
+"""Tests that `pgqueue_lab` reports a failing scenario, exits with status 1 and cleans up."""
 
 import json
 from collections.abc import Callable
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.django_db
 
 def _fail_assertion(stage: ScenarioContext) -> None:
     stage.check("one is two", False, {"one": 1})
-    stage.check("it goes on after that", True)
+    stage.check("the scenario continues after a failed assertion", True)
 
 
 def _raise_error(stage: ScenarioContext) -> None:
@@ -34,9 +34,9 @@ def _time_out(stage: ScenarioContext) -> None:
 @pytest.mark.parametrize(
     ("scenario", "expected_output"),
     [
-        (_fail_assertion, "DID NOT HOLD: one is two"),
-        (_raise_error, "DID NOT HOLD: the scenario comes to its end (SyntaxError)"),
-        (_time_out, "DID NOT HOLD: not within 0.1 s: pigs fly"),
+        (_fail_assertion, "FAILED: one is two"),
+        (_raise_error, "FAILED: the scenario raises no exception (SyntaxError)"),
+        (_time_out, "FAILED: Timed out after 0.1 s waiting until: pigs fly"),
     ],
 )
 def test_a_failing_scenario_fails_the_run_and_its_database_is_dropped(
@@ -45,7 +45,7 @@ def test_a_failing_scenario_fails_the_run_and_its_database_is_dropped(
     failing = Scenario(name="failing", title="It fails", group="tests", run=scenario)
     monkeypatch.setattr(runner, "ALL", [failing])
     path, out = tmp_path / "evidence.json", StringIO()
-    with pytest.raises(CommandError, match="not every assertion held") as caught:
+    with pytest.raises(CommandError, match="At least one assertion failed") as caught:
         call_command("pgqueue_lab", "--evidence", str(path), stdout=out)
     assert caught.value.returncode == 1
     assert expected_output in out.getvalue()

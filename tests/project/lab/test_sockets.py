@@ -1,4 +1,4 @@
-"""The folder of a server's socket has a name that anybody can foresee: nobody may have made it before."""
+"""Tests that another user cannot hijack the server's predictably named socket directory."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def create_world_writable_directory(folder: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "plant", [create_symlink, create_world_writable_directory, Path.touch], ids=["a link", "open to all", "a file"]
+    "plant", [create_symlink, create_world_writable_directory, Path.touch], ids=["symlink", "world-writable", "file"]
 )
 def test_unsafe_existing_socket_path_raises(tmp_path: Path, plant: Callable[[Path], None]) -> None:
     folder = tmp_path / "pgqueue-1"

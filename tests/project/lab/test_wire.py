@@ -1,4 +1,4 @@
-"""The proxy knows a statement also by the name under which the server keeps it."""
+"""Tests that the proxy extracts SQL from the wire protocol, including prepared statements."""
 
 from __future__ import annotations
 

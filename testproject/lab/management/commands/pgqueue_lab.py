@@ -19,17 +19,20 @@ from ...scenarios import ALL
 from ...target import NoServer
 
 EXIT_MESSAGES = {
-    FAILED: "not every assertion held",
-    NOTHING_RAN: "every scenario was skipped",
+    FAILED: "At least one assertion failed.",
+    NOTHING_RAN: "All scenarios were skipped.",
     INTERRUPTED: "interrupted",
 }
 
 
 class Command(PipeSafeCommand):
-    """Exit codes: 0 every assertion held, 1 one did not, 2 wrong usage or no server, 3 all skipped, 130 interrupted."""
+    """Runs the lab's scenarios.
+
+    Exit codes: 0 passed, 1 failed, 2 usage error or no server, 3 all scenarios skipped, 130 interrupted.
+    """
 
     help = (
-        "Shows the queue's guarantees on a database that it makes on the configured server and drops again. "
+        "Tests the queue's guarantees by injecting faults, using a temporary database. "
         "No existing table is read or written. docs/contributing/lab.md explains the scenarios."
     )
     requires_system_checks: list[str] = []
@@ -37,10 +40,10 @@ class Command(PipeSafeCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options."""
         add = parser.add_argument
-        add("--list", action="store_true", help="List the scenarios and end.")
-        add("--only", metavar="A,B", help="Only these scenarios.")
-        add("--evidence", metavar="PATH", help="Write everything done and seen to this JSON file.")
-        add("--seed", metavar="N", help="Seed of what is left to chance (default: drawn and printed).")
+        add("--list", action="store_true", help="List the scenarios and exit.")
+        add("--only", metavar="A,B", help="Run only these scenarios (comma-separated).")
+        add("--evidence", metavar="PATH", help="Write every step and its result to this JSON file.")
+        add("--seed", metavar="N", help="Random seed (default: generated and printed).")
         add("--step", action="store_true", help="Wait for a key before each statement.")
         add("--database", metavar="ALIAS", help="Use the server of this alias (default: the queue's).")
         add(
@@ -48,13 +51,13 @@ class Command(PipeSafeCommand):
             nargs="?",
             const="",
             metavar="PROGRAMS",
-            help="Start a server for the lab: with the programs of PostgreSQL here, "
-            "or of the folder that holds initdb.",
+            help="Start a temporary server, using the installed PostgreSQL "
+            "or the binaries in the PROGRAMS directory.",
         )
-        add("--no-listen", action="store_true", help="The workers do not LISTEN: for a transaction pooler.")
+        add("--no-listen", action="store_true", help="Disable LISTEN, for use with a transaction pooler.")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Run what was asked for."""
+        """List or run the selected scenarios."""
         if options["list"]:
             for scenario in ALL:
                 title = scenario.title
@@ -65,7 +68,7 @@ class Command(PipeSafeCommand):
         try:
             code = run(_parse_options(options), cast(IO[str], self.stdout._out))
         except (NoServer, OperationalError) as error:
-            raise usage_error(f"no server to work on: {error}") from None
+            raise usage_error(f"Could not set up the lab database: {error}") from None
         if code:
             raise CommandError(EXIT_MESSAGES[code], returncode=code)
 
