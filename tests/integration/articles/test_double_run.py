@@ -37,7 +37,7 @@ class LeaseLost(Exception):
     pass
 
 
-class ArticlesWorker:
+class ArticleWorker:
     """The lab's worker of that article, its steps taken one by one."""
 
     def __init__(self, name: str, conn: psycopg.Connection) -> None:
@@ -61,7 +61,7 @@ class ArticlesWorker:
                 raise LeaseLost
             self.conn.execute(EFFECT, self.args)
 
-    def beat(self):
+    def renew_lease(self):
         return self.conn.execute(RENEW, self.args).rowcount
 
     def send_mail(self):
@@ -83,56 +83,56 @@ def tables():
 @pytest.fixture
 def a(tables):
     with session("A") as conn:
-        yield ArticlesWorker("A", conn)
+        yield ArticleWorker("A", conn)
 
 
 @pytest.fixture
 def b(tables):
     with session("B") as conn:
-        yield ArticlesWorker("B", conn)
+        yield ArticleWorker("B", conn)
 
 
-def the_lease_runs_out(worker):
+def expire_lease(worker):
     worker.conn.execute(
         "UPDATE lab_article_job SET lease_until = now() - interval '1 second' WHERE state = 'running'"
     )
 
 
-def effects(worker):
+def get_effects(worker):
     return worker.conn.execute("SELECT attempt, worker FROM lab_article_effect ORDER BY n").fetchall()
 
 
-def status(worker):
+def get_job_status(worker):
     return worker.conn.execute("SELECT state, attempt, worker FROM lab_article_job").fetchone()
 
 
-def test_without_a_fence_a_lease_that_expires_in_the_middle_of_a_job_gives_two_receipts(a, b):
+def test_lease_expiry_without_fencing_duplicates_effect(a, b):
     assert a.claim() == (1, 1)
     assert b.claim() is None
-    the_lease_runs_out(b)
+    expire_lease(b)
     assert b.claim() == (1, 2)
 
     assert a.finish_unfenced() == 1  # and the job is "done" although B owns it
-    assert status(a) == ("done", 2, None)
+    assert get_job_status(a) == ("done", 2, None)
     assert b.finish_unfenced() == 1
-    assert effects(a) == [(1, "A"), (2, "B")]
+    assert get_effects(a) == [(1, "A"), (2, "B")]
 
 
-def test_fix_1_a_heartbeat_keeps_a_job_of_four_leases_on_one_attempt(a, b):
+def test_heartbeat_keeps_long_job_on_first_attempt(a, b):
     """A thread beats on a connection of its own while B polls; no row is ever handed over.
 
     Reports 16 and 20.
     """
     assert a.claim(0.6) == (1, 1)
     started = a.conn.execute("SELECT clock_timestamp()").fetchone()[0]
-    stop, beats = threading.Event(), []
+    stop, renewal_counts = threading.Event(), []
 
     def heartbeat():
         with session("A heartbeat") as conn:
-            own = ArticlesWorker("A", conn)
-            own.args = a.args
+            heartbeat_worker = ArticleWorker("A", conn)
+            heartbeat_worker.args = a.args
             while not stop.wait(0.1):
-                beats.append(own.beat())
+                renewal_counts.append(heartbeat_worker.renew_lease())
 
     thread = threading.Thread(target=heartbeat)
     thread.start()
@@ -150,45 +150,45 @@ def test_fix_1_a_heartbeat_keeps_a_job_of_four_leases_on_one_attempt(a, b):
         stop.set()
         thread.join()
     assert set(polls) == {None}
-    assert beats.count(1) >= 8
-    assert effects(a) == [(1, "A")]
+    assert renewal_counts.count(1) >= 8
+    assert get_effects(a) == [(1, "A")]
 
 
-def test_fix_1_alone_a_worker_that_was_paused_still_gives_two_receipts(a, b):
+def test_heartbeat_alone_does_not_prevent_duplicate_after_pause(a, b):
     """No beat goes out of a frozen process; on waking, its last look at the flag may come too soon."""
     a.claim()
-    the_lease_runs_out(b)
+    expire_lease(b)
     b.claim()
     lost = threading.Event()  # the heartbeat thread has not yet woken: not set
     assert not lost.is_set()
     a.finish_unfenced()
     b.finish_unfenced()
-    assert len(effects(a)) == 2
-    assert a.beat() == 0  # it would have learnt of it now
+    assert len(get_effects(a)) == 2
+    assert a.renew_lease() == 0  # it would have learnt of it now
 
 
-def test_fix_1_a_heartbeat_of_an_old_attempt_touches_no_row(a, b):
+def test_stale_heartbeat_updates_no_rows(a, b):
     a.claim()
-    the_lease_runs_out(b)
+    expire_lease(b)
     b.claim()
-    assert (a.beat(), b.beat()) == (0, 1)
+    assert (a.renew_lease(), b.renew_lease()) == (0, 1)
 
 
 def test_fencing_token_rejects_stale_completion(a, b):
     a.claim()
-    the_lease_runs_out(b)
+    expire_lease(b)
     b.claim()
     with pytest.raises(LeaseLost):
         a.finish_fenced()
-    assert effects(a) == []
-    assert status(a) == ("running", 2, "B")
+    assert get_effects(a) == []
+    assert get_job_status(a) == ("running", 2, "B")
     b.finish_fenced()
-    assert effects(a) == [(2, "B")]
+    assert get_effects(a) == [(2, "B")]
 
 
-def test_fix_2_a_completion_before_the_replacement_s_leaves_nothing_to_claim(a, b):
+def test_completion_before_reclaim_leaves_nothing_to_claim(a, b):
     a.claim()
-    the_lease_runs_out(a)
+    expire_lease(a)
     with a.conn.transaction():
         assert a.conn.execute(FENCED, a.args).rowcount == 1
         assert b.claim() is None  # skips the locked row
@@ -197,42 +197,42 @@ def test_fix_2_a_completion_before_the_replacement_s_leaves_nothing_to_claim(a, 
 
 def test_token_fencing_accepts_late_completion(a):
     a.claim()
-    the_lease_runs_out(a)
+    expire_lease(a)
     a.finish_fenced()
-    assert effects(a) == [(1, "A")]
+    assert get_effects(a) == [(1, "A")]
 
 
-def test_fix_2_alone_does_not_undo_a_mail_that_has_already_left(a, b):
+def test_fencing_alone_does_not_prevent_duplicate_email(a, b):
     """The mail goes out before finish(): the receiver knows nothing of the attempt column."""
     a.claim()
-    the_lease_runs_out(b)
+    expire_lease(b)
     b.claim()
     for worker in (a, b):
         worker.conn.execute(EFFECT, worker.args)  # its own commit, like a call to a mail service
     with pytest.raises(LeaseLost):
         a.finish_fenced()
-    assert len(effects(a)) == 2
+    assert len(get_effects(a)) == 2
 
 
-def test_fix_3_a_key_derived_from_the_job_lets_the_receiver_drop_the_duplicate(a, b):
+def test_idempotency_key_per_job_deduplicates_effect(a, b):
     a.conn.execute(ONE_EFFECT_PER_JOB)
     a.claim()
-    the_lease_runs_out(b)
+    expire_lease(b)
     b.claim()
     assert (a.send_mail(), b.send_mail()) == (1, 0)
-    assert effects(a) == [(1, "A")]
+    assert get_effects(a) == [(1, "A")]
 
 
-def test_fix_3_a_key_derived_from_the_attempt_drops_nothing(a, b):
+def test_idempotency_key_per_attempt_does_not_deduplicate_effect(a, b):
     a.conn.execute("ALTER TABLE lab_article_effect ADD UNIQUE (job_id, attempt)")
-    keyed = f"{EFFECT} ON CONFLICT (job_id, attempt) DO NOTHING"
+    insert_sql = f"{EFFECT} ON CONFLICT (job_id, attempt) DO NOTHING"
     a.claim()
-    the_lease_runs_out(b)
+    expire_lease(b)
     b.claim()
-    assert [worker.conn.execute(keyed, worker.args).rowcount for worker in (a, b)] == [1, 1]
+    assert [worker.conn.execute(insert_sql, worker.args).rowcount for worker in (a, b)] == [1, 1]
 
 
-def test_the_unfenced_double_run_cannot_happen_with_this_package():
+def test_consumer_api_rejects_and_records_stale_completion():
     """The same story with Lease values: A's ending is refused and recorded, B's is the only one."""
     job_id = new_job(payload={"args": [42], "kwargs": {}})
     old = claim_one("A")
@@ -243,13 +243,13 @@ def test_the_unfenced_double_run_cannot_happen_with_this_package():
     assert only_rejection(job_id).worker == "A"
 
 
-def test_the_idempotency_key_is_the_same_on_every_attempt_and_another_for_every_job():
+def test_idempotency_key_is_stable_across_attempts_and_unique_per_job():
     """Derived from the job, never from the attempt: Fix 3 through the job's context."""
     first, _ = new_jobs(2)
-    held = [claim_one("A"), claim_one("A")]
-    held.append(reclaimed(held[0]))
-    given = {"sent_at": 0.0, "stopping": threading.Event(), "using": "default"}
-    contexts = [JobContext(task_result=None, claimed_job=ClaimedJob(lease, **given)) for lease in held]
+    leases = [claim_one("A"), claim_one("A")]
+    leases.append(reclaimed(leases[0]))
+    params = {"sent_at": 0.0, "stopping": threading.Event(), "using": "default"}
+    contexts = [JobContext(task_result=None, claimed_job=ClaimedJob(lease, **params)) for lease in leases]
     assert [context.generation for context in contexts] == [1, 1, 2]
     keys = [context.idempotency_key for context in contexts]
     assert keys[0] == keys[2] != keys[1]

@@ -43,7 +43,7 @@ def database_now():
         return cursor.fetchone()[0]
 
 
-def test_the_article_s_statements_give_its_own_numbers_on_this_table():
+def test_article_sql_gives_documented_results_on_job_table():
     """2|1, 1|1, then 1|2, then 0 and 1 rows."""
     first, second = new_jobs(2)
     with session("manual-locker") as locker, connection.cursor() as cursor:
@@ -76,7 +76,7 @@ def test_only_new_generation_completes_reclaimed_job():
     assert (row(job_id).state, row(job_id).result) == ("done", "new")
 
 
-def test_a_completion_of_a_generation_changes_0_or_1_rows():
+def test_batch_completion_accepts_only_current_generation():
     new_job()
     old = claim_one("A")
     newer = reclaimed(old)
@@ -87,7 +87,7 @@ def test_a_completion_of_a_generation_changes_0_or_1_rows():
     assert list(accepted) == [newer.key]
 
 
-def test_exactly_one_row_is_changed_for_each_candidate():
+def test_claim_updates_only_selected_rows():
     """The join is on a primary key: one claim raises one generation by one, and touches no other row."""
     new_jobs(10)
     for claimed in range(1, 4):
@@ -96,7 +96,7 @@ def test_exactly_one_row_is_changed_for_each_candidate():
     assert Job.objects.filter(state="ready", generation=0, attempts=0).count() == 4
 
 
-def test_a_claim_counts_the_generation_stamps_the_lease_and_names_the_worker():
+def test_claim_sets_generation_lease_and_worker():
     job_id = new_job()
     before = database_now()
     lease = claim_one("A", lease=timedelta(seconds=45))
@@ -126,7 +126,7 @@ def test_lease_ignores_transaction_start_time():
         assert row(lease.job_id).lease_until >= before + duration
 
 
-def test_an_expiry_during_a_long_transaction_is_seen_in_it():
+def test_reclaim_sees_lease_that_expired_during_transaction():
     """With now() a reclaimer inside a transaction would miss leases that expired after its start."""
     job_id = new_job()
     with transaction.atomic():
@@ -140,7 +140,7 @@ def test_an_expiry_during_a_long_transaction_is_seen_in_it():
     assert lease.key[:2] == (job_id, 2)
 
 
-def test_a_late_completion_that_nobody_reclaimed_is_accepted_by_the_token_policy():
+def test_token_fencing_accepts_late_completion_if_not_reclaimed():
     """The second article: the check compares the token, not the clock. It is the only result."""
     new_job()
     lease = claim_one()
@@ -188,7 +188,7 @@ def pay_and_complete(lease, order):
             raise LeaseLost(lease.job_id, lease.generation, verdict)
 
 
-def test_a_refused_ownership_rolls_the_business_writes_back_and_keeps_its_rejection():
+def test_rejected_completion_rolls_back_writes_and_records_rejection():
     order = Order.objects.create(number="1", amount=10)
     new_job()
     old = claim_one("A")
@@ -207,20 +207,20 @@ def test_a_refused_ownership_rolls_the_business_writes_back_and_keeps_its_reject
     assert Receipt.objects.get().generation == 2
 
 
-def test_a_completion_and_its_business_writes_become_visible_in_one_commit():
+def test_completion_and_application_writes_commit_atomically():
     order = Order.objects.create(number="1", amount=10)
     job_id = new_job()
     lease = claim_one()
-    look = "SELECT (SELECT state FROM django_pgqueue_job WHERE id = %s), (SELECT count(*) FROM shop_receipt)"
+    state_sql = "SELECT (SELECT state FROM django_pgqueue_job WHERE id = %s), (SELECT count(*) FROM shop_receipt)"
     with session() as other:
         other.autocommit = True
         with transaction.atomic():
             pay_and_complete(lease, order)
-            assert other.execute(look, [job_id]).fetchone() == ("running", 0)
-        assert other.execute(look, [job_id]).fetchone() == ("done", 1)
+            assert other.execute(state_sql, [job_id]).fetchone() == ("running", 0)
+        assert other.execute(state_sql, [job_id]).fetchone() == ("done", 1)
 
 
-def test_a_completion_is_gone_with_business_writes_that_fail_at_the_commit():
+def test_deferred_constraint_failure_rolls_back_completion():
     """A constraint checked at the commit refuses the transaction: the job is still running, its owner's to fail."""
     job_id = new_job()
     lease = claim_one()
@@ -231,7 +231,7 @@ def test_a_completion_is_gone_with_business_writes_that_fail_at_the_commit():
     assert consumer.fail(lease, ValueError("no such order")) == Verdict.ACCEPTED
 
 
-def test_the_work_between_claim_and_completion_needs_no_open_transaction():
+def test_claim_leaves_no_open_transaction_or_row_lock():
     """The claim commits at once and its row lock goes with it; only the lease says that the job is taken.
 
     Report 69.
@@ -246,15 +246,15 @@ def test_the_work_between_claim_and_completion_needs_no_open_transaction():
         assert len(other.execute("SELECT id FROM django_pgqueue_job FOR UPDATE NOWAIT").fetchall()) == 1
 
 
-def test_a_claim_whose_reply_was_lost_is_found_by_its_worker_and_by_no_other():
+def test_claim_with_lost_reply_is_found_only_by_its_worker():
     """The first article: do not invent a token after an uncertain commit; the table knows the owner."""
     job_id = new_job()
     claim_one("A")  # the commit succeeded, and A never heard of it
-    find = {"known": set(), "lease": timedelta(seconds=30), "using": "default"}
-    assert claim.find_orphaned_leases(worker="B", **find) == []
-    (found,) = claim.find_orphaned_leases(worker="A", **find)
+    params = {"known": set(), "lease": timedelta(seconds=30), "using": "default"}
+    assert claim.find_orphaned_leases(worker="B", **params) == []
+    (found,) = claim.find_orphaned_leases(worker="A", **params)
     assert found.key[:2] == (job_id, 1)
-    assert claim.find_orphaned_leases(worker="A", **{**find, "known": {found.key}}) == []
+    assert claim.find_orphaned_leases(worker="A", **{**params, "known": {found.key}}) == []
     assert consumer.complete(found) == Verdict.ACCEPTED
 
 
@@ -267,5 +267,5 @@ def test_job_that_kills_workers_stops_at_max_attempts():
         assert claim.reclaim(worker="B")[0].generation == generation
     expire(job_id)
     assert claim.reclaim(worker="B") == []
-    assert [spent.state for spent in maintenance_expire.finalize_exhausted_jobs()] == ["failed"]
+    assert [job.state for job in maintenance_expire.finalize_exhausted_jobs()] == ["failed"]
     assert (row(job_id).state, row(job_id).attempts, row(job_id).generation) == ("failed", 3, 3)

@@ -37,7 +37,7 @@ class ProcessesConfig(AppConfig):
         from django_pgqueue import signals
         from django_pgqueue.compat import task_finished, task_started
 
-        every = {
+        signals_by_name = {
             "job_failed": signals.job_failed,
             "completion_rejected": signals.completion_rejected,
             "lease_lost": signals.lease_lost,
@@ -45,12 +45,12 @@ class ProcessesConfig(AppConfig):
             "task_finished": task_finished,
         }
         if "receivers" in FAULTS:
-            for signal in every.values():
+            for signal in signals_by_name.values():
                 signal.connect(raise_error)
         for name in ("job_failed", "completion_rejected", "lease_lost"):
-            every[name].connect(note_signal(name), weak=False)
+            signals_by_name[name].connect(make_signal_recorder(name), weak=False)
             if f"block-{name}" in FAULTS:
-                every[name].connect(block, weak=False)
+                signals_by_name[name].connect(block_receiver, weak=False)
         if "handler" in FAULTS:
             logging.getLogger("django_pgqueue").addHandler(RaisingHandler())
         if "runworker" in sys.argv:
@@ -65,11 +65,11 @@ class ProcessesConfig(AppConfig):
             for module in (service, lease):
                 replace_attribute(module, "STUCK_SECONDS", 2.0 if "impatient" in FAULTS else 600.0)
         if FAULTS & {"finished", "finished-late"}:
-            task_finished.connect(note_finished_slowly)
+            task_finished.connect(record_finished_slowly)
         if "no-children" in FAULTS:
-            refuse_children()
+            fail_child_spawns()
         if "no-thread-for-children" in FAULTS:
-            refuse_threads()
+            fail_thread_starts()
         for thread in ("pgqueue-children", "pgqueue-job"):
             if f"break-{thread}" in FAULTS:
                 break_thread(thread)
@@ -83,7 +83,7 @@ class ProcessesConfig(AppConfig):
                 name = fault.removeprefix("hasty-")
                 replace_attribute(pools_processes if hasattr(pools_processes, name) else ipc, name, 1.0)
         if "slow-announcer" in FAULTS:
-            announce_slowly()
+            slow_down_reporter()
         if "no-watcher" in FAULTS:
             sys.executable = "/nonexistent/python"
         if "no-sweep" in FAULTS:
@@ -99,50 +99,50 @@ class ProcessesConfig(AppConfig):
 
             replace_attribute(cleanup, "IDLE_TIMEOUT_SECONDS", 0.5)
         if "ready-query" in FAULTS:
-            query()
+            query_backend_pid()
 
 
 def raise_error(**kwargs: Any) -> None:
     raise RuntimeError("a receiver that raises")
 
 
-def block(**kwargs: Any) -> None:
+def block_receiver(**kwargs: Any) -> None:
     from .notes import note, wait_for_gate
 
     note("blocks")
     wait_for_gate("receivers")
 
 
-def note_signal(name: str) -> Any:
+def make_signal_recorder(name: str) -> Any:
     from .notes import note
 
     def receive(**facts: Any) -> None:
-        shown = {key: value if isinstance(value, int) else str(value) for key, value in facts.items()}
-        note(name, job=facts.get("job_id"), facts=shown)
+        serialized = {key: value if isinstance(value, int) else str(value) for key, value in facts.items()}
+        note(name, job=facts.get("job_id"), facts=serialized)
 
     return receive
 
 
-def note_finished_slowly(task_result: Any, **kwargs: Any) -> None:
+def record_finished_slowly(task_result: Any, **kwargs: Any) -> None:
     from .notes import note
 
     threading.Event().wait(2.5 if "finished-late" in FAULTS else 0.4)
     note("finished", job=int(task_result.id), status=str(task_result.status))
 
 
-def announce_slowly() -> None:
+def slow_down_reporter() -> None:
     from django_pgqueue.worker.reporter import Reporter
 
-    announce = Reporter.report_outcomes
+    report_outcomes = Reporter.report_outcomes
 
-    def slowly(self: Reporter, ended: Any) -> None:
+    def report_slowly(self: Reporter, outcomes: Any) -> None:
         threading.Event().wait(0.2)
-        announce(self, ended)
+        report_outcomes(self, outcomes)
 
-    Reporter.report_outcomes = slowly
+    Reporter.report_outcomes = report_slowly
 
 
-def is_open(gate: str) -> bool:
+def is_gate_open(gate: str) -> bool:
     from .notes import wait_for_gate
 
     try:
@@ -152,38 +152,38 @@ def is_open(gate: str) -> bool:
     return True
 
 
-def refuse_threads() -> None:
+def fail_thread_starts() -> None:
     from .notes import note
 
     start = threading.Thread.start
 
-    def refuse(thread: threading.Thread) -> None:
-        if thread.name == "pgqueue-child-line" and not is_open("threads"):
+    def fail_until_gate_opens(thread: threading.Thread) -> None:
+        if thread.name == "pgqueue-child-line" and not is_gate_open("threads"):
             note("refused a thread")
             raise RuntimeError("can't start new thread")
         start(thread)
 
-    threading.Thread.start = refuse  # type: ignore[method-assign]
+    threading.Thread.start = fail_until_gate_opens  # type: ignore[method-assign]
 
 
 def break_thread(name: str) -> None:
     from django_pgqueue.worker.pools import base, processes
 
-    def fail_when_told(whole: Any) -> Any:
-        def work(*args: Any) -> Any:
-            if is_open("break"):
+    def fail_after_gate_opens(method: Any) -> Any:
+        def wrapper(*args: Any) -> Any:
+            if is_gate_open("break"):
                 raise ZeroDivisionError("broken on purpose")
-            return whole(*args)
+            return method(*args)
 
-        return work
+        return wrapper
 
     if name == "pgqueue-children":
-        processes.ProcessPool._assign_work = fail_when_told(processes.ProcessPool._assign_work)
+        processes.ProcessPool._assign_work = fail_after_gate_opens(processes.ProcessPool._assign_work)
     else:
-        base.ThreadContext.run = fail_when_told(base.ThreadContext.run)
+        base.ThreadContext.run = fail_after_gate_opens(base.ThreadContext.run)
 
 
-def refuse_children() -> None:
+def fail_child_spawns() -> None:
     from django_pgqueue.worker.pools import processes
     from django_pgqueue.worker.pools import spawn as pools_spawn
 
@@ -191,7 +191,7 @@ def refuse_children() -> None:
 
     spawn = pools_spawn.spawn
 
-    def refuse(settings: Any) -> Any:
+    def fail_until_gate_opens(settings: Any) -> Any:
         try:
             wait_for_gate("children", seconds=0)
         except TimeoutError:
@@ -199,10 +199,10 @@ def refuse_children() -> None:
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN)) from None
         return spawn(settings)
 
-    replace_attribute(processes, "spawn", refuse)
+    replace_attribute(processes, "spawn", fail_until_gate_opens)
 
 
-def query() -> int:
+def query_backend_pid() -> int:
     from django.db import connection
 
     with connection.cursor() as cursor:

@@ -21,12 +21,12 @@ def server() -> Iterator[Server]:
 @pytest.fixture
 def proxy(server: Server) -> Iterator[Proxy]:
     """Stand between workers and that server."""
-    with Proxy(server.target(server.database)) as between:
-        yield between
+    with Proxy(server.target(server.database)) as tcp_proxy:
+        yield tcp_proxy
 
 
 @pytest.fixture
-def lonely(server: Server, tmp_path: Path) -> Iterator[Stage]:
+def isolated_stage(server: Server, tmp_path: Path) -> Iterator[Stage]:
     """Give a stage on the module's `server`, migrated and empty."""
     server.start()
     stage = Stage(server.url, tmp_path / "stage")

@@ -16,12 +16,12 @@ def main() -> None:
     load_command_class("django_pgqueue", "runworker")  # once, for every fork
     assert not any(connection.connection for connection in connections.all())
     for line in sys.stdin:
-        verb, *rest = line.split()
-        if verb == "wait":
-            _, status = os.waitpid(int(rest[0]), 0)
-            answer(os.waitstatus_to_exitcode(status))
+        command, *args = line.split()
+        if command == "wait":
+            _, status = os.waitpid(int(args[0]), 0)
+            send_reply(os.waitstatus_to_exitcode(status))
         elif (pid := os.fork()) == 0:
-            log, *flags = rest
+            log, *flags = args
             output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
             for stream in (1, 2):
                 os.dup2(output, stream)
@@ -29,10 +29,10 @@ def main() -> None:
             execute_from_command_line(["manage.py", "runworker", *flags])
             return
         else:
-            answer(pid)
+            send_reply(pid)
 
 
-def answer(number: int) -> None:
+def send_reply(number: int) -> None:
     sys.stdout.write(f"{number}\n")
     sys.stdout.flush()
 

@@ -14,7 +14,7 @@ from django_pgqueue import Backoff
 from testproject.settings import *  # noqa: F403
 from testproject.settings import DATABASES, TASKS
 
-CHANGES = json.loads(os.environ.get("PROCESS_SETTINGS", "{}"))
+OVERRIDES = json.loads(os.environ.get("PROCESS_SETTINGS", "{}"))
 
 INSTALLED_APPS = [
     "django.contrib.contenttypes",
@@ -28,12 +28,12 @@ MIDDLEWARE = []
 TEMPLATES = []
 
 for _config in DATABASES.values():
-    _config.update(CHANGES.get("database", {}))
-    _config.setdefault("OPTIONS", {}).update(CHANGES.get("options", {}))
-    if "isolation" in CHANGES:
+    _config.update(OVERRIDES.get("database", {}))
+    _config.setdefault("OPTIONS", {}).update(OVERRIDES.get("options", {}))
+    if "isolation" in OVERRIDES:
         from psycopg import IsolationLevel
 
-        _config["OPTIONS"]["isolation_level"] = IsolationLevel[CHANGES["isolation"]]
+        _config["OPTIONS"]["isolation_level"] = IsolationLevel[OVERRIDES["isolation"]]
 
 TASKS["default"]["QUEUES"] = []
 # Tests wait for retries in real time, and the default delays reach minutes.
@@ -41,6 +41,6 @@ TASKS["default"]["OPTIONS"]["BACKOFF"] = Backoff(base=timedelta(seconds=2), fact
 TASKS["default"]["OPTIONS"].update(
     {
         name: timedelta(seconds=value) if type(value) in (int, float) and name != "MAX_ATTEMPTS" else value
-        for name, value in CHANGES.get("tasks", {}).items()
+        for name, value in OVERRIDES.get("tasks", {}).items()
     }
 )

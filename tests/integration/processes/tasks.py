@@ -25,7 +25,7 @@ from tests.support.patching import replace_attribute
 
 from .notes import note, wait_for_gate
 
-SOON = Backoff(base=timedelta(milliseconds=50), cap=timedelta(milliseconds=100))
+FAST_BACKOFF = Backoff(base=timedelta(milliseconds=50), cap=timedelta(milliseconds=100))
 
 
 @task()
@@ -165,7 +165,7 @@ def backend_pid(alias: str = "default") -> int:
         return cursor.fetchone()[0]
 
 
-@task(takes_context=True, backoff=SOON)
+@task(takes_context=True, backoff=FAST_BACKOFF)
 def ask(context: JobContext, gate: str = "") -> int:
     """Use the connection; with a gate, again after it has opened."""
     pid = backend_pid()
@@ -208,7 +208,7 @@ class Deliberate(Exception):
     """Raised on purpose."""
 
 
-@task(backoff=SOON)
+@task(backoff=FAST_BACKOFF)
 def damage(how: str) -> str:
     """Leave the thread's connection in some unusual state."""
     cursor = connection.cursor()
@@ -361,7 +361,7 @@ def no_task() -> None:
 TENANT: contextvars.ContextVar[str] = contextvars.ContextVar("tenant", default="none")
 
 
-def _traces() -> dict[str, str]:
+def _read_environment() -> dict[str, str]:
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT current_setting('search_path'), current_user, current_setting('my.tenant', true)"
@@ -378,7 +378,7 @@ def _traces() -> dict[str, str]:
     }
 
 
-def _leave(how: str) -> None:
+def _change_environment(how: str) -> None:
     translation.activate("de")
     timezone.activate("Asia/Tokyo")
     TENANT.set("acme")
@@ -403,13 +403,13 @@ def _leave(how: str) -> None:
 @task()
 def report_traces() -> dict[str, str]:
     """Return what a job can see of its surroundings."""
-    return _traces()
+    return _read_environment()
 
 
 @task()
 def leave_traces(how: str) -> dict[str, str]:
     """Change the surroundings and leave them so."""
-    _leave(how)
+    _change_environment(how)
     return {}
 
 
@@ -418,7 +418,7 @@ async def aleave_traces(how: str) -> dict[str, str]:
     """Do the same in an async task."""
     from asgiref.sync import sync_to_async
 
-    await sync_to_async(_leave)(how)
+    await sync_to_async(_change_environment)(how)
     TENANT.set("acme")
     return {}
 
@@ -473,7 +473,7 @@ def transactional_note(context: JobContext) -> None:
     note("in complete()", job=context.job_id, generation=context.generation)
 
 
-@task(takes_context=True, backoff=SOON)
+@task(takes_context=True, backoff=FAST_BACKOFF)
 def note_under_a_fence(context: JobContext) -> None:
     """Write a row under a fence, in the first generation only."""
     if context.generation == 1:
@@ -543,14 +543,14 @@ def return_behind_gate(context: JobContext, gate: str, size: int) -> str:
     return "x" * size
 
 
-class OnlyHere:
+class FailsToUnpickle:
     """What cannot be read anywhere else."""
 
     def __reduce__(self) -> Any:
-        return _refuse_to_be_read, ()
+        return _fail_unpickling, ()
 
 
-def _refuse_to_be_read() -> None:
+def _fail_unpickling() -> None:
     raise LookupError("nobody else knows this class")
 
 
@@ -563,7 +563,7 @@ def say_to_the_parent(context: JobContext, what: str) -> None:
     if what == "junk":
         child._channel._socket.sendall(b"\xff" * 100)
     else:
-        child._send(OnlyHere() if what == "a class that its parent has not" else {"what": "is this?"})
+        child._send(FailsToUnpickle() if what == "a class that its parent has not" else {"what": "is this?"})
     if what == "and go on":
         return
     threading.Event().wait(30)
@@ -587,18 +587,18 @@ def complete_and_linger(context: JobContext, gate: str) -> None:
     wait_for_gate(gate)
 
 
-def own_block(context: JobContext, how: str) -> Any:
+def get_fenced_block(context: JobContext, how: str) -> Any:
     return context.fence() if how == "fence" else context.complete()
 
 
-@task(takes_context=True, backoff=SOON)
+@task(takes_context=True, backoff=FAST_BACKOFF)
 def insert_under_a_block(context: JobContext, how: str, table: str) -> None:
     """Write a row in a transaction of the job's own."""
-    with own_block(context, how), connection.cursor() as cursor:
+    with get_fenced_block(context, how), connection.cursor() as cursor:
         cursor.execute(f"INSERT INTO {table} VALUES (1)")
 
 
-@task(takes_context=True, backoff=SOON)
+@task(takes_context=True, backoff=FAST_BACKOFF)
 def work_after_the_commit(context: JobContext, how: str, seconds: float) -> None:
     """Let the database work in a callback of the commit."""
 
@@ -607,7 +607,7 @@ def work_after_the_commit(context: JobContext, how: str, seconds: float) -> None
             cursor.execute("SELECT pg_sleep(%s)", [seconds])
         note("through", job=context.job_id)
 
-    with own_block(context, how):
+    with get_fenced_block(context, how):
         transaction.on_commit(work)
 
 
@@ -619,14 +619,14 @@ def hang_after_the_commit(context: JobContext, how: str, gate: str) -> None:
         note("committed", job=context.job_id)
         wait_for_gate(gate)
 
-    with own_block(context, how):
+    with get_fenced_block(context, how):
         transaction.on_commit(hang)
 
 
 @task(takes_context=True, max_attempts=3)
 def outlast_the_lease_in_a_block(context: JobContext, how: str, gate: str, last_gate: str) -> None:
     """Hold the job's own row until the gate opens, and go on until the other one does."""
-    with own_block(context, how):
+    with get_fenced_block(context, how):
         note("in the block", job=context.job_id, generation=context.generation)
         wait_for_gate(gate)
     note("out of the block", job=context.job_id, generation=context.generation)

@@ -7,18 +7,18 @@ import pytest
 from tests.support.stage import Stage
 
 BLOCKS = ["complete", "fence"]
-SECONDS = 5.0  # more than a stuck statement of an impatient worker may take
+SLOW_QUERY_SECONDS = 5.0  # more than a stuck statement of an impatient worker may take
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("block", BLOCKS)
-def test_a_commit_is_not_cut_while_the_server_is_at_it(stage: Stage, block: str) -> None:
+def test_slow_commit_is_not_interrupted_while_server_is_active(stage: Stage, block: str) -> None:
     """As when it checks the foreign keys of a large import."""
     stage.sql("DROP TABLE IF EXISTS checked_late")
     stage.sql("CREATE TABLE checked_late (n int)")
     stage.sql(
         "CREATE OR REPLACE FUNCTION check_slowly() RETURNS trigger LANGUAGE plpgsql AS"
-        f" $$ BEGIN PERFORM pg_sleep({SECONDS}); RETURN NULL; END $$"
+        f" $$ BEGIN PERFORM pg_sleep({SLOW_QUERY_SECONDS}); RETURN NULL; END $$"
     )
     stage.sql(
         "CREATE CONSTRAINT TRIGGER late AFTER INSERT ON checked_late DEFERRABLE INITIALLY DEFERRED"
@@ -33,7 +33,7 @@ def test_a_commit_is_not_cut_while_the_server_is_at_it(stage: Stage, block: str)
 
 
 @pytest.mark.slow
-def test_a_child_killed_for_its_time_limit_in_its_own_commit_is_not_said_to_have_failed(stage: Stage) -> None:
+def test_child_killed_by_timeout_during_commit_does_not_fail_job(stage: Stage) -> None:
     """The server goes on with the commit, and the job is done."""
     stage.sql("DROP TABLE IF EXISTS checked_late")
     stage.sql("CREATE TABLE checked_late (n int)")
@@ -59,9 +59,9 @@ def test_a_child_killed_for_its_time_limit_in_its_own_commit_is_not_said_to_have
 
 @pytest.mark.slow
 @pytest.mark.parametrize("block", BLOCKS)
-def test_a_callback_of_the_commit_may_use_its_session_for_long(stage: Stage, block: str) -> None:
+def test_slow_query_in_on_commit_callback_is_not_interrupted(stage: Stage, block: str) -> None:
     stage.worker("--lease", "30", faults="impatient")
-    job = stage.enqueue("work_after_the_commit", block, SECONDS)
+    job = stage.enqueue("work_after_the_commit", block, SLOW_QUERY_SECONDS)
     stage.wait_note("through", job)
     stage.wait_state(job, "done")
     assert stage.brief(job) == ("done", 1, 1)
@@ -72,7 +72,7 @@ def test_a_callback_of_the_commit_may_use_its_session_for_long(stage: Stage, blo
     ("block", "state"),
     [("complete", "done"), pytest.param("fence", "failed", marks=pytest.mark.nightly)],
 )
-def test_a_job_that_hangs_after_its_commit_loses_its_slot_to_its_time_limit(
+def test_timeout_frees_slot_of_job_that_hangs_after_commit(
     stage: Stage, pool: str, block: str, state: str
 ) -> None:
     worker = stage.worker(

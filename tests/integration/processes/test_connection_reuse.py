@@ -6,7 +6,7 @@ import pytest
 
 from django_pgqueue.worker.cleanup import PING_AFTER_SECONDS
 from testproject.lab.proxy import Proxy
-from tests.integration.processes.test_darkness import behind
+from tests.integration.processes.test_darkness import start_proxied_worker
 from tests.support.stage import Stage
 
 FLAGS = ("--concurrency", "1", "--lease", "60")
@@ -62,11 +62,11 @@ def test_forked_process_does_not_take_idle_connection(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_silently_dropped_connection_costs_no_attempt(lonely: Stage, proxy: Proxy) -> None:
-    worker = behind(lonely, proxy, *FLAGS)
-    pid = run(lonely, "ask")
+def test_silently_dropped_connection_costs_no_attempt(isolated_stage: Stage, proxy: Proxy) -> None:
+    worker = start_proxied_worker(isolated_stage, proxy, *FLAGS)
+    pid = run(isolated_stage, "ask")
     assert proxy.blackhole("job 0") == 1
-    lonely.stays(
-        lambda: bool(lonely.sessions(worker, "job")), PING_AFTER_SECONDS, "the connection stays open"
+    isolated_stage.stays(
+        lambda: bool(isolated_stage.sessions(worker, "job")), PING_AFTER_SECONDS, "the connection stays open"
     )
-    assert run(lonely, "ask") != pid
+    assert run(isolated_stage, "ask") != pid

@@ -8,12 +8,12 @@ import pytest
 from tests.support.stage import Stage, Worker
 
 ROLES = ("loop", "heartbeat", "maintenance", "job")
-OURS = "datname IN (current_database(), current_database() || '_other')"  # not those of another run
+TEST_DATABASES_FILTER = "datname IN (current_database(), current_database() || '_other')"  # not those of another run
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("checks", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_a_connection_that_was_closed_is_not_used_again(stage: Stage, checks: bool) -> None:
+def test_terminated_connection_is_not_reused(stage: Stage, checks: bool) -> None:
     """The job thread's session is ended between two jobs, and during one; three rounds for each CONN_MAX_AGE.
 
     Report 57.
@@ -44,41 +44,41 @@ def test_a_connection_that_was_closed_is_not_used_again(stage: Stage, checks: bo
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.parametrize("age", [0, None])
-def test_connections_are_bounded_and_say_whose_they_are(stage: Stage, age: int | None) -> None:
+def test_connections_are_bounded_and_have_application_names(stage: Stage, age: int | None) -> None:
     """Report 63."""
     worker = stage.worker("--concurrency", "8", settings={"database": {"CONN_MAX_AGE": age}})
     stage.enqueue_many("touch_two_databases", 270)
     stage.enqueue_many("atouch_two_databases", 30)
-    most = 0
+    max_connections = 0
 
     def all_done() -> bool:
-        nonlocal most
-        most = max(most, len(stage.sessions(worker)))
+        nonlocal max_connections
+        max_connections = max(max_connections, len(stage.sessions(worker)))
         return stage.states() == {"done": 300}
 
     stage.wait(all_done, lambda: f"all are done; {stage.states()}\n{stage.logs()}", 60)
     stage.enqueue("touch_two_databases")
-    most = max(most, len(stage.sessions(worker)))
+    max_connections = max(max_connections, len(stage.sessions(worker)))
 
-    assert most <= 8 * 2 + len(ROLES) - 1
+    assert max_connections <= 8 * 2 + len(ROLES) - 1
     names = {row["application_name"].split()[2] for row in stage.sessions(worker)}
     assert names <= set(ROLES)
     assert {"loop", "heartbeat", "maintenance"} <= names
     # Nothing of the worker's is anonymous: what is left are the test's own sessions.
-    strangers = stage.sql(
-        f"SELECT application_name FROM pg_stat_activity WHERE {OURS}"
+    unexpected_connections = stage.sql(
+        f"SELECT application_name FROM pg_stat_activity WHERE {TEST_DATABASES_FILTER}"
         " AND application_name NOT LIKE 'pgqueue %' AND application_name NOT IN ('the test', '')"
     )
-    assert strangers == []
+    assert unexpected_connections == []
     unnamed = stage.count(
         "pg_stat_activity",
-        f"{OURS} AND application_name = '' AND backend_type = 'client backend'"
+        f"{TEST_DATABASES_FILTER} AND application_name = '' AND backend_type = 'client backend'"
         " AND backend_start > (SELECT min(started_at) FROM django_pgqueue_worker)",
     )
     assert unnamed == 0
 
 
-def test_a_pool_smaller_than_the_concurrency_stops_nobody(stage: Stage) -> None:
+def test_exhausted_connection_pool_does_not_block_heartbeat(stage: Stage) -> None:
     """Report 64."""
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 4}}}
     worker = stage.worker("--concurrency", "8", settings=settings)
@@ -96,7 +96,7 @@ def test_a_pool_smaller_than_the_concurrency_stops_nobody(stage: Stage) -> None:
     assert worker.wait() == 0, worker.output
 
 
-def test_a_pool_whose_size_is_left_open_has_a_session_for_each_job(stage: Stage) -> None:
+def test_default_connection_pool_size_matches_concurrency(stage: Stage) -> None:
     """`"pool": True` means four for everybody else."""
     stage.worker("--concurrency", "8", settings={"database": {"CONN_MAX_AGE": 0}, "options": {"pool": True}})
     jobs = [stage.enqueue("ask", "end") for _ in range(8)]
@@ -107,24 +107,24 @@ def test_a_pool_whose_size_is_left_open_has_a_session_for_each_job(stage: Stage)
 
 
 @pytest.mark.slow
-def test_a_job_that_finds_no_place_in_the_pool_is_given_back_with_its_attempt(stage: Stage) -> None:
+def test_connection_pool_timeout_releases_job_without_using_attempt(stage: Stage) -> None:
     pool = {"min_size": 1, "max_size": 1, "timeout": 0.2}
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": pool}}
     worker = stage.worker("--concurrency", "2", "--lease", "30", settings=settings)
     assert "allows 1 connections, but the concurrency is 2" in worker.output
-    holds = stage.enqueue("ask", "end")
-    stage.wait_note("asked", holds)
-    waits = stage.enqueue("ask", max_attempts=1)
-    stage.wait(lambda: len(stage.events(waits)) >= 2, lambda: f"it is given back again\n{stage.logs()}")
+    holding_job = stage.enqueue("ask", "end")
+    stage.wait_note("asked", holding_job)
+    waiting_job = stage.enqueue("ask", max_attempts=1)
+    stage.wait(lambda: len(stage.events(waiting_job)) >= 2, lambda: f"it is given back again\n{stage.logs()}")
     stage.open("end")
-    row = stage.wait_state(waits, "done")
-    assert (row["attempts"], stage.failures(waits)) == (1, [])
-    generation, what, by, note = stage.events(waits)[0]
-    assert (generation, what, by) == (1, "released", worker.id)
+    row = stage.wait_state(waiting_job, "done")
+    assert (row["attempts"], stage.failures(waiting_job)) == (1, [])
+    generation, kind, actor, note = stage.events(waiting_job)[0]
+    assert (generation, kind, actor) == (1, "released", worker.id)
     assert "no database connection available: couldn't get a connection" in note
 
 
-def test_a_job_that_runs_out_of_time_cuts_no_session_that_it_gave_back_to_a_pool(stage: Stage) -> None:
+def test_job_timeout_does_not_close_connection_returned_to_pool(stage: Stage) -> None:
     """Both threads have had the pool's only one; now one holds it, while the other is given up."""
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 1}}}
     stage.worker("--concurrency", "2", "--lease", "30", settings=settings)
@@ -136,29 +136,29 @@ def test_a_job_that_runs_out_of_time_cuts_no_session_that_it_gave_back_to_a_pool
     stage.open("second")
     stage.wait_all_done(2)
 
-    holds = stage.enqueue("ask", "end")
-    stage.wait_note("asked", holds)
-    late = stage.enqueue("tests.worker.tasks.spin_in_vain", max_attempts=1)
-    stage.wait_state(late, "failed")
-    assert stage.failures(late) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
+    holding_job = stage.enqueue("ask", "end")
+    stage.wait_note("asked", holding_job)
+    timed_out_job = stage.enqueue("tests.worker.tasks.spin_in_vain", max_attempts=1)
+    stage.wait_state(timed_out_job, "failed")
+    assert stage.failures(timed_out_job) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
     stage.open("end")
-    stage.wait_state(holds, "done")
-    assert stage.brief(holds) == ("done", 1, 1), stage.logs()
+    stage.wait_state(holding_job, "done")
+    assert stage.brief(holding_job) == ("done", 1, 1), stage.logs()
 
 
-def test_a_connection_opened_while_django_started_is_not_shared_with_a_thread(stage: Stage) -> None:
+def test_startup_connection_is_not_shared_with_job_threads(stage: Stage) -> None:
     """Report 65."""
     worker = stage.worker(
         "--concurrency", "4", faults="ready-query", settings={"database": {"CONN_MAX_AGE": None}}
     )
-    mains = stage.sql(
+    startup_connections = stage.sql(
         "SELECT pid FROM pg_stat_activity WHERE query = 'SELECT pg_backend_pid()'"
         " AND application_name NOT LIKE 'pgqueue%' AND datname = current_database()"
     )
-    assert len(mains) == 1
+    assert len(startup_connections) == 1
     jobs = [stage.enqueue("ask") for _ in range(12)]
     pids = {stage.wait_state(job, "done")["result"] for job in jobs}
-    assert mains[0]["pid"] not in pids
+    assert startup_connections[0]["pid"] not in pids
     assert 1 <= len(pids) <= 4
     worker.stop()
     assert worker.wait() == 0, worker.output
@@ -166,7 +166,7 @@ def test_a_connection_opened_while_django_started_is_not_shared_with_a_thread(st
 
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_a_queue_on_its_own_alias_leaves_the_jobs_transaction_on_another_alone(stage: Stage) -> None:
+def test_queue_on_separate_database_does_not_affect_job_transaction(stage: Stage) -> None:
     """Report 67."""
     other = stage.url.replace("?", "_other?", 1)
     stage.sql("DROP TABLE IF EXISTS process_audit")
@@ -184,8 +184,8 @@ def test_a_queue_on_its_own_alias_leaves_the_jobs_transaction_on_another_alone(s
     stage.wait(renewed, "the lease is renewed on the queue's alias")
     for _ in range(5):  # upkeep and other jobs go on meanwhile
         stage.wait_state(stage.enqueue("noop", url=other), "done", url=other)
-    mine = stage.sql("SELECT current_database() AS name")[0]["name"]
-    roles = {row["application_name"].split()[2] for row in stage.sessions(worker) if row["datname"] == mine}
+    default_database = stage.sql("SELECT current_database() AS name")[0]["name"]
+    roles = {row["application_name"].split()[2] for row in stage.sessions(worker) if row["datname"] == default_database}
     assert roles == {"job"}
     stage.open("end")
 
@@ -197,7 +197,7 @@ def test_a_queue_on_its_own_alias_leaves_the_jobs_transaction_on_another_alone(s
 
 
 @pytest.mark.slow
-def test_no_transaction_stays_open_while_a_job_runs_nor_while_idle(stage: Stage) -> None:
+def test_worker_keeps_no_transaction_open_while_busy_or_idle(stage: Stage) -> None:
     """Report 69."""
     worker = stage.worker("--lease", "1")
 
@@ -218,37 +218,37 @@ def test_no_transaction_stays_open_while_a_job_runs_nor_while_idle(stage: Stage)
     stage.wait_state(job, "done")
 
 
-def count_flat(stage: Stage, worker: Worker, most: int, seconds: float) -> int:
+def assert_connections_bounded(stage: Stage, worker: Worker, max_connections: int, seconds: float) -> int:
     """Look at the worker's sessions for so long: one that is being replaced may be there twice, for a moment only."""
     deadline = time.monotonic() + seconds
-    seen = 0
+    peak = 0
     while time.monotonic() < deadline:
         count = len(stage.sessions(worker))
-        seen = max(seen, count)
-        if count > most:
+        peak = max(peak, count)
+        if count > max_connections:
             stage.wait(
-                lambda: len(stage.sessions(worker)) <= most,
+                lambda: len(stage.sessions(worker)) <= max_connections,
                 lambda: (
-                    f"at most {most} sessions; {[row['application_name'] for row in stage.sessions(worker)]}"
+                    f"at most {max_connections} sessions; {[row['application_name'] for row in stage.sessions(worker)]}"
                 ),
                 seconds=3,
             )
         threading.Event().wait(0.05)
-    return seen
+    return peak
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
-def test_a_table_lock_of_many_times_the_patience_costs_no_session_more(stage: Stage, pool: str) -> None:
+def test_long_table_lock_does_not_leak_connections(stage: Stage, pool: str) -> None:
     """Each stuck thread is cut and connects again; the server process that waits for the lock goes with it."""
     worker = stage.worker("--concurrency", "2", "--lease", "60", "--pool", pool, faults="impatient")
     held = [stage.enqueue("hold", "end") for _ in range(2)]
     for job in held:
         stage.wait_note("started", job)
     stage.enqueue("noop", state="scheduled")
-    with stage.connect() as outsider, outsider.transaction():
-        outsider.execute("LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
-        count_flat(stage, worker, len(ROLES) - 1, seconds=12)
+    with stage.connect() as blocker, blocker.transaction():
+        blocker.execute("LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
+        assert_connections_bounded(stage, worker, len(ROLES) - 1, seconds=12)
     assert "closing its connection" in worker.output
     stage.open("end")
     for job in held:
@@ -261,7 +261,7 @@ def test_a_table_lock_of_many_times_the_patience_costs_no_session_more(stage: St
 @pytest.mark.parametrize("alias", ["default", pytest.param("other", marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("task", ["ask_a_locked_table", "aask_a_locked_table"])
-def test_jobs_that_run_out_of_time_behind_a_lock_leave_no_session_behind(
+def test_jobs_that_time_out_waiting_for_lock_do_not_leak_connections(
     stage: Stage, pool: str, task: str, alias: str
 ) -> None:
     url = stage.url if alias == "default" else stage.url.replace("?", "_other?", 1)
@@ -269,49 +269,49 @@ def test_jobs_that_run_out_of_time_behind_a_lock_leave_no_session_behind(
     worker = stage.worker(
         *("--concurrency", "2", "--lease", "30", "--pool", pool), settings={"tasks": {"TIMEOUT": 1}}
     )
-    with stage.connect(url) as outsider, outsider.transaction():
-        outsider.execute("LOCK TABLE locked_by_others IN ACCESS EXCLUSIVE MODE")
+    with stage.connect(url) as blocker, blocker.transaction():
+        blocker.execute("LOCK TABLE locked_by_others IN ACCESS EXCLUSIVE MODE")
         jobs = [stage.enqueue(task, alias, max_attempts=1) for _ in range(8)]
         for job in jobs:
             stage.wait_state(job, "failed", seconds=60)
-            count_flat(stage, worker, len(ROLES) - 1 + 2, seconds=0.1)
+            assert_connections_bounded(stage, worker, len(ROLES) - 1 + 2, seconds=0.1)
     assert {kind for job in jobs for _, kind, _ in stage.failures(job)} == {"timeout"}
     stage.wait_state(stage.enqueue("noop"), "done")
 
 
 @pytest.mark.slow
-def test_what_goes_on_after_its_time_limit_opens_no_session_any_more(stage: Stage) -> None:
+def test_timed_out_job_cannot_open_new_connection(stage: Stage) -> None:
     worker = stage.worker("--concurrency", "2", "--lease", "30", settings={"tasks": {"TIMEOUT": 1}})
     jobs = [stage.enqueue("open_a_session_too_late", max_attempts=1) for _ in range(8)]
     for job in jobs:
         stage.wait_state(job, "failed")
-        count_flat(stage, worker, len(ROLES) - 1 + 2, seconds=0.5)
-    count_flat(stage, worker, len(ROLES) - 1 + 2, seconds=2.0)
+        assert_connections_bounded(stage, worker, len(ROLES) - 1 + 2, seconds=0.5)
+    assert_connections_bounded(stage, worker, len(ROLES) - 1 + 2, seconds=2.0)
 
 
 @pytest.mark.slow
-def test_a_stop_behind_a_locked_table_ends_soon_after_the_shutdown_timeout(stage: Stage) -> None:
+def test_shutdown_is_bounded_while_job_table_is_locked(stage: Stage) -> None:
     worker = stage.worker("--lease", "30", "--shutdown-timeout", "1")
-    with stage.connect() as outsider, outsider.transaction():
-        outsider.execute("LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
+    with stage.connect() as blocker, blocker.transaction():
+        blocker.execute("LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
         stage.wait(
             lambda: any(row["wait_event_type"] == "Lock" for row in stage.sessions(worker, "loop")),
             "the loop waits",
         )
-        since = time.monotonic()
+        started_at = time.monotonic()
         worker.stop()
         assert worker.wait(40) == 0, worker.output
-        assert time.monotonic() - since < 20 + 1  # a stuck statement alone is waited for for 20 s
+        assert time.monotonic() - started_at < 20 + 1  # a stuck statement alone is waited for for 20 s
 
 
 @pytest.mark.slow
-def test_the_sessions_of_a_worker_that_was_killed_behind_a_lock_end_while_the_lock_is_still_held(
+def test_connections_of_killed_worker_close_while_waiting_for_lock(
     stage: Stage,
 ) -> None:
     worker = stage.worker("--concurrency", "1", "--lease", "30")
     stage.sql("CREATE TABLE IF NOT EXISTS locked_by_others (n int)")
-    with stage.connect() as outsider, outsider.transaction():
-        outsider.execute("LOCK TABLE locked_by_others, django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
+    with stage.connect() as blocker, blocker.transaction():
+        blocker.execute("LOCK TABLE locked_by_others, django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
         stage.wait(
             lambda: any(row["wait_event_type"] == "Lock" for row in stage.sessions(worker)), "it waits"
         )
@@ -325,14 +325,14 @@ def test_the_sessions_of_a_worker_that_was_killed_behind_a_lock_end_while_the_lo
 POOLED = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 1}}}
 
 
-def test_what_a_job_sets_ends_with_it_although_its_session_came_from_a_pool(stage: Stage) -> None:
+def test_pooled_connection_settings_are_reset_between_jobs(stage: Stage) -> None:
     stage.worker("--concurrency", "1", settings=POOLED)
     before = stage.wait_state(stage.enqueue("report_traces"), "done")["result"]
     stage.wait_state(stage.enqueue("leave_traces", "set"), "done")
     assert stage.wait_state(stage.enqueue("report_traces"), "done")["result"] == before
 
 
-def test_a_thread_is_cleaned_although_its_first_job_put_another_connection_in_the_place_of_its_own(
+def test_connection_is_reset_after_job_replaces_connection_object(
     stage: Stage,
 ) -> None:
     """As the worker itself does after a commit whose reply was lost."""
@@ -348,7 +348,7 @@ def test_a_thread_is_cleaned_although_its_first_job_put_another_connection_in_th
 @pytest.mark.slow
 @pytest.mark.parametrize("pooled", [False, True])
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
-def test_a_worker_commits_although_databases_turn_autocommit_off(
+def test_worker_commits_when_autocommit_setting_is_off(
     stage: Stage, pool: str, pooled: bool
 ) -> None:
     """Report 202: nothing was ever committed, and each start ran every job again."""
@@ -374,7 +374,7 @@ def test_a_worker_commits_although_databases_turn_autocommit_off(
 
 
 @pytest.mark.parametrize("how", ["fence", "complete"])
-def test_a_fenced_block_in_a_job_that_turned_autocommit_off_says_so(stage: Stage, how: str) -> None:
+def test_fenced_block_raises_if_job_disabled_autocommit(stage: Stage, how: str) -> None:
     stage.worker()
     job = stage.enqueue("turn_autocommit_off", how, max_attempts=1)
     stage.wait_state(job, "failed")

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.stage import Stage, Worker
 
-LEDGER = """
+TRANSITION_LOG_SQL = """
     CREATE TABLE process_ledger (
         id bigint GENERATED ALWAYS AS IDENTITY, job_id bigint, old_state text, new_state text,
         old_generation bigint, new_generation bigint
@@ -24,12 +24,12 @@ LEDGER = """
 
 
 @pytest.fixture
-def ledger(stage: Stage) -> Iterator[None]:
+def transition_log(stage: Stage) -> Iterator[None]:
     """Keep every transition of every job, as the database saw it."""
     stage.sql("DROP TABLE IF EXISTS process_ledger")
     stage.sql("DROP FUNCTION IF EXISTS process_ledger_note CASCADE")
     with stage.connect() as session:
-        session.execute(LEDGER)
+        session.execute(TRANSITION_LOG_SQL)
     yield
     stage.close()
     stage.sql("DROP FUNCTION process_ledger_note CASCADE")
@@ -40,8 +40,8 @@ def ledger(stage: Stage) -> Iterator[None]:
 @pytest.mark.usefixtures("audit_table")
 def test_every_job_starts_exactly_once_among_three_workers(stage: Stage) -> None:
     """Report 25."""
-    kept = {"database": {"CONN_MAX_AGE": None}}
-    workers = [stage.worker("--lease", "30", settings=kept, wait=False) for _ in range(3)]
+    settings = {"database": {"CONN_MAX_AGE": None}}
+    workers = [stage.worker("--lease", "30", settings=settings, wait=False) for _ in range(3)]
     stage.wait_working(*workers)
     stage.enqueue_many("audit", 3000)
 
@@ -52,15 +52,15 @@ def test_every_job_starts_exactly_once_among_three_workers(stage: Stage) -> None
     assert starts == {"all": 3000, "jobs": 3000}
     assert stage.count("django_pgqueue_job", "attempts = 1") == 3000
     assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
-    shares = stage.sql("SELECT count(*) AS n FROM process_audit GROUP BY pid")
-    assert len(shares) == 3
+    jobs_per_worker = stage.sql("SELECT count(*) AS n FROM process_audit GROUP BY pid")
+    assert len(jobs_per_worker) == 3
     for worker in workers:
         assert len(worker.output.splitlines()) == 1, worker.output  # its greeting, and no error
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("isolation", ["REPEATABLE_READ", "SERIALIZABLE"])
-def test_the_isolation_level_of_the_project_neither_loses_nor_repeats_a_job(
+def test_strict_isolation_level_does_not_lose_or_repeat_jobs(
     stage: Stage, isolation: str
 ) -> None:
     """Report 134."""
@@ -76,12 +76,12 @@ def test_the_isolation_level_of_the_project_neither_loses_nor_repeats_a_job(
 
 
 @pytest.mark.slow
-def test_jobs_that_conflict_under_serializable_are_all_done_once_with_one_attempt_each(stage: Stage) -> None:
+def test_serialization_conflicts_are_retried_without_using_attempts(stage: Stage) -> None:
     stage.sql("DROP TABLE IF EXISTS counted")
     stage.sql("CREATE TABLE counted AS SELECT 0 AS n")
-    strict = {"options": {"options": "-c default_transaction_isolation=serializable"}}
+    settings = {"options": {"options": "-c default_transaction_isolation=serializable"}}
     for pool in ("threads", "processes"):
-        stage.worker("--lease", "30", "--pool", pool, "--concurrency", "2", settings=strict)
+        stage.worker("--lease", "30", "--pool", pool, "--concurrency", "2", settings=settings)
     stage.enqueue_many("count_up", 40)
     stage.wait_all_done(40)
     assert stage.sql("SELECT n FROM counted") == [{"n": 40}]
@@ -90,59 +90,59 @@ def test_jobs_that_conflict_under_serializable_are_all_done_once_with_one_attemp
     assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
 
 
-def is_frozen_with_jobs(stage: Stage, worker: Worker) -> bool:
+def pause_while_running_jobs(stage: Stage, worker: Worker) -> bool:
     """Freeze the worker in a moment in which it holds jobs; False if all were done before."""
     while stage.count("django_pgqueue_job", "state <> 'done'"):
         worker.freeze()
-        if held_by(stage, worker):
+        if count_running_jobs(stage, worker):
             return True
         worker.thaw()
     return False
 
 
-def held_by(stage: Stage, worker: Worker) -> int:
+def count_running_jobs(stage: Stage, worker: Worker) -> int:
     return stage.count("django_pgqueue_job", "state = 'running' AND worker_ids[generation] = %s", worker.id)
 
 
-@pytest.mark.usefixtures("ledger")
+@pytest.mark.usefixtures("transition_log")
 @pytest.mark.slow
-def test_ten_thousand_jobs_through_two_workers_one_of_them_killed_three_times(stage: Stage) -> None:
-    portion, portions, number = 2500, 4, 0
+def test_every_job_completes_once_despite_repeated_worker_kills(stage: Stage) -> None:
+    batch_size, batches, total = 2500, 4, 0
     flags = ("--concurrency", "20", "--lease", "3")
-    doomed, survivor = (stage.worker(*flags, name=name, wait=False) for name in ("doomed", "survivor"))
+    victim, survivor = (stage.worker(*flags, name=name, wait=False) for name in ("doomed", "survivor"))
     lost = 0
-    for kill in range(portions):
-        stage.wait_working(doomed, survivor)
-        stage.enqueue_many("noop", portion)
-        number += portion
+    for kill in range(batches):
+        stage.wait_working(victim, survivor)
+        stage.enqueue_many("noop", batch_size)
+        total += batch_size
         if kill == 0:
             continue
-        while not is_frozen_with_jobs(stage, doomed):
-            stage.enqueue_many("noop", portion)
-            number += portion
-        doomed.kill()
-        stage.wait(lambda worker=doomed: not stage.sessions(worker), "the server has noticed")
-        lost += held_by(stage, doomed)
-        doomed = stage.worker(*flags, name="doomed", wait=False)
-    stage.wait_all_done(number)
+        while not pause_while_running_jobs(stage, victim):
+            stage.enqueue_many("noop", batch_size)
+            total += batch_size
+        victim.kill()
+        stage.wait(lambda worker=victim: not stage.sessions(worker), "the server has noticed")
+        lost += count_running_jobs(stage, victim)
+        victim = stage.worker(*flags, name="doomed", wait=False)
+    stage.wait_all_done(total)
 
-    assert stage.states() == {"done": number}
+    assert stage.states() == {"done": total}
     # No job has two accepted endings, and every one has one.
-    endings = stage.sql(
+    completions = stage.sql(
         "SELECT job_id, count(*) AS n FROM process_ledger WHERE new_state = 'done' GROUP BY job_id"
     )
-    assert len(endings) == number
-    assert {row["n"] for row in endings} == {1}
+    assert len(completions) == total
+    assert {row["n"] for row in completions} == {1}
     assert stage.count("process_ledger", "new_state IN ('failed', 'cancelled')") == 0
     # Every claim is one generation and one attempt; what was lost, and nothing else, was claimed again.
     assert lost > 0
     assert stage.count("process_ledger", "new_generation NOT IN (old_generation, old_generation + 1)") == 0
-    assert stage.count("process_ledger", "new_generation > old_generation") == number + lost
+    assert stage.count("process_ledger", "new_generation > old_generation") == total + lost
     assert stage.count("process_ledger", "old_state = 'running' AND new_state = 'running'") == lost
     totals = stage.sql(
         "SELECT sum(generation) AS generations, sum(attempts) AS attempts FROM django_pgqueue_job"
     )
-    assert totals == [{"generations": number + lost, "attempts": number + lost}]
+    assert totals == [{"generations": total + lost, "attempts": total + lost}]
     assert stage.count("django_pgqueue_job", "cardinality(worker_ids) <> generation") == 0
     assert stage.count("django_pgqueue_failure") == lost
     assert stage.count("django_pgqueue_failure", "kind = 'lease_expired'") == lost

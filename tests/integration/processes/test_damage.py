@@ -6,8 +6,8 @@ import pytest
 
 from tests.support.stage import Stage, Worker
 
-KEPT = {"database": {"CONN_MAX_AGE": None}}
-DAMAGES = {  # what it does: how the job itself ends
+PERSISTENT_CONNECTIONS = {"database": {"CONN_MAX_AGE": None}}
+CONNECTION_MISUSES = {  # what it does: how the job itself ends
     "commits by itself": "done",
     "closes its connection": "done",
     "closes the raw connection": "done",
@@ -23,7 +23,7 @@ DAMAGES = {  # what it does: how the job itself ends
     "replaces its connection": "done",
     "is ended by the server": "failed",
 }
-ENDINGS = {  # how the job leaves: what is recorded
+EXPECTED_EXCEPTIONS = {  # how the job leaves: what is recorded
     "exit": "builtins.SystemExit",
     "interrupt": "builtins.KeyboardInterrupt",
     "generator exit": "builtins.GeneratorExit",
@@ -39,7 +39,7 @@ ENDINGS = {  # how the job leaves: what is recorded
     "long": "builtins.ValueError",
     "recursion": "builtins.RecursionError",
 }
-ASYNC_ENDINGS = {
+EXPECTED_ASYNC_EXCEPTIONS = {
     "cancelled": "asyncio.exceptions.CancelledError",
     "exit": "builtins.SystemExit",
     "interrupt": "builtins.KeyboardInterrupt",
@@ -53,12 +53,12 @@ def stop_gracefully(worker: Worker) -> None:
     assert worker.wait() == 0, worker.output
 
 
-def test_the_next_job_has_a_healthy_connection_whatever_the_last_one_did(stage: Stage) -> None:
+def test_next_job_gets_healthy_connection_after_misuse(stage: Stage) -> None:
     """Reports 24 and 35."""
     jobs: dict[str, tuple[int, int]] = {}
-    for how in DAMAGES:
+    for how in CONNECTION_MISUSES:
         jobs[how] = stage.enqueue("damage", how, max_attempts=2), stage.enqueue("check_health")
-    worker = stage.worker("--concurrency", "1", settings=KEPT)
+    worker = stage.worker("--concurrency", "1", settings=PERSISTENT_CONNECTIONS)
 
     outcome = {}
     for how, (job, check) in jobs.items():
@@ -66,16 +66,16 @@ def test_the_next_job_has_a_healthy_connection_whatever_the_last_one_did(stage: 
         stage.wait_state(check, "done")
         outcome[how] = stage.job(job)["state"], stage.job(check)["result"], stage.brief(job)[1:]
     assert outcome == {
-        how: (state, "healthy", (2, 2) if state == "failed" else (1, 1)) for how, state in DAMAGES.items()
+        how: (state, "healthy", (2, 2) if state == "failed" else (1, 1)) for how, state in CONNECTION_MISUSES.items()
     }
     assert stage.notes("callback") == []
     stop_gracefully(worker)
 
 
-def test_however_a_job_ends_its_end_is_recorded_and_the_worker_goes_on(stage: Stage) -> None:
+def test_unusual_exceptions_and_results_fail_job_but_not_worker(stage: Stage) -> None:
     """Reports 29, 34, 39 and 154."""
-    jobs = {("leave_with", how): stage.enqueue("leave_with", how, max_attempts=1) for how in ENDINGS}
-    jobs |= {("aleave_with", how): stage.enqueue("aleave_with", how, max_attempts=1) for how in ASYNC_ENDINGS}
+    jobs = {("leave_with", how): stage.enqueue("leave_with", how, max_attempts=1) for how in EXPECTED_EXCEPTIONS}
+    jobs |= {("aleave_with", how): stage.enqueue("aleave_with", how, max_attempts=1) for how in EXPECTED_ASYNC_EXCEPTIONS}
     last = stage.enqueue("noop", priority=-1)
     worker = stage.worker("--concurrency", "2", "--lease", "30")
 
@@ -88,8 +88,8 @@ def test_however_a_job_ends_its_end_is_recorded_and_the_worker_goes_on(stage: St
         state, _, attempts = stage.brief(job)
         assert (state, attempts) == ("failed", 1)
     assert recorded == {
-        **{("leave_with", how): [("error", name)] for how, name in ENDINGS.items()},
-        **{("aleave_with", how): [("error", name)] for how, name in ASYNC_ENDINGS.items()},
+        **{("leave_with", how): [("error", name)] for how, name in EXPECTED_EXCEPTIONS.items()},
+        **{("aleave_with", how): [("error", name)] for how, name in EXPECTED_ASYNC_EXCEPTIONS.items()},
     }
     sizes = stage.sql("SELECT max(length(message) + length(traceback)) AS n FROM django_pgqueue_failure")
     assert sizes[0]["n"] < 200_000
@@ -97,7 +97,7 @@ def test_however_a_job_ends_its_end_is_recorded_and_the_worker_goes_on(stage: St
 
 
 @pytest.fixture
-def modules(tmp_path: Path) -> Path:
+def broken_modules(tmp_path: Path) -> Path:
     """Make task modules that cannot be imported; here they cannot be, or linters would stumble over them."""
     folder = tmp_path / "modules"
     folder.mkdir()
@@ -111,7 +111,7 @@ def modules(tmp_path: Path) -> Path:
     return folder
 
 
-def test_a_task_that_cannot_be_had_is_a_failure_that_names_it(stage: Stage, modules: Path) -> None:
+def test_task_that_cannot_be_loaded_fails_with_its_name_in_error(stage: Stage, broken_modules: Path) -> None:
     """Reports 40 and 103."""
     expected = {
         "pgqueue_raises.task": "builtins.ZeroDivisionError",
@@ -133,7 +133,7 @@ def test_a_task_that_cannot_be_had_is_a_failure_that_names_it(stage: Stage, modu
         "--concurrency",
         "1",
         settings={"tasks": {"TASK_MODULES": allowed, "UNKNOWN_TASK_GRACE": 0}},
-        env={"PYTHONPATH": str(modules)},
+        env={"PYTHONPATH": str(broken_modules)},
     )
 
     stage.wait_state(last, "done")
@@ -149,7 +149,7 @@ def test_a_task_that_cannot_be_had_is_a_failure_that_names_it(stage: Stage, modu
     stop_gracefully(worker)
 
 
-def test_a_job_leaves_no_trace_of_its_surroundings_for_the_next(stage: Stage) -> None:
+def test_thread_and_connection_state_does_not_leak_to_next_job(stage: Stage) -> None:
     """Report 133."""
     before = stage.enqueue("report_traces")
     after = {}
@@ -157,20 +157,20 @@ def test_a_job_leaves_no_trace_of_its_surroundings_for_the_next(stage: Stage) ->
         for how in ("set", "set_config", "commented"):
             job = stage.enqueue(task, how)
             after[task, how] = job, stage.enqueue("report_traces")
-    stage.worker("--concurrency", "1", settings=KEPT)
+    stage.worker("--concurrency", "1", settings=PERSISTENT_CONNECTIONS)
 
     clean = stage.wait_state(before, "done")["result"]
     assert clean["time zone"] == "UTC"
     assert clean["context variable"] == "none"
     assert clean["custom setting"] == ""
-    seen = {}
+    environments = {}
     for key, (job, report) in after.items():
         assert stage.wait_state(job, "done")["attempts"] == 1
-        seen[key] = stage.wait_state(report, "done")["result"]
-    assert seen == dict.fromkeys(after, clean)
+        environments[key] = stage.wait_state(report, "done")["result"]
+    assert environments == dict.fromkeys(after, clean)
 
 
-def test_receivers_and_log_handlers_that_raise_change_no_outcome(stage: Stage) -> None:
+def test_errors_in_receivers_and_log_handlers_do_not_change_outcomes(stage: Stage) -> None:
     """Report 138."""
     worker = stage.worker("--concurrency", "2", faults="receivers,handler", wait=False)
     stage.wait_working(worker)
@@ -196,7 +196,7 @@ def test_receivers_and_log_handlers_that_raise_change_no_outcome(stage: Stage) -
     stop_gracefully(worker)
 
 
-def test_a_later_migration_adds_a_column_while_the_worker_runs(stage: Stage) -> None:
+def test_adding_job_column_does_not_break_running_worker(stage: Stage) -> None:
     """Report 148."""
     worker = stage.worker("--concurrency", "2", settings={"options": {"prepare_threshold": 1}})
     held = stage.enqueue("hold", "end")

@@ -6,13 +6,13 @@ import pytest
 
 from testproject.lab.points import CLAIM, END
 from testproject.lab.proxy import Proxy
-from tests.integration.processes.test_darkness import behind
+from tests.integration.processes.test_darkness import start_proxied_worker
 from tests.support.stage import Stage
 
-FIRST, SECOND = 20, 300
-JOBS = FIRST + SECOND
+WARMUP_JOBS, FAULT_JOBS = 20, 300
+TOTAL_JOBS = WARMUP_JOBS + FAULT_JOBS
 # The server has seen what comes before it.
-POINTS = {
+INJECTION_POINTS = {
     "BEGIN": ("BEGIN ISOLATION LEVEL READ COMMITTED", "before"),
     "END": (END, "before"),
     "CLAIM": (CLAIM, "before"),
@@ -23,23 +23,23 @@ POINTS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("point", POINTS)
-@pytest.mark.parametrize("way", ["cut", pytest.param("dark", marks=pytest.mark.nightly)])
-def test_no_job_is_lost_or_run_twice_whichever_part_of_the_exchange_the_server_has_seen(
-    lonely: Stage, proxy: Proxy, point: str, way: str
+@pytest.mark.parametrize("point", INJECTION_POINTS)
+@pytest.mark.parametrize("fault", ["cut", pytest.param("dark", marks=pytest.mark.nightly)])
+def test_connection_loss_during_dispatch_does_not_lose_or_repeat_jobs(
+    isolated_stage: Stage, proxy: Proxy, point: str, fault: str
 ) -> None:
     """Whatever was not committed is written again with the same generation; a claim that was is found by its worker."""
-    marker, at = POINTS[point]
-    behind(lonely, proxy, "--lease", "60", "--interval", "0.3", faults="impatient")
-    lonely.enqueue_many("mark", FIRST)
-    lonely.wait_all_done(FIRST)
+    marker, at = INJECTION_POINTS[point]
+    start_proxied_worker(isolated_stage, proxy, "--lease", "60", "--interval", "0.3", faults="impatient")
+    isolated_stage.enqueue_many("mark", WARMUP_JOBS)
+    isolated_stage.wait_all_done(WARMUP_JOBS)
     trap = proxy.set_trap(marker, at=at, role="loop")
-    lonely.enqueue_many("mark", SECOND)
+    isolated_stage.enqueue_many("mark", FAULT_JOBS)
     assert trap.caught.wait(60)
-    if way == "cut":
+    if fault == "cut":
         trap.drop()
     else:
         trap.blackhole()
-    lonely.wait_all_done(JOBS, seconds=60)
-    assert len(lonely.notes("ran")) == JOBS
-    assert lonely.count("django_pgqueue_failure") == lonely.count("django_pgqueue_rejection") == 0
+    isolated_stage.wait_all_done(TOTAL_JOBS, seconds=60)
+    assert len(isolated_stage.notes("ran")) == TOTAL_JOBS
+    assert isolated_stage.count("django_pgqueue_failure") == isolated_stage.count("django_pgqueue_rejection") == 0

@@ -22,7 +22,7 @@ def start_and_kill(stage: Stage, job: int, *flags: str, name: str | None = None)
 
 
 @pytest.mark.slow
-def test_a_job_runs_again_although_every_trace_of_its_worker_is_gone(stage: Stage) -> None:
+def test_job_is_reclaimed_after_killed_worker_row_is_deleted(stage: Stage) -> None:
     """Reports 1, 10 and 22."""
     job = stage.enqueue("hold_first", "never")
     killed = stage.worker(wait=False)
@@ -42,19 +42,19 @@ def test_a_job_runs_again_although_every_trace_of_its_worker_is_gone(stage: Stag
 
 
 @pytest.mark.slow
-def test_a_new_process_under_the_same_worker_id_does_not_keep_the_orphan_alive(stage: Stage) -> None:
+def test_restart_with_same_worker_id_does_not_renew_orphaned_lease(stage: Stage) -> None:
     """Report 2."""
     job = stage.enqueue("hold_first", "never")
     killed = start_and_kill(stage, job, name="same")
-    again = stage.worker(name="same")
+    replacement = stage.worker(name="same")
 
-    assert stage.wait_state(job, "done", RECOVERED_WITHIN)["worker_ids"] == [killed.id, again.id]
-    assert killed.id != again.id
-    assert killed.id.startswith("same-") and again.id.startswith("same-")
+    assert stage.wait_state(job, "done", RECOVERED_WITHIN)["worker_ids"] == [killed.id, replacement.id]
+    assert killed.id != replacement.id
+    assert killed.id.startswith("same-") and replacement.id.startswith("same-")
 
 
 @pytest.mark.slow
-def test_as_many_orphans_as_slots_do_not_stop_a_new_worker(stage: Stage) -> None:
+def test_orphaned_jobs_do_not_occupy_slots_of_new_worker(stage: Stage) -> None:
     """Reports 3 and 13."""
     orphans = [stage.enqueue("hold_first", "never") for _ in range(2)]
     killed = stage.worker("--concurrency", "2", wait=False)
@@ -73,7 +73,7 @@ def test_as_many_orphans_as_slots_do_not_stop_a_new_worker(stage: Stage) -> None
 
 
 @pytest.mark.slow
-def test_recovery_does_not_depend_on_a_worker_that_died_while_recovering(stage: Stage) -> None:
+def test_job_is_recovered_after_reclaiming_worker_dies(stage: Stage) -> None:
     """Report 6."""
     job = stage.enqueue("hold_first", "never")
     start_and_kill(stage, job)
@@ -95,7 +95,7 @@ with transaction.atomic():
 
 
 @pytest.mark.parametrize("attempts", [1, pytest.param(3, marks=pytest.mark.nightly)])
-def test_a_job_that_takes_its_worker_down_is_failed_after_its_last_attempt(
+def test_job_that_kills_worker_fails_after_last_attempt(
     stage: Stage, attempts: int
 ) -> None:
     """Reports 8, 12 and 41."""
@@ -124,7 +124,7 @@ def test_a_job_that_takes_its_worker_down_is_failed_after_its_last_attempt(
     assert len(stage.notes("job_failed", job)) == 1
 
 
-def test_the_key_of_an_orphan_leads_to_the_orphan_and_is_free_once_it_is_done(stage: Stage) -> None:
+def test_orphaned_job_keeps_unique_key_until_done(stage: Stage) -> None:
     """Report 12."""
     unique = tasks.hold_first.using(unique_key="one")
     job = int(unique.enqueue("never").id)

@@ -4,17 +4,17 @@ import pytest
 
 from tests.support.stage import Stage
 
-KEYED = {"state": "blocked", "limit_key": "key", "limit_concurrency": 1}
+LIMITED_JOB_FIELDS = {"state": "blocked", "limit_key": "key", "limit_concurrency": 1}
 
 
-def enqueue(stage: Stage, number: int, concurrency: int, *, of: int | None = None, key: str = "key") -> None:
+def enqueue(stage: Stage, number: int, concurrency: int, *, lock_count: int | None = None, key: str = "key") -> None:
     """Insert blocked jobs of one key, which hold one of `of` places each."""
     stage.sql(
         "INSERT INTO django_pgqueue_job (task, payload, state, limit_key, limit_concurrency)"
         " SELECT 'tests.integration.processes.tasks.take_a_place',"
         " jsonb_build_object('args', jsonb_build_array(%s::int), 'kwargs', '{}'::jsonb), 'blocked', %s, %s::int"
         " FROM generate_series(1, %s)",
-        of or concurrency,
+        lock_count or concurrency,
         key,
         concurrency,
         number,
@@ -23,7 +23,7 @@ def enqueue(stage: Stage, number: int, concurrency: int, *, of: int | None = Non
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_twelve_workers_never_have_more_jobs_of_a_key_in_hand_than_its_limit(stage: Stage) -> None:
+def test_twelve_workers_never_exceed_concurrency_limit(stage: Stage) -> None:
     """The jobs check it themselves: each takes one of N advisory locks."""
     with stage.forks() as forks:
         for number in range(12):
@@ -42,28 +42,28 @@ def test_twelve_workers_never_have_more_jobs_of_a_key_in_hand_than_its_limit(sta
 
 
 @pytest.mark.slow
-def test_a_killed_holder_frees_its_place_with_its_lease(stage: Stage) -> None:
+def test_killed_worker_does_not_leak_concurrency_capacity(stage: Stage) -> None:
     """Nothing counts places but the jobs themselves, so none can be lost with a worker."""
     first = stage.worker("--lease", "2")
-    held = stage.enqueue("hold_first", "never", **KEYED)
+    running_job = stage.enqueue("hold_first", "never", **LIMITED_JOB_FIELDS)
     stage.sql("NOTIFY django_pgqueue_blocked")
-    stage.wait_note("started", held)
-    after = stage.enqueue("mark", **KEYED)
+    stage.wait_note("started", running_job)
+    blocked_job = stage.enqueue("mark", **LIMITED_JOB_FIELDS)
     stage.worker("--lease", "2")
-    assert stage.brief(after)[0] == "blocked"
+    assert stage.brief(blocked_job)[0] == "blocked"
     first.kill()
-    stage.wait_state(after, "done")
-    assert stage.brief(held)[0] == "done"  # taken over first: it kept its place
-    assert stage.notes("ended", held)[0]["at"] < stage.notes("ran", after)[0]["at"]
+    stage.wait_state(blocked_job, "done")
+    assert stage.brief(running_job)[0] == "done"  # taken over first: it kept its place
+    assert stage.notes("ended", running_job)[0]["at"] < stage.notes("ran", blocked_job)[0]["at"]
 
 
-def test_a_limit_is_lowered_and_raised_while_its_jobs_run(stage: Stage) -> None:
+def test_concurrency_override_applies_while_jobs_run(stage: Stage) -> None:
     stage.worker("--concurrency", "8", "--lease", "60")
     for number in range(12):
-        stage.enqueue("hold", f"gate {number}", **{**KEYED, "limit_concurrency": 3})
+        stage.enqueue("hold", f"gate {number}", **{**LIMITED_JOB_FIELDS, "limit_concurrency": 3})
     stage.sql("NOTIFY django_pgqueue_blocked")
 
-    def running() -> int:
+    def count_active_jobs() -> int:
         return stage.count("django_pgqueue_job", "state IN ('ready', 'running')")
 
     stage.wait(lambda: len(stage.notes("started")) == 3, "three run")
@@ -72,17 +72,17 @@ def test_a_limit_is_lowered_and_raised_while_its_jobs_run(stage: Stage) -> None:
     stage.sql("UPDATE django_pgqueue_limitstate SET concurrency_override = 1")
     for number in range(5):
         stage.open(f"gate {number}")
-    stage.wait(lambda: running() == 1, "one is left")
+    stage.wait(lambda: count_active_jobs() == 1, "one is left")
     stage.open("gate 5")
     stage.wait(lambda: len(stage.notes("started")) == 7, "the next one runs")
-    assert running() == 1
+    assert count_active_jobs() == 1
     for number in range(6, 12):
         stage.open(f"gate {number}")
     stage.wait_all_done(12)
 
 
 @pytest.mark.slow
-def test_a_limit_holds_whatever_isolation_level_the_project_has(stage: Stage) -> None:
+def test_concurrency_limit_applies_under_repeatable_read(stage: Stage) -> None:
     """Under REPEATABLE READ a count does not see what others have just admitted: workers ask for READ COMMITTED."""
     flags = ("--concurrency", "4", "--lease", "60")
     workers = [stage.worker(*flags, settings={"isolation": "REPEATABLE_READ"}, wait=False) for _ in range(3)]

@@ -14,7 +14,7 @@ LEASE_SECONDS = 2.0
 FLAGS = ("--lease", str(LEASE_SECONDS), "--concurrency", "8")
 
 
-def two_leases() -> None:
+def wait_two_lease_durations() -> None:
     threading.Event().wait(2 * LEASE_SECONDS)
 
 
@@ -29,34 +29,34 @@ def two_leases() -> None:
         pytest.param("LOCK TABLE django_pgqueue_failure IN SHARE MODE", marks=pytest.mark.nightly),
     ],
 )
-def test_a_locked_table_of_records_holds_up_neither_renewals_nor_claims_nor_ends(
+def test_locked_auxiliary_table_does_not_block_renewals_claims_or_completions(
     stage: Stage, lock: str
 ) -> None:
     stage.worker(*FLAGS)
     stage.worker(*FLAGS)
-    held = stage.enqueue("hold", "end")
-    stage.wait_note("started", held)
-    with stage.connect() as outsider, outsider.transaction():
-        outsider.execute(lock)
+    running_job = stage.enqueue("hold", "end")
+    stage.wait_note("started", running_job)
+    with stage.connect() as blocker, blocker.transaction():
+        blocker.execute(lock)
         failing = [stage.enqueue("one_argument", max_attempts=1) for _ in range(3)]
         snoozing = stage.enqueue("snooze_once")
         stage.sql(  # of a worker that is no more
             "INSERT INTO django_pgqueue_job (task, state, generation, attempts, lease_until, last_attempted_at,"
             " worker_ids) VALUES ('tests.integration.processes.tasks.mark', 'running', 1, 1, now(), now(), '{gone}')"
         )
-        two_leases()
+        wait_two_lease_durations()
         for _ in range(3):
             stage.wait_state(stage.enqueue("noop"), "done", seconds=5)
             stage.wait_state(stage.enqueue("noop", state="scheduled"), "done", seconds=5)
-        assert stage.brief(held) == ("running", 1, 1)
+        assert stage.brief(running_job) == ("running", 1, 1)
     stage.open("end")
-    stage.wait_state(held, "done")
+    stage.wait_state(running_job, "done")
     for job in failing:
         stage.wait_state(job, "failed")
         assert [kind for _, kind, _ in stage.failures(job)] == ["error"]
     stage.wait_state(snoozing, "done")
     stage.wait_note("ran")
-    assert stage.brief(held) == ("done", 1, 1)
+    assert stage.brief(running_job) == ("done", 1, 1)
     assert stage.count("django_pgqueue_rejection") == 0
 
 
@@ -69,7 +69,7 @@ def test_a_locked_table_of_records_holds_up_neither_renewals_nor_claims_nor_ends
         pytest.param("LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE", marks=pytest.mark.nightly),
     ],
 )
-def test_jobs_that_others_have_locked_for_longer_than_their_lease_stay_their_workers(
+def test_jobs_locked_for_longer_than_lease_are_not_reclaimed(
     stage: Stage, lock: str
 ) -> None:
     """The owner is the first to come when the lock is gone, also of jobs on their last attempt.
@@ -83,15 +83,15 @@ def test_jobs_that_others_have_locked_for_longer_than_their_lease_stay_their_wor
     for job in jobs:
         stage.wait_note("started", job)
 
-    def are_all_kept() -> bool:
+    def no_job_reclaimed() -> bool:
         return {stage.brief(job) for job in jobs} == {("running", 1, 1)}
 
     for number in range(4):
-        with stage.connect() as outsider, outsider.transaction():
-            outsider.execute(lock)
-            two_leases()
+        with stage.connect() as blocker, blocker.transaction():
+            blocker.execute(lock)
+            wait_two_lease_durations()
             threading.Event().wait(number * 0.15)
-        stage.stays(are_all_kept, 2 * LEASE_SECONDS, "no job is taken from its worker")
+        stage.stays(no_job_reclaimed, 2 * LEASE_SECONDS, "no job is taken from its worker")
     stage.open("end")
     for job in jobs:
         stage.wait_state(job, "done")
@@ -106,11 +106,11 @@ def test_jobs_that_others_have_locked_for_longer_than_their_lease_stay_their_wor
         pytest.param("LOCK TABLE django_pgqueue_failure IN SHARE MODE", marks=pytest.mark.nightly),
     ],
 )
-def test_a_batch_does_not_end_before_it_has_run_what_was_locked(stage: Stage, lock: str) -> None:
+def test_batch_worker_waits_for_briefly_locked_jobs(stage: Stage, lock: str) -> None:
     expired = {"state": "running", "generation": 1, "attempts": 1, "lease_until": "2020-01-01"}
     jobs = [stage.enqueue("noop"), stage.enqueue("noop", state="scheduled"), stage.enqueue("noop", **expired)]
-    with stage.connect() as outsider, outsider.transaction():
-        outsider.execute(lock)
+    with stage.connect() as blocker, blocker.transaction():
+        blocker.execute(lock)
         worker = stage.worker("--batch", "--lease", "4", wait=False)
         worker.wait_for(lambda: worker.has_printed_id, what="it has started")
         threading.Event().wait(2.5)

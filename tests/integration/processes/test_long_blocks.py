@@ -9,7 +9,7 @@ from tests.support.stage import LEASE, Stage
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("fencing", ["token", "strict"])
 @pytest.mark.parametrize("block", ["fence", "complete"])
-def test_a_block_that_takes_longer_than_the_lease_neither_fails_nor_hands_the_job_to_another_worker(
+def test_fenced_block_longer_than_lease_succeeds_without_reclaim(
     stage: Stage, block: str, fencing: str, pool: str
 ) -> None:
     settings = {"tasks": {"FENCING": fencing}}

@@ -10,7 +10,7 @@ from tests.support.stage import Stage
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("total", [20_000, pytest.param(100_000, marks=pytest.mark.nightly)])
-def test_the_numbers_of_many_jobs_add_up_although_sessions_and_a_worker_die(stage: Stage, total: int) -> None:
+def test_statistics_stay_consistent_after_connection_loss_and_worker_kill(stage: Stage, total: int) -> None:
     """Only the killed worker's unflushed counts may be missing, and no job is counted twice."""
     failing = total // 100
     stage.sql("TRUNCATE django_pgqueue_jobstats, django_pgqueue_statsflush")
@@ -19,13 +19,13 @@ def test_the_numbers_of_many_jobs_add_up_although_sessions_and_a_worker_die(stag
     workers = [stage.worker(faults="quick-flushes") for _ in range(3)]
     killed = workers[0]
 
-    def count_left() -> int:
+    def count_active_jobs() -> int:
         return stage.count("django_pgqueue_job", "state IN ('ready', 'running')")
 
-    while (left := count_left()) > 0:
+    while (remaining := count_active_jobs()) > 0:
         for worker in workers:
             stage.terminate(worker, "maintenance")
-        if left < total / 2 and killed in workers:
+        if remaining < total / 2 and killed in workers:
             killed.kill()
             workers.remove(killed)
         threading.Event().wait(0.3)
@@ -33,17 +33,17 @@ def test_the_numbers_of_many_jobs_add_up_although_sessions_and_a_worker_die(stag
         worker.stop()
         assert worker.wait() == 0
 
-    (counted,) = stage.sql(
+    (totals,) = stage.sql(
         "SELECT sum(done) AS done, sum(failed) AS failed, sum(claimed) AS claimed FROM django_pgqueue_jobstats"
     )
-    unsent = stage.count(
+    unflushed = stage.count(
         "django_pgqueue_job",
         "worker_ids[cardinality(worker_ids)] = %s AND finished_at > now() - interval '1 s'"
         " - (SELECT now() - flushed_at FROM django_pgqueue_statsflush WHERE worker = %s)",
         *(killed.id, killed.id),
     )
     assert stage.states() == {"done": total - failing, "failed": failing}
-    missing = total - counted["done"] - counted["failed"]
-    assert 0 <= missing <= unsent
-    assert counted["failed"] <= failing
-    assert counted["claimed"] >= counted["done"] + counted["failed"]
+    missing = total - totals["done"] - totals["failed"]
+    assert 0 <= missing <= unflushed
+    assert totals["failed"] <= failing
+    assert totals["claimed"] >= totals["done"] + totals["failed"]

@@ -27,35 +27,35 @@ def server() -> Iterator[Server]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("immediately", "lasts"), [pytest.param(False, OUTAGE_SECONDS, marks=pytest.mark.nightly), (True, 1.0)]
+    ("immediately", "outage_seconds"), [pytest.param(False, OUTAGE_SECONDS, marks=pytest.mark.nightly), (True, 1.0)]
 )
-def test_an_outage_is_waited_out(lonely: Stage, server: Server, immediately: bool, lasts: float) -> None:
+def test_worker_resumes_after_database_outage(isolated_stage: Stage, server: Server, immediately: bool, outage_seconds: float) -> None:
     """With jobs waiting, one running through it, and one that ends in the middle of it. Report 58."""
-    worker = lonely.worker("--concurrency", "2", "--lease", "60")
-    through, amid = lonely.enqueue("hold", "through"), lonely.enqueue("hold", "amid")
-    waiting = [lonely.enqueue("noop") for _ in range(20)]
-    for job in (through, amid):
-        lonely.wait_note("started", job)
+    worker = isolated_stage.worker("--concurrency", "2", "--lease", "60")
+    long_job, short_job = isolated_stage.enqueue("hold", "through"), isolated_stage.enqueue("hold", "amid")
+    waiting = [isolated_stage.enqueue("noop") for _ in range(20)]
+    for job in (long_job, short_job):
+        isolated_stage.wait_note("started", job)
 
-    since = time.monotonic()
+    started_at = time.monotonic()
     server.stop(immediately)
-    lonely.open("amid")
-    lonely.wait_note("ended", amid)
-    threading.Event().wait(lasts)
+    isolated_stage.open("amid")
+    isolated_stage.wait_note("ended", short_job)
+    threading.Event().wait(outage_seconds)
     assert worker.returncode is None
     server.start()
-    back_at = time.monotonic()
-    away = back_at - since  # a crashed server first recovers
+    restarted_at = time.monotonic()
+    downtime = restarted_at - started_at  # a crashed server first recovers
 
-    lonely.wait_state(amid, "done")
-    took = time.monotonic() - back_at
-    lonely.open("through")
-    for job in (through, amid, *waiting):
-        lonely.wait_state(job, "done")
-        assert lonely.brief(job) == ("done", 1, 1)
+    isolated_stage.wait_state(short_job, "done")
+    recovery_seconds = time.monotonic() - restarted_at
+    isolated_stage.open("through")
+    for job in (long_job, short_job, *waiting):
+        isolated_stage.wait_state(job, "done")
+        assert isolated_stage.brief(job) == ("done", 1, 1)
     # The retry delay grows with the outage, up to five seconds.
-    assert took < min(away, OUTAGE_MAX_RETRY_SECONDS) + 2
-    assert lonely.count("django_pgqueue_rejection") == 0
+    assert recovery_seconds < min(downtime, OUTAGE_MAX_RETRY_SECONDS) + 2
+    assert isolated_stage.count("django_pgqueue_rejection") == 0
     assert len(worker.output.splitlines()) < 20, worker.output
     assert "The database is back" in worker.output
     worker.stop()
@@ -63,137 +63,137 @@ def test_an_outage_is_waited_out(lonely: Stage, server: Server, immediately: boo
 
 
 @pytest.mark.slow
-def test_a_crash_that_loses_the_commit_of_an_end_is_told_by_an_event(lonely: Stage, server: Server) -> None:
+def test_completion_lost_in_database_crash_is_recorded_as_event(isolated_stage: Stage, server: Server) -> None:
     """With `synchronous_commit = off` the job runs again, by right, and its tables say why."""
-    with lonely.connect() as session:
+    with isolated_stage.connect() as session:
         for setting in ("synchronous_commit = off", "wal_writer_delay = '10s'"):
             session.execute(f"ALTER SYSTEM SET {setting}")
         session.execute("SELECT pg_reload_conf()")
     try:
-        worker = lonely.worker("--lease", "60")
+        worker = isolated_stage.worker("--lease", "60")
         for number in range(10):  # the server may write a commit sooner than it must
-            job = lonely.enqueue("hold", f"end {number}")
-            lonely.wait_note("started", job)
-            lonely.sql("CHECKPOINT")  # the claim is on disk
-            lonely.open(f"end {number}")
-            lonely.wait_state(job, "done")
+            job = isolated_stage.enqueue("hold", f"end {number}")
+            isolated_stage.wait_note("started", job)
+            isolated_stage.sql("CHECKPOINT")  # the claim is on disk
+            isolated_stage.open(f"end {number}")
+            isolated_stage.wait_state(job, "done")
             server.stop(immediately=True)
             server.start()
-            if lonely.job(job)["state"] != "done":
+            if isolated_stage.job(job)["state"] != "done":
                 break
-        lonely.wait_state(job, "done")
-        assert len(lonely.notes("started", job)) == 2
-        assert lonely.events(job) == [(1, "released", worker.id, "the database lost its committed outcome")]
-        assert lonely.rejections(job) == lonely.failures(job) == []
+        isolated_stage.wait_state(job, "done")
+        assert len(isolated_stage.notes("started", job)) == 2
+        assert isolated_stage.events(job) == [(1, "released", worker.id, "the database lost its committed outcome")]
+        assert isolated_stage.rejections(job) == isolated_stage.failures(job) == []
     finally:
-        with lonely.connect() as session:
+        with isolated_stage.connect() as session:
             session.execute("ALTER SYSTEM RESET synchronous_commit")
             session.execute("ALTER SYSTEM RESET wal_writer_delay")
             session.execute("SELECT pg_reload_conf()")
 
 
 @pytest.mark.slow
-def test_a_time_limit_holds_although_the_database_is_away(lonely: Stage, server: Server) -> None:
-    lonely.worker("--concurrency", "1", "--lease", "60", settings={"tasks": {"TIMEOUT": 3}})
-    job = lonely.enqueue("note_its_timeout", max_attempts=1)
-    lonely.wait_note("started", job)
+def test_job_timeout_applies_during_database_outage(isolated_stage: Stage, server: Server) -> None:
+    isolated_stage.worker("--concurrency", "1", "--lease", "60", settings={"tasks": {"TIMEOUT": 3}})
+    job = isolated_stage.enqueue("note_its_timeout", max_attempts=1)
+    isolated_stage.wait_note("started", job)
     server.stop(immediately=True)
-    lonely.wait_note("timed out", job, seconds=30)
+    isolated_stage.wait_note("timed out", job, seconds=30)
     server.start()
-    lonely.wait_state(job, "failed")
-    assert lonely.failures(job) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
+    isolated_stage.wait_state(job, "failed")
+    assert isolated_stage.failures(job) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
 
 
-def test_a_lease_that_expired_during_the_outage_is_settled_by_the_row(lonely: Stage, server: Server) -> None:
+def test_completion_is_accepted_after_lease_expired_during_outage(isolated_stage: Stage, server: Server) -> None:
     """Nobody took the jobs meanwhile: the only result is accepted, as FENCING="token" says. Report 58."""
-    worker = lonely.worker("--lease", "0.5")
-    job = lonely.enqueue("hold", "end")
-    lonely.wait_note("started", job)
+    worker = isolated_stage.worker("--lease", "0.5")
+    job = isolated_stage.enqueue("hold", "end")
+    isolated_stage.wait_note("started", job)
     server.stop(immediately=True)
-    lonely.open("end")
-    lonely.wait_note("ended", job)
+    isolated_stage.open("end")
+    isolated_stage.wait_note("ended", job)
     threading.Event().wait(0.6)
     server.start()
 
-    lonely.wait_state(job, "done")
-    assert lonely.brief(job) == ("done", 1, 1)
+    isolated_stage.wait_state(job, "done")
+    assert isolated_stage.brief(job) == ("done", 1, 1)
     assert worker.returncode is None
 
 
 @pytest.mark.slow
-def test_after_an_outage_longer_than_the_lease_the_owners_are_back_before_their_replacements(
-    lonely: Stage, server: Server
+def test_owners_renew_before_reclaim_after_outage_longer_than_lease(
+    isolated_stage: Stage, server: Server
 ) -> None:
     """Also of jobs on their last attempt, which upkeep would end. A loop tries again after some 11 s."""
     for _ in range(3):
-        lonely.worker("--lease", "10", "--concurrency", "4")
-    jobs = [lonely.enqueue("hold", "end", max_attempts=1 + number % 2) for number in range(9)]
+        isolated_stage.worker("--lease", "10", "--concurrency", "4")
+    jobs = [isolated_stage.enqueue("hold", "end", max_attempts=1 + number % 2) for number in range(9)]
     for job in jobs:
-        lonely.wait_note("started", job)
+        isolated_stage.wait_note("started", job)
     server.stop(immediately=True)
     threading.Event().wait(10.2)
     server.start()
-    lonely.wait(
-        lambda: lonely.count("django_pgqueue_job", "lease_until > clock_timestamp()") == len(jobs),
-        lambda: f"all are renewed; {lonely.states()}\n{lonely.logs()}",
+    isolated_stage.wait(
+        lambda: isolated_stage.count("django_pgqueue_job", "lease_until > clock_timestamp()") == len(jobs),
+        lambda: f"all are renewed; {isolated_stage.states()}\n{isolated_stage.logs()}",
     )
-    assert {lonely.brief(job) for job in jobs} == {("running", 1, 1)}
-    lonely.open("end")
+    assert {isolated_stage.brief(job) for job in jobs} == {("running", 1, 1)}
+    isolated_stage.open("end")
     for job in jobs:
-        lonely.wait_state(job, "done")
-        assert lonely.brief(job) == ("done", 1, 1)
+        isolated_stage.wait_state(job, "done")
+        assert isolated_stage.brief(job) == ("done", 1, 1)
 
 
 @pytest.mark.slow
-def test_a_stop_during_an_outage_ends_after_the_shutdown_timeout(lonely: Stage, server: Server) -> None:
+def test_shutdown_during_outage_exits_after_shutdown_timeout(isolated_stage: Stage, server: Server) -> None:
     """Report 58."""
-    worker = lonely.worker("--lease", "2", "--shutdown-timeout", "1")
-    job = lonely.enqueue("hold", "never")
-    lonely.wait_note("started", job)
+    worker = isolated_stage.worker("--lease", "2", "--shutdown-timeout", "1")
+    job = isolated_stage.enqueue("hold", "never")
+    isolated_stage.wait_note("started", job)
     server.stop(immediately=True)
     worker.stop()
-    since = time.monotonic()
+    started_at = time.monotonic()
     assert worker.wait() == 0
-    assert time.monotonic() - since < 1 + 5
+    assert time.monotonic() - started_at < 1 + 5
 
     server.start()
-    assert lonely.brief(job) == ("running", 1, 1)  # left to its lease
-    lonely.worker()
-    lonely.wait_note("started", job, count=2)
+    assert isolated_stage.brief(job) == ("running", 1, 1)  # left to its lease
+    isolated_stage.worker()
+    isolated_stage.wait_note("started", job, count=2)
 
 
 @pytest.mark.slow
-def test_a_worker_started_before_the_server_says_so_and_waits_for_it(lonely: Stage, server: Server) -> None:
+def test_worker_started_before_database_logs_and_waits(isolated_stage: Stage, server: Server) -> None:
     """Report 59."""
-    job = lonely.enqueue("noop")
+    job = isolated_stage.enqueue("noop")
     server.stop()
-    worker = lonely.worker(wait=False)
+    worker = isolated_stage.worker(wait=False)
     worker.wait_for(lambda: "The database is unavailable" in worker.output)
-    stopped = lonely.worker(wait=False)
+    stopped = isolated_stage.worker(wait=False)
     stopped.wait_for(lambda: "The database is unavailable" in stopped.output)
     stopped.stop()
     assert stopped.wait(8) == 0
     server.start()
 
-    lonely.wait_state(job, "done")
+    isolated_stage.wait_state(job, "done")
     for each in (worker, stopped):
         assert "Traceback" not in each.output
         assert len(each.output.splitlines()) <= 12, each.output
 
 
-def test_a_worker_started_before_migrate_ends_with_one_clear_line(lonely: Stage, server: Server) -> None:
+def test_worker_started_before_migrate_exits_with_one_line_error(isolated_stage: Stage, server: Server) -> None:
     """Report 59."""
-    lonely.sql("DROP DATABASE IF EXISTS fresh")
-    lonely.sql("CREATE DATABASE fresh")
-    worker = lonely.worker(wait=False, env={"PGQUEUE_DATABASE_URL": server.url.replace("/shop?", "/fresh?")})
+    isolated_stage.sql("DROP DATABASE IF EXISTS fresh")
+    isolated_stage.sql("CREATE DATABASE fresh")
+    worker = isolated_stage.worker(wait=False, env={"PGQUEUE_DATABASE_URL": server.url.replace("/shop?", "/fresh?")})
     assert worker.wait() == 1
-    greeting, complaint = worker.output.splitlines()
-    assert greeting.startswith("Worker ")
+    startup_line, error_line = worker.output.splitlines()
+    assert startup_line.startswith("Worker ")
     missing = "CommandError: The queue's tables are missing in database 'default': run manage.py migrate"
-    assert complaint.startswith(missing)
+    assert error_line.startswith(missing)
 
 
-def freeze(stage: Stage, server: Server, worker: Worker, role: str) -> None:
+def pause_idle_backend(stage: Stage, server: Server, worker: Worker, role: str) -> None:
     """Freeze the session in that role while it is idle, so that it holds nothing of the server's."""
     deadline = time.monotonic() + 10
     while time.monotonic() < deadline:
@@ -208,88 +208,88 @@ def freeze(stage: Stage, server: Server, worker: Worker, role: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ROLES)
-def test_a_frozen_session_is_cut_and_replaced(lonely: Stage, server: Server, role: str) -> None:
+def test_unresponsive_connection_is_closed_and_replaced(isolated_stage: Stage, server: Server, role: str) -> None:
     """Report 60."""
-    worker = lonely.worker("--lease", "6", "--queue-name", "default", faults="impatient")
-    held = lonely.enqueue("hold", "end")
-    lonely.wait_note("started", held)
-    lonely.wait(lambda: len(lonely.sessions(worker, role)) == 1, "the session is there")
-    freeze(lonely, server, worker, role)
-    before = lonely.job(held)["lease_until"]
+    worker = isolated_stage.worker("--lease", "6", "--queue-name", "default", faults="impatient")
+    running_job = isolated_stage.enqueue("hold", "end")
+    isolated_stage.wait_note("started", running_job)
+    isolated_stage.wait(lambda: len(isolated_stage.sessions(worker, role)) == 1, "the session is there")
+    pause_idle_backend(isolated_stage, server, worker, role)
+    before = isolated_stage.job(running_job)["lease_until"]
 
-    later = lonely.enqueue("noop", state="scheduled" if role == "maintenance" else "ready")
-    lonely.wait_state(later, "done", seconds=15)
-    lonely.wait(lambda: lonely.job(held)["lease_until"] > before, "the lease is renewed", seconds=10)
-    lonely.open("end")
-    lonely.wait_state(held, "done")
-    assert lonely.brief(held) == ("done", 1, 1)
+    later = isolated_stage.enqueue("noop", state="scheduled" if role == "maintenance" else "ready")
+    isolated_stage.wait_state(later, "done", seconds=15)
+    isolated_stage.wait(lambda: isolated_stage.job(running_job)["lease_until"] > before, "the lease is renewed", seconds=10)
+    isolated_stage.open("end")
+    isolated_stage.wait_state(running_job, "done")
+    assert isolated_stage.brief(running_job) == ("done", 1, 1)
 
     worker.stop()
-    since = time.monotonic()
+    started_at = time.monotonic()
     assert worker.wait() == 0
-    assert time.monotonic() - since < 10
+    assert time.monotonic() - started_at < 10
 
 
 @pytest.mark.slow
-def test_a_worker_whose_sessions_are_all_frozen_can_be_ended(lonely: Stage, server: Server) -> None:
+def test_worker_can_be_stopped_when_all_connections_are_unresponsive(isolated_stage: Stage, server: Server) -> None:
     """By one signal within the time after which a statement counts as stuck, and by two at once.
 
     Report 60.
     """
-    patient = lonely.worker("--shutdown-timeout", "600", wait=False, faults="patient")
-    impatient = lonely.worker("--shutdown-timeout", "1", faults="impatient", wait=False)
-    lonely.wait_working(patient, impatient)
+    patient = isolated_stage.worker("--shutdown-timeout", "600", wait=False, faults="patient")
+    impatient = isolated_stage.worker("--shutdown-timeout", "1", faults="impatient", wait=False)
+    isolated_stage.wait_working(patient, impatient)
     for worker in (patient, impatient):
         for role in ROLES:
-            lonely.wait(
-                lambda worker=worker, role=role: len(lonely.sessions(worker, role)) == 1, "all are there"
+            isolated_stage.wait(
+                lambda worker=worker, role=role: len(isolated_stage.sessions(worker, role)) == 1, "all are there"
             )
-            freeze(lonely, server, worker, role)
+            pause_idle_backend(isolated_stage, server, worker, role)
 
     impatient.stop()
     patient.stop()
     patient.wait_for(lambda: "Stopping" in patient.output)
     patient.send(signal.SIGTERM)
     assert patient.wait(2) == 128 + signal.SIGTERM, patient.output
-    since = time.monotonic()
+    started_at = time.monotonic()
     assert impatient.wait(60) == 0
-    assert time.monotonic() - since < 15
+    assert time.monotonic() - started_at < 15
 
 
-def test_a_worker_that_has_lost_its_session_listens_again(lonely: Stage) -> None:
+def test_worker_listens_for_notifications_after_reconnecting(isolated_stage: Stage) -> None:
     """A hint is a hint: with a long interval, jobs start fast again after the session that listens was ended.
 
     Report 61.
     """
-    worker = lonely.worker("--interval", "30")
+    worker = isolated_stage.worker("--interval", "30")
     for _ in range(3):
-        job = lonely.enqueue("noop")
-        lonely.sql("NOTIFY django_pgqueue_ready")
-        lonely.wait_state(job, "done", seconds=5)
-        assert lonely.terminate(worker, "loop") == 1
-        lonely.wait(lambda: len(lonely.sessions(worker, "loop")) == 1, "it has a new one")
+        job = isolated_stage.enqueue("noop")
+        isolated_stage.sql("NOTIFY django_pgqueue_ready")
+        isolated_stage.wait_state(job, "done", seconds=5)
+        assert isolated_stage.terminate(worker, "loop") == 1
+        isolated_stage.wait(lambda: len(isolated_stage.sessions(worker, "loop")) == 1, "it has a new one")
 
 
 @pytest.mark.slow
-def test_a_server_that_only_reads_is_waited_out_too(lonely: Stage) -> None:
+def test_worker_resumes_after_database_was_read_only(isolated_stage: Stage) -> None:
     """Report 66."""
-    worker = lonely.worker("--lease", "30")
-    job = lonely.enqueue("hold", "end")
-    lonely.wait_note("started", job)
+    worker = isolated_stage.worker("--lease", "30")
+    job = isolated_stage.enqueue("hold", "end")
+    isolated_stage.wait_note("started", job)
     try:
-        lonely.sql("ALTER SYSTEM SET default_transaction_read_only = on")
-        lonely.sql("SELECT pg_reload_conf()")
+        isolated_stage.sql("ALTER SYSTEM SET default_transaction_read_only = on")
+        isolated_stage.sql("SELECT pg_reload_conf()")
         worker.wait_for(lambda: "read-only" in worker.output, what="it says so")
-        lonely.open("end")
-        lonely.wait_note("ended", job)
-        lonely.stays(lambda: lonely.job(job)["state"] == "running", 1.5, "nothing can be written")
+        isolated_stage.open("end")
+        isolated_stage.wait_note("ended", job)
+        isolated_stage.stays(lambda: isolated_stage.job(job)["state"] == "running", 1.5, "nothing can be written")
     finally:
-        with lonely.connect() as session:
+        with isolated_stage.connect() as session:
             session.execute("SET default_transaction_read_only = off")
             session.execute("ALTER SYSTEM RESET default_transaction_read_only")
             session.execute("SELECT pg_reload_conf()")
-    lonely.wait_state(job, "done")
-    assert lonely.brief(job) == ("done", 1, 1)
-    lonely.wait_state(lonely.enqueue("noop"), "done")
+    isolated_stage.wait_state(job, "done")
+    assert isolated_stage.brief(job) == ("done", 1, 1)
+    isolated_stage.wait_state(isolated_stage.enqueue("noop"), "done")
     assert len(worker.output.splitlines()) < 20, worker.output
     assert worker.returncode is None

@@ -12,14 +12,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 @pytest.mark.parametrize(
     ("task", "pool"), [("report", "threads"), ("areport", "threads"), ("report", "processes")]
 )
-def test_progress_is_seen_while_the_job_runs_and_its_last_word_with_the_end(
+def test_progress_is_visible_while_running_and_saved_on_completion(
     stage: Stage, task: str, pool: str
 ) -> None:
     job = stage.enqueue(task, "end")
     stage.worker("--pool", pool, "--lease", "3")
-    said = {"generation": 1, "fraction": 0.4, "note": "rows read"}
-    stage.wait(lambda: stage.job(job)["progress"] == said, "the row has it", seconds=60)
+    expected = {"generation": 1, "fraction": 0.4, "note": "rows read"}
+    stage.wait(lambda: stage.job(job)["progress"] == expected, "the row has it", seconds=60)
     assert stage.job(job)["state"] == "running"
     stage.open("end")
-    ended = stage.wait_state(job, "done", seconds=60)
-    assert ended["progress"] == {"generation": 1, "fraction": 1.0, "note": "all read"}
+    finished_job = stage.wait_state(job, "done", seconds=60)
+    assert finished_job["progress"] == {"generation": 1, "fraction": 1.0, "note": "all read"}

@@ -8,7 +8,7 @@ import pytest
 from tests.support.stage import Stage
 
 
-def tell(stage: Stage, queue: str, **columns: object) -> None:
+def update_queue(stage: Stage, queue: str, **columns: object) -> None:
     """Do as the operations: write the row, and tell whoever listens."""
     changes = ", ".join(f"{name} = {value}" for name, value in columns.items())
     stage.sql("INSERT INTO django_pgqueue_queue (name) VALUES (%s) ON CONFLICT DO NOTHING", queue)
@@ -16,13 +16,13 @@ def tell(stage: Stage, queue: str, **columns: object) -> None:
     stage.sql("NOTIFY django_pgqueue_queue_changed")
 
 
-def enqueue(stage: Stage, number: int, places: int, queue: str) -> None:
+def enqueue(stage: Stage, number: int, lock_count: int, queue: str) -> None:
     """Insert jobs that hold one of so many places each."""
     stage.sql(
         "INSERT INTO django_pgqueue_job (task, payload, queue) SELECT 'tests.integration.processes.tasks.take_a_place',"
         " jsonb_build_object('args', jsonb_build_array(%s::int), 'kwargs', '{}'::jsonb), %s"
         " FROM generate_series(1, %s)",
-        places,
+        lock_count,
         queue,
         number,
     )
@@ -30,10 +30,10 @@ def enqueue(stage: Stage, number: int, places: int, queue: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_ten_workers_never_run_more_jobs_of_a_queue_than_its_concurrency(stage: Stage) -> None:
+def test_ten_workers_never_exceed_queue_concurrency(stage: Stage) -> None:
     """The jobs check it themselves: each takes one of N advisory locks. A killed worker's place comes free."""
     for queue, concurrency in (("one", 1), ("two", 2), ("five", 5)):
-        tell(stage, queue, concurrency=concurrency)
+        update_queue(stage, queue, concurrency=concurrency)
     with stage.forks() as forks:
         workers = [
             forks.start(f"w{number}", "--concurrency", "4", "--lease", "5", "--interval", "1")
@@ -53,13 +53,13 @@ def test_ten_workers_never_run_more_jobs_of_a_queue_than_its_concurrency(stage: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("names", [[], ["--queue-name", "emails,other"]], ids=["every queue", "a list"])
-def test_a_worker_heeds_a_pause_and_its_end_at_once(stage: Stage, names: list[str]) -> None:
+def test_worker_applies_queue_pause_and_resume_immediately(stage: Stage, names: list[str]) -> None:
     """It would poll again after a minute only."""
     worker = stage.worker("--interval", "60", "--lease", "60", *names)
     first = stage.enqueue("hold", "gate", queue="emails")
     stage.sql("NOTIFY django_pgqueue_ready")
     stage.wait_note("started", first)
-    tell(stage, "emails", paused_at="clock_timestamp()")
+    update_queue(stage, "emails", paused_at="clock_timestamp()")
     worker.wait_for(
         lambda: "Paused claiming jobs from queue emails" in stage.logs(), what="it has heard of it"
     )
@@ -70,5 +70,5 @@ def test_a_worker_heeds_a_pause_and_its_end_at_once(stage: Stage, names: list[st
     stage.open("gate")
     stage.wait_state(first, "done")
     assert stage.brief(waiting) == ("ready", 0, 0)
-    tell(stage, "emails", paused_at="NULL")
+    update_queue(stage, "emails", paused_at="NULL")
     stage.wait_state(waiting, "done")

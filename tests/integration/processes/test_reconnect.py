@@ -13,8 +13,8 @@ pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", ma
 
 
 @pytest.fixture(autouse=True)
-def written_table(lonely: Stage) -> None:
-    lonely.sql("DROP TABLE IF EXISTS written; CREATE TABLE written (job_id bigint)")
+def written_table(isolated_stage: Stage) -> None:
+    isolated_stage.sql("DROP TABLE IF EXISTS written; CREATE TABLE written (job_id bigint)")
 
 
 def enqueue(stage: Stage, name: str, *args: object) -> int:
@@ -90,100 +90,100 @@ def terminate_job_connections(stage: Stage) -> None:
 @pytest.mark.slow
 @pools
 @pytest.mark.parametrize("outage", [stopped, read_only])
-def test_blocks_wait_for_the_database(lonely, server, pool, outage):
-    worker = start_worker(lonely, pool, slots=6)
-    jobs = [start(lonely, name, block) for name in ("enter", "aenter") for block in ("complete", "fence")]
-    jobs += [start(lonely, "save_effect"), start(lonely, "read_effect")]
-    with outage(lonely, server):
-        enter_blocks(lonely, worker, jobs)
-    assert_done_in_first_attempt(lonely, jobs)
-    assert len(lonely.notes("started")) == len(jobs)
+def test_blocks_wait_for_the_database(isolated_stage, server, pool, outage):
+    worker = start_worker(isolated_stage, pool, slots=6)
+    jobs = [start(isolated_stage, name, block) for name in ("enter", "aenter") for block in ("complete", "fence")]
+    jobs += [start(isolated_stage, "save_effect"), start(isolated_stage, "read_effect")]
+    with outage(isolated_stage, server):
+        enter_blocks(isolated_stage, worker, jobs)
+    assert_done_in_first_attempt(isolated_stage, jobs)
+    assert len(isolated_stage.notes("started")) == len(jobs)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("outage", [stopped, pytest.param(read_only, marks=pytest.mark.nightly)])
-def test_blocks_wait_with_a_connection_pool(lonely, server, outage):
-    worker = start_worker(lonely, database={"CONN_MAX_AGE": 0}, options={"pool": {"timeout": 3}})
-    jobs = [start(lonely, name, "complete") for name in ("enter", "aenter")]
-    with outage(lonely, server):
-        enter_blocks(lonely, worker, jobs)
-    assert_done_in_first_attempt(lonely, jobs)
+def test_blocks_wait_with_a_connection_pool(isolated_stage, server, outage):
+    worker = start_worker(isolated_stage, database={"CONN_MAX_AGE": 0}, options={"pool": {"timeout": 3}})
+    jobs = [start(isolated_stage, name, "complete") for name in ("enter", "aenter")]
+    with outage(isolated_stage, server):
+        enter_blocks(isolated_stage, worker, jobs)
+    assert_done_in_first_attempt(isolated_stage, jobs)
 
 
-def test_transactional_task_waits_for_the_database(lonely, server):
-    worker = start_worker(lonely)
-    with read_only(lonely, server):
-        jobs = [enqueue(lonely, "transactional")]
-        enter_blocks(lonely, worker, jobs)
-    assert_done_in_first_attempt(lonely, jobs)
+def test_transactional_task_waits_for_the_database(isolated_stage, server):
+    worker = start_worker(isolated_stage)
+    with read_only(isolated_stage, server):
+        jobs = [enqueue(isolated_stage, "transactional")]
+        enter_blocks(isolated_stage, worker, jobs)
+    assert_done_in_first_attempt(isolated_stage, jobs)
 
 
-def test_connection_lost_in_a_transaction_fails_the_attempt(lonely):
-    start_worker(lonely)
-    jobs = [start(lonely, "enter_in_transaction", raw) for raw in (False, True)]
-    terminate_job_connections(lonely)
-    lonely.open("enter")
+def test_connection_lost_in_a_transaction_fails_the_attempt(isolated_stage):
+    start_worker(isolated_stage)
+    jobs = [start(isolated_stage, "enter_in_transaction", raw) for raw in (False, True)]
+    terminate_job_connections(isolated_stage)
+    isolated_stage.open("enter")
     for job in jobs:
-        lonely.wait_state(job, "failed")
-    assert lonely.count("written") == 0
+        isolated_stage.wait_state(job, "failed")
+    assert isolated_stage.count("written") == 0
 
 
 @pytest.mark.slow
 @pools
 @pytest.mark.parametrize("reason", ["shutdown", "cancellation", "lost lease"])
-def test_wait_is_interrupted(lonely, server, pool, reason):
-    worker = start_worker(lonely, pool)
-    jobs = [start(lonely, name, "complete") for name in ("enter", "aenter")]
-    with jobs_disconnected(lonely, server):
-        enter_blocks(lonely, worker, jobs)
+def test_wait_is_interrupted(isolated_stage, server, pool, reason):
+    worker = start_worker(isolated_stage, pool)
+    jobs = [start(isolated_stage, name, "complete") for name in ("enter", "aenter")]
+    with jobs_disconnected(isolated_stage, server):
+        enter_blocks(isolated_stage, worker, jobs)
         if reason == "shutdown":
             worker.stop()
             assert worker.wait() == 0
-            assert [note["exception"] for note in lonely.notes("raised")] == ["Snooze"] * 2
-            assert [lonely.job(job)["attempts"] for job in jobs] == [0, 0]
+            assert [note["exception"] for note in isolated_stage.notes("raised")] == ["Snooze"] * 2
+            assert [isolated_stage.job(job)["attempts"] for job in jobs] == [0, 0]
         elif reason == "cancellation":
-            lonely.sql("UPDATE django_pgqueue_job SET cancel_requested_at = now()")
+            isolated_stage.sql("UPDATE django_pgqueue_job SET cancel_requested_at = now()")
             for job in jobs:
-                lonely.wait_state(job, "cancelled")
+                isolated_stage.wait_state(job, "cancelled")
         else:
-            lonely.sql("UPDATE django_pgqueue_job SET generation = 2")
+            isolated_stage.sql("UPDATE django_pgqueue_job SET generation = 2")
             for job in jobs:
-                assert lonely.wait_note("raised", job)["exception"] == "LeaseLost"
-            lonely.wait(lambda: all(map(lonely.rejections, jobs)), "the rejections are recorded")
-    assert lonely.count("written") == 0
+                assert isolated_stage.wait_note("raised", job)["exception"] == "LeaseLost"
+            isolated_stage.wait(lambda: all(map(isolated_stage.rejections, jobs)), "the rejections are recorded")
+    assert isolated_stage.count("written") == 0
 
 
 @pytest.mark.slow
 @pools
-def test_timeout_stops_the_wait(lonely, server, pool):
-    worker = start_worker(lonely, pool, tasks={"TIMEOUT": 2})
-    with read_only(lonely, server):
-        jobs = [enqueue(lonely, name, "complete") for name in ("enter", "aenter")]
-        enter_blocks(lonely, worker, jobs)
+def test_timeout_stops_the_wait(isolated_stage, server, pool):
+    worker = start_worker(isolated_stage, pool, tasks={"TIMEOUT": 2})
+    with read_only(isolated_stage, server):
+        jobs = [enqueue(isolated_stage, name, "complete") for name in ("enter", "aenter")]
+        enter_blocks(isolated_stage, worker, jobs)
         for job in jobs:
-            lonely.wait_state(job, "failed")
-            assert lonely.failures(job) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
+            isolated_stage.wait_state(job, "failed")
+            assert isolated_stage.failures(job) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
             if pool == "threads":  # A child process is killed instead.
-                lonely.wait_note("raised", job)
+                isolated_stage.wait_note("raised", job)
 
 
 @pytest.mark.slow
 @pools
-def test_asyncio_timeout_stops_the_wait(lonely, server, pool):
-    start_worker(lonely, pool)
-    jobs = [start(lonely, "enter_with_deadline", use_once) for use_once in (False, True)]
-    with jobs_disconnected(lonely, server):
-        lonely.open("enter")
+def test_asyncio_timeout_stops_the_wait(isolated_stage, server, pool):
+    start_worker(isolated_stage, pool)
+    jobs = [start(isolated_stage, "enter_with_deadline", use_once) for use_once in (False, True)]
+    with jobs_disconnected(isolated_stage, server):
+        isolated_stage.open("enter")
         for job in jobs:
-            lonely.wait_state(job, "failed")
-            assert lonely.failures(job)[0][2].endswith("TimeoutError")
+            isolated_stage.wait_state(job, "failed")
+            assert isolated_stage.failures(job)[0][2].endswith("TimeoutError")
 
 
 @pools
-def test_raw_rollback_fails_a_transactional_task(lonely, pool):
-    start_worker(lonely, pool)
+def test_raw_rollback_fails_a_transactional_task(isolated_stage, pool):
+    start_worker(isolated_stage, pool)
     for name in ("roll_back", "aroll_back"):
-        job = enqueue(lonely, name)
-        lonely.wait_state(job, "failed")
-        assert lonely.failures(job) == [(1, "error", "django.db.transaction.TransactionManagementError")]
-    assert lonely.count("written") == 0
+        job = enqueue(isolated_stage, name)
+        isolated_stage.wait_state(job, "failed")
+        assert isolated_stage.failures(job) == [(1, "error", "django.db.transaction.TransactionManagementError")]
+    assert isolated_stage.count("written") == 0

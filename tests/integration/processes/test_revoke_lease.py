@@ -21,4 +21,4 @@ def test_revoked_job_runs_again_and_stale_completion_is_rejected(stage: Stage) -
     assert late["generation"] == 1
     stage.wait(lambda: bool(stage.rejections(job)), "the refusal is kept", seconds=60)
     assert stage.brief(job) == ("done", 2, 2)
-    assert ("lease_revoked", f"from {worker.id}") in [(what, note) for _, what, _, note in stage.events(job)]
+    assert ("lease_revoked", f"from {worker.id}") in [(kind, note) for _, kind, _, note in stage.events(job)]

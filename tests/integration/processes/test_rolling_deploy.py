@@ -10,61 +10,61 @@ from tests.support.stage import Stage, Worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
-SECONDS = 60
+TIMEOUT_SECONDS = 60
 VERSIONS = {
     "old": "from django_pgqueue import task\n\n@task\ndef send(): ...\n",
     "new": "from django_pgqueue import task\n\n@task(aliases=['rolling_jobs.send'])\ndef send_mail(): ...\n",
 }
 
 
-def start(stage: Stage, folder: Path, version: str, *flags: str) -> Worker:
+def start_worker(stage: Stage, folder: Path, version: str, *flags: str) -> Worker:
     """Start a worker that has this version of the code."""
-    home = folder / version
-    home.mkdir(exist_ok=True)
-    (home / "rolling_jobs.py").write_text(VERSIONS[version])
+    source_dir = folder / version
+    source_dir.mkdir(exist_ok=True)
+    (source_dir / "rolling_jobs.py").write_text(VERSIONS[version])
     tasks = {"TASK_MODULES": ["rolling_jobs"]}
-    return stage.worker(*flags, settings={"tasks": tasks}, env={"PYTHONPATH": str(home)})
+    return stage.worker(*flags, settings={"tasks": tasks}, env={"PYTHONPATH": str(source_dir)})
 
 
 def enqueue(stage: Stage, name: str, number: int = 1) -> list[int]:
     return [stage.enqueue(f"rolling_jobs.{name}", max_attempts=1) for _ in range(number)]
 
 
-def wait_given_back(stage: Stage, jobs: list[int]) -> None:
+def wait_until_released(stage: Stage, jobs: list[int]) -> None:
     """Wait until one of these jobs was claimed and given back."""
     stage.wait(
         lambda: stage.count("django_pgqueue_event", "job_id = ANY(%s) AND kind = 'unknown_task'", jobs) > 0,
         lambda: f"a job is given back; {stage.states()}\n{stage.logs()}",
-        SECONDS,
+        TIMEOUT_SECONDS,
     )
 
 
-def test_renamed_rolled_back_and_deployed_before_the_workers_nothing_fails(
+def test_renamed_task_survives_rolling_deploy_and_rollback(
     stage: Stage, tmp_path: Path
 ) -> None:
-    new = start(stage, tmp_path, "new")
+    new = start_worker(stage, tmp_path, "new")
     for job in enqueue(stage, "send", 5):  # by a web that is still old
-        stage.wait_state(job, "done", SECONDS)
+        stage.wait_state(job, "done", TIMEOUT_SECONDS)
     new.stop()
-    new.wait(SECONDS)
-    start(stage, tmp_path, "old")  # rolled back; the web is not, or is ahead again
+    new.wait(TIMEOUT_SECONDS)
+    start_worker(stage, tmp_path, "old")  # rolled back; the web is not, or is ahead again
     renamed = enqueue(stage, "send_mail", 20)
-    wait_given_back(stage, renamed)
+    wait_until_released(stage, renamed)
     for job in enqueue(stage, "send", 5):
-        stage.wait_state(job, "done", SECONDS)
+        stage.wait_state(job, "done", TIMEOUT_SECONDS)
     assert stage.count("django_pgqueue_job", "state = 'done'") == 10
-    start(stage, tmp_path, "new")
-    stage.wait_all_done(30, SECONDS)
+    start_worker(stage, tmp_path, "new")
+    stage.wait_all_done(30, TIMEOUT_SECONDS)
     assert stage.count("django_pgqueue_failure") == 0
     assert stage.count("django_pgqueue_job", "attempts <> 1") == 0
 
 
-def test_children_tell_their_parent_which_task_they_do_not_know(stage: Stage, tmp_path: Path) -> None:
+def test_child_processes_report_unknown_tasks_to_parent(stage: Stage, tmp_path: Path) -> None:
     unknown = enqueue(stage, "send_mail", 200)
     known = enqueue(stage, "send", 5)  # behind them
-    worker = start(stage, tmp_path, "old", "--pool", "processes", "--concurrency", "2")
+    worker = start_worker(stage, tmp_path, "old", "--pool", "processes", "--concurrency", "2")
     for job in known:
-        stage.wait_state(job, "done", SECONDS)
+        stage.wait_state(job, "done", TIMEOUT_SECONDS)
     assert worker.log.read_text().count("rolling_jobs.send_mail is unknown to this worker") == 1
     assert stage.count("django_pgqueue_job", "id = ANY(%s) AND attempts = 0", unknown) >= 190
     assert stage.count("django_pgqueue_failure") == 0

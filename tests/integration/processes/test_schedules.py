@@ -8,7 +8,7 @@ from tests.support.stage import TASKS, Stage
 
 
 @pytest.mark.slow
-def test_five_hundred_schedules_of_one_moment_have_one_job_for_each_occurrence(stage: Stage) -> None:
+def test_simultaneous_schedules_enqueue_one_job_per_occurrence(stage: Stage) -> None:
     """How soon is a benchmark's to say: `python -m benchmarks --only schedules`."""
     for _ in range(2):
         stage.worker("--lease", "30")
@@ -19,11 +19,11 @@ def test_five_hundred_schedules_of_one_moment_have_one_job_for_each_occurrence(s
         f"{TASKS}.noop",
     )
     stage.wait_all_done(1500)
-    late = "enqueued_at - (headers ->> 'scheduled_for')::timestamptz"
-    found = stage.sql(
-        f"SELECT headers ->> 'scheduled_for' AS occurrence, count(*) AS jobs, min({late}) AS earliest,"
+    delay_sql = "enqueued_at - (headers ->> 'scheduled_for')::timestamptz"
+    occurrences = stage.sql(
+        f"SELECT headers ->> 'scheduled_for' AS occurrence, count(*) AS jobs, min({delay_sql}) AS earliest,"
         " count(DISTINCT headers ->> 'schedule') AS schedules FROM django_pgqueue_job GROUP BY 1"
     )
-    assert len(found) >= 3
-    assert all(occurrence["jobs"] == occurrence["schedules"] for occurrence in found)
-    assert all(occurrence["earliest"].total_seconds() >= 0 for occurrence in found)
+    assert len(occurrences) >= 3
+    assert all(occurrence["jobs"] == occurrence["schedules"] for occurrence in occurrences)
+    assert all(occurrence["earliest"].total_seconds() >= 0 for occurrence in occurrences)

@@ -17,11 +17,11 @@ QUIT, HUP = signal.SIGQUIT, signal.SIGHUP
 
 
 # Rounds of the race between a signal and a claim; 300 take a minute or two.
-FEW, MANY = 10, int(os.environ.get("PROCESS_ROUNDS", "30"))
+FEW_ROUNDS, MANY_ROUNDS = 10, int(os.environ.get("PROCESS_ROUNDS", "30"))
 
 
 @dataclass
-class Case:
+class SignalCase:
     """A worker on a queue of its own, what it does when the signals come, and how it shall end."""
 
     signals: tuple[signal.Signals, ...]
@@ -37,29 +37,29 @@ class Case:
 
 
 CASES = [
-    Case((TERM,), "idle", 0),
-    Case((INT,), "idle", 0),
-    Case((KILL,), "idle", -9),
-    Case((TERM,), "short", 0, ("done", 1, 1)),
-    Case((INT,), "short", 0, ("done", 1, 1)),
-    Case((KILL,), "short", -9, ("running", 1, 1)),
-    Case((TERM,), "long", 0, ("ready", 1, 0), (0.9, 3)),
-    Case((INT,), "long", 0, ("ready", 1, 0), (0.9, 3)),
-    Case((TERM,), "async", 0, ("ready", 1, 0), (0.9, 3)),
-    Case((KILL,), "long", -9, ("running", 1, 1)),
-    Case((TERM, TERM), "long", 128 + 15, ("running", 1, 1)),
-    Case((INT, INT), "long", 128 + 2, ("running", 1, 1)),
-    Case((TERM, INT), "long", 128 + 2, ("running", 1, 1)),
-    Case((QUIT,), "short", 0, ("done", 1, 1)),
-    Case((QUIT, QUIT), "long", 128 + 3, ("running", 1, 1)),
-    Case((HUP,), "short", 0, ("done", 1, 1)),
-    Case((HUP, HUP), "short", 0, ("done", 1, 1)),
-    Case((TERM, HUP), "short", 0, ("done", 1, 1)),
+    SignalCase((TERM,), "idle", 0),
+    SignalCase((INT,), "idle", 0),
+    SignalCase((KILL,), "idle", -9),
+    SignalCase((TERM,), "short", 0, ("done", 1, 1)),
+    SignalCase((INT,), "short", 0, ("done", 1, 1)),
+    SignalCase((KILL,), "short", -9, ("running", 1, 1)),
+    SignalCase((TERM,), "long", 0, ("ready", 1, 0), (0.9, 3)),
+    SignalCase((INT,), "long", 0, ("ready", 1, 0), (0.9, 3)),
+    SignalCase((TERM,), "async", 0, ("ready", 1, 0), (0.9, 3)),
+    SignalCase((KILL,), "long", -9, ("running", 1, 1)),
+    SignalCase((TERM, TERM), "long", 128 + 15, ("running", 1, 1)),
+    SignalCase((INT, INT), "long", 128 + 2, ("running", 1, 1)),
+    SignalCase((TERM, INT), "long", 128 + 2, ("running", 1, 1)),
+    SignalCase((QUIT,), "short", 0, ("done", 1, 1)),
+    SignalCase((QUIT, QUIT), "long", 128 + 3, ("running", 1, 1)),
+    SignalCase((HUP,), "short", 0, ("done", 1, 1)),
+    SignalCase((HUP, HUP), "short", 0, ("done", 1, 1)),
+    SignalCase((TERM, HUP), "short", 0, ("done", 1, 1)),
 ]
 
 
 @pytest.mark.slow
-def test_what_each_signal_does_to_the_worker_and_its_job(stage: Stage) -> None:
+def test_each_signal_gives_expected_exit_code_and_job_state(stage: Stage) -> None:
     """Reports 4, 7, 51 and 52."""
     for number, case in enumerate(CASES):
         case.job = 0
@@ -71,11 +71,11 @@ def test_what_each_signal_does_to_the_worker_and_its_job(stage: Stage) -> None:
         flags = ("--queue-name", f"q{number}", "--shutdown-timeout", timeout, "--lease", "30")
         case.worker = stage.worker(*flags, wait=False)
     stage.wait_working(*[case.worker for case in CASES])
-    wrong = [problem for number, case in enumerate(CASES) for problem in play(stage, number, case)]
-    assert wrong == []
+    problems = [problem for number, case in enumerate(CASES) for problem in run_signal_case(stage, number, case)]
+    assert problems == []
 
 
-def play(stage: Stage, number: int, case: Case) -> list[str]:
+def run_signal_case(stage: Stage, number: int, case: SignalCase) -> list[str]:
     """Send the signals, and say what was not as expected."""
     if case.job:
         stage.wait_note("started", case.job)
@@ -87,9 +87,9 @@ def play(stage: Stage, number: int, case: Case) -> list[str]:
         if case.signals != (KILL,):
             case.worker.wait_for(lambda: "Stopping" in case.worker.output, what="it is draining")
         stage.open(f"short{number}")
-    since = time.monotonic()
+    started_at = time.monotonic()
     code = case.worker.wait()
-    delay = time.monotonic() - since
+    delay = time.monotonic() - started_at
     problems = []
     if code != case.code:
         problems.append(f"{case}: exit code {code}, not {case.code}\n{case.worker.output}")
@@ -97,13 +97,13 @@ def play(stage: Stage, number: int, case: Case) -> list[str]:
         problems.append(f"{case}: {stage.brief(case.job)}, not {case.row}")
     if not case.delay[0] <= delay <= case.delay[1]:
         problems.append(f"{case}: it took {delay:.1f} s")
-    left = stage.count("django_pgqueue_worker", "id = %s", case.worker.id)
-    if left != (case.code != 0):
-        problems.append(f"{case}: {left} rows of the worker are left")
+    worker_rows = stage.count("django_pgqueue_worker", "id = %s", case.worker.id)
+    if worker_rows != (case.code != 0):
+        problems.append(f"{case}: {worker_rows} rows of the worker are left")
     return problems
 
 
-def test_a_released_job_is_taken_by_the_next_worker_at_once_and_loses_no_attempt(stage: Stage) -> None:
+def test_job_released_at_shutdown_is_claimed_immediately_without_using_attempt(stage: Stage) -> None:
     """Report 51."""
     job = stage.enqueue("hold", "end")
     first = stage.worker("--shutdown-timeout", "0", "--lease", "60", wait=False)
@@ -119,7 +119,7 @@ def test_a_released_job_is_taken_by_the_next_worker_at_once_and_loses_no_attempt
     assert stage.failures(job) == []
 
 
-def test_a_job_can_see_that_its_worker_is_stopping(stage: Stage) -> None:
+def test_job_can_detect_worker_shutdown(stage: Stage) -> None:
     """Report 53."""
     job = stage.enqueue("tidy_up_when_stopping")
     worker = stage.worker(wait=False)
@@ -129,7 +129,7 @@ def test_a_job_can_see_that_its_worker_is_stopping(stage: Stage) -> None:
     assert stage.job(job)["result"] == "tidied up"
 
 
-def test_a_drain_claims_nothing_more(stage: Stage) -> None:
+def test_draining_worker_claims_no_new_jobs(stage: Stage) -> None:
     """Report 52."""
     first = stage.enqueue("hold", "end")
     worker = stage.worker("--concurrency", "2", wait=False)
@@ -145,17 +145,17 @@ def test_a_drain_claims_nothing_more(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120 + 2 * MANY)
+@pytest.mark.timeout(120 + 2 * MANY_ROUNDS)
 @pytest.mark.parametrize(
-    "rounds", [pytest.param(FEW, id="few"), pytest.param(MANY, id="many", marks=pytest.mark.nightly)]
+    "rounds", [pytest.param(FEW_ROUNDS, id="few"), pytest.param(MANY_ROUNDS, id="many", marks=pytest.mark.nightly)]
 )
-def test_a_signal_around_a_claim_strands_nothing(stage: Stage, rounds: int) -> None:
+def test_sigterm_during_claim_leaves_no_job_running(stage: Stage, rounds: int) -> None:
     """SIGTERM comes at a random moment up to 60 ms after an enqueue; PROCESS_ROUNDS=300 for more of it.
 
     Report 50.
     """
     seed = random.randrange(2**32)
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     with stage.forks() as forks:
         for number in range(rounds):
             name = f"round{number}"
@@ -165,7 +165,7 @@ def test_a_signal_around_a_claim_strands_nothing(stage: Stage, rounds: int) -> N
                 "it works",
             )
             job = stage.enqueue("noop")
-            threading.Event().wait(chance.uniform(0, 0.06))
+            threading.Event().wait(rng.uniform(0, 0.06))
             os.kill(pid, TERM)
 
             assert forks.wait(pid) == 0, f"seed {seed}\n{stage.logs()}"
@@ -178,9 +178,9 @@ def test_a_signal_around_a_claim_strands_nothing(stage: Stage, rounds: int) -> N
 
 
 @pytest.mark.slow
-def test_batch_runs_what_is_due_and_exits(stage: Stage) -> None:
+def test_batch_worker_runs_due_jobs_and_exits(stage: Stage) -> None:
     """Report 55."""
-    three = [stage.enqueue("noop", queue="three") for _ in range(3)]
+    ready_jobs = [stage.enqueue("noop", queue="three") for _ in range(3)]
     future = [
         int(tasks.noop.using(queue_name="reports", run_after=tasks.timedelta(hours=1)).enqueue().id)
         for _ in range(2)
@@ -193,13 +193,13 @@ def test_batch_runs_what_is_due_and_exits(stage: Stage) -> None:
     }
 
     assert {queue: worker.wait() for queue, worker in workers.items()} == dict.fromkeys(workers, 0)
-    assert {stage.brief(job) for job in three} == {("done", 1, 1)}
+    assert {stage.brief(job) for job in ready_jobs} == {("done", 1, 1)}
     assert {stage.brief(job) for job in future} == {("scheduled", 0, 0)}
     assert stage.count("django_pgqueue_job", "queue = 'chain' AND state = 'done'") == 4
     assert stage.brief(failing) == ("failed", 1, 1)
 
 
-def test_batch_takes_up_jobs_that_are_due_and_not_yet_promoted(stage: Stage) -> None:
+def test_batch_worker_runs_due_scheduled_jobs(stage: Stage) -> None:
     """Report 55."""
     job = stage.enqueue("noop", state="scheduled")
     assert stage.worker("--batch", wait=False).wait() == 0
@@ -207,7 +207,7 @@ def test_batch_takes_up_jobs_that_are_due_and_not_yet_promoted(stage: Stage) -> 
 
 
 @pytest.mark.slow
-def test_batch_ends_what_a_dead_worker_has_left_in_its_last_attempt(stage: Stage) -> None:
+def test_batch_worker_fails_orphaned_job_on_last_attempt(stage: Stage) -> None:
     """Whoever runs batches alone, from cron say, would never hear that such a job has failed."""
     job = stage.enqueue("hold", "never", max_attempts=1)
     worker = stage.worker("--lease", "1")
@@ -227,7 +227,7 @@ def test_max_tasks_is_exact(stage: Stage) -> None:
     assert stage.states() == {"done": 5, "ready": 2}
 
 
-def test_max_tasks_lets_its_jobs_end_and_does_not_count_those_of_unknown_tasks(stage: Stage) -> None:
+def test_max_tasks_waits_for_running_jobs_and_ignores_unknown_tasks(stage: Stage) -> None:
     """It is no stop, which would give a long job back, to begin anew on the next such worker, for ever."""
     unknown = stage.enqueue("tests.integration.processes.tasks.of_another_version", priority=1)
     job = stage.enqueue("hold", "end")

@@ -5,12 +5,12 @@ import pytest
 from tests.support.stage import LEASE, Stage, Worker
 
 
-def set_a_thief(stage: Stage) -> Worker:
+def start_competing_worker(stage: Stage) -> Worker:
     """Start a second worker, which takes whatever expires; later than the jobs, or it would take them as ready ones."""
     return stage.worker(name="thief")
 
 
-def until_renewed_twice(stage: Stage, job: int) -> None:
+def wait_for_lease_extension(stage: Stage, job: int) -> None:
     """Wait until the job's lease was pushed ahead by more than a lease: as long as it would have lasted."""
     before = stage.job(job)["lease_until"]
     stage.wait(
@@ -21,7 +21,7 @@ def until_renewed_twice(stage: Stage, job: int) -> None:
     )
 
 
-def test_the_replacements_outcome_stands_and_the_thawed_worker_goes_on(stage: Stage) -> None:
+def test_resumed_worker_cannot_overwrite_outcome_and_keeps_working(stage: Stage) -> None:
     """Reports 15 and 150."""
     job = stage.enqueue("hold_first", "thawed")
     frozen = stage.worker(name="frozen", wait=False)
@@ -50,9 +50,9 @@ def test_the_replacements_outcome_stands_and_the_thawed_worker_goes_on(stage: St
 
 
 @pytest.mark.slow
-def test_a_thawed_worker_whose_job_nobody_took_keeps_it(stage: Stage) -> None:
+def test_resumed_worker_keeps_jobs_that_were_not_reclaimed(stage: Stage) -> None:
     """Report 150."""
-    jobs = [stage.enqueue("hold", "thawed", max_attempts=most) for most in (1, 5)]
+    jobs = [stage.enqueue("hold", "thawed", max_attempts=max_attempts) for max_attempts in (1, 5)]
     frozen = stage.worker(wait=False)
     for job in jobs:
         stage.wait_note("started", job)
@@ -71,7 +71,7 @@ def test_a_thawed_worker_whose_job_nobody_took_keeps_it(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_jobs_of_four_leases_keep_theirs(stage: Stage) -> None:
+def test_heartbeat_keeps_leases_of_long_running_jobs(stage: Stage) -> None:
     """A busy loop and a blocked event loop do not starve the heartbeat; a C call that keeps the GIL would.
 
     Reports 16, 17 and 20.
@@ -81,7 +81,7 @@ def test_jobs_of_four_leases_keep_theirs(stage: Stage) -> None:
     jobs = [stage.enqueue(name, 4 * lease, queue="long") for name in ("nap", "spin", "block_the_loop")]
     for job in jobs:
         stage.wait_state(job, "running")
-    set_a_thief(stage)
+    start_competing_worker(stage)
 
     for job in jobs:
         stage.wait_state(job, "done", 8 * lease + 10)
@@ -91,7 +91,7 @@ def test_jobs_of_four_leases_keep_theirs(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_losing_a_connection_is_not_losing_the_lease(stage: Stage) -> None:
+def test_connection_loss_does_not_lose_lease(stage: Stage) -> None:
     """The heartbeat's session is ended once, then every session of the worker, three times.
 
     Reports 18 and 23.
@@ -99,14 +99,14 @@ def test_losing_a_connection_is_not_losing_the_lease(stage: Stage) -> None:
     worker = stage.worker("--queue-name", "held")
     job = stage.enqueue("hold", "end", queue="held")
     stage.wait_note("started", job)
-    set_a_thief(stage)
+    start_competing_worker(stage)
 
     assert stage.terminate(worker, "heartbeat") == 1
-    until_renewed_twice(stage, job)
+    wait_for_lease_extension(stage, job)
     for _ in range(3):
         assert stage.terminate(worker) >= 3
         stage.wait(lambda: len(stage.sessions(worker)) >= 3, "the worker has connected again")
-    until_renewed_twice(stage, job)
+    wait_for_lease_extension(stage, job)
 
     stage.open("end")
     stage.wait_state(job, "done")
@@ -117,8 +117,8 @@ def test_losing_a_connection_is_not_losing_the_lease(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("taken", [False, True])
-def test_a_locked_row_does_not_pile_up_heartbeats(stage: Stage, taken: bool) -> None:
+@pytest.mark.parametrize("reclaimed", [False, True])
+def test_heartbeat_does_not_wait_for_locked_job_row(stage: Stage, reclaimed: bool) -> None:
     """The row is locked for longer than a lease; `taken` says whether the job moves on behind the lock.
 
     Report 19.
@@ -134,19 +134,19 @@ def test_a_locked_row_does_not_pile_up_heartbeats(stage: Stage, taken: bool) -> 
             1.3 * LEASE,
             "nobody waits for the row",
         )
-        if taken:
+        if reclaimed:
             session.execute(
                 "UPDATE django_pgqueue_job SET generation = 2, attempts = 2, worker_ids = worker_ids || 'b'::text,"
                 " lease_until = clock_timestamp() + interval '1 minute' WHERE id = %s",
                 [job],
             )
-    if taken:
+    if reclaimed:
         stage.wait_note("lease_lost", job)
     else:
-        until_renewed_twice(stage, job)
+        wait_for_lease_extension(stage, job)
     stage.open("end")
 
-    if taken:
+    if reclaimed:
         assert stage.wait_note("ended", job)["lease_lost"] is True
         stage.wait(lambda: (1, 2, "complete", "superseded") in stage.rejections(job), "it is refused")
         assert stage.brief(job) == ("running", 2, 2)
@@ -158,13 +158,13 @@ def test_a_locked_row_does_not_pile_up_heartbeats(stage: Stage, taken: bool) -> 
 
 
 @pytest.mark.slow
-def test_a_job_that_commits_by_itself_and_closes_its_connections_stays_its_owner(stage: Stage) -> None:
+def test_job_keeps_lease_after_committing_and_closing_connection(stage: Stage) -> None:
     """Report 24."""
     worker = stage.worker("--queue-name", "held")
     job = stage.enqueue("commit_and_close", "end", queue="held")
     stage.wait_note("committed", job)
-    set_a_thief(stage)
-    until_renewed_twice(stage, job)
+    start_competing_worker(stage)
+    wait_for_lease_extension(stage, job)
     stage.open("end")
 
     assert stage.wait_state(job, "done")["worker_ids"] == [worker.id]
@@ -172,7 +172,7 @@ def test_a_job_that_commits_by_itself_and_closes_its_connections_stays_its_owner
 
 
 @pytest.mark.slow
-def test_a_worker_with_a_short_lease_leaves_the_jobs_of_one_with_a_long_lease_alone(stage: Stage) -> None:
+def test_worker_with_short_lease_does_not_reclaim_longer_lease(stage: Stage) -> None:
     """Report 136."""
     long = stage.worker("--lease", "60", "--queue-name", "held")
     job = stage.enqueue("hold", "end", queue="held")
@@ -185,7 +185,7 @@ def test_a_worker_with_a_short_lease_leaves_the_jobs_of_one_with_a_long_lease_al
     assert stage.brief(job) == ("done", 1, 1)
 
 
-def test_a_job_whose_row_is_deleted_while_it_runs_is_a_refusal_and_no_more(stage: Stage) -> None:
+def test_completion_of_deleted_job_is_rejected_and_worker_continues(stage: Stage) -> None:
     """Report 38."""
     worker = stage.worker()
     job = stage.enqueue("hold", "end")
@@ -197,17 +197,17 @@ def test_a_job_whose_row_is_deleted_while_it_runs_is_a_refusal_and_no_more(stage
     assert stage.wait_state(stage.enqueue("noop"), "done")["worker_ids"] == [worker.id]
 
 
-def test_a_worker_whose_claim_the_server_has_lost_ends_no_other_job_of_the_same_number(stage: Stage) -> None:
+def test_stale_worker_cannot_complete_new_job_with_reused_id(stage: Stage) -> None:
     """Report 201: after TRUNCATE ... RESTART IDENTITY a new job has the old one's id, and its generation."""
-    empty = (
+    truncate_sql = (
         "TRUNCATE django_pgqueue_job, django_pgqueue_failure, django_pgqueue_effect RESTART IDENTITY CASCADE"
     )
-    stage.sql(empty)
+    stage.sql(truncate_sql)
     old = stage.enqueue("hold", "old")
     first = stage.worker("--concurrency", "1", name="first", wait=False)
     stage.wait_note("started", old)
     first.freeze()  # else a renewal might come while nobody has the new job
-    stage.sql(empty)
+    stage.sql(truncate_sql)
     new = stage.enqueue("complete_behind_gate", "new")
     assert new == old
     second = stage.worker(name="second")
@@ -235,7 +235,7 @@ def test_a_worker_whose_claim_the_server_has_lost_ends_no_other_job_of_the_same_
     row = stage.wait_state(new, "done")
     assert (row["result"], row["generation"]) == ("of the new job", 1)
     assert row["last_attempted_at"] == owner["last_attempted_at"]
-    refused = stage.sql("SELECT * FROM django_pgqueue_rejection WHERE job_id = %s", new)
-    assert {item["seen_claimed_at"] for item in refused} == {owner["last_attempted_at"]}
-    assert all(item["claimed_at"] < item["seen_claimed_at"] for item in refused)
-    assert {item["worker"] for item in refused} == {first.id}
+    rejections = stage.sql("SELECT * FROM django_pgqueue_rejection WHERE job_id = %s", new)
+    assert {item["seen_claimed_at"] for item in rejections} == {owner["last_attempted_at"]}
+    assert all(item["claimed_at"] < item["seen_claimed_at"] for item in rejections)
+    assert {item["worker"] for item in rejections} == {first.id}

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 ROUNDS = 100
 
 
-def test_cancel_against_claim_a_hundred_times():
+def test_cancel_racing_with_claim_prevents_start_or_requests_cancellation():
     """Cancelled means never started, and requested means that the owner will hear of it. Report 145."""
     job_ids = [new_job(queue=f"q{number}") for number in range(ROUNDS)]
     replies, claims = in_step(
@@ -25,8 +25,8 @@ def test_cancel_against_claim_a_hundred_times():
         lambda number: transitions.cancel(job_ids[number]),
         lambda number: claim.claim(worker="A", queues=[f"q{number}"]),
     )
-    answers = Counter(reply.message for reply in replies)
-    assert set(answers) <= {"cancelled", "cancellation requested"}
+    messages = Counter(reply.message for reply in replies)
+    assert set(messages) <= {"cancelled", "cancellation requested"}
     for job_id, reply, claimed in zip(job_ids, replies, claims, strict=True):
         job = row(job_id)
         assert reply.accepted
@@ -41,14 +41,14 @@ def test_cancel_against_claim_a_hundred_times():
             assert claim.renew([lease]).cancel_requested == {lease.key}
 
 
-def test_cancel_against_completion_a_hundred_times():
+def test_cancel_racing_with_completion_never_overwrites_result():
     """A finished job is not overwritten, and nobody is told that it was cancelled. Report 145."""
     job_ids = new_jobs(ROUNDS)
-    held = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
+    leases = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
     replies, verdicts = in_step(
         ROUNDS,
         lambda number: transitions.cancel(job_ids[number]),
-        lambda number: consumer.complete(held[job_ids[number]], "result"),
+        lambda number: consumer.complete(leases[job_ids[number]], "result"),
     )
     assert set(verdicts) == {Verdict.ACCEPTED}
     for job_id, reply in zip(job_ids, replies, strict=True):
@@ -63,14 +63,14 @@ def test_cancel_against_completion_a_hundred_times():
     assert not Rejection.objects.exists()
 
 
-def test_cancel_against_release_a_hundred_times():
+def test_cancel_racing_with_release_always_cancels_job():
     """Either the release hears of the request and the job ends, or the waiting job is cancelled: never ready again."""
     job_ids = new_jobs(ROUNDS)
-    held = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
+    leases = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
     replies, verdicts = in_step(
         ROUNDS,
         lambda number: transitions.cancel(job_ids[number]),
-        lambda number: consumer.release(held[job_ids[number]]),
+        lambda number: consumer.release(leases[job_ids[number]]),
     )
     assert set(verdicts) == {Verdict.ACCEPTED}
     assert {reply.message for reply in replies} <= {"cancelled", "cancellation requested"}
@@ -79,7 +79,7 @@ def test_cancel_against_release_a_hundred_times():
         assert (job.state, job.attempts) == ("cancelled", 0)
 
 
-def test_a_claim_skips_a_job_that_is_just_being_cancelled():
+def test_claim_skips_job_with_uncommitted_cancellation():
     job_id = new_job()
     with transaction.atomic():
         assert transitions.cancel(job_id).message == "cancelled"
@@ -87,7 +87,7 @@ def test_a_claim_skips_a_job_that_is_just_being_cancelled():
     assert claim.claim(worker="A") == []
 
 
-def test_a_cancel_waits_for_an_uncommitted_claim_and_then_only_asks():
+def test_cancel_waits_for_uncommitted_claim_then_requests_cancellation():
     job_id = new_job()
     with transaction.atomic():
         lease = claim_one()
@@ -97,7 +97,7 @@ def test_a_cancel_waits_for_an_uncommitted_claim_and_then_only_asks():
     assert claim.renew([lease]).cancel_requested == {lease.key}
 
 
-def test_a_cancel_waits_for_an_uncommitted_completion_and_then_says_how_the_job_ended():
+def test_cancel_waits_for_uncommitted_completion_then_reports_final_state():
     job_id = new_job()
     lease = claim_one()
     with transaction.atomic():
@@ -108,7 +108,7 @@ def test_a_cancel_waits_for_an_uncommitted_completion_and_then_says_how_the_job_
     assert (reply.accepted, reply.message) == (False, "the job has already ended as done")
 
 
-def test_two_operators_who_retry_one_job_at_once_do_it_once():
+def test_concurrent_retries_of_same_job_apply_once():
     """The second finds a ready job and is told so. Report 157."""
     job_id = new_job()
     consumer.complete(claim_one())

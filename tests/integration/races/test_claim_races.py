@@ -43,14 +43,14 @@ def test_claim_skips_locked_job():
         assert (lease.job_id, lease.generation) == (first, 1)
 
 
-def test_a_locked_candidate_is_skipped_again_and_again_so_order_is_no_promise():
+def test_later_jobs_are_claimed_while_first_job_stays_locked():
     first, *others = new_jobs(4)
     with session("locker") as locker:
         locker.execute(LOCK, [first])
         assert [claim_one().job_id for _ in others] == others
 
 
-def test_a_claim_that_is_rolled_back_leaves_the_generation_and_the_job_claimable():
+def test_rolled_back_claim_leaves_job_unchanged_and_claimable():
     job_id = new_job()
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         assert claim_one("A").generation == 1
@@ -63,7 +63,7 @@ def test_a_claim_that_is_rolled_back_leaves_the_generation_and_the_job_claimable
     assert (lease.job_id, lease.generation, lease.worker_ids) == (job_id, 1, ["B"])
 
 
-def test_while_a_claim_is_not_committed_nobody_else_gets_the_job():
+def test_uncommitted_claim_hides_job_from_other_workers():
     job_id = new_job()
     with transaction.atomic():
         assert claim_one("A").job_id == job_id
@@ -72,7 +72,7 @@ def test_while_a_claim_is_not_committed_nobody_else_gets_the_job():
     assert InThread(lambda: claim.claim(worker="B")).result() == []
 
 
-def test_a_reclaim_that_is_rolled_back_records_no_failure():
+def test_rolled_back_reclaim_records_no_failure():
     job_id = new_job()
     claim_one()
     expire(job_id)
@@ -84,48 +84,48 @@ def test_a_reclaim_that_is_rolled_back_records_no_failure():
     assert claim.reclaim(worker="C")[0].generation == 2
 
 
-@pytest.mark.parametrize("end_session", ["pg_cancel_backend(%s)", "pg_terminate_backend(%s, 10000)"])
-def test_a_session_cancelled_while_it_holds_a_candidate_frees_it_for_another(end_session):
+@pytest.mark.parametrize("interrupt_sql", ["pg_cancel_backend(%s)", "pg_terminate_backend(%s, 10000)"])
+def test_interrupted_claim_transaction_frees_job_for_other_workers(interrupt_sql):
     job_id = new_job()
 
     def claim_and_hang():
         try:
             with transaction.atomic():
-                held.append(claim_one("A"))
+                leases.append(claim_one("A"))
                 with connection.cursor() as cursor:
                     cursor.execute("SELECT pg_advisory_lock(1)")  # stands for a claim that hangs
         except OperationalError as error:
             return type(error.__cause__)
 
-    held = []
-    with session("gatekeeper") as gatekeeper:
-        gatekeeper.execute("SELECT pg_advisory_lock(1)")
+    leases = []
+    with session("gatekeeper") as blocker:
+        blocker.execute("SELECT pg_advisory_lock(1)")
         claimer = InThread(claim_and_hang)
         wait_until_blocked(claimer.pid)
-        assert [lease.job_id for lease in held] == [job_id]
+        assert [lease.job_id for lease in leases] == [job_id]
         assert claim.claim(worker="B") == []
 
         with connection.cursor() as cursor:
-            cursor.execute(f"SELECT {end_session}", [claimer.pid])
-        ended = claimer.result()
-        gatekeeper.execute("SELECT pg_advisory_unlock(1)")
+            cursor.execute(f"SELECT {interrupt_sql}", [claimer.pid])
+        error_class = claimer.result()
+        blocker.execute("SELECT pg_advisory_unlock(1)")
 
-    assert issubclass(ended, psycopg.OperationalError)
+    assert issubclass(error_class, psycopg.OperationalError)
     lease = claim_one("B")
     assert (lease.job_id, lease.generation, lease.worker_ids) == (job_id, 1, ["B"])
 
 
-def test_two_reclaimers_at_once_get_each_expired_job_once():
+def test_concurrent_reclaims_take_each_expired_job_once():
     job_ids = new_jobs(40)
     claim.claim(worker="A", limit=40)
     expire(*job_ids)
-    taken = at_once(*[lambda: claim.reclaim(worker="B", limit=25) for _ in range(3)])
-    keys = [lease.key[:2] for batch in taken for lease in batch]
+    batches = at_once(*[lambda: claim.reclaim(worker="B", limit=25) for _ in range(3)])
+    keys = [lease.key[:2] for batch in batches for lease in batch]
     assert sorted(keys) == [(job_id, 2) for job_id in job_ids]
     assert Failure.objects.filter(kind="lease_expired", generation=1).count() == 40
 
 
-def test_a_lease_that_its_owner_is_just_renewing_is_not_reclaimed():
+def test_lease_with_uncommitted_renewal_is_not_reclaimed():
     """The reclaimer skips the locked row, and after the renewal's commit the lease is not expired."""
     job_id = new_job()
     lease = claim_one()
@@ -136,14 +136,14 @@ def test_a_lease_that_its_owner_is_just_renewing_is_not_reclaimed():
     assert claim.reclaim(worker="B") == []
 
 
-def test_a_due_job_is_promoted_by_one_of_several_promoters():
+def test_concurrent_promoters_promote_each_due_job_once():
     """Two promoters at once share the due jobs, and no error comes of it. Report 37."""
     new_jobs(300, state="scheduled")
     assert sum(at_once(*[lambda: promote(limit=200) for _ in range(3)])) == 300
     assert not Job.objects.exclude(state="ready").exists()
 
 
-def test_eight_threads_on_2000_jobs_start_each_generation_of_a_job_exactly_once():
+def test_concurrent_claims_start_each_generation_exactly_once():
     """Every (job, generation) has one start, and attempts add up with what was given back.
 
     Reports 25 and 47.
@@ -155,23 +155,23 @@ def test_eight_threads_on_2000_jobs_start_each_generation_of_a_job_exactly_once(
         while batch := claim.claim(worker="w", limit=16):
             started += [lease.key[:2] for lease in batch]
             # Every third first run is given back, so that generations and attempts part ways.
-            back = [item for item in batch if item.job_id % 3 == 0 and item.generation == 1]
-            done = [outcomes.AttemptOutcome.done(item) for item in batch if item not in back]
-            replies = end_batch([outcomes.AttemptOutcome.released(item) for item in back] + done)
+            to_release = [item for item in batch if item.job_id % 3 == 0 and item.generation == 1]
+            done = [outcomes.AttemptOutcome.done(item) for item in batch if item not in to_release]
+            replies = end_batch([outcomes.AttemptOutcome.released(item) for item in to_release] + done)
             assert {reply.verdict for reply in replies} == {Verdict.ACCEPTED}
         return started
 
     starts = Counter(key for started in at_once(*[work] * 8) for key in started)
 
-    given_back = {job_id for job_id in job_ids if job_id % 3 == 0}
+    released_ids = {job_id for job_id in job_ids if job_id % 3 == 0}
     assert set(starts.values()) == {1}
-    assert set(starts) == {(job_id, 1) for job_id in job_ids} | {(job_id, 2) for job_id in given_back}
+    assert set(starts) == {(job_id, 1) for job_id in job_ids} | {(job_id, 2) for job_id in released_ids}
     rows = Job.objects.values_list("id", "state", "generation", "attempts")
-    assert set(rows) == {(job_id, "done", 2 if job_id in given_back else 1, 1) for job_id in job_ids}
+    assert set(rows) == {(job_id, "done", 2 if job_id in released_ids else 1, 1) for job_id in job_ids}
     assert not Rejection.objects.exists()
 
 
-def test_a_claim_waits_for_no_lock_at_all():
+def test_claim_does_not_wait_for_any_row_lock_mode():
     """Neither a row lock of each strength nor a heartbeat's makes a claim wait."""
     job_ids = new_jobs(4)
     with session("locker") as locker:

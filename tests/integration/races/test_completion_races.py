@@ -37,7 +37,7 @@ def lease():
 
 
 @pytest.mark.parametrize(
-    "ending",
+    "save_outcome",
     [
         lambda lease: consumer.complete(lease, "late"),
         lambda lease: consumer.fail(lease, ValueError("late")),
@@ -45,12 +45,12 @@ def lease():
     ],
     ids=["complete", "fail", "release"],
 )
-def test_an_ending_waits_for_an_uncommitted_reclaim_and_then_matches_nothing(ending, lease):
+def test_outcome_waits_for_uncommitted_reclaim_then_is_rejected(save_outcome, lease):
     """The second article's race, B first: A's UPDATE waits, re-evaluates its WHERE and sees generation 2."""
     expire(lease.job_id)
     with transaction.atomic():
         (newer,) = claim.reclaim(worker="B")
-        late = InThread(lambda: ending(lease))
+        late = InThread(lambda: save_outcome(lease))
         wait_until_blocked(late.pid)
     assert late.result() == Verdict.SUPERSEDED
 
@@ -61,7 +61,7 @@ def test_an_ending_waits_for_an_uncommitted_reclaim_and_then_matches_nothing(end
     assert consumer.complete(newer, "in time") == Verdict.ACCEPTED
 
 
-def test_a_reclaim_skips_the_row_of_an_uncommitted_completion_and_finds_it_done_after_the_commit(lease):
+def test_reclaim_skips_job_with_uncommitted_completion(lease):
     """The same race, A first."""
     expire(lease.job_id)
     with transaction.atomic():
@@ -75,7 +75,7 @@ def test_a_reclaim_skips_the_row_of_an_uncommitted_completion_and_finds_it_done_
     assert not Failure.objects.exists()
 
 
-def test_after_a_completion_that_rolled_back_the_job_is_reclaimed(lease):
+def test_job_is_reclaimed_after_completion_rolls_back(lease):
     expire(lease.job_id)
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         assert consumer.complete(lease) == Verdict.ACCEPTED
@@ -84,7 +84,7 @@ def test_after_a_completion_that_rolled_back_the_job_is_reclaimed(lease):
     assert claim.reclaim(worker="B")[0].generation == 2
 
 
-def test_an_ending_that_waited_for_a_reclaim_that_rolled_back_is_accepted(lease):
+def test_waiting_completion_is_accepted_when_reclaim_rolls_back(lease):
     expire(lease.job_id)
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         assert len(claim.reclaim(worker="B")) == 1
@@ -97,7 +97,7 @@ def test_an_ending_that_waited_for_a_reclaim_that_rolled_back_is_accepted(lease)
 
 
 @pytest.mark.parametrize("changed", [True, False], ids=["changed row", "unchanged row"])
-def test_a_strict_completion_judges_its_lease_by_the_clock_at_the_end_of_its_wait(changed):
+def test_strict_fencing_checks_expiry_after_lock_wait(changed):
     """It waits behind a lock while the lease runs out: the clock is read when the row is had, not before."""
     new_job()
     strict = claim_one(lease=timedelta(milliseconds=1500))._replace(fencing="strict")
@@ -115,7 +115,7 @@ def test_a_strict_completion_judges_its_lease_by_the_clock_at_the_end_of_its_wai
 
 
 @pytest.mark.parametrize("commit", [True, False], ids=["committed", "rolled back"])
-def test_two_completions_of_one_generation_at_once_end_the_job_once(lease, commit):
+def test_concurrent_completions_of_same_generation_apply_once(lease, commit):
     with session() as other:
         other.execute(
             "UPDATE django_pgqueue_job SET state = 'done', lease_until = NULL, result = '1', "
@@ -130,7 +130,7 @@ def test_two_completions_of_one_generation_at_once_end_the_job_once(lease, commi
     assert not Rejection.objects.exists()
 
 
-def test_a_batch_does_not_stand_behind_one_locked_row():
+def test_locked_row_does_not_block_batch_completion():
     """The loop says "busy" of the locked one, and its later try is accepted. Report 19."""
     job_ids = new_jobs(3)
     batch = [outcomes.AttemptOutcome.done(item) for item in claim.claim(worker="A", limit=3)]
@@ -148,17 +148,17 @@ def test_a_batch_does_not_stand_behind_one_locked_row():
     assert [item.verdict for item in end_batch([replies[job_ids[1]].outcome])] == [Verdict.ACCEPTED]
 
 
-def test_of_two_reclaimed_and_racing_workers_exactly_one_ends_each_job():
+def test_only_new_owner_succeeds_when_both_workers_complete_concurrently():
     """Sixty jobs; the old and the new worker complete all of them at the same moment. Report 15."""
     job_ids = new_jobs(60)
     old = claim.claim(worker="A", limit=60)
     expire(*job_ids)
     new = claim.reclaim(worker="B", limit=60)
-    both = at_once(
+    verdicts = at_once(
         lambda: [consumer.complete(item, "A") for item in old],
         lambda: [consumer.complete(item, "B") for item in reversed(new)],
     )
-    assert both == [[Verdict.SUPERSEDED] * 60, [Verdict.ACCEPTED] * 60]
+    assert verdicts == [[Verdict.SUPERSEDED] * 60, [Verdict.ACCEPTED] * 60]
     assert {row(job_id).result for job_id in job_ids} == {"B"}
     assert Rejection.objects.count() == 60
 
@@ -169,20 +169,20 @@ def test_concurrent_completion_and_reclaim_have_one_winner():
     Reports 15 and 20.
     """
     job_ids = new_jobs(100)
-    held = claim.claim(worker="A", limit=100)
+    leases = claim.claim(worker="A", limit=100)
     expire(*job_ids)
 
     def reclaim_all():
-        taken = []
+        reclaimed_leases = []
         for _ in range(20):
-            taken += claim.reclaim(worker="B", limit=10)
-        return taken
+            reclaimed_leases += claim.reclaim(worker="B", limit=10)
+        return reclaimed_leases
 
-    verdicts, taken = at_once(lambda: [consumer.complete(item, "A") for item in reversed(held)], reclaim_all)
-    verdict_of = dict(zip([item.job_id for item in reversed(held)], verdicts, strict=True))
-    lost = {item.job_id for item in taken}
-    assert {job_id for job_id, verdict in verdict_of.items() if verdict != Verdict.ACCEPTED} == lost
-    assert {verdict_of[job_id] for job_id in lost} <= {Verdict.SUPERSEDED}
+    verdicts, reclaimed_leases = at_once(lambda: [consumer.complete(item, "A") for item in reversed(leases)], reclaim_all)
+    verdict_by_job = dict(zip([item.job_id for item in reversed(leases)], verdicts, strict=True))
+    lost = {item.job_id for item in reclaimed_leases}
+    assert {job_id for job_id, verdict in verdict_by_job.items() if verdict != Verdict.ACCEPTED} == lost
+    assert {verdict_by_job[job_id] for job_id in lost} <= {Verdict.SUPERSEDED}
     assert set(Rejection.objects.values_list("job_id", flat=True)) == lost
     for job_id in job_ids:
         expected = ("running", 2, None) if job_id in lost else ("done", 1, "A")

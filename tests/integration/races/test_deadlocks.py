@@ -21,30 +21,30 @@ from tests.support.tools import PATIENCE, at_once, new_jobs
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def find_deadlocks_soon():
+def shorten_deadlock_timeout():
     """Let the server look for a deadlock after 20 ms of waiting instead of a second; needs a transaction."""
     with connection.cursor() as cursor:
         cursor.execute("SET LOCAL deadlock_timeout = '20ms'")
 
 
-def test_a_deadlock_between_two_queue_transactions_is_retried_and_each_happens_once():
+def test_deadlocked_queue_transactions_are_retried_and_apply_once():
     """Each fails its own job and then touches the other's row; PostgreSQL ends one of the two. Report 141."""
     new_jobs(2)
     one, two = claim.claim(worker="A", limit=2)
-    met, runs = threading.Barrier(2), []
+    barrier, runs = threading.Barrier(2), []
 
     def fail_own_then_cancel_the_other(own, other):
         def work():
             first_run = own not in runs
             runs.append(own)
             with transaction.atomic():
-                find_deadlocks_soon()
+                shorten_deadlock_timeout()
                 error = render_exception(ValueError("once"))
                 finish.save_outcomes(
                     [outcomes.AttemptOutcome.failed(own, error, None)], using="default", wait=True
                 )
                 if first_run:
-                    met.wait(PATIENCE.total_seconds())
+                    barrier.wait(PATIENCE.total_seconds())
                 return transitions.cancel(other.job_id)
 
         return retry_conflicts(work)
@@ -62,25 +62,25 @@ def test_a_deadlock_between_two_queue_transactions_is_retried_and_each_happens_o
     assert Job.objects.filter(state="failed").count() == 2
 
 
-def test_a_deadlock_with_business_rows_ends_one_and_its_retry_commits_both_writes_together():
+def test_deadlock_on_application_rows_is_retried_atomically():
     """The first article: locks on business tables may deadlock even when the claim is right; retry, bounded."""
     new_jobs(2)
     one, two = claim.claim(worker="A", limit=2)
     orders = [Order.objects.create(number=str(number), amount=1) for number in range(2)]
-    met, runs = threading.Barrier(2), []
+    barrier, runs = threading.Barrier(2), []
 
     def update_orders_then_complete(lease, first, second):
         def work():
             first_run = lease not in runs
             runs.append(lease)
             with transaction.atomic():
-                find_deadlocks_soon()
+                shorten_deadlock_timeout()
                 for order, wait in ((first, True), (second, False)):
                     changed = Order.objects.select_for_update().get(pk=order.pk)
                     changed.customer += f"{lease.job_id} "
                     changed.save()
                     if first_run and wait:
-                        met.wait(PATIENCE.total_seconds())
+                        barrier.wait(PATIENCE.total_seconds())
                 return consumer.complete(lease)
 
         return retry_conflicts(work)
@@ -98,14 +98,14 @@ def test_a_deadlock_with_business_rows_ends_one_and_its_retry_commits_both_write
 def test_batches_in_opposite_orders_do_not_deadlock():
     """Both sort by id. Fifty rounds of two waiting batches over the same thirty rows. Report 141."""
     new_jobs(30)
-    held = claim.claim(worker="A", limit=30)
+    leases = claim.claim(worker="A", limit=30)
 
     def renew_and_release(batch):
         def work():
             for _ in range(50):
                 claim.renew(batch)
                 with transaction.atomic():
-                    find_deadlocks_soon()
+                    shorten_deadlock_timeout()
                     finish.save_outcomes(
                         [outcomes.AttemptOutcome.done(item) for item in batch], using="default", wait=True
                     )
@@ -113,16 +113,16 @@ def test_batches_in_opposite_orders_do_not_deadlock():
 
         return work
 
-    at_once(renew_and_release(held), renew_and_release(held[::-1]))
+    at_once(renew_and_release(leases), renew_and_release(leases[::-1]))
 
 
 @pytest.mark.slow
-def test_claims_promotions_reclaims_exhaustions_and_operators_at_once_never_deadlock():
+def test_concurrent_workers_maintenance_and_operations_never_deadlock():
     """Five kinds of writers over the same 300 rows; none is ended by the server. Reports 128 and 141."""
     job_ids = new_jobs(300, max_attempts=3)
     errors = []
 
-    def guarded(work):
+    def repeat_recording_errors(work):
         def run():
             for number in range(40):
                 try:
@@ -132,7 +132,7 @@ def test_claims_promotions_reclaims_exhaustions_and_operators_at_once_never_dead
 
         return run
 
-    def claim_and_forget(number):
+    def claim_and_abandon(number):
         claim.claim(worker="A", limit=30, lease=timedelta(milliseconds=1))
 
     def claim_and_fail(number):
@@ -146,10 +146,10 @@ def test_claims_promotions_reclaims_exhaustions_and_operators_at_once_never_dead
             transitions.retry(job_id)
 
     at_once(
-        guarded(claim_and_forget),
-        guarded(claim_and_fail),
-        guarded(lambda number: claim.reclaim(worker="C", limit=20)),
-        guarded(lambda number: expire.finalize_exhausted_jobs(limit=50)),
-        guarded(operate),
+        repeat_recording_errors(claim_and_abandon),
+        repeat_recording_errors(claim_and_fail),
+        repeat_recording_errors(lambda number: claim.reclaim(worker="C", limit=20)),
+        repeat_recording_errors(lambda number: expire.finalize_exhausted_jobs(limit=50)),
+        repeat_recording_errors(operate),
     )
     assert errors == []

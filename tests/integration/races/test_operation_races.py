@@ -21,13 +21,13 @@ pytestmark = pytest.mark.django_db(transaction=True)
 ROUNDS = 30
 
 
-def test_a_job_is_either_revoked_or_completed() -> None:
+def test_concurrent_revocation_and_completion_have_one_winner() -> None:
     job_ids = new_jobs(ROUNDS, max_attempts=3)
-    held = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
+    leases = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
     replies, verdicts = in_step(
         ROUNDS,
         lambda number: operations.revoke_lease(job_ids[number], generation=1),
-        lambda number: consumer.complete(held[job_ids[number]]),
+        lambda number: consumer.complete(leases[job_ids[number]]),
     )
     for job_id, reply, verdict in zip(job_ids, replies, verdicts, strict=True):
         if reply.accepted:
@@ -37,17 +37,17 @@ def test_a_job_is_either_revoked_or_completed() -> None:
             assert reply.message == "the job has already ended as done"
 
 
-def test_retries_of_many_and_new_jobs_with_the_same_keys_leave_one_live_job_each(
+def test_bulk_retry_racing_with_enqueue_leaves_one_unfinished_job_per_key(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(transitions, "BATCH_SIZE", 10)
-    given: dict[str, Any] = {"task": "t", "payload": "{}", "queue": "default", "priority": 0}
+    params: dict[str, Any] = {"task": "t", "payload": "{}", "queue": "default", "priority": 0}
     for number in range(ROUNDS):
         Job.objects.create(task="t", unique_key=f"k{number}", state="failed", finished_at="2026-01-01T00:00Z")
 
     def enqueue_all() -> None:
         for number in reversed(range(ROUNDS)):
-            enqueue(EnqueueRequest(**given, max_attempts=1, backend="default", unique_key=f"k{number}"))
+            enqueue(EnqueueRequest(**params, max_attempts=1, backend="default", unique_key=f"k{number}"))
 
     changes, _ = at_once(lambda: operations.retry_many(Job.objects.filter(state="failed")), enqueue_all)
     assert changes.changed + sum(changes.skipped.values()) == ROUNDS
@@ -56,24 +56,24 @@ def test_retries_of_many_and_new_jobs_with_the_same_keys_leave_one_live_job_each
     assert sorted(keys) == sorted({f"k{number}" for number in range(ROUNDS)})
 
 
-def test_two_who_cancel_the_same_jobs_at_once_share_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_bulk_cancels_cancel_each_job_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transitions, "BATCH_SIZE", 7)
     new_jobs(100)
     jobs = Job.objects.all()
-    both = at_once(lambda: operations.cancel_many(jobs), lambda: operations.cancel_many(jobs.order_by("-pk")))
-    assert sum(changes.changed for changes in both) == 100
-    assert {reason for changes in both for reason in changes.skipped} <= {"has already ended as cancelled"}
+    results = at_once(lambda: operations.cancel_many(jobs), lambda: operations.cancel_many(jobs.order_by("-pk")))
+    assert sum(changes.changed for changes in results) == 100
+    assert {reason for changes in results for reason in changes.skipped} <= {"has already ended as cancelled"}
     assert Event.objects.count() == 100
 
 
-def test_a_job_that_was_retried_and_is_done_again_is_not_retried_by_whoever_saw_it_failed(
+def test_retry_from_stale_snapshot_skips_job_that_ran_again(
     lease: Lease,
 ) -> None:
     consumer.fail(lease, ValueError(), delay=None)
-    seen = list(transitions.iter_job_generations(Job.objects.filter(state="failed"), "default"))
+    snapshots = list(transitions.iter_job_generations(Job.objects.filter(state="failed"), "default"))
     assert transitions.retry(lease.job_id)
     assert consumer.complete(claim_one("B")) == "accepted"
-    (replies,) = transitions.apply_in_batches(RETRY_OPERATION, seen, by="", using="default")
+    (replies,) = transitions.apply_in_batches(RETRY_OPERATION, snapshots, by="", using="default")
     assert str(replies[lease.job_id]) == "the job has been claimed again"
     assert row(lease.job_id).state == "done"
     assert transitions.retry(lease.job_id), "one job by its id is retried as it is"

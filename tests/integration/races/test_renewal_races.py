@@ -15,7 +15,7 @@ LOCK = "SELECT id FROM django_pgqueue_job WHERE id = %s FOR UPDATE"
 
 
 @pytest.fixture
-def impatient():
+def short_lock_timeout():
     with connection.cursor() as cursor:
         cursor.execute("SET lock_timeout = '1s'")
     yield
@@ -23,21 +23,21 @@ def impatient():
         cursor.execute("RESET lock_timeout")
 
 
-def test_a_row_that_somebody_holds_is_busy_and_the_others_of_the_round_are_renewed(impatient):
+def test_renewal_reports_locked_job_as_busy_and_renews_others(short_lock_timeout):
     """Beats do not pile up behind a lock, and a locked row is not a lost one. Report 19."""
     job_ids = new_jobs(3)
-    held = claim.claim(worker="A", limit=3)
+    leases = claim.claim(worker="A", limit=3)
     with session() as other:
         other.execute(LOCK, [job_ids[1]])
-        reply = claim.renew(held)
+        reply = claim.renew(leases)
     assert {key[0] for key in reply.renewed} == {job_ids[0], job_ids[2]}
     assert {key[0] for key in reply.busy} == {job_ids[1]}
     assert reply.lost == ()
     assert not Rejection.objects.exists()
-    assert claim.renew(held).renewed == {lease.key for lease in held}
+    assert claim.renew(leases).renewed == {lease.key for lease in leases}
 
 
-def test_a_locked_row_that_was_reclaimed_is_lost_not_busy(impatient):
+def test_renewal_reports_locked_reclaimed_job_as_lost(short_lock_timeout):
     """On return from the lock the old worker learns that it has lost the row. Report 19."""
     new_job()
     lease = claim_one("A")
@@ -49,7 +49,7 @@ def test_a_locked_row_that_was_reclaimed_is_lost_not_busy(impatient):
     assert reply.busy == {newer.key}
 
 
-def test_a_heartbeat_during_an_uncommitted_reclaim_is_busy_and_after_the_commit_lost(impatient):
+def test_renewal_is_busy_during_reclaim_and_lost_after_commit(short_lock_timeout):
     new_job()
     lease = claim_one("A")
     expire(lease.job_id)
@@ -60,7 +60,7 @@ def test_a_heartbeat_during_an_uncommitted_reclaim_is_busy_and_after_the_commit_
     assert claim.renew([lease]).lost[0].verdict == Verdict.SUPERSEDED
 
 
-def test_a_heartbeat_while_the_job_s_own_completion_is_uncommitted_is_busy_then_not_running(impatient):
+def test_renewal_is_busy_during_completion_and_rejected_after_commit(short_lock_timeout):
     new_job()
     lease = claim_one("A")
     with transaction.atomic():
@@ -69,7 +69,7 @@ def test_a_heartbeat_while_the_job_s_own_completion_is_uncommitted_is_busy_then_
     assert claim.renew([lease]).lost[0].verdict == Verdict.NOT_RUNNING
 
 
-def test_an_expired_lease_that_nobody_reclaimed_is_revived_by_its_heartbeat():
+def test_expired_lease_can_be_renewed_if_not_reclaimed():
     """A host that slept renews if the generation is unchanged. Report 150."""
     new_job()
     lease = claim_one("A")

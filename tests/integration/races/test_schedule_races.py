@@ -23,10 +23,10 @@ def report() -> None: ...
 
 
 @pytest.mark.slow
-def test_an_occurrence_that_two_workers_find_gets_one_job_a_thousand_times() -> None:
+def test_concurrent_schedulers_enqueue_one_job_per_occurrence() -> None:
     """The first worker sets the next occurrence while the second may still be at the last one."""
     Schedule.objects.create(name="s", task=report.module_path, rule="every day")
-    looking = [Scheduler(using="default"), Scheduler(using="default")]
+    schedulers = [Scheduler(using="default"), Scheduler(using="default")]
 
     def first(number: int) -> int:
         with connection.cursor() as cursor:
@@ -34,14 +34,14 @@ def test_an_occurrence_that_two_workers_find_gets_one_job_a_thousand_times() -> 
                 "UPDATE django_pgqueue_schedule SET next_run_at = date_trunc('hour', clock_timestamp()) - %s",
                 [timedelta(milliseconds=number)],
             )
-        return looking[0].run_once()
+        return schedulers[0].run_once()
 
     def second(_number: int) -> int:
-        return looking[1].run_once()
+        return schedulers[1].run_once()
 
-    fired = in_step(ROUNDS, first, second)
+    enqueued_counts = in_step(ROUNDS, first, second)
     occurrences = Counter(Job.objects.values_list("headers__slot", flat=True))
     assert set(occurrences.values()) == {1}
-    assert len(occurrences) == sum(map(sum, fired))
+    assert len(occurrences) == sum(map(sum, enqueued_counts))
     assert len(occurrences) >= ROUNDS  # one more for each time that the hour has changed since
-    assert min(map(sum, fired)) > 0  # each was the first one sometimes
+    assert min(map(sum, enqueued_counts)) > 0  # each was the first one sometimes

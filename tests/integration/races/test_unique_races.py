@@ -34,34 +34,34 @@ def until_start(key: int, number: int = 0) -> None:
 
 
 @contextmanager
-def no_violations() -> Iterator[None]:
+def assert_no_integrity_errors() -> Iterator[None]:
     """Fail at the first IntegrityError of this thread's connection, also one that the code under test would catch."""
     violations: list[IntegrityError] = []
 
-    def note(execute: Callable[..., Any], *args: Any) -> Any:
+    def record_violation(execute: Callable[..., Any], *args: Any) -> Any:
         try:
             return execute(*args)
         except IntegrityError as error:
             violations.append(error)
             raise
 
-    with connection.execute_wrapper(note):
+    with connection.execute_wrapper(record_violation):
         yield
     assert violations == []
 
 
-def repeated(count: int, *works: Callable[[], Any]) -> Callable[[], list[Any]]:
+def repeat_randomly(count: int, *actions: Callable[[], Any]) -> Callable[[], list[Any]]:
     """Return what does one of these, drawn by chance, so many times."""
 
     def run() -> list[Any]:
-        drawn = random.Random(count)
-        with no_violations():
-            return [drawn.choice(works)() for _ in range(count)]
+        rng = random.Random(count)
+        with assert_no_integrity_errors():
+            return [rng.choice(actions)() for _ in range(count)]
 
     return run
 
 
-def a_task() -> Any:
+def choose_random_task() -> Any:
     chosen = random.choice((until_end, until_start))
     return chosen.using(
         on_duplicate=random.choice(("existing", "replace")),
@@ -70,44 +70,44 @@ def a_task() -> Any:
 
 
 def enqueue_one() -> list[tuple[int, bool]]:
-    result = a_task().enqueue(random.randrange(KEYS))
+    result = choose_random_task().enqueue(random.randrange(KEYS))
     return [(int(result.id), result.existing)]
 
 
-def enqueue_some() -> list[tuple[int, bool]]:
-    results = a_task().enqueue_many([(random.randrange(KEYS), number) for number in range(5)])
+def enqueue_batch() -> list[tuple[int, bool]]:
+    results = choose_random_task().enqueue_many([(random.randrange(KEYS), number) for number in range(5)])
     return [(int(result.id), result.existing) for result in results]
 
 
-def work_on_some() -> None:
+def process_jobs_randomly() -> None:
     """Claim, and end in one of the ways in which a worker can; or die."""
     for lease in claim.claim(worker="A", limit=2):
-        way = random.randrange(5)
-        if way == 0:
+        choice = random.randrange(5)
+        if choice == 0:
             consumer.complete(lease)
-        elif way == 1:
+        elif choice == 1:
             consumer.fail(lease, ValueError(), delay=timedelta(0))
-        elif way == 2:
+        elif choice == 2:
             consumer.fail(lease, ValueError(), delay=None)
-        elif way == 3:
+        elif choice == 3:
             consumer.release(lease)
         else:
             Job.objects.held_by(lease).update(lease_until=lease.started_at)
 
 
-def keep_up() -> None:
+def run_maintenance() -> None:
     promote.promote()
     expire.finalize_exhausted_jobs()
     for lease in claim.reclaim(worker="B"):
         consumer.complete(lease)
 
 
-def operate_on_some() -> None:
-    ended = Job.objects.filter(state__in=(State.DONE, State.FAILED, State.CANCELLED))
+def run_random_operation() -> None:
+    finished_jobs = Job.objects.filter(state__in=(State.DONE, State.FAILED, State.CANCELLED))
     random.choice(
         (
-            lambda: operations.retry_many(ended),
-            lambda: [operations.retry(job) for job in ended.order_by("?")[:2]],
+            lambda: operations.retry_many(finished_jobs),
+            lambda: [operations.retry(job) for job in finished_jobs.order_by("?")[:2]],
             lambda: operations.run_now_many(Job.objects.all()),
             lambda: operations.reschedule_many(Job.objects.all(), timedelta(milliseconds=5)),
             lambda: operations.revoke_lease_many(Job.objects.all()),
@@ -117,15 +117,15 @@ def operate_on_some() -> None:
 
 
 @pytest.mark.slow
-def test_whatever_happens_at_once_no_unique_key_is_violated_and_every_job_is_somebodys() -> None:
+def test_random_concurrent_operations_never_violate_unique_keys() -> None:
     """Reports 36, 37, 95, 96 and 97."""
     replies = at_once(
-        repeated(70, enqueue_one, enqueue_some),
-        repeated(71, enqueue_one, enqueue_some),
-        repeated(72, work_on_some),
-        repeated(73, work_on_some, keep_up),
-        repeated(30, operate_on_some),
-        repeated(31, operate_on_some),
+        repeat_randomly(70, enqueue_one, enqueue_batch),
+        repeat_randomly(71, enqueue_one, enqueue_batch),
+        repeat_randomly(72, process_jobs_randomly),
+        repeat_randomly(73, process_jobs_randomly, run_maintenance),
+        repeat_randomly(30, run_random_operation),
+        repeat_randomly(31, run_random_operation),
     )
     enqueued = [each for thread in replies[:2] for results in thread for each in results]
     new = [job_id for job_id, existing in enqueued if not existing]
@@ -137,22 +137,22 @@ def test_whatever_happens_at_once_no_unique_key_is_violated_and_every_job_is_som
 
 
 @pytest.mark.parametrize("on_duplicate", ["existing", "replace"])
-def test_many_batches_with_the_same_keys_in_another_order_do_not_wait_for_each_other_for_ever(
+def test_bulk_enqueues_with_keys_in_opposite_order_do_not_deadlock(
     on_duplicate: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bulk, "MAX_BATCH_JOBS", 5)
-    many = until_end.using(on_duplicate=on_duplicate)
-    for turn in range(5):
-        keys = [1000 * turn + number for number in range(60)]
+    unique_task = until_end.using(on_duplicate=on_duplicate)
+    for round_number in range(5):
+        keys = [1000 * round_number + number for number in range(60)]
         one, other = at_once(
-            lambda keys=keys: list(many.enqueue_many(keys).ids),
-            lambda keys=keys: list(many.enqueue_many(keys[::-1]).ids),
+            lambda keys=keys: list(unique_task.enqueue_many(keys).ids),
+            lambda keys=keys: list(unique_task.enqueue_many(keys[::-1]).ids),
         )
         assert one == other[::-1]
     assert Job.objects.count() == 300
 
 
-def test_a_duplicate_waits_for_a_retry_that_is_not_committed_and_gets_its_job() -> None:
+def test_duplicate_waits_for_uncommitted_retry_and_returns_existing_job() -> None:
     job_id = int(until_end.enqueue(1).id)
     assert operations.cancel(job_id)
     with transaction.atomic():
@@ -164,7 +164,7 @@ def test_a_duplicate_waits_for_a_retry_that_is_not_committed_and_gets_its_job() 
     assert Job.objects.count() == 1
 
 
-def test_a_duplicate_gets_a_job_of_its_own_when_the_retry_is_rolled_back() -> None:
+def test_duplicate_creates_new_job_when_retry_rolls_back() -> None:
     job_id = int(until_end.enqueue(1).id)
     assert operations.cancel(job_id)
     with transaction.atomic():
@@ -176,7 +176,7 @@ def test_a_duplicate_gets_a_job_of_its_own_when_the_retry_is_rolled_back() -> No
     assert row(job_id).state == "cancelled"
 
 
-def test_a_duplicate_that_replaces_does_not_wait_for_the_fence_of_the_running_job() -> None:
+def test_replacing_duplicate_does_not_wait_for_locked_running_job() -> None:
     first = until_end.enqueue(1)
     (lease,) = claim.claim(worker="A")
     with transaction.atomic():
@@ -185,7 +185,7 @@ def test_a_duplicate_that_replaces_does_not_wait_for_the_fence_of_the_running_jo
     assert (result.id, result.existing, result.args) == (first.id, True, [1])
 
 
-def test_calls_that_meet_expired_jobs_take_their_keys_in_order_too() -> None:
+def test_bulk_enqueue_locks_keys_of_expired_jobs_in_order() -> None:
     """Else this one would hold the second row and want the first key, and the other one the reverse."""
     until_end.using(expires=timedelta(hours=1)).enqueue(2)
     Job.objects.update(expires_at="2000-01-01T00:00Z")

@@ -28,55 +28,55 @@ def member(number: int) -> int:
     return number
 
 
-def worker_with(held: list[Lease]) -> Callable[[int], int]:
+def make_worker_step(leases: list[Lease]) -> Callable[[int], int]:
     """Return what a worker's loop does in a round: it ends its job, and looks once more after the commit.
 
     Each round counts the jobs that it has released.
     """
-    following = DependencyResolver(using="default", send=None)  # type: ignore[arg-type]  # nothing is cancelled here
+    resolver = DependencyResolver(using="default", send=None)  # type: ignore[arg-type]  # nothing is cancelled here
 
-    def exchange(endings: list[AttemptOutcome]) -> int:
-        asked = following.get_due_check(endings)
-        if asked is None:
+    def dispatch(outcomes: list[AttemptOutcome]) -> int:
+        request = resolver.get_due_check(outcomes)
+        if request is None:
             return 0
         with transaction.atomic():
-            assert len(save_outcomes(endings, using="default")) == len(endings)
-            released = unblock_dependents(asked.finished, children=asked.children, using="default")
-        following.record_result(asked, released)
+            assert len(save_outcomes(outcomes, using="default")) == len(outcomes)
+            released = unblock_dependents(request.finished, children=request.children, using="default")
+        resolver.record_result(request, released)
         return len(released.ready)
 
     def run(number: int) -> int:
-        count = exchange([AttemptOutcome.done(held[number])])
-        while following.has_pending_checks:
-            count += exchange([])
+        count = dispatch([AttemptOutcome.done(leases[number])])
+        while resolver.has_pending_checks:
+            count += dispatch([])
         return count
 
     return run
 
 
 @pytest.mark.slow
-def test_two_last_members_that_end_at_the_same_moment_release_the_next_once_a_thousand_times() -> None:
+def test_concurrent_prerequisite_completions_unblock_dependent_once() -> None:
     with transaction.atomic():
         for number in range(ROUNDS):
             group(member.s(number), member.s(number)).then(member.s(number)).enqueue()
-    held = sorted(claim.claim(worker="w", limit=2 * ROUNDS), key=lambda lease: lease.job_id)
-    assert len(held) == 2 * ROUNDS
-    replies = in_step(ROUNDS, worker_with(held[::2]), worker_with(held[1::2]))
+    leases = sorted(claim.claim(worker="w", limit=2 * ROUNDS), key=lambda lease: lease.job_id)
+    assert len(leases) == 2 * ROUNDS
+    replies = in_step(ROUNDS, make_worker_step(leases[::2]), make_worker_step(leases[1::2]))
     assert Counter(map(sum, zip(*replies, strict=True))) == {1: ROUNDS}
     assert Counter(Job.objects.values_list("state", flat=True)) == {"done": 2 * ROUNDS, "ready": ROUNDS}
 
 
 @pytest.mark.slow
-def test_a_cancel_against_the_last_end_leaves_the_next_job_cancelled_or_ready_and_never_blocked() -> None:
+def test_cancel_racing_with_last_prerequisite_cancels_dependent() -> None:
     rounds = 200
-    flows = [
+    workflows = [
         group(member.s(number), member.s(number)).then(member.s(number)).enqueue() for number in range(rounds)
     ]
-    held = {lease.job_id: lease for lease in claim.claim(worker="w", limit=2 * rounds)}
-    ends = [worker_with([held[int(flow[place].id)] for flow in flows]) for place in (0, 1)]
-    in_step(rounds, *ends, lambda number: operations.cancel(flows[number].last))
+    leases = {lease.job_id: lease for lease in claim.claim(worker="w", limit=2 * rounds)}
+    worker_steps = [make_worker_step([leases[int(workflow[index].id)] for workflow in workflows]) for index in (0, 1)]
+    in_step(rounds, *worker_steps, lambda number: operations.cancel(workflows[number].last))
     after = Counter(
-        Job.objects.filter(pk__in=[int(flow.last.id) for flow in flows]).values_list("state", flat=True)
+        Job.objects.filter(pk__in=[int(workflow.last.id) for workflow in workflows]).values_list("state", flat=True)
     )
     assert after == {"cancelled": rounds}
     assert Event.objects.filter(kind="cancel_requested").count() == rounds
