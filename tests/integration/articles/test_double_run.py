@@ -1,6 +1,7 @@
-"""The second article's story on the lab's two little tables: the double run, and what each fix mends.
+"""Reproduce the double execution from the second article, and test what each of its three fixes prevents.
 
-Workers are two sessions; the lease is moved into the past instead of waited for.
+The fixes are heartbeats, fencing tokens and idempotency keys. Each worker is a database connection that uses
+the lab's article tables. Most tests backdate the lease instead of waiting for it to expire.
 """
 
 import threading
@@ -38,7 +39,7 @@ class LeaseLost(Exception):
 
 
 class ArticleWorker:
-    """The lab's worker of that article, its steps taken one by one."""
+    """Run the SQL statements of the article's worker one step at a time."""
 
     def __init__(self, name: str, conn: psycopg.Connection) -> None:
         conn.autocommit = True
@@ -65,7 +66,7 @@ class ArticleWorker:
         return self.conn.execute(RENEW, self.args).rowcount
 
     def send_mail(self):
-        """An effect outside the worker's transaction, on a receiver that knows the key."""
+        """Simulate sending an email through a service that deduplicates by job ID."""
         return self.conn.execute(EFFECT_ONCE, self.args).rowcount
 
 
@@ -119,10 +120,7 @@ def test_lease_expiry_without_fencing_duplicates_effect(a, b):
 
 
 def test_heartbeat_keeps_long_job_on_first_attempt(a, b):
-    """A thread beats on a connection of its own while B polls; no row is ever handed over.
-
-    Reports 16 and 20.
-    """
+    """A thread renews the lease on its own connection for four lease durations while B polls."""
     assert a.claim(0.6) == (1, 1)
     started = a.conn.execute("SELECT clock_timestamp()").fetchone()[0]
     stop, renewal_counts = threading.Event(), []
@@ -155,16 +153,18 @@ def test_heartbeat_keeps_long_job_on_first_attempt(a, b):
 
 
 def test_heartbeat_alone_does_not_prevent_duplicate_after_pause(a, b):
-    """No beat goes out of a frozen process; on waking, its last look at the flag may come too soon."""
+    """A paused process cannot renew its lease. After resuming, it may finish before it detects the lost
+    lease.
+    """
     a.claim()
     expire_lease(b)
     b.claim()
-    lost = threading.Event()  # the heartbeat thread has not yet woken: not set
+    lost = threading.Event()  # Not set, because the heartbeat thread has not resumed yet.
     assert not lost.is_set()
     a.finish_unfenced()
     b.finish_unfenced()
     assert len(get_effects(a)) == 2
-    assert a.renew_lease() == 0  # it would have learnt of it now
+    assert a.renew_lease() == 0  # The heartbeat detects the lost lease too late.
 
 
 def test_stale_heartbeat_updates_no_rows(a, b):
@@ -203,7 +203,7 @@ def test_token_fencing_accepts_late_completion(a):
 
 
 def test_fencing_alone_does_not_prevent_duplicate_email(a, b):
-    """The mail goes out before finish(): the receiver knows nothing of the attempt column."""
+    """The email is sent before the completion, and the mail service does not check the fencing token."""
     a.claim()
     expire_lease(b)
     b.claim()
@@ -233,7 +233,6 @@ def test_idempotency_key_per_attempt_does_not_deduplicate_effect(a, b):
 
 
 def test_consumer_api_rejects_and_records_stale_completion():
-    """The same story with Lease values: A's ending is refused and recorded, B's is the only one."""
     job_id = new_job(payload={"args": [42], "kwargs": {}})
     old = claim_one("A")
     newer = reclaimed(old, "B")
@@ -244,7 +243,6 @@ def test_consumer_api_rejects_and_records_stale_completion():
 
 
 def test_idempotency_key_is_stable_across_attempts_and_unique_per_job():
-    """Derived from the job, never from the attempt: Fix 3 through the job's context."""
     first, _ = new_jobs(2)
     leases = [claim_one("A"), claim_one("A")]
     leases.append(reclaimed(leases[0]))

@@ -1,6 +1,6 @@
-"""The first article step by step, on this package's table: the claim, the lease, the generation, the refusal.
+"""Follow the first article on the package's job table: claims, leases, generations and rejected completions.
 
-Its races stand in tests/integration/races; its plans in tests/integration/plans.
+Race conditions are tested in tests/integration/races and query plans in tests/integration/plans.
 """
 
 from datetime import timedelta
@@ -32,7 +32,7 @@ from tests.support.tools import (
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-# The article's two statements on this table: what a consumer in any other language could write.
+# The article's two statements, adapted to the job table. A consumer in any language could run them.
 ARTICLES_CLAIM = GENERATION_CLAIM.replace("lab_article_job", "django_pgqueue_job")
 ARTICLES_COMPLETION = GENERATION_COMPLETE.replace("lab_article_job", "django_pgqueue_job")
 
@@ -44,7 +44,6 @@ def database_now():
 
 
 def test_article_sql_gives_documented_results_on_job_table():
-    """2|1, 1|1, then 1|2, then 0 and 1 rows."""
     first, second = new_jobs(2)
     with session("manual-locker") as locker, connection.cursor() as cursor:
         locker.execute("SELECT id FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [first])
@@ -66,7 +65,7 @@ def test_article_sql_gives_documented_results_on_job_table():
 def test_only_new_generation_completes_reclaimed_job():
     job_id = new_job()
     old = claim_one("A")
-    assert claim.reclaim(worker="B") == []  # within the lease nobody may
+    assert claim.reclaim(worker="B") == []  # The lease has not expired yet.
 
     newer = reclaimed(old)
     assert newer.key[:2] == (job_id, 2)
@@ -88,7 +87,6 @@ def test_batch_completion_accepts_only_current_generation():
 
 
 def test_claim_updates_only_selected_rows():
-    """The join is on a primary key: one claim raises one generation by one, and touches no other row."""
     new_jobs(10)
     for claimed in range(1, 4):
         assert len(claim.claim(worker="A", limit=2)) == 2
@@ -108,7 +106,7 @@ def test_claim_sets_generation_lease_and_worker():
 
 
 def test_lease_ignores_transaction_start_time():
-    """now() is the transaction's start: a lease of 1 s would be born expired here."""
+    """now() returns the transaction's start time, so a one-second lease based on it would already be expired."""
     new_job()
     duration = timedelta(seconds=1)
     with transaction.atomic():
@@ -141,7 +139,7 @@ def test_reclaim_sees_lease_that_expired_during_transaction():
 
 
 def test_token_fencing_accepts_late_completion_if_not_reclaimed():
-    """The second article: the check compares the token, not the clock. It is the only result."""
+    """As in the second article, the check compares the fencing token and ignores the expiry time."""
     new_job()
     lease = claim_one()
     expire(lease.job_id, ago=timedelta(hours=3))
@@ -151,7 +149,7 @@ def test_token_fencing_accepts_late_completion_if_not_reclaimed():
 
 
 def test_strict_fencing_rejects_late_completion():
-    """The first article's predicate: also lease_until > clock_timestamp()."""
+    """As in the first article, the check also requires lease_until > clock_timestamp()."""
     new_job()
     lease = claim_one()._replace(fencing="strict")
     expire(lease.job_id, ago=timedelta(seconds=5))
@@ -165,7 +163,7 @@ def test_strict_fencing_rejects_late_completion():
 
 
 def test_rejected_write_is_not_retried_with_new_generation():
-    """However often the old worker asks, it asks as generation 1 and changes nothing."""
+    """Every repeated completion uses generation 1 and leaves the job unchanged."""
     new_job()
     old = claim_one("A")
     reclaimed(old)
@@ -179,7 +177,7 @@ def test_rejected_write_is_not_retried_with_new_generation():
 
 
 def pay_and_complete(lease, order):
-    """A job's business write and its completion, as the articles ask: one transaction, left if refused."""
+    """Record a payment and complete the job in one transaction. Roll back if the completion is rejected."""
     with transaction.atomic():
         Order.objects.filter(pk=order.pk).update(amount=F("amount") + 1)
         Receipt.objects.create(order=order, job_id=lease.job_id, generation=lease.generation, pdf="x.pdf")
@@ -221,7 +219,7 @@ def test_completion_and_application_writes_commit_atomically():
 
 
 def test_deferred_constraint_failure_rolls_back_completion():
-    """A constraint checked at the commit refuses the transaction: the job is still running, its owner's to fail."""
+    """The job stays running, so its worker can still record the failure."""
     job_id = new_job()
     lease = claim_one()
     with pytest.raises(Exception, match="shop_receipt_order_id"), transaction.atomic():
@@ -232,10 +230,6 @@ def test_deferred_constraint_failure_rolls_back_completion():
 
 
 def test_claim_leaves_no_open_transaction_or_row_lock():
-    """The claim commits at once and its row lock goes with it; only the lease says that the job is taken.
-
-    Report 69.
-    """
     new_job()
     claim_one()
     with session() as other:
@@ -247,9 +241,9 @@ def test_claim_leaves_no_open_transaction_or_row_lock():
 
 
 def test_claim_with_lost_reply_is_found_only_by_its_worker():
-    """The first article: do not invent a token after an uncertain commit; the table knows the owner."""
+    """After an uncertain commit, the worker reads its fencing token from the table instead of guessing it."""
     job_id = new_job()
-    claim_one("A")  # the commit succeeded, and A never heard of it
+    claim_one("A")  # The commit succeeds, but A does not receive the reply.
     params = {"known": set(), "lease": timedelta(seconds=30), "using": "default"}
     assert claim.find_orphaned_leases(worker="B", **params) == []
     (found,) = claim.find_orphaned_leases(worker="A", **params)
@@ -259,7 +253,7 @@ def test_claim_with_lost_reply_is_found_only_by_its_worker():
 
 
 def test_job_that_kills_workers_stops_at_max_attempts():
-    """Both articles: cap the claims, and let the exhausted job go somewhere."""
+    """Reclaims count as attempts, and maintenance fails the job when none are left."""
     job_id = new_job(max_attempts=3)
     claim_one("A")
     for generation in (2, 3):

@@ -1,16 +1,22 @@
-"""The app of the worker processes under test: receivers that take notes, and faults on demand.
+"""The Django app of the workers under test. It records signals and injects faults.
 
-PROCESS_FAULTS, comma-separated: `ready-query` (a query in `ready`), `receivers` and `handler` (they raise),
-`impatient` and `patient` (a statement is stuck after two seconds, or ten minutes, not twenty seconds),
-`block-lease_lost` and `block-completion_rejected` (their receivers wait for the gate `receivers`), `finished` and
-`finished-late` (a receiver of `task_finished` that takes its time, then a note), `no-children` (the system refuses
-new processes until the gate `children` opens), `slow-announcer` (every announcement takes the loop a moment),
-`no-thread-for-children` (no thread can be started for one until the gate `threads` opens), `break-pgqueue-children`
-and `break-pgqueue-job` (that thread breaks once the gate `break` is open), `no-watcher` (there is no program to start
-one with), `hasty-NAME` (that limit of a child process is one second), `no-birth` (a child process never gets through
-its start), `no-sweep` (nobody looks for limits that a crash has left, or for new ones that no hint was about),
-`quick-flushes` (what it has counted is written several times a second), `short-idle-timeout` (idle job connections
-are closed after half a second).
+PROCESS_FAULTS is a comma-separated list of these names:
+
+- `ready-query`: Run a query in `AppConfig.ready()`.
+- `receivers`, `handler`: Install signal receivers, or a log handler, that raise.
+- `impatient`, `patient`: Treat a statement as stuck after 2 or 600 seconds instead of 20.
+- `block-SIGNAL`: Block a receiver of that signal until the gate `receivers` opens.
+- `finished`, `finished-late`: Record `task_finished` in a slow receiver.
+- `no-children`: Fail to spawn child processes until the gate `children` opens.
+- `no-thread-for-children`: Fail to start a child's message thread until the gate `threads` opens.
+- `no-birth`: Hang child processes at startup.
+- `slow-announcer`: Delay every report of outcomes.
+- `break-pgqueue-children`, `break-pgqueue-job`: Crash that thread once the gate `break` opens.
+- `no-watcher`: Prevent the watchdog process from starting.
+- `hasty-NAME`: Set the process pool's timeout constant NAME to one second.
+- `no-sweep`: Disable the periodic scan for blocked jobs.
+- `quick-flushes`: Flush statistics several times a second.
+- `short-idle-timeout`: Close idle job connections after half a second.
 """
 
 import errno
@@ -56,7 +62,8 @@ class ProcessesConfig(AppConfig):
         if "runworker" in sys.argv:
             from django_pgqueue.worker import claimer
 
-            # On a busy machine a job may wait for its slot, and would be given back: a claim more, without a start.
+            # On a busy machine, a prefetched job could be released while it waits for a slot. That would add
+            # a generation that the tests do not expect.
             replace_attribute(claimer, "MAX_PREFETCH_WAIT_SECONDS", 5.0)
         if FAULTS & {"impatient", "patient"}:
             from django_pgqueue.jobs import lease

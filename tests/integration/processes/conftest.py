@@ -1,4 +1,4 @@
-"""What the tests with real workers write into."""
+"""Fixtures for tests that run real worker processes."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,21 +13,21 @@ from tests.support.stage import Stage
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[Server]:
-    """Start a server for the tests of one module, which other tests do not notice; workers reach it by TCP."""
+    """Start a dedicated PostgreSQL server that listens on TCP, for the tests of one module."""
     with throwaway_server(tcp=True) as server:
         yield server
 
 
 @pytest.fixture
 def proxy(server: Server) -> Iterator[Proxy]:
-    """Stand between workers and that server."""
+    """Start a fault-injecting TCP proxy in front of the dedicated server."""
     with Proxy(server.target(server.database)) as tcp_proxy:
         yield tcp_proxy
 
 
 @pytest.fixture
 def isolated_stage(server: Server, tmp_path: Path) -> Iterator[Stage]:
-    """Give a stage on the module's `server`, migrated and empty."""
+    """Provide a worker test harness with empty tables on the module's dedicated server."""
     server.start()
     stage = Stage(server.url, tmp_path / "stage")
     stage.sql(
@@ -42,7 +42,7 @@ def isolated_stage(server: Server, tmp_path: Path) -> Iterator[Stage]:
 
 @pytest.fixture
 def audit_table(stage: Stage) -> None:
-    """Make a table in which every start of a job leaves a row; its key refuses a second one."""
+    """Create a table that records job starts. Its primary key prevents a generation from starting twice."""
     stage.sql("DROP TABLE IF EXISTS process_audit")
     stage.sql(
         "CREATE TABLE process_audit (job_id bigint, generation bigint, pid int, PRIMARY KEY (job_id, generation))"

@@ -1,4 +1,4 @@
-"""Tasks that are steps of flows, and those that enqueue them."""
+"""Tasks that are workflow steps or that enqueue workflows."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ def hang_first(context: JobContext) -> str:
 
 @task(takes_context=True)
 def collect(context: JobContext, flow: int = 0) -> int:
-    """Note the results of the steps before, and return how many there are."""
+    """Record the results of the previous steps and return their count."""
     note("collected", job=context.job_id, flow=flow, results=context.results)
     return len(context.results)
 
 
 @task
 def enqueue_wide(width: int) -> None:
-    """Enqueue one job that many wait for, and one that waits for them all."""
+    """Enqueue a workflow that fans out from one job to `width` jobs and back in to one."""
     chain(member.s(-1), group(*(member.s(number) for number in range(width))), collect.s()).enqueue()
 
 

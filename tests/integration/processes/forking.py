@@ -1,6 +1,7 @@
-"""Starts workers by forking a process that has Django loaded: `manage.py runworker FLAGS` without its half second.
+"""Start workers by forking a process that has loaded Django, which saves about half a second per worker.
 
-Each line read is a request: `start LOG FLAGS…` answers the process id, `wait PID` its exit code.
+Each line on stdin is a request. `start LOG FLAGS…` prints the process ID, and `wait PID` prints the exit
+code.
 """
 
 import os
@@ -13,7 +14,7 @@ from django.db import connections
 
 def main() -> None:
     django.setup()
-    load_command_class("django_pgqueue", "runworker")  # once, for every fork
+    load_command_class("django_pgqueue", "runworker")  # Import once, before forking.
     assert not any(connection.connection for connection in connections.all())
     for line in sys.stdin:
         command, *args = line.split()

@@ -1,4 +1,8 @@
-"""What jobs tell the test, and the test tells jobs: files, which work whatever becomes of the database."""
+"""File-based communication between jobs and tests, which also works during a database outage.
+
+A job appends *notes* (JSON lines) for the test to read. It can block on a *gate*, which the test opens by
+creating a file.
+"""
 
 import json
 import os
@@ -11,16 +15,18 @@ FILES = Path(os.environ.get("PROCESS_FILES", "/nonexistent"))
 
 
 def note(what: str, *, job: int | None = None, **facts: Any) -> None:
-    """Append one line; one write, so that notes of several processes do not mix."""
+    """Append a JSON record for the test. A single write keeps records of different processes from
+    interleaving.
+    """
     line = json.dumps({"what": what, "job": job, "pid": os.getpid(), "at": time.monotonic(), **facts})
     with (FILES / "notes").open("a") as notes:
         notes.write(line + "\n")
 
 
 def wait_for_gate(name: str, seconds: float = 60) -> None:
-    """Return once the test has opened the gate."""
+    """Block until the test creates the named gate file. Raise TimeoutError after `seconds`."""
     deadline = time.monotonic() + seconds
     while not (FILES / f"gate-{name}").exists():
         if time.monotonic() > deadline:
-            raise TimeoutError(f"nobody opened the gate {name}")
+            raise TimeoutError(f"Timed out waiting for the test to open gate {name}")
         threading.Event().wait(0.02)

@@ -1,7 +1,8 @@
-"""Settings of the worker processes under test: the shop's databases and tasks, without the shop.
+"""Settings of the workers under test: the test project's DATABASES and TASKS, without the shop app.
 
-PROCESS_SETTINGS, a JSON object, changes what a test is about: `database` (of DATABASES), `options` (of its
-OPTIONS), `tasks` (OPTIONS of TASKS; durations in seconds), `isolation` (name of a psycopg IsolationLevel).
+PROCESS_SETTINGS is a JSON object of overrides. Its keys are `database` (each DATABASES entry), `options` (the
+database OPTIONS), `tasks` (the TASKS OPTIONS, with durations in seconds) and `isolation` (the name of a
+psycopg IsolationLevel).
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Tasks that the workers under test run. Each does one thing to the worker that runs it."""
+"""Tasks for the workers under test. Each exercises one behaviour or failure mode."""
 
 import asyncio
 import contextvars
@@ -35,7 +35,7 @@ def noop() -> None:
 
 @task(takes_context=True)
 def mark(context: JobContext, text: str = "") -> int:
-    """Note that the job ran."""
+    """Record that the job ran and return its generation."""
     note("ran", job=context.job_id, generation=context.generation, text=text)
     return context.generation
 
@@ -97,7 +97,7 @@ async def block_the_loop(context: JobContext, seconds: float) -> None:
 
 @task(takes_context=True)
 def kill_own_process(context: JobContext) -> None:
-    """Take the worker down, as the out-of-memory killer would."""
+    """Kill the current process with SIGKILL, as the OOM killer would."""
     note("started", job=context.job_id, generation=context.generation)
     os.kill(os.getpid(), signal.SIGKILL)
     threading.Event().wait(10)
@@ -112,7 +112,7 @@ async def anap(context: JobContext, seconds: float) -> None:
 
 @task(takes_context=True)
 def tidy_up_when_stopping(context: JobContext) -> str:
-    """End early once the worker is shutting down."""
+    """Return early when the worker begins a graceful shutdown."""
     note("started", job=context.job_id, generation=context.generation)
     deadline = time.monotonic() + 30
     while not context.should_stop and time.monotonic() < deadline:
@@ -121,8 +121,8 @@ def tidy_up_when_stopping(context: JobContext) -> str:
 
 
 @task(takes_context=True)
-def note_its_timeout(context: JobContext) -> None:
-    """Run until the time limit ends it."""
+def record_timeout(context: JobContext) -> None:
+    """Block until JobTimeout is raised, and record the timeout."""
     note("started", job=context.job_id, generation=context.generation)
     try:
         wait_for_gate("never", seconds=60)
@@ -133,21 +133,21 @@ def note_its_timeout(context: JobContext) -> None:
 
 @task(takes_context=True)
 def snooze_once(context: JobContext) -> None:
-    """Give the first attempt back."""
+    """Snooze in the first generation and succeed in the next."""
     if context.generation == 1:
         raise Snooze(timedelta(0))
 
 
 @task()
 def enqueue_more(depth: int) -> None:
-    """Enqueue a job that enqueues a job …"""
+    """Enqueue this task recursively, `depth` times."""
     if depth > 0:
         enqueue_more.using(queue_name="chain").enqueue(depth - 1)
 
 
 @task(takes_context=True)
 def audit(context: JobContext) -> None:
-    """Write one row; a second start of the same generation breaks the table's key."""
+    """Insert an audit row. Starting the same generation twice violates the primary key."""
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO process_audit (job_id, generation, pid) VALUES (%s, %s, %s)",
@@ -159,7 +159,7 @@ def audit(context: JobContext) -> None:
 
 
 def backend_pid(alias: str = "default") -> int:
-    """Return the process of the thread's session."""
+    """Return the PostgreSQL backend PID of the current thread's connection."""
     with connections[alias].cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
         return cursor.fetchone()[0]
@@ -167,7 +167,7 @@ def backend_pid(alias: str = "default") -> int:
 
 @task(takes_context=True, backoff=FAST_BACKOFF)
 def ask(context: JobContext, gate: str = "") -> int:
-    """Use the connection; with a gate, again after it has opened."""
+    """Query the backend PID. If a gate is given, query again after it opens."""
     pid = backend_pid()
     if gate:
         note("asked", job=context.job_id, generation=context.generation)
@@ -178,7 +178,7 @@ def ask(context: JobContext, gate: str = "") -> int:
 
 @task()
 def touch_two_databases() -> list[int]:
-    """Use both aliases."""
+    """Return the backend PIDs of both database aliases."""
     return [backend_pid("default"), backend_pid("other")]
 
 
@@ -201,7 +201,7 @@ def write_slowly(context: JobContext, gate: str) -> None:
         wait_for_gate(gate)
 
 
-# Damage
+# Broken connections
 
 
 class Deliberate(Exception):
@@ -210,7 +210,7 @@ class Deliberate(Exception):
 
 @task(backoff=FAST_BACKOFF)
 def damage(how: str) -> str:
-    """Leave the thread's connection in some unusual state."""
+    """Leave the thread's connection in the abnormal state that `how` describes."""
     cursor = connection.cursor()
     cursor.execute("SELECT 1")
     match how:
@@ -268,9 +268,10 @@ def damage(how: str) -> str:
 
 @task(takes_context=True)
 def check_health(context: JobContext) -> str:
-    """Show that the thread's connection is as good as new."""
+    """Return "healthy" if the thread's connection is usable and in autocommit mode."""
     with connection.cursor() as cursor:
-        cursor.execute("CREATE TEMP TABLE probe (x int) ON COMMIT DROP")  # gone at once: autocommit is on
+        # Dropped immediately in autocommit mode.
+        cursor.execute("CREATE TEMP TABLE probe (x int) ON COMMIT DROP")
         cursor.execute("SELECT to_regclass('pg_temp.probe')")
         gone = cursor.fetchone()[0] is None
         with transaction.atomic():
@@ -278,11 +279,11 @@ def check_health(context: JobContext) -> str:
     return "healthy" if gone and connection.get_autocommit() else "damaged"
 
 
-# Endings
+# Unusual exceptions and return values
 
 
 class Bare(BaseException):
-    """No Exception."""
+    """An exception that `except Exception` does not catch."""
 
 
 class Unprintable(Exception):
@@ -294,7 +295,7 @@ class Unprintable(Exception):
 
 @task()
 def leave_with(how: str) -> Any:
-    """End in an unusual way."""
+    """Raise the unusual exception, or return the invalid result, that `how` selects."""
     match how:
         case "exit":
             raise SystemExit(3)
@@ -331,7 +332,7 @@ def leave_with(how: str) -> Any:
 
 @task()
 async def aleave_with(how: str) -> None:
-    """End an async task in an unusual way."""
+    """Raise the BaseException that `how` selects from an async task."""
     match how:
         case "cancelled":
             raise asyncio.CancelledError
@@ -353,10 +354,10 @@ def one_argument(only: int) -> int:
 
 
 def no_task() -> None:
-    """Be no task."""
+    """Do nothing. This function is deliberately not decorated with @task."""
 
 
-# Leftovers
+# State that could leak between jobs
 
 TENANT: contextvars.ContextVar[str] = contextvars.ContextVar("tenant", default="none")
 
@@ -402,20 +403,20 @@ def _change_environment(how: str) -> None:
 
 @task()
 def report_traces() -> dict[str, str]:
-    """Return what a job can see of its surroundings."""
+    """Return the thread-local state and connection settings that the job sees."""
     return _read_environment()
 
 
 @task()
-def leave_traces(how: str) -> dict[str, str]:
-    """Change the surroundings and leave them so."""
+def change_environment(how: str) -> dict[str, str]:
+    """Change thread-local state and connection settings without restoring them."""
     _change_environment(how)
     return {}
 
 
 @task()
-async def aleave_traces(how: str) -> dict[str, str]:
-    """Do the same in an async task."""
+async def achange_environment(how: str) -> dict[str, str]:
+    """Change thread-local state and connection settings from an async task."""
     from asgiref.sync import sync_to_async
 
     await sync_to_async(_change_environment)(how)
@@ -425,7 +426,7 @@ async def aleave_traces(how: str) -> dict[str, str]:
 
 @task(takes_context=True)
 def commit_and_close(context: JobContext, gate: str) -> None:
-    """Commit several transactions, close the connection, and run on."""
+    """Commit several transactions, close the connection, and wait for the gate."""
     for _ in range(3):
         with transaction.atomic():
             backend_pid()
@@ -444,7 +445,7 @@ async def atouch_two_databases() -> list[int]:
 
 @task(takes_context=True)
 def complete_behind_gate(context: JobContext, gate: str) -> None:
-    """End the job by its own block, after its fence was granted and the gate has opened."""
+    """Run a fence() block, wait for the gate, and then complete the job with complete()."""
     note("started in complete()", job=context.job_id, generation=context.generation)
     with context.fence():
         pass
@@ -454,27 +455,27 @@ def complete_behind_gate(context: JobContext, gate: str) -> None:
 
 
 @task(takes_context=True)
-def complete_at_once(context: JobContext) -> None:
-    """End the job by its own block."""
+def complete_in_block(context: JobContext) -> None:
+    """Complete the job with context.complete()."""
     with context.complete(result="by its own block"):
         note("in complete()", job=context.job_id, generation=context.generation)
 
 
 @task(takes_context=True)
-async def acomplete_at_once(context: JobContext) -> None:
-    """End the job by its own block, asynchronously."""
+async def acomplete_in_block(context: JobContext) -> None:
+    """Complete the job with context.complete() from an async task."""
     async with context.complete(result="by its own block"):
         note("in complete()", job=context.job_id, generation=context.generation)
 
 
 @task(takes_context=True, transactional=True)
 def transactional_note(context: JobContext) -> None:
-    """Be one transaction with the completion."""
+    """Record the run from a task that shares a transaction with its completion."""
     note("in complete()", job=context.job_id, generation=context.generation)
 
 
 @task(takes_context=True, backoff=FAST_BACKOFF)
-def note_under_a_fence(context: JobContext) -> None:
+def insert_in_fence(context: JobContext) -> None:
     """Write a row under a fence, in the first generation only."""
     if context.generation == 1:
         with context.fence(), connection.cursor() as cursor:
@@ -490,21 +491,21 @@ def turn_autocommit_off(context: JobContext, how: str) -> None:
 
 
 @task()
-def ask_a_locked_table(alias: str = "default") -> None:
-    """Wait for a table that somebody else has locked."""
+def query_locked_table(alias: str = "default") -> None:
+    """Query a table that the test has locked."""
     with connections[alias].cursor() as cursor:
         cursor.execute("SELECT count(*) FROM locked_by_others")
 
 
 @task()
-async def aask_a_locked_table(alias: str = "default") -> None:
-    """Do the same on a thread of the coroutine's own."""
-    await sync_to_async(ask_a_locked_table.func)(alias)
+async def aquery_locked_table(alias: str = "default") -> None:
+    """Query the locked table through sync_to_async()."""
+    await sync_to_async(query_locked_table.func)(alias)
 
 
 @task()
-async def open_a_session_too_late() -> None:
-    """Go on after the time limit, and only then use the database, for long."""
+async def query_after_timeout() -> None:
+    """Start a long query after the job's timeout has expired."""
 
     def work() -> None:
         threading.Event().wait(1.5)
@@ -515,15 +516,15 @@ async def open_a_session_too_late() -> None:
 
 
 @task()
-def insert_plainly() -> None:
-    """Write a row without any transaction of one's own."""
+def insert_row() -> None:
+    """Insert a row without an explicit transaction."""
     with connection.cursor() as cursor:
         cursor.execute("INSERT INTO plain_rows VALUES (1)")
 
 
 @task(takes_context=True)
-def hold_the_interpreter(context: JobContext, how: str, seconds: int = 60) -> int:
-    """Let no other thread of the process run, in a C call that burns the processor or one that sleeps."""
+def hold_gil(context: JobContext, how: str, seconds: int = 60) -> int:
+    """Hold the GIL in a C call that is either CPU-bound ("match") or sleeping ("sleep")."""
     note("started", job=context.job_id, generation=context.generation)
     if how == "match":
         re.match(r"(a+)+$", "a" * 40 + "b")
@@ -534,7 +535,7 @@ def hold_the_interpreter(context: JobContext, how: str, seconds: int = 60) -> in
 
 @task(takes_context=True)
 def return_behind_gate(context: JobContext, gate: str, size: int) -> str:
-    """Return so many characters once the gate is open; in a later generation nothing."""
+    """Return `size` characters after the gate opens. Later generations return an empty string."""
     note("started", job=context.job_id, generation=context.generation, pid=os.getpid())
     if context.generation > 1:
         return ""
@@ -544,7 +545,7 @@ def return_behind_gate(context: JobContext, gate: str, size: int) -> str:
 
 
 class FailsToUnpickle:
-    """What cannot be read anywhere else."""
+    """An object that can be pickled but raises when it is unpickled."""
 
     def __reduce__(self) -> Any:
         return _fail_unpickling, ()
@@ -556,7 +557,7 @@ def _fail_unpickling() -> None:
 
 @task(takes_context=True)
 def say_to_the_parent(context: JobContext, what: str) -> None:
-    """Write into the line between this process and its parent, and go on if `what` says so."""
+    """Send an invalid message to the parent process. Then block, unless `what` is "and go on"."""
     if context.generation > 1:
         return
     (child,) = [each for each in gc.get_objects() if type(each) is ChildJobRunner]
@@ -571,7 +572,7 @@ def say_to_the_parent(context: JobContext, what: str) -> None:
 
 @task(takes_context=True)
 def break_the_ear_of_the_child(context: JobContext) -> None:
-    """Let the thread that hears the parent meet something that it does not know."""
+    """Make the child process raise when it handles the next message from its parent."""
     if context.generation == 1:
         (child,) = [each for each in gc.get_objects() if type(each) is ChildJobRunner]
         replace_attribute(child, "_handle_message", lambda message: 1 / 0)
@@ -580,7 +581,7 @@ def break_the_ear_of_the_child(context: JobContext) -> None:
 
 @task(takes_context=True)
 def complete_and_linger(context: JobContext, gate: str) -> None:
-    """End the job itself, and go on until the gate opens."""
+    """Complete the job with context.complete(), then keep running until the gate opens."""
     with context.complete():
         pass
     note("completed", job=context.job_id, generation=context.generation)
@@ -593,14 +594,14 @@ def get_fenced_block(context: JobContext, how: str) -> Any:
 
 @task(takes_context=True, backoff=FAST_BACKOFF)
 def insert_under_a_block(context: JobContext, how: str, table: str) -> None:
-    """Write a row in a transaction of the job's own."""
+    """Insert a row inside a fence() or complete() block."""
     with get_fenced_block(context, how), connection.cursor() as cursor:
         cursor.execute(f"INSERT INTO {table} VALUES (1)")
 
 
 @task(takes_context=True, backoff=FAST_BACKOFF)
 def work_after_the_commit(context: JobContext, how: str, seconds: float) -> None:
-    """Let the database work in a callback of the commit."""
+    """Run a slow query in an on_commit() callback."""
 
     def work() -> None:
         with connection.cursor() as cursor:
@@ -613,7 +614,7 @@ def work_after_the_commit(context: JobContext, how: str, seconds: float) -> None
 
 @task(takes_context=True)
 def hang_after_the_commit(context: JobContext, how: str, gate: str) -> None:
-    """Wait in a callback of the commit, as for a service that does not answer."""
+    """Block in an on_commit() callback, as if calling an unresponsive service."""
 
     def hang() -> None:
         note("committed", job=context.job_id)
@@ -625,7 +626,7 @@ def hang_after_the_commit(context: JobContext, how: str, gate: str) -> None:
 
 @task(takes_context=True, max_attempts=3)
 def outlast_the_lease_in_a_block(context: JobContext, how: str, gate: str, last_gate: str) -> None:
-    """Hold the job's own row until the gate opens, and go on until the other one does."""
+    """Stay in a fenced block, which locks the job's row, until `gate` opens. Then wait for `last_gate`."""
     with get_fenced_block(context, how):
         note("in the block", job=context.job_id, generation=context.generation)
         wait_for_gate(gate)
@@ -635,7 +636,7 @@ def outlast_the_lease_in_a_block(context: JobContext, how: str, gate: str, last_
 
 @task(transactional=True, max_attempts=1)
 def count_up() -> None:
-    """Read a number and write the next one, which only one of several transactions can do at a time."""
+    """Increment a counter with a read and a write, so that concurrent serializable transactions conflict."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT n FROM counted")
         (number,) = cursor.fetchone()
@@ -647,22 +648,22 @@ _leaked: list[bytes] = []
 
 @task()
 def leak(megabytes: int = 100) -> int:
-    """Leave the process with so much more memory, and return its id."""
+    """Leak the given amount of memory and return the process ID."""
     _leaked.append(b"x" * (megabytes << 20))
     return os.getpid()
 
 
 @task()
 def read(statement: str) -> list[int]:
-    """Return how many columns its rows have, and in which process that was."""
+    """Execute the statement and return its column count and the process ID."""
     with connection.cursor() as cursor:
         cursor.execute(statement)
         return [len(cursor.description), os.getpid()]
 
 
 @task(takes_context=True, max_attempts=10)
-def take_a_place(context: JobContext, places: int, seconds: float = 0.0, gate: str = "") -> None:
-    """Hold one of so many places, each an advisory lock, for a while or until the gate opens."""
+def hold_advisory_lock(context: JobContext, places: int, seconds: float = 0.0, gate: str = "") -> None:
+    """Hold one of `places` advisory locks while running. Record "too many" if none is free."""
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT n FROM generate_series(1, %s) AS n WHERE pg_try_advisory_lock(5000, n) LIMIT 1", [places]
@@ -679,7 +680,7 @@ def take_a_place(context: JobContext, places: int, seconds: float = 0.0, gate: s
 
 @task(takes_context=True)
 def report(context: JobContext, gate: str) -> None:
-    """Say how far it is, run until the gate opens, and say so again."""
+    """Report progress before and after waiting for the gate."""
     context.progress(0.4, "rows read")
     wait_for_gate(gate)
     context.progress(1, "all read")
@@ -687,7 +688,7 @@ def report(context: JobContext, gate: str) -> None:
 
 @task(takes_context=True)
 async def areport(context: JobContext, gate: str) -> None:
-    """Do the same as a coroutine."""
+    """Report progress before and after waiting for the gate, from an async task."""
     context.progress(0.4, "rows read")
     while True:
         await asyncio.sleep(0.02)

@@ -1,4 +1,4 @@
-"""A job's own commit, and what it does after that: neither is cut while it works, nor keeps its slot for ever."""
+"""Slow commits and on_commit() callbacks are not treated as stuck, but the job's timeout still applies."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ import pytest
 from tests.support.stage import Stage
 
 BLOCKS = ["complete", "fence"]
-SLOW_QUERY_SECONDS = 5.0  # more than a stuck statement of an impatient worker may take
+SLOW_QUERY_SECONDS = 5.0  # Longer than the stuck-statement threshold of the "impatient" fault.
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("block", BLOCKS)
 def test_slow_commit_is_not_interrupted_while_server_is_active(stage: Stage, block: str) -> None:
-    """As when it checks the foreign keys of a large import."""
+    """A commit can be slow when it checks the deferred foreign keys of a large import."""
     stage.sql("DROP TABLE IF EXISTS checked_late")
     stage.sql("CREATE TABLE checked_late (n int)")
     stage.sql(
@@ -34,7 +34,7 @@ def test_slow_commit_is_not_interrupted_while_server_is_active(stage: Stage, blo
 
 @pytest.mark.slow
 def test_child_killed_by_timeout_during_commit_does_not_fail_job(stage: Stage) -> None:
-    """The server goes on with the commit, and the job is done."""
+    """PostgreSQL finishes the commit, so the job is done."""
     stage.sql("DROP TABLE IF EXISTS checked_late")
     stage.sql("CREATE TABLE checked_late (n int)")
     stage.sql(
@@ -49,7 +49,7 @@ def test_child_killed_by_timeout_during_commit_does_not_fail_job(stage: Stage) -
     worker = stage.worker(*flags, settings={"tasks": {"TIMEOUT": 1}})
     job = stage.enqueue("insert_under_a_block", "complete", "checked_late", max_attempts=1)
     stage.wait_state(job, "done", seconds=60)
-    hung = stage.enqueue("hold", "never", max_attempts=1)  # and one that has failed for it is said to have
+    hung = stage.enqueue("hold", "never", max_attempts=1)  # A real timeout failure is still logged.
     stage.wait_state(hung, "failed", seconds=60)
     worker.wait_for(lambda: f"Job {hung} " in worker.output, what="the failure is logged")
     assert "Killed a child process because job" in worker.output

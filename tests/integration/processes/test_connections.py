@@ -1,4 +1,4 @@
-"""The worker's connections: how many, which, for how long, and what happens when they die."""
+"""The number and lifetime of a worker's database connections, and recovery when they are lost."""
 
 import threading
 import time
@@ -8,16 +8,14 @@ import pytest
 from tests.support.stage import Stage, Worker
 
 ROLES = ("loop", "heartbeat", "maintenance", "job")
-TEST_DATABASES_FILTER = "datname IN (current_database(), current_database() || '_other')"  # not those of another run
+# Excludes other test runs.
+TEST_DATABASES_FILTER = "datname IN (current_database(), current_database() || '_other')"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("checks", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_terminated_connection_is_not_reused(stage: Stage, checks: bool) -> None:
-    """The job thread's session is ended between two jobs, and during one; three rounds for each CONN_MAX_AGE.
-
-    Report 57.
-    """
+    """Terminate the job connection between jobs and during a job, three times for each CONN_MAX_AGE."""
     workers = {}
     for age in (0, 60, None):
         settings = {"database": {"CONN_MAX_AGE": age, "CONN_HEALTH_CHECKS": checks}}
@@ -45,7 +43,6 @@ def test_terminated_connection_is_not_reused(stage: Stage, checks: bool) -> None
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.parametrize("age", [0, None])
 def test_connections_are_bounded_and_have_application_names(stage: Stage, age: int | None) -> None:
-    """Report 63."""
     worker = stage.worker("--concurrency", "8", settings={"database": {"CONN_MAX_AGE": age}})
     stage.enqueue_many("touch_two_databases", 270)
     stage.enqueue_many("atouch_two_databases", 30)
@@ -64,7 +61,7 @@ def test_connections_are_bounded_and_have_application_names(stage: Stage, age: i
     names = {row["application_name"].split()[2] for row in stage.sessions(worker)}
     assert names <= set(ROLES)
     assert {"loop", "heartbeat", "maintenance"} <= names
-    # Nothing of the worker's is anonymous: what is left are the test's own sessions.
+    # Every worker connection has an application name. The remaining connections belong to the test.
     unexpected_connections = stage.sql(
         f"SELECT application_name FROM pg_stat_activity WHERE {TEST_DATABASES_FILTER}"
         " AND application_name NOT LIKE 'pgqueue %' AND application_name NOT IN ('the test', '')"
@@ -79,7 +76,6 @@ def test_connections_are_bounded_and_have_application_names(stage: Stage, age: i
 
 
 def test_exhausted_connection_pool_does_not_block_heartbeat(stage: Stage) -> None:
-    """Report 64."""
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 4}}}
     worker = stage.worker("--concurrency", "8", settings=settings)
     held = [stage.enqueue("ask", "end") for _ in range(4)]  # these take the whole pool
@@ -97,7 +93,7 @@ def test_exhausted_connection_pool_does_not_block_heartbeat(stage: Stage) -> Non
 
 
 def test_default_connection_pool_size_matches_concurrency(stage: Stage) -> None:
-    """`"pool": True` means four for everybody else."""
+    """Outside a worker, `"pool": True` creates a pool of four connections."""
     stage.worker("--concurrency", "8", settings={"database": {"CONN_MAX_AGE": 0}, "options": {"pool": True}})
     jobs = [stage.enqueue("ask", "end") for _ in range(8)]
     for job in jobs:
@@ -115,7 +111,7 @@ def test_connection_pool_timeout_releases_job_without_using_attempt(stage: Stage
     holding_job = stage.enqueue("ask", "end")
     stage.wait_note("asked", holding_job)
     waiting_job = stage.enqueue("ask", max_attempts=1)
-    stage.wait(lambda: len(stage.events(waiting_job)) >= 2, lambda: f"it is given back again\n{stage.logs()}")
+    stage.wait(lambda: len(stage.events(waiting_job)) >= 2, lambda: f"the job is released twice\n{stage.logs()}")
     stage.open("end")
     row = stage.wait_state(waiting_job, "done")
     assert (row["attempts"], stage.failures(waiting_job)) == (1, [])
@@ -125,12 +121,12 @@ def test_connection_pool_timeout_releases_job_without_using_attempt(stage: Stage
 
 
 def test_job_timeout_does_not_close_connection_returned_to_pool(stage: Stage) -> None:
-    """Both threads have had the pool's only one; now one holds it, while the other is given up."""
+    """Both threads have used the pool's only connection. One is using it when the other's job times out."""
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 1}}}
     stage.worker("--concurrency", "2", "--lease", "30", settings=settings)
     first = stage.enqueue("ask", "first")
     stage.wait_note("asked", first)
-    second = stage.enqueue("ask", "second")  # on the other thread, which waits for it
+    second = stage.enqueue("ask", "second")  # Runs on the other thread and waits for the connection.
     stage.open("first")
     stage.wait_note("asked", second)
     stage.open("second")
@@ -147,7 +143,6 @@ def test_job_timeout_does_not_close_connection_returned_to_pool(stage: Stage) ->
 
 
 def test_startup_connection_is_not_shared_with_job_threads(stage: Stage) -> None:
-    """Report 65."""
     worker = stage.worker(
         "--concurrency", "4", faults="ready-query", settings={"database": {"CONN_MAX_AGE": None}}
     )
@@ -167,7 +162,6 @@ def test_startup_connection_is_not_shared_with_job_threads(stage: Stage) -> None
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 def test_queue_on_separate_database_does_not_affect_job_transaction(stage: Stage) -> None:
-    """Report 67."""
     other = stage.url.replace("?", "_other?", 1)
     stage.sql("DROP TABLE IF EXISTS process_audit")
     stage.sql("CREATE TABLE process_audit (job_id bigint, generation bigint, pid int)")
@@ -182,7 +176,7 @@ def test_queue_on_separate_database_does_not_affect_job_transaction(stage: Stage
         return (stage.job(job, url=other)["lease_until"] - before).total_seconds() > 1
 
     stage.wait(renewed, "the lease is renewed on the queue's alias")
-    for _ in range(5):  # upkeep and other jobs go on meanwhile
+    for _ in range(5):  # Maintenance and other jobs continue.
         stage.wait_state(stage.enqueue("noop", url=other), "done", url=other)
     default_database = stage.sql("SELECT current_database() AS name")[0]["name"]
     roles = {row["application_name"].split()[2] for row in stage.sessions(worker) if row["datname"] == default_database}
@@ -198,7 +192,6 @@ def test_queue_on_separate_database_does_not_affect_job_transaction(stage: Stage
 
 @pytest.mark.slow
 def test_worker_keeps_no_transaction_open_while_busy_or_idle(stage: Stage) -> None:
-    """Report 69."""
     worker = stage.worker("--lease", "1")
 
     def no_old_transaction() -> bool:
@@ -219,7 +212,10 @@ def test_worker_keeps_no_transaction_open_while_busy_or_idle(stage: Stage) -> No
 
 
 def assert_connections_bounded(stage: Stage, worker: Worker, max_connections: int, seconds: float) -> int:
-    """Look at the worker's sessions for so long: one that is being replaced may be there twice, for a moment only."""
+    """Check the worker's connection count for `seconds` and return the peak.
+
+    The count may briefly exceed the maximum while a connection is being replaced.
+    """
     deadline = time.monotonic() + seconds
     peak = 0
     while time.monotonic() < deadline:
@@ -229,7 +225,7 @@ def assert_connections_bounded(stage: Stage, worker: Worker, max_connections: in
             stage.wait(
                 lambda: len(stage.sessions(worker)) <= max_connections,
                 lambda: (
-                    f"at most {max_connections} sessions; {[row['application_name'] for row in stage.sessions(worker)]}"
+                    f"at most {max_connections} connections; {[row['application_name'] for row in stage.sessions(worker)]}"
                 ),
                 seconds=3,
             )
@@ -240,7 +236,7 @@ def assert_connections_bounded(stage: Stage, worker: Worker, max_connections: in
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
 def test_long_table_lock_does_not_leak_connections(stage: Stage, pool: str) -> None:
-    """Each stuck thread is cut and connects again; the server process that waits for the lock goes with it."""
+    """Each stuck thread reconnects, and its old backend exits instead of continuing to wait for the lock."""
     worker = stage.worker("--concurrency", "2", "--lease", "60", "--pool", pool, faults="impatient")
     held = [stage.enqueue("hold", "end") for _ in range(2)]
     for job in held:
@@ -260,7 +256,7 @@ def test_long_table_lock_does_not_leak_connections(stage: Stage, pool: str) -> N
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.parametrize("alias", ["default", pytest.param("other", marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
-@pytest.mark.parametrize("task", ["ask_a_locked_table", "aask_a_locked_table"])
+@pytest.mark.parametrize("task", ["query_locked_table", "aquery_locked_table"])
 def test_jobs_that_time_out_waiting_for_lock_do_not_leak_connections(
     stage: Stage, pool: str, task: str, alias: str
 ) -> None:
@@ -282,7 +278,7 @@ def test_jobs_that_time_out_waiting_for_lock_do_not_leak_connections(
 @pytest.mark.slow
 def test_timed_out_job_cannot_open_new_connection(stage: Stage) -> None:
     worker = stage.worker("--concurrency", "2", "--lease", "30", settings={"tasks": {"TIMEOUT": 1}})
-    jobs = [stage.enqueue("open_a_session_too_late", max_attempts=1) for _ in range(8)]
+    jobs = [stage.enqueue("query_after_timeout", max_attempts=1) for _ in range(8)]
     for job in jobs:
         stage.wait_state(job, "failed")
         assert_connections_bounded(stage, worker, len(ROLES) - 1 + 2, seconds=0.5)
@@ -301,7 +297,7 @@ def test_shutdown_is_bounded_while_job_table_is_locked(stage: Stage) -> None:
         started_at = time.monotonic()
         worker.stop()
         assert worker.wait(40) == 0, worker.output
-        assert time.monotonic() - started_at < 20 + 1  # a stuck statement alone is waited for for 20 s
+        assert time.monotonic() - started_at < 20 + 1  # The stuck-statement threshold alone is 20 seconds.
 
 
 @pytest.mark.slow
@@ -313,10 +309,10 @@ def test_connections_of_killed_worker_close_while_waiting_for_lock(
     with stage.connect() as blocker, blocker.transaction():
         blocker.execute("LOCK TABLE locked_by_others, django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
         stage.wait(
-            lambda: any(row["wait_event_type"] == "Lock" for row in stage.sessions(worker)), "it waits"
+            lambda: any(row["wait_event_type"] == "Lock" for row in stage.sessions(worker)), "the worker is blocked"
         )
         worker.kill()
-        stage.wait(lambda: not stage.sessions(worker), "its sessions are gone", seconds=10)
+        stage.wait(lambda: not stage.sessions(worker), "the worker's connections are closed", seconds=10)
 
 
 # Autocommit
@@ -328,20 +324,20 @@ POOLED = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "
 def test_pooled_connection_settings_are_reset_between_jobs(stage: Stage) -> None:
     stage.worker("--concurrency", "1", settings=POOLED)
     before = stage.wait_state(stage.enqueue("report_traces"), "done")["result"]
-    stage.wait_state(stage.enqueue("leave_traces", "set"), "done")
+    stage.wait_state(stage.enqueue("change_environment", "set"), "done")
     assert stage.wait_state(stage.enqueue("report_traces"), "done")["result"] == before
 
 
 def test_connection_is_reset_after_job_replaces_connection_object(
     stage: Stage,
 ) -> None:
-    """As the worker itself does after a commit whose reply was lost."""
+    """The worker also replaces the connection object when the reply to a commit is lost."""
     stage.sql("DROP TABLE IF EXISTS plain_rows")
     stage.sql("CREATE TABLE plain_rows (n int)")
     stage.worker("--concurrency", "1")
     for how in ("replaces its connection", "turns autocommit off"):
         stage.wait_state(stage.enqueue("damage", how), "done")
-    stage.wait_state(stage.enqueue("insert_plainly"), "done")
+    stage.wait_state(stage.enqueue("insert_row"), "done")
     assert stage.count("plain_rows") == 1
 
 
@@ -351,16 +347,16 @@ def test_connection_is_reset_after_job_replaces_connection_object(
 def test_worker_commits_when_autocommit_setting_is_off(
     stage: Stage, pool: str, pooled: bool
 ) -> None:
-    """Report 202: nothing was ever committed, and each start ran every job again."""
+    """Otherwise nothing would be committed, and every restart would run all jobs again."""
     settings = {**POOLED} if pooled else {"database": {}}
     settings["database"] = {**settings["database"], "AUTOCOMMIT": False}
     stage.sql("DROP TABLE IF EXISTS plain_rows")
     stage.sql("CREATE TABLE plain_rows (n int)")
     for _ in range(4):
-        stage.enqueue("insert_plainly")
+        stage.enqueue("insert_row")
     jobs = [
         stage.enqueue(task)
-        for task in ("mark", "complete_at_once", "acomplete_at_once", "transactional_note")
+        for task in ("mark", "complete_in_block", "acomplete_in_block", "transactional_note")
     ]
     jobs.append(stage.enqueue("tests.worker.tasks.fail", max_attempts=1))
     for _ in range(2):
@@ -382,4 +378,4 @@ def test_fenced_block_raises_if_job_disabled_autocommit(stage: Stage, how: str) 
     assert failure["exception_class"] == "builtins.RuntimeError"
     assert "autocommit is off on 'default'" in failure["message"]
     assert stage.notes("in the block") == []
-    stage.wait_state(stage.enqueue("complete_at_once"), "done")
+    stage.wait_state(stage.enqueue("complete_in_block"), "done")

@@ -1,4 +1,4 @@
-"""Many workers, many jobs, and no job twice."""
+"""Each job completes exactly once when several workers compete for a large backlog."""
 
 from collections.abc import Iterator
 
@@ -25,7 +25,7 @@ TRANSITION_LOG_SQL = """
 
 @pytest.fixture
 def transition_log(stage: Stage) -> Iterator[None]:
-    """Keep every transition of every job, as the database saw it."""
+    """Install a trigger that logs every change of a job's state or generation."""
     stage.sql("DROP TABLE IF EXISTS process_ledger")
     stage.sql("DROP FUNCTION IF EXISTS process_ledger_note CASCADE")
     with stage.connect() as session:
@@ -39,7 +39,6 @@ def transition_log(stage: Stage) -> Iterator[None]:
 @pytest.mark.slow
 @pytest.mark.usefixtures("audit_table")
 def test_every_job_starts_exactly_once_among_three_workers(stage: Stage) -> None:
-    """Report 25."""
     settings = {"database": {"CONN_MAX_AGE": None}}
     workers = [stage.worker("--lease", "30", settings=settings, wait=False) for _ in range(3)]
     stage.wait_working(*workers)
@@ -47,7 +46,8 @@ def test_every_job_starts_exactly_once_among_three_workers(stage: Stage) -> None
 
     stage.wait_all_done(3000)
 
-    # Each start has a row. A job that waited too long for a slot was given back unbegun, and has a higher generation.
+    # Count starts, not generations: a prefetched job that waits too long for a slot is released and claimed
+    # again.
     (starts,) = stage.sql("SELECT count(*) AS all, count(DISTINCT job_id) AS jobs FROM process_audit")
     assert starts == {"all": 3000, "jobs": 3000}
     assert stage.count("django_pgqueue_job", "attempts = 1") == 3000
@@ -55,7 +55,7 @@ def test_every_job_starts_exactly_once_among_three_workers(stage: Stage) -> None
     jobs_per_worker = stage.sql("SELECT count(*) AS n FROM process_audit GROUP BY pid")
     assert len(jobs_per_worker) == 3
     for worker in workers:
-        assert len(worker.output.splitlines()) == 1, worker.output  # its greeting, and no error
+        assert len(worker.output.splitlines()) == 1, worker.output  # Only the startup message.
 
 
 @pytest.mark.slow
@@ -63,7 +63,6 @@ def test_every_job_starts_exactly_once_among_three_workers(stage: Stage) -> None
 def test_strict_isolation_level_does_not_lose_or_repeat_jobs(
     stage: Stage, isolation: str
 ) -> None:
-    """Report 134."""
     workers = [stage.worker("--lease", "30", settings={"isolation": isolation}, wait=False) for _ in range(2)]
     stage.wait_working(*workers)
     stage.enqueue_many("noop", 500)
@@ -91,7 +90,7 @@ def test_serialization_conflicts_are_retried_without_using_attempts(stage: Stage
 
 
 def pause_while_running_jobs(stage: Stage, worker: Worker) -> bool:
-    """Freeze the worker in a moment in which it holds jobs; False if all were done before."""
+    """Pause the worker while it has running jobs. Return False if all jobs finish first."""
     while stage.count("django_pgqueue_job", "state <> 'done'"):
         worker.freeze()
         if count_running_jobs(stage, worker):
@@ -109,7 +108,7 @@ def count_running_jobs(stage: Stage, worker: Worker) -> int:
 def test_every_job_completes_once_despite_repeated_worker_kills(stage: Stage) -> None:
     batch_size, batches, total = 2500, 4, 0
     flags = ("--concurrency", "20", "--lease", "3")
-    victim, survivor = (stage.worker(*flags, name=name, wait=False) for name in ("doomed", "survivor"))
+    victim, survivor = (stage.worker(*flags, name=name, wait=False) for name in ("victim", "survivor"))
     lost = 0
     for kill in range(batches):
         stage.wait_working(victim, survivor)
@@ -121,20 +120,20 @@ def test_every_job_completes_once_despite_repeated_worker_kills(stage: Stage) ->
             stage.enqueue_many("noop", batch_size)
             total += batch_size
         victim.kill()
-        stage.wait(lambda worker=victim: not stage.sessions(worker), "the server has noticed")
+        stage.wait(lambda worker=victim: not stage.sessions(worker), "the killed worker's connections are closed")
         lost += count_running_jobs(stage, victim)
-        victim = stage.worker(*flags, name="doomed", wait=False)
+        victim = stage.worker(*flags, name="victim", wait=False)
     stage.wait_all_done(total)
 
     assert stage.states() == {"done": total}
-    # No job has two accepted endings, and every one has one.
+    # Every job has exactly one accepted completion.
     completions = stage.sql(
         "SELECT job_id, count(*) AS n FROM process_ledger WHERE new_state = 'done' GROUP BY job_id"
     )
     assert len(completions) == total
     assert {row["n"] for row in completions} == {1}
     assert stage.count("process_ledger", "new_state IN ('failed', 'cancelled')") == 0
-    # Every claim is one generation and one attempt; what was lost, and nothing else, was claimed again.
+    # Each claim adds one generation and one attempt. Only the killed workers' jobs were reclaimed.
     assert lost > 0
     assert stage.count("process_ledger", "new_generation NOT IN (old_generation, old_generation + 1)") == 0
     assert stage.count("process_ledger", "new_generation > old_generation") == total + lost

@@ -1,4 +1,4 @@
-"""What a job may do to its thread and its connection, and how it may end, without harming the next job."""
+"""A job that misuses its thread or connection, or raises an unusual exception, does not affect the next job."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ import pytest
 from tests.support.stage import Stage, Worker
 
 PERSISTENT_CONNECTIONS = {"database": {"CONN_MAX_AGE": None}}
-CONNECTION_MISUSES = {  # what it does: how the job itself ends
+CONNECTION_MISUSES = {  # Maps each misuse to the job's final state.
     "commits by itself": "done",
     "closes its connection": "done",
     "closes the raw connection": "done",
@@ -23,7 +23,7 @@ CONNECTION_MISUSES = {  # what it does: how the job itself ends
     "replaces its connection": "done",
     "is ended by the server": "failed",
 }
-EXPECTED_EXCEPTIONS = {  # how the job leaves: what is recorded
+EXPECTED_EXCEPTIONS = {  # Maps the task's argument to the recorded exception class.
     "exit": "builtins.SystemExit",
     "interrupt": "builtins.KeyboardInterrupt",
     "generator exit": "builtins.GeneratorExit",
@@ -48,13 +48,12 @@ EXPECTED_ASYNC_EXCEPTIONS = {
 
 
 def stop_gracefully(worker: Worker) -> None:
-    """A real signal is still honoured."""
+    """Check that the worker still shuts down cleanly on a signal."""
     worker.stop()
     assert worker.wait() == 0, worker.output
 
 
 def test_next_job_gets_healthy_connection_after_misuse(stage: Stage) -> None:
-    """Reports 24 and 35."""
     jobs: dict[str, tuple[int, int]] = {}
     for how in CONNECTION_MISUSES:
         jobs[how] = stage.enqueue("damage", how, max_attempts=2), stage.enqueue("check_health")
@@ -73,7 +72,6 @@ def test_next_job_gets_healthy_connection_after_misuse(stage: Stage) -> None:
 
 
 def test_unusual_exceptions_and_results_fail_job_but_not_worker(stage: Stage) -> None:
-    """Reports 29, 34, 39 and 154."""
     jobs = {("leave_with", how): stage.enqueue("leave_with", how, max_attempts=1) for how in EXPECTED_EXCEPTIONS}
     jobs |= {("aleave_with", how): stage.enqueue("aleave_with", how, max_attempts=1) for how in EXPECTED_ASYNC_EXCEPTIONS}
     last = stage.enqueue("noop", priority=-1)
@@ -83,7 +81,7 @@ def test_unusual_exceptions_and_results_fail_job_but_not_worker(stage: Stage) ->
     recorded = {}
     for key, job in jobs.items():
         stage.wait_state(job, "failed")
-        # The generation may be a later one: a job that waited for a slot may have been given back first.
+        # Ignore the generation, because a prefetched job may have been released and claimed again.
         recorded[key] = [(kind, name) for _, kind, name in stage.failures(job)]
         state, _, attempts = stage.brief(job)
         assert (state, attempts) == ("failed", 1)
@@ -98,7 +96,7 @@ def test_unusual_exceptions_and_results_fail_job_but_not_worker(stage: Stage) ->
 
 @pytest.fixture
 def broken_modules(tmp_path: Path) -> Path:
-    """Make task modules that cannot be imported; here they cannot be, or linters would stumble over them."""
+    """Create task modules that fail to import. They are generated so that linters do not see them."""
     folder = tmp_path / "modules"
     folder.mkdir()
     for name, text in {
@@ -112,7 +110,6 @@ def broken_modules(tmp_path: Path) -> Path:
 
 
 def test_task_that_cannot_be_loaded_fails_with_its_name_in_error(stage: Stage, broken_modules: Path) -> None:
-    """Reports 40 and 103."""
     expected = {
         "pgqueue_raises.task": "builtins.ZeroDivisionError",
         "pgqueue_syntax.task": "builtins.SyntaxError",
@@ -150,10 +147,9 @@ def test_task_that_cannot_be_loaded_fails_with_its_name_in_error(stage: Stage, b
 
 
 def test_thread_and_connection_state_does_not_leak_to_next_job(stage: Stage) -> None:
-    """Report 133."""
     before = stage.enqueue("report_traces")
     after = {}
-    for task in ("leave_traces", "aleave_traces"):
+    for task in ("change_environment", "achange_environment"):
         for how in ("set", "set_config", "commented"):
             job = stage.enqueue(task, how)
             after[task, how] = job, stage.enqueue("report_traces")
@@ -171,7 +167,6 @@ def test_thread_and_connection_state_does_not_leak_to_next_job(stage: Stage) -> 
 
 
 def test_errors_in_receivers_and_log_handlers_do_not_change_outcomes(stage: Stage) -> None:
-    """Report 138."""
     worker = stage.worker("--concurrency", "2", faults="receivers,handler", wait=False)
     stage.wait_working(worker)
     good = [stage.enqueue("mark") for _ in range(3)]
@@ -190,14 +185,13 @@ def test_errors_in_receivers_and_log_handlers_do_not_change_outcomes(stage: Stag
         stage.wait_state(job, "done")
     for job in bad:
         stage.wait_state(job, "failed")
-        stage.wait_note("job_failed", job)  # raised by one receiver, received by the next
-    stage.wait(lambda: bool(stage.rejections(lost)), lambda: f"it is refused\n{stage.logs()}")
+        stage.wait_note("job_failed", job)  # The second receiver runs although the first raised.
+    stage.wait(lambda: bool(stage.rejections(lost)), lambda: f"the rejection is recorded\n{stage.logs()}")
     stage.wait_state(stage.enqueue("mark"), "done")
     stop_gracefully(worker)
 
 
 def test_adding_job_column_does_not_break_running_worker(stage: Stage) -> None:
-    """Report 148."""
     worker = stage.worker("--concurrency", "2", settings={"options": {"prepare_threshold": 1}})
     held = stage.enqueue("hold", "end")
     stage.wait_note("started", held)

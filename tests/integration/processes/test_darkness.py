@@ -1,4 +1,4 @@
-"""Half-open connections: a host, or the way to it, is gone without a word, and one side or both do not know."""
+"""Half-open connections: a host or network path fails silently, and at least one side does not notice."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def assert_finishes_within(seconds: float) -> Iterator[None]:
 
 
 def simulate_power_loss(proxy: Proxy, worker: Worker) -> None:
-    """Let the worker's host be gone: no packet of it comes any more, and none is answered."""
+    """Drop all of the worker's traffic and kill it, so that the server sees no disconnect."""
     assert proxy.blackhole() > 0
     worker.kill()
 
@@ -46,7 +46,7 @@ def simulate_power_loss(proxy: Proxy, worker: Worker) -> None:
 def test_jobs_recover_after_power_loss_during_claim(
     isolated_stage: Stage, proxy: Proxy
 ) -> None:
-    """Its COMMIT was never seen: the rows stay locked as long as the server believes in the session."""
+    """The COMMIT never arrives, so the rows stay locked until the server closes the connection."""
     victim = start_proxied_worker(isolated_stage, proxy, "--lease", str(LEASE_SECONDS), "--concurrency", "32")
     trap = proxy.set_trap(CLAIM, at="request")
     isolated_stage.enqueue_many("mark", 32)
@@ -60,12 +60,12 @@ def test_jobs_recover_after_power_loss_during_claim(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "task", ["complete_at_once", pytest.param("transactional_note", marks=pytest.mark.nightly)]
+    "task", ["complete_in_block", pytest.param("transactional_note", marks=pytest.mark.nightly)]
 )
 def test_job_recovers_after_power_loss_during_its_commit(
     isolated_stage: Stage, proxy: Proxy, task: str
 ) -> None:
-    """That session may be idle in its transaction for as long as it likes; its host may not."""
+    """A job connection may stay idle in a transaction indefinitely, so the dead host has to be detected."""
     victim = start_proxied_worker(isolated_stage, proxy, "--lease", str(LEASE_SECONDS))
     trap = proxy.set_trap(END, at="request")
     job = isolated_stage.enqueue(task)
@@ -78,7 +78,7 @@ def test_job_recovers_after_power_loss_during_its_commit(
     assert isolated_stage.failures(job) == [(1, "lease_expired", "")]
 
 
-# The worker does not know that the way to the server is gone
+# The worker does not know that the server is unreachable
 
 
 @pytest.mark.slow
@@ -90,12 +90,12 @@ def test_half_open_service_connection_is_replaced_and_terminated(
     worker = start_proxied_worker(isolated_stage, proxy, *LONG_LEASE, "--interval", "0.3", faults="impatient")
     running_job = isolated_stage.enqueue("hold", "end")
     isolated_stage.wait_note("started", running_job)
-    isolated_stage.wait(lambda: len(isolated_stage.sessions(worker, role)) == 1, "the session is there")
+    isolated_stage.wait(lambda: len(isolated_stage.sessions(worker, role)) == 1, "the connection is open")
     (before,) = isolated_stage.sessions(worker, role)
     assert proxy.blackhole(role, requests=direction == "requests", replies=direction == "replies") == 1
     isolated_stage.wait(
         lambda: [row["pid"] != before["pid"] for row in isolated_stage.sessions(worker, role)] == [True],
-        lambda: f"the session is replaced; {isolated_stage.sessions(worker, role)}\n{isolated_stage.logs()}",
+        lambda: f"the connection is replaced; {isolated_stage.sessions(worker, role)}\n{isolated_stage.logs()}",
         seconds=40,
     )
     later = isolated_stage.enqueue("noop", state="scheduled")
@@ -111,7 +111,7 @@ def test_half_open_service_connection_is_replaced_and_terminated(
 def test_half_open_heartbeat_connection_does_not_lose_short_lease(
     isolated_stage: Stage, proxy: Proxy
 ) -> None:
-    """A firewall forgets one connection, and the network is well: the beat is cut while another one still helps."""
+    """A firewall drops one connection. The heartbeat reconnects in time to renew the lease."""
     lease = ("--lease", "9")
     start_proxied_worker(isolated_stage, proxy, *lease)
     running_job = isolated_stage.enqueue("hold", "end")
@@ -121,7 +121,7 @@ def test_half_open_heartbeat_connection_does_not_lose_short_lease(
         before = isolated_stage.job(running_job)["lease_until"]
         assert proxy.blackhole("heartbeat") > 0
         isolated_stage.wait(
-            lambda before=before: isolated_stage.job(running_job)["lease_until"] > before, "it is renewed", seconds=20
+            lambda before=before: isolated_stage.job(running_job)["lease_until"] > before, "the lease is renewed", seconds=20
         )
     isolated_stage.open("end")
     isolated_stage.wait_state(running_job, "done")
@@ -129,13 +129,13 @@ def test_half_open_heartbeat_connection_does_not_lose_short_lease(
 
 
 SELF_COMPLETING_TASKS = {
-    "complete_at_once": (("done", 1, 1), []),
-    "acomplete_at_once": (("done", 1, 1), []),
+    "complete_in_block": (("done", 1, 1), []),
+    "acomplete_in_block": (("done", 1, 1), []),
     "transactional_note": (("done", 1, 1), []),
 }
 
 
-NON_NIGHTLY_CASES = {("complete_at_once", "none"), ("acomplete_at_once", "timeout")}
+NON_NIGHTLY_CASES = {("complete_in_block", "none"), ("acomplete_in_block", "timeout")}
 
 
 @pytest.mark.slow
@@ -155,8 +155,8 @@ def test_lost_completion_reply_is_resolved_from_job_row_and_frees_slot(
     trap = proxy.set_trap(END, at="reply")
     job = isolated_stage.enqueue(task)
     assert trap.caught.wait(60)
-    # The thread of an async task's synchronous parts gives its session the worker's name after it is open.
-    assert proxy.blackhole("" if task == "acomplete_at_once" else "job 0", requests=False) == 1
+    # A sync_to_async() thread sets its application name only after connecting.
+    assert proxy.blackhole("" if task == "acomplete_in_block" else "job 0", requests=False) == 1
     trap.forward()
     later = isolated_stage.enqueue("mark")
     isolated_stage.wait_state(later, "done", seconds=15)
@@ -164,7 +164,7 @@ def test_lost_completion_reply_is_resolved_from_job_row_and_frees_slot(
     assert isolated_stage.failures(job) == failures
     assert isolated_stage.rejections(job) == []
     assert worker.output.count("no reply to COMMIT") == 1
-    isolated_stage.wait(lambda: len(isolated_stage.sessions(worker, "job")) <= 2, "the dark session is ended")
+    isolated_stage.wait(lambda: len(isolated_stage.sessions(worker, "job")) <= 2, "the half-open connection is terminated")
 
 
 @pytest.mark.slow
@@ -173,7 +173,7 @@ def test_child_process_resolves_lost_completion_reply(
 ) -> None:
     worker = start_proxied_worker(isolated_stage, proxy, *LONG_LEASE, "--pool", "processes", "--concurrency", "1", faults="impatient")
     trap = proxy.set_trap(END, at="reply")
-    job = isolated_stage.enqueue("complete_at_once")
+    job = isolated_stage.enqueue("complete_in_block")
     assert trap.caught.wait(60)
     assert proxy.blackhole("job", requests=False) == 1
     trap.forward()
@@ -187,11 +187,11 @@ def test_child_process_resolves_lost_completion_reply(
 def test_lost_reply_to_fence_commit_fails_attempt_and_retries_job(
     isolated_stage: Stage, proxy: Proxy
 ) -> None:
-    """Nothing in the row tells whether it was committed: as for any other commit of a job's."""
+    """The job's row does not show whether the fence() block was committed."""
     start_proxied_worker(isolated_stage, proxy, *LONG_LEASE, "--concurrency", "1", faults="impatient")
     trap = proxy.set_trap("INSERT INTO fenced_note", at="reply")
     isolated_stage.sql("CREATE TABLE IF NOT EXISTS fenced_note (job_id bigint)")
-    job = isolated_stage.enqueue("note_under_a_fence")
+    job = isolated_stage.enqueue("insert_in_fence")
     assert trap.caught.wait(60)
     proxy.blackhole("job 0", requests=False)
     trap.forward()

@@ -1,4 +1,4 @@
-"""A job that holds the interpreter (the GIL), attempt after attempt."""
+"""A job that holds the GIL on every attempt."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import pytest
 
 from tests.support.stage import Stage
 
-LEASE_SECONDS = 3.0  # of the lease, and so of patience
+LEASE_SECONDS = 3.0  # Also determines how long a GIL stall is tolerated.
 LEASE_FLAGS = ("--lease", str(LEASE_SECONDS))
 
 
 @pytest.mark.slow
 def test_job_holding_gil_aborts_one_worker_per_attempt_and_other_jobs_finish(stage: Stage) -> None:
-    job = stage.enqueue("hold_the_interpreter", "match", max_attempts=2)
+    job = stage.enqueue("hold_gil", "match", max_attempts=2)
     others = [stage.enqueue("nap", 0.1) for _ in range(20)]
     workers = [stage.worker(*LEASE_FLAGS, wait=False) for _ in range(2)]
     survivor = stage.worker(*LEASE_FLAGS, "--queue-name", "default", wait=False)
@@ -23,5 +23,5 @@ def test_job_holding_gil_aborts_one_worker_per_attempt_and_other_jobs_finish(sta
     for other in others:
         stage.wait_state(other, "done", seconds=30)
     workers.append(survivor)
-    stage.wait(lambda: sum(worker.returncode is not None for worker in workers) == 2, "two workers have ended")
+    stage.wait(lambda: sum(worker.returncode is not None for worker in workers) == 2, "two workers have exited")
     assert sorted(worker.returncode or 0 for worker in workers) == [-signal.SIGABRT, -signal.SIGABRT, 0]

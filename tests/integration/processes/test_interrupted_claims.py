@@ -11,12 +11,12 @@ from tests.support.stage import Stage
 
 WARMUP_JOBS, FAULT_JOBS = 20, 300
 TOTAL_JOBS = WARMUP_JOBS + FAULT_JOBS
-# The server has seen what comes before it.
+# The server receives everything that is sent before the injection point.
 INJECTION_POINTS = {
     "BEGIN": ("BEGIN ISOLATION LEVEL READ COMMITTED", "before"),
     "END": (END, "before"),
     "CLAIM": (CLAIM, "before"),
-    "COMMIT, of an end": (END, "request"),
+    "COMMIT, of an outcome": (END, "request"),
     "COMMIT, of a claim": (CLAIM, "request"),
     "the reply": (END, "reply"),
 }
@@ -24,11 +24,11 @@ INJECTION_POINTS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("point", INJECTION_POINTS)
-@pytest.mark.parametrize("fault", ["cut", pytest.param("dark", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("fault", ["cut", pytest.param("half-open", marks=pytest.mark.nightly)])
 def test_connection_loss_during_dispatch_does_not_lose_or_repeat_jobs(
     isolated_stage: Stage, proxy: Proxy, point: str, fault: str
 ) -> None:
-    """Whatever was not committed is written again with the same generation; a claim that was is found by its worker."""
+    """The worker saves uncommitted outcomes again with the same generation, and finds its committed claims."""
     marker, at = INJECTION_POINTS[point]
     start_proxied_worker(isolated_stage, proxy, "--lease", "60", "--interval", "0.3", faults="impatient")
     isolated_stage.enqueue_many("mark", WARMUP_JOBS)

@@ -1,4 +1,4 @@
-"""A worker is killed with -9 in the middle of a job."""
+"""Recovery after a worker receives SIGKILL while it runs a job."""
 
 import time
 
@@ -23,7 +23,6 @@ def start_and_kill(stage: Stage, job: int, *flags: str, name: str | None = None)
 
 @pytest.mark.slow
 def test_job_is_reclaimed_after_killed_worker_row_is_deleted(stage: Stage) -> None:
-    """Reports 1, 10 and 22."""
     job = stage.enqueue("hold_first", "never")
     killed = stage.worker(wait=False)
     stage.wait_note("started", job)
@@ -43,7 +42,6 @@ def test_job_is_reclaimed_after_killed_worker_row_is_deleted(stage: Stage) -> No
 
 @pytest.mark.slow
 def test_restart_with_same_worker_id_does_not_renew_orphaned_lease(stage: Stage) -> None:
-    """Report 2."""
     job = stage.enqueue("hold_first", "never")
     killed = start_and_kill(stage, job, name="same")
     replacement = stage.worker(name="same")
@@ -55,7 +53,6 @@ def test_restart_with_same_worker_id_does_not_renew_orphaned_lease(stage: Stage)
 
 @pytest.mark.slow
 def test_orphaned_jobs_do_not_occupy_slots_of_new_worker(stage: Stage) -> None:
-    """Reports 3 and 13."""
     orphans = [stage.enqueue("hold_first", "never") for _ in range(2)]
     killed = stage.worker("--concurrency", "2", wait=False)
     for job in orphans:
@@ -65,16 +62,15 @@ def test_orphaned_jobs_do_not_occupy_slots_of_new_worker(stage: Stage) -> None:
 
     stage.worker("--concurrency", "2")
 
-    stage.wait_state(fresh, "done", seconds=LEASE)  # at once: the orphans take no slot
+    stage.wait_state(fresh, "done", seconds=LEASE)  # The orphaned jobs do not delay it.
     for job in orphans:
         stage.wait_state(job, "done", RECOVERED_WITHIN)
         assert stage.brief(job) == ("done", 2, 2)
-    assert stage.count("django_pgqueue_job", "state = 'running'") == 0  # no phantom is left
+    assert stage.count("django_pgqueue_job", "state = 'running'") == 0
 
 
 @pytest.mark.slow
 def test_job_is_recovered_after_reclaiming_worker_dies(stage: Stage) -> None:
-    """Report 6."""
     job = stage.enqueue("hold_first", "never")
     start_and_kill(stage, job)
     stage.wait(lambda: stage.count("django_pgqueue_job", "lease_until < now()") == 1, "the lease has expired")
@@ -98,7 +94,6 @@ with transaction.atomic():
 def test_job_that_kills_worker_fails_after_last_attempt(
     stage: Stage, attempts: int
 ) -> None:
-    """Reports 8, 12 and 41."""
     unique = tasks.kill_own_process.using(unique_key="one", max_attempts=attempts)
     job = int(unique.enqueue().id)
     other = stage.enqueue("mark", priority=-1)
@@ -125,7 +120,6 @@ def test_job_that_kills_worker_fails_after_last_attempt(
 
 
 def test_orphaned_job_keeps_unique_key_until_done(stage: Stage) -> None:
-    """Report 12."""
     unique = tasks.hold_first.using(unique_key="one")
     job = int(unique.enqueue("never").id)
     start_and_kill(stage, job)

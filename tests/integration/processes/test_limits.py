@@ -1,4 +1,4 @@
-"""Real workers and one limit: never more jobs in hand than it allows, and none stands still."""
+"""Real workers never exceed a concurrency limit and eventually run every blocked job."""
 
 import pytest
 
@@ -8,10 +8,10 @@ LIMITED_JOB_FIELDS = {"state": "blocked", "limit_key": "key", "limit_concurrency
 
 
 def enqueue(stage: Stage, number: int, concurrency: int, *, lock_count: int | None = None, key: str = "key") -> None:
-    """Insert blocked jobs of one key, which hold one of `of` places each."""
+    """Insert blocked jobs with one limit key. Each job takes one of `lock_count` advisory locks."""
     stage.sql(
         "INSERT INTO django_pgqueue_job (task, payload, state, limit_key, limit_concurrency)"
-        " SELECT 'tests.integration.processes.tasks.take_a_place',"
+        " SELECT 'tests.integration.processes.tasks.hold_advisory_lock',"
         " jsonb_build_object('args', jsonb_build_array(%s::int), 'kwargs', '{}'::jsonb), 'blocked', %s, %s::int"
         " FROM generate_series(1, %s)",
         lock_count or concurrency,
@@ -24,11 +24,11 @@ def enqueue(stage: Stage, number: int, concurrency: int, *, lock_count: int | No
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_twelve_workers_never_exceed_concurrency_limit(stage: Stage) -> None:
-    """The jobs check it themselves: each takes one of N advisory locks."""
+    """Each job detects a violation by trying to take one of N advisory locks."""
     with stage.forks() as forks:
         for number in range(12):
             forks.start(f"w{number}", "--concurrency", "4", "--lease", "60")
-        stage.wait(lambda: stage.count("django_pgqueue_worker") == 12, "all work", 300)
+        stage.wait(lambda: stage.count("django_pgqueue_worker") == 12, "all workers have registered", 300)
         for done, concurrency in enumerate((1, 2, 5), 1):
             enqueue(stage, 300, concurrency, key=f"key {concurrency}")
             stage.sql("NOTIFY django_pgqueue_blocked")
@@ -38,12 +38,12 @@ def test_twelve_workers_never_exceed_concurrency_limit(stage: Stage) -> None:
     logs = {log.name: log.read_text().splitlines() for log in stage.folder.glob("w*.log")}
     assert {name: len(lines) for name, lines in logs.items()} == dict.fromkeys(logs, 1), (
         logs
-    )  # their greetings
+    )  # Only the startup messages.
 
 
 @pytest.mark.slow
 def test_killed_worker_does_not_leak_concurrency_capacity(stage: Stage) -> None:
-    """Nothing counts places but the jobs themselves, so none can be lost with a worker."""
+    """Usage is counted from the job rows, so there is no counter for a crash to corrupt."""
     first = stage.worker("--lease", "2")
     running_job = stage.enqueue("hold_first", "never", **LIMITED_JOB_FIELDS)
     stage.sql("NOTIFY django_pgqueue_blocked")
@@ -53,7 +53,7 @@ def test_killed_worker_does_not_leak_concurrency_capacity(stage: Stage) -> None:
     assert stage.brief(blocked_job)[0] == "blocked"
     first.kill()
     stage.wait_state(blocked_job, "done")
-    assert stage.brief(running_job)[0] == "done"  # taken over first: it kept its place
+    assert stage.brief(running_job)[0] == "done"  # It still counted towards the limit, so it ran first.
     assert stage.notes("ended", running_job)[0]["at"] < stage.notes("ran", blocked_job)[0]["at"]
 
 
@@ -66,15 +66,15 @@ def test_concurrency_override_applies_while_jobs_run(stage: Stage) -> None:
     def count_active_jobs() -> int:
         return stage.count("django_pgqueue_job", "state IN ('ready', 'running')")
 
-    stage.wait(lambda: len(stage.notes("started")) == 3, "three run")
+    stage.wait(lambda: len(stage.notes("started")) == 3, "three jobs have started")
     stage.sql("UPDATE django_pgqueue_limitstate SET concurrency_override = 6")
-    stage.wait(lambda: len(stage.notes("started")) == 6, "six run")
+    stage.wait(lambda: len(stage.notes("started")) == 6, "six jobs have started")
     stage.sql("UPDATE django_pgqueue_limitstate SET concurrency_override = 1")
     for number in range(5):
         stage.open(f"gate {number}")
-    stage.wait(lambda: count_active_jobs() == 1, "one is left")
+    stage.wait(lambda: count_active_jobs() == 1, "one job is active")
     stage.open("gate 5")
-    stage.wait(lambda: len(stage.notes("started")) == 7, "the next one runs")
+    stage.wait(lambda: len(stage.notes("started")) == 7, "the next job has started")
     assert count_active_jobs() == 1
     for number in range(6, 12):
         stage.open(f"gate {number}")
@@ -83,7 +83,9 @@ def test_concurrency_override_applies_while_jobs_run(stage: Stage) -> None:
 
 @pytest.mark.slow
 def test_concurrency_limit_applies_under_repeatable_read(stage: Stage) -> None:
-    """Under REPEATABLE READ a count does not see what others have just admitted: workers ask for READ COMMITTED."""
+    """Workers use READ COMMITTED, because an older snapshot would miss jobs that other workers just
+    unblocked.
+    """
     flags = ("--concurrency", "4", "--lease", "60")
     workers = [stage.worker(*flags, settings={"isolation": "REPEATABLE_READ"}, wait=False) for _ in range(3)]
     stage.wait_working(*workers)

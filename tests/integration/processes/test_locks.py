@@ -1,4 +1,4 @@
-"""Locks of others, a person's transaction or an index being built: they decide about no lease, and hold up no job."""
+"""External locks, such as a manual transaction or an index build, do not cost leases or block unrelated jobs."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_locked_auxiliary_table_does_not_block_renewals_claims_or_completions(
         blocker.execute(lock)
         failing = [stage.enqueue("one_argument", max_attempts=1) for _ in range(3)]
         snoozing = stage.enqueue("snooze_once")
-        stage.sql(  # of a worker that is no more
+        stage.sql(  # A job of a dead worker.
             "INSERT INTO django_pgqueue_job (task, state, generation, attempts, lease_until, last_attempted_at,"
             " worker_ids) VALUES ('tests.integration.processes.tasks.mark', 'running', 1, 1, now(), now(), '{gone}')"
         )
@@ -72,10 +72,10 @@ def test_locked_auxiliary_table_does_not_block_renewals_claims_or_completions(
 def test_jobs_locked_for_longer_than_lease_are_not_reclaimed(
     stage: Stage, lock: str
 ) -> None:
-    """The owner is the first to come when the lock is gone, also of jobs on their last attempt.
+    """When the lock is released, each owner renews first, including for jobs on their last attempt.
 
-    A person's transaction, an index that is built, a column that is added. Heartbeats that were cut meanwhile wait a
-    moment before they come again, so the lock ends in another moment of that each time.
+    An interrupted heartbeat waits before it retries. Each round releases the lock at a different point in
+    that wait.
     """
     for _ in range(3):
         stage.worker(*FLAGS)
@@ -112,7 +112,7 @@ def test_batch_worker_waits_for_briefly_locked_jobs(stage: Stage, lock: str) -> 
     with stage.connect() as blocker, blocker.transaction():
         blocker.execute(lock)
         worker = stage.worker("--batch", "--lease", "4", wait=False)
-        worker.wait_for(lambda: worker.has_printed_id, what="it has started")
+        worker.wait_for(lambda: worker.has_printed_id, what="the worker has started")
         threading.Event().wait(2.5)
         assert worker.returncode is None
     assert worker.wait() == 0

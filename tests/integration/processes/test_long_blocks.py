@@ -1,4 +1,4 @@
-"""A job's own block that takes longer than its lease, beside a worker that waits for expired ones."""
+"""A fenced block outlasts the job's lease while another worker polls for expired leases."""
 
 import pytest
 
@@ -18,11 +18,11 @@ def test_fenced_block_longer_than_lease_succeeds_without_reclaim(
     stage.wait_note("in the block", job, seconds=60)
     stage.worker(name="other", settings=settings)
     expired = "id = %s AND lease_until < clock_timestamp() - interval '1 second'"
-    stage.wait(lambda: stage.count("django_pgqueue_job", expired, job) == 1, "the lease has run out")
+    stage.wait(lambda: stage.count("django_pgqueue_job", expired, job) == 1, "the lease has expired")
     stage.open("first")
     stage.wait_note("out of the block", job)
     if block == "fence":
-        stage.stays(lambda: stage.brief(job) == ("running", 1, 1), 2 * LEASE, "the job stays its owner's")
+        stage.stays(lambda: stage.brief(job) == ("running", 1, 1), 2 * LEASE, "the job is not reclaimed")
     stage.open("last")
     stage.wait_state(job, "done")
     assert stage.brief(job) == ("done", 1, 1)

@@ -1,4 +1,4 @@
-"""Uncertain commits: what a worker makes of a claim or an ending whose reply it never got."""
+"""Uncertain commits: the worker does not receive the reply to a claim or to saving an outcome."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from testproject.lab.proxy import Proxy, Trap
 from testproject.lab.target import Target
 from tests.support.stage import Stage, Worker
 
-# Far more than a test takes: nothing here is recovered by waiting for a lease.
+# Much longer than a test, so that lease expiry cannot be the cause of a recovery.
 LONG_LEASE = ("--lease", "60")
 
 
@@ -39,14 +39,14 @@ def start_proxied_worker(stage: Stage, proxy: Proxy, *flags: str) -> Worker:
 
 
 def wait_for_trap(trap: Trap) -> None:
-    assert trap.caught.wait(60), "the trap has caught nothing"
+    assert trap.caught.wait(60), "the proxy did not intercept the expected statement"
 
 
 def wait_until_idle(stage: Stage, worker: Worker) -> None:
-    """Wait until the worker says that it holds nothing."""
+    """Wait until the worker reports no running jobs."""
     stage.wait(
         lambda: stage.count("django_pgqueue_worker", "id = %s AND running = 0", worker.id) == 1,
-        "it holds nothing",
+        "the worker has no running jobs",
     )
 
 
@@ -56,7 +56,7 @@ def wait_until_idle(stage: Stage, worker: Worker) -> None:
 def test_claim_with_lost_reply_is_recovered_before_lease_expires(
     stage: Stage, proxy: Proxy
 ) -> None:
-    """Ten jobs were claimed at once; a job that the worker really holds is left alone."""
+    """The lost reply covers ten jobs. A job that is already running is not affected."""
     worker = start_proxied_worker(stage, proxy, "--concurrency", "12", "--interval", "0.3")
     running_job = stage.enqueue("hold", "end")
     stage.wait_note("started", running_job)
@@ -70,7 +70,7 @@ def test_claim_with_lost_reply_is_recovered_before_lease_expires(
     stage.wait_all_done(10, seconds=20)
     assert stage.brief(running_job) == ("running", 1, 1)
     rows = stage.sql("SELECT generation, attempts, worker_ids FROM django_pgqueue_job WHERE state = 'done'")
-    # Given back at the old generation, with the attempt, and claimed again in the usual way: no invented token.
+    # The jobs were released without using an attempt, and then claimed normally with a new fencing token.
     assert {(row["generation"], row["attempts"]) for row in rows} == {(2, 1)}
     assert {worker_id for row in rows for worker_id in row["worker_ids"]} == {worker.id}
     assert len(stage.notes("ran")) == 10
@@ -95,7 +95,7 @@ def test_rolled_back_claim_is_not_confused_with_other_workers_claim(
     stage.wait_note("started", job)
     assert stage.brief(job) == ("running", 1, 1)  # generation 1, as the first worker's would have been
     proxy.refusing = False
-    first.wait_for(lambda: "The database is back" in first.output, what="it has connected again")
+    first.wait_for(lambda: "The database is back" in first.output, what="the worker has reconnected")
     later = stage.enqueue("noop", queue="later")
     stage.wait_state(later, "done")
 
@@ -107,13 +107,13 @@ def test_rolled_back_claim_is_not_confused_with_other_workers_claim(
     assert stage.count("django_pgqueue_rejection") == 0
 
 
-# Endings, in a worker
+# Outcomes
 
 
 OUTCOMES = {
     "completion": ("mark", {}, ("done", 1, 1), 0),
     "last failure": ("tests.worker.tasks.fail", {"max_attempts": 1}, ("failed", 1, 1), 1),
-    "failure, tried again at once": ("tests.worker.tasks.fail_first", {}, ("done", 2, 2), 1),
+    "failure, immediate retry": ("tests.worker.tasks.fail_first", {}, ("done", 2, 2), 1),
     "release": ("tests.worker.tasks.snooze_first", {}, ("done", 2, 1), 0),
 }
 
@@ -123,14 +123,16 @@ OUTCOMES = {
 def test_outcome_is_saved_once_when_connection_drops_during_commit(
     outcome: str, at: str, stage: Stage, proxy: Proxy
 ) -> None:
-    """OperationResult lost: already accepted. Request lost: still running, so sent again with the same generation."""
+    """If the reply is lost, the outcome is already saved. If the request is lost, it is resent with the same
+    generation.
+    """
     task, columns, expected, failures = OUTCOMES[outcome]
     worker = start_proxied_worker(stage, proxy)
     trap = proxy.set_trap(END, at=at)
     job = stage.enqueue(task, **columns)
     wait_for_trap(trap)
     before = stage.job(job)
-    # An exchange both ends and claims: a job that is ready again may be in its next generation with the same commit.
+    # One transaction saves outcomes and claims jobs, so it may claim a job that it has just made ready.
     claimed_too = before["generation"] == 2
     assert at == "reply" or not claimed_too
     assert (before["state"] == "running") == (at == "request" or claimed_too)
@@ -139,7 +141,7 @@ def test_outcome_is_saved_once_when_connection_drops_during_commit(
     stage.wait_state(job, expected[0])
     wait_until_idle(stage, worker)
     state, generation, attempts = expected
-    generation += claimed_too  # that claim is found, given back, and made again
+    generation += claimed_too  # The orphaned claim is released and the job is claimed again.
     assert stage.brief(job) == (state, generation, attempts)
     assert len(stage.failures(job)) == failures
     assert stage.rejections(job) == []
@@ -163,7 +165,8 @@ def test_connection_loss_during_shutdown_release_leaves_job_consistent(
     wait_for_trap(trap)
     trap.drop()
     code = worker.wait()
-    # With the database away, what cannot be written by the end of the timeout is left to the lease.
+    # If the release cannot be saved before the shutdown timeout, the job stays running until its lease
+    # expires.
     expected = ("ready", 1, 0) if at == "reply" else stage.brief(job)
     assert len(stage.events(job)) == (expected[0] == "ready")
     assert (code, stage.brief(job)) == (0, expected)
@@ -185,7 +188,7 @@ def test_resent_completion_is_rejected_after_reclaim(
     )
     proxy.refusing = False
 
-    stage.wait(lambda: stage.count("django_pgqueue_rejection", "action = 'complete'") == 1, "it was refused")
+    stage.wait(lambda: stage.count("django_pgqueue_rejection", "action = 'complete'") == 1, "the completion is rejected")
     assert (1, 2, "complete", "superseded") in stage.rejections(job)
     assert stage.brief(job) == ("running", 2, 2)
     wait_until_idle(stage, worker)

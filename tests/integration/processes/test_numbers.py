@@ -1,4 +1,4 @@
-"""What workers have counted is what the jobs' own rows say."""
+"""The statistics that workers record match the job table."""
 
 import threading
 
@@ -15,7 +15,8 @@ def test_statistics_stay_consistent_after_connection_loss_and_worker_kill(stage:
     failing = total // 100
     stage.sql("TRUNCATE django_pgqueue_jobstats, django_pgqueue_statsflush")
     stage.enqueue_many("noop", total - failing)
-    stage.enqueue_many("one_argument", failing, max_attempts=1, priority=1)  # they have none
+    # These fail because the argument is missing.
+    stage.enqueue_many("one_argument", failing, max_attempts=1, priority=1)
     workers = [stage.worker(faults="quick-flushes") for _ in range(3)]
     killed = workers[0]
 

@@ -1,6 +1,6 @@
-"""The database goes away, comes back, freezes, or only reads.
+"""The database stops, restarts, hangs or becomes read-only.
 
-On a server of its own, which other tests do not notice.
+These tests use a dedicated server so that they do not affect other tests.
 """
 
 import signal
@@ -30,7 +30,7 @@ def server() -> Iterator[Server]:
     ("immediately", "outage_seconds"), [pytest.param(False, OUTAGE_SECONDS, marks=pytest.mark.nightly), (True, 1.0)]
 )
 def test_worker_resumes_after_database_outage(isolated_stage: Stage, server: Server, immediately: bool, outage_seconds: float) -> None:
-    """With jobs waiting, one running through it, and one that ends in the middle of it. Report 58."""
+    """One job runs throughout the outage, one finishes during it, and others are waiting."""
     worker = isolated_stage.worker("--concurrency", "2", "--lease", "60")
     long_job, short_job = isolated_stage.enqueue("hold", "through"), isolated_stage.enqueue("hold", "amid")
     waiting = [isolated_stage.enqueue("noop") for _ in range(20)]
@@ -64,7 +64,9 @@ def test_worker_resumes_after_database_outage(isolated_stage: Stage, server: Ser
 
 @pytest.mark.slow
 def test_completion_lost_in_database_crash_is_recorded_as_event(isolated_stage: Stage, server: Server) -> None:
-    """With `synchronous_commit = off` the job runs again, by right, and its tables say why."""
+    """With `synchronous_commit = off`, a crash can lose a commit. The job runs again, and an event explains
+    why.
+    """
     with isolated_stage.connect() as session:
         for setting in ("synchronous_commit = off", "wal_writer_delay = '10s'"):
             session.execute(f"ALTER SYSTEM SET {setting}")
@@ -95,7 +97,7 @@ def test_completion_lost_in_database_crash_is_recorded_as_event(isolated_stage: 
 @pytest.mark.slow
 def test_job_timeout_applies_during_database_outage(isolated_stage: Stage, server: Server) -> None:
     isolated_stage.worker("--concurrency", "1", "--lease", "60", settings={"tasks": {"TIMEOUT": 3}})
-    job = isolated_stage.enqueue("note_its_timeout", max_attempts=1)
+    job = isolated_stage.enqueue("record_timeout", max_attempts=1)
     isolated_stage.wait_note("started", job)
     server.stop(immediately=True)
     isolated_stage.wait_note("timed out", job, seconds=30)
@@ -105,7 +107,7 @@ def test_job_timeout_applies_during_database_outage(isolated_stage: Stage, serve
 
 
 def test_completion_is_accepted_after_lease_expired_during_outage(isolated_stage: Stage, server: Server) -> None:
-    """Nobody took the jobs meanwhile: the only result is accepted, as FENCING="token" says. Report 58."""
+    """No other worker has reclaimed the job, so FENCING="token" accepts the late completion."""
     worker = isolated_stage.worker("--lease", "0.5")
     job = isolated_stage.enqueue("hold", "end")
     isolated_stage.wait_note("started", job)
@@ -124,7 +126,7 @@ def test_completion_is_accepted_after_lease_expired_during_outage(isolated_stage
 def test_owners_renew_before_reclaim_after_outage_longer_than_lease(
     isolated_stage: Stage, server: Server
 ) -> None:
-    """Also of jobs on their last attempt, which upkeep would end. A loop tries again after some 11 s."""
+    """This includes jobs on their last attempt, which maintenance would otherwise fail."""
     for _ in range(3):
         isolated_stage.worker("--lease", "10", "--concurrency", "4")
     jobs = [isolated_stage.enqueue("hold", "end", max_attempts=1 + number % 2) for number in range(9)]
@@ -135,7 +137,7 @@ def test_owners_renew_before_reclaim_after_outage_longer_than_lease(
     server.start()
     isolated_stage.wait(
         lambda: isolated_stage.count("django_pgqueue_job", "lease_until > clock_timestamp()") == len(jobs),
-        lambda: f"all are renewed; {isolated_stage.states()}\n{isolated_stage.logs()}",
+        lambda: f"all leases are renewed; {isolated_stage.states()}\n{isolated_stage.logs()}",
     )
     assert {isolated_stage.brief(job) for job in jobs} == {("running", 1, 1)}
     isolated_stage.open("end")
@@ -146,7 +148,6 @@ def test_owners_renew_before_reclaim_after_outage_longer_than_lease(
 
 @pytest.mark.slow
 def test_shutdown_during_outage_exits_after_shutdown_timeout(isolated_stage: Stage, server: Server) -> None:
-    """Report 58."""
     worker = isolated_stage.worker("--lease", "2", "--shutdown-timeout", "1")
     job = isolated_stage.enqueue("hold", "never")
     isolated_stage.wait_note("started", job)
@@ -157,14 +158,13 @@ def test_shutdown_during_outage_exits_after_shutdown_timeout(isolated_stage: Sta
     assert time.monotonic() - started_at < 1 + 5
 
     server.start()
-    assert isolated_stage.brief(job) == ("running", 1, 1)  # left to its lease
+    assert isolated_stage.brief(job) == ("running", 1, 1)  # Until the lease expires.
     isolated_stage.worker()
     isolated_stage.wait_note("started", job, count=2)
 
 
 @pytest.mark.slow
 def test_worker_started_before_database_logs_and_waits(isolated_stage: Stage, server: Server) -> None:
-    """Report 59."""
     job = isolated_stage.enqueue("noop")
     server.stop()
     worker = isolated_stage.worker(wait=False)
@@ -182,7 +182,6 @@ def test_worker_started_before_database_logs_and_waits(isolated_stage: Stage, se
 
 
 def test_worker_started_before_migrate_exits_with_one_line_error(isolated_stage: Stage, server: Server) -> None:
-    """Report 59."""
     isolated_stage.sql("DROP DATABASE IF EXISTS fresh")
     isolated_stage.sql("CREATE DATABASE fresh")
     worker = isolated_stage.worker(wait=False, env={"PGQUEUE_DATABASE_URL": server.url.replace("/shop?", "/fresh?")})
@@ -194,7 +193,7 @@ def test_worker_started_before_migrate_exits_with_one_line_error(isolated_stage:
 
 
 def pause_idle_backend(stage: Stage, server: Server, worker: Worker, role: str) -> None:
-    """Freeze the session in that role while it is idle, so that it holds nothing of the server's."""
+    """Pause the backend of the worker's `role` connection while it is idle, so that it holds no locks."""
     deadline = time.monotonic() + 10
     while time.monotonic() < deadline:
         (session,) = stage.sessions(worker, role)
@@ -203,17 +202,16 @@ def pause_idle_backend(stage: Stage, server: Server, worker: Worker, role: str) 
         if now["state"] == "idle":
             return
         server.thaw()
-    raise AssertionError(f"the session of the {role} is never idle")
+    raise AssertionError(f"The {role} connection never became idle")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ROLES)
 def test_unresponsive_connection_is_closed_and_replaced(isolated_stage: Stage, server: Server, role: str) -> None:
-    """Report 60."""
     worker = isolated_stage.worker("--lease", "6", "--queue-name", "default", faults="impatient")
     running_job = isolated_stage.enqueue("hold", "end")
     isolated_stage.wait_note("started", running_job)
-    isolated_stage.wait(lambda: len(isolated_stage.sessions(worker, role)) == 1, "the session is there")
+    isolated_stage.wait(lambda: len(isolated_stage.sessions(worker, role)) == 1, "the connection is open")
     pause_idle_backend(isolated_stage, server, worker, role)
     before = isolated_stage.job(running_job)["lease_until"]
 
@@ -232,17 +230,14 @@ def test_unresponsive_connection_is_closed_and_replaced(isolated_stage: Stage, s
 
 @pytest.mark.slow
 def test_worker_can_be_stopped_when_all_connections_are_unresponsive(isolated_stage: Stage, server: Server) -> None:
-    """By one signal within the time after which a statement counts as stuck, and by two at once.
-
-    Report 60.
-    """
+    """One signal stops the worker once its statements count as stuck. A second signal stops it immediately."""
     patient = isolated_stage.worker("--shutdown-timeout", "600", wait=False, faults="patient")
     impatient = isolated_stage.worker("--shutdown-timeout", "1", faults="impatient", wait=False)
     isolated_stage.wait_working(patient, impatient)
     for worker in (patient, impatient):
         for role in ROLES:
             isolated_stage.wait(
-                lambda worker=worker, role=role: len(isolated_stage.sessions(worker, role)) == 1, "all are there"
+                lambda worker=worker, role=role: len(isolated_stage.sessions(worker, role)) == 1, "the connection is open"
             )
             pause_idle_backend(isolated_stage, server, worker, role)
 
@@ -257,29 +252,25 @@ def test_worker_can_be_stopped_when_all_connections_are_unresponsive(isolated_st
 
 
 def test_worker_listens_for_notifications_after_reconnecting(isolated_stage: Stage) -> None:
-    """A hint is a hint: with a long interval, jobs start fast again after the session that listens was ended.
-
-    Report 61.
-    """
+    """The poll interval is long, so only a notification can start each job in time."""
     worker = isolated_stage.worker("--interval", "30")
     for _ in range(3):
         job = isolated_stage.enqueue("noop")
         isolated_stage.sql("NOTIFY django_pgqueue_ready")
         isolated_stage.wait_state(job, "done", seconds=5)
         assert isolated_stage.terminate(worker, "loop") == 1
-        isolated_stage.wait(lambda: len(isolated_stage.sessions(worker, "loop")) == 1, "it has a new one")
+        isolated_stage.wait(lambda: len(isolated_stage.sessions(worker, "loop")) == 1, "the worker has reconnected")
 
 
 @pytest.mark.slow
 def test_worker_resumes_after_database_was_read_only(isolated_stage: Stage) -> None:
-    """Report 66."""
     worker = isolated_stage.worker("--lease", "30")
     job = isolated_stage.enqueue("hold", "end")
     isolated_stage.wait_note("started", job)
     try:
         isolated_stage.sql("ALTER SYSTEM SET default_transaction_read_only = on")
         isolated_stage.sql("SELECT pg_reload_conf()")
-        worker.wait_for(lambda: "read-only" in worker.output, what="it says so")
+        worker.wait_for(lambda: "read-only" in worker.output, what="the error is logged")
         isolated_stage.open("end")
         isolated_stage.wait_note("ended", job)
         isolated_stage.stays(lambda: isolated_stage.job(job)["state"] == "running", 1.5, "nothing can be written")

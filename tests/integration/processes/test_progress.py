@@ -1,4 +1,4 @@
-"""What a running job says of its progress is seen from outside, whatever runs it."""
+"""Progress reported by sync and async jobs is saved to the database, in both pools."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def test_progress_is_visible_while_running_and_saved_on_completion(
     job = stage.enqueue(task, "end")
     stage.worker("--pool", pool, "--lease", "3")
     expected = {"generation": 1, "fraction": 0.4, "note": "rows read"}
-    stage.wait(lambda: stage.job(job)["progress"] == expected, "the row has it", seconds=60)
+    stage.wait(lambda: stage.job(job)["progress"] == expected, "the progress is saved", seconds=60)
     assert stage.job(job)["state"] == "running"
     stage.open("end")
     finished_job = stage.wait_state(job, "done", seconds=60)

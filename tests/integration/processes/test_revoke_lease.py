@@ -1,4 +1,4 @@
-"""A person takes a running job from a worker that lives on."""
+"""An operator revokes the lease of a job whose worker is still running."""
 
 from __future__ import annotations
 
@@ -19,6 +19,6 @@ def test_revoked_job_runs_again_and_stale_completion_is_rejected(stage: Stage) -
     stage.open("end")
     late = stage.wait_note("ended", job, count=2, seconds=60)
     assert late["generation"] == 1
-    stage.wait(lambda: bool(stage.rejections(job)), "the refusal is kept", seconds=60)
+    stage.wait(lambda: bool(stage.rejections(job)), "the rejection is recorded", seconds=60)
     assert stage.brief(job) == ("done", 2, 2)
     assert ("lease_revoked", f"from {worker.id}") in [(kind, note) for _, kind, _, note in stage.events(job)]

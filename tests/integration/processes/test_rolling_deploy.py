@@ -1,4 +1,4 @@
-"""Two versions of a project's tasks at work at once, and back again: real workers."""
+"""Rolling deploys and rollbacks, in which workers run different versions of the tasks."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ def enqueue(stage: Stage, name: str, number: int = 1) -> list[int]:
 
 
 def wait_until_released(stage: Stage, jobs: list[int]) -> None:
-    """Wait until one of these jobs was claimed and given back."""
+    """Wait until a worker releases one of the jobs because its task is unknown."""
     stage.wait(
         lambda: stage.count("django_pgqueue_event", "job_id = ANY(%s) AND kind = 'unknown_task'", jobs) > 0,
-        lambda: f"a job is given back; {stage.states()}\n{stage.logs()}",
+        lambda: f"a job is released; {stage.states()}\n{stage.logs()}",
         TIMEOUT_SECONDS,
     )
 
@@ -43,11 +43,11 @@ def test_renamed_task_survives_rolling_deploy_and_rollback(
     stage: Stage, tmp_path: Path
 ) -> None:
     new = start_worker(stage, tmp_path, "new")
-    for job in enqueue(stage, "send", 5):  # by a web that is still old
+    for job in enqueue(stage, "send", 5):  # Enqueued by a web process with the old code.
         stage.wait_state(job, "done", TIMEOUT_SECONDS)
     new.stop()
     new.wait(TIMEOUT_SECONDS)
-    start_worker(stage, tmp_path, "old")  # rolled back; the web is not, or is ahead again
+    start_worker(stage, tmp_path, "old")  # The worker is rolled back, but the web process has the new code.
     renamed = enqueue(stage, "send_mail", 20)
     wait_until_released(stage, renamed)
     for job in enqueue(stage, "send", 5):
@@ -61,7 +61,7 @@ def test_renamed_task_survives_rolling_deploy_and_rollback(
 
 def test_child_processes_report_unknown_tasks_to_parent(stage: Stage, tmp_path: Path) -> None:
     unknown = enqueue(stage, "send_mail", 200)
-    known = enqueue(stage, "send", 5)  # behind them
+    known = enqueue(stage, "send", 5)  # Queued after the unknown jobs.
     worker = start_worker(stage, tmp_path, "old", "--pool", "processes", "--concurrency", "2")
     for job in known:
         stage.wait_state(job, "done", TIMEOUT_SECONDS)

@@ -9,7 +9,7 @@ from tests.support.stage import TASKS, Stage
 
 @pytest.mark.slow
 def test_simultaneous_schedules_enqueue_one_job_per_occurrence(stage: Stage) -> None:
-    """How soon is a benchmark's to say: `python -m benchmarks --only schedules`."""
+    """Latency is measured separately by `python -m benchmarks --only schedules`."""
     for _ in range(2):
         stage.worker("--lease", "30")
     stage.sql(

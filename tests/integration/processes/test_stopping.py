@@ -22,7 +22,7 @@ FEW_ROUNDS, MANY_ROUNDS = 10, int(os.environ.get("PROCESS_ROUNDS", "30"))
 
 @dataclass
 class SignalCase:
-    """A worker on a queue of its own, what it does when the signals come, and how it shall end."""
+    """The signals to send to a worker, its workload, and the expected exit code and job state."""
 
     signals: tuple[signal.Signals, ...]
     busy: str  # "idle", "short" (the job ends while draining), "long" (it outlasts --shutdown-timeout 1), "async"
@@ -60,13 +60,12 @@ CASES = [
 
 @pytest.mark.slow
 def test_each_signal_gives_expected_exit_code_and_job_state(stage: Stage) -> None:
-    """Reports 4, 7, 51 and 52."""
     for number, case in enumerate(CASES):
         case.job = 0
         if case.busy != "idle":
             task = "ahold" if case.busy == "async" else "hold"
             case.job = stage.enqueue(task, f"{case.busy}{number}", queue=f"q{number}")
-        # A second signal needs a drain that it can cut short.
+        # The drain must last long enough for a second signal to interrupt it.
         timeout = "60" if len(case.signals) > 1 or case.busy == "short" else "1"
         flags = ("--queue-name", f"q{number}", "--shutdown-timeout", timeout, "--lease", "30")
         case.worker = stage.worker(*flags, wait=False)
@@ -76,16 +75,16 @@ def test_each_signal_gives_expected_exit_code_and_job_state(stage: Stage) -> Non
 
 
 def run_signal_case(stage: Stage, number: int, case: SignalCase) -> list[str]:
-    """Send the signals, and say what was not as expected."""
+    """Send the case's signals and return a description of each unmet expectation."""
     if case.job:
         stage.wait_note("started", case.job)
     for position, item in enumerate(case.signals):
         if position:
-            case.worker.wait_for(lambda: "Stopping" in case.worker.output, what="the first signal was heard")
+            case.worker.wait_for(lambda: "Stopping" in case.worker.output, what="the first signal was received")
         case.worker.send(item)
     if case.busy == "short":
         if case.signals != (KILL,):
-            case.worker.wait_for(lambda: "Stopping" in case.worker.output, what="it is draining")
+            case.worker.wait_for(lambda: "Stopping" in case.worker.output, what="the worker is draining")
         stage.open(f"short{number}")
     started_at = time.monotonic()
     code = case.worker.wait()
@@ -96,7 +95,7 @@ def run_signal_case(stage: Stage, number: int, case: SignalCase) -> list[str]:
     if case.row and stage.brief(case.job) != case.row:
         problems.append(f"{case}: {stage.brief(case.job)}, not {case.row}")
     if not case.delay[0] <= delay <= case.delay[1]:
-        problems.append(f"{case}: it took {delay:.1f} s")
+        problems.append(f"{case}: exiting took {delay:.1f} s")
     worker_rows = stage.count("django_pgqueue_worker", "id = %s", case.worker.id)
     if worker_rows != (case.code != 0):
         problems.append(f"{case}: {worker_rows} rows of the worker are left")
@@ -104,7 +103,6 @@ def run_signal_case(stage: Stage, number: int, case: SignalCase) -> list[str]:
 
 
 def test_job_released_at_shutdown_is_claimed_immediately_without_using_attempt(stage: Stage) -> None:
-    """Report 51."""
     job = stage.enqueue("hold", "end")
     first = stage.worker("--shutdown-timeout", "0", "--lease", "60", wait=False)
     stage.wait_note("started", job)
@@ -120,7 +118,6 @@ def test_job_released_at_shutdown_is_claimed_immediately_without_using_attempt(s
 
 
 def test_job_can_detect_worker_shutdown(stage: Stage) -> None:
-    """Report 53."""
     job = stage.enqueue("tidy_up_when_stopping")
     worker = stage.worker(wait=False)
     stage.wait_note("started", job)
@@ -130,14 +127,13 @@ def test_job_can_detect_worker_shutdown(stage: Stage) -> None:
 
 
 def test_draining_worker_claims_no_new_jobs(stage: Stage) -> None:
-    """Report 52."""
     first = stage.enqueue("hold", "end")
     worker = stage.worker("--concurrency", "2", wait=False)
     stage.wait_note("started", first)
     worker.stop()
     worker.wait_for(lambda: "Stopping" in worker.output)
     later = stage.enqueue("noop")
-    stage.stays(lambda: stage.brief(later) == ("ready", 0, 0), 0.5, "it is not claimed")
+    stage.stays(lambda: stage.brief(later) == ("ready", 0, 0), 0.5, "the job is not claimed")
     stage.open("end")
     assert worker.wait() == 0
     assert stage.brief(first) == ("done", 1, 1)
@@ -150,10 +146,7 @@ def test_draining_worker_claims_no_new_jobs(stage: Stage) -> None:
     "rounds", [pytest.param(FEW_ROUNDS, id="few"), pytest.param(MANY_ROUNDS, id="many", marks=pytest.mark.nightly)]
 )
 def test_sigterm_during_claim_leaves_no_job_running(stage: Stage, rounds: int) -> None:
-    """SIGTERM comes at a random moment up to 60 ms after an enqueue; PROCESS_ROUNDS=300 for more of it.
-
-    Report 50.
-    """
+    """Send SIGTERM at a random time up to 60 ms after an enqueue. Set PROCESS_ROUNDS for more rounds."""
     seed = random.randrange(2**32)
     rng = random.Random(seed)
     with stage.forks() as forks:
@@ -162,7 +155,7 @@ def test_sigterm_during_claim_leaves_no_job_running(stage: Stage, rounds: int) -
             pid = forks.start(name, "--lease", "60", "--interval", "0.02", "--worker-id", name)
             stage.wait(
                 lambda name=name: stage.count("django_pgqueue_worker", "id LIKE %s", f"{name}-%") == 1,
-                "it works",
+                "the worker has registered",
             )
             job = stage.enqueue("noop")
             threading.Event().wait(rng.uniform(0, 0.06))
@@ -179,7 +172,6 @@ def test_sigterm_during_claim_leaves_no_job_running(stage: Stage, rounds: int) -
 
 @pytest.mark.slow
 def test_batch_worker_runs_due_jobs_and_exits(stage: Stage) -> None:
-    """Report 55."""
     ready_jobs = [stage.enqueue("noop", queue="three") for _ in range(3)]
     future = [
         int(tasks.noop.using(queue_name="reports", run_after=tasks.timedelta(hours=1)).enqueue().id)
@@ -200,7 +192,6 @@ def test_batch_worker_runs_due_jobs_and_exits(stage: Stage) -> None:
 
 
 def test_batch_worker_runs_due_scheduled_jobs(stage: Stage) -> None:
-    """Report 55."""
     job = stage.enqueue("noop", state="scheduled")
     assert stage.worker("--batch", wait=False).wait() == 0
     assert stage.brief(job) == ("done", 1, 1)
@@ -208,32 +199,33 @@ def test_batch_worker_runs_due_scheduled_jobs(stage: Stage) -> None:
 
 @pytest.mark.slow
 def test_batch_worker_fails_orphaned_job_on_last_attempt(stage: Stage) -> None:
-    """Whoever runs batches alone, from cron say, would never hear that such a job has failed."""
+    """Otherwise, a deployment that only runs --batch workers would never mark the job as failed."""
     job = stage.enqueue("hold", "never", max_attempts=1)
     worker = stage.worker("--lease", "1")
     stage.wait_note("started", job)
     worker.kill()
     stage.wait(
-        lambda: stage.count("django_pgqueue_job", "lease_until < clock_timestamp()") == 1, "it expires"
+        lambda: stage.count("django_pgqueue_job", "lease_until < clock_timestamp()") == 1, "the lease expires"
     )
     assert stage.worker("--batch", wait=False).wait() == 0
     assert stage.brief(job) == ("failed", 1, 1)
 
 
 def test_max_tasks_is_exact(stage: Stage) -> None:
-    """Report 159."""
     stage.enqueue_many("noop", 7)
     assert stage.worker("--max-tasks", "5", wait=False).wait() == 0
     assert stage.states() == {"done": 5, "ready": 2}
 
 
 def test_max_tasks_waits_for_running_jobs_and_ignores_unknown_tasks(stage: Stage) -> None:
-    """It is no stop, which would give a long job back, to begin anew on the next such worker, for ever."""
+    """If the shutdown timeout applied, each --max-tasks worker would release a long job and it would never
+    finish.
+    """
     unknown = stage.enqueue("tests.integration.processes.tasks.of_another_version", priority=1)
     job = stage.enqueue("hold", "end")
     worker = stage.worker("--max-tasks", "1", "--concurrency", "1", "--shutdown-timeout", "0", wait=False)
     stage.wait_note("started", job, seconds=60)
-    stage.stays(lambda: stage.brief(job) == ("running", 1, 1), 0.5, "it runs on")
+    stage.stays(lambda: stage.brief(job) == ("running", 1, 1), 0.5, "the job keeps running")
     stage.open("end")
     assert worker.wait() == 0, worker.output
     assert stage.brief(job) == ("done", 1, 1)

@@ -1,4 +1,4 @@
-"""A worker that is slow, frozen or cut off, and another one that is ready to take its jobs."""
+"""A worker is slow, paused or disconnected while another worker is ready to reclaim its jobs."""
 
 import pytest
 
@@ -6,12 +6,14 @@ from tests.support.stage import LEASE, Stage, Worker
 
 
 def start_competing_worker(stage: Stage) -> Worker:
-    """Start a second worker, which takes whatever expires; later than the jobs, or it would take them as ready ones."""
+    """Start a second worker that reclaims expired leases. Call this after the first worker has claimed the
+    jobs.
+    """
     return stage.worker(name="thief")
 
 
 def wait_for_lease_extension(stage: Stage, job: int) -> None:
-    """Wait until the job's lease was pushed ahead by more than a lease: as long as it would have lasted."""
+    """Wait until heartbeats have extended the job's lease by more than one lease duration."""
     before = stage.job(job)["lease_until"]
     stage.wait(
         lambda: (
@@ -22,7 +24,6 @@ def wait_for_lease_extension(stage: Stage, job: int) -> None:
 
 
 def test_resumed_worker_cannot_overwrite_outcome_and_keeps_working(stage: Stage) -> None:
-    """Reports 15 and 150."""
     job = stage.enqueue("hold_first", "thawed")
     frozen = stage.worker(name="frozen", wait=False)
     stage.wait_note("started", job)
@@ -37,10 +38,10 @@ def test_resumed_worker_cannot_overwrite_outcome_and_keeps_working(stage: Stage)
 
     late = stage.wait_note("ended", job, count=2)
     assert late["generation"] == 1
-    stage.wait(lambda: bool(stage.rejections(job)), "the refusal is kept")
+    stage.wait(lambda: bool(stage.rejections(job)), "the rejection is recorded")
     next_job = stage.enqueue("mark")
-    assert stage.wait_state(next_job, "done")["worker_ids"] == [frozen.id]  # it polls on
-    stage.wait(lambda: len(stage.rejections(job)) >= 1, "kept")
+    assert stage.wait_state(next_job, "done")["worker_ids"] == [frozen.id]  # The worker still claims jobs.
+    stage.wait(lambda: len(stage.rejections(job)) >= 1, "the rejection is recorded")
     assert {(old, new) for old, new, _, _ in stage.rejections(job)} == {(1, 2)}
     assert "complete" in {action for _, _, action, _ in stage.rejections(job)}
     assert {verdict for *_, verdict in stage.rejections(job)} == {"superseded"}
@@ -51,7 +52,6 @@ def test_resumed_worker_cannot_overwrite_outcome_and_keeps_working(stage: Stage)
 
 @pytest.mark.slow
 def test_resumed_worker_keeps_jobs_that_were_not_reclaimed(stage: Stage) -> None:
-    """Report 150."""
     jobs = [stage.enqueue("hold", "thawed", max_attempts=max_attempts) for max_attempts in (1, 5)]
     frozen = stage.worker(wait=False)
     for job in jobs:
@@ -59,9 +59,9 @@ def test_resumed_worker_keeps_jobs_that_were_not_reclaimed(stage: Stage) -> None
 
     for _ in range(3):
         frozen.freeze()
-        stage.wait(lambda: stage.count("django_pgqueue_job", "lease_until < now()") == 2, "both have expired")
+        stage.wait(lambda: stage.count("django_pgqueue_job", "lease_until < now()") == 2, "both leases have expired")
         frozen.thaw()
-        stage.wait(lambda: stage.count("django_pgqueue_job", "lease_until > now()") == 2, "both are renewed")
+        stage.wait(lambda: stage.count("django_pgqueue_job", "lease_until > now()") == 2, "both leases are renewed")
 
     stage.open("thawed")
     for job in jobs:
@@ -72,10 +72,7 @@ def test_resumed_worker_keeps_jobs_that_were_not_reclaimed(stage: Stage) -> None
 
 @pytest.mark.slow
 def test_heartbeat_keeps_leases_of_long_running_jobs(stage: Stage) -> None:
-    """A busy loop and a blocked event loop do not starve the heartbeat; a C call that keeps the GIL would.
-
-    Reports 16, 17 and 20.
-    """
+    """A busy loop and a blocked event loop do not starve the heartbeat. A C call that holds the GIL would."""
     lease = 2.5
     worker = stage.worker("--queue-name", "long", "--lease", str(lease))
     jobs = [stage.enqueue(name, 4 * lease, queue="long") for name in ("nap", "spin", "block_the_loop")]
@@ -92,10 +89,7 @@ def test_heartbeat_keeps_leases_of_long_running_jobs(stage: Stage) -> None:
 
 @pytest.mark.slow
 def test_connection_loss_does_not_lose_lease(stage: Stage) -> None:
-    """The heartbeat's session is ended once, then every session of the worker, three times.
-
-    Reports 18 and 23.
-    """
+    """Terminate the heartbeat's connection once, and then all of the worker's connections three times."""
     worker = stage.worker("--queue-name", "held")
     job = stage.enqueue("hold", "end", queue="held")
     stage.wait_note("started", job)
@@ -119,9 +113,8 @@ def test_connection_loss_does_not_lose_lease(stage: Stage) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("reclaimed", [False, True])
 def test_heartbeat_does_not_wait_for_locked_job_row(stage: Stage, reclaimed: bool) -> None:
-    """The row is locked for longer than a lease; `taken` says whether the job moves on behind the lock.
-
-    Report 19.
+    """The row is locked for longer than the lease. If `reclaimed` is true, the locking transaction reclaims
+    the job.
     """
     worker = stage.worker("--queue-name", "held")
     job = stage.enqueue("hold", "end", queue="held", max_attempts=2)
@@ -132,7 +125,7 @@ def test_heartbeat_does_not_wait_for_locked_job_row(stage: Stage, reclaimed: boo
         stage.stays(
             lambda: not any(row["wait_event_type"] == "Lock" for row in stage.sessions(worker)),
             1.3 * LEASE,
-            "nobody waits for the row",
+            "no connection waits for the row",
         )
         if reclaimed:
             session.execute(
@@ -148,7 +141,7 @@ def test_heartbeat_does_not_wait_for_locked_job_row(stage: Stage, reclaimed: boo
 
     if reclaimed:
         assert stage.wait_note("ended", job)["lease_lost"] is True
-        stage.wait(lambda: (1, 2, "complete", "superseded") in stage.rejections(job), "it is refused")
+        stage.wait(lambda: (1, 2, "complete", "superseded") in stage.rejections(job), "the completion is rejected")
         assert stage.brief(job) == ("running", 2, 2)
     else:
         stage.wait_state(job, "done")
@@ -159,7 +152,6 @@ def test_heartbeat_does_not_wait_for_locked_job_row(stage: Stage, reclaimed: boo
 
 @pytest.mark.slow
 def test_job_keeps_lease_after_committing_and_closing_connection(stage: Stage) -> None:
-    """Report 24."""
     worker = stage.worker("--queue-name", "held")
     job = stage.enqueue("commit_and_close", "end", queue="held")
     stage.wait_note("committed", job)
@@ -173,7 +165,6 @@ def test_job_keeps_lease_after_committing_and_closing_connection(stage: Stage) -
 
 @pytest.mark.slow
 def test_worker_with_short_lease_does_not_reclaim_longer_lease(stage: Stage) -> None:
-    """Report 136."""
     long = stage.worker("--lease", "60", "--queue-name", "held")
     job = stage.enqueue("hold", "end", queue="held")
     stage.wait_note("started", job)
@@ -186,19 +177,18 @@ def test_worker_with_short_lease_does_not_reclaim_longer_lease(stage: Stage) -> 
 
 
 def test_completion_of_deleted_job_is_rejected_and_worker_continues(stage: Stage) -> None:
-    """Report 38."""
     worker = stage.worker()
     job = stage.enqueue("hold", "end")
     stage.wait_note("started", job)
     stage.sql("DELETE FROM django_pgqueue_job WHERE id = %s", job)
     stage.open("end")
 
-    stage.wait(lambda: (1, None, "complete", "missing") in stage.rejections(job), "it is refused")
+    stage.wait(lambda: (1, None, "complete", "missing") in stage.rejections(job), "the completion is rejected")
     assert stage.wait_state(stage.enqueue("noop"), "done")["worker_ids"] == [worker.id]
 
 
 def test_stale_worker_cannot_complete_new_job_with_reused_id(stage: Stage) -> None:
-    """Report 201: after TRUNCATE ... RESTART IDENTITY a new job has the old one's id, and its generation."""
+    """After TRUNCATE ... RESTART IDENTITY, a new job has the same ID and generation as the old one."""
     truncate_sql = (
         "TRUNCATE django_pgqueue_job, django_pgqueue_failure, django_pgqueue_effect RESTART IDENTITY CASCADE"
     )
@@ -206,7 +196,7 @@ def test_stale_worker_cannot_complete_new_job_with_reused_id(stage: Stage) -> No
     old = stage.enqueue("hold", "old")
     first = stage.worker("--concurrency", "1", name="first", wait=False)
     stage.wait_note("started", old)
-    first.freeze()  # else a renewal might come while nobody has the new job
+    first.freeze()  # Prevent a renewal before the new job is claimed.
     stage.sql(truncate_sql)
     new = stage.enqueue("complete_behind_gate", "new")
     assert new == old
@@ -221,14 +211,14 @@ def test_stale_worker_cannot_complete_new_job_with_reused_id(stage: Stage) -> No
         lambda: (
             ("renew", "superseded") in {(action, verdict) for *_, action, verdict in stage.rejections(new)}
         ),
-        lambda: f"the first worker's renewal is refused; {stage.rejections(new)}\n{stage.logs()}",
+        lambda: f"the first worker's renewal is rejected; {stage.rejections(new)}\n{stage.logs()}",
     )
     stage.open("old")
     stage.wait(
         lambda: (
             ("complete", "superseded") in {(action, verdict) for *_, action, verdict in stage.rejections(new)}
         ),
-        lambda: f"the first worker's completion is refused; {stage.rejections(new)}\n{stage.logs()}",
+        lambda: f"the first worker's completion is rejected; {stage.rejections(new)}\n{stage.logs()}",
     )
     assert stage.job(new)["state"] == "running"
     stage.open("new")

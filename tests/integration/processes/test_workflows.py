@@ -1,4 +1,4 @@
-"""Flows under real workers: wide ones, many at once, and with a member that is killed."""
+"""Workflows with real workers: large groups, many concurrent groups, and a killed worker."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_workflow_fans_out_to_ten_thousand_jobs_and_back_in(stage: Stage) -> Non
 
 @pytest.mark.nightly
 def test_step_after_each_group_runs_once_with_two_workers(stage: Stage) -> None:
-    """Their last members often end in both at the same moment."""
+    """The last members of a group often finish concurrently on different workers."""
     workflow_count = 1000
     for _ in range(2):
         stage.worker("--lease", "30")

@@ -1,4 +1,4 @@
-"""Cancel against claim and against completion: three honest answers, whoever comes first."""
+"""Cancellation reports an accurate result when it races with a claim, completion or release."""
 
 from collections import Counter
 
@@ -18,7 +18,6 @@ ROUNDS = 100
 
 
 def test_cancel_racing_with_claim_prevents_start_or_requests_cancellation():
-    """Cancelled means never started, and requested means that the owner will hear of it. Report 145."""
     job_ids = [new_job(queue=f"q{number}") for number in range(ROUNDS)]
     replies, claims = in_step(
         ROUNDS,
@@ -42,7 +41,6 @@ def test_cancel_racing_with_claim_prevents_start_or_requests_cancellation():
 
 
 def test_cancel_racing_with_completion_never_overwrites_result():
-    """A finished job is not overwritten, and nobody is told that it was cancelled. Report 145."""
     job_ids = new_jobs(ROUNDS)
     leases = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
     replies, verdicts = in_step(
@@ -64,7 +62,7 @@ def test_cancel_racing_with_completion_never_overwrites_result():
 
 
 def test_cancel_racing_with_release_always_cancels_job():
-    """Either the release hears of the request and the job ends, or the waiting job is cancelled: never ready again."""
+    """Either the release sees the cancellation request, or the released job is cancelled."""
     job_ids = new_jobs(ROUNDS)
     leases = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
     replies, verdicts = in_step(
@@ -109,7 +107,6 @@ def test_cancel_waits_for_uncommitted_completion_then_reports_final_state():
 
 
 def test_concurrent_retries_of_same_job_apply_once():
-    """The second finds a ready job and is told so. Report 157."""
     job_id = new_job()
     consumer.complete(claim_one())
     with transaction.atomic():

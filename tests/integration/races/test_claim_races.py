@@ -1,4 +1,4 @@
-"""Two sessions after one job: SKIP LOCKED, rollback, cancellation, and many threads."""
+"""Concurrent claims: SKIP LOCKED, rollbacks, interrupted transactions and many threads."""
 
 from collections import Counter
 
@@ -93,7 +93,7 @@ def test_interrupted_claim_transaction_frees_job_for_other_workers(interrupt_sql
             with transaction.atomic():
                 leases.append(claim_one("A"))
                 with connection.cursor() as cursor:
-                    cursor.execute("SELECT pg_advisory_lock(1)")  # stands for a claim that hangs
+                    cursor.execute("SELECT pg_advisory_lock(1)")  # Simulates a claim that hangs.
         except OperationalError as error:
             return type(error.__cause__)
 
@@ -137,24 +137,19 @@ def test_lease_with_uncommitted_renewal_is_not_reclaimed():
 
 
 def test_concurrent_promoters_promote_each_due_job_once():
-    """Two promoters at once share the due jobs, and no error comes of it. Report 37."""
     new_jobs(300, state="scheduled")
     assert sum(at_once(*[lambda: promote(limit=200) for _ in range(3)])) == 300
     assert not Job.objects.exclude(state="ready").exists()
 
 
 def test_concurrent_claims_start_each_generation_exactly_once():
-    """Every (job, generation) has one start, and attempts add up with what was given back.
-
-    Reports 25 and 47.
-    """
     job_ids = new_jobs(2000)
 
     def work():
         started = []
         while batch := claim.claim(worker="w", limit=16):
             started += [lease.key[:2] for lease in batch]
-            # Every third first run is given back, so that generations and attempts part ways.
+            # Release every third job once, so that its generation differs from its attempt count.
             to_release = [item for item in batch if item.job_id % 3 == 0 and item.generation == 1]
             done = [outcomes.AttemptOutcome.done(item) for item in batch if item not in to_release]
             replies = end_batch([outcomes.AttemptOutcome.released(item) for item in to_release] + done)
@@ -172,7 +167,6 @@ def test_concurrent_claims_start_each_generation_exactly_once():
 
 
 def test_claim_does_not_wait_for_any_row_lock_mode():
-    """Neither a row lock of each strength nor a heartbeat's makes a claim wait."""
     job_ids = new_jobs(4)
     with session("locker") as locker:
         for job_id, strength in zip(job_ids, ("UPDATE", "NO KEY UPDATE", "SHARE", "KEY SHARE"), strict=True):

@@ -1,4 +1,4 @@
-"""An old worker's ending against a reclaim, in both orders, and against locks of others."""
+"""Saving an outcome races with a reclaim, in both orders, and with other transactions' locks."""
 
 from datetime import timedelta
 
@@ -46,7 +46,7 @@ def lease():
     ids=["complete", "fail", "release"],
 )
 def test_outcome_waits_for_uncommitted_reclaim_then_is_rejected(save_outcome, lease):
-    """The second article's race, B first: A's UPDATE waits, re-evaluates its WHERE and sees generation 2."""
+    """Worker A's UPDATE waits for B's row lock, re-evaluates its WHERE clause and sees generation 2."""
     expire(lease.job_id)
     with transaction.atomic():
         (newer,) = claim.reclaim(worker="B")
@@ -62,7 +62,6 @@ def test_outcome_waits_for_uncommitted_reclaim_then_is_rejected(save_outcome, le
 
 
 def test_reclaim_skips_job_with_uncommitted_completion(lease):
-    """The same race, A first."""
     expire(lease.job_id)
     with transaction.atomic():
         assert consumer.complete(lease, "late, but the only one") == Verdict.ACCEPTED
@@ -98,7 +97,7 @@ def test_waiting_completion_is_accepted_when_reclaim_rolls_back(lease):
 
 @pytest.mark.parametrize("changed", [True, False], ids=["changed row", "unchanged row"])
 def test_strict_fencing_checks_expiry_after_lock_wait(changed):
-    """It waits behind a lock while the lease runs out: the clock is read when the row is had, not before."""
+    """The lease expires during the wait, so the clock must be read after the row lock is acquired."""
     new_job()
     strict = claim_one(lease=timedelta(milliseconds=1500))._replace(fencing="strict")
     with session() as other:
@@ -108,7 +107,7 @@ def test_strict_fencing_checks_expiry_after_lock_wait(changed):
         late = InThread(lambda: consumer.complete(strict))
         wait_until_blocked(late.pid)
         assert not Job.objects.expired().exists()
-        until(Job.objects.expired().exists, "the lease has run out", within=PATIENCE)
+        until(Job.objects.expired().exists, "the lease has expired", within=PATIENCE)
         other.commit()
     assert late.result() == Verdict.EXPIRED
     assert row(strict.job_id).state == "running"
@@ -131,7 +130,7 @@ def test_concurrent_completions_of_same_generation_apply_once(lease, commit):
 
 
 def test_locked_row_does_not_block_batch_completion():
-    """The loop says "busy" of the locked one, and its later try is accepted. Report 19."""
+    """The locked job is reported as busy, and its outcome is accepted on the next try."""
     job_ids = new_jobs(3)
     batch = [outcomes.AttemptOutcome.done(item) for item in claim.claim(worker="A", limit=3)]
     with session() as other:
@@ -149,7 +148,6 @@ def test_locked_row_does_not_block_batch_completion():
 
 
 def test_only_new_owner_succeeds_when_both_workers_complete_concurrently():
-    """Sixty jobs; the old and the new worker complete all of them at the same moment. Report 15."""
     job_ids = new_jobs(60)
     old = claim.claim(worker="A", limit=60)
     expire(*job_ids)
@@ -164,9 +162,8 @@ def test_only_new_owner_succeeds_when_both_workers_complete_concurrently():
 
 
 def test_concurrent_completion_and_reclaim_have_one_winner():
-    """Per job either the late completion is the only result, or the reclaim makes it a refused one.
-
-    Reports 15 and 20.
+    """For each job, either the late completion is accepted, or the reclaim wins and the completion is
+    rejected.
     """
     job_ids = new_jobs(100)
     leases = claim.claim(worker="A", limit=100)

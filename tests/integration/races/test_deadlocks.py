@@ -22,13 +22,13 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def shorten_deadlock_timeout():
-    """Let the server look for a deadlock after 20 ms of waiting instead of a second; needs a transaction."""
+    """Lower deadlock_timeout from one second to 20 ms for the current transaction."""
     with connection.cursor() as cursor:
         cursor.execute("SET LOCAL deadlock_timeout = '20ms'")
 
 
 def test_deadlocked_queue_transactions_are_retried_and_apply_once():
-    """Each fails its own job and then touches the other's row; PostgreSQL ends one of the two. Report 141."""
+    """Each transaction fails its own job and then cancels the other's job. PostgreSQL aborts one of them."""
     new_jobs(2)
     one, two = claim.claim(worker="A", limit=2)
     barrier, runs = threading.Barrier(2), []
@@ -54,7 +54,7 @@ def test_deadlocked_queue_transactions_are_retried_and_apply_once():
     )
     assert len(runs) == 3
     assert Failure.objects.count() == 2
-    # The victim's retry found the other's cancellation of its job committed; no answer contradicts a row.
+    # The aborted transaction's retry sees the other's commit, so both results match the rows.
     assert sorted(reply.message for reply in replies) == [
         "cancellation requested",
         "the job has already ended as failed",
@@ -63,7 +63,7 @@ def test_deadlocked_queue_transactions_are_retried_and_apply_once():
 
 
 def test_deadlock_on_application_rows_is_retried_atomically():
-    """The first article: locks on business tables may deadlock even when the claim is right; retry, bounded."""
+    """Locks on application tables can deadlock even when the queue's own locking is correct."""
     new_jobs(2)
     one, two = claim.claim(worker="A", limit=2)
     orders = [Order.objects.create(number=str(number), amount=1) for number in range(2)]
@@ -96,7 +96,7 @@ def test_deadlock_on_application_rows_is_retried_atomically():
 
 
 def test_batches_in_opposite_orders_do_not_deadlock():
-    """Both sort by id. Fifty rounds of two waiting batches over the same thirty rows. Report 141."""
+    """Both batches lock their rows in ID order."""
     new_jobs(30)
     leases = claim.claim(worker="A", limit=30)
 
@@ -118,7 +118,6 @@ def test_batches_in_opposite_orders_do_not_deadlock():
 
 @pytest.mark.slow
 def test_concurrent_workers_maintenance_and_operations_never_deadlock():
-    """Five kinds of writers over the same 300 rows; none is ended by the server. Reports 128 and 141."""
     job_ids = new_jobs(300, max_attempts=3)
     errors = []
 

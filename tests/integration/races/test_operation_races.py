@@ -1,4 +1,4 @@
-"""Operations against workers, against enqueuing code and against each other: one of them has each job."""
+"""Operations race with workers, enqueues and each other. Each job has exactly one winner."""
 
 from __future__ import annotations
 
@@ -76,4 +76,4 @@ def test_retry_from_stale_snapshot_skips_job_that_ran_again(
     (replies,) = transitions.apply_in_batches(RETRY_OPERATION, snapshots, by="", using="default")
     assert str(replies[lease.job_id]) == "the job has been claimed again"
     assert row(lease.job_id).state == "done"
-    assert transitions.retry(lease.job_id), "one job by its id is retried as it is"
+    assert transitions.retry(lease.job_id), "a retry by ID should use the job's current state"

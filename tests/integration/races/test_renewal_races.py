@@ -1,4 +1,4 @@
-"""A heartbeat waits for nobody, and tells "busy" from "lost"."""
+"""Lease renewal never waits for a row lock, and distinguishes a locked row from a lost lease."""
 
 import pytest
 from django.db import connection, transaction
@@ -24,7 +24,6 @@ def short_lock_timeout():
 
 
 def test_renewal_reports_locked_job_as_busy_and_renews_others(short_lock_timeout):
-    """Beats do not pile up behind a lock, and a locked row is not a lost one. Report 19."""
     job_ids = new_jobs(3)
     leases = claim.claim(worker="A", limit=3)
     with session() as other:
@@ -38,7 +37,6 @@ def test_renewal_reports_locked_job_as_busy_and_renews_others(short_lock_timeout
 
 
 def test_renewal_reports_locked_reclaimed_job_as_lost(short_lock_timeout):
-    """On return from the lock the old worker learns that it has lost the row. Report 19."""
     new_job()
     lease = claim_one("A")
     newer = reclaimed(lease)
@@ -70,7 +68,7 @@ def test_renewal_is_busy_during_completion_and_rejected_after_commit(short_lock_
 
 
 def test_expired_lease_can_be_renewed_if_not_reclaimed():
-    """A host that slept renews if the generation is unchanged. Report 150."""
+    """A worker that resumes after a suspend can renew as long as the generation is unchanged."""
     new_job()
     lease = claim_one("A")
     expire(lease.job_id)

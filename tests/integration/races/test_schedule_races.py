@@ -1,4 +1,4 @@
-"""Two workers look at one occurrence at the same moment: it gets one job."""
+"""Two workers that process the same schedule concurrently enqueue one job per occurrence."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def report() -> None: ...
 
 @pytest.mark.slow
 def test_concurrent_schedulers_enqueue_one_job_per_occurrence() -> None:
-    """The first worker sets the next occurrence while the second may still be at the last one."""
+    """The first worker sets the next occurrence while the second may still be processing the previous one."""
     Schedule.objects.create(name="s", task=report.module_path, rule="every day")
     schedulers = [Scheduler(using="default"), Scheduler(using="default")]
 
@@ -40,8 +40,8 @@ def test_concurrent_schedulers_enqueue_one_job_per_occurrence() -> None:
         return schedulers[1].run_once()
 
     enqueued_counts = in_step(ROUNDS, first, second)
-    occurrences = Counter(Job.objects.values_list("headers__slot", flat=True))
+    occurrences = Counter(Job.objects.values_list("headers__scheduled_for", flat=True))
     assert set(occurrences.values()) == {1}
     assert len(occurrences) == sum(map(sum, enqueued_counts))
-    assert len(occurrences) >= ROUNDS  # one more for each time that the hour has changed since
-    assert min(map(sum, enqueued_counts)) > 0  # each was the first one sometimes
+    assert len(occurrences) >= ROUNDS  # There is one more if the hour changes during the test.
+    assert min(map(sum, enqueued_counts)) > 0  # Each scheduler won at least once.

@@ -1,4 +1,4 @@
-"""Unique keys under everything that happens at once: one job holds each, and no statement ever violates the index."""
+"""Under concurrency, each unique key belongs to one job and no statement violates the unique index."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ KEYS = 3
 
 @task(unique_key="{key}", max_attempts=3)
 def until_end(key: int, number: int = 0) -> None:
-    """Hold the key until the end."""
+    """Hold the unique key until the job finishes."""
 
 
 @task(unique_key="{key}", unique_until="start", max_attempts=3)
@@ -35,7 +35,7 @@ def until_start(key: int, number: int = 0) -> None:
 
 @contextmanager
 def assert_no_integrity_errors() -> Iterator[None]:
-    """Fail at the first IntegrityError of this thread's connection, also one that the code under test would catch."""
+    """Fail if this thread's connection raises IntegrityError, even if the code under test catches it."""
     violations: list[IntegrityError] = []
 
     def record_violation(execute: Callable[..., Any], *args: Any) -> Any:
@@ -51,7 +51,7 @@ def assert_no_integrity_errors() -> Iterator[None]:
 
 
 def repeat_randomly(count: int, *actions: Callable[[], Any]) -> Callable[[], list[Any]]:
-    """Return what does one of these, drawn by chance, so many times."""
+    """Return a function that calls a randomly chosen action `count` times."""
 
     def run() -> list[Any]:
         rng = random.Random(count)
@@ -80,7 +80,7 @@ def enqueue_batch() -> list[tuple[int, bool]]:
 
 
 def process_jobs_randomly() -> None:
-    """Claim, and end in one of the ways in which a worker can; or die."""
+    """Claim jobs, then randomly complete, fail, release or abandon each one."""
     for lease in claim.claim(worker="A", limit=2):
         choice = random.randrange(5)
         if choice == 0:
@@ -118,7 +118,6 @@ def run_random_operation() -> None:
 
 @pytest.mark.slow
 def test_random_concurrent_operations_never_violate_unique_keys() -> None:
-    """Reports 36, 37, 95, 96 and 97."""
     replies = at_once(
         repeat_randomly(70, enqueue_one, enqueue_batch),
         repeat_randomly(71, enqueue_one, enqueue_batch),
@@ -131,7 +130,7 @@ def test_random_concurrent_operations_never_violate_unique_keys() -> None:
     new = [job_id for job_id, existing in enqueued if not existing]
     assert len(new) == len(set(new))
     assert {job_id for job_id, _ in enqueued} == set(new)
-    # No row that only stood in for a job while its key was taken is left.
+    # No placeholder rows remain.
     assert set(Job.objects.values_list("pk", flat=True)) == set(new)
     assert Event.objects.filter(kind="replaced").exists() and Event.objects.filter(kind="retried").exists()
 
@@ -186,7 +185,7 @@ def test_replacing_duplicate_does_not_wait_for_locked_running_job() -> None:
 
 
 def test_bulk_enqueue_locks_keys_of_expired_jobs_in_order() -> None:
-    """Else this one would hold the second row and want the first key, and the other one the reverse."""
+    """Otherwise, the two transactions would lock the keys in opposite orders and deadlock."""
     until_end.using(expires=timedelta(hours=1)).enqueue(2)
     Job.objects.update(expires_at="2000-01-01T00:00Z")
     with transaction.atomic():

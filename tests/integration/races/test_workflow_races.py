@@ -1,4 +1,4 @@
-"""The last two that a job needs end at the same moment: it is released, and once."""
+"""A job is unblocked exactly once when its last two prerequisites finish concurrently."""
 
 from __future__ import annotations
 
@@ -29,9 +29,10 @@ def member(number: int) -> int:
 
 
 def make_worker_step(leases: list[Lease]) -> Callable[[int], int]:
-    """Return what a worker's loop does in a round: it ends its job, and looks once more after the commit.
+    """Return a function that simulates one iteration of the worker loop.
 
-    Each round counts the jobs that it has released.
+    The function completes a job, checks its dependents again after the commit, and returns the number of jobs
+    that it unblocked.
     """
     resolver = DependencyResolver(using="default", send=None)  # type: ignore[arg-type]  # nothing is cancelled here
 
