@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.project.lab.runs import LabResult, lab_command
+from tests.project.lab.helpers import LabResult, lab_command
 
 
 @pytest.fixture(scope="session")

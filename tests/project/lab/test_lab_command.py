@@ -14,7 +14,7 @@ import pytest
 
 from testproject.lab.evidence import SCHEMA
 from testproject.lab.scenarios import ALL
-from tests.project.lab.runs import ROOT, LabResult, dsn, database_exists, lab_command
+from tests.project.lab.helpers import ROOT, LabResult, dsn, database_exists, lab_command
 
 COMMITTED = ROOT / "docs" / "evidence"
 # Tables of the lab and of the queue, all of which the scenarios fill.

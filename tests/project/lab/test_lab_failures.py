@@ -12,7 +12,7 @@ from django.core.management import CommandError, call_command
 from testproject.lab import runner
 from testproject.lab.scenario import Scenario
 from testproject.lab.stage import ScenarioContext
-from tests.project.lab.runs import database_exists
+from tests.project.lab.helpers import database_exists
 
 pytestmark = pytest.mark.django_db
 
