@@ -556,7 +556,7 @@ def _fail_unpickling() -> None:
 
 
 @task(takes_context=True)
-def say_to_the_parent(context: JobContext, what: str) -> None:
+def send_invalid_message(context: JobContext, what: str) -> None:
     """Send an invalid message to the parent process. Then block, unless `what` is "and go on"."""
     if context.generation > 1:
         return
@@ -571,7 +571,7 @@ def say_to_the_parent(context: JobContext, what: str) -> None:
 
 
 @task(takes_context=True)
-def break_the_ear_of_the_child(context: JobContext) -> None:
+def break_message_handler(context: JobContext) -> None:
     """Make the child process raise when it handles the next message from its parent."""
     if context.generation == 1:
         (child,) = [each for each in gc.get_objects() if type(each) is ChildJobRunner]

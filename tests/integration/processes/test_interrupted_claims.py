@@ -6,7 +6,7 @@ import pytest
 
 from testproject.lab.points import CLAIM, END
 from testproject.lab.proxy import Proxy
-from tests.integration.processes.test_darkness import start_proxied_worker
+from tests.integration.processes.test_half_open_connections import start_proxied_worker
 from tests.support.stage import Stage
 
 WARMUP_JOBS, FAULT_JOBS = 20, 300

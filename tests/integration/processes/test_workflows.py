@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.stage import LEASE, Stage
 
-WORKFLOW_TASKS = "tests.integration.processes.flowing"
+WORKFLOW_TASKS = "tests.integration.processes.workflow_tasks"
 
 
 @pytest.mark.nightly

@@ -86,7 +86,7 @@ def test_what_a_child_says_that_is_no_message_is_that_childs_death(stage: Stage)
     other = stage.enqueue("hold", "other")
     stage.wait_note("started", other)
     for what in ("junk", "a class that its parent has not", "no message"):
-        job = stage.enqueue("say_to_the_parent", what, max_attempts=1)
+        job = stage.enqueue("send_invalid_message", what, max_attempts=1)
         stage.wait_state(job, "failed")
         ((_, kind, exception),) = stage.failures(job)
         assert (kind, exception) == ("crashed", CRASHED)
@@ -105,7 +105,7 @@ def test_what_a_child_has_run_since_it_was_last_understood_is_run_again_and_an_e
     start_processes(stage, "--concurrency", "1", "--lease", "30")
     stage.enqueue_many("noop", 300)  # so short that a child gets several jobs at once
     stage.wait_all_done(300)
-    enqueue_behind_one(stage, "say_to_the_parent", ["and go on"], behind=10)
+    enqueue_behind_one(stage, "send_invalid_message", ["and go on"], behind=10)
     stage.wait_all_done(311)
     ran = Counter(note["job"] for note in stage.notes("ran"))
     again = {job for job, count in ran.items() if count > 1}
@@ -149,7 +149,7 @@ def test_a_child_for_which_no_thread_can_be_started_is_tried_again_and_leaves_no
 @pytest.mark.slow
 def test_a_child_that_breaks_outside_a_job_says_why_and_another_takes_its_place(stage: Stage) -> None:
     worker = start_processes(stage)
-    job = stage.enqueue("break_the_ear_of_the_child", max_attempts=2)
+    job = stage.enqueue("break_message_handler", max_attempts=2)
     stage.wait_state(job, "done", seconds=30)
     assert stage.failures(job) == [(1, "crashed", CRASHED)]
     assert "A child process of the worker crashed." in worker.output
