@@ -20,7 +20,7 @@ from django_pgqueue.jobs.results import result_from_lease
 from django_pgqueue.models import Job
 from django_pgqueue.serialization import render_exception
 from django_pgqueue.worker.pools.ipc import JobCompletedMessage, OutcomeMessage, RunJobsMessage
-from tests.worker.held import claimed_from, hold
+from tests.worker.held import make_lease_for_queue, make_claimed_job
 
 pytestmark = pytest.mark.django_db
 
@@ -118,7 +118,7 @@ def test_claim_time_keeps_microseconds_during_dst_transition(
 def test_reprs_do_not_expose_payload_result_or_error() -> None:
     """Reprs can appear in logs, tracebacks and monitoring tools."""
     secret = "hunter2"
-    lease = claimed_from("default")._replace(payload=f'{{"args": ["{secret}"], "kwargs": {{}}}}')
+    lease = make_lease_for_queue("default")._replace(payload=f'{{"args": ["{secret}"], "kwargs": {{}}}}')
     error = render_exception(ValueError(secret))
     done, failed = AttemptOutcome.done(lease, f'"{secret}"'), AttemptOutcome.failed(lease, error, None)
     request = EnqueueRequest(
@@ -132,9 +132,9 @@ def test_reprs_do_not_expose_payload_result_or_error() -> None:
         RunJobsMessage(leases=[lease], sent_at=0.0, start_deadline=0.0),
         OutcomeMessage.from_outcome(lease.key, failed, 0.0, {}),
         JobCompletedMessage(key=lease.key, result=f'"{secret}"', finished_at=None),
-        hold(lease),
+        make_claimed_job(lease),
         JobContext(
-            task_result=result_from_lease(lease, status=TaskResultStatus.RUNNING), claimed_job=hold(lease)
+            task_result=result_from_lease(lease, status=TaskResultStatus.RUNNING), claimed_job=make_claimed_job(lease)
         ),
         request,
     ]

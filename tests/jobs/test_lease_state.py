@@ -13,7 +13,7 @@ from django_pgqueue.conf import Options
 from django_pgqueue.models import Job
 from django_pgqueue.worker.executor import JobExecutor
 from tests.support.tools import claim_one
-from tests.worker.held import hold
+from tests.worker.held import make_claimed_job
 
 
 def test_lease_clock_includes_system_suspend() -> None:
@@ -42,7 +42,7 @@ def test_timeout_during_or_after_completion_leaves_job_done() -> None:
     from django_pgqueue.jobs.fence import completion_block
 
     noop.enqueue()
-    claimed_job = hold(claim_one())
+    claimed_job = make_claimed_job(claim_one())
     claimed_job.run.timeout, claimed_job.run.started = 0.0, 0.0
     with completion_block(claimed_job):
         assert claimed_job.has_timed_out

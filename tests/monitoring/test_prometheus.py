@@ -21,7 +21,7 @@ from django_pgqueue.monitoring import prometheus
 from django_pgqueue.monitoring.overview import overview
 from django_pgqueue.monitoring.prometheus import QueueMetrics, WorkerMetrics, render_metrics
 from django_pgqueue.monitoring.stats import MAX_TRACKED_ATTEMPTS, StatsCollector
-from tests.worker.held import claimed_from
+from tests.worker.held import make_lease_for_queue
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "reference/logs-and-metrics.md").read_text()
@@ -48,7 +48,7 @@ def get_sample_value(family: Metric, suffix: str = "", **labels: str) -> float:
 
 
 def make_done_result(attempt: int, queue: str = "q", seconds: float = 0.2) -> WriteResult:
-    lease = claimed_from(queue)._replace(attempt=attempt)
+    lease = make_lease_for_queue(queue)._replace(attempt=attempt)
     return WriteResult(
         outcome=AttemptOutcome.done(lease, seconds=seconds), verdict=Verdict.ACCEPTED, state="done"
     )
@@ -78,7 +78,7 @@ def test_only_rejected_completions_are_counted() -> None:
 
 def test_histogram_adds_up_over_the_tasks_of_a_queue() -> None:
     collector = StatsCollector()
-    collector.record_claims([claimed_from("q")._replace(task=task, waited=0.3) for task in "ab"])
+    collector.record_claims([make_lease_for_queue("q")._replace(task=task, waited=0.3) for task in "ab"])
     collector.record_outcomes([make_done_result(1), make_done_result(1), make_done_result(3), make_done_result(MAX_TRACKED_ATTEMPTS + 5)])
     found = worker_metrics(collector)
     assert get_sample_value(found["pgqueue_wait_seconds"], "_bucket", queue="q", le="0.25") == 0
@@ -96,8 +96,8 @@ def test_excess_label_sets_share_one_overflow_series(
 ) -> None:
     monkeypatch.setattr(prometheus, "MAX_LABEL_SETS", 2)
     collector = StatsCollector()
-    collector.record_claims([claimed_from(queue) for queue in "abcd"])
-    collector.record_claims([claimed_from("d")] * 5)  # the most frequent by now
+    collector.record_claims([make_lease_for_queue(queue) for queue in "abcd"])
+    collector.record_claims([make_lease_for_queue("d")] * 5)  # the most frequent by now
     claimed = worker_metrics(collector)["pgqueue_claimed"]
     assert {tuple(sample.labels.values()): sample.value for sample in claimed.samples} == {
         ("a", "t"): 1,
@@ -145,7 +145,7 @@ def test_queue_metrics_match_overview(queue_metrics: dict[str, Metric]) -> None:
 def exported(queue_metrics: dict[str, Metric]) -> dict[str, tuple[str, set[str]]]:
     """Map each exported sample name to its metric type and labels."""
     collector = StatsCollector()
-    collector.record_claims([claimed_from("q")])
+    collector.record_claims([make_lease_for_queue("q")])
     families = [*queue_metrics.values(), *worker_metrics(collector).values()]
     found = {}
     for family in families:

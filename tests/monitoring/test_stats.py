@@ -28,7 +28,7 @@ from django_pgqueue.monitoring.stats import (
     get_bucket_index,
 )
 from django_pgqueue.serialization import ErrorText
-from tests.worker.held import claimed_from
+from tests.worker.held import make_lease_for_queue
 
 ERROR = ErrorText(exception_class="builtins.ValueError", message="", traceback="")
 
@@ -47,7 +47,7 @@ def accepted(outcome: AttemptOutcome, state: State) -> WriteResult:
 
 
 def test_outcomes_are_counted_by_resulting_job_state() -> None:
-    collector, lease = StatsCollector(), claimed_from("emails")
+    collector, lease = StatsCollector(), make_lease_for_queue("emails")
     soon = timedelta(seconds=1)
     collector.record_outcomes(
         [
@@ -72,9 +72,9 @@ def test_claim_without_wait_time_is_excluded_from_histogram() -> None:
     collector = StatsCollector()
     collector.record_claims(
         [
-            claimed_from("q")._replace(waited=2.0),
-            claimed_from("q")._replace(waited=None),
-            claimed_from("q")._replace(waited=-0.1),
+            make_lease_for_queue("q")._replace(waited=2.0),
+            make_lease_for_queue("q")._replace(waited=None),
+            make_lease_for_queue("q")._replace(waited=-0.1),
         ]
     )
     (count,) = collector.copy_counters().values()
@@ -84,7 +84,7 @@ def test_claim_without_wait_time_is_excluded_from_histogram() -> None:
 def test_excess_counter_keys_share_overflow_counter() -> None:
     collector = StatsCollector()
     collector.record_claims(
-        [claimed_from("q")._replace(queue=f"tenant-{number}") for number in range(MAX_COUNTER_KEYS + 5)]
+        [make_lease_for_queue("q")._replace(queue=f"tenant-{number}") for number in range(MAX_COUNTER_KEYS + 5)]
     )
     counts = collector.copy_counters()
     assert len(counts) == MAX_COUNTER_KEYS + 1
@@ -94,7 +94,7 @@ def test_excess_counter_keys_share_overflow_counter() -> None:
 @pytest.mark.django_db
 def test_stats_from_several_workers_are_summed() -> None:
     one, other = StatsCollector(), StatsCollector()
-    jobs: list[Lease] = [claimed_from("q")._replace(waited=0.2), claimed_from("q")._replace(waited=700.0)]
+    jobs: list[Lease] = [make_lease_for_queue("q")._replace(waited=0.2), make_lease_for_queue("q")._replace(waited=700.0)]
     one.record_claims(jobs)
     other.record_claims(jobs)
     flushes = make_flusher(one), make_flusher(other, "w-2")
@@ -112,7 +112,7 @@ def test_stats_from_several_workers_are_summed() -> None:
 @pytest.mark.django_db
 def test_flush_retried_after_lost_reply_does_not_double_count(monkeypatch: pytest.MonkeyPatch) -> None:
     collector = StatsCollector()
-    collector.record_claims([claimed_from("q")])
+    collector.record_claims([make_lease_for_queue("q")])
     flush = make_flusher(collector)
 
     @contextmanager
@@ -125,7 +125,7 @@ def test_flush_retried_after_lost_reply_does_not_double_count(monkeypatch: pytes
         patch.setattr(stats, "atomic_with_lock_timeout", disconnect_after_commit)
         flush.run_once()
     assert totals()["claimed"] == 1
-    collector.record_claims([claimed_from("q")])  # Recorded before the retry.
+    collector.record_claims([make_lease_for_queue("q")])  # Recorded before the retry.
     assert flush.run_once(), "there is more to write"
     assert totals()["claimed"] == 1
     assert not flush.run_once()
@@ -141,7 +141,7 @@ def test_stats_write_failure_is_logged_once_and_not_raised(caplog: pytest.LogCap
     collector = StatsCollector()
     flush = make_flusher(collector)
     for _ in range(2):
-        collector.record_claims([claimed_from("q")])
+        collector.record_claims([make_lease_for_queue("q")])
         flush.run_once()
     assert [record.__dict__["event"] for record in caplog.records] == ["stats_write_failed"]
 

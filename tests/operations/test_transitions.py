@@ -26,7 +26,7 @@ from tests.support.tools import (
     session,
     wait_until_blocked,
 )
-from tests.worker.batches import run_until_nothing_waits, succeed
+from tests.worker.batches import run_until_all_finished, succeed
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -363,7 +363,7 @@ def enqueue_a_sibling_and_fail(context: JobContext) -> str:
 def test_a_running_job_keeps_its_key_so_that_its_retry_cannot_collide() -> None:
     """Report 36."""
     result = enqueue_a_sibling_and_fail.using(unique_key="k").enqueue()
-    run_until_nothing_waits()
+    run_until_all_finished()
     result.refresh()
     assert (result.return_value, result.attempts) == ("done", 2)
     assert Job.objects.count() == 1

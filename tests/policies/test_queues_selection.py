@@ -8,7 +8,7 @@ from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.policies.queues import ClaimCursor, QueueSelector, QueueSettings
 from tests.support.stage import Stage
 from tests.support.tools import new_job, new_jobs
-from tests.worker.held import claimed_from
+from tests.worker.held import make_lease_for_queue
 
 
 def claimed_ids(**given):
@@ -60,12 +60,12 @@ def test_the_claim_after_a_hint_does_not_wait_for_the_names_of_the_queues_and_th
     selection = QueueSelector(None, frozenset(), using="default")
     selection.handle_notification()
     assert (selection.get_next_queues(), len(look_ups)) == (["a", "b"], 1)  # nothing is known yet
-    selection.record_claim([claimed_from("b")], requested=2)
+    selection.record_claim([make_lease_for_queue("b")], requested=2)
 
     for rounds in (1, 2, 3):  # however many hints there are
         selection.handle_notification()
         assert (selection.get_next_queues(), len(look_ups)) == (["b"], rounds)
-        selection.record_claim([claimed_from("b")], requested=2)
+        selection.record_claim([make_lease_for_queue("b")], requested=2)
         selection.handle_notification()
         assert (sorted(selection.get_next_queues()), len(look_ups)) == (["a", "b"], rounds + 1)
         selection.record_claim([], requested=2)
@@ -107,7 +107,7 @@ def test_a_queue_that_was_paused_is_not_asked_ahead_of_the_look_up_after_a_hint(
     told = [QueueSettings(ready=frozenset("a"))]
     selection = a_selection(monkeypatch, None, told)
     selection.get_next_queues()
-    selection.record_claim([claimed_from("a")], requested=2)
+    selection.record_claim([make_lease_for_queue("a")], requested=2)
     told.append(QueueSettings(ready=frozenset("a"), paused=frozenset("a")))
     assert selection.get_next_queues() == []
     selection.record_claim([], requested=2)

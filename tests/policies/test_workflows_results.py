@@ -10,7 +10,7 @@ from django.utils import timezone
 
 from django_pgqueue import JobContext, chain, group, task
 from django_pgqueue.models import Failure, Job
-from tests.worker.batches import run_until_nothing_waits, run_worker, succeed
+from tests.worker.batches import run_until_all_finished, run_worker, succeed
 
 pytestmark = pytest.mark.django_db(transaction=True)
 HOUR = timedelta(hours=1)
@@ -79,7 +79,7 @@ def test_a_delay_counts_from_the_end_of_what_the_step_needs() -> None:
     assert states() == ["done", "scheduled", "blocked"]
     ended, later = Job.objects.order_by("pk")[:2]
     assert HOUR <= later.run_after - ended.finished_at < HOUR + timedelta(minutes=1)
-    run_until_nothing_waits()
+    run_until_all_finished()
     assert results.last.return_value == ["last", ["later", None]]
 
 
@@ -90,7 +90,7 @@ def test_a_datetime_is_a_datetime_whenever_the_step_before_ends() -> None:
     run_worker()
     assert states() == ["done", "scheduled", "scheduled", "blocked"]
     assert Job.objects.order_by("pk")[1].run_after == at
-    run_until_nothing_waits()
+    run_until_all_finished()
     assert states() == ["done"] * 4
 
 

@@ -17,7 +17,7 @@ from django_pgqueue.operations import transitions
 from django_pgqueue.tasks.base import decode_worker_overrides
 from django_pgqueue.worker.executor import JobExecutor
 from tests.support.tools import claim_one
-from tests.worker.held import hold
+from tests.worker.held import make_claimed_job
 
 HOUR = timedelta(hours=1)
 SLOWLY = Backoff(base=timedelta(minutes=7), cap=timedelta(days=1), factor=3, jitter=0)
@@ -84,7 +84,7 @@ def test_a_worker_heeds_them_also_after_an_operators_retry() -> None:
     result = fail.using(timeout=HOUR, lease=timedelta(minutes=2), backoff=SLOWLY).enqueue()
     execution = JobExecutor(Options(), on_options=lambda holding: None)
     for _ in range(2):
-        holding = hold(claim_one())
+        holding = make_claimed_job(claim_one())
         ending = execution.run(holding)
         assert (holding.run.timeout, holding.lease.duration) == (3600, timedelta(minutes=2))
         assert ending is not None and ending.delay == timedelta(minutes=7)
@@ -95,7 +95,7 @@ def test_a_worker_heeds_them_also_after_an_operators_retry() -> None:
 @pytest.mark.django_db(transaction=True)
 def test_another_job_of_the_task_has_the_tasks_own() -> None:
     fail.enqueue('"using"')
-    holding = hold(claim_one())
+    holding = make_claimed_job(claim_one())
     JobExecutor(Options(), on_options=lambda holding: None).run(holding)
     assert (holding.run.timeout, holding.lease.duration) == (5, timedelta(seconds=40))
     assert holding.run.backoff is None

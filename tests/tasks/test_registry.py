@@ -15,7 +15,7 @@ from django_pgqueue.models import Failure, Job
 from django_pgqueue.tasks import registry
 from django_pgqueue.worker.executor import TaskLoader
 from tests.worker.batches import succeed
-from tests.worker.held import claimed_from, hold
+from tests.worker.held import make_lease_for_queue, make_claimed_job
 
 TOUCH = "from pathlib import Path\nPath(__file__).with_suffix('.imported').touch()\n"
 
@@ -102,7 +102,7 @@ if not once.exists():
     monkeypatch.syspath_prepend(tmp_path)
     allow(settings, module)
     finder = TaskLoader(Options(), on_options=lambda holding: None)
-    holding = hold(claimed_from("default")._replace(task=f"{module}.send"))
+    holding = make_claimed_job(make_lease_for_queue("default")._replace(task=f"{module}.send"))
     with pytest.raises(INTERRUPTIONS):
         finder.load_task(holding)
     assert finder.load_task(holding) is succeed

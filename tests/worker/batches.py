@@ -15,7 +15,7 @@ def run_worker(*flags: str) -> None:
     call_command("runworker", "--batch", *flags, verbosity=0)
 
 
-def run_until_nothing_waits() -> None:
+def run_until_all_finished() -> None:
     """Run workers, moving scheduled jobs to now, until every job has ended."""
     for _ in range(100):
         run_worker()
@@ -25,13 +25,13 @@ def run_until_nothing_waits() -> None:
     raise AssertionError(f"still waiting: {Job.objects.unfinished().values()}")
 
 
-def note_start(kind: str, key: object) -> int:
+def record_start(kind: str, key: object) -> int:
     """Audit a start in a table, and return which start it was."""
     Order.objects.create(number=f"{random.getrandbits(64):x}", customer=f"{kind}-{key}", amount=1)
-    return starts(kind, key)
+    return count_starts(kind, key)
 
 
-def starts(kind: str, key: object) -> int:
+def count_starts(kind: str, key: object) -> int:
     return Order.objects.filter(customer=f"{kind}-{key}").count()
 
 

@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from tests.support.stage import Stage, Worker
-from tests.worker.tools import Start
+from tests.worker.tools import StartWorker
 
 
 @pytest.fixture(params=["threads", pytest.param("processes", marks=pytest.mark.slow)])
@@ -18,24 +18,24 @@ def pool(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def start(stage: Stage, pool: str, effects: None) -> Start:
+def start(stage: Stage, pool: str, effects_table: None) -> StartWorker:
     """Give a function that starts a worker with the pool under test."""
 
-    def start(*flags: str, **given: Any) -> Worker:
-        return stage.worker("--pool", pool, *flags, **given)
+    def start(*flags: str, **kwargs: Any) -> Worker:
+        return stage.worker("--pool", pool, *flags, **kwargs)
 
     return start
 
 
 @pytest.fixture
-def effects(stage: Stage) -> None:
+def effects_table(stage: Stage) -> None:
     """Make the table that stands for what jobs do to the database."""
     stage.sql("DROP TABLE IF EXISTS pool_effect")
     stage.sql("CREATE TABLE pool_effect (job_id bigint, generation bigint, text text)")
 
 
 @pytest.fixture
-def leftovers(stage: Stage) -> Iterator[None]:
+def kill_forked_processes(stage: Stage) -> Iterator[None]:
     """Kill at last the processes that jobs have made, and noted as `left`."""
     yield
     for note in stage.notes("started"):

@@ -10,17 +10,17 @@ from django_pgqueue.constants import Fencing
 from django_pgqueue.jobs.lease import ClaimedJob, Lease, to_epoch_microseconds, uptime
 
 
-def hold(lease: Lease) -> ClaimedJob:
+def make_claimed_job(lease: Lease) -> ClaimedJob:
     return ClaimedJob(lease, sent_at=uptime(), stopping=threading.Event(), using="default")
 
 
-def claimed_from(queue: str) -> Lease:
-    return lease_of(queue=queue)
+def make_lease_for_queue(queue: str) -> Lease:
+    return make_lease(queue=queue)
 
 
-def lease_of(**given: Any) -> Lease:
+def make_lease(**overrides: Any) -> Lease:
     """Return a first claim of job 1; `given` are fields that shall be different."""
-    usual: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         **dict.fromkeys(Lease._fields),
         "job_id": 1,
         "generation": 1,
@@ -37,4 +37,4 @@ def lease_of(**given: Any) -> Lease:
         "duration": timedelta(seconds=30),
         "fencing": Fencing.TOKEN,
     }
-    return Lease(**{**usual, **given})
+    return Lease(**{**defaults, **overrides})

@@ -18,8 +18,8 @@ from django_pgqueue import Backoff, JobContext, Retry, task
 from django_pgqueue.exceptions import JobTimeout, Snooze
 from tests.integration.processes.notes import note, wait_for_gate
 
-AT_ONCE = Backoff(base=timedelta(0), cap=timedelta(0))
-SHORT = timedelta(seconds=0.5)
+NO_BACKOFF = Backoff(base=timedelta(0), cap=timedelta(0))
+SHORT_TIMEOUT = timedelta(seconds=0.5)
 
 
 class Deliberate(Exception):
@@ -30,11 +30,11 @@ class Bare(BaseException):
     """No Exception."""
 
 
-def started(context: JobContext, **facts: Any) -> None:
+def record_start(context: JobContext, **facts: Any) -> None:
     note("started", job=context.job_id, generation=context.generation, attempt=context.attempt, **facts)
 
 
-def insert(context: JobContext, text: str) -> None:
+def insert_effect(context: JobContext, text: str) -> None:
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO pool_effect (job_id, generation, text) VALUES (%s, %s, %s)",
@@ -50,7 +50,7 @@ def add(context: JobContext, one: int, two: int) -> dict[str, int]:
 @task(takes_context=True)
 def begin(context: JobContext) -> None:
     """Note that it runs, and return nothing, as most tasks do."""
-    started(context)
+    record_start(context)
 
 
 @task(backoff=Backoff(base=timedelta(seconds=2)))
@@ -59,12 +59,12 @@ def fail_with_backoff() -> None:
     fail.func()
 
 
-@task(backoff=AT_ONCE)
+@task(backoff=NO_BACKOFF)
 def fail() -> None:
     raise Deliberate("always")
 
 
-@task(takes_context=True, backoff=AT_ONCE)
+@task(takes_context=True, backoff=NO_BACKOFF)
 def fail_first(context: JobContext) -> int:
     if context.attempt == 1:
         raise Deliberate("the first time")
@@ -88,19 +88,19 @@ def try_again_once(context: JobContext) -> int:
     return context.attempt
 
 
-@task(backoff={LookupError: AT_ONCE, KeyError: None})
+@task(backoff={LookupError: NO_BACKOFF, KeyError: None})
 def miss_a_key() -> None:
     raise KeyError("wrong")
 
 
-@task(takes_context=True, timeout=SHORT, backoff={Exception: None, JobTimeout: AT_ONCE})
+@task(takes_context=True, timeout=SHORT_TIMEOUT, backoff={Exception: None, JobTimeout: NO_BACKOFF})
 def spin_the_first_time(context: JobContext) -> int:
     while context.attempt == 1:
         pass
     return context.attempt
 
 
-def _told(context: JobContext) -> dict[str, Any]:
+def _describe_context(context: JobContext) -> dict[str, Any]:
     remaining, deadline = context.remaining, context.deadline
     if remaining is None or deadline is None:
         return {"headers": dict(context.headers), "limits": [remaining, deadline]}
@@ -114,17 +114,17 @@ def _told(context: JobContext) -> dict[str, Any]:
 
 @task(takes_context=True, timeout=timedelta(minutes=10))
 def tell(context: JobContext) -> dict[str, Any]:
-    return _told(context)
+    return _describe_context(context)
 
 
 @task(takes_context=True, timeout=timedelta(minutes=10))
 async def atell(context: JobContext) -> dict[str, Any]:
-    return _told(context)
+    return _describe_context(context)
 
 
 @task(takes_context=True)
 def tell_without_limit(context: JobContext) -> dict[str, Any]:
-    return _told(context)
+    return _describe_context(context)
 
 
 @task(max_attempts=1)
@@ -143,21 +143,21 @@ def leave_with(how: str) -> object:
 
 @task(takes_context=True)
 def hold(context: JobContext, gate: str) -> int:
-    started(context)
+    record_start(context)
     wait_for_gate(gate)
     return os.getpid()
 
 
 @task(takes_context=True)
 def hold_and_fail(context: JobContext, gate: str) -> None:
-    started(context)
+    record_start(context)
     wait_for_gate(gate)
     raise Deliberate("after the gate")
 
 
 @task(takes_context=True)
 def check_until_told(context: JobContext) -> None:
-    started(context)
+    record_start(context)
     deadline = time.monotonic() + 30
     while time.monotonic() < deadline:
         context.check()
@@ -167,7 +167,7 @@ def check_until_told(context: JobContext) -> None:
 @task(takes_context=True)
 def spin(context: JobContext) -> None:
     """Never ask whether to stop."""
-    started(context, pid=os.getpid())
+    record_start(context, pid=os.getpid())
     deadline = time.monotonic() + 300
     while time.monotonic() < deadline:
         threading.Event().wait(0.01)
@@ -176,7 +176,7 @@ def spin(context: JobContext) -> None:
 @task(takes_context=True)
 async def anap_for_long(context: JobContext) -> None:
     """Sleep, and tell of the CancelledError that ends that."""
-    started(context)
+    record_start(context)
     try:
         await asyncio.sleep(300)
     except asyncio.CancelledError:
@@ -184,9 +184,9 @@ async def anap_for_long(context: JobContext) -> None:
         raise
 
 
-@task(takes_context=True, timeout=SHORT, max_attempts=1)
+@task(takes_context=True, timeout=SHORT_TIMEOUT, max_attempts=1)
 def spin_too_long(context: JobContext) -> None:
-    started(context)
+    record_start(context)
     deadline = time.monotonic() + 60
     while time.monotonic() < deadline:
         sum(number for number in range(50))
@@ -198,29 +198,29 @@ def spin_in_vain() -> None:
         threading.Event().wait(0.0001)  # in and out of locks
 
 
-@task(takes_context=True, timeout=SHORT, max_attempts=1)
+@task(takes_context=True, timeout=SHORT_TIMEOUT, max_attempts=1)
 def sleep_too_long(context: JobContext) -> None:
     """Sleep in one call, which a thread cannot be woken from; then try to write under the lost lease."""
-    started(context)
+    record_start(context)
     try:
         time.sleep(2.0)
     finally:
         try:
             with context.complete("too late"):
-                insert(context, "too late")
+                insert_effect(context, "too late")
         except BaseException as error:
             note("late", job=context.job_id, error=type(error).__name__)
             raise
 
 
-@task(timeout=SHORT, max_attempts=1)
+@task(timeout=SHORT_TIMEOUT, max_attempts=1)
 def never_come_back() -> None:
     """Use the database, and stay in one call for ever: no exception reaches a thread there."""
     connection.ensure_connection()
     threading.Event().wait()
 
 
-@task(timeout=SHORT, max_attempts=1)
+@task(timeout=SHORT_TIMEOUT, max_attempts=1)
 async def anever_come_back() -> None:
     """Do the same on the event loop."""
     threading.Event().wait()
@@ -229,27 +229,27 @@ async def anever_come_back() -> None:
 @task(takes_context=True, max_attempts=1)
 def complete_and_fail(context: JobContext) -> None:
     with context.complete("by itself"):
-        insert(context, "once")
+        insert_effect(context, "once")
     raise Deliberate("after the end")
 
 
 @task(takes_context=True, max_attempts=1)
 def fence_and_fail(context: JobContext) -> None:
     with context.fence():
-        insert(context, "kept")
+        insert_effect(context, "kept")
     with context.fence():
-        insert(context, "rolled back")
+        insert_effect(context, "rolled back")
         raise Deliberate("inside the block")
 
 
-@task(takes_context=True, transactional=True, backoff=AT_ONCE)
+@task(takes_context=True, transactional=True, backoff=NO_BACKOFF)
 def write_and_fail_first(context: JobContext) -> None:
-    insert(context, f"attempt {context.attempt}")
+    insert_effect(context, f"attempt {context.attempt}")
     if context.attempt == 1:
         raise Deliberate("half way")
 
 
-@task(takes_context=True, backoff=AT_ONCE)
+@task(takes_context=True, backoff=NO_BACKOFF)
 def send_once(context: JobContext) -> Any:
     def send() -> str:
         note("sent", job=context.job_id, generation=context.generation)
@@ -263,17 +263,17 @@ def send_once(context: JobContext) -> Any:
 
 @task(takes_context=True)
 def naps(context: JobContext, seconds: float) -> None:
-    started(context)
+    record_start(context)
     threading.Event().wait(seconds)
 
 
 # Only for child processes
 
 
-@task(takes_context=True, backoff=AT_ONCE)
+@task(takes_context=True, backoff=NO_BACKOFF)
 def die_first(context: JobContext, how: str) -> int:
     """End the process in the first attempt."""
-    started(context)
+    record_start(context)
     if context.attempt > 1:
         return os.getpid()
     wait_for_gate(how)
@@ -301,7 +301,7 @@ def leave_a_process(context: JobContext, gate: str, dies: bool) -> None:
             wait_for_gate(gate)
         finally:
             os._exit(0)
-    started(context, left=left)
+    record_start(context, left=left)
     if dies:
         os.kill(os.getpid(), signal.SIGKILL)
 
@@ -309,21 +309,21 @@ def leave_a_process(context: JobContext, gate: str, dies: bool) -> None:
 @task(takes_context=True)
 def fork_and_go_on(context: JobContext, how: str) -> int:
     """Let a copy of the process return from the task, or leave it by an exception, as this one returns."""
-    insert(context, "before the fork")
+    insert_effect(context, "before the fork")
     pid = os.getpid()
     left = os.fork()
     if left == 0 and how == "raises":
         raise SystemExit(0)
     if left != 0:
-        started(context, left=left)
+        record_start(context, left=left)
     return pid if left != 0 else -1
 
 
 @task(takes_context=True)
 def complete_and_die(context: JobContext) -> None:
     with context.complete("by itself"):
-        insert(context, f"generation {context.generation}")
-    started(context)
+        insert_effect(context, f"generation {context.generation}")
+    record_start(context)
     os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -335,7 +335,7 @@ def length(text: str) -> int:
 @task(takes_context=True)
 def hold_the_interpreter(context: JobContext, seconds: float) -> str:
     """Stay in one C call that does not release the GIL."""
-    started(context)
+    record_start(context)
     ctypes.PyDLL(None).usleep(int(seconds * 1_000_000))
     return "kept"
 
@@ -343,27 +343,27 @@ def hold_the_interpreter(context: JobContext, seconds: float) -> str:
 @task(takes_context=True)
 def stop_oneself(context: JobContext) -> None:
     """Stop this process; somebody else may continue it."""
-    started(context)
+    record_start(context)
     os.kill(os.getpid(), signal.SIGSTOP)
 
 
 @task(takes_context=True, lease=timedelta(seconds=60))
 def hold_for_a_longer_lease(context: JobContext, gate: str) -> None:
-    started(context)
+    record_start(context)
     wait_for_gate(gate)
 
 
 @task(takes_context=True)
 def match_for_ever(context: JobContext) -> None:
     """Stay in one C call that computes, and does not release the GIL."""
-    started(context)
+    record_start(context)
     re.match(r"(a+)+$", "a" * 40 + "b")
 
 
 @task(takes_context=True)
 async def amatch_for_ever(context: JobContext) -> None:
     """Do the same on the event loop."""
-    started(context)
+    record_start(context)
     re.match(r"(a+)+$", "a" * 40 + "b")
 
 
@@ -380,7 +380,7 @@ async def anap(context: JobContext, seconds: float) -> list[int]:
 
 @task(takes_context=True)
 async def block_the_loop(context: JobContext, seconds: float) -> bool:
-    started(context)
+    record_start(context)
     time.sleep(seconds)
     return context.lease_lost
 
@@ -391,15 +391,15 @@ async def meet_inside_a_fence(context: JobContext, mine: str, other: str, fails:
     async with context.fence():
         from asgiref.sync import sync_to_async
 
-        await sync_to_async(insert)(context, mine)
+        await sync_to_async(insert_effect)(context, mine)
         note(f"inside {mine}")
-        while not await sync_to_async(_is_inside)(other):
+        while not await sync_to_async(_is_gate_open)(other):
             await asyncio.sleep(0.02)
         if fails:
             raise Deliberate("inside the block")
 
 
-def _is_inside(other: str) -> bool:
+def _is_gate_open(other: str) -> bool:
     try:
         wait_for_gate(other, seconds=0)
     except TimeoutError:
@@ -407,9 +407,9 @@ def _is_inside(other: str) -> bool:
     return True
 
 
-@task(takes_context=True, timeout=SHORT, max_attempts=1)
+@task(takes_context=True, timeout=SHORT_TIMEOUT, max_attempts=1)
 async def anap_too_long(context: JobContext) -> None:
-    started(context)
+    record_start(context)
     await asyncio.sleep(30)
 
 

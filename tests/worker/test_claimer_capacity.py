@@ -21,7 +21,7 @@ def test_slot_is_not_free_until_the_outcome_is_saved() -> None:
     assert [capacity.get_claim_size(held=held).free_slots for held in (0, 3, 4, 9)] == [4, 1, 0, 0]
 
 
-def test_no_more_are_claimed_than_max_tasks_leaves() -> None:
+def test_claim_size_is_limited_by_remaining_max_tasks() -> None:
     capacity, _ = make_capacity(4, max_tasks=5)
     capacity.claimed = 2
     assert (capacity.get_claim_size(held=0).limit, capacity.has_reached_max_tasks) == (3, False)
@@ -29,7 +29,7 @@ def test_no_more_are_claimed_than_max_tasks_leaves() -> None:
     assert (capacity.get_claim_size(held=0).limit, capacity.has_reached_max_tasks) == (0, True)
 
 
-def test_jobs_that_are_done_wait_for_others_only_while_there_is_work_and_nobody_waits_for_them() -> None:
+def test_outcomes_are_batched_only_if_allowed_and_enough_jobs_are_prefetched() -> None:
     capacity, pool = make_capacity(4, jobs=100)
     assert capacity.get_claim_size(held=0).limit == 24
     waits: list[float] = []

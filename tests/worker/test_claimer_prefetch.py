@@ -12,47 +12,47 @@ from tests.support.stage import Stage
 from tests.worker.tools import TASKS, enqueue
 
 
-def after(*measures: tuple[int, float], slots: int = 4) -> int:
+def prefetch_size_after(*samples: tuple[int, float], slots: int = 4) -> int:
     prefetch = Prefetch(slots)
-    for jobs, seconds in measures:
+    for jobs, seconds in samples:
         prefetch.record_durations(jobs, seconds)
     return prefetch.size
 
 
-def test_before_anything_is_known_nothing_is_claimed_ahead():
-    assert after() == 0
-    assert after((0, 0.0)) == 0
+def test_prefetch_is_zero_without_duration_samples():
+    assert prefetch_size_after() == 0
+    assert prefetch_size_after((0, 0.0)) == 0
 
 
-def test_short_jobs_let_it_grow_by_one_for_each_that_ended_and_no_further_than_the_most():
-    assert after((1, 0.001)) == 1
-    assert after((10, 0.01)) == 10
-    assert after((10, 0.01), (15, 0.015)) == 25
-    assert after(*[(100, 0.01)] * 10) == PREFETCH.default
+def test_prefetch_grows_by_one_per_short_job_up_to_maximum():
+    assert prefetch_size_after((1, 0.001)) == 1
+    assert prefetch_size_after((10, 0.01)) == 10
+    assert prefetch_size_after((10, 0.01), (15, 0.015)) == 25
+    assert prefetch_size_after(*[(100, 0.01)] * 10) == PREFETCH.default
 
 
 @pytest.mark.parametrize("seconds", [0.5, 1.0, 60.0])
-def test_long_jobs_are_not_claimed_ahead_however_many_there_were(seconds):
-    assert after(*[(4, 4 * seconds)] * 50) == 0
+def test_long_jobs_are_never_prefetched(seconds):
+    assert prefetch_size_after(*[(4, 4 * seconds)] * 50) == 0
 
 
-def test_in_between_it_is_what_keeps_the_slots_busy_for_a_moment():
+def test_prefetch_size_covers_prefetch_seconds_of_work():
     """20 ms a job, four slots: 50 ms ahead is ten jobs."""
-    assert after(*[(20, 20 * 0.02)] * 20) == int(4 * PREFETCH_SECONDS / 0.02) == 10
-    assert after(*[(20, 20 * 0.02)] * 20, slots=1) == 2
+    assert prefetch_size_after(*[(20, 20 * 0.02)] * 20) == int(4 * PREFETCH_SECONDS / 0.02) == 10
+    assert prefetch_size_after(*[(20, 20 * 0.02)] * 20, slots=1) == 2
 
 
-def test_it_shrinks_when_jobs_become_long():
+def test_prefetch_shrinks_when_jobs_become_long():
     short, long = (100, 0.01), (4, 8.0)
-    assert after(*[short] * 10) == PREFETCH.default
-    assert after(*[short] * 10, *[long] * 3) == 0
+    assert prefetch_size_after(*[short] * 10) == PREFETCH.default
+    assert prefetch_size_after(*[short] * 10, *[long] * 3) == 0
 
 
-def test_one_long_job_among_many_short_ones_does_not_stop_it():
-    assert after(*[(50, 0.05)] * 10, (50, 0.05 + 0.05)) > 50
+def test_single_long_job_does_not_disable_prefetch():
+    assert prefetch_size_after(*[(50, 0.05)] * 10, (50, 0.05 + 0.05)) > 50
 
 
-def test_after_jobs_had_to_be_given_back_it_starts_again_from_nothing():
+def test_prefetch_restarts_from_zero_after_reset():
     prefetch = Prefetch(4)
     prefetch.record_durations(50, 0.05)
     prefetch.reset()
@@ -63,7 +63,7 @@ def test_after_jobs_had_to_be_given_back_it_starts_again_from_nothing():
     assert prefetch.size == 2
 
 
-def test_nothing_is_claimed_while_more_than_half_of_it_waits():
+def test_no_claim_while_over_half_of_prefetched_jobs_wait():
     prefetch = Prefetch(4)
     assert (prefetch.get_claim_limit(4), prefetch.get_claim_limit(0), prefetch.get_claim_limit(-1)) == (
         4,
@@ -82,7 +82,7 @@ def test_nothing_is_claimed_while_more_than_half_of_it_waits():
 
 
 @pytest.mark.slow
-def test_nobody_sits_on_waiting_jobs_while_another_worker_is_idle(stage: Stage) -> None:
+def test_long_jobs_are_shared_evenly_between_workers(stage: Stage) -> None:
     """Concurrency 2, 20 jobs of half a second, two workers: an even split, and never more leases than slots.
 
     Report 132.
@@ -111,7 +111,7 @@ def test_nobody_sits_on_waiting_jobs_while_another_worker_is_idle(stage: Stage) 
 
 
 @pytest.mark.slow
-def test_jobs_that_wait_behind_long_ones_are_given_back_with_their_attempt_and_run_elsewhere(
+def test_prefetched_jobs_behind_long_job_are_released_to_other_workers(
     stage: Stage,
 ) -> None:
     """Short jobs made the worker reach far ahead; then long ones come, and stand in front of short ones."""
@@ -125,10 +125,10 @@ def test_jobs_that_wait_behind_long_ones_are_given_back_with_their_attempt_and_r
         f"{TASKS}.add",
     )
     stage.wait_note("started", long)
-    live = "SELECT state, attempts FROM django_pgqueue_job WHERE state <> 'done' ORDER BY state, attempts"
-    as_they_came = [("ready", 0)] * 20 + [("running", 1)]
+    unfinished_sql = "SELECT state, attempts FROM django_pgqueue_job WHERE state <> 'done' ORDER BY state, attempts"
+    expected = [("ready", 0)] * 20 + [("running", 1)]
     stage.wait(
-        lambda: [(row["state"], row["attempts"]) for row in stage.sql(live)] == as_they_came,
+        lambda: [(row["state"], row["attempts"]) for row in stage.sql(unfinished_sql)] == expected,
         "it holds only what it runs",
         10,
     )

@@ -21,20 +21,20 @@ from tests.worker.batches import run_worker
 
 
 @pytest.mark.parametrize("alias", ["default", "tenant"])
-def test_the_first_connection_that_a_job_opens_is_cleaned_also_of_an_alias_that_it_made(
+def test_open_transaction_is_cleaned_up_for_existing_and_new_aliases(
     alias: str, django_db_setup: None, django_db_blocker: Any
 ) -> None:
     """A transaction that a job leaves open does not stay. Report 69."""
     left = []
 
     def body() -> None:
-        cleaning = ConnectionCleaner(name="a job", sessions=ConnectionTracker())
+        cleaner = ConnectionCleaner(name="a job", sessions=ConnectionTracker())
         connections.databases[alias] = connections.databases["default"]
         connections[alias].set_autocommit(False)
         connections[alias].cursor().execute("SELECT 1")
-        cleaning.clean_up_after_job()
+        cleaner.clean_up_after_job()
         left.append(connections[alias].connection)
-        cleaning.close()
+        cleaner.close()
 
     known = set(connections.databases)
     try:
@@ -43,12 +43,12 @@ def test_the_first_connection_that_a_job_opens_is_cleaned_also_of_an_alias_that_
             thread.start()
             thread.join(60)
     finally:
-        for made in set(connections.databases) - known:
-            del connections.databases[made]
+        for created in set(connections.databases) - known:
+            del connections.databases[created]
     assert left == [None]
 
 
-AT_ONCE = Backoff(base=timedelta(0), cap=timedelta(0))
+NO_BACKOFF = Backoff(base=timedelta(0), cap=timedelta(0))
 
 
 def _swallow_bad_sql() -> None:
@@ -107,7 +107,7 @@ DAMAGE = {
 }
 
 
-@task(max_attempts=2, backoff=AT_ONCE, takes_context=True)
+@task(max_attempts=2, backoff=NO_BACKOFF, takes_context=True)
 def damage_and_fail(context: JobContext, name: str) -> None:
     DAMAGE[name]()
     raise ValueError(f"attempt {context.attempt}")
@@ -120,7 +120,7 @@ def count_orders() -> int:
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("name", DAMAGE)
-def test_a_damaged_connection_costs_its_job_an_attempt_and_the_next_job_nothing(name: str) -> None:
+def test_broken_connection_does_not_affect_next_job(name: str) -> None:
     """Report 35."""
     bad, good = damage_and_fail.using(priority=1).enqueue(name), count_orders.enqueue()
     run_worker("--concurrency", "1")
@@ -139,29 +139,29 @@ def _set_schema() -> None:
         cursor.execute("SET search_path TO elsewhere, public")
 
 
-LEFT = {left.__name__: left for left in (_set_schema, _leave_atomic_block_open, _leave_transaction_open)}
+STATE_CHANGES = {left.__name__: left for left in (_set_schema, _leave_atomic_block_open, _leave_transaction_open)}
 
 
 @task
 async def call_in_a_thread(name: str) -> None:
-    await asyncio.to_thread(LEFT[name])
+    await asyncio.to_thread(STATE_CHANGES[name])
 
 
 @task
-async def look_in_a_thread() -> list[Any]:
-    def look() -> list[Any]:
+async def read_state_in_thread() -> list[Any]:
+    def read_state() -> list[Any]:
         with connection.cursor() as cursor:
             cursor.execute("SHOW search_path")
             return [cursor.fetchone()[0], connection.in_atomic_block, connection.get_autocommit()]
 
-    return await asyncio.to_thread(look)
+    return await asyncio.to_thread(read_state)
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("name", LEFT)
-def test_what_an_async_job_leaves_on_a_thread_that_it_called_the_next_never_sees(name: str) -> None:
+@pytest.mark.parametrize("name", STATE_CHANGES)
+def test_connection_state_set_in_to_thread_does_not_reach_next_job(name: str) -> None:
     call_in_a_thread.using(priority=1).enqueue(name)
-    result = look_in_a_thread.enqueue()
+    result = read_state_in_thread.enqueue()
     run_worker("--concurrency", "1")
     result.refresh()
     assert result.return_value == ['"$user", public', False, True]

@@ -17,52 +17,52 @@ pytestmark = pytest.mark.django_db(transaction=True)
 ended: list[tuple[bool, bool]] = []
 
 
-def numbers(begun_by: int) -> Iterator[int]:
+def yield_in_atomic(starting_thread: int) -> Iterator[int]:
     try:
         with transaction.atomic():
             yield 1
     finally:
-        ended.append((threading.get_ident() == begun_by, connection.in_atomic_block))
+        ended.append((threading.get_ident() == starting_thread, connection.in_atomic_block))
 
 
-def fail_inside() -> None:
-    found = numbers(threading.get_ident())
+def fail_while_iterating() -> None:
+    found = yield_in_atomic(threading.get_ident())
     for number in found:
         raise ValueError(number)
 
 
 @task(max_attempts=1)
-def leave_a_generator() -> None:
-    fail_inside()
+def leak_generator() -> None:
+    fail_while_iterating()
 
 
 @task(max_attempts=1)
-def leave_it_below_another_error() -> None:
+def leak_generator_in_exception_group() -> None:
     try:
-        fail_inside()
+        fail_while_iterating()
     except ValueError as error:
         raise ExceptionGroup("several", [TypeError(), error]) from None
 
 
 @task(max_attempts=1)
-def leave_it_in_a_cycle() -> None:
-    found = numbers(threading.get_ident())
+def leak_generator_in_cycle() -> None:
+    found = yield_in_atomic(threading.get_ident())
     next(found)
     cycle = [found]
     cycle.append(cycle)  # type: ignore[arg-type]
 
 
 @task(max_attempts=1)
-async def leave_it_in_a_synchronous_part() -> None:
-    await sync_to_async(fail_inside)()
+async def leak_generator_in_sync_to_async() -> None:
+    await sync_to_async(fail_while_iterating)()
 
 
 @pytest.mark.parametrize(
     "left",
-    [leave_a_generator, leave_it_below_another_error, leave_it_in_a_cycle, leave_it_in_a_synchronous_part],
+    [leak_generator, leak_generator_in_exception_group, leak_generator_in_cycle, leak_generator_in_sync_to_async],
     ids=lambda left: left.func.__name__,
 )
-def test_a_generator_inside_an_atomic_block_ends_on_the_thread_that_has_the_block(left: object) -> None:
+def test_generator_suspended_in_atomic_block_is_closed_on_job_thread(left: object) -> None:
     """On the loop's thread its end rolled back what that was writing, or waited for itself for ever."""
     ended.clear()
     left.enqueue()  # type: ignore[attr-defined]

@@ -34,15 +34,15 @@ def run(*jobs: Job) -> list[Any]:
     def body() -> None:
         sessions = ConnectionTracker()
         CURRENT_TRACKER.set(sessions)
-        cleaning = ConnectionCleaner(name="pgqueue w job 0", sessions=sessions)
+        cleaner = ConnectionCleaner(name="pgqueue w job 0", sessions=sessions)
         try:
             for job in jobs:
                 results.append(job())
-                cleaning.clean_up_after_job()
+                cleaner.clean_up_after_job()
         except BaseException as error:
             errors.append(error)
         finally:
-            cleaning.close()
+            cleaner.close()
 
     with (
         configure_worker_connections(lease=timedelta(seconds=30), name="pgqueue w job"),
@@ -59,7 +59,7 @@ def run(*jobs: Job) -> list[Any]:
 
 
 @pytest.fixture(params=["kept", "pooled"])
-def lasting(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+def reuse_mode(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """Reuse connections on default settings, or through Django's pool."""
     configured = connections.settings["default"]
     if request.param == "kept":
@@ -71,19 +71,19 @@ def lasting(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.fixture
-def kept(monkeypatch: pytest.MonkeyPatch) -> None:
+def persistent_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a session stay with its thread."""
     monkeypatch.setitem(connections.settings["default"], "CONN_MAX_AGE", None)
 
 
-def ask(statement: str) -> list[tuple[Any, ...]]:
+def fetch_all(statement: str) -> list[tuple[Any, ...]]:
     with connection.cursor() as cursor:
         cursor.execute(statement)
         return cursor.fetchall()
 
 
-def server_process() -> int:
-    return int(ask("SELECT pg_backend_pid()")[0][0])
+def get_backend_pid() -> int:
+    return int(fetch_all("SELECT pg_backend_pid()")[0][0])
 
 
 STATE = """
@@ -97,8 +97,8 @@ STATE = """
 """
 
 
-def state() -> tuple[Any, ...]:
-    return ask(STATE)[0]
+def get_session_state() -> tuple[Any, ...]:
+    return fetch_all(STATE)[0]
 
 
 def django(statement: Any) -> Job:
@@ -109,7 +109,7 @@ def django(statement: Any) -> Job:
     return job
 
 
-def raw(statement: str) -> Job:
+def make_psycopg_job(statement: str) -> Job:
     def job() -> None:
         connection.ensure_connection()
         with connection.connection.cursor() as cursor:
@@ -119,7 +119,7 @@ def raw(statement: str) -> Job:
 
 
 FUNCTION = "SELECT set_config('search_path', 'elsewhere', false), set_config('app.tenant', 'acme', false)"
-WAYS: dict[str, Job] = {
+STATE_CHANGES: dict[str, Job] = {
     "plain": django("SET search_path TO elsewhere"),
     "composable": django(sql.SQL("SET search_path TO {}").format(sql.Identifier("elsewhere"))),
     "bytes": django(b"SET search_path TO elsewhere"),
@@ -128,56 +128,56 @@ WAYS: dict[str, Job] = {
         "CREATE FUNCTION pg_temp.choose() RETURNS void LANGUAGE sql AS"
         f" $$ {FUNCTION.replace('SELECT', 'SELECT', 1)}; SELECT $$; SELECT pg_temp.choose()"
     ),
-    "raw cursor": raw("SET search_path TO elsewhere"),
-    "time zone": raw("SET TIME ZONE 'Asia/Tokyo'"),
-    "isolation": raw("SET default_transaction_isolation TO serializable"),
-    "encoding": raw("SET client_encoding TO latin1"),
-    "name": raw("SET application_name TO 'somebody else'"),
-    "guard": raw("SET client_connection_check_interval TO 0"),
-    "temporary table": raw("CREATE TEMP TABLE left_behind AS SELECT 1 AS one"),
-    "temporary table by SELECT": raw("SELECT 1 AS one INTO TEMP left_behind"),
-    "advisory lock": raw("SELECT pg_advisory_lock(77)"),
-    "LISTEN": raw("LISTEN something"),
-    "prepared": raw("PREPARE own AS SELECT 1"),
-    "cursor WITH HOLD": raw("DECLARE own CURSOR WITH HOLD FOR SELECT 1"),
-    "role": raw("SET ROLE pg_monitor"),
-    "session authorization": raw("SET SESSION AUTHORIZATION pg_monitor"),
+    "raw cursor": make_psycopg_job("SET search_path TO elsewhere"),
+    "time zone": make_psycopg_job("SET TIME ZONE 'Asia/Tokyo'"),
+    "isolation": make_psycopg_job("SET default_transaction_isolation TO serializable"),
+    "encoding": make_psycopg_job("SET client_encoding TO latin1"),
+    "name": make_psycopg_job("SET application_name TO 'somebody else'"),
+    "guard": make_psycopg_job("SET client_connection_check_interval TO 0"),
+    "temporary table": make_psycopg_job("CREATE TEMP TABLE left_behind AS SELECT 1 AS one"),
+    "temporary table by SELECT": make_psycopg_job("SELECT 1 AS one INTO TEMP left_behind"),
+    "advisory lock": make_psycopg_job("SELECT pg_advisory_lock(77)"),
+    "LISTEN": make_psycopg_job("LISTEN something"),
+    "prepared": make_psycopg_job("PREPARE own AS SELECT 1"),
+    "cursor WITH HOLD": make_psycopg_job("DECLARE own CURSOR WITH HOLD FOR SELECT 1"),
+    "role": make_psycopg_job("SET ROLE pg_monitor"),
+    "session authorization": make_psycopg_job("SET SESSION AUTHORIZATION pg_monitor"),
 }
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_what_one_job_sets_the_next_never_sees_however_it_is_set(lasting: str, way: str) -> None:
-    before, _, after, first, last = run(state, WAYS[way], state, server_process, server_process)
+@pytest.mark.parametrize("way", STATE_CHANGES)
+def test_session_state_does_not_reach_next_job(reuse_mode: str, way: str) -> None:
+    before, _, after, first, last = run(get_session_state, STATE_CHANGES[way], get_session_state, get_backend_pid, get_backend_pid)
     assert after == before
     assert first == last
 
 
-def test_a_notification_that_nobody_has_read_is_not_for_the_next_job(lasting: str) -> None:
+def test_unread_notification_does_not_reach_next_job(reuse_mode: str) -> None:
     """One that the driver has read, and one that comes while the session is made new."""
 
     def listen() -> None:
-        raw("LISTEN something")()
-        raw("NOTIFY something, 'read with a reply'")()
+        make_psycopg_job("LISTEN something")()
+        make_psycopg_job("NOTIFY something, 'read with a reply'")()
         with psycopg.connect(**{**connection.get_connection_params(), "cursor_factory": None}) as other:
             other.execute("NOTIFY something, 'not read at all'")
 
-    def look() -> list[Any]:
-        raw("LISTEN something")()
+    def read_state() -> list[Any]:
+        make_psycopg_job("LISTEN something")()
         return list(connection.connection.notifies(timeout=0.1))
 
-    assert run(listen, look)[1] == []
+    assert run(listen, read_state)[1] == []
 
 
-def test_behind_a_pooler_it_is_so_too(kept: None) -> None:
+def test_session_state_is_reset_behind_pooler(persistent_connections: None) -> None:
     """What others have prepared there stays; and it sets no guards, for the session is shared."""
     with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
-        before, *_, after = run(state, *WAYS.values(), state)
+        before, *_, after = run(get_session_state, *STATE_CHANGES.values(), get_session_state)
     assert after == before
     assert before[6] == "0"
 
 
-def test_no_way_costs_a_session(lasting: str) -> None:
-    processes = run(*(job for way in WAYS.values() for job in (way, server_process)))[1::2]
+def test_connection_is_reused_after_every_kind_of_state_change(reuse_mode: str) -> None:
+    processes = run(*(job for way in STATE_CHANGES.values() for job in (way, get_backend_pid)))[1::2]
     assert len(set(processes)) == 1
 
 
@@ -199,16 +199,16 @@ def _change(name: str, value: object) -> Job:
         ("autocommit", False),
     ],
 )
-def test_what_a_job_changes_of_the_driver_ends_with_it_too(lasting: str, name: str, value: object) -> None:
-    def look() -> object:
+def test_psycopg_attributes_are_reset_between_jobs(reuse_mode: str, name: str, value: object) -> None:
+    def read_state() -> object:
         connection.ensure_connection()
         return getattr(connection.connection, name)
 
-    before, _, after = run(look, _change(name, value), look)
+    before, _, after = run(read_state, _change(name, value), read_state)
     assert after == before
 
 
-def test_what_a_job_changes_of_djangos_connection_ends_with_it(kept: None) -> None:
+def test_django_connection_attributes_are_reset_between_jobs(persistent_connections: None) -> None:
     """Backends of others, as that of django-tenants, keep the schema there."""
 
     def change() -> None:
@@ -217,14 +217,14 @@ def test_what_a_job_changes_of_djangos_connection_ends_with_it(kept: None) -> No
         connection.execute_wrappers.append(lambda *args: None)
         connection.settings_dict["NAME"] = "postgres"
 
-    def look() -> tuple[Any, ...]:
+    def read_state() -> tuple[Any, ...]:
         return (
             connection.force_debug_cursor,
             len(connection.execute_wrappers),
-            ask("SELECT current_database()"),
+            fetch_all("SELECT current_database()"),
         )
 
-    before, _, after = run(look, change, look)
+    before, _, after = run(read_state, change, read_state)
     assert after == before
 
 
@@ -234,35 +234,35 @@ def _enter_pipeline() -> None:
     held[-1].__enter__()
 
 
-def _have_floats() -> None:
+def _register_float_loader() -> None:
     connection.ensure_connection()
     connection.connection.adapters.register_loader("numeric", FloatLoader)
 
 
-def _hear_notices() -> None:
+def _add_notice_handler() -> None:
     connection.ensure_connection()
-    connection.connection.add_notice_handler(heard.append)
+    connection.connection.add_notice_handler(notices.append)
 
 
-heard: list[object] = []
+notices: list[object] = []
 held: list[Any] = []
 
 
-@pytest.mark.parametrize("change", [_enter_pipeline, _have_floats, _hear_notices])
-def test_how_a_job_talks_to_its_session_ends_with_it(lasting: str, change: Job) -> None:
-    def look() -> object:
-        heard.clear()
+@pytest.mark.parametrize("change", [_enter_pipeline, _register_float_loader, _add_notice_handler])
+def test_pipelines_loaders_and_notice_handlers_do_not_reach_next_job(reuse_mode: str, change: Job) -> None:
+    def read_state() -> object:
+        notices.clear()
         django("DO $$ BEGIN RAISE NOTICE 'for the next job'; END $$")()
-        return ask("SELECT 1.5"), len(heard)
+        return fetch_all("SELECT 1.5"), len(notices)
 
-    before, _, after = run(look, change, look)
+    before, _, after = run(read_state, change, read_state)
     while held:
         held.pop().__exit__(psycopg.Error, None, None)
     assert repr(after) == repr(before)
 
 
-def test_an_iterator_that_outlives_its_job_does_not_break_into_the_next_ones_transaction(
-    lasting: str,
+def test_leaked_iterator_does_not_break_transaction_of_next_job(
+    reuse_mode: str,
 ) -> None:
     """It closes its cursor once it is freed, which is an error of whatever transaction there is."""
     left = []
@@ -282,12 +282,12 @@ def test_an_iterator_that_outlives_its_job_does_not_break_into_the_next_ones_tra
 
 
 @pytest.mark.parametrize("opens", [False, True])
-def test_what_a_job_keeps_on_djangos_connection_ends_with_it_whether_it_opens_that_or_not(
-    lasting: str, opens: bool
+def test_django_connection_is_reset_even_if_job_never_connects(
+    reuse_mode: str, opens: bool
 ) -> None:
     def change() -> None:
         if opens:
-            ask("SELECT 1")
+            fetch_all("SELECT 1")
         connection.tenant = "acme"
 
     def choose_database() -> None:
@@ -296,24 +296,24 @@ def test_what_a_job_keeps_on_djangos_connection_ends_with_it_whether_it_opens_th
     def wrap() -> None:
         connection.execute_wrappers.append(lambda *args: None)
 
-    def look() -> tuple[Any, ...]:
-        return hasattr(connection, "tenant"), ask("SELECT current_database()")
+    def read_state() -> tuple[Any, ...]:
+        return hasattr(connection, "tenant"), fetch_all("SELECT current_database()")
 
-    before, *_, after, _, last, _, end = run(look, change, look, choose_database, look, wrap, look)
+    before, *_, after, _, last, _, end = run(read_state, change, read_state, choose_database, read_state, wrap, read_state)
     assert [after, last, end] == [before] * 3
 
 
-def test_a_session_that_was_ended_between_two_jobs_is_not_given_to_the_next(lasting: str) -> None:
+def test_terminated_connection_is_not_reused(reuse_mode: str) -> None:
     processes = []
 
     def use() -> None:
-        processes.append(server_process())
+        processes.append(get_backend_pid())
 
-    def end_it() -> None:
+    def terminate_backend() -> None:
         with psycopg.connect(**connection.get_connection_params()) as other:
             other.execute("SELECT pg_terminate_backend(%s, 5000)", [processes[-1]])
 
-    run(use, end_it, use, end_it, use)
+    run(use, terminate_backend, use, terminate_backend, use)
     assert len(set(processes)) == 3
 
 
@@ -337,23 +337,23 @@ def receiver() -> Iterator[list[int]]:
     connection_created.disconnect(choose)
 
 
-def test_what_django_a_role_and_receivers_set_holds_for_every_job_on_one_session(
-    lasting: str, receiver: list[int], monkeypatch: pytest.MonkeyPatch
+def test_settings_and_connection_created_receivers_apply_to_every_job(
+    reuse_mode: str, receiver: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     options = {
         **connections.settings["default"]["OPTIONS"],
         "isolation_level": psycopg.IsolationLevel.REPEATABLE_READ,
     }
-    role = ask("SELECT current_user::text")[0][0]
-    if lasting == "kept":  # Django's pool never opens a session with a role
+    role = fetch_all("SELECT current_user::text")[0][0]
+    if reuse_mode == "kept":  # Django's pool never opens a session with a role
         role = options["assume_role"] = "pg_monitor"
     monkeypatch.setitem(connections.settings["default"], "OPTIONS", options)
     monkeypatch.setitem(connections.settings["default"], "TIME_ZONE", "Europe/Berlin")
 
-    def look() -> tuple[Any, ...]:
-        return (*state()[:5], connection.connection.isolation_level, server_process())
+    def read_state() -> tuple[Any, ...]:
+        return (*get_session_state()[:5], connection.connection.isolation_level, get_backend_pid())
 
-    seen = run(*[look] * 20)
+    seen = run(*[read_state] * 20)
     schema, tenant, zone, user, _, isolation, _ = seen[0]
     assert (schema, tenant, zone, user) == ("pg_catalog", "a", "Europe/Berlin", role)
     assert isolation == psycopg.IsolationLevel.REPEATABLE_READ
@@ -363,8 +363,8 @@ def test_what_django_a_role_and_receivers_set_holds_for_every_job_on_one_session
 # What it costs
 
 
-def test_a_job_that_used_its_session_costs_one_round_trip_and_any_other_none(
-    kept: None, tmp_path: Path
+def test_reset_takes_one_round_trip_only_if_job_used_connection(
+    persistent_connections: None, tmp_path: Path
 ) -> None:
     """As libpq counts them: each ends with the server's word that it is ready."""
     with (tmp_path / "trace").open("w+b") as trace:
@@ -373,7 +373,7 @@ def test_a_job_that_used_its_session_costs_one_round_trip_and_any_other_none(
             return (tmp_path / "trace").read_bytes().count(b"ReadyForQuery")
 
         def use() -> int:
-            ask("SELECT 1")
+            fetch_all("SELECT 1")
             return trips()
 
         def begin() -> None:
@@ -389,7 +389,7 @@ def test_a_job_that_used_its_session_costs_one_round_trip_and_any_other_none(
 
 def test_connection_behind_pooler_is_not_reused_by_default() -> None:
     with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
-        assert len(set(run(server_process, server_process))) == 2
+        assert len(set(run(get_backend_pid, get_backend_pid))) == 2
 
 
 @pytest.mark.parametrize(("max_age", "expected"), [(1e-6, 2), (600, 1)])
@@ -397,24 +397,24 @@ def test_positive_conn_max_age_limits_reuse(
     monkeypatch: pytest.MonkeyPatch, max_age: float, expected: int
 ) -> None:
     monkeypatch.setitem(connections.settings["default"], "CONN_MAX_AGE", max_age)
-    assert len(set(run(server_process, server_process))) == expected
+    assert len(set(run(get_backend_pid, get_backend_pid))) == expected
 
 
 def test_only_read_only_connections_have_short_lifetime(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_pgqueue.worker.cleanup.READ_ONLY_MAX_AGE_SECONDS", 0)
-    assert len(set(run(server_process, server_process))) == 1
+    assert len(set(run(get_backend_pid, get_backend_pid))) == 1
     monkeypatch.setitem(
         connections.settings["default"]["OPTIONS"], "options", "-c default_transaction_read_only=on"
     )
-    assert len(set(run(server_process, server_process))) == 2
+    assert len(set(run(get_backend_pid, get_backend_pid))) == 2
 
 
-def test_job_that_switches_database_does_not_get_idle_connection(kept: None) -> None:
+def test_job_that_switches_database_does_not_get_idle_connection(persistent_connections: None) -> None:
     def switch() -> object:
         connection.settings_dict["NAME"] = "postgres"
-        return ask("SELECT current_database()")
+        return fetch_all("SELECT current_database()")
 
-    assert run(server_process, switch)[1] == [("postgres",)]
+    assert run(get_backend_pid, switch)[1] == [("postgres",)]
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])

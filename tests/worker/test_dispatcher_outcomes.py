@@ -17,16 +17,16 @@ from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.reporter import Reporter
 from tests.support.tools import claim_one, new_job, reclaimed, session
-from tests.worker.held import hold
+from tests.worker.held import make_claimed_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-class Stage:
+class DispatcherHarness:
     """The parts that meet there."""
 
     def __init__(self) -> None:
-        announcer = Reporter(name="test")
+        reporter = Reporter(name="test")
         self.registry = LeaseRegistry(threading.Event())
         self.dispatcher = Dispatcher(
             using="default",
@@ -35,42 +35,42 @@ class Stage:
                 WorkerSettings(using="default", options=Options()), self.registry, UnknownTasks()
             ),
             limits=LimitUnblocker(using="default"),
-            reporter=announcer,
+            reporter=reporter,
         )
 
-    def take(self) -> AttemptOutcome:
+    def make_outcome(self) -> AttemptOutcome:
         """Return the ending of a job that was claimed and has run."""
         new_job()
-        holding = hold(claim_one())
-        self.registry.add([holding])
-        self.registry.submit_outcome(holding, AttemptOutcome.done(holding.lease))
-        (ending,) = self.registry.take_outcomes()
-        return ending
+        claimed_job = make_claimed_job(claim_one())
+        self.registry.add([claimed_job])
+        self.registry.submit_outcome(claimed_job, AttemptOutcome.done(claimed_job.lease))
+        (outcome,) = self.registry.take_outcomes()
+        return outcome
 
 
-def test_a_lease_is_forgotten_once_its_end_is_accepted() -> None:
-    stage = Stage()
-    endings = [stage.take(), stage.take()]
-    accepted = finish.save_outcomes(endings[:1], using="default")
-    assert stage.dispatcher.handle_accepted(endings, accepted) == 0
-    assert stage.registry.keys() == [endings[1].lease.key]
+def test_accepted_outcome_removes_lease_from_registry() -> None:
+    harness = DispatcherHarness()
+    outcomes = [harness.make_outcome(), harness.make_outcome()]
+    accepted = finish.save_outcomes(outcomes[:1], using="default")
+    assert harness.dispatcher.handle_accepted(outcomes, accepted) == 0
+    assert harness.registry.keys() == [outcomes[1].lease.key]
 
 
-def test_a_refused_end_is_forgotten_too_and_not_asked_again() -> None:
-    stage = Stage()
-    ending = stage.take()
-    reclaimed(ending.lease)
-    accepted = finish.save_outcomes([ending], using="default")
-    assert stage.dispatcher.handle_unaccepted([ending], accepted, is_stopping=False) == 0
-    assert (stage.registry.keys(), stage.registry.take_outcomes()) == ([], [])
+def test_rejected_outcome_removes_lease_and_is_not_retried() -> None:
+    harness = DispatcherHarness()
+    outcome = harness.make_outcome()
+    reclaimed(outcome.lease)
+    accepted = finish.save_outcomes([outcome], using="default")
+    assert harness.dispatcher.handle_unaccepted([outcome], accepted, is_stopping=False) == 0
+    assert (harness.registry.keys(), harness.registry.take_outcomes()) == ([], [])
 
 
-def test_an_end_whose_row_is_locked_is_asked_again() -> None:
-    stage = Stage()
-    ending = stage.take()
+def test_outcome_for_locked_row_is_retried() -> None:
+    harness = DispatcherHarness()
+    outcome = harness.make_outcome()
     with session() as other:
-        other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [ending.lease.job_id])
-        accepted = finish.save_outcomes([ending], using="default")
-        stage.dispatcher.handle_unaccepted([ending], accepted, is_stopping=False)
-    assert stage.registry.keys() == [ending.lease.key]
-    assert stage.registry.take_outcomes() == [ending]
+        other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [outcome.lease.job_id])
+        accepted = finish.save_outcomes([outcome], using="default")
+        harness.dispatcher.handle_unaccepted([outcome], accepted, is_stopping=False)
+    assert harness.registry.keys() == [outcome.lease.key]
+    assert harness.registry.take_outcomes() == [outcome]

@@ -10,26 +10,26 @@ from tests.support.stage import Stage
 
 # Drivers take a state of this class for a lost connection's.
 STATE = "HV0ZZ"
-REFUSE = f"""
+CREATE_FAILING_FUNCTION = f"""
     CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$
     BEGIN RAISE 'not this row' USING ERRCODE = '{STATE}', DETAIL = 'a second line'; END $$
 """
 EXPIRED = {"state": "running", "generation": 1, "lease_until": "2020-01-01", "last_attempted_at": "2020-01-01",
            "started_at": "2020-01-01", "worker_ids": ["gone"]}  # fmt: skip
-AT_ONCE = ("--concurrency", "1")
+ONE_SLOT = ("--concurrency", "1")
 
 
 @pytest.fixture
-def refusing(stage: Stage) -> Iterator[Stage]:
+def trigger_stage(stage: Stage) -> Iterator[Stage]:
     """Give a stage with a function that refuses whatever calls it."""
-    stage.sql(REFUSE)
+    stage.sql(CREATE_FAILING_FUNCTION)
     try:
         yield stage
     finally:
         stage.sql("DROP FUNCTION refuse CASCADE")
 
 
-def refuse(stage: Stage, when: str) -> None:
+def fail_job_updates(stage: Stage, when: str) -> None:
     """Let the database refuse changes of jobs for which that holds."""
     stage.sql(
         f"CREATE TRIGGER refuse BEFORE UPDATE ON django_pgqueue_job FOR EACH ROW WHEN ({when})"
@@ -38,29 +38,29 @@ def refuse(stage: Stage, when: str) -> None:
 
 
 @pytest.mark.slow
-def test_an_end_that_cannot_be_written_stops_no_other_job_and_is_written_once_it_can_be(
-    refusing: Stage,
+def test_unsaved_outcome_is_retried_without_blocking_other_jobs(
+    trigger_stage: Stage,
 ) -> None:
-    bad = refusing.enqueue("noop", priority=10)
-    refuse(refusing, f"NEW.id = {bad} AND OLD.state = 'running' AND NEW.state <> 'running'")
-    others = [refusing.enqueue("noop") for _ in range(20)]
-    worker = refusing.worker(*AT_ONCE)
+    bad = trigger_stage.enqueue("noop", priority=10)
+    fail_job_updates(trigger_stage, f"NEW.id = {bad} AND OLD.state = 'running' AND NEW.state <> 'running'")
+    others = [trigger_stage.enqueue("noop") for _ in range(20)]
+    worker = trigger_stage.worker(*ONE_SLOT)
     for job in others:
-        refusing.wait_state(job, "done")
-    assert refusing.brief(bad) == ("running", 1, 1)
-    said = f"Could not save the outcome of job {bad}: database error (not this row)"
-    worker.wait_for(lambda: said in worker.output, what="the refusal is logged")
+        trigger_stage.wait_state(job, "done")
+    assert trigger_stage.brief(bad) == ("running", 1, 1)
+    message = f"Could not save the outcome of job {bad}: database error (not this row)"
+    worker.wait_for(lambda: message in worker.output, what="the refusal is logged")
 
-    refusing.sql("DROP TRIGGER refuse ON django_pgqueue_job")
-    assert refusing.wait_state(bad, "done")["generation"] == 1  # it has run once
-    assert (worker.output.count(said), "database is unavailable" in worker.output) == (1, False)
+    trigger_stage.sql("DROP TRIGGER refuse ON django_pgqueue_job")
+    assert trigger_stage.wait_state(bad, "done")["generation"] == 1  # it has run once
+    assert (worker.output.count(message), "database is unavailable" in worker.output) == (1, False)
     worker.stop()
 
 
-def test_a_stop_does_not_wait_for_an_end_that_cannot_be_written(refusing: Stage) -> None:
-    bad = refusing.enqueue("noop")
-    refuse(refusing, f"NEW.id = {bad} AND OLD.state = 'running' AND NEW.state <> 'running'")
-    worker = refusing.worker("--batch", "--shutdown-timeout", "600", wait=False)
+def test_shutdown_does_not_wait_for_outcome_that_cannot_be_saved(trigger_stage: Stage) -> None:
+    bad = trigger_stage.enqueue("noop")
+    fail_job_updates(trigger_stage, f"NEW.id = {bad} AND OLD.state = 'running' AND NEW.state <> 'running'")
+    worker = trigger_stage.worker("--batch", "--shutdown-timeout", "600", wait=False)
     assert worker.wait() == 0
     assert f"Could not save the outcome of job {bad}. Its lease will no longer be renewed." in worker.output
 
@@ -87,59 +87,59 @@ KINDS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_row_that_cannot_be_taken_is_passed_over_and_named_once(refusing: Stage, kind: str) -> None:
-    columns, change, said = KINDS[kind]
-    first, bad, last = [refusing.enqueue("noop", **columns) for _ in range(3)]
-    refuse(refusing, f"NEW.id = {bad} AND {change}")
-    worker = refusing.worker(*AT_ONCE)
-    for job in (first, last, refusing.enqueue("noop")):
-        refusing.wait_state(job, "failed" if kind == "exhaust" and job in (first, last) else "done")
-    assert refusing.job(bad)["state"] == columns.get("state", "ready")
-    worker.wait_for(lambda: said.format(bad) in worker.output, what="the refusal is logged")
+def test_row_that_cannot_be_updated_is_skipped_and_logged_once(trigger_stage: Stage, kind: str) -> None:
+    columns, change, message = KINDS[kind]
+    first, bad, last = [trigger_stage.enqueue("noop", **columns) for _ in range(3)]
+    fail_job_updates(trigger_stage, f"NEW.id = {bad} AND {change}")
+    worker = trigger_stage.worker(*ONE_SLOT)
+    for job in (first, last, trigger_stage.enqueue("noop")):
+        trigger_stage.wait_state(job, "failed" if kind == "exhaust" and job in (first, last) else "done")
+    assert trigger_stage.job(bad)["state"] == columns.get("state", "ready")
+    worker.wait_for(lambda: message.format(bad) in worker.output, what="the refusal is logged")
     for _ in range(3):
-        refusing.wait_state(refusing.enqueue("noop"), "done")
-    assert worker.output.count(f"{said.format(bad)}: database error (not this row)") == 1
+        trigger_stage.wait_state(trigger_stage.enqueue("noop"), "done")
+    assert worker.output.count(f"{message.format(bad)}: database error (not this row)") == 1
     assert "database is unavailable" not in worker.output and "Maintenance failed" not in worker.output
 
 
-def test_a_lease_that_cannot_be_renewed_takes_no_other_along(refusing: Stage) -> None:
-    bad, good = refusing.enqueue("hold", "open"), refusing.enqueue("hold", "open")
-    refuse(
-        refusing, f"NEW.id = {bad} AND OLD.state = 'running' AND NEW.generation = 1 AND NEW.state = 'running'"
+def test_failed_lease_renewal_does_not_affect_other_leases(trigger_stage: Stage) -> None:
+    bad, good = trigger_stage.enqueue("hold", "open"), trigger_stage.enqueue("hold", "open")
+    fail_job_updates(
+        trigger_stage, f"NEW.id = {bad} AND OLD.state = 'running' AND NEW.generation = 1 AND NEW.state = 'running'"
     )
-    worker = refusing.worker("--concurrency", "2", "--lease", "3")
-    said = f"The lease of job {bad} cannot be renewed: database error (not this row)"
-    worker.wait_for(lambda: said in worker.output, what="the refusal is logged")
-    before = refusing.job(good)["lease_until"]
-    refusing.wait(lambda: refusing.job(good)["lease_until"] > before, "the other lease is renewed")
-    refusing.open("open")
-    assert refusing.wait_state(good, "done")["generation"] == 1
+    worker = trigger_stage.worker("--concurrency", "2", "--lease", "3")
+    message = f"The lease of job {bad} cannot be renewed: database error (not this row)"
+    worker.wait_for(lambda: message in worker.output, what="the refusal is logged")
+    before = trigger_stage.job(good)["lease_until"]
+    trigger_stage.wait(lambda: trigger_stage.job(good)["lease_until"] > before, "the other lease is renewed")
+    trigger_stage.open("open")
+    assert trigger_stage.wait_state(good, "done")["generation"] == 1
 
 
 @pytest.mark.slow
-def test_a_worker_s_own_row_that_cannot_be_written_costs_the_heartbeat_no_session(refusing: Stage) -> None:
-    refusing.sql(
+def test_heartbeat_keeps_connection_if_worker_row_cannot_be_written(trigger_stage: Stage) -> None:
+    trigger_stage.sql(
         "CREATE TRIGGER refuse BEFORE INSERT ON django_pgqueue_worker FOR EACH ROW EXECUTE FUNCTION refuse()"
     )
-    worker = refusing.worker("--lease", "1", wait=False)
-    said = "The worker's row cannot be written: not this row"
-    worker.wait_for(lambda: said in worker.output, what="the refusal is logged")
-    held = refusing.enqueue("hold", "open")
-    refusing.wait_note("started", held)
-    (before,) = refusing.sessions(worker, "heartbeat")
-    until = refusing.job(held)["lease_until"]
-    refusing.wait(lambda: (refusing.job(held)["lease_until"] - until).total_seconds() > 1, "several beats")
-    assert [session["pid"] for session in refusing.sessions(worker, "heartbeat")] == [before["pid"]]
-    assert (worker.output.count(said), "Heartbeat failed" in worker.output) == (1, False)
-    refusing.open("open")
-    refusing.wait_state(held, "done")
+    worker = trigger_stage.worker("--lease", "1", wait=False)
+    message = "The worker's row cannot be written: not this row"
+    worker.wait_for(lambda: message in worker.output, what="the refusal is logged")
+    held = trigger_stage.enqueue("hold", "open")
+    trigger_stage.wait_note("started", held)
+    (before,) = trigger_stage.sessions(worker, "heartbeat")
+    until = trigger_stage.job(held)["lease_until"]
+    trigger_stage.wait(lambda: (trigger_stage.job(held)["lease_until"] - until).total_seconds() > 1, "several beats")
+    assert [session["pid"] for session in trigger_stage.sessions(worker, "heartbeat")] == [before["pid"]]
+    assert (worker.output.count(message), "Heartbeat failed" in worker.output) == (1, False)
+    trigger_stage.open("open")
+    trigger_stage.wait_state(held, "done")
 
 
-def test_a_batch_runs_what_stands_behind_many_rows_that_cannot_be_taken_and_ends(refusing: Stage) -> None:
-    refusing.enqueue_many("noop", 150, priority=7)
-    refuse(refusing, "NEW.priority = 7")
-    last = refusing.enqueue("noop")
-    worker = refusing.worker("--batch", wait=False)
+def test_batch_worker_skips_unclaimable_rows_and_exits(trigger_stage: Stage) -> None:
+    trigger_stage.enqueue_many("noop", 150, priority=7)
+    fail_job_updates(trigger_stage, "NEW.priority = 7")
+    last = trigger_stage.enqueue("noop")
+    worker = trigger_stage.worker("--batch", wait=False)
     assert worker.wait(60) == 0
-    assert refusing.job(last)["state"] == "done"
-    assert refusing.states() == {"ready": 150, "done": 1}
+    assert trigger_stage.job(last)["state"] == "done"
+    assert trigger_stage.states() == {"ready": 150, "done": 1}

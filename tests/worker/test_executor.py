@@ -15,7 +15,7 @@ from django_pgqueue.models import Failure, Job, Rejection
 from testproject.shop.models import Order
 from tests.support.tools import claim_one
 from tests.worker.batches import run_worker, succeed
-from tests.worker.held import hold
+from tests.worker.held import make_claimed_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -25,37 +25,37 @@ def nothing() -> None:
     """Do nothing."""
 
 
-def test_after_a_timeout_no_function_of_the_users_is_asked() -> None:
+def test_custom_backoff_is_not_called_after_timeout_or_crash() -> None:
     """The loop decides there, and may not run a user's code. Report 48."""
     from django_pgqueue.conf import Options
     from django_pgqueue.worker.executor import JobExecutor
 
-    asked = []
+    policy_calls = []
 
     def policy(attempt: int, error: BaseException) -> timedelta:
-        asked.append(attempt)
+        policy_calls.append(attempt)
         return timedelta(days=1)
 
     nothing.enqueue()
-    holding = hold(claim_one())
-    holding.run.backoff, holding.run.timeout = policy, 1.0
+    claimed_job = make_claimed_job(claim_one())
+    claimed_job.run.backoff, claimed_job.run.timeout = policy, 1.0
     backoff = Backoff(base=timedelta(seconds=7), jitter=0)
-    execution = JobExecutor(Options(backoff=backoff), on_options=lambda holding: None)
-    assert execution.build_timeout_outcome(holding).delay == timedelta(seconds=7)
-    assert execution.build_crash_outcome(holding, "gone").delay == timedelta(seconds=7)
-    assert asked == []
+    executor = JobExecutor(Options(backoff=backoff), on_options=lambda claimed_job: None)
+    assert executor.build_timeout_outcome(claimed_job).delay == timedelta(seconds=7)
+    assert executor.build_crash_outcome(claimed_job, "gone").delay == timedelta(seconds=7)
+    assert policy_calls == []
 
 
-def test_a_job_that_is_cancelled_while_its_task_is_imported_does_not_begin() -> None:
+def test_job_cancelled_during_task_import_does_not_start() -> None:
     from django_pgqueue.conf import Options
     from django_pgqueue.worker.executor import JobExecutor
 
     nothing.enqueue()
-    holding = hold(claim_one())
-    holding.lease_state.cancel_requested = True
-    ending = JobExecutor(Options(), on_options=lambda holding: None).run(holding)
-    assert ending is not None and ending.refunds_attempt
-    assert holding.run.started is None
+    claimed_job = make_claimed_job(claim_one())
+    claimed_job.lease_state.cancel_requested = True
+    outcome = JobExecutor(Options(), on_options=lambda claimed_job: None).run(claimed_job)
+    assert outcome is not None and outcome.refunds_attempt
+    assert claimed_job.run.started is None
 
 
 # Through a worker
@@ -64,7 +64,7 @@ def test_a_job_that_is_cancelled_while_its_task_is_imported_does_not_begin() -> 
 @pytest.mark.parametrize(
     "payload", ["[]", "null", "5", '{"args": 5}', '{"args": {"a": 1}}', '{"kwargs": [1]}', '{"args": null}']
 )
-def test_a_payload_of_another_shape_fails_its_job_and_the_worker_goes_on(payload: str) -> None:
+def test_malformed_payload_fails_job_and_worker_continues(payload: str) -> None:
     """Report 46."""
     with connection.cursor() as cursor:
         cursor.execute(
@@ -89,7 +89,7 @@ class Unprintable(Exception):
     __repr__ = __str__
 
 
-def nested(depth: int) -> ExceptionGroup:
+def make_nested_group(depth: int) -> ExceptionGroup:
     group = ExceptionGroup("level 0", [ValueError("core")])
     for level in range(1, depth):
         group = ExceptionGroup(f"level {level}", [group])
@@ -107,7 +107,7 @@ CAUSES: dict[str, Any] = {
     "50 MB": lambda: ValueError("x" * 50_000_000),
     "unprintable": Unprintable,
     "unserialisable": lambda: ValueError(object(), connections),
-    "group": lambda: nested(50),
+    "group": lambda: make_nested_group(50),
     "exit": lambda: SystemExit(3),
     "interrupt": KeyboardInterrupt,
     "generator": GeneratorExit,
@@ -122,7 +122,7 @@ def raise_cause(name: str) -> None:
     raise CAUSES[name]()
 
 
-def test_whatever_a_job_raises_is_recorded_and_the_worker_goes_on() -> None:
+def test_any_exception_is_recorded_and_worker_continues() -> None:
     """Reports 29, 30, 33, 34 and 39."""
     results = {name: raise_cause.enqueue(name) for name in [*CAUSES, "recursion"]}
     good = succeed.enqueue("good")
@@ -161,7 +161,7 @@ def return_value(name: str) -> Any:
     return VALUES[name]
 
 
-def test_a_return_value_that_cannot_be_stored_fails_the_job_at_once() -> None:
+def test_unstorable_return_value_fails_job_without_retry() -> None:
     """Reports 29 and 32."""
     results = {name: return_value.enqueue(name) for name in VALUES}
     good = succeed.enqueue(["good", ("tuple",)[0]])
@@ -172,8 +172,8 @@ def test_a_return_value_that_cannot_be_stored_fails_the_job_at_once() -> None:
         result.refresh()
         assert result.status == TaskResultStatus.FAILED, name
         assert result.attempts == 1, name
-        of_django = name in ("set", "object")  # a type that no backend takes
-        path = "builtins.TypeError" if of_django else "django_pgqueue.exceptions.InvalidPayload"
+        is_unsupported_type = name in ("set", "object")  # a type that no backend takes
+        path = "builtins.TypeError" if is_unsupported_type else "django_pgqueue.exceptions.InvalidPayload"
         assert result.errors[0].exception_class_path == path, name
         assert "the return value" in result.errors[0].traceback, name
 
@@ -190,14 +190,14 @@ def delete_own_row(context: JobContext) -> str:
 
 
 @task(max_attempts=1)
-def use_what_is_gone() -> None:
+def fetch_missing_order() -> None:
     Order.objects.get(number="gone")
 
 
-def test_a_job_whose_row_is_deleted_while_it_runs_is_one_rejection(caplog) -> None:
+def test_deleting_running_job_records_one_rejected_completion(caplog) -> None:
     """Report 38."""
     gone = delete_own_row.using(priority=1).enqueue()
-    missing, good = use_what_is_gone.enqueue(), succeed.enqueue("good")
+    missing, good = fetch_missing_order.enqueue(), succeed.enqueue("good")
     run_worker("--concurrency", "1")
     for result in (missing, good):
         result.refresh()
@@ -211,7 +211,7 @@ def test_a_job_whose_row_is_deleted_while_it_runs_is_one_rejection(caplog) -> No
 # Unknown tasks
 
 
-def test_a_job_of_an_unknown_task_fails_with_its_path_and_the_others_run(
+def test_unknown_task_fails_with_its_path_and_other_jobs_run(
     tmp_path, monkeypatch, settings
 ) -> None:
     """Here at once; test_executor_unknown_tasks.py has the rest. Reports 40 and 103."""

@@ -17,10 +17,10 @@ from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.operations.transitions import cancel, retry
 from testproject.shop.models import Order
-from tests.worker.batches import note_start, run_until_nothing_waits, run_worker, starts, succeed
+from tests.worker.batches import record_start, run_until_all_finished, run_worker, count_starts, succeed
 
 WORKER = "somebody-1"
-AT_ONCE = Backoff(base=timedelta(0), cap=timedelta(0))
+NO_BACKOFF = Backoff(base=timedelta(0), cap=timedelta(0))
 
 
 @task(max_attempts=1_000_000, backoff=Backoff(base=timedelta(days=1), cap=timedelta(days=2)))
@@ -28,9 +28,9 @@ def fail_slowly() -> None:
     raise ValueError("no")
 
 
-@task(backoff=AT_ONCE)
+@task(backoff=NO_BACKOFF)
 def audit_and_fail(key: int) -> None:
-    note_start("fail", key)
+    record_start("fail", key)
     raise ValueError("no")
 
 
@@ -39,15 +39,15 @@ def audit_and_fail(key: int) -> None:
 def test_a_job_that_always_fails_starts_exactly_max_attempts_times(max_attempts: int) -> None:
     """Report 42."""
     result = audit_and_fail.using(max_attempts=max_attempts).enqueue(1)
-    run_until_nothing_waits()
+    run_until_all_finished()
     result.refresh()
-    assert starts("fail", 1) == max_attempts == result.attempts == len(result.errors)
+    assert count_starts("fail", 1) == max_attempts == result.attempts == len(result.errors)
     assert Job.objects.get().attempts == max_attempts
 
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("max_attempts", [1, 2, 3])
-def test_an_attempt_counts_when_it_is_claimed_so_a_killed_worker_uses_it_up(
+def test_each_expired_lease_uses_one_attempt(
     max_attempts: int,
 ) -> None:
     """Reports 8 and 41."""
@@ -79,7 +79,7 @@ def snooze_for_ever(context: JobContext) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_snooze_without_end_is_clamped() -> None:
+def test_maximum_snooze_is_clamped() -> None:
     """Report 44."""
     snooze_for_ever.enqueue()
     run_worker()
@@ -88,14 +88,14 @@ def test_a_snooze_without_end_is_clamped() -> None:
     assert job.run_after.year < 2100
 
 
-def test_a_snooze_for_a_number_names_the_cure() -> None:
+def test_snooze_with_number_raises_error_suggesting_timedelta() -> None:
     """The job would fail, with an attempt used up and no word of why."""
     with pytest.raises(TypeError, match=r"Snooze takes a datetime.timedelta, not 300\. Use timedelta"):
         Snooze(300)
 
 
 @pytest.mark.django_db
-def test_a_delay_without_end_is_clamped() -> None:
+def test_maximum_retry_delay_is_clamped() -> None:
     """Report 44."""
     succeed.enqueue()
     (lease,) = claim(worker=WORKER)
@@ -143,17 +143,17 @@ def with_past_policy() -> None:
 @pytest.mark.parametrize(
     "failing", [with_raising_policy, with_nonsense_policy, with_longest_policy, with_past_policy]
 )
-def test_a_retry_policy_cannot_fail_nor_name_the_past(failing) -> None:
+def test_job_is_retried_despite_invalid_backoff_function(failing) -> None:
     """Report 44."""
     result = failing.enqueue()
-    run_until_nothing_waits()
+    run_until_all_finished()
     result.refresh()
     assert (result.status, result.attempts) == (TaskResultStatus.FAILED, 2)
 
 
-@task(max_attempts=9, backoff=AT_ONCE, no_retry_on=(KeyError,))
-def fail_for_good(how: str) -> None:
-    note_start("good", how)
+@task(max_attempts=9, backoff=NO_BACKOFF, no_retry_on=(KeyError,))
+def fail_permanently(how: str) -> None:
+    record_start("good", how)
     if how == "DoNotRetry":
         raise DoNotRetry("a permanent failure")
     raise {}["missing"]
@@ -161,17 +161,17 @@ def fail_for_good(how: str) -> None:
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("how", ["DoNotRetry", "no_retry_on"])
-def test_a_permanent_failure_ends_the_job_at_once(how: str) -> None:
+def test_permanent_failure_is_not_retried(how: str) -> None:
     """Report 49."""
-    result = fail_for_good.enqueue(how)
-    run_until_nothing_waits()
+    result = fail_permanently.enqueue(how)
+    run_until_all_finished()
     result.refresh()
-    assert (result.status, result.attempts, starts("good", how)) == (TaskResultStatus.FAILED, 1, 1)
+    assert (result.status, result.attempts, count_starts("good", how)) == (TaskResultStatus.FAILED, 1, 1)
 
 
-@task(backoff=AT_ONCE, max_attempts=2)
-async def say_in_a_group(how: str) -> None:
-    async def say() -> None:
+@task(backoff=NO_BACKOFF, max_attempts=2)
+async def raise_in_task_group(how: str) -> None:
+    async def raise_exception() -> None:
         raise {
             "snooze": Snooze(timedelta(hours=1)),
             "retry": Retry(after=timedelta(hours=1)),
@@ -180,14 +180,14 @@ async def say_in_a_group(how: str) -> None:
         }[how]
 
     async with asyncio.TaskGroup() as group:
-        group.create_task(say())
+        group.create_task(raise_exception())
 
 
 @pytest.mark.django_db(transaction=True)
-def test_what_a_job_says_counts_out_of_a_task_group_too() -> None:
+def test_snooze_and_retry_exceptions_work_inside_task_group() -> None:
     """Such a group wraps whatever is raised in it."""
     for how in ("snooze", "retry", "never", "error"):
-        say_in_a_group.enqueue(how)
+        raise_in_task_group.enqueue(how)
     run_worker()
     found = {job.payload["args"][0]: (job.state, job.attempts) for job in Job.objects.all()}
     expected = {
@@ -201,7 +201,7 @@ def test_what_a_job_says_counts_out_of_a_task_group_too() -> None:
 
 @task(max_attempts=1, takes_context=True)
 def snooze_twice(context: JobContext, key: int) -> str:
-    if note_start("snooze", key) < 3:
+    if record_start("snooze", key) < 3:
         raise Snooze(timedelta(hours=1))
     return f"attempt {context.attempt} at generation {context.generation}"
 
@@ -213,13 +213,13 @@ def test_a_snooze_uses_up_no_attempt() -> None:
     job = Job.objects.get()
     assert (job.state, job.attempts, job.generation) == (State.SCHEDULED, 0, 1)
     assert timedelta(minutes=59) < job.run_after - job.last_attempted_at < timedelta(minutes=61)
-    run_until_nothing_waits()
+    run_until_all_finished()
     result.refresh()
     assert result.return_value == "attempt 1 at generation 3"
     assert result.errors == []
 
 
-def assert_every_job_has_ended_or_can_be_claimed_again() -> None:
+def assert_jobs_finished_or_claimable() -> None:
     """Check the invariant of reports 8, 11 and 46: no state is neither claimable nor terminal."""
     for job in Job.objects.all():
         if job.state in FINISHED_STATES:
@@ -234,34 +234,34 @@ def assert_every_job_has_ended_or_can_be_claimed_again() -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_no_sequence_of_transitions_strands_a_job(seed: int) -> None:
     """Reports 11 and 46."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     for number in range(12):
-        succeed.using(max_attempts=chance.randint(1, 3)).enqueue(number)
+        succeed.using(max_attempts=rng.randint(1, 3)).enqueue(number)
     held: list[Any] = []
     moves: list[Any] = [
         lambda: held.extend(claim(worker=WORKER, limit=2)),
         lambda: held.extend(reclaim(worker=WORKER, limit=2)),
-        lambda: held and complete(chance.choice(held)),
-        lambda: held and fail(chance.choice(held), ValueError("no"), delay=timedelta(0)),
-        lambda: held and fail(chance.choice(held), ValueError("no"), delay=timedelta(hours=1)),
-        lambda: held and fail(chance.choice(held), ValueError("no")),
-        lambda: held and release(chance.choice(held)),
-        lambda: held and release(chance.choice(held), delay=timedelta(hours=1)),
+        lambda: held and complete(rng.choice(held)),
+        lambda: held and fail(rng.choice(held), ValueError("no"), delay=timedelta(0)),
+        lambda: held and fail(rng.choice(held), ValueError("no"), delay=timedelta(hours=1)),
+        lambda: held and fail(rng.choice(held), ValueError("no")),
+        lambda: held and release(rng.choice(held)),
+        lambda: held and release(rng.choice(held), delay=timedelta(hours=1)),
         lambda: Job.objects.running().update(lease_until="2000-01-01T00:00Z"),
         lambda: Job.objects.filter(state=State.SCHEDULED).update(run_after="2000-01-01T00:00Z"),
         finalize_exhausted_jobs,
-        lambda: cancel(chance.choice(ids)),
-        lambda: retry(chance.choice(ids)),
+        lambda: cancel(rng.choice(ids)),
+        lambda: retry(rng.choice(ids)),
     ]
     ids = list(Job.objects.values_list("pk", flat=True))
     for _ in range(120):
-        chance.choice(moves)()
-        assert_every_job_has_ended_or_can_be_claimed_again()
+        rng.choice(moves)()
+        assert_jobs_finished_or_claimable()
 
 
-@task(takes_context=True, backoff=AT_ONCE)
+@task(takes_context=True, backoff=NO_BACKOFF)
 def mixed(context: JobContext, key: int, fate: str) -> int:
-    number = note_start("mixed", key)
+    number = record_start("mixed", key)
     if fate == "retries" and number < 3:
         raise ValueError("again")
     if fate in ("fails", "exits"):
@@ -282,7 +282,7 @@ def test_attempts_equal_the_audited_starts_of_300_mixed_jobs(monkeypatch: pytest
     fates = ["succeeds", "retries", "fails", "exits", "permanent", "unstorable"]
     for key in range(300):
         mixed.using(max_attempts=1 + key % 4).enqueue(key, fates[key % len(fates)])
-    run_until_nothing_waits()
+    run_until_all_finished()
     counted = Counter(Order.objects.values_list("customer", flat=True))
     for job in Job.objects.all():
         key, fate = job.payload["args"]
@@ -291,4 +291,4 @@ def test_attempts_equal_the_audited_starts_of_300_mixed_jobs(monkeypatch: pytest
         assert job.failures.count() == job.attempts - (job.state == State.DONE)
         expected = {"succeeds": 1, "permanent": 1, "unstorable": 1}.get(fate, job.max_attempts)
         assert job.attempts == (min(3, expected) if fate == "retries" else expected)
-    assert_every_job_has_ended_or_can_be_claimed_again()
+    assert_jobs_finished_or_claimable()

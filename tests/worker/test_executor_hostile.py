@@ -9,7 +9,7 @@ from django_pgqueue.compat import task_finished
 from django_pgqueue.testing import run_jobs
 from tests.support.stage import Stage
 from tests.worker import hostile
-from tests.worker.tools import LONG, Start
+from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker
 
 # The exception class that each task's failure records. Python's own context managers assign to __traceback__,
 # so an exception that leaves a transaction may be replaced by the error from that assignment.
@@ -24,12 +24,12 @@ RECORDED = {
 }
 
 
-def test_worker_records_and_logs_hostile_exceptions(stage: Stage, start: Start) -> None:
+def test_worker_records_and_logs_hostile_exceptions(stage: Stage, start: StartWorker) -> None:
     jobs = {
         (name, *args): stage.enqueue(f"{hostile.__name__}.{name}", *args, max_attempts=1)
         for name, *args in product([*RECORDED, "raise_after_completion"], hostile.MEMBERS, [False, True])
     }
-    worker = start(*LONG, "--batch", "--concurrency", "2", wait=False)
+    worker = start(*LONG_LEASE_FLAGS, "--batch", "--concurrency", "2", wait=False)
     assert worker.wait(100) == 0, worker.last_lines
     output = worker.output
     for case, job in jobs.items():
@@ -46,7 +46,7 @@ def test_worker_records_and_logs_hostile_exceptions(stage: Stage, start: Start) 
     assert "--- Logging error ---" not in output
 
 
-def test_hostile_import_error_postpones_the_job(stage: Stage, start: Start, tmp_path: Path) -> None:
+def test_hostile_import_error_postpones_the_job(stage: Stage, start: StartWorker, tmp_path: Path) -> None:
     jobs = []
     (tmp_path / "broken").mkdir()
     for number, member in enumerate(hostile.MEMBERS):
@@ -54,7 +54,7 @@ def test_hostile_import_error_postpones_the_job(stage: Stage, start: Start, tmp_
         (tmp_path / "broken" / f"hostile_{number}.py").write_text(source)
         jobs.append(stage.enqueue(f"broken.hostile_{number}.task", max_attempts=1))
     settings = {"tasks": {"TASK_MODULES": ["broken"]}}
-    worker = start(*LONG, "--concurrency", "1", settings=settings, env={"PYTHONPATH": str(tmp_path)})
+    worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", settings=settings, env={"PYTHONPATH": str(tmp_path)})
     worker.wait_for(
         lambda: all(stage.events(job) or stage.failures(job) for job in jobs), what="all jobs are tried"
     )

@@ -14,20 +14,20 @@ from tests.support.holding import holding_of
 from tests.support.stage import Stage
 from tests.support.tools import claim_one, end_batch, new_job
 from tests.worker.batches import succeed
-from tests.worker.tools import LONG, Start, enqueue
+from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue
 
 
-def test_a_job_knows_its_headers_and_how_long_it_may_run(stage: Stage, start: Start) -> None:
+def test_context_exposes_headers_and_remaining_time(stage: Stage, start: StartWorker) -> None:
     headers = {"tenant": 42, "trace": ["a", None]}
     jobs = [enqueue(stage, task, headers=json.dumps(headers)) for task in ("tell", "atell")]
     plain = enqueue(stage, "tell_without_limit")
     late = enqueue(stage, "add", 1, 2, expires_at="2000-01-01T00:00Z")
-    start(*LONG, "--concurrency", "1")
+    start(*LONG_LEASE_FLAGS, "--concurrency", "1")
     for job in jobs:
-        told = stage.wait_state(job, "done")["result"]
-        assert told["headers"] == headers
-        assert 300 < told["remaining"] <= 600
-        assert told["error"] < 1
+        result = stage.wait_state(job, "done")["result"]
+        assert result["headers"] == headers
+        assert 300 < result["remaining"] <= 600
+        assert result["error"] < 1
     assert stage.wait_state(plain, "done")["result"] == {"headers": {}, "limits": [None, None]}
     stage.wait_state(late, "cancelled")
     assert [what for _, what, *_ in stage.events(late)] == ["expired"]
@@ -36,35 +36,35 @@ def test_a_job_knows_its_headers_and_how_long_it_may_run(stage: Stage, start: St
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("attempts", [0, 1])
-def test_a_job_that_was_claimed_a_moment_too_late_ends_unbegun_unless_it_has_begun_before(
+def test_job_expired_after_claim_is_cancelled_unless_attempted_before(
     attempts: int,
 ) -> None:
     """By the monotonic clock from before the claim was sent: the time of day here may be hours off."""
     job_id = new_job(task=succeed.module_path, attempts=attempts, expires_at="2999-01-01T00:00Z")
     lease = claim_one()
     assert lease.expires_in is not None and lease.expires_in > 10**9
-    holding = holding_of(lease._replace(expires_in=5.0))
-    assert not holding.has_expired
-    holding.held_since = uptime() - 6
-    ending = JobExecutor(Options(), on_options=lambda holding: None).run(holding)
-    assert ending is not None
-    end_batch([ending])
+    claimed_job = holding_of(lease._replace(expires_in=5.0))
+    assert not claimed_job.has_expired
+    claimed_job.held_since = uptime() - 6
+    outcome = JobExecutor(Options(), on_options=lambda claimed_job: None).run(claimed_job)
+    assert outcome is not None
+    end_batch([outcome])
     job = Job.objects.get(pk=job_id)
     events = list(Event.objects.values_list("kind", "actor"))
     if attempts:
         assert (job.state, job.attempts, events) == ("done", 2, [])
     else:
         assert (job.state, job.attempts, events) == ("cancelled", 0, [("expired", "A")])
-        assert holding.run.started is None and job.finished_at is not None
+        assert claimed_job.run.started is None and job.finished_at is not None
         assert job.started_at is None  # so its result says that it never did
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_child_process_counts_from_each_jobs_own_claim() -> None:
+def test_expiry_sent_to_child_is_adjusted_for_claim_time() -> None:
     """It is told one moment for all jobs that it is given together."""
     new_job(expires_at="2999-01-01T00:00Z")
-    holding = holding_of(claim_one()._replace(expires_in=5.0))
-    assert holding.get_lease_relative_to(holding.held_since - 3).expires_in == 8.0
-    plain = holding.lease._replace(expires_in=None)
-    holding.lease = plain
-    assert holding.get_lease_relative_to(0.0) is plain
+    claimed_job = holding_of(claim_one()._replace(expires_in=5.0))
+    assert claimed_job.get_lease_relative_to(claimed_job.held_since - 3).expires_in == 8.0
+    plain = claimed_job.lease._replace(expires_in=None)
+    claimed_job.lease = plain
+    assert claimed_job.get_lease_relative_to(0.0) is plain

@@ -19,39 +19,39 @@ from tests.support.tools import InThread, claim_one, expire, new_job, only_rejec
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
-AT_ONCE = Backoff(base=timedelta(0), cap=timedelta(0))
+NO_BACKOFF = Backoff(base=timedelta(0), cap=timedelta(0))
 
 
-def write(number):
+def create_order(number):
     Order.objects.create(number=number, customer="c", email="c@example.com", amount=1)
 
 
-def numbers():
+def get_order_numbers():
     return set(Order.objects.values_list("number", flat=True))
 
 
 @task(transactional=True)
 def charge(number):
-    write(number)
+    create_order(number)
     return {"charged": number}
 
 
-@task(transactional=True, takes_context=True, max_attempts=2, backoff=AT_ONCE)
+@task(transactional=True, takes_context=True, max_attempts=2, backoff=NO_BACKOFF)
 def charge_and_fail_first(context, number):
-    write(f"{number}-{context.attempt}")
+    create_order(f"{number}-{context.attempt}")
     if context.attempt == 1:
         raise LookupError("half way")
 
 
 @task(transactional=True, max_attempts=1)
 def charge_and_return_something_else(number):
-    write(number)
+    create_order(number)
     return object()
 
 
 @task(transactional=True, max_attempts=1)
 def charge_and_swallow_an_error(number):
-    write(number)
+    create_order(number)
     with connection.cursor() as cursor, contextlib.suppress(Exception):
         cursor.execute("SELECT 1/0")
     return "never"
@@ -59,15 +59,15 @@ def charge_and_swallow_an_error(number):
 
 @task(transactional=True, takes_context=True, max_attempts=1)
 def charge_and_complete(context, number):
-    write(number)
+    create_order(number)
     with context.complete():
-        write(f"{number}-too")
+        create_order(f"{number}-too")
 
 
 @task(transactional=True, takes_context=True)
 def charge_and_fence(context, number):
     with context.fence():
-        write(number)
+        create_order(number)
     context.check()
     return connection.in_atomic_block
 
@@ -84,97 +84,97 @@ async def acharge_and_fail(number):
     raise LookupError("half way")
 
 
-def work():
+def run_batch_worker():
     call_command("runworker", "--batch", verbosity=0)
 
 
-def run(holding: ClaimedJob):
-    return JobExecutor(Options(), on_options=lambda _: None).run(holding)
+def run(claimed_job: ClaimedJob):
+    return JobExecutor(Options(), on_options=lambda _: None).run(claimed_job)
 
 
-@pytest.mark.parametrize("one", [charge, acharge], ids=["sync", "async"])
-def test_the_bodys_writes_and_the_end_of_the_job_commit_together(one):
-    job_id = int(one.enqueue("1").id)
-    work()
-    assert (row(job_id).state, numbers()) == ("done", {"1"})
-    assert row(job_id).result == ("1" if one is acharge else {"charged": "1"})
+@pytest.mark.parametrize("charge_task", [charge, acharge], ids=["sync", "async"])
+def test_task_writes_and_completion_commit_together(charge_task):
+    job_id = int(charge_task.enqueue("1").id)
+    run_batch_worker()
+    assert (row(job_id).state, get_order_numbers()) == ("done", {"1"})
+    assert row(job_id).result == ("1" if charge_task is acharge else {"charged": "1"})
     assert not Rejection.objects.exists()
 
 
-def test_an_error_rolls_the_whole_body_back_and_the_next_attempt_starts_from_nothing():
+def test_error_rolls_back_all_writes_before_retry():
     job_id = int(charge_and_fail_first.enqueue("1").id)
-    work()
-    assert (row(job_id).state, row(job_id).attempts, numbers()) == ("done", 2, {"1-2"})
+    run_batch_worker()
+    assert (row(job_id).state, row(job_id).attempts, get_order_numbers()) == ("done", 2, {"1-2"})
     assert Failure.objects.get().exception_class == "builtins.LookupError"
 
 
 @pytest.mark.parametrize(
-    "one",
+    "charge_task",
     [charge_and_return_something_else, charge_and_swallow_an_error, acharge_and_fail, charge_and_complete],
     ids=["unserialisable result", "aborted transaction", "async", "complete() cannot be used inside"],
 )
-def test_however_the_body_fails_no_business_row_is_left(one):
-    job_id = int(one.enqueue("1").id)
-    work()
-    assert (row(job_id).state, numbers()) == ("failed", set())
+def test_failed_transactional_task_leaves_no_rows(charge_task):
+    job_id = int(charge_task.enqueue("1").id)
+    run_batch_worker()
+    assert (row(job_id).state, get_order_numbers()) == ("failed", set())
     assert Failure.objects.get().kind == "error"
 
 
-def test_a_fence_inside_is_part_of_the_same_transaction():
+def test_nested_fence_joins_task_transaction():
     job_id = int(charge_and_fence.enqueue("1").id)
-    work()
-    assert (row(job_id).result, numbers()) == (True, {"1"})
+    run_batch_worker()
+    assert (row(job_id).result, get_order_numbers()) == (True, {"1"})
 
 
-def test_a_body_whose_job_has_moved_on_is_not_run_and_leaves_one_record():
+def test_reclaimed_job_is_not_run_and_records_one_rejection():
     charge.enqueue("1")
-    holding = holding_of(claim_one("A"))
-    expire(holding.lease.job_id)
+    claimed_job = holding_of(claim_one("A"))
+    expire(claimed_job.lease.job_id)
     assert claim.reclaim(worker="B")
-    assert run(holding) is None  # refused and recorded: nothing is left to end
-    assert numbers() == set()
-    rejection = only_rejection(holding.lease.job_id)
+    assert run(claimed_job) is None  # refused and recorded: nothing is left to end
+    assert get_order_numbers() == set()
+    rejection = only_rejection(claimed_job.lease.job_id)
     assert (rejection.action, rejection.verdict) == ("complete", "superseded")
 
 
-def test_nobody_reclaims_a_job_while_its_transactional_body_runs():
+def test_job_cannot_be_reclaimed_during_its_transaction():
     job_id = int(charge.enqueue("1").id)
-    holding = holding_of(claim_one("A"))
+    claimed_job = holding_of(claim_one("A"))
     expire(job_id)
     with transaction.atomic():
         Job.objects.select_for_update().get(pk=job_id)
         assert InThread(lambda: claim.reclaim(worker="B")).result() == []
-    assert run(holding) is not None
-    assert (row(job_id).state, row(job_id).generation, numbers()) == ("done", 1, {"1"})
+    assert run(claimed_job) is not None
+    assert (row(job_id).state, row(job_id).generation, get_order_numbers()) == ("done", 1, {"1"})
 
 
-def test_a_commit_whose_reply_was_lost_is_settled_by_reading_the_row():
+def test_lost_commit_reply_is_resolved_by_reading_job_row():
     job_id = int(charge.enqueue("1").id)
-    holding = holding_of(claim_one("A"))
+    claimed_job = holding_of(claim_one("A"))
     with bad_line(at="reply") as trap:
-        ending = run(holding)
+        outcome = run(claimed_job)
         assert trap.caught.is_set()
-    assert ending is not None
-    assert ending.error is None
-    assert (row(job_id).state, numbers()) == ("done", {"1"})
+    assert outcome is not None
+    assert outcome.error is None
+    assert (row(job_id).state, get_order_numbers()) == ("done", {"1"})
     assert not Rejection.objects.exists()
 
 
 def test_a_commit_that_never_reached_the_server_is_an_error_of_the_attempt():
     job_id = int(charge.enqueue("1").id)
-    holding = holding_of(claim_one("A"))
+    claimed_job = holding_of(claim_one("A"))
     with bad_line(at="request") as trap:
-        ending = run(holding)
+        outcome = run(claimed_job)
         assert trap.caught.is_set()
-    assert ending is not None
-    assert ending.error is not None
-    assert "OperationalError" in ending.error.exception_class
-    assert (row(job_id).state, numbers()) == ("running", set())
+    assert outcome is not None
+    assert outcome.error is not None
+    assert "OperationalError" in outcome.error.exception_class
+    assert (row(job_id).state, get_order_numbers()) == ("running", set())
 
 
-def test_a_job_without_the_option_has_no_transaction_around_it():
+def test_non_transactional_task_runs_outside_transaction():
     job_id = new_job(task=f"{__name__}.report_transaction")
-    work()
+    run_batch_worker()
     assert row(job_id).result is False
 
 

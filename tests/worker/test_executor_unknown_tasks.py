@@ -24,8 +24,8 @@ from tests.worker.batches import run_worker, succeed
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-HERE = __name__
-MISSING = f"{HERE}.not_written_yet"
+THIS_MODULE = __name__
+MISSING = f"{THIS_MODULE}.not_written_yet"
 HOUR = timedelta(hours=1)
 
 
@@ -35,27 +35,27 @@ def warnings(caplog) -> list[str]:
     ]
 
 
-def move_on(time: timedelta = timedelta(0)) -> None:
+def advance_time(time: timedelta = timedelta(0)) -> None:
     """Let so much time have passed, and every scheduled job be due."""
     Job.objects.update(enqueued_at=F("enqueued_at") - time)
     Event.objects.update(created_at=F("created_at") - time)
     Job.objects.filter(state=State.SCHEDULED).update(state=State.READY, run_after="2000-01-01T00:00Z")
 
 
-def look(lease: Lease, grace: timedelta = HOUR) -> bool:
+def try_postpone(lease: Lease, grace: timedelta = HOUR) -> bool:
     """Find the task of a claimed job unknown; return whether the job was given back."""
-    ending = postpone_unknown_task(lease, "not here", grace=grace, using="default")
-    if ending is not None:
-        assert save_outcomes([ending], using="default", wait=True)
-        move_on()
-    return ending is not None
+    outcome = postpone_unknown_task(lease, "not here", grace=grace, using="default")
+    if outcome is not None:
+        assert save_outcomes([outcome], using="default", wait=True)
+        advance_time()
+    return outcome is not None
 
 
 # Through a worker
 
 
-def test_a_job_of_an_unknown_task_is_given_back_with_its_attempt(caplog) -> None:
-    paths = ["gone_module.send", "testproject.shop.gone.send", MISSING, f"{HERE}.HOUR"]
+def test_job_of_unknown_task_is_postponed_without_using_attempt(caplog) -> None:
+    paths = ["gone_module.send", "testproject.shop.gone.send", MISSING, f"{THIS_MODULE}.HOUR"]
     jobs = [Job.objects.create(task=path, max_attempts=1) for path in paths]
     for workers in (1, 2):
         run_worker()
@@ -64,14 +64,14 @@ def test_a_job_of_an_unknown_task_is_given_back_with_its_attempt(caplog) -> None
             job.refresh_from_db()
             assert job.state in UNFINISHED_STATES and job.attempts == 0 and job.generation > claims
         assert len(warnings(caplog)) == len(paths) * workers  # one for each task and worker
-        move_on()
+        advance_time()
     events = Event.objects.filter(kind=EventKind.UNKNOWN_TASK).values_list("job_id", flat=True)
     assert sorted(events) == [job.pk for job in jobs]  # one for each job
     assert not Failure.objects.exists()
 
 
 @pytest.mark.slow
-def test_thousands_of_jobs_of_one_unknown_task_hold_up_no_other_and_are_left_to_those_who_know_it(
+def test_backlog_of_unknown_task_is_left_for_other_workers(
     monkeypatch, caplog
 ) -> None:
     unknown_jobs = new_jobs(1000, task=MISSING, priority=5, max_attempts=1)
@@ -84,12 +84,12 @@ def test_thousands_of_jobs_of_one_unknown_task_hold_up_no_other_and_are_left_to_
     untouched = Job.objects.filter(pk__in=unknown_jobs, state=State.READY, generation=0)
     assert untouched.count() > 500
 
-    monkeypatch.setattr(sys.modules[HERE], "not_written_yet", succeed, raising=False)
+    monkeypatch.setattr(sys.modules[THIS_MODULE], "not_written_yet", succeed, raising=False)
     run_worker()
     assert not untouched.exists()
 
 
-def test_a_module_that_raises_is_told_with_its_place_and_its_jobs_wait_too(
+def test_import_error_is_logged_with_location_and_jobs_are_postponed(
     tmp_path: Path, settings, monkeypatch, caplog
 ) -> None:
     """Another worker may have the settings that it misses, or an older version of it."""
@@ -107,7 +107,7 @@ def test_a_module_that_raises_is_told_with_its_place_and_its_jobs_wait_too(
     assert "ZeroDivisionError: division by zero" in line and "raising_jobs.py, line 3" in line
     assert len((tmp_path / "raising_jobs.py.log").read_text()) < len(jobs)  # not imported for each job
 
-    move_on(HOUR)
+    advance_time(HOUR)
     run_worker()
     failure = Failure.objects.filter(job_id=jobs[0]).get()
     assert failure.exception_class == "builtins.ZeroDivisionError"
@@ -117,25 +117,25 @@ def test_a_module_that_raises_is_told_with_its_place_and_its_jobs_wait_too(
 # One look after the other
 
 
-def test_it_fails_once_it_has_been_unknown_for_the_grace_and_a_retry_starts_that_anew() -> None:
+def test_unknown_task_fails_after_grace_period_and_retry_resets_it() -> None:
     job_id = new_job()
-    assert look(claim_one())
-    move_on(0.9 * HOUR)
-    assert look(claim_one())
-    move_on(0.2 * HOUR)
+    assert try_postpone(claim_one())
+    advance_time(0.9 * HOUR)
+    assert try_postpone(claim_one())
+    advance_time(0.2 * HOUR)
     lease = claim_one()
-    assert not look(lease)
+    assert not try_postpone(lease)
     fail(lease, ImportError("gone"))
     assert retry(job_id).accepted
-    assert look(claim_one())
+    assert try_postpone(claim_one())
     assert Event.objects.filter(job_id=job_id, kind=EventKind.UNKNOWN_TASK).count() == 2
 
 
 @pytest.mark.parametrize("how", ["failed", "snoozed", "released"])
-def test_the_grace_starts_anew_once_somebody_has_run_the_job(how: str) -> None:
+def test_grace_period_restarts_after_job_has_run(how: str) -> None:
     new_job()
-    assert look(claim_one())
-    move_on(2 * HOUR)
+    assert try_postpone(claim_one())
+    advance_time(2 * HOUR)
     lease = claim_one()
     if how == "failed":
         fail(lease, ValueError("it ran"), delay=timedelta(0))
@@ -143,21 +143,21 @@ def test_the_grace_starts_anew_once_somebody_has_run_the_job(how: str) -> None:
         release(lease, delay=timedelta(0))
     else:
         release(lease, started=True)
-    move_on()
-    assert look(claim_one())
+    advance_time()
+    assert try_postpone(claim_one())
 
 
-def test_events_of_an_earlier_job_of_the_same_id_count_for_nothing() -> None:
+def test_events_of_earlier_job_with_same_id_are_ignored() -> None:
     """As after TRUNCATE … RESTART IDENTITY."""
     job_id = new_job()
     event = Event.objects.create(job_id=job_id, generation=1, kind=EventKind.UNKNOWN_TASK)
     Event.objects.filter(pk=event.pk).update(created_at=F("created_at") - 2 * HOUR)
-    assert look(claim_one())
+    assert try_postpone(claim_one())
 
 
-def test_without_a_grace_it_fails_at_once() -> None:
+def test_unknown_task_fails_immediately_without_grace_period() -> None:
     new_job()
-    assert not look(claim_one(), grace=timedelta(0))
+    assert not try_postpone(claim_one(), grace=timedelta(0))
 
 
 def test_the_delay_grows_with_the_time_for_which_the_task_has_been_unknown(monkeypatch) -> None:
@@ -166,11 +166,11 @@ def test_the_delay_grows_with_the_time_for_which_the_task_has_been_unknown(monke
     delays = []
     for _ in range(4):
         lease = claim_one()
-        ending = postpone_unknown_task(lease, "", grace=HOUR, using="default")
-        assert ending is not None and ending.delay is not None
-        delays.append(ending.delay)
-        assert look(lease)
-        move_on(timedelta(seconds=30))
+        outcome = postpone_unknown_task(lease, "", grace=HOUR, using="default")
+        assert outcome is not None and outcome.delay is not None
+        delays.append(outcome.delay)
+        assert try_postpone(lease)
+        advance_time(timedelta(seconds=30))
     assert delays == sorted(delays)
     assert delays[0] < timedelta(seconds=2) < delays[1] < delays[-1] < timedelta(minutes=2)
 
@@ -178,7 +178,7 @@ def test_the_delay_grows_with_the_time_for_which_the_task_has_been_unknown(monke
 # What the claims leave alone
 
 
-def test_an_unknown_task_is_passed_over_for_ever_longer_and_told_once(monkeypatch, caplog) -> None:
+def test_unknown_task_is_skipped_with_backoff_and_logged_once(monkeypatch, caplog) -> None:
     now = 1000.0
     monkeypatch.setattr(executor, "time", SimpleNamespace(monotonic=lambda: now))
     tasks = UnknownTasks()
@@ -195,7 +195,7 @@ def test_an_unknown_task_is_passed_over_for_ever_longer_and_told_once(monkeypatc
     assert len(warnings(caplog)) == 1
 
 
-def test_a_claim_leaves_the_jobs_of_unknown_tasks_alone() -> None:
+def test_claim_skips_jobs_of_unknown_tasks() -> None:
     new_jobs(3, task="shop.new", priority=9)
     known = new_job(task="shop.old")
     (lease,) = claim.claim(worker="A", limit=4, skip_tasks=["shop.new"])

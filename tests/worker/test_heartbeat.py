@@ -24,24 +24,24 @@ def context():
     return context_of(claim_one("A"))
 
 
-def write(number="1", using="default"):
+def create_order(number="1", using="default"):
     Order.objects.using(using).create(number=number, customer="c", email="c@example.com", amount=1)
 
 
-def numbers(using="default"):
+def get_order_numbers(using="default"):
     return set(Order.objects.using(using).values_list("number", flat=True))
 
 
 @both_blocks
-def test_a_heartbeat_that_meets_its_own_jobs_fence_neither_waits_nor_declares_it_lost(block):
+def test_heartbeat_skips_job_locked_by_its_fence_and_keeps_lease(block):
     """The fence is held for two leases; another lease of the same worker is renewed all the while."""
     lease_time = timedelta(seconds=0.4)
     new_jobs(2)
     fenced, other = (context_of(lease) for lease in claim.claim(worker="A", limit=2, lease=lease_time))
     beats, longest = [], 0.0
-    with beating(fenced.claimed_job, other.claimed_job) as heart:
+    with beating(fenced.claimed_job, other.claimed_job) as heartbeat:
         with getattr(fenced, block)():
-            write()
+            create_order()
             first = InThread(lambda: row(other.job_id).lease_until).result()
 
             def two_leases_later() -> bool:
@@ -49,11 +49,11 @@ def test_a_heartbeat_that_meets_its_own_jobs_fence_neither_waits_nor_declares_it
                 beats.append(fenced.claimed_job.lease_state.deadline)
                 assert not fenced.lease_lost
                 assert not other.lease_lost
-                return other_session_sees(other.job_id) - first > 2 * lease_time
+                return read_committed_lease_expiry(other.job_id) - first > 2 * lease_time
 
             until(two_leases_later, "the other lease was renewed for two leases", within=PATIENCE)
             assert beats[-1] > beats[0]  # "busy" is news of the job too
-        assert heart.service.busy_since is None or not fenced.lease_lost
+        assert heartbeat.service.busy_since is None or not fenced.lease_lost
         if block == "fence":
             fenced.check()
             renewed = row(fenced.job_id).lease_until
@@ -61,11 +61,11 @@ def test_a_heartbeat_that_meets_its_own_jobs_fence_neither_waits_nor_declares_it
             with fenced.complete():
                 pass
     assert row(fenced.job_id).state == "done"
-    assert numbers() == {"1"}
+    assert get_order_numbers() == {"1"}
     assert not Rejection.objects.exists()
 
 
-def other_session_sees(job_id):
+def read_committed_lease_expiry(job_id):
     with session() as second:
         return second.execute(
             "SELECT lease_until FROM django_pgqueue_job WHERE id = %s", [job_id]
@@ -79,22 +79,22 @@ def test_a_heartbeat_leaves_no_rejection_for_jobs_that_complete_themselves():
     with beating(*[context.claimed_job for context in contexts], beat_seconds=0.001):
         for number, context in enumerate(contexts):
             with context.complete():
-                write(str(number))
+                create_order(str(number))
     assert {job.state for job in Job.objects.all()} == {"done"}
     assert not Rejection.objects.exists()
     assert [context.claimed_job.lease_state.lost for context in contexts] == [False] * 60
 
 
-def test_each_round_that_renews_a_job_to_be_cancelled_says_so():
+def test_every_heartbeat_reports_pending_cancellation():
     new_jobs(2)
-    wanted, other = (context_of(lease) for lease in claim.claim(worker="A", limit=2))
-    told = []
-    with beating(wanted.claimed_job, other.claimed_job) as heart:
-        heart._on_cancelled = lambda: told.append(wanted.claimed_job.lease_state.cancel_requested)
+    target, other = (context_of(lease) for lease in claim.claim(worker="A", limit=2))
+    callbacks = []
+    with beating(target.claimed_job, other.claimed_job) as heartbeat:
+        heartbeat._on_cancelled = lambda: callbacks.append(target.claimed_job.lease_state.cancel_requested)
         first = other.claimed_job.lease_state.deadline
         until(lambda: other.claimed_job.lease_state.deadline > first, "it beats", within=PATIENCE)
-        assert told == []
-        transitions.cancel(wanted.job_id)
-        until(lambda: len(told) > 1, "it says so again and again", within=PATIENCE)
-    assert set(told) == {True}
+        assert callbacks == []
+        transitions.cancel(target.job_id)
+        until(lambda: len(callbacks) > 1, "it says so again and again", within=PATIENCE)
+    assert set(callbacks) == {True}
     assert not other.claimed_job.lease_state.cancel_requested

@@ -6,58 +6,58 @@ import threading
 
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.worker.leases import LeaseRegistry
-from tests.worker.held import claimed_from, hold
+from tests.worker.held import make_lease_for_queue, make_claimed_job
 
 
-def test_of_two_endings_the_first_counts_and_only_one_is_written() -> None:
+def test_only_first_submitted_outcome_is_kept() -> None:
     woken = threading.Event()
     registry = LeaseRegistry(woken)
-    holding = hold(claimed_from("q"))
-    registry.add([holding])
+    claimed_job = make_claimed_job(make_lease_for_queue("q"))
+    registry.add([claimed_job])
     assert not registry.has_pending_outcomes
-    assert registry.submit_outcome(holding, AttemptOutcome.done(holding.lease))
-    assert not registry.submit_outcome(holding, AttemptOutcome.released(holding.lease))
-    assert (holding.outcome_flags.decided, woken.is_set(), len(registry)) == (True, True, 1)
-    (ending,) = registry.take_outcomes()
-    assert ending.state == "done"
+    assert registry.submit_outcome(claimed_job, AttemptOutcome.done(claimed_job.lease))
+    assert not registry.submit_outcome(claimed_job, AttemptOutcome.released(claimed_job.lease))
+    assert (claimed_job.outcome_flags.decided, woken.is_set(), len(registry)) == (True, True, 1)
+    (outcome,) = registry.take_outcomes()
+    assert outcome.state == "done"
     assert registry.take_outcomes() == []
 
 
-def test_of_many_threads_that_end_a_lease_at_once_one_has_the_say() -> None:
+def test_only_one_concurrent_outcome_is_accepted() -> None:
     registry = LeaseRegistry(threading.Event())
     for _ in range(200):
-        holding = hold(claimed_from("q"))
-        registry.add([holding])
+        claimed_job = make_claimed_job(make_lease_for_queue("q"))
+        registry.add([claimed_job])
         start = threading.Barrier(4)
-        said: list[bool] = []
+        accepted: list[bool] = []
 
-        def end(holding=holding, start=start, said=said) -> None:
+        def end(claimed_job=claimed_job, start=start, accepted=accepted) -> None:
             start.wait()
-            said.append(registry.submit_outcome(holding, AttemptOutcome.done(holding.lease)))
+            accepted.append(registry.submit_outcome(claimed_job, AttemptOutcome.done(claimed_job.lease)))
 
         threads = [threading.Thread(target=end) for _ in range(4)]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
-        assert sorted(said) == [False, False, False, True]
+        assert sorted(accepted) == [False, False, False, True]
         assert len(registry.take_outcomes()) == 1
 
 
-def test_an_ending_without_a_verdict_is_asked_again_before_those_that_came_later() -> None:
+def test_requeued_outcome_precedes_newer_outcomes() -> None:
     registry = LeaseRegistry(threading.Event())
-    first, second = hold(claimed_from("a")), hold(claimed_from("b")._replace(job_id=2))
+    first, second = make_claimed_job(make_lease_for_queue("a")), make_claimed_job(make_lease_for_queue("b")._replace(job_id=2))
     registry.add([first, second])
     registry.submit_outcome(first, AttemptOutcome.done(first.lease))
     taken = registry.take_outcomes()
     registry.submit_outcome(second, AttemptOutcome.done(second.lease))
     registry.requeue_outcomes(taken)
-    assert [ending.lease.queue for ending in registry.take_outcomes()] == ["a", "b"]
+    assert [outcome.lease.queue for outcome in registry.take_outcomes()] == ["a", "b"]
 
 
-def test_a_lease_is_held_until_it_is_forgotten_and_one_without_an_ending_is_dropped_at_once() -> None:
+def test_lease_stays_registered_until_removed_unless_outcome_is_none() -> None:
     registry = LeaseRegistry(threading.Event())
-    first, second = hold(claimed_from("a")), hold(claimed_from("b")._replace(job_id=2))
+    first, second = make_claimed_job(make_lease_for_queue("a")), make_claimed_job(make_lease_for_queue("b")._replace(job_id=2))
     registry.add([first, second])
     registry.submit_outcome(first, None)
     assert registry.keys() == [second.lease.key]

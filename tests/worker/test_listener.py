@@ -22,69 +22,69 @@ from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.service import ServiceThread
 from tests.support.stage import Stage
 from tests.support.tools import session
-from tests.worker.waking import QUICK_SECONDS, be_idle, enqueued, pick_up_seconds
+from tests.worker.waking import QUICK_SECONDS, let_workers_idle, enqueue_noop, measure_pickup_seconds
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 LONG = 30.0
 
 
-class Loop:
+class FakeWorkerLoop:
     """A loop's session and its hints, on the test's thread, and what they have told whom."""
 
     def __init__(self, **settings: Any) -> None:
-        self.told: list[str] = []
-        self.is_hinted = False
+        self.calls: list[str] = []
+        self.was_notified = False
         loop: Any = self
         self.service = ServiceThread(
             "loop", name="a loop under test", using="default", use_prepared_statements=True
         )
-        self.hints = NotificationListener(
+        self.listener = NotificationListener(
             WorkerSettings(using="default", options=Options(), **settings),
             self.service,
             claimer=loop,
             limits=loop,
             cancellations=loop,
-            wake_maintenance=self.told.append,
+            wake_maintenance=self.calls.append,
         )
 
     def notify(self, *, settings_changed: bool = False) -> None:
-        self.told.append("queues" if settings_changed else "jobs")
+        self.calls.append("queues" if settings_changed else "jobs")
 
     def request_unblock(self, keys: list[str], *, is_new: bool = False) -> None:
-        self.told.append(f"limits {keys} {is_new}")
+        self.calls.append(f"limits {keys} {is_new}")
 
     def request_check(self) -> None:
-        self.told.append("cancelled")
+        self.calls.append("cancelled")
 
     def cycle(self, work: Callable[[], object] = lambda: None) -> list[str]:
         """Heed the hints, then do `work`, in one attempt; return what was told."""
-        self.told.clear()
+        self.calls.clear()
 
         def attempt() -> None:
-            self.is_hinted = self.hints.process_notifications()
+            self.was_notified = self.listener.process_notifications()
             work()
 
         error = self.service.attempt(attempt)
         if error is not None:
             raise error
-        return list(self.told)
+        return list(self.calls)
 
 
 @pytest.fixture
-def begin() -> Iterator[Callable[..., Loop]]:
+def start_loop() -> Iterator[Callable[..., FakeWorkerLoop]]:
     """Give a function that begins a loop on this thread; the test's own connection comes back afterwards."""
     own = connections["default"]
-    begun: list[Any] = []
+    scopes: list[Any] = []
 
-    def begin(**settings: Any) -> Loop:
-        loop = Loop(**settings)
-        begun.append(loop.service.connection_scope())
-        begun[-1].__enter__()
+    def start_loop(**settings: Any) -> FakeWorkerLoop:
+        loop = FakeWorkerLoop(**settings)
+        scopes.append(loop.service.connection_scope())
+        scopes[-1].__enter__()
         return loop
 
-    yield begin
-    for each in begun:
+    yield start_loop
+    for each in scopes:
         each.__exit__(None, None, None)
     connections["default"] = own
 
@@ -99,25 +99,25 @@ def pid() -> int:
     return int(connections["default"].connection.info.backend_pid)
 
 
-def end_session(process: int) -> None:
+def terminate_backend(process: int) -> None:
     with session("an administrator") as other:
         other.execute("SELECT pg_terminate_backend(%s, 10000)", [process])
 
 
-def test_a_new_session_listens_first_and_looks_for_everything_then(begin) -> None:
-    loop = begin()
-    told = loop.cycle()
-    assert sorted(told) == sorted(["jobs", "blocked", "scheduled", "cancelled", "queues"])
+def test_new_connection_listens_and_then_triggers_all_checks(start_loop) -> None:
+    loop = start_loop()
+    calls = loop.cycle()
+    assert sorted(calls) == sorted(["jobs", "blocked", "scheduled", "cancelled", "queues"])
     assert loop.cycle() == []
     with connections["default"].cursor() as cursor:
         cursor.execute("SELECT pg_listening_channels()")
-        assert len(cursor.fetchall()) == len(told)
+        assert len(cursor.fetchall()) == len(calls)
 
 
-def test_each_hint_ends_the_wait_and_is_told_to_whom_it_concerns(begin) -> None:
-    loop = begin()
+def test_notification_interrupts_wait_and_reaches_its_handler(start_loop) -> None:
+    loop = start_loop()
     loop.cycle()
-    for channel, payload, told, is_hinted in (
+    for channel, payload, calls, was_notified in (
         (CHANNELS[State.READY], "", ["jobs"], True),
         (CHANNELS[State.BLOCKED], "käse", ["limits ['käse'] True", "blocked"], True),
         (
@@ -131,107 +131,107 @@ def test_each_hint_ends_the_wait_and_is_told_to_whom_it_concerns(begin) -> None:
         (db_notify.QUEUE_CHANGED, "", ["queues"], True),
     ):
         notify(channel, payload)
-        assert loop.hints.wait(LONG), channel
-        assert loop.cycle() == told
-        assert loop.is_hinted == is_hinted
-        assert not loop.hints.wait(0.01)
+        assert loop.listener.wait(LONG), channel
+        assert loop.cycle() == calls
+        assert loop.was_notified == was_notified
+        assert not loop.listener.wait(0.01)
 
 
-def by_cursor() -> None:
+def run_query() -> None:
     with connections["default"].cursor() as cursor:
         cursor.execute("SELECT 1")
 
 
-def test_a_hint_that_comes_beside_the_reply_to_a_statement_is_not_left_unread(begin) -> None:
+def test_notification_received_with_query_result_is_processed(start_loop) -> None:
     """The socket has nothing more to tell then: the driver has read it."""
-    loop = begin()
+    loop = start_loop()
     loop.cycle()
 
-    def hinted_meanwhile() -> None:
+    def notify_during_queries() -> None:
         notify(CHANNELS[State.READY])
-        by_cursor()
-        by_cursor()
+        run_query()
+        run_query()
 
-    loop.cycle(hinted_meanwhile)
+    loop.cycle(notify_during_queries)
     with mock.patch.object(
         loop.service.wakeup, "wait_with_socket", side_effect=AssertionError("it is read already")
     ):
-        assert loop.hints.wait(LONG)
+        assert loop.listener.wait(LONG)
     assert loop.cycle() == ["jobs"]
 
 
-def test_another_thread_wakes_it_too(begin) -> None:
-    loop = begin()
+def test_other_thread_can_wake_listener(start_loop) -> None:
+    loop = start_loop()
     loop.cycle()
-    for tell, told in (
-        (loop.hints.notify_jobs_ready, "jobs"),
-        (loop.hints.notify_cancellation, "cancelled"),
-        (lambda: loop.hints.notify_limit_capacity(["a"]), "limits ['a'] False"),
+    for wake, calls in (
+        (loop.listener.notify_jobs_ready, "jobs"),
+        (loop.listener.notify_cancellation, "cancelled"),
+        (lambda: loop.listener.notify_limit_capacity(["a"]), "limits ['a'] False"),
     ):
-        loop.told.clear()
-        tell()
-        assert loop.hints.wait(LONG)
-        assert loop.told == [told]
-        assert not loop.hints.wait(0.01)
+        loop.calls.clear()
+        wake()
+        assert loop.listener.wait(LONG)
+        assert loop.calls == [calls]
+        assert not loop.listener.wait(0.01)
 
 
-def test_a_session_that_the_server_has_ended_is_found_out_at_once_and_the_next_one_listens(begin) -> None:
+def test_listener_detects_terminated_connection_and_reconnects(start_loop) -> None:
     """And it says what the server has said. Waits do not spin meanwhile."""
-    loop = begin()
+    loop = start_loop()
     loop.cycle()
     before = pid()
-    end_session(before)
-    assert loop.hints.wait(LONG)
-    error = loop.service.attempt(loop.hints.process_notifications)
+    terminate_backend(before)
+    assert loop.listener.wait(LONG)
+    error = loop.service.attempt(loop.listener.process_notifications)
     assert "terminating connection due to administrator command" in str(error)
-    since = time.monotonic()
-    assert not loop.hints.wait(0.05)
-    assert time.monotonic() - since >= 0.05
+    start_time = time.monotonic()
+    assert not loop.listener.wait(0.05)
+    assert time.monotonic() - start_time >= 0.05
 
     assert "jobs" in loop.cycle()
     assert pid() != before
     notify(CHANNELS[State.READY])
-    assert loop.hints.wait(LONG)
+    assert loop.listener.wait(LONG)
     assert loop.cycle() == ["jobs"]
 
 
 @pytest.mark.parametrize("settings", [{"listen": False}, {"batch": True}])
-def test_a_worker_that_shall_not_listen_does_not(begin, settings) -> None:
-    loop = begin(**settings)
-    assert loop.cycle(by_cursor) == []
+def test_listen_is_skipped_if_disabled_or_in_batch_mode(start_loop, settings) -> None:
+    loop = start_loop(**settings)
+    assert loop.cycle(run_query) == []
     with connections["default"].cursor() as cursor:
         cursor.execute("SELECT pg_listening_channels()")
         assert cursor.fetchall() == []
 
 
-def test_behind_a_pooler_it_polls_only_and_says_so_once(begin, caplog: pytest.LogCaptureFixture) -> None:
+def test_worker_behind_pooler_falls_back_to_polling_and_logs_once(start_loop, caplog: pytest.LogCaptureFixture) -> None:
     """The process that a pooler's greeting names is not the one that answers."""
     caplog.set_level(logging.INFO, logger="django_pgqueue")
-    loop = begin()
+    loop = start_loop()
     with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
         for _ in range(2):
             assert loop.cycle() == []
-            assert not loop.hints.wait(0.01)
+            assert not loop.listener.wait(0.01)
             assert loop.service.attempt(lambda: connections["default"].cursor().execute("SELECT 1 / 0"))
     assert [record.event for record in caplog.records] == ["not_listening"]
 
 
-def test_where_the_server_refuses_to_listen_the_loop_goes_on(
-    begin, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_loop_continues_if_listen_fails(
+    start_loop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(listener, "QUEUE_CHANGED", "1 is no name")
-    loop = begin()
+    loop = start_loop()
     assert loop.cycle() == []
-    assert not loop.hints.wait(0.01)
-    assert loop.cycle(by_cursor) == []
+    assert not loop.listener.wait(0.01)
+    assert loop.cycle(run_query) == []
     assert [record.event for record in caplog.records] == ["listen_failed"]
 
 
 @pytest.mark.slow
-def test_an_idle_worker_is_quick_also_after_its_session_was_lost(stage: Stage) -> None:
+def test_idle_worker_starts_jobs_promptly_after_reconnecting(stage: Stage) -> None:
     worker = stage.worker("--interval", "30", "--lease", "120")
-    be_idle(stage)
-    assert pick_up_seconds(stage, enqueued()) < QUICK_SECONDS
+    let_workers_idle(stage)
+    assert measure_pickup_seconds(stage, enqueue_noop()) < QUICK_SECONDS
 
     (before,) = stage.sessions(worker, "loop")
     stage.terminate(worker, "loop")
@@ -239,8 +239,8 @@ def test_an_idle_worker_is_quick_also_after_its_session_was_lost(stage: Stage) -
         lambda: [row["pid"] != before["pid"] for row in stage.sessions(worker, "loop")] == [True],
         "it has a new one",
     )
-    be_idle(stage)
-    assert pick_up_seconds(stage, enqueued()) < QUICK_SECONDS
+    let_workers_idle(stage)
+    assert measure_pickup_seconds(stage, enqueue_noop()) < QUICK_SECONDS
     assert worker.output.count("The database is unavailable") == 1
     worker.stop()
     assert worker.wait() == 0

@@ -25,7 +25,7 @@ from tests.support.tools import claim_one, new_job, reclaimed, row
 pytestmark = pytest.mark.django_db
 
 
-class Here:
+class CancellationHarness:
     """A loop's part in cancellations, and what it has asked its pool for."""
 
     def __init__(self) -> None:
@@ -33,143 +33,143 @@ class Here:
         self.answers: list[CancelStatus] = []  # TOLD, once there are no more
         self.calls: list[tuple[int, bool]] = []
         pool: Any = self
-        self.cancelling = CancellationHandler(using="default", registry=self.registry, pool=pool)
+        self.handler = CancellationHandler(using="default", registry=self.registry, pool=pool)
 
-    def cancel(self, holding: ClaimedJob, *, forced: bool) -> CancelStatus:
-        self.calls.append((holding.lease.job_id, forced))
+    def cancel(self, claimed_job: ClaimedJob, *, forced: bool) -> CancelStatus:
+        self.calls.append((claimed_job.lease.job_id, forced))
         return self.answers.pop(0) if self.answers else CancelStatus.REQUESTED
 
-    def hold(self) -> ClaimedJob:
+    def claim_job(self) -> ClaimedJob:
         new_job()
-        holding = holding_of(claim_one())
-        self.registry.add([holding])
-        return holding
+        claimed_job = holding_of(claim_one())
+        self.registry.add([claimed_job])
+        return claimed_job
 
-    def look(self) -> int:
+    def process(self) -> int:
         """Heed what is asked; return with how many statements."""
         with CaptureQueriesContext(connection) as queries:
-            self.cancelling.process_cancellations()
+            self.handler.process_cancellations()
         return len(queries)
 
-    def write(self) -> None:
+    def save_outcomes(self) -> None:
         """Write the endings that wait, as the next cycle does."""
-        endings = self.registry.take_outcomes()
+        outcomes = self.registry.take_outcomes()
         finish.resolve_write_results(
-            endings, finish.save_outcomes(endings, using="default"), using="default", from_worker=True
+            outcomes, finish.save_outcomes(outcomes, using="default"), using="default", from_worker=True
         )
 
 
 @pytest.fixture
-def here() -> Iterator[Here]:
-    return Here()
+def harness() -> Iterator[CancellationHarness]:
+    return CancellationHarness()
 
 
-def request(holding: ClaimedJob, *, by_force: bool = False) -> None:
-    transitions.cancel(holding.lease.job_id, force=by_force)
+def request_cancellation(claimed_job: ClaimedJob, *, by_force: bool = False) -> None:
+    transitions.cancel(claimed_job.lease.job_id, force=by_force)
 
 
-def test_a_cycle_without_a_cancellation_asks_nothing(here: Here) -> None:
-    request(here.hold())
-    assert here.look() == 0
-    assert here.calls == []
+def test_no_query_runs_until_cancellation_check_is_requested(harness: CancellationHarness) -> None:
+    request_cancellation(harness.claim_job())
+    assert harness.process() == 0
+    assert harness.calls == []
 
 
-def test_a_worker_without_jobs_asks_nothing(here: Here) -> None:
-    here.cancelling.request_check()
-    assert here.look() == 0
+def test_cancellation_check_runs_no_query_without_jobs(harness: CancellationHarness) -> None:
+    harness.handler.request_check()
+    assert harness.process() == 0
 
 
-def test_one_statement_finds_those_that_are_to_be_cancelled_and_each_is_reached_once(here: Here) -> None:
-    wanted, _, other = here.hold(), here.hold(), here.hold()
-    request(wanted)
-    request(other, by_force=True)
+def test_one_query_finds_all_requests_and_each_job_is_cancelled_once(harness: CancellationHarness) -> None:
+    target, _, other = harness.claim_job(), harness.claim_job(), harness.claim_job()
+    request_cancellation(target)
+    request_cancellation(other, by_force=True)
     for _ in range(3):  # each heartbeat asks again, as long as they run
-        here.cancelling.request_check()
-        assert here.look() == 1
-    assert here.calls == [(wanted.lease.job_id, False), (other.lease.job_id, True)]
-    assert [holding.lease_state.cancel_requested for holding in here.registry.get_jobs()] == [
+        harness.handler.request_check()
+        assert harness.process() == 1
+    assert harness.calls == [(target.lease.job_id, False), (other.lease.job_id, True)]
+    assert [claimed_job.lease_state.cancel_requested for claimed_job in harness.registry.get_jobs()] == [
         True,
         False,
         True,
     ]
-    assert here.look() == 0
+    assert harness.process() == 0
 
 
-def test_force_comes_through_after_a_plain_request(here: Here) -> None:
-    holding = here.hold()
+def test_forced_cancellation_is_applied_after_unforced_request(harness: CancellationHarness) -> None:
+    claimed_job = harness.claim_job()
     for by_force in (False, True, True):
-        request(holding, by_force=by_force)
-        here.cancelling.request_check()
-        here.look()
-    assert here.calls == [(holding.lease.job_id, False), (holding.lease.job_id, True)]
+        request_cancellation(claimed_job, by_force=by_force)
+        harness.handler.request_check()
+        harness.process()
+    assert harness.calls == [(claimed_job.lease.job_id, False), (claimed_job.lease.job_id, True)]
 
 
-def test_a_job_that_cannot_be_reached_now_is_tried_again_soon_without_a_statement(here: Here) -> None:
-    here.answers = [CancelStatus.DEFERRED, CancelStatus.DEFERRED]
-    request(here.hold())
-    here.cancelling.request_check()
-    assert here.cancelling.retry_delay is None
-    assert (here.look(), here.cancelling.retry_delay) == (1, CANCEL_RETRY_SECONDS)
-    assert (here.look(), here.look(), here.cancelling.retry_delay) == (0, 0, None)
-    assert len(here.calls) == 3
+def test_deferred_cancellation_is_retried_without_query(harness: CancellationHarness) -> None:
+    harness.answers = [CancelStatus.DEFERRED, CancelStatus.DEFERRED]
+    request_cancellation(harness.claim_job())
+    harness.handler.request_check()
+    assert harness.handler.retry_delay is None
+    assert (harness.process(), harness.handler.retry_delay) == (1, CANCEL_RETRY_SECONDS)
+    assert (harness.process(), harness.process(), harness.handler.retry_delay) == (0, 0, None)
+    assert len(harness.calls) == 3
 
 
-def test_nothing_is_interrupted_in_the_middle_of_a_commit_of_its_own(here: Here) -> None:
-    holding = here.hold()
-    request(holding, by_force=True)
-    holding.run.committing_since = 1.0
-    here.cancelling.request_check()
-    here.look()
-    assert here.calls == []
-    holding.run.committing_since = None
-    here.look()
-    assert len(here.calls) == 1
+def test_job_is_not_interrupted_while_committing(harness: CancellationHarness) -> None:
+    claimed_job = harness.claim_job()
+    request_cancellation(claimed_job, by_force=True)
+    claimed_job.run.committing_since = 1.0
+    harness.handler.request_check()
+    harness.process()
+    assert harness.calls == []
+    claimed_job.run.committing_since = None
+    harness.process()
+    assert len(harness.calls) == 1
 
 
-def test_a_job_that_has_ended_by_itself_is_left_alone_and_keeps_its_end(here: Here) -> None:
-    ended, completed = here.hold(), here.hold()
-    for holding in (ended, completed):
-        request(holding, by_force=True)
-    here.registry.submit_outcome(ended, AttemptOutcome.done(ended.lease))
+def test_finished_job_is_not_cancelled(harness: CancellationHarness) -> None:
+    ended, completed = harness.claim_job(), harness.claim_job()
+    for claimed_job in (ended, completed):
+        request_cancellation(claimed_job, by_force=True)
+    harness.registry.submit_outcome(ended, AttemptOutcome.done(ended.lease))
     completed.run.completed = True
-    here.cancelling.request_check()
-    here.look()
-    assert here.calls == []
-    here.write()
+    harness.handler.request_check()
+    harness.process()
+    assert harness.calls == []
+    harness.save_outcomes()
     assert row(ended.lease.job_id).state == "done"
 
 
-def test_one_that_ends_while_it_is_interrupted_has_the_end_that_came_first(here: Here) -> None:
-    holding = here.hold()
-    request(holding, by_force=True)
-    here.cancel = lambda holding, **given: (  # type: ignore[method-assign]
-        here.registry.submit_outcome(holding, AttemptOutcome.done(holding.lease)) and CancelStatus.INTERRUPTED
+def test_job_finishing_during_interruption_keeps_first_outcome(harness: CancellationHarness) -> None:
+    claimed_job = harness.claim_job()
+    request_cancellation(claimed_job, by_force=True)
+    harness.cancel = lambda claimed_job, **arguments: (  # type: ignore[method-assign]
+        harness.registry.submit_outcome(claimed_job, AttemptOutcome.done(claimed_job.lease)) and CancelStatus.INTERRUPTED
     )
-    here.cancelling.request_check()
-    here.look()
-    here.write()
-    assert row(holding.lease.job_id).state == "done"
+    harness.handler.request_check()
+    harness.process()
+    harness.save_outcomes()
+    assert row(claimed_job.lease.job_id).state == "done"
     assert not Failure.objects.exists()
 
 
-def test_the_request_for_a_claim_that_another_worker_has_by_now_reaches_nobody_here(here: Here) -> None:
-    stale = here.hold()
+def test_cancellation_of_reclaimed_job_is_ignored_by_previous_worker(harness: CancellationHarness) -> None:
+    stale = harness.claim_job()
     reclaimed(stale.lease)
-    request(stale, by_force=True)
-    here.cancelling.request_check()
-    assert here.look() == 1
-    assert (here.calls, stale.lease_state.cancel_requested) == ([], False)
+    request_cancellation(stale, by_force=True)
+    harness.handler.request_check()
+    assert harness.process() == 1
+    assert (harness.calls, stale.lease_state.cancel_requested) == ([], False)
 
 
-def test_an_interrupted_job_is_on_record_as_cancelled(here: Here, caplog: Any) -> None:
+def test_interrupted_job_is_recorded_as_cancelled(harness: CancellationHarness, caplog: Any) -> None:
     caplog.set_level(logging.INFO, logger="django_pgqueue")
-    holding = here.hold()
-    request(holding, by_force=True)
-    here.answers = [CancelStatus.INTERRUPTED]
-    here.cancelling.request_check()
-    here.look()
-    here.write()
-    job = row(holding.lease.job_id)
+    claimed_job = harness.claim_job()
+    request_cancellation(claimed_job, by_force=True)
+    harness.answers = [CancelStatus.INTERRUPTED]
+    harness.handler.request_check()
+    harness.process()
+    harness.save_outcomes()
+    job = row(claimed_job.lease.job_id)
     assert (job.state, job.attempts) == ("cancelled", 1)
     (failure,) = job.failures.all()
     assert (failure.kind, failure.exception_class) == ("cancelled", "django_pgqueue.exceptions.JobCancelled")
@@ -181,25 +181,25 @@ def test_an_interrupted_job_is_on_record_as_cancelled(here: Here, caplog: Any) -
     )
 
 
-def test_a_job_that_was_taken_back_is_cancelled_without_a_failure_and_without_an_attempt(here: Here) -> None:
-    holding = here.hold()
-    request(holding)
-    here.answers = [CancelStatus.DEQUEUED]
-    here.cancelling.request_check()
-    here.look()
-    here.write()
-    job = row(holding.lease.job_id)
+def test_dequeued_job_is_cancelled_without_failure_or_attempt(harness: CancellationHarness) -> None:
+    claimed_job = harness.claim_job()
+    request_cancellation(claimed_job)
+    harness.answers = [CancelStatus.DEQUEUED]
+    harness.handler.request_check()
+    harness.process()
+    harness.save_outcomes()
+    job = row(claimed_job.lease.job_id)
     assert (job.state, job.attempts, job.failures.count()) == ("cancelled", 0, 0)
 
 
-def test_a_look_that_the_database_fails_is_repeated(here: Here) -> None:
-    request(here.hold())
-    here.cancelling.request_check()
+def test_cancellation_check_is_retried_after_database_error(harness: CancellationHarness) -> None:
+    request_cancellation(harness.claim_job())
+    harness.handler.request_check()
 
-    def fail(execute: Callable[..., Any], *given: Any) -> Any:
+    def fail(execute: Callable[..., Any], *arguments: Any) -> Any:
         raise OperationalError("away")
 
     with connection.execute_wrapper(fail), pytest.raises(OperationalError):
-        here.cancelling.process_cancellations()
-    assert here.look() == 1
-    assert len(here.calls) == 1
+        harness.handler.process_cancellations()
+    assert harness.process() == 1
+    assert len(harness.calls) == 1

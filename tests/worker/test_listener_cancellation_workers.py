@@ -6,7 +6,7 @@ import pytest
 
 from django_pgqueue.operations import transitions
 from tests.support.stage import Stage, Worker
-from tests.worker.tools import LONG, children, enqueue, start_processes
+from tests.worker.tools import LONG_LEASE_FLAGS, get_pool_children, enqueue, start_process_worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
@@ -19,7 +19,7 @@ def cancel(job: int, *, by_force: bool = False) -> None:
     assert transitions.cancel(job, force=by_force).message == "cancellation requested"
 
 
-def assert_works(stage: Stage, worker: Worker) -> None:
+def assert_worker_healthy(stage: Stage, worker: Worker) -> None:
     """Every slot still works, and nothing was written in vain."""
     jobs = [enqueue(stage, "hold", "end") for _ in range(2)]
     for job in jobs:
@@ -33,8 +33,8 @@ def assert_works(stage: Stage, worker: Worker) -> None:
     assert worker.wait() == 0, worker.output
 
 
-def test_a_job_that_never_asks_is_interrupted_by_force(stage: Stage) -> None:
-    worker = stage.worker("--concurrency", "2", *LONG)
+def test_forced_cancellation_interrupts_job_that_never_checks(stage: Stage) -> None:
+    worker = stage.worker("--concurrency", "2", *LONG_LEASE_FLAGS)
     job = enqueue(stage, "spin")
     stage.wait_note("started", job, seconds=SECONDS)
     cancel(job)
@@ -43,35 +43,35 @@ def test_a_job_that_never_asks_is_interrupted_by_force(stage: Stage) -> None:
     cancel(job, by_force=True)
     stage.wait_state(job, "cancelled", SECONDS)
     assert stage.failures(job) == [(1, "cancelled", JOB_CANCELLED)]
-    assert_works(stage, worker)
+    assert_worker_healthy(stage, worker)
 
 
 def test_an_async_job_is_cancelled_in_its_coroutine(stage: Stage) -> None:
-    worker = stage.worker("--concurrency", "2", *LONG)
+    worker = stage.worker("--concurrency", "2", *LONG_LEASE_FLAGS)
     job = enqueue(stage, "anap_for_long")
     stage.wait_note("started", job, seconds=SECONDS)
     cancel(job)
     stage.wait_state(job, "cancelled", SECONDS)
     stage.wait_note("cancelled", job, seconds=SECONDS)
     assert stage.failures(job) == [(1, "cancelled", "asyncio.exceptions.CancelledError")]
-    assert_works(stage, worker)
+    assert_worker_healthy(stage, worker)
 
 
 def test_the_child_process_of_a_cancelled_job_is_ended_and_replaced(stage: Stage) -> None:
-    worker = start_processes(stage, *LONG)
+    worker = start_process_worker(stage, *LONG_LEASE_FLAGS)
     job = enqueue(stage, "spin")
     pid = stage.wait_note("started", job, seconds=SECONDS)["pid"]
     cancel(job)
     stage.wait_state(job, "cancelled", SECONDS)
     assert stage.failures(job) == [(1, "cancelled", JOB_CANCELLED)]
-    stage.wait(lambda: len({one.pid for one in children(worker)} - {pid}) == 2, "it is replaced", SECONDS)
-    assert_works(stage, worker)
+    stage.wait(lambda: len({one.pid for one in get_pool_children(worker)} - {pid}) == 2, "it is replaced", SECONDS)
+    assert_worker_healthy(stage, worker)
 
 
-def test_without_listen_it_takes_a_heartbeat(stage: Stage) -> None:
+def test_heartbeat_detects_cancellation_when_listen_is_disabled(stage: Stage) -> None:
     worker = stage.worker("--concurrency", "2", "--no-listen", "--lease", "3")
     job = enqueue(stage, "anap_for_long")
     stage.wait_note("started", job, seconds=SECONDS)
     cancel(job)
     stage.wait_state(job, "cancelled", SECONDS)
-    assert_works(stage, worker)
+    assert_worker_healthy(stage, worker)

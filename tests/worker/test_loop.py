@@ -15,24 +15,24 @@ from tests.worker.batches import run_worker, succeed
 
 
 @pytest.mark.django_db(transaction=True)
-def test_an_ending_refused_by_a_read_only_server_is_not_stored_as_a_failure() -> None:
+def test_read_only_error_while_saving_outcome_does_not_fail_job() -> None:
     job = Job.objects.create(task="x")
     (lease,) = claim.claim(worker="w", queues=["default"], lease=timedelta(seconds=30))
-    refused: list[DatabaseError] = []
+    errors: list[DatabaseError] = []
 
     def read_only_at_first(execute, statement, params, many, context):
-        if not refused:
+        if not errors:
             connection.connection.execute("SET TRANSACTION READ ONLY")
         try:
             return execute(statement, params, many, context)
         except DatabaseError as error:
-            refused.append(error)
+            errors.append(error)
             raise
 
     with connection.execute_wrapper(read_only_at_first), pytest.raises(InternalError):
         finish.save_outcomes_individually([outcomes.AttemptOutcome.done(lease, '"result"')], using="default")
-    assert len(refused) == 1
-    assert is_outage(refused[0])
+    assert len(errors) == 1
+    assert is_outage(errors[0])
     job.refresh_from_db()
     assert (job.state, job.generation) == ("running", 1)
 

@@ -16,8 +16,8 @@ from tests.support.tools import claim_one, new_job
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("was_away", [False, True])
-def test_owners_of_spent_jobs_have_longer_after_an_outage(was_away: bool) -> None:
+@pytest.mark.parametrize("had_outage", [False, True])
+def test_exhausted_jobs_get_longer_grace_period_after_outage(had_outage: bool) -> None:
     new_job(max_attempts=1)
     claim_one("A")
     Job.objects.update(lease_until=Now() - timedelta(seconds=1))
@@ -26,9 +26,9 @@ def test_owners_of_spent_jobs_have_longer_after_an_outage(was_away: bool) -> Non
         keys=tuple, stats=SimpleNamespace(record_terminated_jobs=lambda jobs: None)
     )
     check = BatchExitCheck(using="default", registry=registry, claimer=stub, limits=stub, on_table_lock=stub)
-    if was_away:
+    if had_outage:
         check.record_outage()
     assert not check.may_exit()
-    left = check._finalizer.get_next_delay()
-    assert left is not None and (left > GRACE_AFTER_LOCK_SECONDS) == was_away
+    delay = check._finalizer.get_next_delay()
+    assert delay is not None and (delay > GRACE_AFTER_LOCK_SECONDS) == had_outage
     assert Job.objects.get().state == "running"

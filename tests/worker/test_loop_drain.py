@@ -13,15 +13,15 @@ from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.loop import GracefulShutdown
 from tests.support.stage import Stage
-from tests.worker.held import claimed_from, hold
-from tests.worker.tools import LONG, TASKS, Start, enqueue, enqueue_behind_one
+from tests.worker.held import make_lease_for_queue, make_claimed_job
+from tests.worker.tools import LONG_LEASE_FLAGS, TASKS, StartWorker, enqueue, enqueue_with_followers
 
 LOCK = "SELECT 1 FROM django_pgqueue_job WHERE id = ANY(%s) FOR UPDATE"
 
 
 @pytest.mark.slow
-def test_a_worker_that_stops_leaves_jobs_whose_rows_are_locked_to_their_leases(
-    stage: Stage, start: Start
+def test_shutdown_lets_leases_of_locked_jobs_expire(
+    stage: Stage, start: StartWorker
 ) -> None:
     """One runs on, one has ended; neither can be written, and neither is lost."""
     worker = start("--lease", "3", "--shutdown-timeout", "1")
@@ -32,10 +32,10 @@ def test_a_worker_that_stops_leaves_jobs_whose_rows_are_locked_to_their_leases(
         session.execute(LOCK, [[running, ended]])
         stage.open("now")
         worker.send(signal.SIGTERM)
-        since = time.monotonic()
+        start_time = time.monotonic()
         assert worker.wait(30) == 0, worker.output
-        took = time.monotonic() - since
-        assert 0.9 < took < 1 + 1 + 5
+        elapsed = time.monotonic() - start_time
+        assert 0.9 < elapsed < 1 + 1 + 5
         assert {stage.brief(job) for job in (running, ended)} == {("running", 1, 1)}
         stage.wait(lambda: stage.sessions(worker) == [], "none of its sessions waits for the rows")
     stage.open("later")
@@ -47,8 +47,8 @@ def test_a_worker_that_stops_leaves_jobs_whose_rows_are_locked_to_their_leases(
     assert stage.count("django_pgqueue_rejection") == stage.count("django_pgqueue_event") == 0
 
 
-def test_a_stop_drains_what_runs_and_claims_nothing_more(stage: Stage, start: Start) -> None:
-    worker = start(*LONG, "--concurrency", "2")
+def test_shutdown_finishes_running_jobs_and_stops_claiming(stage: Stage, start: StartWorker) -> None:
+    worker = start(*LONG_LEASE_FLAGS, "--concurrency", "2")
     job = enqueue(stage, "hold", "end")
     stage.wait_note("started", job)
     worker.stop()
@@ -61,8 +61,8 @@ def test_a_stop_drains_what_runs_and_claims_nothing_more(stage: Stage, start: St
     assert stage.count("django_pgqueue_event") == 0
 
 
-def test_after_the_shutdown_timeout_the_rest_is_given_back(stage: Stage, start: Start) -> None:
-    worker = start(*LONG, "--concurrency", "2", "--shutdown-timeout", "0.5")
+def test_running_jobs_are_released_after_shutdown_timeout(stage: Stage, start: StartWorker) -> None:
+    worker = start(*LONG_LEASE_FLAGS, "--concurrency", "2", "--shutdown-timeout", "0.5")
     running = [enqueue(stage, "hold", "never") for _ in range(2)]
     for job in running:
         stage.wait_note("started", job)
@@ -73,16 +73,16 @@ def test_after_the_shutdown_timeout_the_rest_is_given_back(stage: Stage, start: 
 
 
 @pytest.mark.slow
-def test_what_was_given_back_while_it_ran_is_explained_when_it_starts_again(
-    stage: Stage, start: Start
+def test_releasing_running_job_at_shutdown_records_event(
+    stage: Stage, start: StartWorker
 ) -> None:
     """A job started twice, no failure, no rejection: the event says who gave it back, and why."""
-    first = start(*LONG, "--shutdown-timeout", "0.5")
+    first = start(*LONG_LEASE_FLAGS, "--shutdown-timeout", "0.5")
     job = enqueue(stage, "hold", "end")
     stage.wait_note("started", job)
     first.stop()
     assert first.wait(10) == 0, first.output
-    second = start(*LONG)
+    second = start(*LONG_LEASE_FLAGS)
     stage.wait_note("started", job, count=2)
     stage.open("end")
     assert stage.wait_state(job, "done")["worker_ids"] == [first.id, second.id]
@@ -93,9 +93,9 @@ def test_what_was_given_back_while_it_ran_is_explained_when_it_starts_again(
     assert row["started_at"] < event["created_at"] < row["last_attempted_at"]
 
 
-def test_what_had_not_begun_is_given_back_without_an_event(stage: Stage, start: Start) -> None:
+def test_unstarted_jobs_are_released_without_event(stage: Stage, start: StartWorker) -> None:
     """Short jobs made the worker claim ahead; those that still wait for the one slot at the stop never ran."""
-    worker = start(*LONG, "--concurrency", "1", "--shutdown-timeout", "30")
+    worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", "--shutdown-timeout", "30")
     stage.enqueue_many("noop", 200)
     stage.wait_all_done(200)
     stage.sql(
@@ -118,10 +118,10 @@ def test_what_had_not_begun_is_given_back_without_an_event(stage: Stage, start: 
 
 
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
-def test_a_job_that_still_tidies_up_after_its_own_completion_is_done(
-    stage: Stage, start: Start, pool: str
+def test_completed_job_still_running_at_shutdown_stays_done(
+    stage: Stage, start: StartWorker, pool: str
 ) -> None:
-    worker = start(*LONG, "--pool", pool, "--shutdown-timeout", "0.5")
+    worker = start(*LONG_LEASE_FLAGS, "--pool", pool, "--shutdown-timeout", "0.5")
     job = stage.enqueue("complete_and_linger", "never")
     stage.wait_note("completed", job)
     worker.stop()
@@ -132,36 +132,36 @@ def test_a_job_that_still_tidies_up_after_its_own_completion_is_done(
 
 
 @pytest.mark.slow
-def test_what_waits_behind_another_job_in_a_child_process_is_given_back_without_an_event(
-    stage: Stage, start: Start
+def test_jobs_waiting_in_child_are_released_without_event(
+    stage: Stage, start: StartWorker
 ) -> None:
-    worker = start(*LONG, "--pool", "processes", "--concurrency", "1", "--shutdown-timeout", "0")
+    worker = start(*LONG_LEASE_FLAGS, "--pool", "processes", "--concurrency", "1", "--shutdown-timeout", "0")
     stage.enqueue_many("noop", 300)
     stage.wait_all_done(300)
-    held = enqueue_behind_one(stage, "hold", ["never"], behind=10)
+    held = enqueue_with_followers(stage, "hold", ["never"], behind=10)
     stage.wait_note("started", held)
     worker.stop()
     assert worker.wait(10) == 0, worker.output
     assert [row["job_id"] for row in stage.sql("SELECT job_id FROM django_pgqueue_event")] == [held]
 
 
-def test_a_patient_drain_waits_for_jobs_and_not_for_what_cannot_be_written() -> None:
+def test_deferred_shutdown_timeout_waits_for_jobs_but_not_unsaved_outcomes() -> None:
     registry = LeaseRegistry(threading.Event())
     drain = GracefulShutdown(0.0, registry=registry, pool=Any)
-    holding = hold(claimed_from("default"))
-    registry.add([holding])
+    claimed_job = make_claimed_job(make_lease_for_queue("default"))
+    registry.add([claimed_job])
     drain.defer_timeout()
     assert not drain.is_complete(during_outage=True)
     assert not drain.has_timed_out
-    registry.submit_outcome(holding, AttemptOutcome.done(holding.lease))
+    registry.submit_outcome(claimed_job, AttemptOutcome.done(claimed_job.lease))
     assert drain.is_complete(during_outage=True)
     assert drain.has_timed_out
 
 
-def test_a_stop_ends_the_patience() -> None:
+def test_start_timeout_overrides_deferred_shutdown_timeout() -> None:
     registry = LeaseRegistry(threading.Event())
     drain = GracefulShutdown(0.0, registry=registry, pool=Any)
-    registry.add([hold(claimed_from("default"))])
+    registry.add([make_claimed_job(make_lease_for_queue("default"))])
     drain.defer_timeout()
     drain.start_timeout()
     assert drain.has_timed_out

@@ -11,27 +11,27 @@ import pytest
 
 from django_pgqueue.worker.loop import MIN_POLL_SECONDS, PollBackoff
 from tests.support.stage import Stage
-from tests.worker.waking import QUICK_SECONDS, be_idle, enqueued, pick_up_seconds
+from tests.worker.waking import QUICK_SECONDS, let_workers_idle, enqueue_noop, measure_pickup_seconds
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.mark.slow
-def test_without_listening_or_without_a_hint_a_job_is_found_by_the_poll(stage: Stage) -> None:
+def test_polling_finds_job_without_notification(stage: Stage) -> None:
     """One worker does not listen; the other does, and is sent no hint by plain SQL."""
     flags = ("--interval", "1", "--lease", "120", "--queue-name")
-    deaf = stage.worker(*flags, "default", "--no-listen")
+    polling = stage.worker(*flags, "default", "--no-listen")
     listening = stage.worker(*flags, "reports")
-    be_idle(stage)
-    by_deaf, by_listening = enqueued(), stage.enqueue("noop", queue="reports")
-    assert pick_up_seconds(stage, by_deaf) < 1 + QUICK_SECONDS
-    assert pick_up_seconds(stage, by_listening) < 1 + QUICK_SECONDS
-    for worker in (deaf, listening):
+    let_workers_idle(stage)
+    polling_job, listening_job = enqueue_noop(), stage.enqueue("noop", queue="reports")
+    assert measure_pickup_seconds(stage, polling_job) < 1 + QUICK_SECONDS
+    assert measure_pickup_seconds(stage, listening_job) < 1 + QUICK_SECONDS
+    for worker in (polling, listening):
         worker.stop()
-    assert [deaf.wait(), listening.wait()] == [0, 0]
+    assert [polling.wait(), listening.wait()] == [0, 0]
 
 
-def test_a_limit_that_is_over_lets_the_loop_neither_spin_nor_stay_fast() -> None:
+def test_poll_backoff_keeps_minimum_and_recovers_after_zero_limit() -> None:
     backoff = PollBackoff(1.0)
     backoff.increase(0.0)
     assert backoff.seconds >= 0.9 * MIN_POLL_SECONDS
@@ -41,7 +41,7 @@ def test_a_limit_that_is_over_lets_the_loop_neither_spin_nor_stay_fast() -> None
 
 
 @pytest.mark.slow
-def test_a_worker_that_drains_does_not_spin_for_expired_jobs_that_it_had_seen(stage: Stage) -> None:
+def test_draining_worker_does_not_busy_loop_on_expired_jobs(stage: Stage) -> None:
     worker = stage.worker("--lease", "1")
     held = stage.enqueue("hold", "end")
     stage.wait_note("started", held)
@@ -60,14 +60,14 @@ def test_a_worker_that_drains_does_not_spin_for_expired_jobs_that_it_had_seen(st
     assert worker.wait() == 0
 
 
-def start_seconds(stage: Stage, *flags: str) -> float:
+def measure_startup_seconds(stage: Stage, *flags: str) -> float:
     """Return how long a worker takes to start on this machine, as busy as it is."""
-    since = time.monotonic()
+    start_time = time.monotonic()
     worker = stage.worker(*flags)
-    took = time.monotonic() - since
+    elapsed = time.monotonic() - start_time
     worker.stop()
     worker.wait()
-    return took
+    return elapsed
 
 
 @pytest.mark.slow
@@ -76,11 +76,11 @@ def test_scheduled_jobs_start_on_time_although_the_worker_polls_rarely(stage: St
     """The poll comes every five seconds. A nearer job than the one that is waited for is not late either."""
     flags = ("--interval", "5", "--lease", "120", *([] if listen else ["--no-listen"]))
     if not listen:  # it knows of what was there when it last looked
-        seconds = start_seconds(stage, *flags) * 2 + 2
-        jobs = [enqueued(run_after=timedelta(seconds=seconds + step)) for step in (0, 0.3, 0.6)]
+        seconds = measure_startup_seconds(stage, *flags) * 2 + 2
+        jobs = [enqueue_noop(run_after=timedelta(seconds=seconds + step)) for step in (0, 0.3, 0.6)]
     stage.worker(*flags)
     if listen:
-        jobs = [enqueued(run_after=timedelta(seconds=seconds)) for seconds in (60, 3, 2, 1)][1:]
+        jobs = [enqueue_noop(run_after=timedelta(seconds=seconds)) for seconds in (60, 3, 2, 1)][1:]
     late = []
     for job in jobs:
         row = stage.wait_state(job, "done")
@@ -91,10 +91,10 @@ def test_scheduled_jobs_start_on_time_although_the_worker_polls_rarely(stage: St
 
 
 @pytest.mark.slow
-def test_a_job_that_shall_run_again_soon_does_not_wait_for_the_next_poll(stage: Stage) -> None:
+def test_briefly_snoozed_job_runs_before_next_poll(stage: Stage) -> None:
     """It comes after ten minutes."""
     stage.worker("--interval", "600", "--lease", "120")
-    be_idle(stage)
+    let_workers_idle(stage)
     job = stage.enqueue("snooze_once")
     stage.sql("NOTIFY django_pgqueue_ready")
     assert stage.wait_state(job, "done")["generation"] == 2

@@ -17,25 +17,25 @@ from testproject.lab.waiting import until
 from tests.support.stage import Stage
 from tests.support.tools import PATIENCE, InThread
 
-begun, may_end = threading.Event(), threading.Event()
+started, may_end = threading.Event(), threading.Event()
 
 
 @task
-def last_for_long() -> None:
+def run_until_signalled() -> None:
     """Run until the test says so."""
-    begun.set()
+    started.set()
     assert may_end.wait(60)
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_worker_over_its_memory_waits_for_its_jobs_and_takes_no_more(
+def test_worker_over_memory_limit_finishes_jobs_and_stops_claiming(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """However long they take: given back, a job that needs the memory would begin again for ever."""
-    begun.clear()
+    started.clear()
     may_end.clear()
-    weight = [50]
-    monkeypatch.setattr(main, "get_memory_mb", lambda: weight[0])
+    memory_mb = [50]
+    monkeypatch.setattr(main, "get_memory_mb", lambda: memory_mb[0])
     monkeypatch.setattr(main, "MEMORY_CHECK_SECONDS", 0.0)
     worker = Worker(
         WorkerSettings(
@@ -44,11 +44,11 @@ def test_a_worker_over_its_memory_waits_for_its_jobs_and_takes_no_more(
     )
     running = InThread(worker.run)
     try:
-        last_for_long.enqueue()
-        assert begun.wait(60)
-        weight[0] = 120
+        run_until_signalled.enqueue()
+        assert started.wait(60)
+        memory_mb[0] = 120
         until(worker._stopping.is_set, "the worker retires", within=PATIENCE)
-        last_for_long.enqueue()
+        run_until_signalled.enqueue()
         threading.Event().wait(0.5)  # far more than its shutdown timeout
         assert Job.objects.filter(state="running").count() == 1
     finally:
@@ -64,13 +64,13 @@ def test_a_worker_over_its_memory_waits_for_its_jobs_and_takes_no_more(
     assert line.levelname == "WARNING"
 
 
-def test_an_idle_worker_stays_whatever_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_is_not_recycled_before_its_first_job(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(main, "get_memory_mb", lambda: 500)
     monkeypatch.setattr(main, "MEMORY_CHECK_SECONDS", 0.0)
-    own = MemoryMonitor(100)
-    assert not own.should_recycle(jobs=0)
-    assert own.should_recycle(jobs=1)
-    assert not own.should_recycle(jobs=1)  # it was said
+    monitor = MemoryMonitor(100)
+    assert not monitor.should_recycle(jobs=0)
+    assert monitor.should_recycle(jobs=1)
+    assert not monitor.should_recycle(jobs=1)  # it was said
     assert not MemoryMonitor(None).should_recycle(jobs=1)
 
 

@@ -20,7 +20,7 @@ from tests.support.tools import InThread
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def test_a_worker_prunes_by_itself(settings):
+def test_worker_prunes_old_rows_automatically(settings):
     ended("done", 2 * DAY, 3)
     for age in (15, 13):  # of the 14 days
         Event.objects.create(job_id=age, generation=1, kind="snoozed", created_at=Now() - age * DAY)
@@ -40,33 +40,33 @@ def test_a_worker_prunes_by_itself(settings):
     assert Event.objects.get().job_id == 13
 
 
-def test_a_due_job_that_somebody_has_locked_does_not_keep_upkeep_busy(
+def test_locked_due_job_does_not_cause_maintenance_busy_loop(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    turns: list[int] = []
+    runs: list[int] = []
     run_once = JobPromoter.run_once
 
-    def counted(chore: JobPromoter) -> int:
-        turns.append(run_once(chore))
-        return turns[-1]
+    def counted(step: JobPromoter) -> int:
+        runs.append(run_once(step))
+        return runs[-1]
 
     monkeypatch.setattr(JobPromoter, "run_once", counted)
     job = stage.enqueue("noop", state="scheduled")
-    chore = JobPromoter(using="default")
-    turn = StepTimer(step=chore, every_seconds=60, get_next_delay=chore.get_next_delay)
-    upkeep = MaintenanceRunner(using="default", name="pgqueue test maintenance", timers=[turn])
-    with stage.connect() as somebody, somebody.transaction():
-        somebody.execute("SELECT FROM django_pgqueue_job FOR UPDATE")
-        running = InThread(upkeep.run)
+    step = JobPromoter(using="default")
+    timer = StepTimer(step=step, every_seconds=60, get_next_delay=step.get_next_delay)
+    runner = MaintenanceRunner(using="default", name="pgqueue test maintenance", timers=[timer])
+    with stage.connect() as other_connection, other_connection.transaction():
+        other_connection.execute("SELECT FROM django_pgqueue_job FOR UPDATE")
+        running = InThread(runner.run)
         threading.Event().wait(1.5)
-        assert 2 <= len(turns) < 20
+        assert 2 <= len(runs) < 20
     stage.wait_state(job, "ready", seconds=5)
-    upkeep.stop()
+    runner.stop()
     running.result()
 
 
 @pytest.mark.parametrize(
-    "becomes, turns",
+    "results, runs",
     [
         ([0, 0], 1),
         ([psycopg.errors.LockNotAvailable(), psycopg.errors.LockNotAvailable(), 1, 0, 0], 4),
@@ -74,36 +74,36 @@ def test_a_due_job_that_somebody_has_locked_does_not_keep_upkeep_busy(
     ],
     ids=["done", "locked", "outage"],
 )
-def test_what_is_due_at_the_end_waits_for_a_lock_and_not_for_a_server(
-    becomes: list[int | psycopg.Error], turns: int
+def test_shutdown_step_is_retried_after_lock_timeout_but_not_outage(
+    results: list[int | psycopg.Error], runs: int
 ) -> None:
-    class Chore:
-        had = 0
+    class FakeStep:
+        call_count = 0
 
         def run_once(self) -> int:
-            result = becomes[self.had]
-            self.had += 1
+            result = results[self.call_count]
+            self.call_count += 1
             if isinstance(result, int):
                 return result
             raise OperationalError from result
 
-    chore = Chore()
-    turn = StepTimer(step=chore, every_seconds=60, run_at_shutdown=True)
-    upkeep = MaintenanceRunner(using="default", name="pgqueue test maintenance", timers=[turn])
-    upkeep.stop()
-    InThread(upkeep.run).result()
-    assert chore.had == turns
+    step = FakeStep()
+    timer = StepTimer(step=step, every_seconds=60, run_at_shutdown=True)
+    runner = MaintenanceRunner(using="default", name="pgqueue test maintenance", timers=[timer])
+    runner.stop()
+    InThread(runner.run).result()
+    assert step.call_count == runs
 
 
-def test_a_lock_that_stays_holds_up_the_end_for_a_moment_only(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_persistent_lock_delays_shutdown_only_until_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(maintenance, "FINAL_RUN_TIMEOUT_SECONDS", 0.3)
 
-    class Locked:
+    class LockedStep:
         def run_once(self) -> int:
             raise OperationalError from psycopg.errors.LockNotAvailable()
 
-    turn = StepTimer(step=Locked(), every_seconds=60, run_at_shutdown=True)
-    upkeep = MaintenanceRunner(using="default", name="pgqueue test maintenance", timers=[turn])
-    upkeep.stop()
-    InThread(upkeep.run).result()
-    assert turn.is_locked
+    timer = StepTimer(step=LockedStep(), every_seconds=60, run_at_shutdown=True)
+    runner = MaintenanceRunner(using="default", name="pgqueue test maintenance", timers=[timer])
+    runner.stop()
+    InThread(runner.run).result()
+    assert timer.is_locked

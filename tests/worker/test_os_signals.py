@@ -51,7 +51,7 @@ def test_the_command_runs_in_any_thread_and_leaves_the_signal_handlers_alone(
     assert [item.name for item in threading.enumerate() if item.name.startswith("pgqueue")] == []
 
 
-def test_a_worker_in_a_thread_leaves_signals_to_the_owner_of_the_process(stage: Stage) -> None:
+def test_worker_in_thread_does_not_handle_signals(stage: Stage) -> None:
     """`call_command` off the main thread must not make the process deaf to SIGTERM. Report 51."""
     job = stage.enqueue("hold", "never")
     code = (
@@ -65,7 +65,7 @@ def test_a_worker_in_a_thread_leaves_signals_to_the_owner_of_the_process(stage: 
 
 
 @pytest.fixture
-def unread() -> Iterator[int]:
+def full_pipe() -> Iterator[int]:
     """Give the writing end of a pipe that is full, and that nobody reads."""
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
@@ -80,14 +80,14 @@ def unread() -> Iterator[int]:
 
 
 @pytest.mark.slow
-def test_a_second_signal_ends_a_worker_whose_log_nobody_reads(stage: Stage, unread: int) -> None:
+def test_second_signal_stops_worker_blocked_on_logging(stage: Stage, full_pipe: int) -> None:
     """The write of a line does not return then; the first signal stops the claims all the same."""
     held = stage.enqueue("hold", "never")
     worker = subprocess.Popen(
         [sys.executable, str(MANAGE), "runworker", *DEFAULT_FLAGS],
         env=stage.environment,
         stdout=subprocess.DEVNULL,
-        stderr=unread,
+        stderr=full_pipe,
     )
     try:
         stage.wait_note("started", held)
@@ -100,7 +100,7 @@ def test_a_second_signal_ends_a_worker_whose_log_nobody_reads(stage: Stage, unre
         worker.wait()
 
 
-def test_a_signal_that_comes_twice_at_once_is_one(stage: Stage) -> None:
+def test_duplicate_signal_in_quick_succession_counts_once(stage: Stage) -> None:
     """`timeout` sends it to the worker, and then to the group that the worker is in."""
     held = stage.enqueue("hold", "end")
     worker = stage.worker("--lease", "30", wait=False)
@@ -150,7 +150,7 @@ os.execv(sys.executable, [sys.executable, *sys.argv[1:]])
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["threads", "processes"])
-def test_a_worker_whose_terminal_closes_ends_its_jobs_first(stage: Stage, pool: str) -> None:
+def test_closing_terminal_shuts_worker_down_gracefully(stage: Stage, pool: str) -> None:
     """The kernel tells every process of the terminal, the pool's children too."""
     held = stage.enqueue("hold", "end")
     ours, theirs = os.openpty()
@@ -186,7 +186,7 @@ def test_under_nohup_a_hangup_stays_ignored() -> None:
         signal.signal(signal.SIGHUP, before)
 
 
-def test_a_worker_that_inherits_an_ignored_sigchld_learns_how_its_children_end() -> None:
+def test_child_exit_codes_are_available_if_sigchld_was_ignored() -> None:
     before = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     try:
         with ShutdownSignalHandler():

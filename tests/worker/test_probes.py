@@ -45,15 +45,15 @@ def start(monkeypatch: pytest.MonkeyPatch, transactional_db: None) -> Iterator[S
     monkeypatch.setattr(probes, "TOUCH_SECONDS", 0.02)
     running: list[tuple[Worker, InThread]] = []
 
-    def start(**given: object) -> Worker:
+    def start(**settings: object) -> Worker:
         worker = Worker(
             WorkerSettings(
-                using="default", options=Options(), interval=timedelta(seconds=0.05), listen=False, **given
+                using="default", options=Options(), interval=timedelta(seconds=0.05), listen=False, **settings
             )
         )
-        begun = threading.Event()
-        running.append((worker, InThread(lambda: worker.run(on_started=begun.set))))
-        assert begun.wait(PATIENCE.total_seconds())
+        started = threading.Event()
+        running.append((worker, InThread(lambda: worker.run(on_started=started.set))))
+        assert started.wait(PATIENCE.total_seconds())
         return worker
 
     yield start
@@ -62,51 +62,51 @@ def start(monkeypatch: pytest.MonkeyPatch, transactional_db: None) -> Iterator[S
         assert thread.result() == 0
 
 
-def ask(url: str, **headers: str) -> tuple[int, str]:
+def http_get(url: str, **headers: str) -> tuple[int, str]:
     """Return what a page answers."""
     try:
         with urlopen(url, timeout=10) as reply:
             return reply.status, reply.read().decode()
-    except HTTPError as refusal:
-        with refusal:
-            return refusal.code, refusal.read().decode()
+    except HTTPError as error:
+        with error:
+            return error.code, error.read().decode()
 
 
-def file_is_young(path: Path) -> bool:
+def file_probe_passes(path: Path) -> bool:
     """Return what the probe in the docs says of this file."""
     command = FILE_PROBE.replace("/tmp/worker", str(path))
     assert command != FILE_PROBE
     return subprocess.run(["sh", "-c", command], stderr=subprocess.DEVNULL).returncode == 0
 
 
-def test_the_probes_of_the_docs_find_a_worker_whose_loop_is_stuck(start: Start, tmp_path: Path) -> None:
-    file, go_on = tmp_path / "worker", threading.Event()
+def test_documented_probes_detect_stuck_loop(start: Start, tmp_path: Path) -> None:
+    file, resume = tmp_path / "worker", threading.Event()
     worker = start(health_port=ANY_PORT, health_file=file)
     origin = worker.urls[0].removesuffix("/healthz")
     live, ready = (origin + HTTP_PROBES[kind] for kind in ("liveness", "readiness"))
-    until(lambda: ask(ready) == (200, "ok\n"), "the worker is ready", within=PATIENCE)
-    assert ask(live) == (200, "ok\n")
-    assert file_is_young(file)
+    until(lambda: http_get(ready) == (200, "ok\n"), "the worker is ready", within=PATIENCE)
+    assert http_get(live) == (200, "ok\n")
+    assert file_probe_passes(file)
 
-    worker._loop._run_iteration = lambda: go_on.wait(PATIENCE.total_seconds())  # type: ignore[method-assign]
+    worker._loop._run_iteration = lambda: resume.wait(PATIENCE.total_seconds())  # type: ignore[method-assign]
     try:
-        until(lambda: ask(live)[0] == 503, "the loop is found stuck", within=PATIENCE)
-        assert re.fullmatch(r"the loop has been stuck for \d+ s\n", ask(live)[1])
+        until(lambda: http_get(live)[0] == 503, "the loop is found stuck", within=PATIENCE)
+        assert re.fullmatch(r"the loop has been stuck for \d+ s\n", http_get(live)[1])
         long_ago = time.time() - 61
         os.utime(file, (long_ago, long_ago))
         threading.Event().wait(0.1)  # in which a worker that is alive would touch it
-        assert not file_is_young(file)
+        assert not file_probe_passes(file)
     finally:
-        go_on.set()
-    until(lambda: ask(live)[0] == 200, "the loop comes round again", within=PATIENCE)
-    until(lambda: file_is_young(file), "the file is young again", within=PATIENCE)
+        resume.set()
+    until(lambda: http_get(live)[0] == 200, "the loop comes round again", within=PATIENCE)
+    until(lambda: file_probe_passes(file), "the file is young again", within=PATIENCE)
 
     worker.stop()
     until(lambda: not file.exists(), "the file is gone with the worker", within=PATIENCE)
-    assert not file_is_young(file)
+    assert not file_probe_passes(file)
 
 
-def test_the_flags_beside_the_probes_are_the_workers() -> None:
+def test_documented_health_flags_are_valid() -> None:
     (by_port,) = re.findall(r'"(--health-port)", "(\S+)"', DOCS)
     (by_file,) = re.findall(r'"(--health-file)", "(\S+)"', DOCS)
     assert parse_worker_flags(*by_port).health_port == ("0.0.0.0", 8001)
@@ -120,25 +120,25 @@ def test_a_worker_without_its_database_is_alive_and_not_ready(
     monkeypatch.setattr(probes, "STUCK_AFTER", timedelta(seconds=60))
     worker = start(health_port=ANY_PORT)
     live, ready = worker.urls
-    until(lambda: ask(ready)[0] == 200, "the worker is ready", within=PATIENCE)
+    until(lambda: http_get(ready)[0] == 200, "the worker is ready", within=PATIENCE)
 
     def fail() -> None:
         raise OperationalError("server closed the connection unexpectedly")
 
     worker._loop._run_iteration = fail  # type: ignore[method-assign]
-    until(lambda: ask(ready)[0] == 503, "the outage is seen", within=PATIENCE)
-    status, text = ask(live)
+    until(lambda: http_get(ready)[0] == 503, "the outage is seen", within=PATIENCE)
+    status, text = http_get(live)
     assert status == 200 and "the database is unavailable" in text
 
 
-def test_a_worker_answers_with_what_it_has_counted(start: Start) -> None:
+def test_metrics_endpoint_reports_attempts_and_slots(start: Start) -> None:
     worker = start(metrics_port=ANY_PORT, concurrency=3)
     (url,) = worker.urls
     assert url.endswith("/metrics")
     add.enqueue(1, 2)
     done = 'pgqueue_attempts_total{outcome="done",queue="default",task="tests.worker.test_probes.add"} 1.0'
-    until(lambda: done in ask(url)[1], "the job is counted", within=PATIENCE)
-    until(lambda: 'pgqueue_slots{state="free"} 3.0' in ask(url)[1], "the slot is free again", within=PATIENCE)
+    until(lambda: done in http_get(url)[1], "the job is counted", within=PATIENCE)
+    until(lambda: 'pgqueue_slots{state="free"} 3.0' in http_get(url)[1], "the slot is free again", within=PATIENCE)
 
 
 def test_a_port_that_is_taken_keeps_the_worker_from_starting(start: Start, tmp_path: Path) -> None:

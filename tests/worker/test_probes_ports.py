@@ -23,7 +23,7 @@ from django_pgqueue.worker.service import ServiceThread
 from testproject.lab.waiting import until
 
 
-def broken(accept: str) -> ProbeResponse:
+def failing_endpoint(accept: str) -> ProbeResponse:
     raise ZeroDivisionError
 
 
@@ -47,7 +47,7 @@ def has_ipv6() -> bool:
 def port(host: str) -> Iterator[Address]:
     """Give the address of a port with two pages."""
     server = ProbeServer(
-        Address(host, 0), {"/well": lambda accept: ProbeResponse(200, accept.encode()), "/ill": broken}
+        Address(host, 0), {"/well": lambda accept: ProbeResponse(200, accept.encode()), "/ill": failing_endpoint}
     )
     server.service.start(server.run)
     try:
@@ -59,7 +59,7 @@ def port(host: str) -> Iterator[Address]:
         assert not server.service.thread.is_alive()
 
 
-def ask(port: Address, path: str, method: str = "GET") -> tuple[HTTPResponse, bytes]:
+def send_request(port: Address, path: str, method: str = "GET") -> tuple[HTTPResponse, bytes]:
     """Return an answer and its text."""
     client = HTTPConnection(*port, timeout=10)
     try:
@@ -70,10 +70,10 @@ def ask(port: Address, path: str, method: str = "GET") -> tuple[HTTPResponse, by
         client.close()
 
 
-def test_a_client_that_says_nothing_holds_up_nobody(port: Address) -> None:
+def test_silent_client_does_not_block_other_requests(port: Address) -> None:
     with socket.create_connection(port), socket.create_connection(port) as half:
         half.sendall(b"GET /we")
-        reply, text = ask(port, "/well?verbose=1")
+        reply, text = send_request(port, "/well?verbose=1")
         assert (reply.status, text) == (200, b"text/plain")
 
 
@@ -81,7 +81,7 @@ def test_many_slow_clients_do_not_block_a_request(port: Address) -> None:
     with ExitStack() as stack:
         for _ in range(24):
             stack.enter_context(socket.create_connection(port, 10)).sendall(b"GET /we")
-        assert ask(port, "/well")[0].status == 200
+        assert send_request(port, "/well")[0].status == 200
 
 
 def test_silent_client_is_disconnected(port: Address, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -91,10 +91,10 @@ def test_silent_client_is_disconnected(port: Address, monkeypatch: pytest.Monkey
         assert client.recv(1) == b""
 
 
-def test_a_process_without_a_file_to_spare_rests_before_it_asks_again(
+def test_accept_is_retried_with_delay_when_out_of_file_descriptors(
     port: Address, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    left, rests, accept = [1, 2, 3], [], TCPServer.get_request
+    left, delays, accept = [1, 2, 3], [], TCPServer.get_request
 
     def get_request(server: ProbeServer) -> object:
         if left:
@@ -103,28 +103,28 @@ def test_a_process_without_a_file_to_spare_rests_before_it_asks_again(
         return accept(server)
 
     monkeypatch.setattr(TCPServer, "get_request", get_request)
-    monkeypatch.setattr(ServiceThread, "wait", lambda service, seconds: rests.append(seconds))
-    assert ask(port, "/well")[0].status == 200
-    assert rests == [probes.ACCEPT_RETRY_SECONDS] * 3
+    monkeypatch.setattr(ServiceThread, "wait", lambda service, seconds: delays.append(seconds))
+    assert send_request(port, "/well")[0].status == 200
+    assert delays == [probes.ACCEPT_RETRY_SECONDS] * 3
 
 
-def test_a_page_that_is_not_there_names_those_that_are(port: Address) -> None:
-    reply, text = ask(port, "/")
+def test_not_found_response_lists_available_paths(port: Address) -> None:
+    reply, text = send_request(port, "/")
     assert (reply.status, text) == (404, b"Not found. Available paths: /well and /ill\n")
 
 
-def test_a_page_that_breaks_is_in_the_log(port: Address, caplog: pytest.LogCaptureFixture) -> None:
-    reply, text = ask(port, "/ill")
+def test_endpoint_error_returns_500_and_is_logged(port: Address, caplog: pytest.LogCaptureFixture) -> None:
+    reply, text = send_request(port, "/ill")
     assert (reply.status, text) == (500, b"Internal server error. See the worker's log for details.\n")
     assert [getattr(record, "event", "") for record in caplog.records] == ["endpoint_failed"]
 
 
-def test_some_ask_for_the_head_alone(port: Address) -> None:
-    reply, text = ask(port, "/well", "HEAD")
+def test_head_request_returns_headers_only(port: Address) -> None:
+    reply, text = send_request(port, "/well", "HEAD")
     assert (reply.status, reply.headers["Content-Length"], text) == (200, "10", b"")
 
 
-def test_a_host_that_is_nobody_s_is_named() -> None:
+def test_unresolvable_host_is_named_in_startup_error() -> None:
     address = Address("no-such-host.invalid", 0)
     worker = Worker(WorkerSettings(using="default", options=Options(), health_port=address))
     assert worker.run() == 1

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from tests.support.stage import Stage
-from tests.worker.tools import LONG, Start, enqueue
+from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue
 
 
-def test_receivers_hear_of_the_jobs_that_end_while_their_worker_stops(
-    stage: Stage, start: Start, pool: str
+def test_signals_are_sent_for_jobs_finishing_during_shutdown(
+    stage: Stage, start: StartWorker, pool: str
 ) -> None:
     """Also a slow receiver, and a job that failed; with child processes, one of them tells it."""
-    worker = start(*LONG, "--concurrency", "3", faults="finished")
+    worker = start(*LONG_LEASE_FLAGS, "--concurrency", "3", faults="finished")
     done = [enqueue(stage, "hold", "end") for _ in range(2)]
     failed = enqueue(stage, "hold_and_fail", "end", max_attempts=1)
     for job in (*done, failed):
@@ -21,19 +21,19 @@ def test_receivers_hear_of_the_jobs_that_end_while_their_worker_stops(
     worker.wait_for(lambda: "Stopping" in worker.output)
     stage.open("end")
     assert worker.wait() == 0, worker.output
-    heard = stage.notes("finished")
-    assert {note["job"]: note["status"] for note in heard} == {
+    received = stage.notes("finished")
+    assert {note["job"]: note["status"] for note in received} == {
         **dict.fromkeys(done, "SUCCESSFUL"),
         failed: "FAILED",
     }
-    assert len(heard) == 3
+    assert len(received) == 3
     assert len(stage.notes("job_failed", failed)) == 1
-    assert {note["pid"] == worker.pid for note in heard} == {pool == "threads"}
+    assert {note["pid"] == worker.pid for note in received} == {pool == "threads"}
 
 
-def test_the_end_of_a_job_is_heard_of_before_the_next_one_has_ended(stage: Stage, start: Start) -> None:
+def test_task_finished_is_sent_before_next_job_finishes(stage: Stage, start: StartWorker) -> None:
     """That one may take hours, and be given back by a stop: the announcement would be lost."""
-    worker = start(*LONG, "--concurrency", "1", "--shutdown-timeout", "0", faults="finished,slow-announcer")
+    worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", "--shutdown-timeout", "0", faults="finished,slow-announcer")
     first, second = (enqueue(stage, "hold", gate) for gate in ("first", "never"))
     stage.wait_note("started", first)
     stage.open("first")
@@ -47,8 +47,8 @@ def test_the_end_of_a_job_is_heard_of_before_the_next_one_has_ended(stage: Stage
 
 @pytest.mark.slow
 @pytest.mark.parametrize("signal", ["completion_rejected", "lease_lost"])
-def test_a_receiver_that_takes_for_ever_holds_up_neither_jobs_nor_leases(
-    stage: Stage, start: Start, signal: str
+def test_blocked_receiver_does_not_delay_jobs_or_lease_renewal(
+    stage: Stage, start: StartWorker, signal: str
 ) -> None:
     start("--lease", "3", "--concurrency", "3", faults=f"block-{signal}")
     lost, held = (enqueue(stage, "hold", gate) for gate in ("lost", "held"))
@@ -71,7 +71,7 @@ def test_a_receiver_that_takes_for_ever_holds_up_neither_jobs_nor_leases(
 
 
 @pytest.mark.slow
-def test_receivers_hear_of_what_upkeep_ends_while_a_batch_stops(stage: Stage, start: Start) -> None:
+def test_job_failed_is_sent_for_jobs_finalized_during_batch_shutdown(stage: Stage, start: StartWorker) -> None:
     stage.sql(
         "INSERT INTO django_pgqueue_job (task, state, generation, attempts, max_attempts, started_at,"
         "                                last_attempted_at, lease_until, worker_ids)"

@@ -23,7 +23,7 @@ def events(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.event for record in caplog.records]
 
 
-def test_an_outage_is_logged_at_once_then_twice_a_minute_and_at_its_end(clock, caplog) -> None:
+def test_outage_is_logged_at_start_every_30_seconds_and_on_recovery(clock, caplog) -> None:
     outage = OutageTracker()
     with caplog.at_level(logging.WARNING, "django_pgqueue"):
         for _ in range(61):
@@ -33,7 +33,7 @@ def test_an_outage_is_logged_at_once_then_twice_a_minute_and_at_its_end(clock, c
     assert events(caplog) == ["outage"] * 3 + ["outage_over"]
 
 
-def test_a_session_that_is_ended_whenever_it_is_idle_is_one_line_an_hour(clock, caplog) -> None:
+def test_recurring_idle_disconnect_is_logged_hourly(clock, caplog) -> None:
     outage = OutageTracker()
     with caplog.at_level(logging.WARNING, "django_pgqueue"):
         for _ in range(1300):

@@ -17,87 +17,87 @@ LONG = 30.0
 
 
 @pytest.fixture
-def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
+def socket_pair() -> Iterator[tuple[socket.socket, socket.socket]]:
     """Give two ends; what is sent into the first can be read from the second."""
-    here, there = socket.socketpair()
-    with here, there:
-        yield here, there
+    sender, receiver = socket.socketpair()
+    with sender, receiver:
+        yield sender, receiver
 
 
-def test_it_ends_with_set_with_news_on_the_socket_or_with_its_time(pair) -> None:
-    here, there = pair
+def test_wait_returns_on_set_readable_socket_or_timeout(socket_pair) -> None:
+    sender, receiver = socket_pair
     woken = WakeupEvent()
-    since = time.monotonic()
-    assert not woken.wait_with_socket(there.fileno(), 0.05)
-    assert 0.05 <= time.monotonic() - since < LONG
+    start_time = time.monotonic()
+    assert not woken.wait_with_socket(receiver.fileno(), 0.05)
+    assert 0.05 <= time.monotonic() - start_time < LONG
     assert not woken.is_set()
 
     threading.Timer(0.05, woken.set).start()
-    assert not woken.wait_with_socket(there.fileno(), LONG)
+    assert not woken.wait_with_socket(receiver.fileno(), LONG)
     assert woken.is_set()
-    assert not woken.wait_with_socket(there.fileno(), LONG)  # it is set already
+    assert not woken.wait_with_socket(receiver.fileno(), LONG)  # it is set already
     woken.clear()
 
-    threading.Timer(0.05, here.send, [b"!"]).start()
-    assert woken.wait_with_socket(there.fileno(), LONG)
+    threading.Timer(0.05, sender.send, [b"!"]).start()
+    assert woken.wait_with_socket(receiver.fileno(), LONG)
     assert not woken.is_set()
-    there.recv(1)
-    here.close()
-    assert woken.wait_with_socket(there.fileno(), LONG)  # the other end is gone
-    assert time.monotonic() - since < LONG
+    receiver.recv(1)
+    sender.close()
+    assert woken.wait_with_socket(receiver.fileno(), LONG)  # the other end is gone
+    assert time.monotonic() - start_time < LONG
 
 
-def test_no_set_is_lost_whenever_it_comes(pair) -> None:
+def test_concurrent_wakeups_are_never_lost(socket_pair) -> None:
     """Each round waits for the one before: a lost one would cost `LONG`."""
-    _, there = pair
+    _, receiver = socket_pair
     woken, answered = WakeupEvent(), threading.Event()
     rounds = 3000
 
-    def ask() -> None:
+    def set_repeatedly() -> None:
         for _ in range(rounds):
             woken.set()
             answered.wait(LONG)
             answered.clear()
 
-    asking = threading.Thread(target=ask)
-    since = time.monotonic()
-    asking.start()
+    setter = threading.Thread(target=set_repeatedly)
+    start_time = time.monotonic()
+    setter.start()
     for _ in range(rounds):
-        woken.wait_with_socket(there.fileno(), LONG)
+        woken.wait_with_socket(receiver.fileno(), LONG)
         assert woken.is_set()
         woken.clear()
         answered.set()
-    asking.join(LONG)
-    assert time.monotonic() - since < LONG
+    setter.join(LONG)
+    assert time.monotonic() - start_time < LONG
 
 
-def test_set_writes_only_while_somebody_waits_with_a_socket(pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    _, there = pair
+def test_set_writes_to_pipe_only_during_socket_wait(socket_pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    _, receiver = socket_pair
     written: list[bytes] = []
     write = os.write
 
-    def note(descriptor: int, data: bytes) -> int:
+    def record_write(descriptor: int, data: bytes) -> int:
         written.append(data)
         return write(descriptor, data)
 
-    monkeypatch.setattr(os, "write", note)
+    monkeypatch.setattr(os, "write", record_write)
     woken = WakeupEvent()
     woken.set()
     assert woken.wait(LONG)
     woken.clear()
-    woken.wait_with_socket(there.fileno(), 0)
+    woken.wait_with_socket(receiver.fileno(), 0)
     woken.set()
     assert written == []
     woken.clear()
     threading.Timer(0.05, woken.set).start()
-    woken.wait_with_socket(there.fileno(), LONG)
+    woken.wait_with_socket(receiver.fileno(), LONG)
     assert len(written) == 1
 
 
-def test_its_pipe_is_closed_with_it(pair) -> None:
-    _, there = pair
+def test_pipe_is_closed_when_event_is_garbage_collected(socket_pair) -> None:
+    _, receiver = socket_pair
     woken = WakeupEvent()
-    woken.wait_with_socket(there.fileno(), 0)
+    woken.wait_with_socket(receiver.fileno(), 0)
     assert woken._pipe is not None
     pipe = woken._pipe
     os.fstat(pipe[0])

@@ -18,44 +18,44 @@ import pytest
 
 from django_pgqueue.worker.watchdog import MIN_STALL_TIMEOUT
 from tests.support.stage import LEASE, Stage, Worker
-from tests.worker.tools import children, enqueue, is_running, start_processes
+from tests.worker.tools import get_pool_children, enqueue, is_running, start_process_worker
 
 THREADS = 4
-LEFT = "The watchdog is unavailable"
+UNAVAILABLE_MESSAGE = "The watchdog is unavailable"
 
 
-def watcher_of(worker: Worker) -> psutil.Process:
+def get_watchdog(worker: Worker) -> psutil.Process:
     """Return the process that watches over the worker."""
-    (watcher,) = [
+    (watchdog,) = [
         child
         for child in psutil.Process(worker.pid).children()
         if "watchdog_process.py" in " ".join(child.cmdline())
     ]
-    return watcher
+    return watchdog
 
 
-def silence_said_by(worker: Worker) -> float:
+def get_logged_stall_seconds(worker: Worker) -> float:
     """Return for how many seconds the watcher saw no Python thread run."""
-    said = re.findall(
+    matches = re.findall(
         r"worker (\S+) \(process (\d+)\): no Python thread could run for ([\d.]+) s", worker.output
     )
-    assert [(name, int(pid)) for name, pid, _ in said] == [(worker.id, worker.pid)], worker.output
-    return float(said[0][2])
+    assert [(name, int(pid)) for name, pid, _ in matches] == [(worker.id, worker.pid)], worker.output
+    return float(matches[0][2])
 
 
 def assert_aborted(worker: Worker, task: str, lease: float) -> None:
     """Assert that the worker has ended in time, and that the stack of the task is on its stderr."""
     assert worker.wait(60) == -signal.SIGABRT, worker.output
-    assert lease <= silence_said_by(worker) < 2 * lease
+    assert lease <= get_logged_stall_seconds(worker) < 2 * lease
     assert re.search(rf'File ".*/tests/worker/tasks\.py", line \d+ in {task}$', worker.output, re.MULTILINE)
     assert "--pool processes" in worker.output
 
 
 @pytest.mark.slow
-def test_a_job_that_holds_the_interpreter_ends_its_worker_and_the_other_worker_goes_on(stage: Stage) -> None:
+def test_job_holding_gil_aborts_only_its_worker(stage: Stage) -> None:
     """Another one finds that the lease of its last attempt has expired."""
     first = stage.worker("--queue-name", "bad", "--lease", "3")
-    watcher = watcher_of(first)
+    watchdog = get_watchdog(first)
     second = stage.worker("--queue-name", "good,never", "--lease", "3")
     bad = enqueue(stage, "match_for_ever", queue="bad", max_attempts=1)
     stage.wait_note("started", bad)
@@ -67,7 +67,7 @@ def test_a_job_that_holds_the_interpreter_ends_its_worker_and_the_other_worker_g
     stage.wait_state(good, "done")
     assert stage.failures(bad) == [(1, "lease_expired", "")]
     assert second.returncode is None
-    stage.wait(lambda: not is_running(watcher.pid), "its watcher is gone")
+    stage.wait(lambda: not is_running(watchdog.pid), "its watcher is gone")
     assert list(stage.folder.glob("core*")) == []
     second.stop()
     assert second.wait() == 0, second.output
@@ -79,7 +79,7 @@ def test_a_job_that_holds_the_interpreter_ends_its_worker_and_the_other_worker_g
     ("task", "arguments"),
     [("match_for_ever", ()), ("amatch_for_ever", ()), ("hold_the_interpreter", (60,))],
 )
-def test_it_ends_well_before_two_leases_have_passed(
+def test_stalled_worker_is_aborted_within_two_lease_durations(
     stage: Stage, task: str, arguments: tuple[object, ...]
 ) -> None:
     """Whatever holds it: a call that computes, also on the event loop, or one that sleeps."""
@@ -88,14 +88,14 @@ def test_it_ends_well_before_two_leases_have_passed(
     stage.wait_note("started", other)
     job = enqueue(stage, task, *arguments)
     stage.wait_note("started", job)
-    since = time.monotonic()
+    start_time = time.monotonic()
     worker.stop()  # it does not hear that
     assert_aborted(worker, task, 6)
-    assert time.monotonic() - since < 12
+    assert time.monotonic() - start_time < 12
 
 
 @pytest.mark.slow
-def test_the_job_of_the_longest_lease_decides_how_long_it_may_take(stage: Stage) -> None:
+def test_longest_lease_determines_stall_timeout(stage: Stage) -> None:
     """Up to then the heartbeat could still renew a lease of it."""
     worker = stage.worker("--lease", "1.5")
     longer = enqueue(stage, "hold_for_a_longer_lease", "never")
@@ -103,11 +103,11 @@ def test_the_job_of_the_longest_lease_decides_how_long_it_may_take(stage: Stage)
         lambda: stage.count("django_pgqueue_job", "lease_until > now() + interval '30 s'") == 1,
         "it is renewed",
     )
-    watcher = watcher_of(worker)
+    watchdog = get_watchdog(worker)
     held = enqueue(stage, "hold_the_interpreter", MIN_STALL_TIMEOUT.total_seconds() + 2)
     stage.wait_state(held, "done")
     assert stage.brief(longer) == ("running", 1, 1)
-    assert watcher.is_running()
+    assert watchdog.is_running()
     assert worker.returncode is None
     assert "Fatal Python error" not in worker.output
 
@@ -121,7 +121,7 @@ def test_the_job_of_the_longest_lease_decides_how_long_it_may_take(stage: Stage)
         pytest.param(False, 3, 6.5, id="idle thrice", marks=pytest.mark.nightly),
     ],
 )
-def test_a_worker_that_was_stopped_and_continued_goes_on(
+def test_suspended_and_resumed_worker_is_not_aborted(
     stage: Stage, busy: bool, times: int, seconds: float
 ) -> None:
     """For more than two leases, and for longer than it may be silent."""
@@ -143,7 +143,7 @@ def test_a_worker_that_was_stopped_and_continued_goes_on(
     for job in jobs:
         stage.wait_state(job, "done", lasts)
         assert stage.brief(job) == ("done", 1, 1)
-    assert watcher_of(worker).is_running()
+    assert get_watchdog(worker).is_running()
     worker.stop()
     assert worker.wait() == 0, worker.output
     assert "Fatal Python error" not in worker.output
@@ -172,7 +172,7 @@ def freezer() -> Iterator[Path]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("task", [pytest.param("spin", marks=pytest.mark.nightly), "nap"])
-def test_a_worker_that_is_frozen_without_its_watcher_goes_on(stage: Stage, freezer: Path, task: str) -> None:
+def test_worker_in_frozen_cgroup_is_not_aborted(stage: Stage, freezer: Path, task: str) -> None:
     """Its threads seem to sleep then."""
     worker = stage.worker()
     seconds = MIN_STALL_TIMEOUT.total_seconds() + 3
@@ -189,19 +189,19 @@ def test_a_worker_that_is_frozen_without_its_watcher_goes_on(stage: Stage, freez
     for job in jobs:
         stage.wait_state(job, "done")
         assert stage.brief(job) == ("done", 1, 1)
-    assert watcher_of(worker).is_running()
+    assert get_watchdog(worker).is_running()
     assert "Fatal Python error" not in worker.output
 
 
 @contextmanager
-def crowded(pid: int, *, is_apart: bool = True) -> Iterator[None]:
+def starve_of_cpu(pid: int, *, separate_session: bool = True) -> Iterator[None]:
     """Give the process, and not its watcher, the least right to a core that others keep busy.
 
     Linux shares a core among sessions first (autogroup), then among the threads of each: `is_apart` is the first.
     """
     core = {min(os.sched_getaffinity(0))}  # one: other tests may have the rest
     command = [sys.executable, "-I", "-S", "-c", "while True: pass"]
-    hogs = [subprocess.Popen(command, start_new_session=is_apart) for _ in range(4)]
+    hogs = [subprocess.Popen(command, start_new_session=separate_session) for _ in range(4)]
     try:
         for hog in hogs:
             os.sched_setaffinity(hog.pid, core)
@@ -209,7 +209,7 @@ def crowded(pid: int, *, is_apart: bool = True) -> Iterator[None]:
             os.setpriority(os.PRIO_PROCESS, thread, 19)
             os.sched_setaffinity(thread, core)
         group = Path(f"/proc/{pid}/autogroup")
-        if is_apart and group.exists():  # there the niceness of the whole session counts
+        if separate_session and group.exists():  # there the niceness of the whole session counts
             group.write_text("19")
         yield
     finally:
@@ -219,14 +219,14 @@ def crowded(pid: int, *, is_apart: bool = True) -> Iterator[None]:
 
 
 @pytest.mark.nightly
-def test_a_worker_that_gets_no_core_on_a_busy_machine_goes_on(stage: Stage) -> None:
+def test_cpu_starved_worker_is_not_aborted(stage: Stage) -> None:
     """It is silent for longer than it may be, and its leases expire, but it does not run."""
     worker = stage.worker("--concurrency", str(THREADS))
     jobs = [stage.enqueue("spin", 10) for _ in range(THREADS)]
     for job in jobs:
         stage.wait_note("started", job)
 
-    with crowded(worker.pid):
+    with starve_of_cpu(worker.pid):
         stage.wait(lambda: stage.count("django_pgqueue_job", "lease_until < now()") > 0, "it cannot renew")
         stage.stays(lambda: worker.returncode is None, 10, "it lives")
 
@@ -237,7 +237,7 @@ def test_a_worker_that_gets_no_core_on_a_busy_machine_goes_on(stage: Stage) -> N
 
 
 @pytest.mark.nightly
-def test_a_process_whose_short_call_gets_no_core_goes_on() -> None:
+def test_cpu_starved_process_holding_gil_is_not_aborted() -> None:
     """Among threads of one session those that only wake for a moment do get one, the pulse's among them."""
     code = """
 import re
@@ -253,7 +253,7 @@ pulse.stop()
     with subprocess.Popen([sys.executable, "-c", code], **pipes) as process:
         try:
             assert process.stdout and process.stdout.read(7) == b"started"
-            with crowded(process.pid, is_apart=False), pytest.raises(subprocess.TimeoutExpired):
+            with starve_of_cpu(process.pid, separate_session=False), pytest.raises(subprocess.TimeoutExpired):
                 process.communicate(b"\n", timeout=3 * MIN_STALL_TIMEOUT.total_seconds())
             assert process.wait(60) == 0
         finally:
@@ -261,14 +261,14 @@ pulse.stop()
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("effects")
-def test_in_a_child_process_such_a_job_freezes_nobody_else(stage: Stage) -> None:
-    worker = start_processes(stage, "--lease", "1.5")
-    stage.wait(lambda: len(children(worker)) == 2, "both children are there")
+@pytest.mark.usefixtures("effects_table")
+def test_job_holding_gil_in_child_does_not_block_other_jobs(stage: Stage) -> None:
+    worker = start_process_worker(stage, "--lease", "1.5")
+    stage.wait(lambda: len(get_pool_children(worker)) == 2, "both children are there")
     bad = enqueue(stage, "match_for_ever")
     stage.wait_note("started", bad)
-    since = time.monotonic()
-    while time.monotonic() - since < MIN_STALL_TIMEOUT.total_seconds() + 2:
+    start_time = time.monotonic()
+    while time.monotonic() - start_time < MIN_STALL_TIMEOUT.total_seconds() + 2:
         stage.wait_state(enqueue(stage, "add", 1, 2), "done")
     assert stage.brief(bad) == ("running", 1, 1)
     assert worker.returncode is None
@@ -279,90 +279,90 @@ def test_in_a_child_process_such_a_job_freezes_nobody_else(stage: Stage) -> None
 
 
 @pytest.mark.slow
-def test_the_watcher_ends_with_its_worker_whatever_ends_that(stage: Stage) -> None:
+def test_watchdog_exits_whenever_worker_exits(stage: Stage) -> None:
     """A stop, a second signal in the middle of a job, and kill -9."""
     workers = {how: stage.worker("--queue-name", how, "--lease", "30") for how in ("stop", "leave", "kill")}
-    watchers = {how: watcher_of(worker) for how, worker in workers.items()}
+    watchdogs = {how: get_watchdog(worker) for how, worker in workers.items()}
     job = stage.enqueue("hold", "never", queue="leave")
     stage.wait_note("started", job)
 
     workers["stop"].stop()
     assert workers["stop"].wait() == 0
-    assert not is_running(watchers["stop"].pid)  # the worker has seen to it
+    assert not is_running(watchdogs["stop"].pid)  # the worker has seen to it
     workers["leave"].stop()
     workers["leave"].wait_for_output("Stopping")
-    assert watchers["leave"].is_running()
+    assert watchdogs["leave"].is_running()
     workers["leave"].stop()
     assert workers["leave"].wait() == 128 + signal.SIGTERM
     workers["kill"].kill()
-    for watcher in watchers.values():
-        stage.wait(lambda watcher=watcher: not is_running(watcher.pid), "it is gone", 3)
+    for watchdog in watchdogs.values():
+        stage.wait(lambda watchdog=watchdog: not is_running(watchdog.pid), "it is gone", 3)
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("leftovers")
+@pytest.mark.usefixtures("kill_forked_processes")
 @pytest.mark.parametrize("dies", [False, True])
-def test_a_process_that_a_job_left_does_not_keep_the_watcher(stage: Stage, dies: bool) -> None:
+def test_forked_process_does_not_keep_watchdog_alive(stage: Stage, dies: bool) -> None:
     """It has the pulse's pipe too, which therefore does not end with the worker."""
     worker = stage.worker("--lease", "30")
-    watcher = watcher_of(worker)
+    watchdog = get_watchdog(worker)
     job = enqueue(stage, "leave_a_process", "end", dies)
     left = stage.wait_note("started", job)["left"]
     if not dies:
         stage.wait_state(job, "done")
         worker.stop()
     assert worker.wait() == (-signal.SIGKILL if dies else 0), worker.output
-    stage.wait(lambda: not is_running(watcher.pid), "it is gone", 3)
+    stage.wait(lambda: not is_running(watchdog.pid), "it is gone", 3)
     assert is_running(left)
 
 
-def test_the_watcher_stays_when_every_process_is_told_to_stop(stage: Stage) -> None:
+def test_watchdog_ignores_shutdown_signals(stage: Stage) -> None:
     """As a service manager does: the worker drains, and a job may still come to hold the interpreter."""
     worker = stage.worker("--lease", "30", "--shutdown-timeout", "60")
-    watcher = watcher_of(worker)
+    watchdog = get_watchdog(worker)
     job = stage.enqueue("hold", "end")
     stage.wait_note("started", job)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        watcher.send_signal(number)
+        watchdog.send_signal(number)
     worker.stop()
     worker.wait_for_output("Stopping")
-    stage.stays(lambda: is_running(watcher.pid), 1.0, "it watches")
+    stage.stays(lambda: is_running(watchdog.pid), 1.0, "it watches")
     stage.open("end")
     assert worker.wait() == 0, worker.output
-    assert not is_running(watcher.pid)
+    assert not is_running(watchdog.pid)
 
 
 @pytest.mark.slow
-def test_a_worker_without_a_watcher_says_so_and_goes_on(stage: Stage) -> None:
+def test_worker_without_watchdog_logs_and_continues(stage: Stage) -> None:
     worker = stage.worker()
-    assert LEFT not in worker.output
-    watcher_of(worker).kill()
+    assert UNAVAILABLE_MESSAGE not in worker.output
+    get_watchdog(worker).kill()
     worker.wait_for_output("The watchdog process has exited. Continuing without it.")
     stage.wait_state(stage.enqueue("noop"), "done")
     worker.stop()
     assert worker.wait() == 0, worker.output
 
     worker = stage.worker(faults="no-watcher")
-    assert LEFT in worker.output
+    assert UNAVAILABLE_MESSAGE in worker.output
     stage.wait_state(stage.enqueue("noop"), "done")
     worker.stop()
     assert worker.wait() == 0, worker.output
 
 
-def test_where_proc_is_of_another_namespace_it_says_that_there_is_no_watcher() -> None:
+def test_proc_from_other_pid_namespace_is_detected() -> None:
     """Its numbers are other processes' there: an innocent worker would look silent."""
-    apart = ["unshare", "--pid", "--fork"]
-    if shutil.which("unshare") is None or subprocess.run([*apart, "true"], capture_output=True).returncode:
+    unshare = ["unshare", "--pid", "--fork"]
+    if shutil.which("unshare") is None or subprocess.run([*unshare, "true"], capture_output=True).returncode:
         pytest.skip("no PID namespace can be made")
     code = "from django_pgqueue.worker.watchdog import check_proc_filesystem; print(check_proc_filesystem())"
-    for command, problem in (([], "None"), (apart, "/proc belongs to another PID namespace")):
+    for command, problem in (([], "None"), (unshare, "/proc belongs to another PID namespace")):
         done = subprocess.run(
             [*command, sys.executable, "-c", code], capture_output=True, text=True, timeout=60
         )
         assert done.stdout.strip() == problem, done.stderr
 
 
-def test_process_1_ends_with_its_stacks_too() -> None:
+def test_pid_1_dumps_stacks_and_exits_on_sigabrt() -> None:
     """The kernel spares it an abort's own end, as if SIGABRT were ignored."""
     code = """
 import os, signal

@@ -24,67 +24,67 @@ from django_pgqueue.worker.watchdog_process import (
 )
 
 RUNS, SLEEPS, ON_DISK = "R", "S", "D"
-WAITS = 50  # times a tick, at a switch interval of 5 ms
+GIL_WAKEUPS_PER_TICK = 50  # times a tick, at a switch interval of 5 ms
 
 
-def silence_after(
-    ticks: int, *, wakes: int = WAITS, states: str = SLEEPS, share: float = 0.0, allowance: float = 1.0
+def simulate_ticks(
+    ticks: int, *, wakes: int = GIL_WAKEUPS_PER_TICK, states: str = SLEEPS, share: float = 0.0, timeout: float = 1.0
 ) -> GilStallTimer:
     """Return the silence after so many ticks, in each of which the thread woke so often; `share` is that of a core."""
-    silence = GilStallTimer(timeout=allowance, thread=1)
+    timer = GilStallTimer(timeout=timeout, thread=1)
     for tick in range(ticks + 1):
-        silence.add_sample(
+        timer.add_sample(
             wakeups=7 + tick * wakes, cpu_seconds=7.0 + tick * TICK_SECONDS * share, states=set(states)
         )
-    return silence
+    return timer
 
 
 @pytest.mark.parametrize(("states", "share"), [(SLEEPS, 0.0), (SLEEPS + RUNS, 1.0), (RUNS, 2.0)])
-def test_all_the_time_counts_in_which_the_thread_waits_for_the_interpreter(states: str, share: float) -> None:
+def test_time_waiting_for_gil_counts_as_stall(states: str, share: float) -> None:
     """Whether the job that holds it sleeps or computes, on one core or two."""
-    assert silence_after(4, states=states, share=share).seconds == 1.0
-    assert not silence_after(4, states=states, share=share).has_timed_out
-    assert silence_after(5, states=states, share=share).has_timed_out
+    assert simulate_ticks(4, states=states, share=share).seconds == 1.0
+    assert not simulate_ticks(4, states=states, share=share).has_timed_out
+    assert simulate_ticks(5, states=states, share=share).has_timed_out
 
 
-def test_the_first_look_after_a_pulse_counts_nothing() -> None:
-    assert silence_after(0).seconds == 0.0
+def test_first_sample_adds_no_stall_time() -> None:
+    assert simulate_ticks(0).seconds == 0.0
 
 
 @pytest.mark.parametrize("states", [SLEEPS, RUNS, ON_DISK])
-def test_a_thread_that_does_not_wake_does_not_wait_for_the_interpreter(states: str) -> None:
+def test_thread_without_wakeups_is_not_considered_stalled(states: str) -> None:
     """Its process is stopped, frozen or suspended, now and then for a moment not; or it waits for something else."""
-    assert silence_after(1000, wakes=0, states=states, share=1.0).seconds == 0.0
-    assert silence_after(1000, wakes=MIN_WAKEUPS_PER_TICK - 1, states=states, share=1.0).seconds == 0.0
+    assert simulate_ticks(1000, wakes=0, states=states, share=1.0).seconds == 0.0
+    assert simulate_ticks(1000, wakes=MIN_WAKEUPS_PER_TICK - 1, states=states, share=1.0).seconds == 0.0
 
 
 @pytest.mark.parametrize("state", [RUNS, ON_DISK])
-def test_a_worker_that_waits_for_a_core_or_a_disk_is_not_silent(state: str) -> None:
+def test_waiting_for_cpu_or_disk_is_not_a_stall(state: str) -> None:
     """Its threads wake in time, but the one that holds the interpreter does not run."""
-    assert silence_after(1000, states=SLEEPS + state).seconds == 0.0
+    assert simulate_ticks(1000, states=SLEEPS + state).seconds == 0.0
 
 
-def test_a_quarter_of_a_core_is_enough_for_a_job_that_computes_on_a_busy_machine() -> None:
+def test_stall_time_counts_fully_from_quarter_of_a_core() -> None:
     """The end comes with the lease's, as on a quiet one; with less of a core it comes later."""
-    assert silence_after(5, states=RUNS, share=0.25).has_timed_out
-    assert not silence_after(8, states=RUNS, share=0.125).has_timed_out
+    assert simulate_ticks(5, states=RUNS, share=0.25).has_timed_out
+    assert not simulate_ticks(8, states=RUNS, share=0.125).has_timed_out
 
 
-def test_a_time_in_which_nobody_looked_counts_as_one_tick() -> None:
+def test_long_gap_between_samples_counts_as_one_tick() -> None:
     """The machine was suspended, or the watcher itself was stopped."""
-    assert silence_after(1, wakes=1_000_000, states=RUNS, share=10_000).seconds == TICK_SECONDS
+    assert simulate_ticks(1, wakes=1_000_000, states=RUNS, share=10_000).seconds == TICK_SECONDS
 
 
-def test_before_the_first_pulse_it_does_not_look_at_the_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_is_not_sampled_before_first_ping(monkeypatch: pytest.MonkeyPatch) -> None:
     parents = iter([1, 1, 1, 0])
-    looks: list[int] = []
+    samples: list[int] = []
     reader, writer = os.pipe()
     monkeypatch.setattr(watchdog_process, "STDIN_FD", reader)
     monkeypatch.setattr(watchdog_process, "PING_TIMEOUT_SECONDS", 0.0)
-    monkeypatch.setattr(watchdog_process, "sample_process", lambda pid, thread: looks.append(pid))
+    monkeypatch.setattr(watchdog_process, "sample_process", lambda pid, thread: samples.append(pid))
     monkeypatch.setattr(os, "getppid", lambda: next(parents))
     monitor_worker(1, "w")
-    assert (looks, list(parents)) == ([], [])
+    assert (samples, list(parents)) == ([], [])
     os.close(reader)
     os.close(writer)
 
@@ -108,7 +108,7 @@ def process() -> Iterator[subprocess.Popen[bytes]]:
             process.kill()
 
 
-def test_it_sees_the_states_of_all_threads_and_their_cpu_time(process: subprocess.Popen[bytes]) -> None:
+def test_sample_reports_thread_states_and_cpu_time(process: subprocess.Popen[bytes]) -> None:
     wait = threading.Event().wait
     while sample_process(process.pid, process.pid)[2] != {SLEEPS}:
         wait(0.01)
@@ -117,7 +117,7 @@ def test_it_sees_the_states_of_all_threads_and_their_cpu_time(process: subproces
     assert 0.0 < cpu_seconds <= sum(os.times()[:2]) + 0.1
 
 
-def test_it_sees_which_thread_waits_for_the_interpreter() -> None:
+def test_wakeup_count_identifies_thread_waiting_for_gil() -> None:
     """One wants it, the other waits for an event; a call into C sleeps and holds it."""
     ended = threading.Event()
     threads = [threading.Thread(target=wait) for wait in (lambda: spin_until(ended), ended.wait)]
@@ -135,14 +135,14 @@ def test_it_sees_which_thread_waits_for_the_interpreter() -> None:
     assert waiting < MIN_WAKEUPS_PER_TICK < wanting
 
 
-def test_it_sees_that_the_process_is_gone(process: subprocess.Popen[bytes]) -> None:
+def test_sampling_exited_process_raises(process: subprocess.Popen[bytes]) -> None:
     process.kill()
     process.wait()
     with pytest.raises(OSError):
         sample_process(process.pid, process.pid)
 
 
-def test_it_kills_a_worker_that_an_abort_does_not_end(
+def test_worker_that_ignores_sigabrt_is_killed(
     process: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watchdog_process, "ABORT_TIMEOUT_SECONDS", 0.2)
@@ -151,7 +151,7 @@ def test_it_kills_a_worker_that_an_abort_does_not_end(
     assert process.wait(10) == -signal.SIGKILL
 
 
-def test_it_leaves_a_process_alone_that_is_no_longer_its_worker(
+def test_watchdog_does_not_kill_process_that_is_no_longer_its_parent(
     process: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The worker ended after the abort, and another process may have its number."""
@@ -161,7 +161,7 @@ def test_it_leaves_a_process_alone_that_is_no_longer_its_worker(
         process.wait(0.3)
 
 
-def test_a_full_pipe_does_not_hold_up_what_it_says(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_stderr_does_not_block_on_full_pipe(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody reads the worker's stderr: the worker is to end all the same."""
     reader, writer = os.pipe()
     monkeypatch.setattr(watchdog_process, "STDERR_FD", writer)

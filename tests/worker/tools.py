@@ -11,9 +11,9 @@ import psutil
 from tests.support.stage import Stage, Worker
 
 TASKS = "tests.worker.tasks"
-LONG = ("--lease", "60")  # far more than a test takes
+LONG_LEASE_FLAGS = ("--lease", "60")  # far more than a test takes
 
-Start = Callable[..., Worker]
+StartWorker = Callable[..., Worker]
 
 
 def enqueue(stage: Stage, task: str, *args: object, **columns: object) -> int:
@@ -21,7 +21,7 @@ def enqueue(stage: Stage, task: str, *args: object, **columns: object) -> int:
     return stage.enqueue(f"{TASKS}.{task}", *args, **columns)
 
 
-def enqueue_behind_one(stage: Stage, task: str, args: list[object], *, behind: int) -> int:
+def enqueue_with_followers(stage: Stage, task: str, args: list[object], *, behind: int) -> int:
     """Enqueue a job and others that `mark`, all in one commit, so that one claim takes them; return the first's id."""
     rows = stage.sql(
         "INSERT INTO django_pgqueue_job (task, payload, priority)"
@@ -36,18 +36,18 @@ def enqueue_behind_one(stage: Stage, task: str, args: list[object], *, behind: i
     return min(int(row["id"]) for row in rows)
 
 
-def effects_of(stage: Stage, job: int) -> list[str]:
+def get_effects(stage: Stage, job: int) -> list[str]:
     """Return what the job has done to the database, in order."""
     rows = stage.sql("SELECT text FROM pool_effect WHERE job_id = %s ORDER BY ctid", job)
     return [row["text"] for row in rows]
 
 
-def start_processes(stage: Stage, *flags: str, **given: object) -> Worker:
+def start_process_worker(stage: Stage, *flags: str, **kwargs: object) -> Worker:
     """Start a worker whose jobs run in two child processes."""
-    return stage.worker("--pool", "processes", "--concurrency", "2", *flags, **given)
+    return stage.worker("--pool", "processes", "--concurrency", "2", *flags, **kwargs)
 
 
-def children(worker: Worker) -> list[psutil.Process]:
+def get_pool_children(worker: Worker) -> list[psutil.Process]:
     """Return the children that run jobs (multiprocessing has a helper of its own)."""
     found = []
     for child in psutil.Process(worker.pid).children(recursive=True):

@@ -12,15 +12,15 @@ IDLE_SECONDS = 3.0
 QUICK_SECONDS = 1.0  # a few milliseconds on an idle machine
 
 
-def pick_up_seconds(stage: Stage, job: int) -> float:
+def measure_pickup_seconds(stage: Stage, job: int) -> float:
     row = stage.wait_state(job, "done")
     return (row["started_at"] - row["enqueued_at"]).total_seconds()
 
 
-def be_idle(stage: Stage) -> None:
+def let_workers_idle(stage: Stage) -> None:
     stage.stays(lambda: stage.states().get("running") is None, IDLE_SECONDS, "the workers are idle")
 
 
-def enqueued(**options: Any) -> int:
+def enqueue_noop(**options: Any) -> int:
     notify._sent_at.clear()
     return int(noop.using(**options).enqueue().id)

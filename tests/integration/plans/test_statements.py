@@ -40,7 +40,7 @@ from django_pgqueue.policies import queues
 from django_pgqueue.serialization import ErrorText
 from django_pgqueue.worker.listener import CANCEL_REQUESTS_SQL
 from tests.integration.plans.explaining import explain
-from tests.worker.held import lease_of
+from tests.worker.held import make_lease
 
 BIG = "plans"
 pytestmark = [pytest.mark.slow, pytest.mark.compat, pytest.mark.django_db(databases=["default", BIG])]
@@ -119,7 +119,7 @@ def held(count, *, strict=False):
     """Return the leases of `count` running jobs of the table."""
     rows = Job.objects.using(BIG).running().order_by("last_attempted_at", "id")[1000 : 1000 + count]
     return [
-        lease_of(
+        make_lease(
             job_id=job.pk,
             generation=job.generation,
             claimed=to_epoch_microseconds(job.last_attempted_at),

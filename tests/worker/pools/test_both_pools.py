@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from tests.support.stage import Stage
-from tests.worker.tools import LONG, TASKS, Start, effects_of, enqueue
+from tests.worker.tools import LONG_LEASE_FLAGS, TASKS, StartWorker, get_effects, enqueue
 
 pytestmark = pytest.mark.compat
 
-ENDINGS = {
+OUTCOME_CASES = {
     "add": (("add", 1, 2), ("done", 1, 1), []),
     "fails and is tried again": (
         ("fail_first",),
@@ -79,14 +79,14 @@ ENDINGS = {
 }
 
 
-def test_however_a_job_ends_its_end_is_recorded_and_the_worker_goes_on(
-    stage: Stage, start: Start, pool: str
+def test_every_outcome_is_recorded_and_worker_continues(
+    stage: Stage, start: StartWorker, pool: str
 ) -> None:
     jobs = {}
-    for name, ((task, *args), expected, _) in ENDINGS.items():
+    for name, ((task, *args), expected, _) in OUTCOME_CASES.items():
         columns = {} if expected[1] > 1 else {"max_attempts": 1}
         jobs[name] = enqueue(stage, task, *args, **columns)
-    worker = start(*LONG, "--concurrency", "2", wait=False, settings={"tasks": {"UNKNOWN_TASK_GRACE": 0}})
+    worker = start(*LONG_LEASE_FLAGS, "--concurrency", "2", wait=False, settings={"tasks": {"UNKNOWN_TASK_GRACE": 0}})
     for job in jobs.values():
         stage.wait(
             lambda job=job: stage.job(job)["finished_at"] is not None,
@@ -96,15 +96,15 @@ def test_however_a_job_ends_its_end_is_recorded_and_the_worker_goes_on(
     wrong = {
         name: (stage.brief(job), stage.failures(job))
         for name, job in jobs.items()
-        if (stage.brief(job), stage.failures(job)) != ENDINGS[name][1:]
+        if (stage.brief(job), stage.failures(job)) != OUTCOME_CASES[name][1:]
     }
     assert wrong == {}
     assert stage.job(jobs["add"])["result"]["sum"] == 3
     assert (stage.job(jobs["add"])["result"]["pid"] == worker.pid) is (pool == "threads")
     assert stage.job(jobs["completes itself, then fails"])["result"] == "by itself"
-    assert effects_of(stage, jobs["completes itself, then fails"]) == ["once"]
-    assert effects_of(stage, jobs["fails inside a fence"]) == ["kept"]
-    assert effects_of(stage, jobs["transactional"]) == ["attempt 2"]
+    assert get_effects(stage, jobs["completes itself, then fails"]) == ["once"]
+    assert get_effects(stage, jobs["fails inside a fence"]) == ["kept"]
+    assert get_effects(stage, jobs["transactional"]) == ["attempt 2"]
     assert len(stage.notes("sent", jobs["sends once"])) == 1
     assert stage.job(jobs["sends once"])["result"] == "by generation 1"
     assert stage.count("django_pgqueue_rejection") == 0
@@ -112,12 +112,12 @@ def test_however_a_job_ends_its_end_is_recorded_and_the_worker_goes_on(
     assert worker.wait() == 0, worker.output
 
 
-def test_the_log_has_one_line_of_each_end_in_the_workers_own_format(stage: Stage, start: Start) -> None:
+def test_each_outcome_is_logged_once_in_worker_format(stage: Stage, start: StartWorker) -> None:
     """Also those that a child process writes, whose traceback is at hand there."""
     done = enqueue(stage, "add", 1, 2)
     failed = enqueue(stage, "leave_with", "SystemExit", max_attempts=1)
     late = enqueue(stage, "spin_in_vain", max_attempts=1)
-    worker = start(*LONG, "--concurrency", "1", "--verbosity", "2", wait=False)
+    worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", "--verbosity", "2", wait=False)
     stage.wait_state(late, "failed")
     worker.stop()
     assert worker.wait() == 0, worker.output
@@ -132,7 +132,7 @@ def test_the_log_has_one_line_of_each_end_in_the_workers_own_format(stage: Stage
     assert "raise SystemExit(3)" in worker.output
 
 
-def test_a_running_job_is_told_of_its_cancellation_at_its_next_check(stage: Stage, start: Start) -> None:
+def test_running_job_sees_cancellation_at_next_check(stage: Stage, start: StartWorker) -> None:
     from django_pgqueue.operations import transitions
 
     job = enqueue(stage, "check_until_told")
@@ -143,31 +143,31 @@ def test_a_running_job_is_told_of_its_cancellation_at_its_next_check(stage: Stag
     assert stage.failures(job) == [(1, "cancelled", "django_pgqueue.exceptions.JobCancelled")]
 
 
-def test_a_running_job_is_told_that_its_lease_is_lost(stage: Stage, start: Start) -> None:
+def test_lost_lease_of_running_job_is_detected(stage: Stage, start: StartWorker) -> None:
     from django_pgqueue.jobs import claim
 
     job = enqueue(stage, "check_until_told")
     start("--lease", "1.5")
     stage.wait_note("started", job)
 
-    def taken_over() -> bool:  # if the heartbeat is not quicker
+    def try_reclaim() -> bool:  # if the heartbeat is not quicker
         stage.sql("UPDATE django_pgqueue_job SET lease_until = now() - interval '1 s' WHERE id = %s", job)
         return bool(claim.reclaim(worker="another"))
 
-    stage.wait(taken_over, "another worker reclaims the job")
+    stage.wait(try_reclaim, "another worker reclaims the job")
     stage.wait(lambda: len(stage.rejections(job)) >= 1, "the loss is on record", 5)
     assert (1, 2, "renew", "superseded") in stage.rejections(job)
     assert stage.brief(job)[1] == 2
 
 
-def test_a_job_beyond_its_timeout_ends_near_it_and_its_slot_is_free_again(
-    stage: Stage, start: Start, pool: str
+def test_timed_out_job_fails_promptly_and_frees_its_slot(
+    stage: Stage, start: StartWorker, pool: str
 ) -> None:
     """A busy loop, one long call, a coroutine; what the late one still writes under its lease is refused.
 
     Report 135.
     """
-    worker = start(*LONG, "--concurrency", "3")
+    worker = start(*LONG_LEASE_FLAGS, "--concurrency", "3")
     tasks = ("spin_too_long", "sleep_too_long", "anap_too_long")
     late = {task: enqueue(stage, task, max_attempts=1) for task in tasks}
     rows = [stage.wait_state(job, "failed") for job in late.values()]
@@ -183,14 +183,14 @@ def test_a_job_beyond_its_timeout_ends_near_it_and_its_slot_is_free_again(
     assert {stage.wait_state(job, "done")["generation"] for job in after} == {1}
     if pool == "threads":  # a child process is dead by then
         stage.wait_note("late", late["sleep_too_long"])
-    assert effects_of(stage, late["sleep_too_long"]) == []
+    assert get_effects(stage, late["sleep_too_long"]) == []
     assert {stage.brief(job) for job in late.values()} == {("failed", 1, 1)}
     worker.stop()
     assert worker.wait() == 0, worker.output
 
 
-def test_the_import_of_a_tasks_module_is_within_the_timeout_too(
-    stage: Stage, start: Start, tmp_path: Path
+def test_timeout_includes_task_module_import(
+    stage: Stage, start: StartWorker, tmp_path: Path
 ) -> None:
     """As of one that asks a server which does not answer."""
     text = (
@@ -198,7 +198,7 @@ def test_the_import_of_a_tasks_module_is_within_the_timeout_too(
     )
     (tmp_path / "pgqueue_hangs.py").write_text(text)
     settings = {"tasks": {"TIMEOUT": 0.5, "TASK_MODULES": ["pgqueue_hangs"]}}
-    start(*LONG, "--concurrency", "1", settings=settings, env={"PYTHONPATH": str(tmp_path)})
+    start(*LONG_LEASE_FLAGS, "--concurrency", "1", settings=settings, env={"PYTHONPATH": str(tmp_path)})
     late = stage.enqueue("pgqueue_hangs.task", max_attempts=1)
     stage.wait_state(late, "failed")
     assert stage.failures(late) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
@@ -206,8 +206,8 @@ def test_the_import_of_a_tasks_module_is_within_the_timeout_too(
     stage.wait_state(stage.enqueue("noop"), "done")
 
 
-def test_jobs_use_every_slot_at_once(stage: Stage, start: Start) -> None:
-    start(*LONG, "--concurrency", "3")
+def test_jobs_run_concurrently_in_all_slots(stage: Stage, start: StartWorker) -> None:
+    start(*LONG_LEASE_FLAGS, "--concurrency", "3")
     jobs = [enqueue(stage, "hold", "end") for _ in range(4)]
     stage.wait(lambda: len(stage.notes("started")) == 3, "three have started")
     stage.stays(lambda: len(stage.notes("started")) == 3, 0.3, "and no fourth one")
@@ -216,9 +216,9 @@ def test_jobs_use_every_slot_at_once(stage: Stage, start: Start) -> None:
 
 
 @pytest.mark.slow
-def test_a_job_may_use_processes_of_its_own_and_end_them(stage: Stage, start: Start) -> None:
+def test_job_can_start_and_terminate_subprocesses(stage: Stage, start: StartWorker) -> None:
     """They ignore no SIGTERM, as the worker and its children do."""
-    worker = start("--concurrency", "1", *LONG)  # multiprocessing loses exit codes between threads
+    worker = start("--concurrency", "1", *LONG_LEASE_FLAGS)  # multiprocessing loses exit codes between threads
     terminated = [enqueue(stage, "start_and_terminate") for _ in range(4)]
     pool = enqueue(stage, "compute_in_a_pool")
     assert {stage.wait_state(job, "done")["result"] for job in terminated} == {-signal.SIGTERM}

@@ -11,13 +11,13 @@ import pytest
 
 from testproject.lab.waiting import pause
 from tests.support.stage import Stage, Worker
-from tests.worker.tools import children, enqueue_behind_one, start_processes
+from tests.worker.tools import get_pool_children, enqueue_with_followers, start_process_worker
 
 CRASHED = "django_pgqueue.exceptions.JobCrashed"
 LARGE = 1_000_000  # several times what fits in the line
 
 
-def stop_in_a_message(stage: Stage, worker: Worker, job: int) -> psutil.Process:
+def suspend_child_mid_message(stage: Stage, worker: Worker, job: int) -> psutil.Process:
     """Stop the child that is in the job while it says what the job returned, and its parent goes on."""
     note = stage.wait_note("started", job)
     child = psutil.Process(int(note["pid"]))
@@ -32,12 +32,12 @@ def stop_in_a_message(stage: Stage, worker: Worker, job: int) -> psutil.Process:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["go on", *(end for end in ("killed", "time-out"))])
-def test_a_child_stopped_in_the_middle_of_a_large_message_holds_up_nobody(stage: Stage, end: str) -> None:
-    worker = start_processes(
+def test_child_suspended_mid_message_does_not_block_other_jobs(stage: Stage, end: str) -> None:
+    worker = start_process_worker(
         stage, "--lease", "30", settings={"tasks": {"TIMEOUT": 6}} if end == "time-out" else {}
     )
     job = stage.enqueue("return_behind_gate", "return", LARGE, max_attempts=2)
-    child = stop_in_a_message(stage, worker, job)
+    child = suspend_child_mid_message(stage, worker, job)
     stage.enqueue_many("noop", 200)
     stage.wait_all_done(200, seconds=5)
     if end == "go on":
@@ -52,14 +52,14 @@ def test_a_child_stopped_in_the_middle_of_a_large_message_holds_up_nobody(stage:
     assert stage.failures(job) == [(1, *kind)]
     row = stage.wait_state(job, "done", seconds=30)
     assert row["generation"] == 2
-    assert len(children(worker)) == 2
+    assert len(get_pool_children(worker)) == 2
 
 
 @pytest.mark.slow
-def test_the_pool_ends_in_time_while_a_child_is_stopped_in_the_middle_of_a_message(stage: Stage) -> None:
-    worker = start_processes(stage, "--lease", "30", "--shutdown-timeout", "1")
+def test_shutdown_completes_while_child_is_suspended_mid_message(stage: Stage) -> None:
+    worker = start_process_worker(stage, "--lease", "30", "--shutdown-timeout", "1")
     job = stage.enqueue("return_behind_gate", "return", LARGE)
-    child = stop_in_a_message(stage, worker, job)
+    child = suspend_child_mid_message(stage, worker, job)
     worker.stop()
     assert worker.wait(15) == 0
     stage.wait(lambda: not child.is_running() or child.status() == psutil.STATUS_ZOMBIE, "the child is gone")
@@ -67,8 +67,8 @@ def test_the_pool_ends_in_time_while_a_child_is_stopped_in_the_middle_of_a_messa
 
 
 @pytest.mark.slow
-def test_a_parent_stopped_while_a_child_speaks_hears_it_all_when_it_goes_on(stage: Stage) -> None:
-    worker = start_processes(stage, "--lease", "30")
+def test_resumed_parent_receives_complete_message(stage: Stage) -> None:
+    worker = start_process_worker(stage, "--lease", "30")
     job = stage.enqueue("return_behind_gate", "return", LARGE)
     stage.wait_note("started", job)
     worker.freeze()
@@ -80,9 +80,9 @@ def test_a_parent_stopped_while_a_child_speaks_hears_it_all_when_it_goes_on(stag
 
 
 @pytest.mark.slow
-def test_what_a_child_says_that_is_no_message_is_that_childs_death(stage: Stage) -> None:
+def test_invalid_message_kills_only_the_child_that_sent_it(stage: Stage) -> None:
     """And only its own: the job it was in has crashed, and the other child goes on."""
-    worker = start_processes(stage, "--lease", "30")
+    worker = start_process_worker(stage, "--lease", "30")
     other = stage.enqueue("hold", "other")
     stage.wait_note("started", other)
     for what in ("junk", "a class that its parent has not", "no message"):
@@ -99,13 +99,13 @@ def test_what_a_child_says_that_is_no_message_is_that_childs_death(stage: Stage)
 
 
 @pytest.mark.slow
-def test_what_a_child_has_run_since_it_was_last_understood_is_run_again_and_an_event_says_why(
+def test_jobs_rerun_after_communication_error_have_an_event(
     stage: Stage,
 ) -> None:
-    start_processes(stage, "--concurrency", "1", "--lease", "30")
+    start_process_worker(stage, "--concurrency", "1", "--lease", "30")
     stage.enqueue_many("noop", 300)  # so short that a child gets several jobs at once
     stage.wait_all_done(300)
-    enqueue_behind_one(stage, "send_invalid_message", ["and go on"], behind=10)
+    enqueue_with_followers(stage, "send_invalid_message", ["and go on"], behind=10)
     stage.wait_all_done(311)
     ran = Counter(note["job"] for note in stage.notes("ran"))
     again = {job for job, count in ran.items() if count > 1}
@@ -117,11 +117,11 @@ def test_what_a_child_has_run_since_it_was_last_understood_is_run_again_and_an_e
 
 @pytest.mark.slow
 @pytest.mark.parametrize("thread", ["pgqueue-children", "pgqueue-job"])
-def test_a_thread_of_a_pool_that_breaks_ends_the_worker_which_gives_its_jobs_back(
+def test_pool_thread_crash_stops_worker_and_releases_jobs(
     stage: Stage, thread: str
 ) -> None:
     """A live worker that renews leases and runs nothing would be the worst of all."""
-    start = start_processes if thread == "pgqueue-children" else Stage.worker
+    start = start_process_worker if thread == "pgqueue-children" else Stage.worker
     worker = start(stage, "--lease", "30", "--shutdown-timeout", "1", faults=f"break-{thread}")
     waiting = [stage.enqueue("hold", "never") for _ in range(3)]
     with suppress(AssertionError):
@@ -135,33 +135,33 @@ def test_a_thread_of_a_pool_that_breaks_ends_the_worker_which_gives_its_jobs_bac
 
 
 @pytest.mark.slow
-def test_a_child_for_which_no_thread_can_be_started_is_tried_again_and_leaves_no_process(
+def test_child_start_is_retried_after_thread_start_failure(
     stage: Stage,
 ) -> None:
-    worker = start_processes(stage, faults="no-thread-for-children", wait=False)
+    worker = start_process_worker(stage, faults="no-thread-for-children", wait=False)
     stage.wait_note("refused a thread", count=2)
-    assert children(worker) == []
+    assert get_pool_children(worker) == []
     stage.open("threads")
     stage.wait_state(stage.enqueue("noop"), "done")
     assert worker.returncode is None
 
 
 @pytest.mark.slow
-def test_a_child_that_breaks_outside_a_job_says_why_and_another_takes_its_place(stage: Stage) -> None:
-    worker = start_processes(stage)
+def test_child_crash_outside_job_is_logged_and_child_is_replaced(stage: Stage) -> None:
+    worker = start_process_worker(stage)
     job = stage.enqueue("break_message_handler", max_attempts=2)
     stage.wait_state(job, "done", seconds=30)
     assert stage.failures(job) == [(1, "crashed", CRASHED)]
     assert "A child process of the worker crashed." in worker.output
-    assert len(children(worker)) == 2
+    assert len(get_pool_children(worker)) == 2
     worker.send(signal.SIGTERM)
     assert worker.wait() == 0
 
 
 @pytest.mark.slow
-def test_children_killed_for_their_jobs_timeouts_are_replaced_at_once(stage: Stage) -> None:
+def test_children_killed_for_timeouts_are_replaced_without_backoff(stage: Stage) -> None:
     """Only a child that dies young by itself makes the pool wait."""
-    start_processes(stage, "--concurrency", "1", settings={"tasks": {"TIMEOUT": 0.3}})
+    start_process_worker(stage, "--concurrency", "1", settings={"tasks": {"TIMEOUT": 0.3}})
     jobs = [stage.enqueue("nap", 30.0, max_attempts=1) for _ in range(8)]
     for job in jobs:
         stage.wait_state(job, "failed", seconds=15)

@@ -11,13 +11,13 @@ import pytest
 from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.worker.pools.coroutines import AsyncJobRunner
 from tests.support.stage import Stage
-from tests.worker.held import claimed_from, hold
-from tests.worker.tools import effects_of, enqueue
+from tests.worker.held import make_lease_for_queue, make_claimed_job
+from tests.worker.tools import get_effects, enqueue
 
-pytestmark = pytest.mark.usefixtures("effects")
+pytestmark = pytest.mark.usefixtures("effects_table")
 
 
-def test_thirty_coroutines_run_at_once_on_one_event_loop(stage: Stage) -> None:
+def test_coroutines_run_concurrently_on_one_event_loop(stage: Stage) -> None:
     jobs = [enqueue(stage, "anap", 0.3) for _ in range(30)]
     worker = stage.worker("--concurrency", "30", "--lease", "60", wait=False)
     stage.wait_all_done(30)
@@ -30,7 +30,7 @@ def test_thirty_coroutines_run_at_once_on_one_event_loop(stage: Stage) -> None:
     assert worker.wait() == 0
 
 
-def test_no_more_coroutines_than_slots_run_at_once(stage: Stage) -> None:
+def test_coroutine_concurrency_is_limited_to_slot_count(stage: Stage) -> None:
     for _ in range(4):
         enqueue(stage, "anap", 0.4)
     stage.worker("--concurrency", "2", "--lease", "60", wait=False)
@@ -55,7 +55,7 @@ def test_blocking_code_in_a_coroutine_loses_no_lease(stage: Stage) -> None:
     assert worker.wait() == 0
 
 
-def test_two_async_jobs_inside_their_fences_at_once_do_not_share_a_transaction(stage: Stage) -> None:
+def test_concurrent_async_fences_use_separate_transactions(stage: Stage) -> None:
     stage.worker("--concurrency", "2", "--lease", "60")
     good = enqueue(stage, "meet_inside_a_fence", "good", "go", False)
     bad = enqueue(stage, "meet_inside_a_fence", "bad", "go", True, max_attempts=1)
@@ -65,34 +65,34 @@ def test_two_async_jobs_inside_their_fences_at_once_do_not_share_a_transaction(s
     stage.open("go")
     stage.wait_state(good, "done")
     stage.wait_state(bad, "failed")
-    assert (effects_of(stage, good), effects_of(stage, bad)) == (["good"], [])
+    assert (get_effects(stage, good), get_effects(stage, bad)) == (["good"], [])
     assert stage.count("django_pgqueue_rejection") == 0
 
 
-def test_a_task_that_leaves_the_event_loop_does_not_end_it(caplog) -> None:
+def test_system_exit_in_asyncio_task_does_not_stop_event_loop(caplog) -> None:
     """SystemExit in an asyncio task that a job created ends `run_forever`. Report 39."""
 
-    async def leave() -> None:
+    async def raise_system_exit() -> None:
         raise SystemExit(3)
 
-    class Leaving:
-        async def arun(self, holding: ClaimedJob) -> None:
-            if holding.run.timeout:
-                left = asyncio.get_running_loop().create_task(leave())
+    class ExitingExecutor:
+        async def arun(self, claimed_job: ClaimedJob) -> None:
+            if claimed_job.run.timeout:
+                left = asyncio.get_running_loop().create_task(raise_system_exit())
                 await asyncio.sleep(0.05)
                 assert isinstance(
                     left.exception(), SystemExit
                 )  # else asyncio logs it whenever it is collected
 
-    over: queue.SimpleQueue[ClaimedJob] = queue.SimpleQueue()
-    coroutines = AsyncJobRunner(Leaving(), on_finished=lambda holding, ending: over.put(holding))
+    finished: queue.SimpleQueue[ClaimedJob] = queue.SimpleQueue()
+    coroutines = AsyncJobRunner(ExitingExecutor(), on_finished=lambda claimed_job, outcome: finished.put(claimed_job))
     try:
         for leaves in (True, False):
-            holding = hold(claimed_from("q"))
-            holding.run.timeout = 1.0 if leaves else None
-            coroutines.add(holding)
-            coroutines.start(holding)
-            assert over.get(timeout=10) is holding
+            claimed_job = make_claimed_job(make_lease_for_queue("q"))
+            claimed_job.run.timeout = 1.0 if leaves else None
+            coroutines.add(claimed_job)
+            coroutines.start(claimed_job)
+            assert finished.get(timeout=10) is claimed_job
     finally:
         coroutines.stop(timeout=10)
     assert not [thread for thread in threading.enumerate() if thread.name == "pgqueue-coroutines"]

@@ -32,7 +32,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 SECONDS = 60.0
 reached = threading.Event()
 gate = threading.Event()
-left: list[asyncio.Future[None]] = []  # asyncio itself keeps none alive
+background_futures: list[asyncio.Future[None]] = []  # asyncio itself keeps none alive
 
 
 def write(number: str) -> None:
@@ -79,86 +79,86 @@ async def complete_and_stay(context: JobContext) -> None:
 
 @task(takes_context=True)
 async def leave_a_call_behind(context: JobContext) -> None:
-    left.append(asyncio.ensure_future(sync_to_async(write_and_wait)("kept")))
+    background_futures.append(asyncio.ensure_future(sync_to_async(write_and_wait)("kept")))
     while not reached.is_set():
         await asyncio.sleep(0.01)
 
 
 @pytest.fixture
-def over() -> Iterator[tuple[AsyncJobRunner, queue.SimpleQueue[AttemptOutcome | None]]]:
+def runner_and_outcomes() -> Iterator[tuple[AsyncJobRunner, queue.SimpleQueue[AttemptOutcome | None]]]:
     """Give the coroutines of a worker, and what has ended there."""
     reached.clear()
     gate.clear()
     ended: queue.SimpleQueue[AttemptOutcome | None] = queue.SimpleQueue()
-    execution = JobExecutor(read_options("default", {}), on_options=lambda holding: None)
-    here = AsyncJobRunner(execution, on_finished=lambda holding, ending: ended.put(ending))
-    yield here, ended
+    executor = JobExecutor(read_options("default", {}), on_options=lambda claimed_job: None)
+    runner = AsyncJobRunner(executor, on_finished=lambda claimed_job, outcome: ended.put(outcome))
+    yield runner, ended
     gate.set()
-    here.stop(timeout=10)
-    left.clear()
+    runner.stop(timeout=10)
+    background_futures.clear()
 
 
-def begin(here: AsyncJobRunner, name: str) -> ClaimedJob:
+def start_job(runner: AsyncJobRunner, name: str) -> ClaimedJob:
     new_job(task=f"{__name__}.{name}")
-    holding = holding_of(claim_one())
-    here.add(holding)
-    here.start(holding)
+    claimed_job = holding_of(claim_one())
+    runner.add(claimed_job)
+    runner.start(claimed_job)
     assert reached.wait(SECONDS)
-    return holding
+    return claimed_job
 
 
-def cancelled(over: Any, name: str) -> tuple[AttemptOutcome | None, Job]:
+def start_and_cancel(runner_and_outcomes: Any, name: str) -> tuple[AttemptOutcome | None, Job]:
     """Cancel a job once it has come to its wait; return how it ends, and its row after that."""
-    here, ended = over
-    holding = begin(here, name)
-    holding.lease_state.cancel_requested = True
-    assert here.cancel(holding, forced=False) == CancelStatus.COROUTINE_CANCELLED
+    runner, ended = runner_and_outcomes
+    claimed_job = start_job(runner, name)
+    claimed_job.lease_state.cancel_requested = True
+    assert runner.cancel(claimed_job, forced=False) == CancelStatus.COROUTINE_CANCELLED
     gate.set()
-    ending = ended.get(timeout=SECONDS)
+    outcome = ended.get(timeout=SECONDS)
     with transaction.atomic():  # nobody holds the row any more
-        Job.objects.select_for_update(nowait=True).get(pk=holding.lease.job_id)
+        Job.objects.select_for_update(nowait=True).get(pk=claimed_job.lease.job_id)
     finish.resolve_write_results(
-        [ending], finish.save_outcomes([ending], using="default"), using="default", from_worker=True
+        [outcome], finish.save_outcomes([outcome], using="default"), using="default", from_worker=True
     )
-    return ending, row(holding.lease.job_id)
+    return outcome, row(claimed_job.lease.job_id)
 
 
 @pytest.mark.parametrize("name", ["stay_in_a_fence", "stay_in_a_thread"])
-def test_a_block_of_its_own_is_rolled_back_and_lets_go_of_the_row(over: Any, name: str) -> None:
-    _, job = cancelled(over, name)
+def test_cancellation_rolls_back_fence_and_unlocks_row(runner_and_outcomes: Any, name: str) -> None:
+    _, job = start_and_cancel(runner_and_outcomes, name)
     assert job.state == "cancelled"
     assert [failure.kind for failure in job.failures.all()] == ["cancelled"]
     assert not Order.objects.exists()
 
 
-def test_one_that_catches_it_and_returns_is_done(over: Any) -> None:
-    _, job = cancelled(over, "tidy_up_and_return")
+def test_job_that_catches_cancellation_and_returns_is_done(runner_and_outcomes: Any) -> None:
+    _, job = start_and_cancel(runner_and_outcomes, "tidy_up_and_return")
     assert (job.state, job.result, job.failures.count()) == ("done", "all the same", 0)
 
 
-def test_one_that_has_completed_itself_stays_done(over: Any) -> None:
-    _, job = cancelled(over, "complete_and_stay")
+def test_completed_job_stays_done_after_cancellation(runner_and_outcomes: Any) -> None:
+    _, job = start_and_cancel(runner_and_outcomes, "complete_and_stay")
     assert (job.state, job.result, job.failures.count()) == ("done", "by itself", 0)
     assert Order.objects.count() == 1
 
 
-def test_what_is_done_after_a_job_is_not_cancelled(over: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancellation_does_not_interrupt_cleanup(runner_and_outcomes: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """It closes the connections of its synchronous parts, which may keep it waiting."""
-    through: list[AttemptOutcome] = []
-    leave = coroutines._clean_up_sync_thread
+    cleaned_up: list[AttemptOutcome] = []
+    clean_up = coroutines._clean_up_sync_thread
     monkeypatch.setattr(
-        coroutines, "_clean_up_sync_thread", lambda ending: (leave(ending), through.append(ending))
+        coroutines, "_clean_up_sync_thread", lambda outcome: (clean_up(outcome), cleaned_up.append(outcome))
     )
-    here, ended = over
-    holding = begin(here, "leave_a_call_behind")
-    attempt = here.attempts[holding]
+    runner, ended = runner_and_outcomes
+    claimed_job = start_job(runner, "leave_a_call_behind")
+    attempt = runner.attempts[claimed_job]
     until(lambda: attempt.is_cleaning_up, "its own code is through")
-    holding.lease_state.cancel_requested = True
-    here.cancel(holding, forced=False)
+    claimed_job.lease_state.cancel_requested = True
+    runner.cancel(claimed_job, forced=False)
     for _ in range(10):  # rounds of the event loop, in which that has come to whatever it comes to
         passed = threading.Event()
         attempt.loop.call_soon(passed.set)
         passed.wait(1)
     gate.set()
-    ending = ended.get(timeout=SECONDS)
-    assert (ending.state, through) == ("done", [ending])
+    outcome = ended.get(timeout=SECONDS)
+    assert (outcome.state, cleaned_up) == ("done", [outcome])

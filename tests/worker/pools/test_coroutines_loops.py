@@ -19,38 +19,38 @@ from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.worker.pools import base, coroutines
 from django_pgqueue.worker.pools.coroutines import AsyncJobRunner
 from testproject.lab.waiting import until
-from tests.worker.held import claimed_from, hold
+from tests.worker.held import make_lease_for_queue, make_claimed_job
 
 Body = Callable[[], Awaitable[object]]
 
 
-class Place:
+class RunnerHarness:
     """Coroutines whose jobs are functions, and what became of them."""
 
     def __init__(self) -> None:
         self.bodies: dict[ClaimedJob, Body] = {}
-        self.begun: list[ClaimedJob] = []
-        self.over: queue.SimpleQueue[tuple[ClaimedJob, AttemptOutcome | None]] = queue.SimpleQueue()
+        self.started: list[ClaimedJob] = []
+        self.finished: queue.SimpleQueue[tuple[ClaimedJob, AttemptOutcome | None]] = queue.SimpleQueue()
         self.coroutines = AsyncJobRunner(
-            self, on_finished=lambda holding, ending: self.over.put((holding, ending))
+            self, on_finished=lambda claimed_job, outcome: self.finished.put((claimed_job, outcome))
         )
 
     def start(self, body: Body) -> ClaimedJob:
-        holding = hold(claimed_from("q"))
-        self.bodies[holding] = body
-        self.coroutines.add(holding)
-        self.coroutines.start(holding)
-        return holding
+        claimed_job = make_claimed_job(make_lease_for_queue("q"))
+        self.bodies[claimed_job] = body
+        self.coroutines.add(claimed_job)
+        self.coroutines.start(claimed_job)
+        return claimed_job
 
-    def ended(self) -> tuple[ClaimedJob, AttemptOutcome | None]:
+    def next_finished(self) -> tuple[ClaimedJob, AttemptOutcome | None]:
         """Return the next that ends."""
-        return self.over.get(timeout=60)
+        return self.finished.get(timeout=60)
 
-    async def arun(self, holding: ClaimedJob) -> None:
+    async def arun(self, claimed_job: ClaimedJob) -> None:
         """Do what the coroutines ask of the execution."""
-        self.begun.append(holding)
+        self.started.append(claimed_job)
         try:
-            await self.bodies[holding]()
+            await self.bodies[claimed_job]()
         except asyncio.CancelledError:
             return
 
@@ -64,10 +64,10 @@ def wait_for_loops(number: int) -> None:
 
 
 @pytest.fixture
-def place() -> Iterator[Place]:
-    place = Place()
-    yield place
-    place.coroutines.stop(timeout=10)
+def harness() -> Iterator[RunnerHarness]:
+    harness = RunnerHarness()
+    yield harness
+    harness.coroutines.stop(timeout=10)
     assert loop_threads() == []
 
 
@@ -79,12 +79,12 @@ def gate() -> Iterator[threading.Event]:
     gate.set()
 
 
-async def nothing() -> None:
+async def noop() -> None:
     pass
 
 
-def test_jobs_behind_one_that_blocks_its_loop_for_ever_run_once_it_is_given_up(
-    place: Place, gate: threading.Event
+def test_waiting_jobs_run_after_job_blocking_event_loop_is_abandoned(
+    harness: RunnerHarness, gate: threading.Event
 ) -> None:
     blocks = threading.Event()
 
@@ -92,20 +92,20 @@ def test_jobs_behind_one_that_blocks_its_loop_for_ever_run_once_it_is_given_up(
         blocks.set()
         gate.wait()
 
-    blocking = place.start(block)
+    blocking = harness.start(block)
     assert blocks.wait(60)
-    behind = [place.start(nothing) for _ in range(3)]
-    assert place.coroutines.abandon(blocking)
-    later = place.start(nothing)
-    assert {place.ended()[0] for _ in range(4)} == {*behind, later}
-    assert (len(place.coroutines), place.coroutines.abandoned_count) == (0, 1)
+    behind = [harness.start(noop) for _ in range(3)]
+    assert harness.coroutines.abandon(blocking)
+    later = harness.start(noop)
+    assert {harness.next_finished()[0] for _ in range(4)} == {*behind, later}
+    assert (len(harness.coroutines), harness.coroutines.abandoned_count) == (0, 1)
     gate.set()
     wait_for_loops(1)  # the deaf one hears again, and ends
-    assert place.begun == [blocking, *behind, later]
-    assert place.over.empty()
+    assert harness.started == [blocking, *behind, later]
+    assert harness.finished.empty()
 
 
-def test_a_loop_on_which_a_job_was_given_up_runs_its_others_to_their_end(place: Place) -> None:
+def test_event_loop_with_abandoned_job_finishes_its_other_jobs(harness: RunnerHarness) -> None:
     end = asyncio.Event()
     loops: queue.SimpleQueue[asyncio.AbstractEventLoop] = queue.SimpleQueue()
 
@@ -113,19 +113,19 @@ def test_a_loop_on_which_a_job_was_given_up_runs_its_others_to_their_end(place: 
         loops.put(asyncio.get_running_loop())
         await end.wait()
 
-    long, late = place.start(wait), place.start(wait)
+    long, late = harness.start(wait), harness.start(wait)
     loop = loops.get(timeout=60)
     assert loops.get(timeout=60) is loop
-    assert place.coroutines.abandon(late)
-    other = place.start(nothing)
-    assert place.ended()[0] is other
+    assert harness.coroutines.abandon(late)
+    other = harness.start(noop)
+    assert harness.next_finished()[0] is other
     assert len(loop_threads()) == 2
     loop.call_soon_threadsafe(end.set)
-    assert place.ended()[0] is long
+    assert harness.next_finished()[0] is long
     wait_for_loops(1)
 
 
-def test_many_timeouts_leave_no_loops(place: Place) -> None:
+def test_timeouts_do_not_leak_event_loops(harness: RunnerHarness) -> None:
     sleeps: queue.SimpleQueue[None] = queue.SimpleQueue()
 
     async def sleep() -> None:
@@ -133,15 +133,15 @@ def test_many_timeouts_leave_no_loops(place: Place) -> None:
         await asyncio.sleep(3600)
 
     for _ in range(20):
-        holding = place.start(sleep)
+        claimed_job = harness.start(sleep)
         sleeps.get(timeout=60)
-        assert place.coroutines.abandon(holding)
+        assert harness.coroutines.abandon(claimed_job)
     wait_for_loops(0)
-    assert place.coroutines.abandoned_count == 0
+    assert harness.coroutines.abandoned_count == 0
 
 
-def test_jobs_that_hang_in_threads_of_their_loop_take_none_from_others(
-    place: Place, gate: threading.Event
+def test_abandoned_jobs_do_not_exhaust_executor_threads(
+    harness: RunnerHarness, gate: threading.Event
 ) -> None:
     """The threads of an event loop's executor are few."""
     hangs: queue.SimpleQueue[None] = queue.SimpleQueue()
@@ -150,17 +150,17 @@ def test_jobs_that_hang_in_threads_of_their_loop_take_none_from_others(
         hangs.put(None)
         gate.wait()
 
-    stuck = [place.start(lambda: asyncio.to_thread(hang)) for _ in range(min(32, (os.cpu_count() or 1) + 4))]
+    stuck = [harness.start(lambda: asyncio.to_thread(hang)) for _ in range(min(32, (os.cpu_count() or 1) + 4))]
     for _ in stuck:
         hangs.get(timeout=60)
-    for holding in stuck:
-        assert place.coroutines.abandon(holding)
-    after = place.start(lambda: asyncio.to_thread(threading.get_ident))
-    assert place.ended()[0] is after
+    for claimed_job in stuck:
+        assert harness.coroutines.abandon(claimed_job)
+    after = harness.start(lambda: asyncio.to_thread(threading.get_ident))
+    assert harness.next_finished()[0] is after
 
 
-def test_a_job_that_its_loop_has_taken_but_never_comes_to_runs_on_the_next(
-    place: Place, gate: threading.Event
+def test_unstarted_job_on_blocked_event_loop_moves_to_new_loop(
+    harness: RunnerHarness, gate: threading.Event
 ) -> None:
     """Both were taken before the first step of either."""
     holds, blocks = threading.Event(), threading.Event()
@@ -173,18 +173,18 @@ def test_a_job_that_its_loop_has_taken_but_never_comes_to_runs_on_the_next(
         blocks.set()
         gate.wait()
 
-    first = place.start(hold_up)
+    first = harness.start(hold_up)
     assert holds.wait(60)
-    blocking, behind = place.start(block), place.start(nothing)
-    assert place.ended()[0] is first
+    blocking, behind = harness.start(block), harness.start(noop)
+    assert harness.next_finished()[0] is first
     assert blocks.wait(60)
-    assert place.coroutines.abandon(blocking)
-    assert place.ended()[0] is behind
+    assert harness.coroutines.abandon(blocking)
+    assert harness.next_finished()[0] is behind
 
 
 @pytest.mark.parametrize("how", ["on the loop", "in a thread", "in a synchronous part"])
-def test_what_a_job_that_never_comes_back_holds_is_counted_until_it_does(
-    place: Place, gate: threading.Event, monkeypatch: pytest.MonkeyPatch, how: str
+def test_abandoned_job_counts_as_stuck_until_it_returns(
+    harness: RunnerHarness, gate: threading.Event, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     monkeypatch.setattr(base, "STUCK_AFTER_SECONDS", 0.1)
     monkeypatch.setattr(coroutines, "STUCK_AFTER_SECONDS", 0.1)
@@ -202,31 +202,31 @@ def test_what_a_job_that_never_comes_back_holds_is_counted_until_it_does(
         "in a thread": lambda: asyncio.to_thread(hang),
         "in a synchronous part": sync_to_async(hang),
     }
-    stuck = place.start(bodies[how])
+    stuck = harness.start(bodies[how])
     assert hangs.wait(60)
-    assert place.coroutines.clean_up_stuck_jobs() == []
-    assert place.coroutines.abandon(stuck)
+    assert harness.coroutines.clean_up_stuck_jobs() == []
+    assert harness.coroutines.abandon(stuck)
     until(
-        lambda: place.coroutines.clean_up_stuck_jobs() == [stuck.lease.task],
+        lambda: harness.coroutines.clean_up_stuck_jobs() == [stuck.lease.task],
         "it is counted",
         within=timedelta(seconds=60),
     )
     gate.set()
     until(
-        lambda: place.coroutines.clean_up_stuck_jobs() == [], "it has come back", within=timedelta(seconds=60)
+        lambda: harness.coroutines.clean_up_stuck_jobs() == [], "it has come back", within=timedelta(seconds=60)
     )
 
 
-def test_a_job_that_stops_its_loop_stops_no_other_job(place: Place) -> None:
+def test_a_job_that_stops_its_loop_stops_no_other_job(harness: RunnerHarness) -> None:
     async def stop() -> None:
         asyncio.get_running_loop().stop()
 
-    for body in (stop, nothing):
-        holding = place.start(body)
-        assert place.ended()[0] is holding
+    for body in (stop, noop):
+        claimed_job = harness.start(body)
+        assert harness.next_finished()[0] is claimed_job
 
 
-def test_what_a_loop_does_next_knows_nothing_of_the_job_that_has_ended() -> None:
+def test_event_loop_callback_does_not_inherit_job_context_vars() -> None:
     """Nor keeps it: while there is work, one begins the next."""
     own: ContextVar[str] = ContextVar("of a job")
     seen: queue.SimpleQueue[str | None] = queue.SimpleQueue()
@@ -242,8 +242,8 @@ def test_what_a_loop_does_next_knows_nothing_of_the_job_that_has_ended() -> None
     loop.join(60)
 
 
-def test_a_job_that_is_cancelled_before_its_first_step_is_given_back(
-    place: Place, monkeypatch: pytest.MonkeyPatch
+def test_job_cancelled_before_its_coroutine_starts_is_released(
+    harness: RunnerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """By another one, which cancels all tasks of the loop. Later Pythons than 3.11 are given that moment here."""
     monkeypatch.setattr(coroutines, "_EAGER_START", {})
@@ -255,36 +255,36 @@ def test_a_job_that_is_cancelled_before_its_first_step_is_given_back(
         for task in asyncio.all_tasks() - {asyncio.current_task()}:
             task.cancel()
 
-    canceller = place.start(cancel_others)
-    until(lambda: place.begun == [canceller], "it has begun", within=timedelta(seconds=60))
-    other = place.start(nothing)
+    canceller = harness.start(cancel_others)
+    until(lambda: harness.started == [canceller], "it has begun", within=timedelta(seconds=60))
+    other = harness.start(noop)
     go.set()
-    endings = dict(place.ended() for _ in range(2))
-    assert place.begun == [canceller]
-    assert endings == {canceller: None, other: AttemptOutcome.released(other.lease)}
-    assert len(place.coroutines) == 0
+    outcomes = dict(harness.next_finished() for _ in range(2))
+    assert harness.started == [canceller]
+    assert outcomes == {canceller: None, other: AttemptOutcome.released(other.lease)}
+    assert len(harness.coroutines) == 0
 
 
-def test_without_a_thread_for_a_loop_a_job_is_put_off_and_the_next_one_tries_again(
-    place: Place, monkeypatch: pytest.MonkeyPatch
+def test_job_is_postponed_if_event_loop_thread_cannot_start(
+    harness: RunnerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(thread: threading.Thread) -> None:
+    def fail_to_start(thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
     with monkeypatch.context() as system:
-        system.setattr(threading.Thread, "start", refuse)
-        refused = place.start(nothing)
-    holding, ending = place.ended()
-    assert holding is refused
-    assert ending is not None
-    assert (ending.state, ending.delay, ending.refunds_attempt) == (
+        system.setattr(threading.Thread, "start", fail_to_start)
+        refused = harness.start(noop)
+    claimed_job, outcome = harness.next_finished()
+    assert claimed_job is refused
+    assert outcome is not None
+    assert (outcome.state, outcome.delay, outcome.refunds_attempt) == (
         State.SCHEDULED,
         timedelta(seconds=1),
         True,
     )
-    assert len(place.coroutines) == 0
-    after = place.start(nothing)
-    assert place.ended()[0] is after
+    assert len(harness.coroutines) == 0
+    after = harness.start(noop)
+    assert harness.next_finished()[0] is after
 
 
 @pytest.mark.parametrize(
@@ -292,7 +292,7 @@ def test_without_a_thread_for_a_loop_a_job_is_put_off_and_the_next_one_tries_aga
     [(True, True, 1), (True, False, 0), (False, True, 1), (False, False, 1)],
 )
 def test_cleanup_is_skipped_only_if_asgiref_shows_that_the_job_has_no_thread(
-    place: Place, monkeypatch: pytest.MonkeyPatch, has_executor_map: bool, runs_sync_code: bool, cleanups: int
+    harness: RunnerHarness, monkeypatch: pytest.MonkeyPatch, has_executor_map: bool, runs_sync_code: bool, cleanups: int
 ) -> None:
     if not has_executor_map:
         # asgiref itself needs the attribute, so hide it only from the pool.
@@ -306,15 +306,15 @@ def test_cleanup_is_skipped_only_if_asgiref_shows_that_the_job_has_no_thread(
     async def run_sync_code() -> None:
         job_threads.append(await sync_to_async(threading.current_thread)())
 
-    holding = place.start(run_sync_code if runs_sync_code else nothing)
-    assert place.ended() == (holding, None)
+    claimed_job = harness.start(run_sync_code if runs_sync_code else noop)
+    assert harness.next_finished() == (claimed_job, None)
     assert len(cleanup_threads) == cleanups
     if runs_sync_code:
         assert cleanup_threads == job_threads
 
 
 def test_job_moves_to_a_new_loop_if_blocked_while_preparing_its_connections(
-    place: Place, monkeypatch: pytest.MonkeyPatch
+    harness: RunnerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     preparing, blocked, finish = threading.Event(), threading.Event(), threading.Event()
 
@@ -328,15 +328,15 @@ def test_job_moves_to_a_new_loop_if_blocked_while_preparing_its_connections(
         preparing.set()
         blocked.wait(60)
 
-    blocker = place.start(block_the_loop)
-    until(lambda: place.begun == [blocker], "the first job has started")
+    blocker = harness.start(block_the_loop)
+    until(lambda: harness.started == [blocker], "the first job has started")
     monkeypatch.setattr(coroutines, "enable_reuse", prepare)
     with coroutines.IDLE_CONNECTIONS.reusing(name="test"):
-        other = place.start(nothing)
+        other = harness.start(noop)
         assert blocked.wait(60)
-        assert place.coroutines.abandon(blocker)
-        assert place.ended() == (other, None)
+        assert harness.coroutines.abandon(blocker)
+        assert harness.next_finished() == (other, None)
     finish.set()
     wait_for_loops(1)
-    assert place.begun == [blocker, other]
-    assert place.over.empty()
+    assert harness.started == [blocker, other]
+    assert harness.finished.empty()

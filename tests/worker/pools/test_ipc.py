@@ -12,15 +12,15 @@ import psutil
 import pytest
 
 from tests.support.stage import Stage, Worker
-from tests.worker.tools import TASKS, children, effects_of, enqueue, is_running, start_processes
+from tests.worker.tools import TASKS, get_pool_children, get_effects, enqueue, is_running, start_process_worker
 
-pytestmark = pytest.mark.usefixtures("effects")
+pytestmark = pytest.mark.usefixtures("effects_table")
 
 CRASHED = "django_pgqueue.exceptions.JobCrashed"
 
 
 @contextmanager
-def frozen(*pids: int) -> Iterator[None]:
+def suspend_processes(*pids: int) -> Iterator[None]:
     """Freeze processes; what is left of them at last is killed."""
     processes = [psutil.Process(pid) for pid in pids]
     try:
@@ -33,7 +33,7 @@ def frozen(*pids: int) -> Iterator[None]:
                 process.kill()
 
 
-def reach_ahead(stage: Stage) -> None:
+def warm_up_prefetch(stage: Stage) -> None:
     """Let short jobs teach the worker to claim many at once, and to hand a child several."""
     stage.enqueue_many("noop", 300)
     stage.wait_all_done(300)
@@ -58,30 +58,30 @@ def wait_renewed_twice(stage: Stage, job: int) -> None:
         stage.wait(lambda before=before: stage.job(job)["lease_until"] > before, f"job {job} is renewed")
 
 
-def stop_and_leave_nothing(stage: Stage, worker: Worker) -> float:
+def stop_and_assert_no_children(stage: Stage, worker: Worker) -> float:
     """Stop the worker; return how many seconds it took."""
-    family = psutil.Process(worker.pid).children(recursive=True)
-    since = time.monotonic()
+    descendants = psutil.Process(worker.pid).children(recursive=True)
+    start_time = time.monotonic()
     worker.stop()
     assert worker.wait(30) == 0, worker.output
-    took = time.monotonic() - since
-    assert psutil.wait_procs(family, timeout=5)[1] == []
-    return took
+    elapsed = time.monotonic() - start_time
+    assert psutil.wait_procs(descendants, timeout=5)[1] == []
+    return elapsed
 
 
 def seconds_to_stop(worker: Worker) -> float:
     """Return how long a graceful stop takes on this machine, as busy as it is."""
-    since = time.monotonic()
+    start_time = time.monotonic()
     worker.stop()
     assert worker.wait(60) == 0, worker.output
-    return time.monotonic() - since
+    return time.monotonic() - start_time
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("leftovers")
-def test_a_child_that_dies_is_missed_although_a_process_of_its_job_still_has_its_pipe(stage: Stage) -> None:
+@pytest.mark.usefixtures("kill_forked_processes")
+def test_child_death_is_detected_while_forked_process_holds_its_pipe(stage: Stage) -> None:
     """The pipe does not end, so only the process itself can tell; nor may the stop wait for the one that is left."""
-    worker = start_processes(stage, "--lease", "60")
+    worker = start_process_worker(stage, "--lease", "60")
     dead = enqueue(stage, "leave_a_process", "over", True, max_attempts=1)
     stage.wait_state(dead, "failed")
     assert stage.failures(dead) == [(1, "crashed", CRASHED)]
@@ -90,7 +90,7 @@ def test_a_child_that_dies_is_missed_although_a_process_of_its_job_still_has_its
     left = [stage.wait_note("started", job)["left"] for job in (dead, alive)]
     stage.wait_state(enqueue(stage, "add", 1, 2), "done")
 
-    idle = seconds_to_stop(start_processes(stage, "--queue-name", "none"))
+    idle = seconds_to_stop(start_process_worker(stage, "--queue-name", "none"))
     assert seconds_to_stop(worker) < idle + 4  # where it waits for them, it takes five more
     assert [is_running(pid) for pid in left] == [True, True]
     stage.open("over")
@@ -98,18 +98,18 @@ def test_a_child_that_dies_is_missed_although_a_process_of_its_job_still_has_its
 
 
 @pytest.mark.slow
-def test_a_frozen_child_keeps_the_job_that_it_is_in_and_no_other_and_goes_with_its_worker(
+def test_suspended_child_keeps_only_its_running_job_and_exits_with_worker(
     stage: Stage,
 ) -> None:
     """One is frozen in its job; another idle, and is then given a job larger than its pipe, which a third one runs."""
-    worker = start_processes(stage, "--concurrency", "3", "--shutdown-timeout", "1")
+    worker = start_process_worker(stage, "--concurrency", "3", "--shutdown-timeout", "1")
     held = enqueue(stage, "hold", "never")
     others = [enqueue(stage, "hold", "go") for _ in range(2)]
     busy, idle, _ = (stage.wait_note("started", job)["pid"] for job in (held, *others))
     stage.open("go")
     for job in others:
         stage.wait_state(job, "done")
-    with frozen(busy, idle):
+    with suspend_processes(busy, idle):
         large = enqueue_together(stage, *[("length", "x" * 900_000)] * 2)
         for number in range(5):
             stage.wait_state(enqueue(stage, "add", number, number), "done")
@@ -119,16 +119,16 @@ def test_a_frozen_child_keeps_the_job_that_it_is_in_and_no_other_and_goes_with_i
         wait_renewed_twice(stage, held)
         assert stage.brief(held) == ("running", 1, 1)
 
-        took = stop_and_leave_nothing(stage, worker)
-        assert 0.9 < took < 1 + 5
+        elapsed = stop_and_assert_no_children(stage, worker)
+        assert 0.9 < elapsed < 1 + 5
         assert stage.brief(held) == ("ready", 1, 0)
         assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
 
 
 @pytest.mark.slow
-def test_jobs_behind_a_long_one_are_taken_back_from_its_child_and_run_by_another(stage: Stage) -> None:
-    worker = start_processes(stage, "--lease", "60")
-    reach_ahead(stage)
+def test_jobs_waiting_behind_long_job_move_to_another_child(stage: Stage) -> None:
+    worker = start_process_worker(stage, "--lease", "60")
+    warm_up_prefetch(stage)
     long, *short = enqueue_together(stage, ("hold", "end"), *[("add", 1, 2)] * 30)
     for job in short:
         stage.wait_state(job, "done")
@@ -141,14 +141,14 @@ def test_jobs_behind_a_long_one_are_taken_back_from_its_child_and_run_by_another
     stage.open("end")
     assert stage.wait_state(long, "done")["attempts"] == 1
     assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
-    stop_and_leave_nothing(stage, worker)
+    stop_and_assert_no_children(stage, worker)
 
 
 @pytest.mark.slow
-def test_a_child_that_dies_costs_the_jobs_that_it_had_not_begun_no_attempt(stage: Stage) -> None:
+def test_child_crash_does_not_use_attempts_of_unstarted_jobs(stage: Stage) -> None:
     """There is one child, and it dies at once: before what stands behind its job is asked back."""
-    worker = start_processes(stage, "--lease", "60", "--concurrency", "1")
-    reach_ahead(stage)
+    worker = start_process_worker(stage, "--lease", "60", "--concurrency", "1")
+    warm_up_prefetch(stage)
     stage.open("kill")
     job, *behind = enqueue_together(stage, ("die_first", "kill"), *[("add", 1, 2)] * 15)
     for each in (job, *behind):
@@ -159,27 +159,27 @@ def test_a_child_that_dies_costs_the_jobs_that_it_had_not_begun_no_attempt(stage
     assert {len(stage.failures(each)) for each in behind} == {0}
     assert len(stage.notes("started", job)) == 2
     assert stage.count("django_pgqueue_rejection") == 0
-    stop_and_leave_nothing(stage, worker)
+    stop_and_assert_no_children(stage, worker)
 
 
 @pytest.mark.slow
 def test_a_job_that_completed_itself_stays_done_when_its_child_dies_right_after(stage: Stage) -> None:
-    worker = start_processes(stage, "--lease", "60", "--concurrency", "1")
+    worker = start_process_worker(stage, "--lease", "60", "--concurrency", "1")
     job = enqueue(stage, "complete_and_die")
     stage.wait_state(job, "done")
     worker.wait_for(lambda: "ended with exit code -9" in worker.output, what="the parent has noticed")
     stage.wait_state(enqueue(stage, "add", 1, 2), "done")
-    stop_and_leave_nothing(stage, worker)  # so that it has written whatever it would write
+    stop_and_assert_no_children(stage, worker)  # so that it has written whatever it would write
     assert stage.brief(job) == ("done", 1, 1)
     assert stage.job(job)["result"] == "by itself"
-    assert effects_of(stage, job) == ["generation 1"]
+    assert get_effects(stage, job) == ["generation 1"]
     assert len(stage.notes("started", job)) == 1
     assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
 
 
 @pytest.mark.slow
-def test_a_system_that_refuses_new_processes_is_asked_again_after_pauses(stage: Stage) -> None:
-    worker = start_processes(stage, "--lease", "60", faults="no-children")
+def test_failed_process_spawn_is_retried_with_backoff(stage: Stage) -> None:
+    worker = start_process_worker(stage, "--lease", "60", faults="no-children")
     job = enqueue(stage, "add", 1, 2)
     stage.wait_note("refused", count=2)
     moments = [note["at"] for note in stage.notes("refused")]
@@ -189,17 +189,17 @@ def test_a_system_that_refuses_new_processes_is_asked_again_after_pauses(stage: 
     stage.open("children")
     stage.wait_state(job, "done")
     assert stage.brief(job) == ("done", 1, 1)
-    stage.wait(lambda: len(children(worker)) == 2, "every child is there")
-    stop_and_leave_nothing(stage, worker)
+    stage.wait(lambda: len(get_pool_children(worker)) == 2, "every child is there")
+    stop_and_assert_no_children(stage, worker)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bad", [("hold_the_interpreter", 60), ("stop_oneself",)], ids=lambda bad: bad[0])
-def test_what_stands_behind_a_job_that_lets_its_process_hear_nothing_is_run_by_another(
+def test_jobs_waiting_in_unresponsive_child_move_to_another_child(
     stage: Stage, bad: tuple[object, ...]
 ) -> None:
-    start_processes(stage, "--lease", "60")
-    reach_ahead(stage)
+    start_process_worker(stage, "--lease", "60")
+    warm_up_prefetch(stage)
     stuck, *behind = enqueue_together(stage, bad, *[("add", 1, 2)] * 30)
     stage.wait_note("started", stuck)
     for job in behind:
@@ -210,9 +210,9 @@ def test_what_stands_behind_a_job_that_lets_its_process_hear_nothing_is_run_by_a
 
 
 @pytest.mark.slow
-def test_jobs_run_although_receivers_of_signals_hold_up_their_children(stage: Stage) -> None:
+def test_slow_signal_receivers_do_not_cause_job_timeouts(stage: Stage) -> None:
     """A child that tells of an end looks idle; its time limits count from the jobs' own start."""
-    start_processes(stage, "--lease", "60", faults="finished-late", settings={"tasks": {"TIMEOUT": 2}})
+    start_process_worker(stage, "--lease", "60", faults="finished-late", settings={"tasks": {"TIMEOUT": 2}})
     jobs = [enqueue(stage, "add", 1, number) for number in range(6)]
     for job in jobs:
         stage.wait_state(job, "done", seconds=60)
@@ -221,34 +221,34 @@ def test_jobs_run_although_receivers_of_signals_hold_up_their_children(stage: St
 
 
 @pytest.mark.slow
-def test_jobs_that_end_their_processes_do_not_hold_up_the_next_ones(stage: Stage) -> None:
+def test_jobs_that_crash_children_do_not_trigger_respawn_backoff(stage: Stage) -> None:
     """Only a child that dies without a job says that the next one may do so too."""
-    start_processes(stage, "--lease", "60")
+    start_process_worker(stage, "--lease", "60")
     stage.open("kill")
-    deadly = [enqueue(stage, "die_first", "kill", max_attempts=1) for _ in range(10)]
+    crashing = [enqueue(stage, "die_first", "kill", max_attempts=1) for _ in range(10)]
     last = enqueue(stage, "add", 1, 2)
     stage.wait_state(last, "done", seconds=60)
-    assert {stage.wait_state(job, "failed")["attempts"] for job in deadly} == {1}
+    assert {stage.wait_state(job, "failed")["attempts"] for job in crashing} == {1}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "fault", "said"),
+    ("name", "fault", "message"),
     [
         ("RESPONSE_TIMEOUT_SECONDS", "", "has not responded for 1 s"),
         ("STARTUP_TIMEOUT_SECONDS", "no-birth", "has not responded for 1 s"),
         ("NO_CHILD_TIMEOUT_SECONDS", "no-children", "no child process has started for 1 s"),
     ],
 )
-def test_a_child_or_a_pool_that_never_works_is_ended(stage: Stage, name: str, fault: str, said: str) -> None:
+def test_unresponsive_child_or_empty_pool_times_out(stage: Stage, name: str, fault: str, message: str) -> None:
     """With patience of a second: one that is stopped while it is idle, one that cannot start, and none at all."""
-    worker = start_processes(stage, "--lease", "60", faults=f"{fault},hasty-{name}", wait=False)
+    worker = start_process_worker(stage, "--lease", "60", faults=f"{fault},hasty-{name}", wait=False)
     if name == "RESPONSE_TIMEOUT_SECONDS":
         for job in [enqueue(stage, "hold", "both") for _ in range(2)]:
             stage.wait_note("started", job)  # so both have started
         stage.open("both")
         stage.wait_all_done(2)
-        stopped = children(worker)
+        stopped = get_pool_children(worker)
         for child in stopped:
             child.suspend()
         jobs = [enqueue(stage, "add", 1, 2) for _ in range(4)]
@@ -256,6 +256,6 @@ def test_a_child_or_a_pool_that_never_works_is_ended(stage: Stage, name: str, fa
             stage.wait_state(job, "done")
             assert stage.brief(job)[2] == 1
         stage.wait(lambda: not any(is_running(child.pid) for child in stopped), "they are killed")
-    worker.wait_for_output(said)
+    worker.wait_for_output(message)
     if name == "NO_CHILD_TIMEOUT_SECONDS":
         assert worker.wait(60) == 1

@@ -13,11 +13,11 @@ import psutil
 import pytest
 
 from tests.support.stage import Stage, is_alive
-from tests.worker.tools import children, enqueue, is_running, start_processes
+from tests.worker.tools import get_pool_children, enqueue, is_running, start_process_worker
 
-pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("effects")]
+pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("effects_table")]
 
-DEATHS = {
+CRASH_EXIT_CODES = {
     "exit": "exit code 7",
     "kill": "exit code -9",
     "segfault": "exit code -11",
@@ -26,18 +26,18 @@ DEATHS = {
 
 
 @pytest.mark.slow
-def test_a_child_that_dies_ends_only_its_own_attempt_at_once_and_is_replaced(stage: Stage) -> None:
+def test_crashed_child_fails_only_its_attempt_and_is_replaced(stage: Stage) -> None:
     """The lease would run out in a minute; the other child's job does not notice, however often that happens."""
-    worker = start_processes(stage, "--lease", "60")
+    worker = start_process_worker(stage, "--lease", "60")
     other = enqueue(stage, "hold", "end")
     stage.wait_note("started", other)
-    for how, code in DEATHS.items():
+    for how, code in CRASH_EXIT_CODES.items():
         job = enqueue(stage, "die_first", how)
         first = stage.wait_note("started", job)
-        since = time.monotonic()
+        start_time = time.monotonic()
         stage.open(how)
         row = stage.wait_state(job, "done")
-        assert time.monotonic() - since < 15
+        assert time.monotonic() - start_time < 15
         # Claimed ahead while the new child starts, it may be given back once: that costs a generation, no attempt.
         assert row["attempts"] == 2
         assert stage.failures(job) == [(1, "crashed", "django_pgqueue.exceptions.JobCrashed")]
@@ -59,11 +59,11 @@ def test_a_child_that_dies_ends_only_its_own_attempt_at_once_and_is_replaced(sta
 
 
 @pytest.mark.slow
-def test_a_child_that_is_killed_while_idle_costs_nothing_and_is_replaced(stage: Stage) -> None:
-    worker = start_processes(stage, "--lease", "60")
+def test_killed_idle_child_is_replaced_without_job_failures(stage: Stage) -> None:
+    worker = start_process_worker(stage, "--lease", "60")
     stage.wait_state(enqueue(stage, "add", 1, 2), "done")
-    stage.wait(lambda: len(children(worker)) == 2, "both children are there")
-    before = {child.pid for child in children(worker)}
+    stage.wait(lambda: len(get_pool_children(worker)) == 2, "both children are there")
+    before = {child.pid for child in get_pool_children(worker)}
     for pid in before:
         os.kill(pid, signal.SIGKILL)
     worker.wait_for(lambda: worker.output.count("A child process ended") == 2, what="the parent has noticed")
@@ -75,8 +75,8 @@ def test_a_child_that_is_killed_while_idle_costs_nothing_and_is_replaced(stage: 
 
 
 @pytest.mark.slow
-def test_a_job_that_takes_every_child_down_fails_after_its_last_attempt(stage: Stage) -> None:
-    start_processes(stage, "--lease", "60")
+def test_job_that_always_crashes_child_fails_after_last_attempt(stage: Stage) -> None:
+    start_process_worker(stage, "--lease", "60")
     job = stage.enqueue("kill_own_process", max_attempts=2)
     stage.sql("UPDATE django_pgqueue_job SET run_after = now()")
     stage.wait(
@@ -88,12 +88,12 @@ def test_a_job_that_takes_every_child_down_fails_after_its_last_attempt(stage: S
 
 
 @pytest.mark.slow
-def test_a_module_that_kills_whoever_imports_it_kills_only_children(stage: Stage, tmp_path: Path) -> None:
+def test_module_that_exits_on_import_kills_only_the_child(stage: Stage, tmp_path: Path) -> None:
     """The parent imports no task, not even to look up how a crashed one is to be tried again."""
     (tmp_path / "deadly_module.py").write_text("import os\nos._exit(11)\n")
     path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
     settings = {"tasks": {"TASK_MODULES": ["deadly_module"]}}
-    worker = start_processes(stage, "--lease", "60", env={"PYTHONPATH": path}, settings=settings)
+    worker = start_process_worker(stage, "--lease", "60", env={"PYTHONPATH": path}, settings=settings)
     job = stage.enqueue("deadly_module.task", max_attempts=1)
     stage.wait_state(job, "failed")
     assert stage.failures(job) == [(1, "crashed", "django_pgqueue.exceptions.JobCrashed")]
@@ -102,8 +102,8 @@ def test_a_module_that_kills_whoever_imports_it_kills_only_children(stage: Stage
 
 
 @pytest.mark.slow
-def test_a_c_call_that_holds_the_interpreter_for_three_leases_keeps_its_lease(stage: Stage) -> None:
-    worker = start_processes(stage, "--lease", "1")
+def test_job_holding_gil_in_child_keeps_its_lease(stage: Stage) -> None:
+    worker = start_process_worker(stage, "--lease", "1")
     stage.worker("--lease", "1", "--concurrency", "1", "--queue-name", "default", name="thief")
     job = enqueue(stage, "hold_the_interpreter", 3.0, queue="held")
     stage.wait_note("started", job)
@@ -118,17 +118,17 @@ def test_a_c_call_that_holds_the_interpreter_for_three_leases_keeps_its_lease(st
 
 @pytest.mark.slow
 def test_a_stopped_worker_leaves_no_child_and_no_connection(stage: Stage) -> None:
-    worker = start_processes(stage)
+    worker = start_process_worker(stage)
     stage.wait_state(enqueue(stage, "add", 1, 2), "done")
-    family = psutil.Process(worker.pid).children(recursive=True)
+    descendants = psutil.Process(worker.pid).children(recursive=True)
     worker.stop()
     assert worker.wait() == 0
-    assert psutil.wait_procs(family, timeout=5)[1] == []
+    assert psutil.wait_procs(descendants, timeout=5)[1] == []
     stage.wait(lambda: stage.sessions(worker) == [], "its sessions are gone")
 
 
 @pytest.mark.slow
-def test_children_that_die_at_their_start_are_started_again_with_backoff_not_hot(
+def test_children_that_crash_at_startup_respawn_with_backoff(
     stage: Stage, tmp_path: Path
 ) -> None:
     """An import that kills the process: a broken deploy. It recovers once the cause is gone."""
@@ -149,12 +149,12 @@ def test_children_that_die_at_their_start_are_started_again_with_backoff_not_hot
     path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
     # Else the pause after a few more deaths would be longer than the wait for the job below.
     shortened = "hasty-LONGEST_RESPAWN_PAUSE"
-    worker = start_processes(stage, "--lease", "60", env={"PYTHONPATH": path}, faults=shortened)
+    worker = start_process_worker(stage, "--lease", "60", env={"PYTHONPATH": path}, faults=shortened)
     job = enqueue(stage, "add", 1, 2)
     stage.wait(lambda: log.exists() and len(log.read_text()) >= 4, "they are started again")
-    since, before = time.monotonic(), len(log.read_text())
+    start_time, before = time.monotonic(), len(log.read_text())
     stage.stays(lambda: stage.brief(job) == ("ready", 0, 0), 2.0, "without children nothing is claimed")
-    rate = (len(log.read_text()) - before) / (time.monotonic() - since)
+    rate = (len(log.read_text()) - before) / (time.monotonic() - start_time)
     assert rate < 3, f"{rate:.1f} starts a second"
     assert worker.returncode is None
     broken.unlink()
@@ -163,8 +163,8 @@ def test_children_that_die_at_their_start_are_started_again_with_backoff_not_hot
 
 
 @pytest.mark.slow
-def test_a_child_is_replaced_after_so_many_jobs_and_the_worker_goes_on(stage: Stage) -> None:
-    worker = start_processes(stage, "--max-tasks-per-child", "2")
+def test_child_is_replaced_after_max_tasks_per_child(stage: Stage) -> None:
+    worker = start_process_worker(stage, "--max-tasks-per-child", "2")
     jobs = [stage.enqueue("leak", 0) for _ in range(6)]
     ran_in = Counter(stage.wait_state(job, "done", seconds=60)["result"] for job in jobs)
     assert max(ran_in.values()) <= 2
@@ -175,11 +175,11 @@ def test_a_child_is_replaced_after_so_many_jobs_and_the_worker_goes_on(stage: St
 
 
 @pytest.mark.slow
-def test_a_child_over_its_memory_is_replaced_after_its_job(stage: Stage) -> None:
-    worker = start_processes(stage, "--max-memory", "250")
+def test_child_over_memory_limit_is_replaced_after_its_job(stage: Stage) -> None:
+    worker = start_process_worker(stage, "--max-memory", "250")
     leaky = stage.wait_state(stage.enqueue("leak", 250), "done", seconds=60)["result"]
     stage.wait(lambda: not is_running(leaky), "the child has left", seconds=60)
-    stage.wait(lambda: len(children(worker)) == 2, "another one is there", seconds=60)
+    stage.wait(lambda: len(get_pool_children(worker)) == 2, "another one is there", seconds=60)
     assert "Replacing a child process" in worker.output
     stage.wait_state(stage.enqueue("noop"), "done", seconds=60)
     worker.stop()

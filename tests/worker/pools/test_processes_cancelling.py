@@ -5,20 +5,20 @@ from __future__ import annotations
 from typing import Any
 
 from django_pgqueue.worker.pools.base import CancelStatus
-from tests.worker.held import claimed_from, hold
-from tests.worker.pools.test_processes_events import Child, child, pool_of
+from tests.worker.held import make_lease_for_queue, make_claimed_job
+from tests.worker.pools.test_processes_events import FakeChild, child, make_pool
 
 __all__ = ["child"]  # the fixture
 
 
-def test_a_child_is_killed_once_it_has_only_that_job(child: Any) -> None:
+def test_cancellation_kills_child_only_when_it_has_no_other_jobs(child: Any) -> None:
     """Else what stands behind it there, and may begin at any moment, would be hit."""
-    pool, one = pool_of(1), child()
-    killed: list[Child] = []
-    one.member.process.kill = lambda: killed.append(one)
-    pool._children = [one.member]
+    pool, fake_child = make_pool(1), child()
+    killed: list[FakeChild] = []
+    fake_child.member.process.kill = lambda: killed.append(fake_child)
+    pool._children = [fake_child.member]
     pool._record_duration(0.001)  # so short that a child gets several at once
-    first, behind, waiting = (hold(claimed_from("q")._replace(job_id=number)) for number in range(3))
+    first, behind, waiting = (make_claimed_job(make_lease_for_queue("q")._replace(job_id=number)) for number in range(3))
     pool.submit([first, behind])
     pool._assign_work()
     pool.submit([waiting])
@@ -26,26 +26,26 @@ def test_a_child_is_killed_once_it_has_only_that_job(child: Any) -> None:
     assert pool.cancel(waiting, forced=False) == CancelStatus.DEQUEUED
     assert pool.take_unstarted() == []
     assert pool.cancel(first, forced=False) == CancelStatus.DEFERRED  # it has not begun
-    one.member._counters.record_start()
+    fake_child.member._counters.record_start()
     assert pool.cancel(first, forced=True) == CancelStatus.DEFERRED  # another one stands behind it
     assert killed == []
 
-    one.member.assigned.pop()  # it was not begun in time, and went to another child
+    fake_child.member.assigned.pop()  # it was not begun in time, and went to another child
     assert pool.cancel(first, forced=False) == CancelStatus.INTERRUPTED
-    assert killed == [one]
+    assert killed == [fake_child]
     assert (first.outcome_flags.abandoned, behind.outcome_flags.abandoned) == (True, False)
 
 
-def test_a_child_that_dies_of_a_cancellation_is_given_no_more_jobs(child: Any) -> None:
-    pool, one = pool_of(1), child()
-    pool._children = [one.member]
-    first, second = (hold(claimed_from("q")._replace(job_id=number)) for number in range(2))
+def test_child_killed_for_cancellation_receives_no_more_jobs(child: Any) -> None:
+    pool, fake_child = make_pool(1), child()
+    pool._children = [fake_child.member]
+    first, second = (make_claimed_job(make_lease_for_queue("q")._replace(job_id=number)) for number in range(2))
     pool.submit([first])
     pool._assign_work()
-    one.member._counters.record_start()
+    fake_child.member._counters.record_start()
     assert pool.cancel(first, forced=False) == CancelStatus.INTERRUPTED
-    one.member.assigned.clear()  # the end that it had just sent was heard
+    fake_child.member.assigned.clear()  # the end that it had just sent was heard
     pool.submit([second])
     pool._assign_work()
-    assert not one.member.assigned
+    assert not fake_child.member.assigned
     assert pool.take_unstarted() == [second]

@@ -25,26 +25,26 @@ from django_pgqueue.worker.pools.ipc import (
 from django_pgqueue.worker.pools.processes import ProcessPool
 from django_pgqueue.worker.pools.spawn import MessageChannel, RecycleLimits, SharedCounters
 from testproject.lab.waiting import until
-from tests.worker.held import claimed_from, hold
+from tests.worker.held import make_lease_for_queue, make_claimed_job
 
 
-def pool_of(size: int, ended: Any = None) -> ProcessPool:
+def make_pool(size: int, ended: Any = None) -> ProcessPool:
     return ProcessPool(
         size,
         child=Any,
         executor=Any,
         on_finished=ended,
-        on_options=lambda holding: None,
+        on_options=lambda claimed_job: None,
         wake=lambda: None,
     )
 
 
-def killed_for(
+def simulate_killed_child(
     victim: ClaimedJob, before: ClaimedJob
 ) -> tuple[list[tuple[ClaimedJob, AttemptOutcome | None]], list[ClaimedJob]]:
     """Bury a child that was killed in the job before; return what the pool ends, and what it gives to another child."""
     ended: list[tuple[ClaimedJob, AttemptOutcome | None]] = []
-    pool = pool_of(1, ended=lambda holding, ending: ended.append((holding, ending)))
+    pool = make_pool(1, ended=lambda claimed_job, outcome: ended.append((claimed_job, outcome)))
     child: Any = SimpleNamespace(
         assigned=deque([victim]),
         killed_for=before,
@@ -63,20 +63,20 @@ def killed_for(
     return ended, pool.take_unstarted()
 
 
-def test_a_job_that_may_have_begun_is_given_back_with_an_event() -> None:
-    before, victim = hold(claimed_from("default")), hold(claimed_from("default"))
+def test_possibly_started_job_of_killed_child_is_released_with_event() -> None:
+    before, victim = make_claimed_job(make_lease_for_queue("default")), make_claimed_job(make_lease_for_queue("default"))
     victim.run.started = time.monotonic()
     note = "its process was killed to stop the previous job"
-    given_back = AttemptOutcome.released(victim.lease, started=True, note=note)
-    assert killed_for(victim, before) == ([(victim, given_back)], [])
+    released = AttemptOutcome.released(victim.lease, started=True, note=note)
+    assert simulate_killed_child(victim, before) == ([(victim, released)], [])
 
 
-def test_one_that_had_not_begun_is_given_to_another_child() -> None:
-    before, victim = hold(claimed_from("default")), hold(claimed_from("default"))
-    assert killed_for(victim, before) == ([], [victim])
+def test_unstarted_job_of_killed_child_is_reassigned() -> None:
+    before, victim = make_claimed_job(make_lease_for_queue("default")), make_claimed_job(make_lease_for_queue("default"))
+    assert simulate_killed_child(victim, before) == ([], [victim])
 
 
-class Child:
+class FakeChild:
     """A child process that only listens, and what it has been told."""
 
     def __init__(self) -> None:
@@ -84,96 +84,96 @@ class Child:
         process: Any = SimpleNamespace(exitcode=None, kill=lambda: None, join=lambda: None)
         self.member = ChildProcess(process, MessageChannel(ours), SharedCounters())
         self.member.mark_responsive()
-        self._line = MessageChannel(theirs)
+        self._channel = MessageChannel(theirs)
 
     def close(self) -> None:
         """End both sides."""
         self.member.close_channel()
-        self._line.close()
+        self._channel.close()
 
-    def told(self) -> list[Any]:
+    def receive_messages(self) -> list[Any]:
         """Return what it was told since the last look."""
         found: list[Any] = []
-        until(lambda: self._line.wait(0), "it is told something")
-        while self._line.wait(0.1):
-            found += self._line.receive()
+        until(lambda: self._channel.wait(0), "it is told something")
+        while self._channel.wait(0.1):
+            found += self._channel.receive()
         return found
 
-    def runs(self) -> list[RunJobsMessage]:
+    def receive_run_messages(self) -> list[RunJobsMessage]:
         """Return what it was told to run since the last look."""
-        return [message for message in self.told() if isinstance(message, RunJobsMessage)]
+        return [message for message in self.receive_messages() if isinstance(message, RunJobsMessage)]
 
 
 @pytest.fixture
-def child() -> Iterator[Callable[[], Child]]:
-    made = []
+def child() -> Iterator[Callable[[], FakeChild]]:
+    created = []
 
-    def make() -> Child:
-        made.append(Child())
-        return made[-1]
+    def make() -> FakeChild:
+        created.append(FakeChild())
+        return created[-1]
 
     yield make
-    for each in made:
+    for each in created:
         each.close()
 
 
-def test_a_late_word_on_an_earlier_handing_over_does_not_give_the_job_to_two_children(
-    child: Callable[[], Child], monkeypatch: pytest.MonkeyPatch
+def test_stale_job_returned_message_does_not_assign_job_twice(
+    child: Callable[[], FakeChild], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A child that was stopped says that it was too late for a job which it has been given again since."""
     monkeypatch.setattr(ipc, "JOB_START_TIMEOUT_SECONDS", 0.0)
-    pool = pool_of(1)
+    pool = make_pool(1)
     pool._record_duration(0.001)  # so short that a child gets several at once
-    one, other = child(), child()
-    jobs = [hold(claimed_from("default")._replace(job_id=number)) for number in (1, 2)]
-    pool._children = [one.member]
+    fake_child, other = child(), child()
+    jobs = [make_claimed_job(make_lease_for_queue("default")._replace(job_id=number)) for number in (1, 2)]
+    pool._children = [fake_child.member]
     pool.submit(jobs)
     pool._assign_work()
-    (first,) = one.runs()
+    (first,) = fake_child.receive_run_messages()
     pool._check_children()
-    assert not one.member.assigned
+    assert not fake_child.member.assigned
     monkeypatch.setattr(ipc, "JOB_START_TIMEOUT_SECONDS", 60.0)
     pool._handle_message(
-        one.member, JobReturnedMessage(key=jobs[0].lease.key, start_deadline=first.start_deadline)
+        fake_child.member, JobReturnedMessage(key=jobs[0].lease.key, start_deadline=first.start_deadline)
     )
     pool._assign_work()
-    (second,) = one.runs()
-    assert list(one.member.assigned) == jobs
+    (second,) = fake_child.receive_run_messages()
+    assert list(fake_child.member.assigned) == jobs
     pool._handle_message(
-        one.member, JobReturnedMessage(key=jobs[1].lease.key, start_deadline=first.start_deadline)
+        fake_child.member, JobReturnedMessage(key=jobs[1].lease.key, start_deadline=first.start_deadline)
     )
-    assert list(one.member.assigned) == jobs
+    assert list(fake_child.member.assigned) == jobs
     pool._handle_message(
-        one.member, JobReturnedMessage(key=jobs[1].lease.key, start_deadline=second.start_deadline)
+        fake_child.member, JobReturnedMessage(key=jobs[1].lease.key, start_deadline=second.start_deadline)
     )
-    assert list(one.member.assigned) == jobs[:1]
+    assert list(fake_child.member.assigned) == jobs[:1]
     pool._children.append(other.member)
     pool._assign_work()
-    assert [lease.job_id for lease in other.runs()[0].leases] == [2]
+    assert [lease.job_id for lease in other.receive_run_messages()[0].leases] == [2]
 
 
-def test_a_worn_child_is_told_to_leave_after_its_job_and_is_given_none(child: Callable[[], Child]) -> None:
-    one, wear = child(), RecycleLimits(tasks=1)
-    member = one.member
-    assert member.jobs_until_recycle(wear) == 1
-    member.assign_jobs([hold(claimed_from("default"))])
+def test_child_at_recycle_limit_is_stopped_after_its_job(child: Callable[[], FakeChild]) -> None:
+    fake_child, limits = child(), RecycleLimits(tasks=1)
+    member = fake_child.member
+    assert member.jobs_until_recycle(limits) == 1
+    member.assign_jobs([make_claimed_job(make_lease_for_queue("default"))])
     member.record_job_finished()
-    member.recycle_if_needed(wear)
+    member.recycle_if_needed(limits)
     assert member.recycle_reason is None  # its result is not heard yet
     member.assigned.clear()
-    member.recycle_if_needed(wear)
+    member.recycle_if_needed(limits)
     assert member.recycle_reason == "--max-tasks-per-child 1 was reached"
     member.mark_responsive()  # of something that it was told before
     assert not member.ready
-    assert one.told()[-1] == ControlMessage.STOP
+    assert fake_child.receive_messages()[-1] == ControlMessage.STOP
 
 
-def test_what_a_child_was_refused_counts_for_its_parent(child: Callable[[], Child]) -> None:
+def test_child_rejections_are_added_to_parent_counter(child: Callable[[], FakeChild]) -> None:
     """It is the parent that is asked for the numbers of all."""
-    pool, member = pool_of(1, ended=lambda holding, ending: None), child().member
-    held = hold(claimed_from("default"))
+    pool, member = make_pool(1, ended=lambda claimed_job, outcome: None), child().member
+    held = make_claimed_job(make_lease_for_queue("default"))
     member.assign_jobs([held])
     before = REJECTION_COUNTER.counts().get(("fence", "superseded"), 0)
-    refused = {("fence", "superseded"): 2}
-    pool._handle_message(member, OutcomeMessage.from_outcome(held.lease.key, None, 0.1, refused))
+    rejections = {("fence", "superseded"): 2}
+    pool._handle_message(member, OutcomeMessage.from_outcome(held.lease.key, None, 0.1, rejections))
     assert REJECTION_COUNTER.counts()["fence", "superseded"] == before + 2

@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from tests.support.stage import Stage
-from tests.worker.tools import children, enqueue, is_running, start_processes
+from tests.worker.tools import get_pool_children, enqueue, is_running, start_process_worker
 
 
 @pytest.mark.slow
@@ -21,13 +21,13 @@ from tests.worker.tools import children, enqueue, is_running, start_processes
         "stopped",
     ],
 )
-def test_a_child_is_gone_when_its_worker_is_killed(stage: Stage, state: str) -> None:
+def test_children_exit_when_worker_is_killed(stage: Stage, state: str) -> None:
     """Else it would compute for ever, or wait for ever to be continued, with a session of the server."""
-    worker = start_processes(stage, "--lease", "30")
+    worker = start_process_worker(stage, "--lease", "30")
     held = [stage.enqueue("hold", "end") for _ in range(2)]
     for job in held:
         stage.wait_note("started", job)
-    pids = [child.pid for child in children(worker)]
+    pids = [child.pid for child in get_pool_children(worker)]
     assert len(pids) == 2
     if state != "in a job":
         stage.open("end")

@@ -15,102 +15,102 @@ from django_pgqueue.worker.pools.spawn import MessageChannel
 
 
 @pytest.fixture
-def ends() -> Iterator[tuple[MessageChannel, socket.socket]]:
+def channel_pair() -> Iterator[tuple[MessageChannel, socket.socket]]:
     """Give one end as a line, and the other as what it is."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
         yield MessageChannel(ours), theirs
 
 
-def wire(message: object) -> bytes:
+def encode_message(message: object) -> bytes:
     text = pickle.dumps(message)
     return struct.pack("!Q", len(text)) + text
 
 
 @pytest.mark.parametrize("size", [1, 3, 8, 20, 10_000])
-def test_messages_come_whole_and_in_order_however_they_are_cut(
-    size: int, ends: tuple[MessageChannel, socket.socket]
+def test_fragmented_messages_arrive_complete_and_in_order(
+    size: int, channel_pair: tuple[MessageChannel, socket.socket]
 ) -> None:
-    line, other = ends
-    said = ["one", {"two": 2}, "x" * 300, None]
-    stream = b"".join(map(wire, said))
+    channel, other = channel_pair
+    sent = ["one", {"two": 2}, "x" * 300, None]
+    stream = b"".join(map(encode_message, sent))
     found = []
     for start in range(0, len(stream), size):
         other.sendall(stream[start : start + size])
-        found += list(line.receive())
-    assert found == said
-    assert list(line.receive()) == []  # nothing more, and no wait for it
+        found += list(channel.receive())
+    assert found == sent
+    assert list(channel.receive()) == []  # nothing more, and no wait for it
 
 
-def test_half_a_message_is_not_waited_for_and_not_given_when_its_process_has_ended(
-    ends: tuple[MessageChannel, socket.socket],
+def test_partial_message_does_not_block_and_is_dropped_at_eof(
+    channel_pair: tuple[MessageChannel, socket.socket],
 ) -> None:
-    line, other = ends
-    other.sendall(wire("whole") + wire("half" * 100)[:50])
-    assert list(line.receive()) == ["whole"]
-    since = time.monotonic()
-    assert list(line.receive()) == []
-    assert time.monotonic() - since < 1
-    other.sendall(wire("half" * 100)[50:100])
+    channel, other = channel_pair
+    other.sendall(encode_message("whole") + encode_message("half" * 100)[:50])
+    assert list(channel.receive()) == ["whole"]
+    start_time = time.monotonic()
+    assert list(channel.receive()) == []
+    assert time.monotonic() - start_time < 1
+    other.sendall(encode_message("half" * 100)[50:100])
     other.close()
-    given = []
+    received = []
     with pytest.raises(EOFError):
-        for message in line.receive_all():
-            given.append(message)  # noqa: PERF402 - the end comes as an exception
-    assert given == []
+        for message in channel.receive_all():
+            received.append(message)  # noqa: PERF402 - the end comes as an exception
+    assert received == []
 
 
-def test_what_had_come_whole_before_the_end_is_given(ends: tuple[MessageChannel, socket.socket]) -> None:
-    line, other = ends
-    other.sendall(wire(1) + wire(2))
+def test_complete_messages_are_delivered_before_eof(channel_pair: tuple[MessageChannel, socket.socket]) -> None:
+    channel, other = channel_pair
+    other.sendall(encode_message(1) + encode_message(2))
     other.close()
-    given = []
+    received = []
     with pytest.raises(EOFError):
-        for message in line.receive_all():
-            given.append(message)  # noqa: PERF402
-    assert given == [1, 2]
+        for message in channel.receive_all():
+            received.append(message)  # noqa: PERF402
+    assert received == [1, 2]
 
 
-def test_one_read_takes_a_bounded_bite_of_a_large_message(ends: tuple[MessageChannel, socket.socket]) -> None:
-    line, other = ends
+def test_large_message_is_read_in_bounded_chunks(channel_pair: tuple[MessageChannel, socket.socket]) -> None:
+    channel, other = channel_pair
     large = "x" * 5_000_000
-    speaker = threading.Thread(target=MessageChannel(other).send, args=(large,))
-    speaker.start()
+    sender = threading.Thread(target=MessageChannel(other).send, args=(large,))
+    sender.start()
     found: list[object] = []
-    turns = 0
+    reads = 0
     while not found:
-        assert line.wait(10)
-        found += list(line.receive())
-        turns += 1
-    speaker.join()
+        assert channel.wait(10)
+        found += list(channel.receive())
+        reads += 1
+    sender.join()
     assert found == [large]
-    assert turns > 50  # between any two of them others have their turn
+    assert reads > 50  # between any two of them others have their turn
 
 
 @pytest.mark.parametrize("junk", [b"\xff" * 8, struct.pack("!Q", 4) + b"junk"])
-def test_what_is_no_message_raises(junk: bytes, ends: tuple[MessageChannel, socket.socket]) -> None:
-    line, other = ends
+def test_invalid_message_raises(junk: bytes, channel_pair: tuple[MessageChannel, socket.socket]) -> None:
+    channel, other = channel_pair
     other.sendall(junk)
     with pytest.raises((ValueError, pickle.UnpicklingError)):
-        list(line.receive())
+        list(channel.receive())
 
 
-def test_a_thread_that_waits_to_be_read_is_woken_by_the_end_of_the_line(
-    ends: tuple[MessageChannel, socket.socket],
+def test_shutdown_unblocks_sending_thread(
+    channel_pair: tuple[MessageChannel, socket.socket],
 ) -> None:
-    line, _ = ends
+    channel, _ = channel_pair
     errors: list[OSError] = []
 
-    def speak() -> None:
+    def send_large_message() -> None:
         try:
-            line.send("x" * 10_000_000)
+            channel.send("x" * 10_000_000)
         except OSError as error:
             errors.append(error)
 
-    speaker = threading.Thread(target=speak)
-    speaker.start()
-    speaker.join(0.3)
-    assert speaker.is_alive()  # nobody reads
-    line.shutdown()
-    speaker.join(10)
-    assert errors and not speaker.is_alive()
+    sender = threading.Thread(target=send_large_message)
+    sender.start()
+    sender.join(0.3)
+    assert sender.is_alive()  # nobody reads
+    channel.shutdown()
+    sender.join(10)
+    assert errors and not sender.is_alive()

@@ -7,7 +7,7 @@ import pytest
 from django_pgqueue.worker.pools.spawn import RecycleLimits, get_memory_mb
 
 
-def test_memory_is_what_this_process_has_now() -> None:
+def test_get_memory_mb_reports_current_usage() -> None:
     before = get_memory_mb()
     held = bytearray(b"x" * (64 << 20))
     grown = get_memory_mb() - before
@@ -16,7 +16,7 @@ def test_memory_is_what_this_process_has_now() -> None:
 
 
 @pytest.mark.parametrize(
-    ("memory", "tasks", "why"),
+    ("memory", "tasks", "reason"),
     [
         (101, 3, "101 MB, more than --max-memory 100 (jobs so far: 3)"),
         (100, 3, None),
@@ -24,6 +24,6 @@ def test_memory_is_what_this_process_has_now() -> None:
         (101, 0, None),  # the next one would have no less
     ],
 )
-def test_a_process_is_worn_by_its_memory_or_its_jobs(memory: int, tasks: int, why: str | None) -> None:
-    assert RecycleLimits(memory=100, tasks=7).get_recycle_reason(memory=memory, tasks=tasks) == why
+def test_process_is_recycled_at_memory_or_task_limit(memory: int, tasks: int, reason: str | None) -> None:
+    assert RecycleLimits(memory=100, tasks=7).get_recycle_reason(memory=memory, tasks=tasks) == reason
     assert RecycleLimits().get_recycle_reason(memory=memory, tasks=tasks) is None

@@ -15,47 +15,47 @@ import pytest
 from django_pgqueue.exceptions import JobCancelled
 from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.worker.pools.base import CancelStatus
-from tests.worker.pools.test_threads import Place
+from tests.worker.pools.test_threads import PoolHarness
 
 SECONDS = 60.0
 ROUNDS = 300
 
 
-class Cancellable(Place):
+class CancellablePoolHarness(PoolHarness):
     """A pool whose coroutines end when they are cancelled; and some block their event loop."""
 
     def __init__(self, size: int) -> None:
         self.gate = threading.Event()
         super().__init__(size)
 
-    async def arun(self, holding: ClaimedJob) -> None:
+    async def arun(self, claimed_job: ClaimedJob) -> None:
         """Wait for an hour, or for the gate without a word."""
-        self.coroutines[holding.lease.job_id] = lambda: None
-        if holding.lease.task == "blocking":
+        self.coroutines[claimed_job.lease.job_id] = lambda: None
+        if claimed_job.lease.task == "blocking":
             self.gate.wait(SECONDS)
             return
         try:
             await asyncio.sleep(3600)
         except asyncio.CancelledError:
-            self.cancelled.append(holding.lease.job_id)
+            self.cancelled.append(claimed_job.lease.job_id)
 
 
 @pytest.fixture
-def place() -> Iterator[Callable[[int], Cancellable]]:
-    made: list[Cancellable] = []
+def make_harness() -> Iterator[Callable[[int], CancellablePoolHarness]]:
+    created: list[CancellablePoolHarness] = []
 
-    def make(size: int) -> Cancellable:
-        made.append(Cancellable(size))
-        return made[-1]
+    def make(size: int) -> CancellablePoolHarness:
+        created.append(CancellablePoolHarness(size))
+        return created[-1]
 
     yield make
-    for each in made:
+    for each in created:
         each.gate.set()
         each.pool.stop(timeout=10)
 
 
 @pytest.fixture
-def switching() -> Iterator[None]:
+def frequent_thread_switches() -> Iterator[None]:
     """Let the interpreter go from thread to thread as often as it can."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
@@ -63,7 +63,7 @@ def switching() -> Iterator[None]:
     sys.setswitchinterval(before)
 
 
-class Loops:
+class LoopingJob:
     """The body of a job that goes on until it is interrupted, or let go."""
 
     def __init__(self) -> None:
@@ -78,56 +78,56 @@ class Loops:
             self.error = type(error).__name__
 
 
-def test_a_sync_job_is_only_told_and_runs_on(place) -> None:
-    here, body = place(1), Loops()
-    (holding,) = here.submit(body)
+def test_sync_job_keeps_running_after_unforced_cancellation(make_harness) -> None:
+    harness, body = make_harness(1), LoopingJob()
+    (claimed_job,) = harness.submit(body)
     assert body.started.wait(SECONDS)
-    assert here.pool.cancel(holding, forced=False) == CancelStatus.REQUESTED
+    assert harness.pool.cancel(claimed_job, forced=False) == CancelStatus.REQUESTED
     body.end.set()
-    here.wait(lambda: here.ended == [0], "it has ended by itself")
-    assert (body.error, holding.outcome_flags.abandoned) == ("", False)
+    harness.wait(lambda: harness.ended == [0], "it has ended by itself")
+    assert (body.error, claimed_job.outcome_flags.abandoned) == ("", False)
 
 
-def test_by_force_it_is_interrupted_and_another_one_has_its_slot(place) -> None:
-    here, body = place(1), Loops()
-    (holding,) = here.submit(body)
+def test_forced_cancellation_interrupts_job_and_frees_slot(make_harness) -> None:
+    harness, body = make_harness(1), LoopingJob()
+    (claimed_job,) = harness.submit(body)
     assert body.started.wait(SECONDS)
-    assert here.pool.cancel(holding, forced=True) == CancelStatus.INTERRUPTED
-    here.wait(lambda: body.error == "JobCancelled", "it is interrupted")
-    here.submit(lambda: None)
-    here.wait(lambda: here.ended == [1], "the next one runs, and nobody speaks of the first again")
-    here.wait(lambda: not here.pool.is_busy, "its thread has ended")
-    assert here.pool.free_slots == 1
+    assert harness.pool.cancel(claimed_job, forced=True) == CancelStatus.INTERRUPTED
+    harness.wait(lambda: body.error == "JobCancelled", "it is interrupted")
+    harness.submit(lambda: None)
+    harness.wait(lambda: harness.ended == [1], "the next one runs, and nobody speaks of the first again")
+    harness.wait(lambda: not harness.pool.is_busy, "its thread has ended")
+    assert harness.pool.free_slots == 1
 
 
-def test_a_job_that_waits_for_a_thread_is_taken_back(place) -> None:
-    here, body = place(1), Loops()
-    here.submit(body)
+def test_cancelling_waiting_job_dequeues_it(make_harness) -> None:
+    harness, body = make_harness(1), LoopingJob()
+    harness.submit(body)
     assert body.started.wait(SECONDS)
-    waiting, other = here.submit(lambda: None, lambda: None)
-    assert here.pool.cancel(waiting, forced=False) == CancelStatus.DEQUEUED
+    waiting, other = harness.submit(lambda: None, lambda: None)
+    assert harness.pool.cancel(waiting, forced=False) == CancelStatus.DEQUEUED
     body.end.set()
-    here.wait(lambda: here.ended == [0, other.lease.job_id], "the other one has run")
-    here.wait(lambda: here.pool.free_slots == 1, "the slot is free")
+    harness.wait(lambda: harness.ended == [0, other.lease.job_id], "the other one has run")
+    harness.wait(lambda: harness.pool.free_slots == 1, "the slot is free")
 
 
-def test_the_next_job_on_the_same_thread_is_not_hit(place) -> None:
-    here, body = place(1), Loops()
-    (over,) = here.submit(lambda: None)
-    here.wait(lambda: here.ended == [0], "the first one has ended")
-    (holding,) = here.submit(body)
+def test_cancelling_finished_job_does_not_interrupt_next_job(make_harness) -> None:
+    harness, body = make_harness(1), LoopingJob()
+    (finished_job,) = harness.submit(lambda: None)
+    harness.wait(lambda: harness.ended == [0], "the first one has ended")
+    (claimed_job,) = harness.submit(body)
     assert body.started.wait(SECONDS)
-    assert here.pool.cancel(over, forced=True) == CancelStatus.DEFERRED
+    assert harness.pool.cancel(finished_job, forced=True) == CancelStatus.DEFERRED
     body.end.set()
-    here.wait(lambda: here.ended == [0, 1], "the second one has ended by itself")
-    assert (body.error, holding.outcome_flags.abandoned) == ("", False)
+    harness.wait(lambda: harness.ended == [0, 1], "the second one has ended by itself")
+    assert (body.error, claimed_job.outcome_flags.abandoned) == ("", False)
 
 
-def test_nor_is_it_when_the_first_one_ends_at_that_very_moment(place, switching) -> None:
+def test_cancellation_racing_with_completion_does_not_interrupt_next_job(make_harness, frequent_thread_switches) -> None:
     """Whatever the moment: interrupted, or ended by itself, and its successor comes through either way."""
-    here = place(1)
+    harness = make_harness(1)
     ended: queue.SimpleQueue[int] = queue.SimpleQueue()
-    here.pool._on_finished = lambda holding, ending: ended.put(holding.lease.job_id)
+    harness.pool._on_finished = lambda claimed_job, outcome: ended.put(claimed_job.lease.job_id)
     hit: list[int] = []
     moments = random.Random(1)
 
@@ -142,45 +142,45 @@ def test_nor_is_it_when_the_first_one_ends_at_that_very_moment(place, switching)
             hit.append(1)
             raise
 
-    reaches: Counter[CancelStatus] = Counter()
-    by_themselves = 0
+    statuses: Counter[CancelStatus] = Counter()
+    finished_normally = 0
     for _ in range(ROUNDS):
         started = threading.Event()
-        first, second = here.submit(lambda started=started: (started.set(), spin()), follow)
+        first, second = harness.submit(lambda started=started: (started.set(), spin()), follow)
         assert started.wait(SECONDS)
         for _ in range(moments.randrange(300)):
             sum(range(100))
-        reaches[here.pool.cancel(first, forced=True)] += 1
+        statuses[harness.pool.cancel(first, forced=True)] += 1
         while ended.get(timeout=SECONDS) != second.lease.job_id:
-            by_themselves += 1
+            finished_normally += 1
     assert hit == []
-    here.wait(lambda: not here.pool.is_busy, "nothing is left")
-    assert (here.pool.free_slots, by_themselves) == (1, reaches[CancelStatus.DEFERRED])
+    harness.wait(lambda: not harness.pool.is_busy, "nothing is left")
+    assert (harness.pool.free_slots, finished_normally) == (1, statuses[CancelStatus.DEFERRED])
 
 
-def test_a_coroutine_is_cancelled_and_says_itself_how_it_has_ended(place) -> None:
-    here = place(2)
-    wanted, other = here.submit(lambda: None, lambda: None, task="async")
-    here.wait(lambda: len(here.coroutines) == 2, "both have begun")
-    assert here.pool.cancel(wanted, forced=False) == CancelStatus.COROUTINE_CANCELLED
-    here.wait(lambda: here.ended == [wanted.lease.job_id], "it has ended")
-    assert here.pool.cancel(wanted, forced=False) == CancelStatus.DEFERRED
-    assert (here.cancelled, here.pool.free_slots) == (here.ended, 1)
-    assert here.pool.cancel(other, forced=True) == CancelStatus.INTERRUPTED
-    here.wait(lambda: len(here.cancelled) == 2, "by force it is cancelled too")
-    here.wait(lambda: not here.pool.is_busy, "and given up: its end is not its own")
-    assert (len(here.ended), here.pool.free_slots) == (1, 2)
+def test_cancelled_coroutine_reports_its_outcome_unless_forced(make_harness) -> None:
+    harness = make_harness(2)
+    target, other = harness.submit(lambda: None, lambda: None, task="async")
+    harness.wait(lambda: len(harness.coroutines) == 2, "both have begun")
+    assert harness.pool.cancel(target, forced=False) == CancelStatus.COROUTINE_CANCELLED
+    harness.wait(lambda: harness.ended == [target.lease.job_id], "it has ended")
+    assert harness.pool.cancel(target, forced=False) == CancelStatus.DEFERRED
+    assert (harness.cancelled, harness.pool.free_slots) == (harness.ended, 1)
+    assert harness.pool.cancel(other, forced=True) == CancelStatus.INTERRUPTED
+    harness.wait(lambda: len(harness.cancelled) == 2, "by force it is cancelled too")
+    harness.wait(lambda: not harness.pool.is_busy, "and given up: its end is not its own")
+    assert (len(harness.ended), harness.pool.free_slots) == (1, 2)
 
 
-def test_a_coroutine_that_has_not_begun_never_does(place) -> None:
-    here = place(3)
-    here.submit(lambda: None, task="blocking")
-    here.wait(lambda: len(here.coroutines) == 1, "the event loop is blocked")
-    behind, told = here.submit(lambda: None, lambda: None, task="async")
-    here.wait(lambda: here.pool._coroutines.attempts.get(behind) is not None, "it waits for the loop")
-    here.wait(lambda: here.pool.cancel(behind, forced=True) == CancelStatus.DEQUEUED, "it is taken back")
-    told.lease_state.cancel_requested = True  # by a heartbeat, before the loop could say so
-    here.gate.set()
-    here.wait(lambda: here.ended == [0, told.lease.job_id], "the others have ended")
-    here.wait(lambda: here.pool.free_slots == 3, "every slot is free")
-    assert list(here.coroutines) == [0]
+def test_coroutine_cancelled_before_start_never_runs(make_harness) -> None:
+    harness = make_harness(3)
+    harness.submit(lambda: None, task="blocking")
+    harness.wait(lambda: len(harness.coroutines) == 1, "the event loop is blocked")
+    behind, flagged = harness.submit(lambda: None, lambda: None, task="async")
+    harness.wait(lambda: harness.pool._coroutines.attempts.get(behind) is not None, "it waits for the loop")
+    harness.wait(lambda: harness.pool.cancel(behind, forced=True) == CancelStatus.DEQUEUED, "it is taken back")
+    flagged.lease_state.cancel_requested = True  # by a heartbeat, before the loop could say so
+    harness.gate.set()
+    harness.wait(lambda: harness.ended == [0, flagged.lease.job_id], "the others have ended")
+    harness.wait(lambda: harness.pool.free_slots == 3, "every slot is free")
+    assert list(harness.coroutines) == [0]
