@@ -1,4 +1,4 @@
-"""Workers that run what is due in this process, and a count of the starts."""
+"""Helpers that run batch workers in the test process and count job starts."""
 
 import random
 from typing import Any
@@ -16,7 +16,7 @@ def run_worker(*flags: str) -> None:
 
 
 def run_until_all_finished() -> None:
-    """Run workers, moving scheduled jobs to now, until every job has ended."""
+    """Run batch workers until all jobs are finished, making scheduled jobs due immediately."""
     for _ in range(100):
         run_worker()
         if not Job.objects.unfinished().exists():
@@ -26,7 +26,7 @@ def run_until_all_finished() -> None:
 
 
 def record_start(kind: str, key: object) -> int:
-    """Audit a start in a table, and return which start it was."""
+    """Record a job start in the database and return the number of starts so far."""
     Order.objects.create(number=f"{random.getrandbits(64):x}", customer=f"{kind}-{key}", amount=1)
     return count_starts(kind, key)
 

@@ -1,4 +1,4 @@
-"""Real workers with either pool."""
+"""Fixtures that start worker processes with the thread pool or the process pool."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -19,7 +19,7 @@ def pool(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def start(stage: Stage, pool: str, effects_table: None) -> StartWorker:
-    """Give a function that starts a worker with the pool under test."""
+    """Return a function that starts a worker with the pool under test."""
 
     def start(*flags: str, **kwargs: Any) -> Worker:
         return stage.worker("--pool", pool, *flags, **kwargs)
@@ -29,18 +29,18 @@ def start(stage: Stage, pool: str, effects_table: None) -> StartWorker:
 
 @pytest.fixture
 def effects_table(stage: Stage) -> None:
-    """Make the table that stands for what jobs do to the database."""
+    """Create the table in which test tasks record their side effects."""
     stage.sql("DROP TABLE IF EXISTS pool_effect")
     stage.sql("CREATE TABLE pool_effect (job_id bigint, generation bigint, text text)")
 
 
 @pytest.fixture
 def kill_forked_processes(stage: Stage) -> Iterator[None]:
-    """Kill at last the processes that jobs have made, and noted as `left`."""
+    """After the test, kill the forked processes whose PIDs the jobs recorded under `left`."""
     yield
     for note in stage.notes("started"):
-        with suppress(psutil.Error):  # it has ended
+        with suppress(psutil.Error):  # The process has already exited.
             process = psutil.Process(note["left"])
-            if process.environ().get("PROCESS_FILES") == str(stage.folder):  # no other one under its number
+            if process.environ().get("PROCESS_FILES") == str(stage.folder):  # The PID may have been reused.
                 process.kill()
                 process.wait(10)

@@ -1,4 +1,4 @@
-"""Leases, and jobs that hold them, without a worker."""
+"""Factories for leases and claimed jobs that need no worker or database."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def make_lease_for_queue(queue: str) -> Lease:
 
 
 def make_lease(**overrides: Any) -> Lease:
-    """Return a first claim of job 1; `given` are fields that shall be different."""
+    """Return a lease for the first claim of job 1, with the given fields overridden."""
     defaults: dict[str, Any] = {
         **dict.fromkeys(Lease._fields),
         "job_id": 1,

@@ -27,7 +27,7 @@ class Deliberate(Exception):
 
 
 class Bare(BaseException):
-    """No Exception."""
+    """An error that does not inherit from Exception."""
 
 
 def record_start(context: JobContext, **facts: Any) -> None:
@@ -49,7 +49,7 @@ def add(context: JobContext, one: int, two: int) -> dict[str, int]:
 
 @task(takes_context=True)
 def begin(context: JobContext) -> None:
-    """Note that it runs, and return nothing, as most tasks do."""
+    """Record the start and return None."""
     record_start(context)
 
 
@@ -166,7 +166,7 @@ def check_until_told(context: JobContext) -> None:
 
 @task(takes_context=True)
 def spin(context: JobContext) -> None:
-    """Never ask whether to stop."""
+    """Run for five minutes without checking for cancellation."""
     record_start(context, pid=os.getpid())
     deadline = time.monotonic() + 300
     while time.monotonic() < deadline:
@@ -175,7 +175,7 @@ def spin(context: JobContext) -> None:
 
 @task(takes_context=True)
 async def anap_for_long(context: JobContext) -> None:
-    """Sleep, and tell of the CancelledError that ends that."""
+    """Sleep until cancelled, and record the cancellation."""
     record_start(context)
     try:
         await asyncio.sleep(300)
@@ -195,12 +195,12 @@ def spin_too_long(context: JobContext) -> None:
 @task(timeout=timedelta(seconds=0.1), max_attempts=1)
 def spin_in_vain() -> None:
     while True:
-        threading.Event().wait(0.0001)  # in and out of locks
+        threading.Event().wait(0.0001)  # Repeatedly acquires and releases a lock.
 
 
 @task(takes_context=True, timeout=SHORT_TIMEOUT, max_attempts=1)
 def sleep_too_long(context: JobContext) -> None:
-    """Sleep in one call, which a thread cannot be woken from; then try to write under the lost lease."""
+    """Sleep uninterruptibly past the timeout, then try to write with the lost lease."""
     record_start(context)
     try:
         time.sleep(2.0)
@@ -215,14 +215,14 @@ def sleep_too_long(context: JobContext) -> None:
 
 @task(timeout=SHORT_TIMEOUT, max_attempts=1)
 def never_come_back() -> None:
-    """Use the database, and stay in one call for ever: no exception reaches a thread there."""
+    """Open a connection, then block forever in a call that cannot be interrupted."""
     connection.ensure_connection()
     threading.Event().wait()
 
 
 @task(timeout=SHORT_TIMEOUT, max_attempts=1)
 async def anever_come_back() -> None:
-    """Do the same on the event loop."""
+    """Block the event loop forever."""
     threading.Event().wait()
 
 
@@ -294,7 +294,7 @@ def die_first(context: JobContext, how: str) -> int:
 
 @task(takes_context=True, max_attempts=1)
 def leave_a_process(context: JobContext, gate: str, dies: bool) -> None:
-    """Leave a process that has everything this one had open, until the gate opens; then return, or die."""
+    """Fork a process that keeps the inherited files open until the gate opens, then return or crash."""
     left = os.fork()
     if left == 0:
         try:
@@ -308,7 +308,7 @@ def leave_a_process(context: JobContext, gate: str, dies: bool) -> None:
 
 @task(takes_context=True)
 def fork_and_go_on(context: JobContext, how: str) -> int:
-    """Let a copy of the process return from the task, or leave it by an exception, as this one returns."""
+    """Fork, and let the forked process return from the task or raise SystemExit."""
     insert_effect(context, "before the fork")
     pid = os.getpid()
     left = os.fork()
@@ -342,7 +342,7 @@ def hold_the_interpreter(context: JobContext, seconds: float) -> str:
 
 @task(takes_context=True)
 def stop_oneself(context: JobContext) -> None:
-    """Stop this process; somebody else may continue it."""
+    """Suspend the current process with SIGSTOP."""
     record_start(context)
     os.kill(os.getpid(), signal.SIGSTOP)
 
@@ -362,7 +362,7 @@ def match_for_ever(context: JobContext) -> None:
 
 @task(takes_context=True)
 async def amatch_for_ever(context: JobContext) -> None:
-    """Do the same on the event loop."""
+    """Hold the GIL in a CPU-bound C call on the event loop."""
     record_start(context)
     re.match(r"(a+)+$", "a" * 40 + "b")
 
@@ -387,7 +387,7 @@ async def block_the_loop(context: JobContext, seconds: float) -> bool:
 
 @task(takes_context=True, max_attempts=1)
 async def meet_inside_a_fence(context: JobContext, mine: str, other: str, fails: bool) -> None:
-    """Write inside a fence, and leave it only once the other job is inside its own."""
+    """Write inside a fence and stay in it until the gate named `other` opens."""
     async with context.fence():
         from asgiref.sync import sync_to_async
 
@@ -418,7 +418,7 @@ async def aleave_with(how: str) -> object:
     return leave_with.func(how)
 
 
-# What jobs leave to their process
+# Tasks that start processes or threads
 
 
 def double(number: int) -> int:
@@ -434,7 +434,7 @@ def compute_in_a_pool() -> list[int]:
 
 @task()
 def start_and_terminate() -> int | None:
-    """End a process of one's own before it can have done anything."""
+    """Start a subprocess, terminate it immediately and return its exit code."""
     process = multiprocessing.get_context("fork").Process(target=threading.Event().wait)
     process.start()
     process.terminate()

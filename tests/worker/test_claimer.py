@@ -1,4 +1,4 @@
-"""What a worker makes of a failure, and of expired jobs."""
+"""Tests for finding orphaned claims and reclaiming jobs with expired leases."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_claim_committed_after_connection_error_is_found_as_orphan(monkeypatch) 
     assert claimer.find_orphaned_claims() == []
     claimer.record_committed_claims(
         claim.claim(worker="A")
-    )  # what is claimed meanwhile is no proof that the late one has run
+    )  # A later successful claim does not prove that the delayed one has committed.
     late = new_job(max_attempts=1)
     claim_one("A")
     released = {outcome.lease.job_id: outcome.event for outcome in claimer.find_orphaned_claims()}
@@ -64,7 +64,7 @@ def test_reclaim_waits_for_grace_period_which_is_longer_after_outage(monkeypatch
         clock.now += seconds - 0.1
         assert reclaim(claimer) == []
         assert 0 < claimer.reclaimer.grace_seconds <= 0.11
-        assert claim.renew([lease]).renewed  # the owner was in time
+        assert claim.renew([lease]).renewed  # The owner renews within the grace period.
         clock.now += 10
         assert reclaim(claimer) == []
         assert claimer.reclaimer.grace_seconds is None
@@ -79,7 +79,7 @@ def test_reclaim_waits_for_grace_period_which_is_longer_after_outage(monkeypatch
 def test_expired_job_is_still_reclaimed_after_slow_database_response(
     monkeypatch, clock
 ) -> None:
-    """A batch would end without it."""
+    """Otherwise a batch worker would exit without running the job."""
     new_job()
     expire(claim_one("owner").job_id)
     claimer = make_claimer(monkeypatch)
@@ -92,7 +92,7 @@ def test_expired_job_is_still_reclaimed_after_slow_database_response(
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
-    """Give the clock that a claimer counts by."""
+    """Replace the claimer's clock with a FakeClock."""
     clock = FakeClock()
     monkeypatch.setattr("django_pgqueue.jobs.claim.time", clock)
     monkeypatch.setattr("django_pgqueue.worker.claimer.time", clock)
@@ -119,14 +119,14 @@ def test_lease_expiring_soon_after_outage_gets_extended_grace_period(
     claimer.record_database_error()
     assert not advance_and_reclaim(claimer, clock, after=0)
     expire(job_id)
-    assert not advance_and_reclaim(claimer, clock, after=1.5)  # the owner may still be waiting for its next try
+    assert not advance_and_reclaim(claimer, clock, after=1.5)  # The owner may still be waiting to reconnect.
     assert not advance_and_reclaim(claimer, clock, after=1.4)
     assert advance_and_reclaim(claimer, clock, after=5) or advance_and_reclaim(claimer, clock, after=5)
 
 
 @pytest.mark.django_db(transaction=True)
 def test_reclaim_grace_period_does_not_elapse_while_table_is_locked(stage: Stage, monkeypatch, clock) -> None:
-    """An index is being built, say: no owner can renew, and the first to come afterwards shall be one."""
+    """Owners cannot renew during a table lock, such as an index build, so they need time afterwards."""
     job_id = new_job()
     claim_one("owner")
     expire(job_id)
@@ -152,12 +152,12 @@ def test_expired_job_is_reclaimed_even_if_every_query_is_slow(monkeypatch, clock
         if advance_and_reclaim(claimer, clock, after=5):
             return
         claimer.reclaimer.record_outage()
-    pytest.fail("the job is left to its owner for ever")
+    pytest.fail("The expired job was never reclaimed.")
 
 
 @pytest.mark.django_db(transaction=True)
 def test_jobs_reclaimed_before_lock_timeout_are_returned(monkeypatch, clock) -> None:
-    """The database refuses one row, so that they are taken in parts, and somebody locks the records in between."""
+    """A row error splits the batch in two, and the second half then hits a lock timeout."""
     jobs = new_jobs(4)
     for _ in jobs:
         claim_one("gone")
@@ -240,7 +240,7 @@ def test_jobs_that_lost_two_leases_are_held_one_at_a_time(clock) -> None:
 
 
 class FakeClock:
-    """A clock that a test moves."""
+    """A monotonic clock that tests advance manually."""
 
     def __init__(self) -> None:
         self.now = 1000.0

@@ -1,4 +1,4 @@
-"""The size of a claim."""
+"""Tests for calculating how many jobs to claim."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from django_pgqueue.worker.claimer import MAX_GATHER_SECONDS, Capacity
 
 
 def make_capacity(free: int, *, max_tasks: int | None = None, jobs: int = 0) -> tuple[Capacity, Any]:
-    """Return it for a pool of four with so many free slots, whose last jobs took 10 ms each."""
+    """Return a Capacity and its fake four-slot pool, whose recent jobs took 10 ms each."""
     pool = SimpleNamespace(
         free_slots=free, take_duration_stats=lambda: (jobs, jobs * 0.01), longest_wait=lambda: 0.0
     )

@@ -1,4 +1,4 @@
-"""How many jobs are claimed beyond the free slots, and what becomes of those that wait."""
+"""Tests for sizing the prefetch and releasing prefetched jobs."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_long_jobs_are_never_prefetched(seconds):
 
 
 def test_prefetch_size_covers_prefetch_seconds_of_work():
-    """20 ms a job, four slots: 50 ms ahead is ten jobs."""
+    """With four slots and 20 ms per job, 50 ms of work is ten jobs."""
     assert prefetch_size_after(*[(20, 20 * 0.02)] * 20) == int(4 * PREFETCH_SECONDS / 0.02) == 10
     assert prefetch_size_after(*[(20, 20 * 0.02)] * 20, slots=1) == 2
 
@@ -70,7 +70,7 @@ def test_no_claim_while_over_half_of_prefetched_jobs_wait():
         0,
         0,
     )
-    prefetch.record_durations(100, 1.0)  # 10 ms each: 20 are claimed ahead
+    prefetch.record_durations(100, 1.0)  # At 10 ms per job, 20 are prefetched.
     assert prefetch.size == 20
     assert [prefetch.get_claim_limit(-waiting) for waiting in (0, 10, 11, 20)] == [20, 10, 0, 0]
     assert [round(prefetch.estimate_seconds_until_claim(-waiting), 4) for waiting in (0, 10, 14, 20)] == [
@@ -83,10 +83,7 @@ def test_no_claim_while_over_half_of_prefetched_jobs_wait():
 
 @pytest.mark.slow
 def test_long_jobs_are_shared_evenly_between_workers(stage: Stage) -> None:
-    """Concurrency 2, 20 jobs of half a second, two workers: an even split, and never more leases than slots.
-
-    Report 132.
-    """
+    """With half-second jobs, neither worker ever holds more leases than it has slots."""
     workers = [stage.worker("--concurrency", "2", "--lease", "60") for _ in range(2)]
     stage.sql(
         "INSERT INTO django_pgqueue_job (task, payload)"
@@ -114,7 +111,7 @@ def test_long_jobs_are_shared_evenly_between_workers(stage: Stage) -> None:
 def test_prefetched_jobs_behind_long_job_are_released_to_other_workers(
     stage: Stage,
 ) -> None:
-    """Short jobs made the worker reach far ahead; then long ones come, and stand in front of short ones."""
+    """Short jobs increase the prefetch size, and a long job then occupies the only slot."""
     first = stage.worker("--concurrency", "1", "--lease", "60", "--interval", "0.2")
     stage.enqueue_many("noop", 300)
     stage.wait_all_done(300)
@@ -129,7 +126,7 @@ def test_prefetched_jobs_behind_long_job_are_released_to_other_workers(
     expected = [("ready", 0)] * 20 + [("running", 1)]
     stage.wait(
         lambda: [(row["state"], row["attempts"]) for row in stage.sql(unfinished_sql)] == expected,
-        "it holds only what it runs",
+        "the prefetched jobs are released",
         10,
     )
     second = stage.worker("--concurrency", "1", "--lease", "60")
@@ -143,4 +140,4 @@ def test_prefetched_jobs_behind_long_job_are_released_to_other_workers(
     stage.open("end")
     stage.wait_state(long, "done")
     assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
-    assert stage.count("django_pgqueue_event") == 0  # they had not begun
+    assert stage.count("django_pgqueue_event") == 0  # Releasing an unstarted job records no event.

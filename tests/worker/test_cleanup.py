@@ -1,4 +1,4 @@
-"""What a job leaves on its connections, and what the next job finds there."""
+"""Tests for cleaning up database connections between jobs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,6 @@ from tests.worker.batches import run_worker
 def test_open_transaction_is_cleaned_up_for_existing_and_new_aliases(
     alias: str, django_db_setup: None, django_db_blocker: Any
 ) -> None:
-    """A transaction that a job leaves open does not stay. Report 69."""
     left = []
 
     def body() -> None:
@@ -121,7 +120,6 @@ def count_orders() -> int:
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("name", DAMAGE)
 def test_broken_connection_does_not_affect_next_job(name: str) -> None:
-    """Report 35."""
     bad, good = damage_and_fail.using(priority=1).enqueue(name), count_orders.enqueue()
     run_worker("--concurrency", "1")
     for result in (bad, good):
@@ -131,7 +129,7 @@ def test_broken_connection_does_not_affect_next_job(name: str) -> None:
     assert good.return_value == 0
 
 
-# Threads of async jobs, which outlive them
+# Executor threads, which outlive async jobs
 
 
 def _set_schema() -> None:

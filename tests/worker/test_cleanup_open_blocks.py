@@ -1,4 +1,4 @@
-"""What a failed job's exception would keep alive ends on the job's own thread, before the next one begins."""
+"""Tests that generators leaked by a job are closed on its thread before the next job starts."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def leak_generator_in_sync_to_async() -> None:
     ids=lambda left: left.func.__name__,
 )
 def test_generator_suspended_in_atomic_block_is_closed_on_job_thread(left: object) -> None:
-    """On the loop's thread its end rolled back what that was writing, or waited for itself for ever."""
+    """Regression test: closing it on the worker loop's thread rolled back the loop's writes or deadlocked."""
     ended.clear()
     left.enqueue()  # type: ignore[attr-defined]
     run_worker("--concurrency", "1")

@@ -1,4 +1,4 @@
-"""What one job sets on its session, however it does so, the next one never sees; and what must hold for all does."""
+"""Tests that reused connections are reset between jobs and keep their configured settings."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ Job = Callable[[], Any]
 
 
 def run(*jobs: Job) -> list[Any]:
-    """Run these one after the other on a thread as a worker's, and return what they return."""
+    """Run the functions in order on a simulated job thread and return their results."""
     results: list[Any] = []
     errors: list[BaseException] = []
 
@@ -72,7 +72,7 @@ def reuse_mode(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
 
 @pytest.fixture
 def persistent_connections(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let a session stay with its thread."""
+    """Enable persistent connections with CONN_MAX_AGE=None."""
     monkeypatch.setitem(connections.settings["default"], "CONN_MAX_AGE", None)
 
 
@@ -153,7 +153,7 @@ def test_session_state_does_not_reach_next_job(reuse_mode: str, way: str) -> Non
 
 
 def test_unread_notification_does_not_reach_next_job(reuse_mode: str) -> None:
-    """One that the driver has read, and one that comes while the session is made new."""
+    """One notification is already buffered by psycopg, and another arrives during the reset."""
 
     def listen() -> None:
         make_psycopg_job("LISTEN something")()
@@ -169,7 +169,7 @@ def test_unread_notification_does_not_reach_next_job(reuse_mode: str) -> None:
 
 
 def test_session_state_is_reset_behind_pooler(persistent_connections: None) -> None:
-    """What others have prepared there stays; and it sets no guards, for the session is shared."""
+    """The server connection is shared, so the worker does not set client_connection_check_interval."""
     with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
         before, *_, after = run(get_session_state, *STATE_CHANGES.values(), get_session_state)
     assert after == before
@@ -209,7 +209,7 @@ def test_psycopg_attributes_are_reset_between_jobs(reuse_mode: str, name: str, v
 
 
 def test_django_connection_attributes_are_reset_between_jobs(persistent_connections: None) -> None:
-    """Backends of others, as that of django-tenants, keep the schema there."""
+    """Third-party backends such as django-tenants store the schema on the connection wrapper."""
 
     def change() -> None:
         connection.ensure_connection()
@@ -264,7 +264,7 @@ def test_pipelines_loaders_and_notice_handlers_do_not_reach_next_job(reuse_mode:
 def test_leaked_iterator_does_not_break_transaction_of_next_job(
     reuse_mode: str,
 ) -> None:
-    """It closes its cursor once it is freed, which is an error of whatever transaction there is."""
+    """A freed iterator closes its server-side cursor, which could abort the current transaction."""
     left = []
 
     def begin() -> None:
@@ -317,12 +317,12 @@ def test_terminated_connection_is_not_reused(reuse_mode: str) -> None:
     assert len(set(processes)) == 3
 
 
-# What must hold for every job
+# Settings that apply to every job
 
 
 @pytest.fixture
 def receiver() -> Iterator[list[int]]:
-    """Have a receiver of `connection_created` set a tenant and a schema; give how often it was called."""
+    """Connect a `connection_created` receiver that sets a tenant and schema, and yield its calls."""
     calls: list[int] = []
 
     def choose(sender: object, connection: Any, **kwargs: object) -> None:
@@ -360,13 +360,13 @@ def test_settings_and_connection_created_receivers_apply_to_every_job(
     assert len(set(seen)) == 1
 
 
-# What it costs
+# Cost of the reset
 
 
 def test_reset_takes_one_round_trip_only_if_job_used_connection(
     persistent_connections: None, tmp_path: Path
 ) -> None:
-    """As libpq counts them: each ends with the server's word that it is ready."""
+    """Round trips are counted as ReadyForQuery messages in the libpq trace."""
     with (tmp_path / "trace").open("w+b") as trace:
 
         def trips() -> int:

@@ -1,4 +1,4 @@
-"""What becomes of endings once their verdicts are known."""
+"""Tests for how the dispatcher handles accepted, rejected and locked outcomes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 class DispatcherHarness:
-    """The parts that meet there."""
+    """A Dispatcher and its lease registry, without a running worker."""
 
     def __init__(self) -> None:
         reporter = Reporter(name="test")
@@ -39,7 +39,7 @@ class DispatcherHarness:
         )
 
     def make_outcome(self) -> AttemptOutcome:
-        """Return the ending of a job that was claimed and has run."""
+        """Create and claim a job, and return a successful outcome for it."""
         new_job()
         claimed_job = make_claimed_job(claim_one())
         self.registry.add([claimed_job])

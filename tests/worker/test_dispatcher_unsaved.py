@@ -1,4 +1,4 @@
-"""One row that the database refuses to change: by a trigger, with an SQLSTATE that no driver has heard of."""
+"""Tests for rows that cannot be updated because a trigger raises an unknown SQLSTATE."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.stage import Stage
 
-# Drivers take a state of this class for a lost connection's.
+# psycopg raises OperationalError for this class, as it does for a lost connection.
 STATE = "HV0ZZ"
 CREATE_FAILING_FUNCTION = f"""
     CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -21,7 +21,7 @@ ONE_SLOT = ("--concurrency", "1")
 
 @pytest.fixture
 def trigger_stage(stage: Stage) -> Iterator[Stage]:
-    """Give a stage with a function that refuses whatever calls it."""
+    """Create a trigger function that always raises an error, and drop it after the test."""
     stage.sql(CREATE_FAILING_FUNCTION)
     try:
         yield stage
@@ -30,7 +30,7 @@ def trigger_stage(stage: Stage) -> Iterator[Stage]:
 
 
 def fail_job_updates(stage: Stage, when: str) -> None:
-    """Let the database refuse changes of jobs for which that holds."""
+    """Make job updates fail when they match the SQL condition `when`."""
     stage.sql(
         f"CREATE TRIGGER refuse BEFORE UPDATE ON django_pgqueue_job FOR EACH ROW WHEN ({when})"
         " EXECUTE FUNCTION refuse()"
@@ -49,7 +49,7 @@ def test_unsaved_outcome_is_retried_without_blocking_other_jobs(
         trigger_stage.wait_state(job, "done")
     assert trigger_stage.brief(bad) == ("running", 1, 1)
     message = f"Could not save the outcome of job {bad}: database error (not this row)"
-    worker.wait_for(lambda: message in worker.output, what="the refusal is logged")
+    worker.wait_for(lambda: message in worker.output, what="the error is logged")
 
     trigger_stage.sql("DROP TRIGGER refuse ON django_pgqueue_job")
     assert trigger_stage.wait_state(bad, "done")["generation"] == 1  # it has run once
@@ -95,7 +95,7 @@ def test_row_that_cannot_be_updated_is_skipped_and_logged_once(trigger_stage: St
     for job in (first, last, trigger_stage.enqueue("noop")):
         trigger_stage.wait_state(job, "failed" if kind == "exhaust" and job in (first, last) else "done")
     assert trigger_stage.job(bad)["state"] == columns.get("state", "ready")
-    worker.wait_for(lambda: message.format(bad) in worker.output, what="the refusal is logged")
+    worker.wait_for(lambda: message.format(bad) in worker.output, what="the error is logged")
     for _ in range(3):
         trigger_stage.wait_state(trigger_stage.enqueue("noop"), "done")
     assert worker.output.count(f"{message.format(bad)}: database error (not this row)") == 1
@@ -109,7 +109,7 @@ def test_failed_lease_renewal_does_not_affect_other_leases(trigger_stage: Stage)
     )
     worker = trigger_stage.worker("--concurrency", "2", "--lease", "3")
     message = f"The lease of job {bad} cannot be renewed: database error (not this row)"
-    worker.wait_for(lambda: message in worker.output, what="the refusal is logged")
+    worker.wait_for(lambda: message in worker.output, what="the error is logged")
     before = trigger_stage.job(good)["lease_until"]
     trigger_stage.wait(lambda: trigger_stage.job(good)["lease_until"] > before, "the other lease is renewed")
     trigger_stage.open("open")
@@ -123,12 +123,12 @@ def test_heartbeat_keeps_connection_if_worker_row_cannot_be_written(trigger_stag
     )
     worker = trigger_stage.worker("--lease", "1", wait=False)
     message = "The worker's row cannot be written: not this row"
-    worker.wait_for(lambda: message in worker.output, what="the refusal is logged")
+    worker.wait_for(lambda: message in worker.output, what="the error is logged")
     held = trigger_stage.enqueue("hold", "open")
     trigger_stage.wait_note("started", held)
     (before,) = trigger_stage.sessions(worker, "heartbeat")
     until = trigger_stage.job(held)["lease_until"]
-    trigger_stage.wait(lambda: (trigger_stage.job(held)["lease_until"] - until).total_seconds() > 1, "several beats")
+    trigger_stage.wait(lambda: (trigger_stage.job(held)["lease_until"] - until).total_seconds() > 1, "several heartbeats have run")
     assert [session["pid"] for session in trigger_stage.sessions(worker, "heartbeat")] == [before["pid"]]
     assert (worker.output.count(message), "Heartbeat failed" in worker.output) == (1, False)
     trigger_stage.open("open")

@@ -1,4 +1,4 @@
-"""One job through a worker: what it is given, what it may raise or return, and what is recorded."""
+"""Tests for how the executor handles payloads, exceptions and return values."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def nothing() -> None:
 
 
 def test_custom_backoff_is_not_called_after_timeout_or_crash() -> None:
-    """The loop decides there, and may not run a user's code. Report 48."""
+    """These outcomes are built on the worker loop's thread, which must not run user code."""
     from django_pgqueue.conf import Options
     from django_pgqueue.worker.executor import JobExecutor
 
@@ -65,7 +65,6 @@ def test_job_cancelled_during_task_import_does_not_start() -> None:
     "payload", ["[]", "null", "5", '{"args": 5}', '{"args": {"a": 1}}', '{"kwargs": [1]}', '{"args": null}']
 )
 def test_malformed_payload_fails_job_and_worker_continues(payload: str) -> None:
-    """Report 46."""
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO django_pgqueue_job (task, payload) VALUES (%s, %s::jsonb)",
@@ -81,7 +80,7 @@ def test_malformed_payload_fails_job_and_worker_continues(payload: str) -> None:
 
 
 class Unprintable(Exception):
-    """Cannot say what it is."""
+    """An exception whose str() and repr() raise."""
 
     def __str__(self) -> str:
         raise RuntimeError("no words")
@@ -123,7 +122,6 @@ def raise_cause(name: str) -> None:
 
 
 def test_any_exception_is_recorded_and_worker_continues() -> None:
-    """Reports 29, 30, 33, 34 and 39."""
     results = {name: raise_cause.enqueue(name) for name in [*CAUSES, "recursion"]}
     good = succeed.enqueue("good")
     run_worker("--concurrency", "2")
@@ -162,7 +160,6 @@ def return_value(name: str) -> Any:
 
 
 def test_unstorable_return_value_fails_job_without_retry() -> None:
-    """Reports 29 and 32."""
     results = {name: return_value.enqueue(name) for name in VALUES}
     good = succeed.enqueue(["good", ("tuple",)[0]])
     run_worker()
@@ -195,7 +192,6 @@ def fetch_missing_order() -> None:
 
 
 def test_deleting_running_job_records_one_rejected_completion(caplog) -> None:
-    """Report 38."""
     gone = delete_own_row.using(priority=1).enqueue()
     missing, good = fetch_missing_order.enqueue(), succeed.enqueue("good")
     run_worker("--concurrency", "1")
@@ -203,7 +199,7 @@ def test_deleting_running_job_records_one_rejected_completion(caplog) -> None:
         result.refresh()
     assert good.return_value == "good"
     assert missing.errors[0].exception_class_path.endswith("Order.DoesNotExist")
-    rejection = Rejection.objects.completions().get()  # a heartbeat may have been refused as well
+    rejection = Rejection.objects.completions().get()  # A heartbeat may also have been rejected.
     assert (str(rejection.job_id), rejection.verdict) == (gone.id, Verdict.MISSING)
     assert len([record for record in caplog.records if getattr(record, "event", "") == "rejected"]) == 1
 
@@ -214,7 +210,7 @@ def test_deleting_running_job_records_one_rejected_completion(caplog) -> None:
 def test_unknown_task_fails_with_its_path_and_other_jobs_run(
     tmp_path, monkeypatch, settings
 ) -> None:
-    """Here at once; test_executor_unknown_tasks.py has the rest. Reports 40 and 103."""
+    """The grace period is zero here. See test_executor_unknown_tasks.py for other values."""
     options = {"UNKNOWN_TASK_GRACE": timedelta(0), "TASK_MODULES": ("zero_division", "syntax_error")}
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": options}}
     (tmp_path / "zero_division.py").write_text("1 / 0")
@@ -235,9 +231,8 @@ def test_unknown_task_fails_with_its_path_and_other_jobs_run(
 
 
 def test_a_changed_signature_is_an_ordinary_failure() -> None:
-    """Report 103."""
     once = count_orders.using(max_attempts=1)
-    # As another version of the code did, whose function took them.
+    # Simulate a job enqueued by a version of the task that accepted these arguments.
     result = once.get_backend().enqueue(once, ["unexpected"], {"more": 1})
     run_worker()
     result.refresh()

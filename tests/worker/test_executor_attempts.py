@@ -1,4 +1,4 @@
-"""How often a job is started, and when it is tried again."""
+"""Tests for attempt counting, retries and snoozing."""
 
 import asyncio
 import random
@@ -37,7 +37,6 @@ def audit_and_fail(key: int) -> None:
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("max_attempts", [1, 2, 3])
 def test_a_job_that_always_fails_starts_exactly_max_attempts_times(max_attempts: int) -> None:
-    """Report 42."""
     result = audit_and_fail.using(max_attempts=max_attempts).enqueue(1)
     run_until_all_finished()
     result.refresh()
@@ -50,7 +49,7 @@ def test_a_job_that_always_fails_starts_exactly_max_attempts_times(max_attempts:
 def test_each_expired_lease_uses_one_attempt(
     max_attempts: int,
 ) -> None:
-    """Reports 8 and 41."""
+    """An attempt is counted at claim time, so it is used even if the worker is killed."""
     succeed.using(max_attempts=max_attempts).enqueue()
     claims = len(claim(worker="w-0"))
     for number in range(1, 6):
@@ -64,7 +63,6 @@ def test_each_expired_lease_uses_one_attempt(
 
 @pytest.mark.django_db(transaction=True)
 def test_a_backoff_from_attempt_5000_is_clamped_and_cannot_fail() -> None:
-    """Report 44."""
     fail_slowly.enqueue()
     Job.objects.update(attempts=5000)
     run_worker()
@@ -80,7 +78,6 @@ def snooze_for_ever(context: JobContext) -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_maximum_snooze_is_clamped() -> None:
-    """Report 44."""
     snooze_for_ever.enqueue()
     run_worker()
     job = Job.objects.get()
@@ -89,14 +86,13 @@ def test_maximum_snooze_is_clamped() -> None:
 
 
 def test_snooze_with_number_raises_error_suggesting_timedelta() -> None:
-    """The job would fail, with an attempt used up and no word of why."""
+    """Otherwise the job would lose an attempt without a useful error message."""
     with pytest.raises(TypeError, match=r"Snooze takes a datetime.timedelta, not 300\. Use timedelta"):
         Snooze(300)
 
 
 @pytest.mark.django_db
 def test_maximum_retry_delay_is_clamped() -> None:
-    """Report 44."""
     succeed.enqueue()
     (lease,) = claim(worker=WORKER)
     assert fail(lease, ValueError("no"), delay=timedelta.max) == Verdict.ACCEPTED
@@ -144,7 +140,6 @@ def with_past_policy() -> None:
     "failing", [with_raising_policy, with_nonsense_policy, with_longest_policy, with_past_policy]
 )
 def test_job_is_retried_despite_invalid_backoff_function(failing) -> None:
-    """Report 44."""
     result = failing.enqueue()
     run_until_all_finished()
     result.refresh()
@@ -162,7 +157,6 @@ def fail_permanently(how: str) -> None:
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("how", ["DoNotRetry", "no_retry_on"])
 def test_permanent_failure_is_not_retried(how: str) -> None:
-    """Report 49."""
     result = fail_permanently.enqueue(how)
     run_until_all_finished()
     result.refresh()
@@ -185,7 +179,7 @@ async def raise_in_task_group(how: str) -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_snooze_and_retry_exceptions_work_inside_task_group() -> None:
-    """Such a group wraps whatever is raised in it."""
+    """asyncio.TaskGroup wraps exceptions in an ExceptionGroup."""
     for how in ("snooze", "retry", "never", "error"):
         raise_in_task_group.enqueue(how)
     run_worker()
@@ -220,7 +214,7 @@ def test_a_snooze_uses_up_no_attempt() -> None:
 
 
 def assert_jobs_finished_or_claimable() -> None:
-    """Check the invariant of reports 8, 11 and 46: no state is neither claimable nor terminal."""
+    """Assert that every job is finished, has a lease, or can be claimed again."""
     for job in Job.objects.all():
         if job.state in FINISHED_STATES:
             assert job.finished_at is not None and job.lease_until is None
@@ -233,7 +227,6 @@ def assert_jobs_finished_or_claimable() -> None:
 @pytest.mark.django_db(transaction=True)  # a rejection commits on its own, also inside a test's transaction
 @pytest.mark.parametrize("seed", range(5))
 def test_no_sequence_of_transitions_strands_a_job(seed: int) -> None:
-    """Reports 11 and 46."""
     rng = random.Random(seed)
     for number in range(12):
         succeed.using(max_attempts=rng.randint(1, 3)).enqueue(number)
@@ -276,8 +269,7 @@ def mixed(context: JobContext, key: int, fate: str) -> int:
 @pytest.mark.nightly
 @pytest.mark.django_db(transaction=True)
 def test_attempts_equal_the_audited_starts_of_300_mixed_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Report 47."""
-    # On a busy machine a job may wait long for its slot, and would be given back: a claim without a start.
+    # On a busy machine, a prefetched job could be released, which adds a claim without a start.
     monkeypatch.setattr("django_pgqueue.worker.claimer.MAX_PREFETCH_WAIT_SECONDS", 60.0)
     fates = ["succeeds", "retries", "fails", "exits", "permanent", "unstorable"]
     for key in range(300):

@@ -1,4 +1,4 @@
-"""What a job is told beside its arguments, on both pools; and one that comes too late is not even begun."""
+"""Tests for job headers, deadlines and expiry at execution time."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_context_exposes_headers_and_remaining_time(stage: Stage, start: StartWo
 def test_job_expired_after_claim_is_cancelled_unless_attempted_before(
     attempts: int,
 ) -> None:
-    """By the monotonic clock from before the claim was sent: the time of day here may be hours off."""
+    """Expiry uses the monotonic clock, because the worker's wall clock may be wrong."""
     job_id = new_job(task=succeed.module_path, attempts=attempts, expires_at="2999-01-01T00:00Z")
     lease = claim_one()
     assert lease.expires_in is not None and lease.expires_in > 10**9
@@ -56,12 +56,12 @@ def test_job_expired_after_claim_is_cancelled_unless_attempted_before(
     else:
         assert (job.state, job.attempts, events) == ("cancelled", 0, [("expired", "A")])
         assert claimed_job.run.started is None and job.finished_at is not None
-        assert job.started_at is None  # so its result says that it never did
+        assert job.started_at is None  # The result must show that the job never started.
 
 
 @pytest.mark.django_db(transaction=True)
 def test_expiry_sent_to_child_is_adjusted_for_claim_time() -> None:
-    """It is told one moment for all jobs that it is given together."""
+    """A child process receives a single reference time for a whole batch of jobs."""
     new_job(expires_at="2999-01-01T00:00Z")
     claimed_job = holding_of(claim_one()._replace(expires_in=5.0))
     assert claimed_job.get_lease_relative_to(claimed_job.held_since - 3).expires_in == 8.0

@@ -131,7 +131,7 @@ def test_reclaimed_job_is_not_run_and_records_one_rejection():
     claimed_job = holding_of(claim_one("A"))
     expire(claimed_job.lease.job_id)
     assert claim.reclaim(worker="B")
-    assert run(claimed_job) is None  # refused and recorded: nothing is left to end
+    assert run(claimed_job) is None  # The rejection is recorded, so there is no outcome to save.
     assert get_order_numbers() == set()
     rejection = only_rejection(claimed_job.lease.job_id)
     assert (rejection.action, rejection.verdict) == ("complete", "superseded")

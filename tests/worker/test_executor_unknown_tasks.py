@@ -1,4 +1,4 @@
-"""Jobs of tasks that a worker does not know: they are left to others, and fail only after a while."""
+"""Tests that jobs of unknown tasks are postponed, and fail only after a grace period."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ def warnings(caplog) -> list[str]:
 
 
 def advance_time(time: timedelta = timedelta(0)) -> None:
-    """Let so much time have passed, and every scheduled job be due."""
+    """Move job and event timestamps back by `time`, and make all scheduled jobs ready."""
     Job.objects.update(enqueued_at=F("enqueued_at") - time)
     Event.objects.update(created_at=F("created_at") - time)
     Job.objects.filter(state=State.SCHEDULED).update(state=State.READY, run_after="2000-01-01T00:00Z")
 
 
 def try_postpone(lease: Lease, grace: timedelta = HOUR) -> bool:
-    """Find the task of a claimed job unknown; return whether the job was given back."""
+    """Treat the claimed job's task as unknown and return whether the job was postponed."""
     outcome = postpone_unknown_task(lease, "not here", grace=grace, using="default")
     if outcome is not None:
         assert save_outcomes([outcome], using="default", wait=True)
@@ -92,7 +92,7 @@ def test_backlog_of_unknown_task_is_left_for_other_workers(
 def test_import_error_is_logged_with_location_and_jobs_are_postponed(
     tmp_path: Path, settings, monkeypatch, caplog
 ) -> None:
-    """Another worker may have the settings that it misses, or an older version of it."""
+    """Another worker may be able to import the module, with different settings or code."""
     (tmp_path / "raising_jobs.py").write_text(
         "with open(__file__ + '.log', 'a') as log:\n    log.write('x')\n1 / 0\n"
     )
@@ -114,7 +114,7 @@ def test_import_error_is_logged_with_location_and_jobs_are_postponed(
     assert Job.objects.get(pk=jobs[0]).state == State.FAILED
 
 
-# One look after the other
+# Grace period
 
 
 def test_unknown_task_fails_after_grace_period_and_retry_resets_it() -> None:
@@ -148,7 +148,7 @@ def test_grace_period_restarts_after_job_has_run(how: str) -> None:
 
 
 def test_events_of_earlier_job_with_same_id_are_ignored() -> None:
-    """As after TRUNCATE … RESTART IDENTITY."""
+    """Job IDs are reused after TRUNCATE ... RESTART IDENTITY."""
     job_id = new_job()
     event = Event.objects.create(job_id=job_id, generation=1, kind=EventKind.UNKNOWN_TASK)
     Event.objects.filter(pk=event.pk).update(created_at=F("created_at") - 2 * HOUR)
@@ -175,7 +175,7 @@ def test_the_delay_grows_with_the_time_for_which_the_task_has_been_unknown(monke
     assert delays[0] < timedelta(seconds=2) < delays[1] < delays[-1] < timedelta(minutes=2)
 
 
-# What the claims leave alone
+# Skipping unknown tasks when claiming
 
 
 def test_unknown_task_is_skipped_with_backoff_and_logged_once(monkeypatch, caplog) -> None:

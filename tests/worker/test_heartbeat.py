@@ -1,4 +1,4 @@
-"""The heartbeat beside the job: it waits for nobody, and a refused one is told once."""
+"""Tests for heartbeats that run concurrently with fences, completions and cancellations."""
 
 from datetime import timedelta
 
@@ -34,7 +34,7 @@ def get_order_numbers(using="default"):
 
 @both_blocks
 def test_heartbeat_skips_job_locked_by_its_fence_and_keeps_lease(block):
-    """The fence is held for two leases; another lease of the same worker is renewed all the while."""
+    """The fence is held for two lease durations, during which another job's lease is still renewed."""
     lease_time = timedelta(seconds=0.4)
     new_jobs(2)
     fenced, other = (context_of(lease) for lease in claim.claim(worker="A", limit=2, lease=lease_time))
@@ -52,12 +52,12 @@ def test_heartbeat_skips_job_locked_by_its_fence_and_keeps_lease(block):
                 return read_committed_lease_expiry(other.job_id) - first > 2 * lease_time
 
             until(two_leases_later, "the other lease was renewed for two leases", within=PATIENCE)
-            assert beats[-1] > beats[0]  # "busy" is news of the job too
+            assert beats[-1] > beats[0]  # A "busy" verdict also extends the local deadline.
         assert heartbeat.service.busy_since is None or not fenced.lease_lost
         if block == "fence":
             fenced.check()
             renewed = row(fenced.job_id).lease_until
-            until(lambda: row(fenced.job_id).lease_until > renewed, "it is renewed again", within=PATIENCE)
+            until(lambda: row(fenced.job_id).lease_until > renewed, "the lease is renewed again", within=PATIENCE)
             with fenced.complete():
                 pass
     assert row(fenced.job_id).state == "done"
@@ -73,7 +73,7 @@ def read_committed_lease_expiry(job_id):
 
 
 def test_a_heartbeat_leaves_no_rejection_for_jobs_that_complete_themselves():
-    """Beats fall before, into and after the completions' commits."""
+    """Heartbeats run before, during and after the commits of the completions."""
     new_jobs(60)
     contexts = [context_of(lease) for lease in claim.claim(worker="A", limit=60)]
     with beating(*[context.claimed_job for context in contexts], beat_seconds=0.001):
@@ -92,9 +92,9 @@ def test_every_heartbeat_reports_pending_cancellation():
     with beating(target.claimed_job, other.claimed_job) as heartbeat:
         heartbeat._on_cancelled = lambda: callbacks.append(target.claimed_job.lease_state.cancel_requested)
         first = other.claimed_job.lease_state.deadline
-        until(lambda: other.claimed_job.lease_state.deadline > first, "it beats", within=PATIENCE)
+        until(lambda: other.claimed_job.lease_state.deadline > first, "a heartbeat has run", within=PATIENCE)
         assert callbacks == []
         transitions.cancel(target.job_id)
-        until(lambda: len(callbacks) > 1, "it says so again and again", within=PATIENCE)
+        until(lambda: len(callbacks) > 1, "the cancellation is reported repeatedly", within=PATIENCE)
     assert set(callbacks) == {True}
     assert not other.claimed_job.lease_state.cancel_requested

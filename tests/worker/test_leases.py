@@ -1,4 +1,4 @@
-"""The registry: a lease has one ending, whoever says it first, and is held until that has its verdict."""
+"""Tests for LeaseRegistry, which tracks a worker's leases and accepts one outcome for each."""
 
 from __future__ import annotations
 

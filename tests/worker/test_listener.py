@@ -1,4 +1,4 @@
-"""The loop listens on its own session: no hint stays unread, a lost session comes back, and none costs more."""
+"""Tests for receiving notifications on the worker loop's connection."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LONG = 30.0
 
 
 class FakeWorkerLoop:
-    """A loop's session and its hints, on the test's thread, and what they have told whom."""
+    """Run a NotificationListener on the test thread and record the callbacks that it makes."""
 
     def __init__(self, **settings: Any) -> None:
         self.calls: list[str] = []
@@ -58,7 +58,7 @@ class FakeWorkerLoop:
         self.calls.append("cancelled")
 
     def cycle(self, work: Callable[[], object] = lambda: None) -> list[str]:
-        """Heed the hints, then do `work`, in one attempt; return what was told."""
+        """Process notifications, call `work`, and return the recorded callbacks."""
         self.calls.clear()
 
         def attempt() -> None:
@@ -73,7 +73,7 @@ class FakeWorkerLoop:
 
 @pytest.fixture
 def start_loop() -> Iterator[Callable[..., FakeWorkerLoop]]:
-    """Give a function that begins a loop on this thread; the test's own connection comes back afterwards."""
+    """Yield a FakeWorkerLoop factory, and restore the test's connection afterwards."""
     own = connections["default"]
     scopes: list[Any] = []
 
@@ -125,7 +125,7 @@ def test_notification_interrupts_wait_and_reaches_its_handler(start_loop) -> Non
             "",
             ["blocked"],
             False,
-        ),  # upkeep's alone: the loop needs not look more often
+        ),  # Only maintenance handles this, so the loop need not poll sooner.
         (CHANNELS[State.SCHEDULED], "", ["scheduled"], False),
         (db_notify.CANCELLED, "", ["cancelled"], True),
         (db_notify.QUEUE_CHANGED, "", ["queues"], True),
@@ -143,7 +143,7 @@ def run_query() -> None:
 
 
 def test_notification_received_with_query_result_is_processed(start_loop) -> None:
-    """The socket has nothing more to tell then: the driver has read it."""
+    """psycopg has already consumed the notification, so the socket is not readable."""
     loop = start_loop()
     loop.cycle()
 
@@ -154,7 +154,7 @@ def test_notification_received_with_query_result_is_processed(start_loop) -> Non
 
     loop.cycle(notify_during_queries)
     with mock.patch.object(
-        loop.service.wakeup, "wait_with_socket", side_effect=AssertionError("it is read already")
+        loop.service.wakeup, "wait_with_socket", side_effect=AssertionError("The notification was already received.")
     ):
         assert loop.listener.wait(LONG)
     assert loop.cycle() == ["jobs"]
@@ -176,7 +176,7 @@ def test_other_thread_can_wake_listener(start_loop) -> None:
 
 
 def test_listener_detects_terminated_connection_and_reconnects(start_loop) -> None:
-    """And it says what the server has said. Waits do not spin meanwhile."""
+    """The server's error is reported, and wait() does not busy-loop while disconnected."""
     loop = start_loop()
     loop.cycle()
     before = pid()
@@ -205,7 +205,7 @@ def test_listen_is_skipped_if_disabled_or_in_batch_mode(start_loop, settings) ->
 
 
 def test_worker_behind_pooler_falls_back_to_polling_and_logs_once(start_loop, caplog: pytest.LogCaptureFixture) -> None:
-    """The process that a pooler's greeting names is not the one that answers."""
+    """A pooler is detected because the PID in its handshake differs from the backend's PID."""
     caplog.set_level(logging.INFO, logger="django_pgqueue")
     loop = start_loop()
     with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
@@ -237,7 +237,7 @@ def test_idle_worker_starts_jobs_promptly_after_reconnecting(stage: Stage) -> No
     stage.terminate(worker, "loop")
     stage.wait(
         lambda: [row["pid"] != before["pid"] for row in stage.sessions(worker, "loop")] == [True],
-        "it has a new one",
+        "the worker has reconnected",
     )
     let_workers_idle(stage)
     assert measure_pickup_seconds(stage, enqueue_noop()) < QUICK_SECONDS

@@ -1,4 +1,4 @@
-"""What the loop makes of cancelled jobs, on the real table and with a pool that only takes note."""
+"""Tests for CancellationHandler, using the database and a fake pool."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ pytestmark = pytest.mark.django_db
 
 
 class CancellationHarness:
-    """A loop's part in cancellations, and what it has asked its pool for."""
+    """A CancellationHandler with a fake pool that records calls to cancel()."""
 
     def __init__(self) -> None:
         self.registry = LeaseRegistry(threading.Event())
-        self.answers: list[CancelStatus] = []  # TOLD, once there are no more
+        self.answers: list[CancelStatus] = []  # cancel() returns REQUESTED once this is empty.
         self.calls: list[tuple[int, bool]] = []
         pool: Any = self
         self.handler = CancellationHandler(using="default", registry=self.registry, pool=pool)
@@ -46,13 +46,13 @@ class CancellationHarness:
         return claimed_job
 
     def process(self) -> int:
-        """Heed what is asked; return with how many statements."""
+        """Process cancellations and return the number of queries executed."""
         with CaptureQueriesContext(connection) as queries:
             self.handler.process_cancellations()
         return len(queries)
 
     def save_outcomes(self) -> None:
-        """Write the endings that wait, as the next cycle does."""
+        """Save the pending outcomes, as the worker loop's next iteration would."""
         outcomes = self.registry.take_outcomes()
         finish.resolve_write_results(
             outcomes, finish.save_outcomes(outcomes, using="default"), using="default", from_worker=True
@@ -83,7 +83,7 @@ def test_one_query_finds_all_requests_and_each_job_is_cancelled_once(harness: Ca
     target, _, other = harness.claim_job(), harness.claim_job(), harness.claim_job()
     request_cancellation(target)
     request_cancellation(other, by_force=True)
-    for _ in range(3):  # each heartbeat asks again, as long as they run
+    for _ in range(3):  # Every heartbeat requests a check while the jobs run.
         harness.handler.request_check()
         assert harness.process() == 1
     assert harness.calls == [(target.lease.job_id, False), (other.lease.job_id, True)]

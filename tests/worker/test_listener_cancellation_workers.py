@@ -1,4 +1,4 @@
-"""Real workers hear of a cancellation, and their next jobs do not."""
+"""Tests for cancelling running jobs in worker processes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.worker.tools import LONG_LEASE_FLAGS, get_pool_children, enqueue, sta
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
-# Of a lease of 60 s the next heartbeat may be 20 s away: what comes sooner was a hint.
+# With a 60-second lease, heartbeats are 20 seconds apart. Faster cancellation relies on a notification.
 SECONDS = 60.0
 JOB_CANCELLED = "django_pgqueue.exceptions.JobCancelled"
 
@@ -20,7 +20,7 @@ def cancel(job: int, *, by_force: bool = False) -> None:
 
 
 def assert_worker_healthy(stage: Stage, worker: Worker) -> None:
-    """Every slot still works, and nothing was written in vain."""
+    """Assert that all slots work, no write was rejected, and the worker stops cleanly."""
     jobs = [enqueue(stage, "hold", "end") for _ in range(2)]
     for job in jobs:
         stage.wait_note("started", job, seconds=SECONDS)
@@ -38,7 +38,7 @@ def test_forced_cancellation_interrupts_job_that_never_checks(stage: Stage) -> N
     job = enqueue(stage, "spin")
     stage.wait_note("started", job, seconds=SECONDS)
     cancel(job)
-    worker.wait_for(lambda: "will stop at its next check()" in worker.output, what="it is told")
+    worker.wait_for(lambda: "will stop at its next check()" in worker.output, what="the cancellation is logged")
     assert stage.job(job)["state"] == "running"
     cancel(job, by_force=True)
     stage.wait_state(job, "cancelled", SECONDS)
@@ -64,7 +64,7 @@ def test_the_child_process_of_a_cancelled_job_is_ended_and_replaced(stage: Stage
     cancel(job)
     stage.wait_state(job, "cancelled", SECONDS)
     assert stage.failures(job) == [(1, "cancelled", JOB_CANCELLED)]
-    stage.wait(lambda: len({one.pid for one in get_pool_children(worker)} - {pid}) == 2, "it is replaced", SECONDS)
+    stage.wait(lambda: len({one.pid for one in get_pool_children(worker)} - {pid}) == 2, "the child is replaced", SECONDS)
     assert_worker_healthy(stage, worker)
 
 

@@ -1,4 +1,4 @@
-"""The loop: what it writes, and what it makes of a refusal."""
+"""Tests for the worker loop's transactions and write errors."""
 
 from datetime import timedelta
 from functools import partial

@@ -1,4 +1,4 @@
-"""What a batch does before it leaves."""
+"""Tests for the checks that a batch worker runs before exiting."""
 
 from __future__ import annotations
 

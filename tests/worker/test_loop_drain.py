@@ -1,4 +1,4 @@
-"""A worker that stops: what still runs is awaited, then given back, or left to its lease."""
+"""Tests for graceful shutdown, which waits for running jobs and then releases them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LOCK = "SELECT 1 FROM django_pgqueue_job WHERE id = ANY(%s) FOR UPDATE"
 def test_shutdown_lets_leases_of_locked_jobs_expire(
     stage: Stage, start: StartWorker
 ) -> None:
-    """One runs on, one has ended; neither can be written, and neither is lost."""
+    """One job is running and one has finished. Neither row can be updated, so both are reclaimed later."""
     worker = start("--lease", "3", "--shutdown-timeout", "1")
     running, ended = enqueue(stage, "hold", "later"), enqueue(stage, "hold", "now")
     for job in (running, ended):
@@ -37,7 +37,7 @@ def test_shutdown_lets_leases_of_locked_jobs_expire(
         elapsed = time.monotonic() - start_time
         assert 0.9 < elapsed < 1 + 1 + 5
         assert {stage.brief(job) for job in (running, ended)} == {("running", 1, 1)}
-        stage.wait(lambda: stage.sessions(worker) == [], "none of its sessions waits for the rows")
+        stage.wait(lambda: stage.sessions(worker) == [], "the worker's connections are closed")
     stage.open("later")
     start("--lease", "3")
     for job in (running, ended):
@@ -54,7 +54,7 @@ def test_shutdown_finishes_running_jobs_and_stops_claiming(stage: Stage, start: 
     worker.stop()
     worker.wait_for(lambda: "Stopping" in worker.output)
     later = enqueue(stage, "add", 1, 2)
-    stage.stays(lambda: stage.brief(job) == ("running", 1, 1), 0.3, "it runs on")
+    stage.stays(lambda: stage.brief(job) == ("running", 1, 1), 0.3, "the job keeps running")
     stage.open("end")
     assert worker.wait() == 0, worker.output
     assert (stage.brief(job), stage.brief(later)) == (("done", 1, 1), ("ready", 0, 0))
@@ -76,7 +76,7 @@ def test_running_jobs_are_released_after_shutdown_timeout(stage: Stage, start: S
 def test_releasing_running_job_at_shutdown_records_event(
     stage: Stage, start: StartWorker
 ) -> None:
-    """A job started twice, no failure, no rejection: the event says who gave it back, and why."""
+    """There is no failure or rejection, so only the event explains why the job started twice."""
     first = start(*LONG_LEASE_FLAGS, "--shutdown-timeout", "0.5")
     job = enqueue(stage, "hold", "end")
     stage.wait_note("started", job)
@@ -94,7 +94,7 @@ def test_releasing_running_job_at_shutdown_records_event(
 
 
 def test_unstarted_jobs_are_released_without_event(stage: Stage, start: StartWorker) -> None:
-    """Short jobs made the worker claim ahead; those that still wait for the one slot at the stop never ran."""
+    """Short jobs enable prefetching, so several claimed jobs are waiting for the only slot at shutdown."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", "--shutdown-timeout", "30")
     stage.enqueue_many("noop", 200)
     stage.wait_all_done(200)
@@ -108,7 +108,7 @@ def test_unstarted_jobs_are_released_without_event(stage: Stage, start: StartWor
     held = "state IN ('running', 'ready')"
     stage.wait(
         lambda: stage.states().get("running") == 1 and stage.count("django_pgqueue_job", held) == 5,
-        lambda: f"only it is held; {stage.states()}",
+        lambda: f"only the started job is still claimed; {stage.states()}",
     )
     stage.open("end")
     assert worker.wait(10) == 0, worker.output

@@ -1,4 +1,4 @@
-"""When the loop looks for jobs without being told."""
+"""Tests for the timing of the worker loop's polling."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 @pytest.mark.slow
 def test_polling_finds_job_without_notification(stage: Stage) -> None:
-    """One worker does not listen; the other does, and is sent no hint by plain SQL."""
+    """One worker does not listen. The other listens, but its job is inserted without a notification."""
     flags = ("--interval", "1", "--lease", "120", "--queue-name")
     polling = stage.worker(*flags, "default", "--no-listen")
     listening = stage.worker(*flags, "reports")
@@ -46,7 +46,7 @@ def test_draining_worker_does_not_busy_loop_on_expired_jobs(stage: Stage) -> Non
     held = stage.enqueue("hold", "end")
     stage.wait_note("started", held)
     deadline = time.monotonic() + 2
-    while time.monotonic() < deadline:  # so that at any moment there is one that is left to its owner
+    while time.monotonic() < deadline:  # Keep at least one job in its reclaim grace period.
         stage.enqueue("noop", state="running", generation=1, lease_until="2020-01-01")
         threading.Event().wait(0.05)
     worker.stop()
@@ -61,7 +61,7 @@ def test_draining_worker_does_not_busy_loop_on_expired_jobs(stage: Stage) -> Non
 
 
 def measure_startup_seconds(stage: Stage, *flags: str) -> float:
-    """Return how long a worker takes to start on this machine, as busy as it is."""
+    """Return a worker's startup time in seconds under the current machine load."""
     start_time = time.monotonic()
     worker = stage.worker(*flags)
     elapsed = time.monotonic() - start_time
@@ -73,9 +73,9 @@ def measure_startup_seconds(stage: Stage, *flags: str) -> float:
 @pytest.mark.slow
 @pytest.mark.parametrize("listen", [True, False], ids=["listening", "polling"])
 def test_scheduled_jobs_start_on_time_although_the_worker_polls_rarely(stage: Stage, listen: bool) -> None:
-    """The poll comes every five seconds. A nearer job than the one that is waited for is not late either."""
+    """The poll interval is five seconds. A new job that is due before the others also starts on time."""
     flags = ("--interval", "5", "--lease", "120", *([] if listen else ["--no-listen"]))
-    if not listen:  # it knows of what was there when it last looked
+    if not listen:  # The worker knows only the jobs that existed at its last poll.
         seconds = measure_startup_seconds(stage, *flags) * 2 + 2
         jobs = [enqueue_noop(run_after=timedelta(seconds=seconds + step)) for step in (0, 0.3, 0.6)]
     stage.worker(*flags)
@@ -92,7 +92,6 @@ def test_scheduled_jobs_start_on_time_although_the_worker_polls_rarely(stage: St
 
 @pytest.mark.slow
 def test_briefly_snoozed_job_runs_before_next_poll(stage: Stage) -> None:
-    """It comes after ten minutes."""
     stage.worker("--interval", "600", "--lease", "120")
     let_workers_idle(stage)
     job = stage.enqueue("snooze_once")

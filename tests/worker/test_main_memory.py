@@ -1,4 +1,4 @@
-"""A worker over its memory leaves after its jobs, for a new one to take over."""
+"""Tests that a worker over --max-memory finishes its jobs and exits."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ started, may_end = threading.Event(), threading.Event()
 
 @task
 def run_until_signalled() -> None:
-    """Run until the test says so."""
+    """Block until the test sets `may_end`."""
     started.set()
     assert may_end.wait(60)
 
@@ -31,7 +31,7 @@ def run_until_signalled() -> None:
 def test_worker_over_memory_limit_finishes_jobs_and_stops_claiming(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """However long they take: given back, a job that needs the memory would begin again for ever."""
+    """The shutdown timeout does not apply. Otherwise a memory-intensive job would restart forever."""
     started.clear()
     may_end.clear()
     memory_mb = [50]
@@ -47,7 +47,7 @@ def test_worker_over_memory_limit_finishes_jobs_and_stops_claiming(
         run_until_signalled.enqueue()
         assert started.wait(60)
         memory_mb[0] = 120
-        until(worker._stopping.is_set, "the worker retires", within=PATIENCE)
+        until(worker._stopping.is_set, "the worker is stopping", within=PATIENCE)
         run_until_signalled.enqueue()
         threading.Event().wait(0.5)  # far more than its shutdown timeout
         assert Job.objects.filter(state="running").count() == 1
@@ -70,7 +70,7 @@ def test_worker_is_not_recycled_before_its_first_job(monkeypatch: pytest.MonkeyP
     monitor = MemoryMonitor(100)
     assert not monitor.should_recycle(jobs=0)
     assert monitor.should_recycle(jobs=1)
-    assert not monitor.should_recycle(jobs=1)  # it was said
+    assert not monitor.should_recycle(jobs=1)  # Reported only once.
     assert not MemoryMonitor(None).should_recycle(jobs=1)
 
 

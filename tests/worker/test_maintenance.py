@@ -1,4 +1,4 @@
-"""What a worker does by itself besides running jobs."""
+"""Tests for the worker's maintenance thread."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 def test_worker_prunes_old_rows_automatically(settings):
     ended("done", 2 * DAY, 3)
-    for age in (15, 13):  # of the 14 days
+    for age in (15, 13):  # The retention period is 14 days.
         Event.objects.create(job_id=age, generation=1, kind="snoozed", created_at=Now() - age * DAY)
     from django_pgqueue.conf import Options
     from django_pgqueue.worker.main import Worker as RunningWorker

@@ -1,4 +1,4 @@
-"""What signals do to a worker, whatever it is in; and it leaves the process's signals as they were."""
+"""Tests for the worker's handling of operating system signals."""
 
 import fcntl
 import os
@@ -26,7 +26,6 @@ TERM, INT, KILL = signal.SIGTERM, signal.SIGINT, signal.SIGKILL
 def test_the_command_runs_in_any_thread_and_leaves_the_signal_handlers_alone(
     stage: Stage, thread: str
 ) -> None:
-    """Report 56."""
     before = {number: signal.getsignal(number) for number in (TERM, INT)}
     job = tasks.noop.enqueue()
     outcome: list[object] = []
@@ -52,7 +51,7 @@ def test_the_command_runs_in_any_thread_and_leaves_the_signal_handlers_alone(
 
 
 def test_worker_in_thread_does_not_handle_signals(stage: Stage) -> None:
-    """`call_command` off the main thread must not make the process deaf to SIGTERM. Report 51."""
+    """Running the command outside the main thread must not make the process ignore SIGTERM."""
     job = stage.enqueue("hold", "never")
     code = (
         "import threading; from django.core.management import call_command;"
@@ -66,7 +65,7 @@ def test_worker_in_thread_does_not_handle_signals(stage: Stage) -> None:
 
 @pytest.fixture
 def full_pipe() -> Iterator[int]:
-    """Give the writing end of a pipe that is full, and that nobody reads."""
+    """Yield the write end of a full pipe that is never read."""
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
     try:
@@ -81,7 +80,7 @@ def full_pipe() -> Iterator[int]:
 
 @pytest.mark.slow
 def test_second_signal_stops_worker_blocked_on_logging(stage: Stage, full_pipe: int) -> None:
-    """The write of a line does not return then; the first signal stops the claims all the same."""
+    """Logging blocks on the full pipe, but the first signal must still stop new claims."""
     held = stage.enqueue("hold", "never")
     worker = subprocess.Popen(
         [sys.executable, str(MANAGE), "runworker", *DEFAULT_FLAGS],
@@ -92,7 +91,7 @@ def test_second_signal_stops_worker_blocked_on_logging(stage: Stage, full_pipe: 
     try:
         stage.wait_note("started", held)
         worker.send_signal(TERM)
-        stage.wait(lambda: stage.count("django_pgqueue_worker", "draining") == 1, "it drains")
+        stage.wait(lambda: stage.count("django_pgqueue_worker", "draining") == 1, "the worker is draining")
         worker.send_signal(TERM)
         assert worker.wait(5) == 128 + TERM
     finally:
@@ -101,12 +100,12 @@ def test_second_signal_stops_worker_blocked_on_logging(stage: Stage, full_pipe: 
 
 
 def test_duplicate_signal_in_quick_succession_counts_once(stage: Stage) -> None:
-    """`timeout` sends it to the worker, and then to the group that the worker is in."""
+    """The `timeout` command signals the worker and then its process group."""
     held = stage.enqueue("hold", "end")
     worker = stage.worker("--lease", "30", wait=False)
     stage.wait_note("started", held)
     worker.send(TERM)
-    stage.wait(lambda: not is_pending(worker.pid, TERM), "the first is heard", seconds=5)
+    stage.wait(lambda: not is_pending(worker.pid, TERM), "the first signal is delivered", seconds=5)
     worker.send(TERM)
     worker.wait_for_output("Stopping")
     stage.open("end")
@@ -115,7 +114,7 @@ def test_duplicate_signal_in_quick_succession_counts_once(stage: Stage) -> None:
 
 
 def is_pending(pid: int, number: int) -> bool:
-    """Return whether the process has not been given the signal yet; two that wait are one to the kernel."""
+    """Return whether the signal awaits delivery. The kernel merges identical pending signals."""
     waiting = re.search(r"^ShdPnd:\s*(\w+)", Path(f"/proc/{pid}/status").read_text(), re.MULTILINE)
     return waiting is not None and bool(int(waiting[1], 16) >> (number - 1) & 1)
 
@@ -151,7 +150,7 @@ os.execv(sys.executable, [sys.executable, *sys.argv[1:]])
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["threads", "processes"])
 def test_closing_terminal_shuts_worker_down_gracefully(stage: Stage, pool: str) -> None:
-    """The kernel tells every process of the terminal, the pool's children too."""
+    """The kernel sends SIGHUP to the pool's child processes as well."""
     held = stage.enqueue("hold", "end")
     ours, theirs = os.openpty()
     command = [str(MANAGE), "runworker", *DEFAULT_FLAGS, "--pool", pool, "--concurrency", "1"]
@@ -166,9 +165,9 @@ def test_closing_terminal_shuts_worker_down_gracefully(stage: Stage, pool: str) 
     try:
         stage.wait_note("started", held)
         os.close(ours)
-        stage.wait(lambda: stage.count("django_pgqueue_worker", "draining") == 1, "it drains")
+        stage.wait(lambda: stage.count("django_pgqueue_worker", "draining") == 1, "the worker is draining")
         stage.open("end")
-        assert worker.wait(60) >= 0  # by itself; Python may complain that nobody reads its last words
+        assert worker.wait(60) >= 0  # Not killed by a signal. Flushing the output may fail.
         assert stage.brief(held) == ("done", 1, 1)
     finally:
         worker.kill()

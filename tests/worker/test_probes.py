@@ -1,4 +1,4 @@
-"""What a worker says of itself by its ports and its file, and the probes in the docs that ask."""
+"""Tests for the health endpoints, the health file and the documented probes."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def add(one: int, other: int) -> int:
 
 @pytest.fixture
 def start(monkeypatch: pytest.MonkeyPatch, transactional_db: None) -> Iterator[Start]:
-    """Give a function that starts a worker in this process, whose loop is stuck after half a second."""
+    """Yield a function that starts an in-process worker whose loop counts as stuck after 0.5 seconds."""
     monkeypatch.setattr(probes, "STUCK_AFTER", timedelta(seconds=0.5))
     monkeypatch.setattr(probes, "TOUCH_SECONDS", 0.02)
     running: list[tuple[Worker, InThread]] = []
@@ -63,7 +63,7 @@ def start(monkeypatch: pytest.MonkeyPatch, transactional_db: None) -> Iterator[S
 
 
 def http_get(url: str, **headers: str) -> tuple[int, str]:
-    """Return what a page answers."""
+    """Return the status code and body of a GET request."""
     try:
         with urlopen(url, timeout=10) as reply:
             return reply.status, reply.read().decode()
@@ -73,7 +73,7 @@ def http_get(url: str, **headers: str) -> tuple[int, str]:
 
 
 def file_probe_passes(path: Path) -> bool:
-    """Return what the probe in the docs says of this file."""
+    """Return whether the documented HEALTHCHECK command succeeds for the file."""
     command = FILE_PROBE.replace("/tmp/worker", str(path))
     assert command != FILE_PROBE
     return subprocess.run(["sh", "-c", command], stderr=subprocess.DEVNULL).returncode == 0
@@ -94,12 +94,12 @@ def test_documented_probes_detect_stuck_loop(start: Start, tmp_path: Path) -> No
         assert re.fullmatch(r"the loop has been stuck for \d+ s\n", http_get(live)[1])
         long_ago = time.time() - 61
         os.utime(file, (long_ago, long_ago))
-        threading.Event().wait(0.1)  # in which a worker that is alive would touch it
+        threading.Event().wait(0.1)  # Long enough for a healthy worker to touch the file.
         assert not file_probe_passes(file)
     finally:
         resume.set()
-    until(lambda: http_get(live)[0] == 200, "the loop comes round again", within=PATIENCE)
-    until(lambda: file_probe_passes(file), "the file is young again", within=PATIENCE)
+    until(lambda: http_get(live)[0] == 200, "the loop has recovered", within=PATIENCE)
+    until(lambda: file_probe_passes(file), "the health file is updated", within=PATIENCE)
 
     worker.stop()
     until(lambda: not file.exists(), "the file is gone with the worker", within=PATIENCE)
@@ -116,7 +116,7 @@ def test_documented_health_flags_are_valid() -> None:
 def test_a_worker_without_its_database_is_alive_and_not_ready(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else an outage would have every worker started again and again."""
+    """Otherwise a database outage would cause all workers to be restarted repeatedly."""
     monkeypatch.setattr(probes, "STUCK_AFTER", timedelta(seconds=60))
     worker = start(health_port=ANY_PORT)
     live, ready = worker.urls

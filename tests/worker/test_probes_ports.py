@@ -1,4 +1,4 @@
-"""The ports of a worker: who asks badly, or not at all, keeps nobody else from an answer."""
+"""Tests for the probe HTTP server, including slow clients and errors."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def failing_endpoint(accept: str) -> ProbeResponse:
 
 @pytest.fixture(params=["127.0.0.1", "::1", "localhost"])
 def host(request: pytest.FixtureRequest) -> str:
-    """Return a host that this machine has."""
+    """Return a loopback host that is available on this machine."""
     if request.param == "::1" and not has_ipv6():
         pytest.skip("this machine has no IPv6")
     return request.param
@@ -45,7 +45,7 @@ def has_ipv6() -> bool:
 
 @pytest.fixture
 def port(host: str) -> Iterator[Address]:
-    """Give the address of a port with two pages."""
+    """Start a server with one working and one failing endpoint, and yield its address."""
     server = ProbeServer(
         Address(host, 0), {"/well": lambda accept: ProbeResponse(200, accept.encode()), "/ill": failing_endpoint}
     )
@@ -60,7 +60,7 @@ def port(host: str) -> Iterator[Address]:
 
 
 def send_request(port: Address, path: str, method: str = "GET") -> tuple[HTTPResponse, bytes]:
-    """Return an answer and its text."""
+    """Send a request and return the response and its body."""
     client = HTTPConnection(*port, timeout=10)
     try:
         client.request(method, path, headers={"Accept": "text/plain"})
@@ -133,7 +133,7 @@ def test_unresolvable_host_is_named_in_startup_error() -> None:
 
 
 def test_a_process_that_a_job_has_forked_does_not_keep_the_port() -> None:
-    """It may outlive the worker, whose successor needs it."""
+    """The forked process may outlive the worker, and the next worker needs the port."""
     first = ProbeServer(Address("127.0.0.1", 0), {})
 
     def is_free() -> bool:
@@ -143,7 +143,7 @@ def test_a_process_that_a_job_has_forked_does_not_keep_the_port() -> None:
 
     ends = os.pipe()
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # of a fork beside threads, as jobs do it too
+        warnings.simplefilter("ignore", DeprecationWarning)  # Python warns about forking with threads.
         child = os.fork()
     if not child:
         os.read(ends[0], 1)

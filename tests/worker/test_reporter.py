@@ -1,4 +1,4 @@
-"""Receivers hear of every end, also of a worker that stops."""
+"""Tests that signal receivers are called for every finished job, including during shutdown."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue
 def test_signals_are_sent_for_jobs_finishing_during_shutdown(
     stage: Stage, start: StartWorker, pool: str
 ) -> None:
-    """Also a slow receiver, and a job that failed; with child processes, one of them tells it."""
+    """Include a slow receiver and a failed job. In the process pool, a child sends the signals."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "3", faults="finished")
     done = [enqueue(stage, "hold", "end") for _ in range(2)]
     failed = enqueue(stage, "hold_and_fail", "end", max_attempts=1)
@@ -32,7 +32,7 @@ def test_signals_are_sent_for_jobs_finishing_during_shutdown(
 
 
 def test_task_finished_is_sent_before_next_job_finishes(stage: Stage, start: StartWorker) -> None:
-    """That one may take hours, and be given back by a stop: the announcement would be lost."""
+    """The next job may run for hours and be released at shutdown, which would lose a delayed signal."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", "--shutdown-timeout", "0", faults="finished,slow-announcer")
     first, second = (enqueue(stage, "hold", gate) for gate in ("first", "never"))
     stage.wait_note("started", first)

@@ -1,4 +1,4 @@
-"""A thread of the worker: it survives the loss of its session, and its waits and failures are told apart."""
+"""Tests for ServiceThread's connection handling, backoff and logging."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 @pytest.fixture
 def service() -> Iterator[ServiceThread]:
-    """Give a service whose session is this thread's; the test's own connection comes back afterwards."""
+    """Yield a service that is connected on this thread, and restore the test's connection afterwards."""
     original = connections["default"]
     service = ServiceThread("tester", name="a service under test", using="default")
     with service.connection_scope():
@@ -36,7 +36,7 @@ def get_backend_pid() -> int:
 
 
 def terminate_backend(pid: int) -> None:
-    """End another session, and wait until it is gone."""
+    """Terminate a PostgreSQL backend and wait for it to exit."""
     parameters = connection.get_connection_params()
     with connection.Database.connect(**{**parameters, "cursor_factory": None}) as other:
         other.execute("SELECT pg_terminate_backend(%s, 10000)", [pid])
@@ -57,7 +57,7 @@ def test_connection_has_application_name_and_is_closed_on_exit() -> None:
 def test_connection_uses_read_committed_regardless_of_default(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Also outside a transaction, as the heartbeat does: it would meet conflicts there, and repeat itself."""
+    """This includes autocommit queries such as heartbeats, which could otherwise fail to serialize."""
     original = connections["default"]
     options = {**original.settings_dict["OPTIONS"], "options": "-c default_transaction_isolation=serializable"}
     monkeypatch.setitem(original.settings_dict, "OPTIONS", options)
@@ -156,7 +156,7 @@ def test_repeated_failures_back_off_and_throttle_logging(
 def test_recurring_transient_failure_is_logged_hourly(
     service: ServiceThread, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """As where a pooler ends sessions that are idle: it was one every three seconds, for ever."""
+    """This happens when a pooler closes idle connections, and must not flood the log."""
 
     def fail_and_recover(times: int) -> None:
         for _ in range(times):
@@ -186,7 +186,7 @@ def test_wait_returns_true_when_woken_or_stopped() -> None:
 
 
 def test_heartbeat_connect_timeout_is_shorter_than_lease() -> None:
-    """The server, or what stands before it, takes the connection and never says a word."""
+    """The server accepts the TCP connection but never responds."""
     original = connections["default"]
     heartbeat = Heartbeat(
         using="default",

@@ -1,4 +1,4 @@
-"""An outage is logged at once, then now and then; one that the next try mends is hardly worth a line."""
+"""Tests for throttling the log messages about database outages."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from django_pgqueue.worker.service import OutageTracker
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """Give the time that outages see, as the only item of a list."""
+    """Replace OutageTracker's clock and return a one-item list containing the current time."""
     now = [1000.0]
     monkeypatch.setattr(service, "time", SimpleNamespace(monotonic=lambda: now[0]))
     return now

@@ -1,4 +1,4 @@
-"""An Event that is awaited together with a socket: no `set` is lost, and a socket's news is not taken for one."""
+"""Tests for WakeupEvent, an Event that can be waited on together with a socket."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LONG = 30.0
 
 @pytest.fixture
 def socket_pair() -> Iterator[tuple[socket.socket, socket.socket]]:
-    """Give two ends; what is sent into the first can be read from the second."""
+    """Yield a pair of connected sockets."""
     sender, receiver = socket.socketpair()
     with sender, receiver:
         yield sender, receiver
@@ -48,7 +48,7 @@ def test_wait_returns_on_set_readable_socket_or_timeout(socket_pair) -> None:
 
 
 def test_concurrent_wakeups_are_never_lost(socket_pair) -> None:
-    """Each round waits for the one before: a lost one would cost `LONG`."""
+    """Each round waits for the previous one, so a lost wakeup would add `LONG` seconds."""
     _, receiver = socket_pair
     woken, answered = WakeupEvent(), threading.Event()
     rounds = 3000

@@ -1,4 +1,4 @@
-"""One job that holds the interpreter ends its worker, which says whose fault it was; no other worker is a victim."""
+"""Tests for the watchdog, which aborts a worker when a job holds the GIL for too long."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ UNAVAILABLE_MESSAGE = "The watchdog is unavailable"
 
 
 def get_watchdog(worker: Worker) -> psutil.Process:
-    """Return the process that watches over the worker."""
+    """Return the worker's watchdog process."""
     (watchdog,) = [
         child
         for child in psutil.Process(worker.pid).children()
@@ -35,7 +35,7 @@ def get_watchdog(worker: Worker) -> psutil.Process:
 
 
 def get_logged_stall_seconds(worker: Worker) -> float:
-    """Return for how many seconds the watcher saw no Python thread run."""
+    """Return the stall duration that the watchdog logged, in seconds."""
     matches = re.findall(
         r"worker (\S+) \(process (\d+)\): no Python thread could run for ([\d.]+) s", worker.output
     )
@@ -53,7 +53,7 @@ def assert_aborted(worker: Worker, task: str, lease: float) -> None:
 
 @pytest.mark.slow
 def test_job_holding_gil_aborts_only_its_worker(stage: Stage) -> None:
-    """Another one finds that the lease of its last attempt has expired."""
+    """The second worker fails the job when the lease of its last attempt expires."""
     first = stage.worker("--queue-name", "bad", "--lease", "3")
     watchdog = get_watchdog(first)
     second = stage.worker("--queue-name", "good,never", "--lease", "3")
@@ -67,7 +67,7 @@ def test_job_holding_gil_aborts_only_its_worker(stage: Stage) -> None:
     stage.wait_state(good, "done")
     assert stage.failures(bad) == [(1, "lease_expired", "")]
     assert second.returncode is None
-    stage.wait(lambda: not is_running(watchdog.pid), "its watcher is gone")
+    stage.wait(lambda: not is_running(watchdog.pid), "the watchdog has exited")
     assert list(stage.folder.glob("core*")) == []
     second.stop()
     assert second.wait() == 0, second.output
@@ -82,26 +82,26 @@ def test_job_holding_gil_aborts_only_its_worker(stage: Stage) -> None:
 def test_stalled_worker_is_aborted_within_two_lease_durations(
     stage: Stage, task: str, arguments: tuple[object, ...]
 ) -> None:
-    """Whatever holds it: a call that computes, also on the event loop, or one that sleeps."""
+    """Cover CPU-bound calls in sync and async tasks, and a call that sleeps while holding the GIL."""
     worker = stage.worker("--lease", "6")
     other = stage.enqueue("nap", 60)
     stage.wait_note("started", other)
     job = enqueue(stage, task, *arguments)
     stage.wait_note("started", job)
     start_time = time.monotonic()
-    worker.stop()  # it does not hear that
+    worker.stop()  # The signal handler cannot run without the GIL.
     assert_aborted(worker, task, 6)
     assert time.monotonic() - start_time < 12
 
 
 @pytest.mark.slow
 def test_longest_lease_determines_stall_timeout(stage: Stage) -> None:
-    """Up to then the heartbeat could still renew a lease of it."""
+    """Until the longest lease expires, the heartbeat could still renew it."""
     worker = stage.worker("--lease", "1.5")
     longer = enqueue(stage, "hold_for_a_longer_lease", "never")
     stage.wait(
         lambda: stage.count("django_pgqueue_job", "lease_until > now() + interval '30 s'") == 1,
-        "it is renewed",
+        "the lease is renewed",
     )
     watchdog = get_watchdog(worker)
     held = enqueue(stage, "hold_the_interpreter", MIN_STALL_TIMEOUT.total_seconds() + 2)
@@ -124,7 +124,7 @@ def test_longest_lease_determines_stall_timeout(stage: Stage) -> None:
 def test_suspended_and_resumed_worker_is_not_aborted(
     stage: Stage, busy: bool, times: int, seconds: float
 ) -> None:
-    """For more than two leases, and for longer than it may be silent."""
+    """The suspension lasts longer than two lease durations and longer than the stall timeout."""
     assert seconds > max(2 * LEASE, MIN_STALL_TIMEOUT.total_seconds() + 1)
     worker = stage.worker("--concurrency", str(THREADS))
     lasts = times * (seconds + 2.0)
@@ -134,10 +134,10 @@ def test_suspended_and_resumed_worker_is_not_aborted(
 
     for _ in range(times):
         worker.freeze()
-        stage.stays(lambda: psutil.Process(worker.pid).status() == "stopped", seconds, "it is stopped")
+        stage.stays(lambda: psutil.Process(worker.pid).status() == "stopped", seconds, "the worker stays suspended")
         worker.thaw()
         stage.wait(
-            lambda: stage.count("django_pgqueue_job", "lease_until > now()") > 0, "it renews its leases again"
+            lambda: stage.count("django_pgqueue_job", "lease_until > now()") > 0, "the leases are renewed"
         )
 
     for job in jobs:
@@ -151,7 +151,7 @@ def test_suspended_and_resumed_worker_is_not_aborted(
 
 @pytest.fixture
 def freezer() -> Iterator[Path]:
-    """Give a group of the second version of cgroups, whose processes `cgroup.freeze` stops without a signal."""
+    """Yield a cgroup v2 directory, whose processes can be frozen without a signal."""
     mounts = [line.split() for line in Path("/proc/mounts").read_text().splitlines()]
     roots = [Path(where) for _, where, kind, *_ in mounts if kind == "cgroup2"]
     if not roots:
@@ -173,7 +173,7 @@ def freezer() -> Iterator[Path]:
 @pytest.mark.slow
 @pytest.mark.parametrize("task", [pytest.param("spin", marks=pytest.mark.nightly), "nap"])
 def test_worker_in_frozen_cgroup_is_not_aborted(stage: Stage, freezer: Path, task: str) -> None:
-    """Its threads seem to sleep then."""
+    """The watchdog is not frozen, and sees the worker's threads as sleeping."""
     worker = stage.worker()
     seconds = MIN_STALL_TIMEOUT.total_seconds() + 3
     jobs = [stage.enqueue(task, seconds + 3) for _ in range(2)]
@@ -182,8 +182,8 @@ def test_worker_in_frozen_cgroup_is_not_aborted(stage: Stage, freezer: Path, tas
     (freezer / "cgroup.procs").write_text(str(worker.pid))
 
     (freezer / "cgroup.freeze").write_text("1")
-    stage.wait(lambda: "frozen 1" in (freezer / "cgroup.events").read_text(), "it is frozen")
-    stage.stays(lambda: worker.returncode is None, seconds, "it lives")
+    stage.wait(lambda: "frozen 1" in (freezer / "cgroup.events").read_text(), "the worker is frozen")
+    stage.stays(lambda: worker.returncode is None, seconds, "the worker stays alive")
     (freezer / "cgroup.freeze").write_text("0")
 
     for job in jobs:
@@ -195,11 +195,12 @@ def test_worker_in_frozen_cgroup_is_not_aborted(stage: Stage, freezer: Path, tas
 
 @contextmanager
 def starve_of_cpu(pid: int, *, separate_session: bool = True) -> Iterator[None]:
-    """Give the process, and not its watcher, the least right to a core that others keep busy.
+    """Run the process, but not its watchdog, at the lowest priority on a busy core.
 
-    Linux shares a core among sessions first (autogroup), then among the threads of each: `is_apart` is the first.
+    Linux divides CPU time between sessions first (autogroup), then between their threads. `separate_session`
+    starts the competing processes in new sessions.
     """
-    core = {min(os.sched_getaffinity(0))}  # one: other tests may have the rest
+    core = {min(os.sched_getaffinity(0))}  # Leave the other cores to other tests.
     command = [sys.executable, "-I", "-S", "-c", "while True: pass"]
     hogs = [subprocess.Popen(command, start_new_session=separate_session) for _ in range(4)]
     try:
@@ -209,7 +210,7 @@ def starve_of_cpu(pid: int, *, separate_session: bool = True) -> Iterator[None]:
             os.setpriority(os.PRIO_PROCESS, thread, 19)
             os.sched_setaffinity(thread, core)
         group = Path(f"/proc/{pid}/autogroup")
-        if separate_session and group.exists():  # there the niceness of the whole session counts
+        if separate_session and group.exists():  # With autogroup, the session's niceness applies.
             group.write_text("19")
         yield
     finally:
@@ -220,15 +221,15 @@ def starve_of_cpu(pid: int, *, separate_session: bool = True) -> Iterator[None]:
 
 @pytest.mark.nightly
 def test_cpu_starved_worker_is_not_aborted(stage: Stage) -> None:
-    """It is silent for longer than it may be, and its leases expire, but it does not run."""
+    """The worker exceeds the stall timeout and its leases expire, but only because it gets no CPU time."""
     worker = stage.worker("--concurrency", str(THREADS))
     jobs = [stage.enqueue("spin", 10) for _ in range(THREADS)]
     for job in jobs:
         stage.wait_note("started", job)
 
     with starve_of_cpu(worker.pid):
-        stage.wait(lambda: stage.count("django_pgqueue_job", "lease_until < now()") > 0, "it cannot renew")
-        stage.stays(lambda: worker.returncode is None, 10, "it lives")
+        stage.wait(lambda: stage.count("django_pgqueue_job", "lease_until < now()") > 0, "a lease has expired")
+        stage.stays(lambda: worker.returncode is None, 10, "the worker stays alive")
 
     for job in jobs:
         stage.wait_state(job, "done")
@@ -238,16 +239,16 @@ def test_cpu_starved_worker_is_not_aborted(stage: Stage) -> None:
 
 @pytest.mark.nightly
 def test_cpu_starved_process_holding_gil_is_not_aborted() -> None:
-    """Among threads of one session those that only wake for a moment do get one, the pulse's among them."""
+    """Within one session, threads that wake briefly are still scheduled, including the ping thread."""
     code = """
 import re
 from datetime import timedelta
 from django_pgqueue.worker.watchdog import WatchdogClient
-pulse = WatchdogClient(worker="w", lease=timedelta(0), get_jobs=list)
-pulse.start(lambda run: run)
+client = WatchdogClient(worker="w", lease=timedelta(0), get_jobs=list)
+client.start(lambda run: run)
 input("started")
 re.match(r"(a+)+$", "a" * 22 + "b")
-pulse.stop()
+client.stop()
 """
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-c", code], **pipes) as process:
@@ -275,12 +276,12 @@ def test_job_holding_gil_in_child_does_not_block_other_jobs(stage: Stage) -> Non
     assert "Fatal Python error" not in worker.output
 
 
-# The watcher's end
+# Watchdog shutdown
 
 
 @pytest.mark.slow
 def test_watchdog_exits_whenever_worker_exits(stage: Stage) -> None:
-    """A stop, a second signal in the middle of a job, and kill -9."""
+    """Cover a graceful shutdown, a second signal during a job, and SIGKILL."""
     workers = {how: stage.worker("--queue-name", how, "--lease", "30") for how in ("stop", "leave", "kill")}
     watchdogs = {how: get_watchdog(worker) for how, worker in workers.items()}
     job = stage.enqueue("hold", "never", queue="leave")
@@ -288,7 +289,7 @@ def test_watchdog_exits_whenever_worker_exits(stage: Stage) -> None:
 
     workers["stop"].stop()
     assert workers["stop"].wait() == 0
-    assert not is_running(watchdogs["stop"].pid)  # the worker has seen to it
+    assert not is_running(watchdogs["stop"].pid)  # The worker stopped it before exiting.
     workers["leave"].stop()
     workers["leave"].wait_for_output("Stopping")
     assert watchdogs["leave"].is_running()
@@ -296,14 +297,14 @@ def test_watchdog_exits_whenever_worker_exits(stage: Stage) -> None:
     assert workers["leave"].wait() == 128 + signal.SIGTERM
     workers["kill"].kill()
     for watchdog in watchdogs.values():
-        stage.wait(lambda watchdog=watchdog: not is_running(watchdog.pid), "it is gone", 3)
+        stage.wait(lambda watchdog=watchdog: not is_running(watchdog.pid), "the watchdog has exited", 3)
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("kill_forked_processes")
 @pytest.mark.parametrize("dies", [False, True])
 def test_forked_process_does_not_keep_watchdog_alive(stage: Stage, dies: bool) -> None:
-    """It has the pulse's pipe too, which therefore does not end with the worker."""
+    """The forked process inherits the ping pipe, which therefore stays open after the worker exits."""
     worker = stage.worker("--lease", "30")
     watchdog = get_watchdog(worker)
     job = enqueue(stage, "leave_a_process", "end", dies)
@@ -312,12 +313,12 @@ def test_forked_process_does_not_keep_watchdog_alive(stage: Stage, dies: bool) -
         stage.wait_state(job, "done")
         worker.stop()
     assert worker.wait() == (-signal.SIGKILL if dies else 0), worker.output
-    stage.wait(lambda: not is_running(watchdog.pid), "it is gone", 3)
+    stage.wait(lambda: not is_running(watchdog.pid), "the watchdog has exited", 3)
     assert is_running(left)
 
 
 def test_watchdog_ignores_shutdown_signals(stage: Stage) -> None:
-    """As a service manager does: the worker drains, and a job may still come to hold the interpreter."""
+    """Service managers signal all processes, but a job may still hold the GIL while the worker drains."""
     worker = stage.worker("--lease", "30", "--shutdown-timeout", "60")
     watchdog = get_watchdog(worker)
     job = stage.enqueue("hold", "end")
@@ -326,7 +327,7 @@ def test_watchdog_ignores_shutdown_signals(stage: Stage) -> None:
         watchdog.send_signal(number)
     worker.stop()
     worker.wait_for_output("Stopping")
-    stage.stays(lambda: is_running(watchdog.pid), 1.0, "it watches")
+    stage.stays(lambda: is_running(watchdog.pid), 1.0, "the watchdog keeps running")
     stage.open("end")
     assert worker.wait() == 0, worker.output
     assert not is_running(watchdog.pid)
@@ -350,7 +351,7 @@ def test_worker_without_watchdog_logs_and_continues(stage: Stage) -> None:
 
 
 def test_proc_from_other_pid_namespace_is_detected() -> None:
-    """Its numbers are other processes' there: an innocent worker would look silent."""
+    """The PIDs would refer to other processes, so a healthy worker could appear stalled."""
     unshare = ["unshare", "--pid", "--fork"]
     if shutil.which("unshare") is None or subprocess.run([*unshare, "true"], capture_output=True).returncode:
         pytest.skip("no PID namespace can be made")
@@ -363,7 +364,7 @@ def test_proc_from_other_pid_namespace_is_detected() -> None:
 
 
 def test_pid_1_dumps_stacks_and_exits_on_sigabrt() -> None:
-    """The kernel spares it an abort's own end, as if SIGABRT were ignored."""
+    """The kernel does not apply the default action of SIGABRT to PID 1."""
     code = """
 import os, signal
 from django_pgqueue.worker.watchdog import enable_stack_dump_on_abort

@@ -1,4 +1,4 @@
-"""What counts as silence: time in which the worker ran, and no Python thread of it."""
+"""Tests for how the watchdog process measures GIL stalls and aborts the worker."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from django_pgqueue.worker.watchdog_process import (
 )
 
 RUNS, SLEEPS, ON_DISK = "R", "S", "D"
-GIL_WAKEUPS_PER_TICK = 50  # times a tick, at a switch interval of 5 ms
+GIL_WAKEUPS_PER_TICK = 50  # With a switch interval of 5 ms.
 
 
 def simulate_ticks(
     ticks: int, *, wakes: int = GIL_WAKEUPS_PER_TICK, states: str = SLEEPS, share: float = 0.0, timeout: float = 1.0
 ) -> GilStallTimer:
-    """Return the silence after so many ticks, in each of which the thread woke so often; `share` is that of a core."""
+    """Return a timer after `ticks` ticks, each with `wakes` wakeups and `share` cores of CPU usage."""
     timer = GilStallTimer(timeout=timeout, thread=1)
     for tick in range(ticks + 1):
         timer.add_sample(
@@ -41,7 +41,7 @@ def simulate_ticks(
 
 @pytest.mark.parametrize(("states", "share"), [(SLEEPS, 0.0), (SLEEPS + RUNS, 1.0), (RUNS, 2.0)])
 def test_time_waiting_for_gil_counts_as_stall(states: str, share: float) -> None:
-    """Whether the job that holds it sleeps or computes, on one core or two."""
+    """The job that holds the GIL may be sleeping or using one or two cores."""
     assert simulate_ticks(4, states=states, share=share).seconds == 1.0
     assert not simulate_ticks(4, states=states, share=share).has_timed_out
     assert simulate_ticks(5, states=states, share=share).has_timed_out
@@ -53,25 +53,25 @@ def test_first_sample_adds_no_stall_time() -> None:
 
 @pytest.mark.parametrize("states", [SLEEPS, RUNS, ON_DISK])
 def test_thread_without_wakeups_is_not_considered_stalled(states: str) -> None:
-    """Its process is stopped, frozen or suspended, now and then for a moment not; or it waits for something else."""
+    """The process is suspended, or the thread is waiting for something other than the GIL."""
     assert simulate_ticks(1000, wakes=0, states=states, share=1.0).seconds == 0.0
     assert simulate_ticks(1000, wakes=MIN_WAKEUPS_PER_TICK - 1, states=states, share=1.0).seconds == 0.0
 
 
 @pytest.mark.parametrize("state", [RUNS, ON_DISK])
 def test_waiting_for_cpu_or_disk_is_not_a_stall(state: str) -> None:
-    """Its threads wake in time, but the one that holds the interpreter does not run."""
+    """The waiting threads wake normally, but the thread that holds the GIL cannot run."""
     assert simulate_ticks(1000, states=SLEEPS + state).seconds == 0.0
 
 
 def test_stall_time_counts_fully_from_quarter_of_a_core() -> None:
-    """The end comes with the lease's, as on a quiet one; with less of a core it comes later."""
+    """With less than a quarter of a core, the timeout is reached later."""
     assert simulate_ticks(5, states=RUNS, share=0.25).has_timed_out
     assert not simulate_ticks(8, states=RUNS, share=0.125).has_timed_out
 
 
 def test_long_gap_between_samples_counts_as_one_tick() -> None:
-    """The machine was suspended, or the watcher itself was stopped."""
+    """Such a gap occurs when the machine or the watchdog is suspended."""
     assert simulate_ticks(1, wakes=1_000_000, states=RUNS, share=10_000).seconds == TICK_SECONDS
 
 
@@ -96,7 +96,7 @@ def spin_until(event: threading.Event) -> None:
 
 @pytest.fixture
 def process() -> Iterator[subprocess.Popen[bytes]]:
-    """Give a process with one thread, which waits for its input and ignores SIGABRT."""
+    """Yield a single-threaded process that blocks on stdin and ignores SIGABRT."""
     code = "import signal; signal.signal(signal.SIGABRT, signal.SIG_IGN); print(flush=True); input()"
     command = [sys.executable, "-I", "-S", "-c", code]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
@@ -118,7 +118,7 @@ def test_sample_reports_thread_states_and_cpu_time(process: subprocess.Popen[byt
 
 
 def test_wakeup_count_identifies_thread_waiting_for_gil() -> None:
-    """One wants it, the other waits for an event; a call into C sleeps and holds it."""
+    """While a C call holds the GIL, one thread waits for the GIL and another waits for an event."""
     ended = threading.Event()
     threads = [threading.Thread(target=wait) for wait in (lambda: spin_until(ended), ended.wait)]
     for thread in threads:
@@ -154,7 +154,7 @@ def test_worker_that_ignores_sigabrt_is_killed(
 def test_watchdog_does_not_kill_process_that_is_no_longer_its_parent(
     process: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The worker ended after the abort, and another process may have its number."""
+    """The worker exited after SIGABRT, and its PID may have been reused."""
     monkeypatch.setattr(os, "getppid", lambda: process.pid + 1)
     abort_worker(process.pid, "w", 1.0)
     with pytest.raises(subprocess.TimeoutExpired):
@@ -162,7 +162,7 @@ def test_watchdog_does_not_kill_process_that_is_no_longer_its_parent(
 
 
 def test_write_stderr_does_not_block_on_full_pipe(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody reads the worker's stderr: the worker is to end all the same."""
+    """The worker must be aborted even if its stderr is not being read."""
     reader, writer = os.pipe()
     monkeypatch.setattr(watchdog_process, "STDERR_FD", writer)
     write_stderr("heard")

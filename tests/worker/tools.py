@@ -1,4 +1,4 @@
-"""What the tests of real workers share: the tasks that these run, and what is left of them."""
+"""Helpers for tests that run workers as subprocesses."""
 
 from __future__ import annotations
 
@@ -17,12 +17,15 @@ StartWorker = Callable[..., Worker]
 
 
 def enqueue(stage: Stage, task: str, *args: object, **columns: object) -> int:
-    """Enqueue a job of one of `TASKS`."""
+    """Enqueue a task from the `TASKS` module and return the job ID."""
     return stage.enqueue(f"{TASKS}.{task}", *args, **columns)
 
 
 def enqueue_with_followers(stage: Stage, task: str, args: list[object], *, behind: int) -> int:
-    """Enqueue a job and others that `mark`, all in one commit, so that one claim takes them; return the first's id."""
+    """Enqueue a job followed by `behind` jobs of the `mark` task, and return the first ID.
+
+    All jobs are committed together, so that a single claim can take them.
+    """
     rows = stage.sql(
         "INSERT INTO django_pgqueue_job (task, payload, priority)"
         " SELECT CASE n WHEN 0 THEN %s ELSE %s END,"
@@ -37,7 +40,7 @@ def enqueue_with_followers(stage: Stage, task: str, args: list[object], *, behin
 
 
 def get_effects(stage: Stage, job: int) -> list[str]:
-    """Return what the job has done to the database, in order."""
+    """Return the side effects that the job committed, in order."""
     rows = stage.sql("SELECT text FROM pool_effect WHERE job_id = %s ORDER BY ctid", job)
     return [row["text"] for row in rows]
 
@@ -48,17 +51,17 @@ def start_process_worker(stage: Stage, *flags: str, **kwargs: object) -> Worker:
 
 
 def get_pool_children(worker: Worker) -> list[psutil.Process]:
-    """Return the children that run jobs (multiprocessing has a helper of its own)."""
+    """Return the child processes that run jobs, excluding helpers such as the resource tracker."""
     found = []
     for child in psutil.Process(worker.pid).children(recursive=True):
-        with suppress(psutil.NoSuchProcess):  # it may end while it is looked at
+        with suppress(psutil.NoSuchProcess):  # The child may exit in the meantime.
             if "spawn_main" in " ".join(child.cmdline()):
                 found.append(child)
     return found
 
 
 def is_running(pid: int) -> bool:
-    """Return whether the process is there and has not ended, reaped or not."""
+    """Return whether the process exists and is not a zombie."""
     try:
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:

@@ -1,4 +1,4 @@
-"""How soon a job that was just enqueued is picked up by an idle worker, which polls ever less often."""
+"""Helpers that measure how quickly an idle worker starts a new job."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One job on one thread."""
+"""Tests for the job execution code shared by all pools."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, get_effects, enque
 @pytest.mark.usefixtures("kill_forked_processes")
 @pytest.mark.parametrize("how", ["returns", "raises"])
 def test_forked_process_exits_when_it_leaves_the_task(stage: Stage, start: StartWorker, how: str) -> None:
-    """The original's ending is the only one, and its connection is still its own."""
+    """Only the original process records an outcome, and its connection remains usable."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", settings={"database": {"CONN_MAX_AGE": None}})
     for _ in range(3):
         job = enqueue(stage, "fork_and_go_on", how)
@@ -19,8 +19,8 @@ def test_forked_process_exits_when_it_leaves_the_task(stage: Stage, start: Start
         note = stage.wait_note("started", job)
         assert (row["result"], row["generation"], row["attempts"]) == (note["pid"], 1, 1)
         assert get_effects(stage, job) == ["before the fork"]
-        stage.wait(lambda note=note: not is_running(note["left"]), "the copy has ended")
+        stage.wait(lambda note=note: not is_running(note["left"]), "the forked process has exited")
     assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
-    assert len({note["pid"] for note in stage.notes("started")}) == 1  # nothing had to be replaced
+    assert len({note["pid"] for note in stage.notes("started")}) == 1  # No process was replaced.
     worker.stop()
     assert worker.wait() == 0, worker.output

@@ -1,4 +1,4 @@
-"""What a worker does with jobs, whichever pool runs them."""
+"""Tests for behavior that is the same in the thread pool and the process pool."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ OUTCOME_CASES = {
         ("done", 2, 2),
         [(1, "error", f"{TASKS}.Deliberate")],
     ),
-    "tries again by itself": (("try_again_once",), ("done", 2, 2), [(1, "error", f"{TASKS}.Deliberate")]),
-    "is told never to by the nearest class": (
+    "raises Retry": (("try_again_once",), ("done", 2, 2), [(1, "error", f"{TASKS}.Deliberate")]),
+    "most specific exception class disables retries": (
         ("miss_a_key",),
         ("failed", 1, 1),
         [(1, "error", "builtins.KeyError")],
     ),
-    "may run out of time once": (
+    "retried after timeout": (
         ("spin_the_first_time",),
         ("done", 2, 2),
         [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")],
@@ -113,7 +113,7 @@ def test_every_outcome_is_recorded_and_worker_continues(
 
 
 def test_each_outcome_is_logged_once_in_worker_format(stage: Stage, start: StartWorker) -> None:
-    """Also those that a child process writes, whose traceback is at hand there."""
+    """This includes failures that a child process logs because only it has the traceback."""
     done = enqueue(stage, "add", 1, 2)
     failed = enqueue(stage, "leave_with", "SystemExit", max_attempts=1)
     late = enqueue(stage, "spin_in_vain", max_attempts=1)
@@ -123,7 +123,7 @@ def test_each_outcome_is_logged_once_in_worker_format(stage: Stage, start: Start
     assert worker.wait() == 0, worker.output
     lines = [line.split(maxsplit=3)[2:] for line in worker.output.splitlines() if " Job " in line]
     assert sorted((text.split(":")[0], level) for level, text in lines) == sorted(
-        [  # in any order: a child writes its own
+        [  # Child processes log independently, so the order varies.
             (f"Job {done} ({TASKS}.add)", "INFO"),
             (f"Job {failed} ({TASKS}.leave_with)", "ERROR"),
             (f"Job {late} ({TASKS}.spin_in_vain)", "ERROR"),
@@ -150,12 +150,12 @@ def test_lost_lease_of_running_job_is_detected(stage: Stage, start: StartWorker)
     start("--lease", "1.5")
     stage.wait_note("started", job)
 
-    def try_reclaim() -> bool:  # if the heartbeat is not quicker
+    def try_reclaim() -> bool:  # Fails if the heartbeat renews the lease first.
         stage.sql("UPDATE django_pgqueue_job SET lease_until = now() - interval '1 s' WHERE id = %s", job)
         return bool(claim.reclaim(worker="another"))
 
     stage.wait(try_reclaim, "another worker reclaims the job")
-    stage.wait(lambda: len(stage.rejections(job)) >= 1, "the loss is on record", 5)
+    stage.wait(lambda: len(stage.rejections(job)) >= 1, "the rejection is recorded", 5)
     assert (1, 2, "renew", "superseded") in stage.rejections(job)
     assert stage.brief(job)[1] == 2
 
@@ -163,10 +163,7 @@ def test_lost_lease_of_running_job_is_detected(stage: Stage, start: StartWorker)
 def test_timed_out_job_fails_promptly_and_frees_its_slot(
     stage: Stage, start: StartWorker, pool: str
 ) -> None:
-    """A busy loop, one long call, a coroutine; what the late one still writes under its lease is refused.
-
-    Report 135.
-    """
+    """Cover a busy loop, a blocking call and a coroutine. Writes after the timeout are rejected."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "3")
     tasks = ("spin_too_long", "sleep_too_long", "anap_too_long")
     late = {task: enqueue(stage, task, max_attempts=1) for task in tasks}
@@ -192,7 +189,7 @@ def test_timed_out_job_fails_promptly_and_frees_its_slot(
 def test_timeout_includes_task_module_import(
     stage: Stage, start: StartWorker, tmp_path: Path
 ) -> None:
-    """As of one that asks a server which does not answer."""
+    """The import blocks, as it would on a request to an unresponsive server."""
     text = (
         "from tests.integration.processes.notes import wait_for_gate\nwait_for_gate('import', seconds=60)\n"
     )
@@ -202,7 +199,7 @@ def test_timeout_includes_task_module_import(
     late = stage.enqueue("pgqueue_hangs.task", max_attempts=1)
     stage.wait_state(late, "failed")
     assert stage.failures(late) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
-    stage.wait_note("job_failed", late)  # to tell of it must not take for ever either
+    stage.wait_note("job_failed", late)  # Sending the signal must not block on the import.
     stage.wait_state(stage.enqueue("noop"), "done")
 
 
@@ -210,14 +207,14 @@ def test_jobs_run_concurrently_in_all_slots(stage: Stage, start: StartWorker) ->
     start(*LONG_LEASE_FLAGS, "--concurrency", "3")
     jobs = [enqueue(stage, "hold", "end") for _ in range(4)]
     stage.wait(lambda: len(stage.notes("started")) == 3, "three have started")
-    stage.stays(lambda: len(stage.notes("started")) == 3, 0.3, "and no fourth one")
+    stage.stays(lambda: len(stage.notes("started")) == 3, 0.3, "the fourth job does not start")
     stage.open("end")
     assert {stage.wait_state(job, "done")["state"] for job in jobs} == {"done"}
 
 
 @pytest.mark.slow
 def test_job_can_start_and_terminate_subprocesses(stage: Stage, start: StartWorker) -> None:
-    """They ignore no SIGTERM, as the worker and its children do."""
+    """The subprocesses must not inherit the worker's handling of SIGTERM."""
     worker = start("--concurrency", "1", *LONG_LEASE_FLAGS)  # multiprocessing loses exit codes between threads
     terminated = [enqueue(stage, "start_and_terminate") for _ in range(4)]
     pool = enqueue(stage, "compute_in_a_pool")

@@ -1,4 +1,4 @@
-"""Inside a child process: whose signals it obeys, what it shares, and that it never stays behind."""
+"""Tests for signal handling, isolation and cleanup of child processes."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ def test_killing_the_parent_leaves_no_child_behind(stage: Stage) -> None:
     worker.kill()
     gone, alive = psutil.wait_procs(descendants, timeout=5)
     assert alive == []
-    assert stage.brief(job) == ("running", 1, 1)  # its lease will tell
+    assert stage.brief(job) == ("running", 1, 1)  # Until the lease expires.
 
 
 @pytest.mark.slow
 def test_sigint_to_process_group_shuts_down_gracefully(stage: Stage) -> None:
-    """Ctrl-C at a terminal reaches the children too: they leave it to their parent."""
+    """Ctrl-C also signals the children, which ignore it and let the parent shut them down."""
     worker = start_process_worker(stage, "--lease", "60")
     job = enqueue(stage, "hold", "end")
     stage.wait_note("started", job)
     descendants = psutil.Process(worker.pid).children(recursive=True)
     os.killpg(worker.pid, signal.SIGINT)
     worker.wait_for(lambda: "Stopping" in worker.output)
-    stage.stays(lambda: stage.brief(job) == ("running", 1, 1), 0.3, "it runs on")
+    stage.stays(lambda: stage.brief(job) == ("running", 1, 1), 0.3, "the job keeps running")
     stage.open("end")
     assert worker.wait() == 0, worker.output
     assert stage.brief(job) == ("done", 1, 1)

@@ -1,4 +1,4 @@
-"""Children that are stopped or die in the middle of a message, or say what is none; and threads that break."""
+"""Tests for partial and invalid messages from child processes, and for pool thread crashes."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ from tests.support.stage import Stage, Worker
 from tests.worker.tools import get_pool_children, enqueue_with_followers, start_process_worker
 
 CRASHED = "django_pgqueue.exceptions.JobCrashed"
-LARGE = 1_000_000  # several times what fits in the line
+LARGE = 1_000_000  # Several times the size of the socket buffer.
 
 
 def suspend_child_mid_message(stage: Stage, worker: Worker, job: int) -> psutil.Process:
-    """Stop the child that is in the job while it says what the job returned, and its parent goes on."""
+    """Suspend the job's child process while it is sending the result, and return the process."""
     note = stage.wait_note("started", job)
     child = psutil.Process(int(note["pid"]))
-    worker.freeze()  # so that nobody reads
+    worker.freeze()  # Stop the parent from reading.
     stage.open("return")
     stage.wait_note("returns", job)
-    pause(0.5)  # it fills the buffer, and waits
+    pause(0.5)  # Let the child fill the buffer and block.
     child.suspend()
     worker.thaw()
     return child
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("end", ["go on", *(end for end in ("killed", "time-out"))])
+@pytest.mark.parametrize("end", ["resumed", *(end for end in ("killed", "time-out"))])
 def test_child_suspended_mid_message_does_not_block_other_jobs(stage: Stage, end: str) -> None:
     worker = start_process_worker(
         stage, "--lease", "30", settings={"tasks": {"TIMEOUT": 6}} if end == "time-out" else {}
@@ -40,14 +40,14 @@ def test_child_suspended_mid_message_does_not_block_other_jobs(stage: Stage, end
     child = suspend_child_mid_message(stage, worker, job)
     stage.enqueue_many("noop", 200)
     stage.wait_all_done(200, seconds=5)
-    if end == "go on":
+    if end == "resumed":
         child.resume()
         row = stage.wait_state(job, "done")
         assert (row["generation"], len(row["result"])) == (1, LARGE)
         return
     if end == "killed":
         child.kill()
-    stage.wait(lambda: len(stage.failures(job)) == 1, "the attempt has ended at once", seconds=10)
+    stage.wait(lambda: len(stage.failures(job)) == 1, "the attempt has failed", seconds=10)
     kind = ("crashed", CRASHED) if end == "killed" else ("timeout", "django_pgqueue.exceptions.JobTimeout")
     assert stage.failures(job) == [(1, *kind)]
     row = stage.wait_state(job, "done", seconds=30)
@@ -81,7 +81,7 @@ def test_resumed_parent_receives_complete_message(stage: Stage) -> None:
 
 @pytest.mark.slow
 def test_invalid_message_kills_only_the_child_that_sent_it(stage: Stage) -> None:
-    """And only its own: the job it was in has crashed, and the other child goes on."""
+    """The sender's job is recorded as crashed, and the other child is unaffected."""
     worker = start_process_worker(stage, "--lease", "30")
     other = stage.enqueue("hold", "other")
     stage.wait_note("started", other)
@@ -103,7 +103,7 @@ def test_jobs_rerun_after_communication_error_have_an_event(
     stage: Stage,
 ) -> None:
     start_process_worker(stage, "--concurrency", "1", "--lease", "30")
-    stage.enqueue_many("noop", 300)  # so short that a child gets several jobs at once
+    stage.enqueue_many("noop", 300)  # Short jobs are assigned in batches.
     stage.wait_all_done(300)
     enqueue_with_followers(stage, "send_invalid_message", ["and go on"], behind=10)
     stage.wait_all_done(311)
@@ -120,7 +120,7 @@ def test_jobs_rerun_after_communication_error_have_an_event(
 def test_pool_thread_crash_stops_worker_and_releases_jobs(
     stage: Stage, thread: str
 ) -> None:
-    """A live worker that renews leases and runs nothing would be the worst of all."""
+    """Otherwise the worker would keep renewing leases without running any jobs."""
     start = start_process_worker if thread == "pgqueue-children" else Stage.worker
     worker = start(stage, "--lease", "30", "--shutdown-timeout", "1", faults=f"break-{thread}")
     waiting = [stage.enqueue("hold", "never") for _ in range(3)]
@@ -160,7 +160,7 @@ def test_child_crash_outside_job_is_logged_and_child_is_replaced(stage: Stage) -
 
 @pytest.mark.slow
 def test_children_killed_for_timeouts_are_replaced_without_backoff(stage: Stage) -> None:
-    """Only a child that dies young by itself makes the pool wait."""
+    """Respawn backoff applies only to children that exit unexpectedly soon after starting."""
     start_process_worker(stage, "--concurrency", "1", settings={"tasks": {"TIMEOUT": 0.3}})
     jobs = [stage.enqueue("nap", 30.0, max_attempts=1) for _ in range(8)]
     for job in jobs:

@@ -1,4 +1,4 @@
-"""Async tasks: one event loop per process, as many at once as there are slots."""
+"""Tests for async tasks, which share one event loop per process."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_coroutine_concurrency_is_limited_to_slot_count(stage: Stage) -> None:
 
 @pytest.mark.slow
 def test_blocking_code_in_a_coroutine_loses_no_lease(stage: Stage) -> None:
-    """Neither its own nor that of the coroutine beside it, nor of a job in a thread, for three leases."""
+    """The event loop is blocked for three lease durations while other async and sync jobs run."""
     worker = stage.worker("--concurrency", "3", "--lease", "0.8")
     blocking = enqueue(stage, "block_the_loop", 2.4)
     beside = enqueue(stage, "anap", 0.1)
@@ -70,7 +70,7 @@ def test_concurrent_async_fences_use_separate_transactions(stage: Stage) -> None
 
 
 def test_system_exit_in_asyncio_task_does_not_stop_event_loop(caplog) -> None:
-    """SystemExit in an asyncio task that a job created ends `run_forever`. Report 39."""
+    """SystemExit in an asyncio task created by a job propagates out of `run_forever()`."""
 
     async def raise_system_exit() -> None:
         raise SystemExit(3)
@@ -82,7 +82,7 @@ def test_system_exit_in_asyncio_task_does_not_stop_event_loop(caplog) -> None:
                 await asyncio.sleep(0.05)
                 assert isinstance(
                     left.exception(), SystemExit
-                )  # else asyncio logs it whenever it is collected
+                )  # Retrieve the exception, or asyncio logs it during garbage collection.
 
     finished: queue.SimpleQueue[ClaimedJob] = queue.SimpleQueue()
     coroutines = AsyncJobRunner(ExitingExecutor(), on_finished=lambda claimed_job, outcome: finished.put(claimed_job))

@@ -1,4 +1,4 @@
-"""What a cancelled coroutine leaves behind: no transaction, no lock, and an end that says what it was."""
+"""Tests for the transactions, locks and outcomes of cancelled async jobs."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 SECONDS = 60.0
 reached = threading.Event()
 gate = threading.Event()
-background_futures: list[asyncio.Future[None]] = []  # asyncio itself keeps none alive
+background_futures: list[asyncio.Future[None]] = []  # asyncio keeps only weak references to tasks.
 
 
 def write(number: str) -> None:
@@ -86,7 +86,7 @@ async def leave_a_call_behind(context: JobContext) -> None:
 
 @pytest.fixture
 def runner_and_outcomes() -> Iterator[tuple[AsyncJobRunner, queue.SimpleQueue[AttemptOutcome | None]]]:
-    """Give the coroutines of a worker, and what has ended there."""
+    """Yield an AsyncJobRunner and the queue that receives its outcomes."""
     reached.clear()
     gate.clear()
     ended: queue.SimpleQueue[AttemptOutcome | None] = queue.SimpleQueue()
@@ -108,14 +108,14 @@ def start_job(runner: AsyncJobRunner, name: str) -> ClaimedJob:
 
 
 def start_and_cancel(runner_and_outcomes: Any, name: str) -> tuple[AttemptOutcome | None, Job]:
-    """Cancel a job once it has come to its wait; return how it ends, and its row after that."""
+    """Start a job, cancel it once it is waiting, and return its outcome and updated row."""
     runner, ended = runner_and_outcomes
     claimed_job = start_job(runner, name)
     claimed_job.lease_state.cancel_requested = True
     assert runner.cancel(claimed_job, forced=False) == CancelStatus.COROUTINE_CANCELLED
     gate.set()
     outcome = ended.get(timeout=SECONDS)
-    with transaction.atomic():  # nobody holds the row any more
+    with transaction.atomic():  # The row must no longer be locked.
         Job.objects.select_for_update(nowait=True).get(pk=claimed_job.lease.job_id)
     finish.resolve_write_results(
         [outcome], finish.save_outcomes([outcome], using="default"), using="default", from_worker=True
@@ -143,7 +143,7 @@ def test_completed_job_stays_done_after_cancellation(runner_and_outcomes: Any) -
 
 
 def test_cancellation_does_not_interrupt_cleanup(runner_and_outcomes: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It closes the connections of its synchronous parts, which may keep it waiting."""
+    """Cleanup closes the connections of the job's sync_to_async() thread, and may have to wait for it."""
     cleaned_up: list[AttemptOutcome] = []
     clean_up = coroutines._clean_up_sync_thread
     monkeypatch.setattr(
@@ -152,10 +152,10 @@ def test_cancellation_does_not_interrupt_cleanup(runner_and_outcomes: Any, monke
     runner, ended = runner_and_outcomes
     claimed_job = start_job(runner, "leave_a_call_behind")
     attempt = runner.attempts[claimed_job]
-    until(lambda: attempt.is_cleaning_up, "its own code is through")
+    until(lambda: attempt.is_cleaning_up, "the cleanup has started")
     claimed_job.lease_state.cancel_requested = True
     runner.cancel(claimed_job, forced=False)
-    for _ in range(10):  # rounds of the event loop, in which that has come to whatever it comes to
+    for _ in range(10):  # Let the event loop process the cancellation.
         passed = threading.Event()
         attempt.loop.call_soon(passed.set)
         passed.wait(1)

@@ -1,4 +1,4 @@
-"""What a job may do to its event loop, and how the others get on."""
+"""Tests that a job that blocks or stops its event loop does not break other jobs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Body = Callable[[], Awaitable[object]]
 
 
 class RunnerHarness:
-    """Coroutines whose jobs are functions, and what became of them."""
+    """An AsyncJobRunner that runs plain coroutine functions and records their outcomes."""
 
     def __init__(self) -> None:
         self.bodies: dict[ClaimedJob, Body] = {}
@@ -43,11 +43,11 @@ class RunnerHarness:
         return claimed_job
 
     def next_finished(self) -> tuple[ClaimedJob, AttemptOutcome | None]:
-        """Return the next that ends."""
+        """Wait for the next job to finish and return it with its outcome."""
         return self.finished.get(timeout=60)
 
     async def arun(self, claimed_job: ClaimedJob) -> None:
-        """Do what the coroutines ask of the execution."""
+        """Run the job's function in place of JobExecutor.arun()."""
         self.started.append(claimed_job)
         try:
             await self.bodies[claimed_job]()
@@ -73,7 +73,7 @@ def harness() -> Iterator[RunnerHarness]:
 
 @pytest.fixture
 def gate() -> Iterator[threading.Event]:
-    """Give an event to block on, which is set at last."""
+    """Yield an event for jobs to block on, and set it after the test."""
     gate = threading.Event()
     yield gate
     gate.set()
@@ -100,7 +100,7 @@ def test_waiting_jobs_run_after_job_blocking_event_loop_is_abandoned(
     assert {harness.next_finished()[0] for _ in range(4)} == {*behind, later}
     assert (len(harness.coroutines), harness.coroutines.abandoned_count) == (0, 1)
     gate.set()
-    wait_for_loops(1)  # the deaf one hears again, and ends
+    wait_for_loops(1)  # The blocked loop resumes and exits.
     assert harness.started == [blocking, *behind, later]
     assert harness.finished.empty()
 
@@ -143,7 +143,7 @@ def test_timeouts_do_not_leak_event_loops(harness: RunnerHarness) -> None:
 def test_abandoned_jobs_do_not_exhaust_executor_threads(
     harness: RunnerHarness, gate: threading.Event
 ) -> None:
-    """The threads of an event loop's executor are few."""
+    """An event loop's default executor has a limited number of threads."""
     hangs: queue.SimpleQueue[None] = queue.SimpleQueue()
 
     def hang() -> None:
@@ -162,7 +162,7 @@ def test_abandoned_jobs_do_not_exhaust_executor_threads(
 def test_unstarted_job_on_blocked_event_loop_moves_to_new_loop(
     harness: RunnerHarness, gate: threading.Event
 ) -> None:
-    """Both were taken before the first step of either."""
+    """The event loop receives both jobs before either of them starts."""
     holds, blocks = threading.Event(), threading.Event()
 
     async def hold_up() -> None:
@@ -208,12 +208,12 @@ def test_abandoned_job_counts_as_stuck_until_it_returns(
     assert harness.coroutines.abandon(stuck)
     until(
         lambda: harness.coroutines.clean_up_stuck_jobs() == [stuck.lease.task],
-        "it is counted",
+        "the job is reported as stuck",
         within=timedelta(seconds=60),
     )
     gate.set()
     until(
-        lambda: harness.coroutines.clean_up_stuck_jobs() == [], "it has come back", within=timedelta(seconds=60)
+        lambda: harness.coroutines.clean_up_stuck_jobs() == [], "the job is no longer stuck", within=timedelta(seconds=60)
     )
 
 
@@ -227,7 +227,7 @@ def test_a_job_that_stops_its_loop_stops_no_other_job(harness: RunnerHarness) ->
 
 
 def test_event_loop_callback_does_not_inherit_job_context_vars() -> None:
-    """Nor keeps it: while there is work, one begins the next."""
+    """Each finishing job starts the next, so an inherited context would also leak memory."""
     own: ContextVar[str] = ContextVar("of a job")
     seen: queue.SimpleQueue[str | None] = queue.SimpleQueue()
     loop = coroutines.EventLoopThread()
@@ -245,18 +245,18 @@ def test_event_loop_callback_does_not_inherit_job_context_vars() -> None:
 def test_job_cancelled_before_its_coroutine_starts_is_released(
     harness: RunnerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By another one, which cancels all tasks of the loop. Later Pythons than 3.11 are given that moment here."""
+    """Another job cancels all asyncio tasks. Eager start is disabled to reproduce Python 3.11's timing."""
     monkeypatch.setattr(coroutines, "_EAGER_START", {})
     go = threading.Event()
 
     async def cancel_others() -> None:
         go.wait()
-        await asyncio.sleep(0)  # the one behind has a task then, which has not begun
+        await asyncio.sleep(0)  # The next job now has an unstarted asyncio task.
         for task in asyncio.all_tasks() - {asyncio.current_task()}:
             task.cancel()
 
     canceller = harness.start(cancel_others)
-    until(lambda: harness.started == [canceller], "it has begun", within=timedelta(seconds=60))
+    until(lambda: harness.started == [canceller], "the first job has started", within=timedelta(seconds=60))
     other = harness.start(noop)
     go.set()
     outcomes = dict(harness.next_finished() for _ in range(2))

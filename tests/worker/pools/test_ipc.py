@@ -1,4 +1,4 @@
-"""`--pool processes`: children that leave processes behind, fork, freeze, die late or cannot be started."""
+"""Tests for child processes that fork, hang, crash or fail to start."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ CRASHED = "django_pgqueue.exceptions.JobCrashed"
 
 @contextmanager
 def suspend_processes(*pids: int) -> Iterator[None]:
-    """Freeze processes; what is left of them at last is killed."""
+    """Suspend the processes, and kill any that remain when the block exits."""
     processes = [psutil.Process(pid) for pid in pids]
     try:
         for process in processes:
@@ -29,12 +29,12 @@ def suspend_processes(*pids: int) -> Iterator[None]:
         yield
     finally:
         for process in processes:
-            if process.is_running():  # and no other one under its number
+            if process.is_running():  # Also guards against PID reuse.
                 process.kill()
 
 
 def warm_up_prefetch(stage: Stage) -> None:
-    """Let short jobs teach the worker to claim many at once, and to hand a child several."""
+    """Run short jobs so that the worker prefetches and assigns jobs to children in batches."""
     stage.enqueue_many("noop", 300)
     stage.wait_all_done(300)
 
@@ -52,14 +52,14 @@ def enqueue_together(stage: Stage, *jobs: tuple[object, ...]) -> list[int]:
 
 
 def wait_renewed_twice(stage: Stage, job: int) -> None:
-    """Wait until the lease was pushed ahead two times from now."""
+    """Wait for two more renewals of the job's lease."""
     for _ in range(2):
         before = stage.job(job)["lease_until"]
         stage.wait(lambda before=before: stage.job(job)["lease_until"] > before, f"job {job} is renewed")
 
 
 def stop_and_assert_no_children(stage: Stage, worker: Worker) -> float:
-    """Stop the worker; return how many seconds it took."""
+    """Stop the worker, assert that its children exit, and return the shutdown time in seconds."""
     descendants = psutil.Process(worker.pid).children(recursive=True)
     start_time = time.monotonic()
     worker.stop()
@@ -70,7 +70,7 @@ def stop_and_assert_no_children(stage: Stage, worker: Worker) -> float:
 
 
 def seconds_to_stop(worker: Worker) -> float:
-    """Return how long a graceful stop takes on this machine, as busy as it is."""
+    """Stop the worker and return the shutdown time in seconds."""
     start_time = time.monotonic()
     worker.stop()
     assert worker.wait(60) == 0, worker.output
@@ -80,7 +80,9 @@ def seconds_to_stop(worker: Worker) -> float:
 @pytest.mark.slow
 @pytest.mark.usefixtures("kill_forked_processes")
 def test_child_death_is_detected_while_forked_process_holds_its_pipe(stage: Stage) -> None:
-    """The pipe does not end, so only the process itself can tell; nor may the stop wait for the one that is left."""
+    """The pipe never reaches EOF, so the parent must monitor the process. Shutdown must not wait for the
+    fork.
+    """
     worker = start_process_worker(stage, "--lease", "60")
     dead = enqueue(stage, "leave_a_process", "over", True, max_attempts=1)
     stage.wait_state(dead, "failed")
@@ -91,17 +93,19 @@ def test_child_death_is_detected_while_forked_process_holds_its_pipe(stage: Stag
     stage.wait_state(enqueue(stage, "add", 1, 2), "done")
 
     idle = seconds_to_stop(start_process_worker(stage, "--queue-name", "none"))
-    assert seconds_to_stop(worker) < idle + 4  # where it waits for them, it takes five more
+    assert seconds_to_stop(worker) < idle + 4  # Waiting for the forks would add five seconds.
     assert [is_running(pid) for pid in left] == [True, True]
     stage.open("over")
-    stage.wait(lambda: not any(is_running(pid) for pid in left), "they have left")
+    stage.wait(lambda: not any(is_running(pid) for pid in left), "the forked processes have exited")
 
 
 @pytest.mark.slow
 def test_suspended_child_keeps_only_its_running_job_and_exits_with_worker(
     stage: Stage,
 ) -> None:
-    """One is frozen in its job; another idle, and is then given a job larger than its pipe, which a third one runs."""
+    """One child is suspended during a job. Another is suspended while idle and is sent a job larger than its
+    pipe buffer, which a third child then runs.
+    """
     worker = start_process_worker(stage, "--concurrency", "3", "--shutdown-timeout", "1")
     held = enqueue(stage, "hold", "never")
     others = [enqueue(stage, "hold", "go") for _ in range(2)]
@@ -146,7 +150,7 @@ def test_jobs_waiting_behind_long_job_move_to_another_child(stage: Stage) -> Non
 
 @pytest.mark.slow
 def test_child_crash_does_not_use_attempts_of_unstarted_jobs(stage: Stage) -> None:
-    """There is one child, and it dies at once: before what stands behind its job is asked back."""
+    """The only child crashes before its waiting jobs can be recalled."""
     worker = start_process_worker(stage, "--lease", "60", "--concurrency", "1")
     warm_up_prefetch(stage)
     stage.open("kill")
@@ -169,7 +173,7 @@ def test_a_job_that_completed_itself_stays_done_when_its_child_dies_right_after(
     stage.wait_state(job, "done")
     worker.wait_for(lambda: "ended with exit code -9" in worker.output, what="the parent has noticed")
     stage.wait_state(enqueue(stage, "add", 1, 2), "done")
-    stop_and_assert_no_children(stage, worker)  # so that it has written whatever it would write
+    stop_and_assert_no_children(stage, worker)  # Flush any pending writes.
     assert stage.brief(job) == ("done", 1, 1)
     assert stage.job(job)["result"] == "by itself"
     assert get_effects(stage, job) == ["generation 1"]
@@ -211,7 +215,7 @@ def test_jobs_waiting_in_unresponsive_child_move_to_another_child(
 
 @pytest.mark.slow
 def test_slow_signal_receivers_do_not_cause_job_timeouts(stage: Stage) -> None:
-    """A child that tells of an end looks idle; its time limits count from the jobs' own start."""
+    """A child running signal receivers appears idle. Timeouts must count from each job's actual start."""
     start_process_worker(stage, "--lease", "60", faults="finished-late", settings={"tasks": {"TIMEOUT": 2}})
     jobs = [enqueue(stage, "add", 1, number) for number in range(6)]
     for job in jobs:
@@ -222,7 +226,7 @@ def test_slow_signal_receivers_do_not_cause_job_timeouts(stage: Stage) -> None:
 
 @pytest.mark.slow
 def test_jobs_that_crash_children_do_not_trigger_respawn_backoff(stage: Stage) -> None:
-    """Only a child that dies without a job says that the next one may do so too."""
+    """Respawn backoff applies only to children that crash outside a job."""
     start_process_worker(stage, "--lease", "60")
     stage.open("kill")
     crashing = [enqueue(stage, "die_first", "kill", max_attempts=1) for _ in range(10)]
@@ -241,7 +245,7 @@ def test_jobs_that_crash_children_do_not_trigger_respawn_backoff(stage: Stage) -
     ],
 )
 def test_unresponsive_child_or_empty_pool_times_out(stage: Stage, name: str, fault: str, message: str) -> None:
-    """With patience of a second: one that is stopped while it is idle, one that cannot start, and none at all."""
+    """With one-second timeouts, cover a suspended child, a child stuck at startup and failing spawns."""
     worker = start_process_worker(stage, "--lease", "60", faults=f"{fault},hasty-{name}", wait=False)
     if name == "RESPONSE_TIMEOUT_SECONDS":
         for job in [enqueue(stage, "hold", "both") for _ in range(2)]:
@@ -255,7 +259,7 @@ def test_unresponsive_child_or_empty_pool_times_out(stage: Stage, name: str, fau
         for job in jobs:
             stage.wait_state(job, "done")
             assert stage.brief(job)[2] == 1
-        stage.wait(lambda: not any(is_running(child.pid) for child in stopped), "they are killed")
+        stage.wait(lambda: not any(is_running(child.pid) for child in stopped), "the suspended children are killed")
     worker.wait_for_output(message)
     if name == "NO_CHILD_TIMEOUT_SECONDS":
         assert worker.wait(60) == 1

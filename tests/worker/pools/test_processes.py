@@ -1,4 +1,4 @@
-"""`--pool processes`: what a child does to itself ends only its own attempt, and at once."""
+"""Tests for crash isolation and child replacement in the process pool."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CRASH_EXIT_CODES = {
 
 @pytest.mark.slow
 def test_crashed_child_fails_only_its_attempt_and_is_replaced(stage: Stage) -> None:
-    """The lease would run out in a minute; the other child's job does not notice, however often that happens."""
+    """The crash is detected long before the lease expires, and the other child's job is unaffected."""
     worker = start_process_worker(stage, "--lease", "60")
     other = enqueue(stage, "hold", "end")
     stage.wait_note("started", other)
@@ -38,14 +38,15 @@ def test_crashed_child_fails_only_its_attempt_and_is_replaced(stage: Stage) -> N
         stage.open(how)
         row = stage.wait_state(job, "done")
         assert time.monotonic() - start_time < 15
-        # Claimed ahead while the new child starts, it may be given back once: that costs a generation, no attempt.
+        # If the job is prefetched while the new child starts, it may be released once. That increments the
+        # generation but does not use an attempt.
         assert row["attempts"] == 2
         assert stage.failures(job) == [(1, "crashed", "django_pgqueue.exceptions.JobCrashed")]
         (failure,) = stage.sql("SELECT * FROM django_pgqueue_failure WHERE job_id = %s", job)
         assert code in failure["message"]
         assert (
             row["started_at"] < row["run_after"] <= failure["created_at"]
-        )  # the task's own retry policy: at once
+        )  # The task retries without delay.
         assert row["result"] != first["pid"]
         assert not is_alive(first["pid"])
         assert code in worker.output
@@ -89,7 +90,7 @@ def test_job_that_always_crashes_child_fails_after_last_attempt(stage: Stage) ->
 
 @pytest.mark.slow
 def test_module_that_exits_on_import_kills_only_the_child(stage: Stage, tmp_path: Path) -> None:
-    """The parent imports no task, not even to look up how a crashed one is to be tried again."""
+    """The parent never imports tasks, even to find the backoff of a crashed job."""
     (tmp_path / "deadly_module.py").write_text("import os\nos._exit(11)\n")
     path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
     settings = {"tasks": {"TASK_MODULES": ["deadly_module"]}}
@@ -124,14 +125,14 @@ def test_a_stopped_worker_leaves_no_child_and_no_connection(stage: Stage) -> Non
     worker.stop()
     assert worker.wait() == 0
     assert psutil.wait_procs(descendants, timeout=5)[1] == []
-    stage.wait(lambda: stage.sessions(worker) == [], "its sessions are gone")
+    stage.wait(lambda: stage.sessions(worker) == [], "the worker's connections are closed")
 
 
 @pytest.mark.slow
 def test_children_that_crash_at_startup_respawn_with_backoff(
     stage: Stage, tmp_path: Path
 ) -> None:
-    """An import that kills the process: a broken deploy. It recovers once the cause is gone."""
+    """Simulate a broken deployment in which an import kills the process. The pool recovers after the fix."""
     broken, log = tmp_path / "broken", tmp_path / "starts"
     (tmp_path / "sitecustomize.py").write_text(
         textwrap.dedent(
@@ -147,11 +148,11 @@ def test_children_that_crash_at_startup_respawn_with_backoff(
     )
     broken.touch()
     path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
-    # Else the pause after a few more deaths would be longer than the wait for the job below.
+    # Cap the backoff, which would otherwise exceed the wait for the job below.
     shortened = "hasty-LONGEST_RESPAWN_PAUSE"
     worker = start_process_worker(stage, "--lease", "60", env={"PYTHONPATH": path}, faults=shortened)
     job = enqueue(stage, "add", 1, 2)
-    stage.wait(lambda: log.exists() and len(log.read_text()) >= 4, "they are started again")
+    stage.wait(lambda: log.exists() and len(log.read_text()) >= 4, "the children are respawned")
     start_time, before = time.monotonic(), len(log.read_text())
     stage.stays(lambda: stage.brief(job) == ("ready", 0, 0), 2.0, "without children nothing is claimed")
     rate = (len(log.read_text()) - before) / (time.monotonic() - start_time)
@@ -178,8 +179,8 @@ def test_child_is_replaced_after_max_tasks_per_child(stage: Stage) -> None:
 def test_child_over_memory_limit_is_replaced_after_its_job(stage: Stage) -> None:
     worker = start_process_worker(stage, "--max-memory", "250")
     leaky = stage.wait_state(stage.enqueue("leak", 250), "done", seconds=60)["result"]
-    stage.wait(lambda: not is_running(leaky), "the child has left", seconds=60)
-    stage.wait(lambda: len(get_pool_children(worker)) == 2, "another one is there", seconds=60)
+    stage.wait(lambda: not is_running(leaky), "the child has exited", seconds=60)
+    stage.wait(lambda: len(get_pool_children(worker)) == 2, "the child is replaced", seconds=60)
     assert "Replacing a child process" in worker.output
     stage.wait_state(stage.enqueue("noop"), "done", seconds=60)
     worker.stop()

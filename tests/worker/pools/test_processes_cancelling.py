@@ -1,4 +1,4 @@
-"""Which child process a cancellation ends: the one that has the job, and nothing else."""
+"""Tests that killing a child process to cancel a job affects no other job."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ __all__ = ["child"]  # the fixture
 
 
 def test_cancellation_kills_child_only_when_it_has_no_other_jobs(child: Any) -> None:
-    """Else what stands behind it there, and may begin at any moment, would be hit."""
+    """Otherwise the kill could interrupt the child's next job, which may start at any moment."""
     pool, fake_child = make_pool(1), child()
     killed: list[FakeChild] = []
     fake_child.member.process.kill = lambda: killed.append(fake_child)
     pool._children = [fake_child.member]
-    pool._record_duration(0.001)  # so short that a child gets several at once
+    pool._record_duration(0.001)  # Short jobs are assigned in batches.
     first, behind, waiting = (make_claimed_job(make_lease_for_queue("q")._replace(job_id=number)) for number in range(3))
     pool.submit([first, behind])
     pool._assign_work()
@@ -25,12 +25,12 @@ def test_cancellation_kills_child_only_when_it_has_no_other_jobs(child: Any) -> 
 
     assert pool.cancel(waiting, forced=False) == CancelStatus.DEQUEUED
     assert pool.take_unstarted() == []
-    assert pool.cancel(first, forced=False) == CancelStatus.DEFERRED  # it has not begun
+    assert pool.cancel(first, forced=False) == CancelStatus.DEFERRED  # The job has not started.
     fake_child.member._counters.record_start()
-    assert pool.cancel(first, forced=True) == CancelStatus.DEFERRED  # another one stands behind it
+    assert pool.cancel(first, forced=True) == CancelStatus.DEFERRED  # The child has another job.
     assert killed == []
 
-    fake_child.member.assigned.pop()  # it was not begun in time, and went to another child
+    fake_child.member.assigned.pop()  # Simulate reassignment to another child.
     assert pool.cancel(first, forced=False) == CancelStatus.INTERRUPTED
     assert killed == [fake_child]
     assert (first.outcome_flags.abandoned, behind.outcome_flags.abandoned) == (True, False)
@@ -44,7 +44,7 @@ def test_child_killed_for_cancellation_receives_no_more_jobs(child: Any) -> None
     pool._assign_work()
     fake_child.member._counters.record_start()
     assert pool.cancel(first, forced=False) == CancelStatus.INTERRUPTED
-    fake_child.member.assigned.clear()  # the end that it had just sent was heard
+    fake_child.member.assigned.clear()  # The child sent an outcome just before the kill.
     pool.submit([second])
     pool._assign_work()
     assert not fake_child.member.assigned

@@ -1,4 +1,4 @@
-"""Who gets a job that a child process has not begun, or had begun when it was killed to stop the previous job."""
+"""Tests for how the process pool handles child exits and messages, using fake children."""
 
 from __future__ import annotations
 
@@ -42,7 +42,10 @@ def make_pool(size: int, ended: Any = None) -> ProcessPool:
 def simulate_killed_child(
     victim: ClaimedJob, before: ClaimedJob
 ) -> tuple[list[tuple[ClaimedJob, AttemptOutcome | None]], list[ClaimedJob]]:
-    """Bury a child that was killed in the job before; return what the pool ends, and what it gives to another child."""
+    """Simulate the exit of a child that was killed to stop `before`.
+
+    Return the reported outcomes and the jobs available for reassignment.
+    """
     ended: list[tuple[ClaimedJob, AttemptOutcome | None]] = []
     pool = make_pool(1, ended=lambda claimed_job, outcome: ended.append((claimed_job, outcome)))
     child: Any = SimpleNamespace(
@@ -77,7 +80,7 @@ def test_unstarted_job_of_killed_child_is_reassigned() -> None:
 
 
 class FakeChild:
-    """A child process that only listens, and what it has been told."""
+    """A fake child process that only receives messages."""
 
     def __init__(self) -> None:
         ours, theirs = socket.socketpair()
@@ -87,20 +90,20 @@ class FakeChild:
         self._channel = MessageChannel(theirs)
 
     def close(self) -> None:
-        """End both sides."""
+        """Close both ends of the channel."""
         self.member.close_channel()
         self._channel.close()
 
     def receive_messages(self) -> list[Any]:
-        """Return what it was told since the last look."""
+        """Return the messages received since the last call."""
         found: list[Any] = []
-        until(lambda: self._channel.wait(0), "it is told something")
+        until(lambda: self._channel.wait(0), "a message arrives")
         while self._channel.wait(0.1):
             found += self._channel.receive()
         return found
 
     def receive_run_messages(self) -> list[RunJobsMessage]:
-        """Return what it was told to run since the last look."""
+        """Receive the pending messages and return those that assign jobs."""
         return [message for message in self.receive_messages() if isinstance(message, RunJobsMessage)]
 
 
@@ -120,10 +123,10 @@ def child() -> Iterator[Callable[[], FakeChild]]:
 def test_stale_job_returned_message_does_not_assign_job_twice(
     child: Callable[[], FakeChild], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A child that was stopped says that it was too late for a job which it has been given again since."""
+    """A resumed child reports a missed start deadline for a job that was since assigned to it again."""
     monkeypatch.setattr(ipc, "JOB_START_TIMEOUT_SECONDS", 0.0)
     pool = make_pool(1)
-    pool._record_duration(0.001)  # so short that a child gets several at once
+    pool._record_duration(0.001)  # Short jobs are assigned in batches.
     fake_child, other = child(), child()
     jobs = [make_claimed_job(make_lease_for_queue("default")._replace(job_id=number)) for number in (1, 2)]
     pool._children = [fake_child.member]
@@ -159,17 +162,17 @@ def test_child_at_recycle_limit_is_stopped_after_its_job(child: Callable[[], Fak
     member.assign_jobs([make_claimed_job(make_lease_for_queue("default"))])
     member.record_job_finished()
     member.recycle_if_needed(limits)
-    assert member.recycle_reason is None  # its result is not heard yet
+    assert member.recycle_reason is None  # The outcome has not been received yet.
     member.assigned.clear()
     member.recycle_if_needed(limits)
     assert member.recycle_reason == "--max-tasks-per-child 1 was reached"
-    member.mark_responsive()  # of something that it was told before
+    member.mark_responsive()  # A late reply to an earlier message.
     assert not member.ready
     assert fake_child.receive_messages()[-1] == ControlMessage.STOP
 
 
 def test_child_rejections_are_added_to_parent_counter(child: Callable[[], FakeChild]) -> None:
-    """It is the parent that is asked for the numbers of all."""
+    """The parent serves the metrics for all processes."""
     pool, member = make_pool(1, ended=lambda claimed_job, outcome: None), child().member
     held = make_claimed_job(make_lease_for_queue("default"))
     member.assign_jobs([held])

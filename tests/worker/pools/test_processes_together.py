@@ -1,4 +1,4 @@
-"""Jobs that a child process is given together: their ends need no message, and none holds up those behind it."""
+"""Tests for jobs that are assigned to a child process in batches."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ FinishedJobs = list[tuple[ClaimedJob, AttemptOutcome | None]]
 
 
 def assign_short_jobs(fake_child: FakeChild, jobs: int) -> tuple[ProcessPool, list[ClaimedJob], FinishedJobs]:
-    """Give a child short jobs at once; return the pool, the jobs, and the list of their ends."""
+    """Assign a batch of jobs to the child. Return the pool, the jobs and the list that receives outcomes."""
     ended: FinishedJobs = []
     pool = make_pool(1, ended=lambda claimed_job, outcome: ended.append((claimed_job, outcome)))
     pool._children = [fake_child.member]
@@ -37,7 +37,7 @@ def assign_short_jobs(fake_child: FakeChild, jobs: int) -> tuple[ProcessPool, li
 
 
 def run_next(fake_child: FakeChild, seconds: float = 0.001) -> None:
-    """Do as the child does when it begins and ends a job."""
+    """Simulate the child starting and completing its next job."""
     fake_child.member._counters.record_start()
     assert fake_child.member._counters.record_success(seconds)
 
@@ -56,7 +56,7 @@ def test_successful_jobs_are_reported_through_shared_counters(child: Callable[[]
 
 
 def test_reused_result_buffer_entry_is_not_attributed_to_wrong_job() -> None:
-    """Its place is used again, and what stands there then is of a job long ago."""
+    """The results are stored in a ring buffer, so an entry may belong to an earlier job."""
     counters = SharedCounters()
     for number in range(1, 2 * RESULT_BUFFER_SIZE):
         assert counters.get_duration(number) is None
@@ -64,7 +64,7 @@ def test_reused_result_buffer_entry_is_not_attributed_to_wrong_job() -> None:
         if number % 3:
             assert counters.record_success(number / 1000)
             assert counters.get_duration(number) == pytest.approx(number / 1000)
-    assert not counters.record_success(60.0)  # so long a job is worth a message
+    assert not counters.record_success(60.0)  # Long jobs are reported by message.
 
 
 def test_jobs_behind_blocked_job_move_promptly_to_idle_child(
@@ -74,28 +74,28 @@ def test_jobs_behind_blocked_job_move_promptly_to_idle_child(
     pool, jobs, ended = assign_short_jobs(fake_child, 5)
     run_next(fake_child)
     fake_child.member._counters.record_start()
-    until(lambda: pool._recall_waiting_jobs() > RECALL_AFTER_SECONDS, "nobody else could run them")
+    until(lambda: pool._recall_waiting_jobs() > RECALL_AFTER_SECONDS, "no recall is due without an idle child")
     assert fake_child.member._counters.recalled_through == 0
     pool._children.append(other.member)
     waits = []
 
     def is_reassigned() -> bool:
-        """Do as the pool's thread."""
+        """Run one iteration of the pool's thread."""
         pool._check_children()
         pool._assign_work()
         waits.append(pool._recall_waiting_jobs())
         return bool(other.member.assigned)
 
-    until(is_reassigned, "another child has them")
+    until(is_reassigned, "the jobs are reassigned")
     assert (list(fake_child.member.assigned), list(other.member.assigned)) == (jobs[1:2], jobs[2:])
-    assert max(waits[:-1]) <= RECALL_AFTER_SECONDS  # so soon does the thread look again
-    assert fake_child.member._counters.recalled_through == 5  # the child begins none of them
+    assert max(waits[:-1]) <= RECALL_AFTER_SECONDS  # The thread checks again promptly.
+    assert fake_child.member._counters.recalled_through == 5  # The child must not start the recalled jobs.
     pool._report_done_jobs()
     assert [claimed_job for claimed_job, _ in ended] == jobs[:1]
 
 
 def test_job_recalled_while_starting_is_not_lost(child: Callable[[], FakeChild]) -> None:
-    """The parent has seen it noted, and the child has then seen that it was asked."""
+    """The parent sees the job as started, but the child then sees the recall and undoes the start."""
     fake_child = child()
     pool, jobs, _ = assign_short_jobs(fake_child, 2)
     (run,) = fake_child.receive_run_messages()
@@ -111,7 +111,7 @@ def test_job_recalled_while_starting_is_not_lost(child: Callable[[], FakeChild])
 
 
 def test_child_message_applies_to_its_current_job(child: Callable[[], FakeChild]) -> None:
-    """Of those before it no word may have come."""
+    """Earlier jobs in the batch may have finished without a message."""
     fake_child = child()
     pool, jobs, _ = assign_short_jobs(fake_child, 3)
     run_next(fake_child)
@@ -124,7 +124,7 @@ def test_child_message_applies_to_its_current_job(child: Callable[[], FakeChild]
 @pytest.mark.slow
 @pytest.mark.usefixtures("effects_table")
 def test_jobs_done_before_child_crash_do_not_run_again(stage: Stage) -> None:
-    """Though the child has sent no word of it: exactly the job that it was in has crashed."""
+    """Only the running job counts as crashed, although the child sent no message about the earlier jobs."""
     worker = start_process_worker(stage, "--lease", "60", "--concurrency", "1")
     warm_up_prefetch(stage)
     stage.open("kill")

@@ -1,4 +1,4 @@
-"""A child process ends with the worker that started it, whatever it is in."""
+"""Tests that child processes do not outlive their worker."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from tests.worker.tools import get_pool_children, enqueue, is_running, start_pro
 @pytest.mark.parametrize(
     "state",
     [
-        pytest.param("at rest", marks=pytest.mark.nightly),
+        pytest.param("idle", marks=pytest.mark.nightly),
         pytest.param("in a job", marks=pytest.mark.nightly),
-        "in a job that holds the interpreter",
+        "in a job that holds the GIL",
         "stopped",
     ],
 )
 def test_children_exit_when_worker_is_killed(stage: Stage, state: str) -> None:
-    """Else it would compute for ever, or wait for ever to be continued, with a session of the server."""
+    """An orphaned child could otherwise keep a database connection open forever."""
     worker = start_process_worker(stage, "--lease", "30")
     held = [stage.enqueue("hold", "end") for _ in range(2)]
     for job in held:
@@ -32,10 +32,10 @@ def test_children_exit_when_worker_is_killed(stage: Stage, state: str) -> None:
     if state != "in a job":
         stage.open("end")
         stage.wait_all_done(2)
-    if state == "in a job that holds the interpreter":
+    if state == "in a job that holds the GIL":
         stage.wait_note("started", enqueue(stage, "match_for_ever"))
     elif state == "stopped":
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
     worker.kill()
-    stage.wait(lambda: not any(map(is_running, pids)), "they are gone", 5)
+    stage.wait(lambda: not any(map(is_running, pids)), "the children have exited", 5)

@@ -1,4 +1,4 @@
-"""The line between a parent and a child: whole messages, and no wait for half a one."""
+"""Tests for message framing between the worker and its child processes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from django_pgqueue.worker.pools.spawn import MessageChannel
 
 @pytest.fixture
 def channel_pair() -> Iterator[tuple[MessageChannel, socket.socket]]:
-    """Give one end as a line, and the other as what it is."""
+    """Yield a MessageChannel and the raw socket at its other end."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
         yield MessageChannel(ours), theirs
@@ -39,7 +39,7 @@ def test_fragmented_messages_arrive_complete_and_in_order(
         other.sendall(stream[start : start + size])
         found += list(channel.receive())
     assert found == sent
-    assert list(channel.receive()) == []  # nothing more, and no wait for it
+    assert list(channel.receive()) == []  # Returns without blocking.
 
 
 def test_partial_message_does_not_block_and_is_dropped_at_eof(
@@ -56,7 +56,7 @@ def test_partial_message_does_not_block_and_is_dropped_at_eof(
     received = []
     with pytest.raises(EOFError):
         for message in channel.receive_all():
-            received.append(message)  # noqa: PERF402 - the end comes as an exception
+            received.append(message)  # noqa: PERF402 - keep the messages received before EOFError
     assert received == []
 
 
@@ -84,7 +84,7 @@ def test_large_message_is_read_in_bounded_chunks(channel_pair: tuple[MessageChan
         reads += 1
     sender.join()
     assert found == [large]
-    assert reads > 50  # between any two of them others have their turn
+    assert reads > 50  # Other channels can be served between reads.
 
 
 @pytest.mark.parametrize("junk", [b"\xff" * 8, struct.pack("!Q", 4) + b"junk"])
@@ -110,7 +110,7 @@ def test_shutdown_unblocks_sending_thread(
     sender = threading.Thread(target=send_large_message)
     sender.start()
     sender.join(0.3)
-    assert sender.is_alive()  # nobody reads
+    assert sender.is_alive()  # The send blocks because the buffer is full.
     channel.shutdown()
     sender.join(10)
     assert errors and not sender.is_alive()

@@ -1,4 +1,4 @@
-"""When a process is worn."""
+"""Tests for the limits at which a process is recycled."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_get_memory_mb_reports_current_usage() -> None:
         (101, 3, "101 MB, more than --max-memory 100 (jobs so far: 3)"),
         (100, 3, None),
         (50, 7, "--max-tasks-per-child 7 was reached"),
-        (101, 0, None),  # the next one would have no less
+        (101, 0, None),  # A replacement would use as much memory.
     ],
 )
 def test_process_is_recycled_at_memory_or_task_limit(memory: int, tasks: int, reason: str | None) -> None:

@@ -1,4 +1,4 @@
-"""The thread pool alone: whose slot a job has, and when it is free again."""
+"""Tests for slot accounting and job scheduling in the thread pool."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ WITHIN = timedelta(seconds=60)
 
 
 class PoolHarness:
-    """A pool whose jobs are functions, and what became of them."""
+    """A ThreadPool that runs plain functions and records which jobs finished."""
 
     def __init__(self, size: int) -> None:
         self.bodies: dict[int, Callable[[], object]] = {}
         self.ended: list[int] = []
-        self.coroutines: dict[int, Callable[[], object]] = {}  # each ends one
+        self.coroutines: dict[int, Callable[[], object]] = {}  # Callbacks that finish each coroutine.
         self.cancelled: list[int] = []
-        self.short: set[int] = set()  # coroutines that end at once
+        self.short: set[int] = set()  # IDs of async jobs that return immediately.
         self.pool = ThreadPool(
             size,
             executor=self,
@@ -49,7 +49,7 @@ class PoolHarness:
     def wait(self, condition: Callable[[], bool], what: str) -> None:
         until(condition, what, within=WITHIN)
 
-    # What a pool asks of the execution.
+    # The JobExecutor methods that the pool calls.
 
     def is_async(self, claimed_job: ClaimedJob) -> bool:
         return claimed_job.lease.task != "sync"
@@ -63,10 +63,13 @@ class PoolHarness:
             return
 
     async def arun(self, claimed_job: ClaimedJob) -> None:
-        """Wait to be ended, whatever comes between; or end at once, or block the event loop once two are here."""
+        """Wait for the test to finish the job, ignoring cancellation.
+
+        Jobs in `short` return immediately. Jobs of the "blocking" task block the event loop.
+        """
         if claimed_job.lease.task == "blocking":
             if not self.ended:
-                until(lambda: len(self.pool._coroutines) == 2, "the other one is here", within=WITHIN)
+                until(lambda: len(self.pool._coroutines) == 2, "both jobs are submitted", within=WITHIN)
             threading.Event().wait(BLOCKED_SECONDS)
             return
         if claimed_job.lease.job_id in self.short:
@@ -125,12 +128,12 @@ def test_short_jobs_share_one_thread_and_bypass_blocking_jobs(
     harness.submit(*[lambda: None] * 50)
     harness.wait(lambda: len(harness.ended) == 50, "all have ended")
     harness.wait(lambda: harness.pool.free_slots == 4, "every slot is free")
-    harness.pool.take_duration_stats()  # short ones, it says
+    harness.pool.take_duration_stats()  # The pool now treats jobs as short.
 
     with monkeypatch.context() as alone:
         alone.setattr(
             harness.pool._waker, "request_check", lambda: None
-        )  # which wakes others if the first has no turn
+        )  # The waker would wake more threads if the first were delayed.
         harness.submit(*[lambda: threads.add(threading.get_ident())] * 200)
         harness.wait(lambda: len(harness.ended) == 250, "all have ended")
     assert len(threads) == 1
@@ -140,51 +143,51 @@ def test_short_jobs_share_one_thread_and_bypass_blocking_jobs(
     harness.wait(lambda: len(harness.ended) == 270, "all others have ended")
     assert {250, 251}.isdisjoint(harness.ended)
     gate.set()
-    harness.wait(lambda: len(harness.ended) == 272, "these too")
+    harness.wait(lambda: len(harness.ended) == 272, "the blocking jobs have finished")
 
 
 def test_no_thread_is_woken_while_coroutines_fill_all_slots(make_harness) -> None:
     harness = make_harness(2)
     harness.submit(*[lambda: None] * 4, task="async")
-    harness.wait(lambda: len(harness.coroutines) == 2, "two have begun")
+    harness.wait(lambda: len(harness.coroutines) == 2, "two jobs have started")
     assert (harness.pool.free_slots, harness.pool._count_runnable()) == (
         -2,
         0,
-    )  # two wait, and the usher has none to wake a thread for
+    )  # Two jobs are waiting, but neither is runnable.
     for number in range(4):
-        harness.wait(lambda number=number: number in harness.coroutines, "it has begun")
+        harness.wait(lambda number=number: number in harness.coroutines, "the job has started")
         harness.coroutines[number]()
-    harness.wait(lambda: harness.ended == [0, 1, 2, 3], "each had its turn")
+    harness.wait(lambda: harness.ended == [0, 1, 2, 3], "all jobs have finished in order")
 
 
 def test_async_job_dequeued_while_another_finishes_is_not_lost(make_harness) -> None:
-    """Both would begin it, and neither did: it stayed claimed for as long as the worker lived."""
+    """Regression test: neither the thread nor the event loop started the job, so it stayed claimed."""
     harness = make_harness(2)
     gate = threading.Event()
     harness.submit(lambda: None, task="async")
     harness.wait(lambda: 0 in harness.coroutines, "a coroutine has a slot")
     harness.submit(gate.wait)
-    harness.wait(lambda: harness.pool.free_slots == 0, "and a thread the other one")
+    harness.wait(lambda: harness.pool.free_slots == 0, "a thread occupies the other slot")
     harness.submit(lambda: None, task="async")
     harness.short.add(2)
 
     def check_after_thread_takes_job(claimed_job: ClaimedJob) -> bool:
-        """Answer the event loop only once a thread has taken the job that it asks about."""
+        """Block the event loop's check until a thread has dequeued the same job."""
         harness.pool._wake_threads(1)
-        harness.wait(lambda: not harness.pool._waiting, "a thread has taken it")
+        harness.wait(lambda: not harness.pool._waiting, "a thread has dequeued the job")
         started = harness.pool._coroutines.attempts.values()
-        harness.wait(lambda: any(each.submitted_at for each in list(started)), "and has started it")
+        harness.wait(lambda: any(each.submitted_at for each in list(started)), "the thread has submitted the job")
         return True
 
     harness.is_known_as_async = check_after_thread_takes_job
     harness.coroutines[0]()
-    harness.wait(lambda: 2 in harness.ended, "it has run")
+    harness.wait(lambda: 2 in harness.ended, "the job has finished")
     gate.set()
     harness.wait(lambda: harness.pool.free_slots == 2, "both slots are free")
 
 
 def test_async_jobs_are_postponed_if_event_loop_cannot_start(make_harness, monkeypatch) -> None:
-    """However many there are: none ends inside the end of another."""
+    """The jobs must not be postponed recursively, which would overflow the stack."""
 
     def fail_to_start() -> None:
         raise OSError("Too many open files")
@@ -214,23 +217,23 @@ def test_thread_is_woken_again_when_reserved_slot_is_released(make_harness, monk
     def wake_thread_then_release() -> None:
         harness.pool._size = 2
         harness.pool._wake_threads(1)
-        harness.wait(lambda: not any(thread_state.wakeup_pending for thread_state in harness.pool._threads), "a thread looks")
+        harness.wait(lambda: not any(thread_state.wakeup_pending for thread_state in harness.pool._threads), "a thread has woken")
         harness.wait(
-            lambda: harness.pool._busy_slots == 2, "and sleeps again"
-        )  # the one that blocks, and the reserved slot
+            lambda: harness.pool._busy_slots == 2, "the thread is idle again"
+        )  # The blocking job and the reserved slot.
         release()
 
     monkeypatch.setattr(coroutines, "reserve_slot", reserve_and_shrink_pool)
     monkeypatch.setattr(coroutines, "release_slot", wake_thread_then_release)
     harness.coroutines[0]()
-    harness.wait(lambda: {0, 2, 3} <= set(harness.ended), "the others run, beside the one that blocks")
+    harness.wait(lambda: {0, 2, 3} <= set(harness.ended), "the non-blocking jobs have finished")
     gate.set()
 
 
 def test_coroutine_occupies_slot_until_it_finishes(make_harness) -> None:
     harness = make_harness(1)
     harness.submit(lambda: None, task="async")
-    harness.wait(lambda: bool(harness.coroutines), "it is handed over")
+    harness.wait(lambda: bool(harness.coroutines), "the coroutine has started")
     harness.submit(lambda: None)
     assert harness.pool.free_slots == -1
     assert harness.ended == []
@@ -241,7 +244,7 @@ def test_coroutine_occupies_slot_until_it_finishes(make_harness) -> None:
 
 
 def test_slot_is_free_before_coroutine_outcome_is_reported(make_harness) -> None:
-    """However short it is: the loop claims then, and is told no second time."""
+    """The worker loop claims when it receives the outcome, and is not woken a second time."""
     harness = make_harness(1)
     free: queue.SimpleQueue[int] = queue.SimpleQueue()
     harness.pool._on_finished = lambda claimed_job, outcome: free.put(harness.pool.free_slots)
@@ -252,7 +255,7 @@ def test_slot_is_free_before_coroutine_outcome_is_reported(make_harness) -> None
 
 
 def test_coroutine_duration_includes_wait_for_blocked_event_loop(make_harness) -> None:
-    """So that no more are claimed ahead for an event loop that is held up."""
+    """The longer duration reduces prefetching while the event loop is blocked."""
     harness = make_harness(2)
     harness.submit(lambda: None, lambda: None, task="blocking")
     harness.wait(lambda: len(harness.ended) == 2, "both have ended")
@@ -260,7 +263,7 @@ def test_coroutine_duration_includes_wait_for_blocked_event_loop(make_harness) -
     assert jobs == 2
     assert (
         seconds > 2.5 * BLOCKED_SECONDS
-    )  # one, and two of them for the one that waited; two without the wait
+    )  # The total is three blocking periods with the wait, and two without it.
 
 
 def test_abandoned_job_frees_its_slot_immediately_and_only_once(make_harness) -> None:
@@ -283,9 +286,9 @@ def test_abandoned_job_frees_its_slot_immediately_and_only_once(make_harness) ->
     assert stubborn.wait(60)
 
     harness.submit(lambda: None)
-    harness.wait(lambda: harness.ended == [1], "another one has the slot")
+    harness.wait(lambda: harness.ended == [1], "the next job has finished")
     gate.set()
-    harness.wait(lambda: not harness.pool.is_busy, "the stubborn one is gone")
+    harness.wait(lambda: not harness.pool.is_busy, "the abandoned job has returned")
     assert harness.pool.free_slots == 1
     assert harness.ended == [1]
 
@@ -324,18 +327,18 @@ def test_a_pool_without_a_thread_can_be_stopped(make_harness, monkeypatch) -> No
     harness.pool.abandon(claimed_job)
     gate.set()
     harness.pool.stop(timeout=1)
-    harness.wait(lambda: not harness.pool.is_busy, "the one that was given up has ended")
+    harness.wait(lambda: not harness.pool.is_busy, "the abandoned job has returned")
 
 
 def test_abandoned_coroutine_frees_slot_even_if_it_ignores_cancellation(make_harness) -> None:
     harness = make_harness(1)
     (claimed_job,) = harness.submit(lambda: None, task="async")
-    harness.wait(lambda: bool(harness.coroutines), "it is handed over")
+    harness.wait(lambda: bool(harness.coroutines), "the coroutine has started")
     harness.pool.abandon(claimed_job)
     assert (harness.pool.free_slots, harness.pool.is_busy) == (1, True)
-    harness.wait(lambda: harness.cancelled == [0], "it is cancelled")
+    harness.wait(lambda: harness.cancelled == [0], "the coroutine is cancelled")
     harness.coroutines[0]()
-    harness.wait(lambda: not harness.pool.is_busy, "it has ended")
+    harness.wait(lambda: not harness.pool.is_busy, "the coroutine has returned")
     assert (harness.pool.free_slots, harness.ended) == (1, [])
     harness.submit(lambda: None)
     harness.wait(lambda: harness.ended == [1], "the slot is used again")
@@ -352,12 +355,12 @@ def test_jobs_removed_by_take_unstarted_do_not_run(make_harness) -> None:
     assert harness.pool.longest_wait() == 0
     gate.set()
     harness.submit(lambda: None)
-    harness.wait(lambda: harness.ended == [0, 6], "the one that came later has run")
+    harness.wait(lambda: harness.ended == [0, 6], "the later job has finished")
     harness.wait(lambda: harness.pool.free_slots == 1, "the slot is free")
 
 
 def test_job_abandoned_while_finishing_keeps_its_thread(make_harness) -> None:
-    """It is too late to interrupt it: the thread has let go of it, and has not counted it yet."""
+    """The job is abandoned after it can no longer be interrupted, but before it is counted as finished."""
     harness = make_harness(1)
     gate, started = threading.Event(), threading.Event()
     (claimed_job,) = harness.submit(lambda: (started.set(), gate.wait()))
@@ -365,15 +368,15 @@ def test_job_abandoned_while_finishing_keeps_its_thread(make_harness) -> None:
     (thread_state,) = harness.pool._threads
     thread_state.lock = LockWithReleaseHook(lambda: harness.pool.abandon(claimed_job))
     gate.set()
-    harness.wait(lambda: harness.ended == [0], "it has ended")
+    harness.wait(lambda: harness.ended == [0], "the job has finished")
     harness.submit(lambda: None)
-    harness.wait(lambda: harness.ended == [0, 1], "its thread goes on")
+    harness.wait(lambda: harness.ended == [0, 1], "the thread has run the next job")
     harness.wait(lambda: harness.pool.free_slots == 1, "the slot is free")
     assert harness.pool._threads == [thread_state]
 
 
 class LockWithReleaseHook:
-    """A lock after which something happens, the first time."""
+    """A lock that runs a callback after its first release."""
 
     def __init__(self, then: Callable[[], object]) -> None:
         self._lock = threading.Lock()
@@ -390,7 +393,7 @@ class LockWithReleaseHook:
 
 
 def test_after_twenty_timeouts_in_a_row_every_slot_still_works_and_the_worker_stops(stage: Stage) -> None:
-    """A thread that is told of its timeout takes no lock along."""
+    """A thread interrupted by JobTimeout must not leave a lock held."""
     worker = stage.worker("--concurrency", "4", *LONG_LEASE_FLAGS)
     late = [enqueue(stage, "spin_in_vain", max_attempts=1) for _ in range(20)]
     for job in late:
@@ -407,7 +410,7 @@ def test_after_twenty_timeouts_in_a_row_every_slot_still_works_and_the_worker_st
 
 @pytest.mark.slow
 def test_worker_with_too_many_stuck_threads_drains_and_exits_with_error(stage: Stage) -> None:
-    """As many as it has slots: of one less it says nothing."""
+    """The threshold is the number of slots."""
     worker = stage.worker(*LONG_LEASE_FLAGS, "--concurrency", "12")
     drained = enqueue(stage, "hold", "end")
     stage.wait_note("started", drained)
@@ -415,9 +418,9 @@ def test_worker_with_too_many_stuck_threads_drains_and_exits_with_error(stage: S
     lost += [enqueue(stage, "anever_come_back", max_attempts=1) for _ in range(2)]
     for job in lost:
         stage.wait_state(job, "failed")
-    stage.stays(lambda: "threads are stuck" not in worker.output, 7, "one less is no reason to leave")
+    stage.stays(lambda: "threads are stuck" not in worker.output, 7, "the worker continues below the threshold")
     stage.wait_state(enqueue(stage, "never_come_back", max_attempts=1), "failed")
-    stage.wait(lambda: "threads are stuck" in worker.output, "it says why it leaves")
+    stage.wait(lambda: "threads are stuck" in worker.output, "the stuck threads are logged")
     stage.open("end")
     stage.wait_state(drained, "done")
     assert worker.wait() == 1, worker.output

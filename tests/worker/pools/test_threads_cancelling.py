@@ -1,4 +1,4 @@
-"""Whom a cancellation reaches in the pool of threads: the job that was meant, and never the one after it."""
+"""Tests that a cancellation in the thread pool affects only the intended job."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ ROUNDS = 300
 
 
 class CancellablePoolHarness(PoolHarness):
-    """A pool whose coroutines end when they are cancelled; and some block their event loop."""
+    """A pool harness whose coroutines return when cancelled."""
 
     def __init__(self, size: int) -> None:
         self.gate = threading.Event()
         super().__init__(size)
 
     async def arun(self, claimed_job: ClaimedJob) -> None:
-        """Wait for an hour, or for the gate without a word."""
+        """Sleep until cancelled or, for the "blocking" task, block the event loop until the gate opens."""
         self.coroutines[claimed_job.lease.job_id] = lambda: None
         if claimed_job.lease.task == "blocking":
             self.gate.wait(SECONDS)
@@ -56,7 +56,7 @@ def make_harness() -> Iterator[Callable[[int], CancellablePoolHarness]]:
 
 @pytest.fixture
 def frequent_thread_switches() -> Iterator[None]:
-    """Let the interpreter go from thread to thread as often as it can."""
+    """Make Python switch threads as often as possible."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     yield
@@ -64,7 +64,7 @@ def frequent_thread_switches() -> Iterator[None]:
 
 
 class LoopingJob:
-    """The body of a job that goes on until it is interrupted, or let go."""
+    """A job function that loops until it is interrupted or `end` is set."""
 
     def __init__(self) -> None:
         self.started, self.end, self.error = threading.Event(), threading.Event(), ""
@@ -84,7 +84,7 @@ def test_sync_job_keeps_running_after_unforced_cancellation(make_harness) -> Non
     assert body.started.wait(SECONDS)
     assert harness.pool.cancel(claimed_job, forced=False) == CancelStatus.REQUESTED
     body.end.set()
-    harness.wait(lambda: harness.ended == [0], "it has ended by itself")
+    harness.wait(lambda: harness.ended == [0], "the job has finished normally")
     assert (body.error, claimed_job.outcome_flags.abandoned) == ("", False)
 
 
@@ -93,9 +93,9 @@ def test_forced_cancellation_interrupts_job_and_frees_slot(make_harness) -> None
     (claimed_job,) = harness.submit(body)
     assert body.started.wait(SECONDS)
     assert harness.pool.cancel(claimed_job, forced=True) == CancelStatus.INTERRUPTED
-    harness.wait(lambda: body.error == "JobCancelled", "it is interrupted")
+    harness.wait(lambda: body.error == "JobCancelled", "the job is interrupted")
     harness.submit(lambda: None)
-    harness.wait(lambda: harness.ended == [1], "the next one runs, and nobody speaks of the first again")
+    harness.wait(lambda: harness.ended == [1], "only the next job reports an outcome")
     harness.wait(lambda: not harness.pool.is_busy, "its thread has ended")
     assert harness.pool.free_slots == 1
 
@@ -119,12 +119,12 @@ def test_cancelling_finished_job_does_not_interrupt_next_job(make_harness) -> No
     assert body.started.wait(SECONDS)
     assert harness.pool.cancel(finished_job, forced=True) == CancelStatus.DEFERRED
     body.end.set()
-    harness.wait(lambda: harness.ended == [0, 1], "the second one has ended by itself")
+    harness.wait(lambda: harness.ended == [0, 1], "the second job has finished normally")
     assert (body.error, claimed_job.outcome_flags.abandoned) == ("", False)
 
 
 def test_cancellation_racing_with_completion_does_not_interrupt_next_job(make_harness, frequent_thread_switches) -> None:
-    """Whatever the moment: interrupted, or ended by itself, and its successor comes through either way."""
+    """The next job must finish whether the first is interrupted or finishes normally."""
     harness = make_harness(1)
     ended: queue.SimpleQueue[int] = queue.SimpleQueue()
     harness.pool._on_finished = lambda claimed_job, outcome: ended.put(claimed_job.lease.job_id)
@@ -154,21 +154,21 @@ def test_cancellation_racing_with_completion_does_not_interrupt_next_job(make_ha
         while ended.get(timeout=SECONDS) != second.lease.job_id:
             finished_normally += 1
     assert hit == []
-    harness.wait(lambda: not harness.pool.is_busy, "nothing is left")
+    harness.wait(lambda: not harness.pool.is_busy, "the pool is idle")
     assert (harness.pool.free_slots, finished_normally) == (1, statuses[CancelStatus.DEFERRED])
 
 
 def test_cancelled_coroutine_reports_its_outcome_unless_forced(make_harness) -> None:
     harness = make_harness(2)
     target, other = harness.submit(lambda: None, lambda: None, task="async")
-    harness.wait(lambda: len(harness.coroutines) == 2, "both have begun")
+    harness.wait(lambda: len(harness.coroutines) == 2, "both jobs have started")
     assert harness.pool.cancel(target, forced=False) == CancelStatus.COROUTINE_CANCELLED
-    harness.wait(lambda: harness.ended == [target.lease.job_id], "it has ended")
+    harness.wait(lambda: harness.ended == [target.lease.job_id], "the cancelled job has finished")
     assert harness.pool.cancel(target, forced=False) == CancelStatus.DEFERRED
     assert (harness.cancelled, harness.pool.free_slots) == (harness.ended, 1)
     assert harness.pool.cancel(other, forced=True) == CancelStatus.INTERRUPTED
-    harness.wait(lambda: len(harness.cancelled) == 2, "by force it is cancelled too")
-    harness.wait(lambda: not harness.pool.is_busy, "and given up: its end is not its own")
+    harness.wait(lambda: len(harness.cancelled) == 2, "the second job is cancelled")
+    harness.wait(lambda: not harness.pool.is_busy, "the abandoned job has returned")
     assert (len(harness.ended), harness.pool.free_slots) == (1, 2)
 
 
@@ -177,9 +177,9 @@ def test_coroutine_cancelled_before_start_never_runs(make_harness) -> None:
     harness.submit(lambda: None, task="blocking")
     harness.wait(lambda: len(harness.coroutines) == 1, "the event loop is blocked")
     behind, flagged = harness.submit(lambda: None, lambda: None, task="async")
-    harness.wait(lambda: harness.pool._coroutines.attempts.get(behind) is not None, "it waits for the loop")
-    harness.wait(lambda: harness.pool.cancel(behind, forced=True) == CancelStatus.DEQUEUED, "it is taken back")
-    flagged.lease_state.cancel_requested = True  # by a heartbeat, before the loop could say so
+    harness.wait(lambda: harness.pool._coroutines.attempts.get(behind) is not None, "the job is waiting for the event loop")
+    harness.wait(lambda: harness.pool.cancel(behind, forced=True) == CancelStatus.DEQUEUED, "the job is dequeued")
+    flagged.lease_state.cancel_requested = True  # Set by a heartbeat, before the worker loop calls cancel().
     harness.gate.set()
     harness.wait(lambda: harness.ended == [0, flagged.lease.job_id], "the others have ended")
     harness.wait(lambda: harness.pool.free_slots == 3, "every slot is free")
