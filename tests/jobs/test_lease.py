@@ -20,7 +20,7 @@ from django_pgqueue.jobs.results import result_from_lease
 from django_pgqueue.models import Job
 from django_pgqueue.serialization import render_exception
 from django_pgqueue.worker.pools.ipc import JobCompletedMessage, OutcomeMessage, RunJobsMessage
-from tests.worker.held import make_lease_for_queue, make_claimed_job
+from tests.worker.factories import make_lease_for_queue, make_claimed_job
 
 pytestmark = pytest.mark.django_db
 

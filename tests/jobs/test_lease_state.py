@@ -13,7 +13,7 @@ from django_pgqueue.conf import Options
 from django_pgqueue.models import Job
 from django_pgqueue.worker.executor import JobExecutor
 from tests.support.tools import claim_one
-from tests.worker.held import make_claimed_job
+from tests.worker.factories import make_claimed_job
 
 
 def test_lease_clock_includes_system_suspend() -> None:

@@ -21,7 +21,7 @@ from django_pgqueue.monitoring import prometheus
 from django_pgqueue.monitoring.overview import overview
 from django_pgqueue.monitoring.prometheus import QueueMetrics, WorkerMetrics, render_metrics
 from django_pgqueue.monitoring.stats import MAX_TRACKED_ATTEMPTS, StatsCollector
-from tests.worker.held import make_lease_for_queue
+from tests.worker.factories import make_lease_for_queue
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "reference/logs-and-metrics.md").read_text()

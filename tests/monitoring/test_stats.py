@@ -28,7 +28,7 @@ from django_pgqueue.monitoring.stats import (
     get_bucket_index,
 )
 from django_pgqueue.serialization import ErrorText
-from tests.worker.held import make_lease_for_queue
+from tests.worker.factories import make_lease_for_queue
 
 ERROR = ErrorText(exception_class="builtins.ValueError", message="", traceback="")
 

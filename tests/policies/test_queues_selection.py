@@ -8,7 +8,7 @@ from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.policies.queues import ClaimCursor, QueueSelector, QueueSettings
 from tests.support.stage import Stage
 from tests.support.tools import new_job, new_jobs
-from tests.worker.held import make_lease_for_queue
+from tests.worker.factories import make_lease_for_queue
 
 
 def claimed_ids(**given):

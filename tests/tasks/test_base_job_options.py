@@ -17,7 +17,7 @@ from django_pgqueue.operations import transitions
 from django_pgqueue.tasks.base import decode_worker_overrides
 from django_pgqueue.worker.executor import JobExecutor
 from tests.support.tools import claim_one
-from tests.worker.held import make_claimed_job
+from tests.worker.factories import make_claimed_job
 
 HOUR = timedelta(hours=1)
 SLOWLY = Backoff(base=timedelta(minutes=7), cap=timedelta(days=1), factor=3, jitter=0)

@@ -89,7 +89,7 @@ def try_again_once(context: JobContext) -> int:
 
 
 @task(backoff={LookupError: NO_BACKOFF, KeyError: None})
-def miss_a_key() -> None:
+def raise_key_error() -> None:
     raise KeyError("wrong")
 
 
@@ -113,22 +113,22 @@ def _describe_context(context: JobContext) -> dict[str, Any]:
 
 
 @task(takes_context=True, timeout=timedelta(minutes=10))
-def tell(context: JobContext) -> dict[str, Any]:
+def describe_context(context: JobContext) -> dict[str, Any]:
     return _describe_context(context)
 
 
 @task(takes_context=True, timeout=timedelta(minutes=10))
-async def atell(context: JobContext) -> dict[str, Any]:
+async def adescribe_context(context: JobContext) -> dict[str, Any]:
     return _describe_context(context)
 
 
 @task(takes_context=True)
-def tell_without_limit(context: JobContext) -> dict[str, Any]:
+def describe_context_without_timeout(context: JobContext) -> dict[str, Any]:
     return _describe_context(context)
 
 
 @task(max_attempts=1)
-def leave_with(how: str) -> object:
+def raise_or_return_object(how: str) -> object:
     match how:
         case "SystemExit":
             raise SystemExit(3)
@@ -156,7 +156,7 @@ def hold_and_fail(context: JobContext, gate: str) -> None:
 
 
 @task(takes_context=True)
-def check_until_told(context: JobContext) -> None:
+def check_until_stopped(context: JobContext) -> None:
     record_start(context)
     deadline = time.monotonic() + 30
     while time.monotonic() < deadline:
@@ -193,7 +193,7 @@ def spin_too_long(context: JobContext) -> None:
 
 
 @task(timeout=timedelta(seconds=0.1), max_attempts=1)
-def spin_in_vain() -> None:
+def spin_until_timeout() -> None:
     while True:
         threading.Event().wait(0.0001)  # Repeatedly acquires and releases a lock.
 
@@ -214,14 +214,14 @@ def sleep_too_long(context: JobContext) -> None:
 
 
 @task(timeout=SHORT_TIMEOUT, max_attempts=1)
-def never_come_back() -> None:
+def block_forever() -> None:
     """Open a connection, then block forever in a call that cannot be interrupted."""
     connection.ensure_connection()
     threading.Event().wait()
 
 
 @task(timeout=SHORT_TIMEOUT, max_attempts=1)
-async def anever_come_back() -> None:
+async def ablock_forever() -> None:
     """Block the event loop forever."""
     threading.Event().wait()
 
@@ -293,7 +293,7 @@ def die_first(context: JobContext, how: str) -> int:
 
 
 @task(takes_context=True, max_attempts=1)
-def leave_a_process(context: JobContext, gate: str, dies: bool) -> None:
+def leak_forked_process(context: JobContext, gate: str, dies: bool) -> None:
     """Fork a process that keeps the inherited files open until the gate opens, then return or crash."""
     left = os.fork()
     if left == 0:
@@ -307,7 +307,7 @@ def leave_a_process(context: JobContext, gate: str, dies: bool) -> None:
 
 
 @task(takes_context=True)
-def fork_and_go_on(context: JobContext, how: str) -> int:
+def fork_and_continue(context: JobContext, how: str) -> int:
     """Fork, and let the forked process return from the task or raise SystemExit."""
     insert_effect(context, "before the fork")
     pid = os.getpid()
@@ -333,7 +333,7 @@ def length(text: str) -> int:
 
 
 @task(takes_context=True)
-def hold_the_interpreter(context: JobContext, seconds: float) -> str:
+def hold_gil(context: JobContext, seconds: float) -> str:
     """Stay in one C call that does not release the GIL."""
     record_start(context)
     ctypes.PyDLL(None).usleep(int(seconds * 1_000_000))
@@ -341,7 +341,7 @@ def hold_the_interpreter(context: JobContext, seconds: float) -> str:
 
 
 @task(takes_context=True)
-def stop_oneself(context: JobContext) -> None:
+def suspend_own_process(context: JobContext) -> None:
     """Suspend the current process with SIGSTOP."""
     record_start(context)
     os.kill(os.getpid(), signal.SIGSTOP)
@@ -354,14 +354,14 @@ def hold_for_a_longer_lease(context: JobContext, gate: str) -> None:
 
 
 @task(takes_context=True)
-def match_for_ever(context: JobContext) -> None:
+def match_regex_forever(context: JobContext) -> None:
     """Stay in one C call that computes, and does not release the GIL."""
     record_start(context)
     re.match(r"(a+)+$", "a" * 40 + "b")
 
 
 @task(takes_context=True)
-async def amatch_for_ever(context: JobContext) -> None:
+async def amatch_regex_forever(context: JobContext) -> None:
     """Hold the GIL in a CPU-bound C call on the event loop."""
     record_start(context)
     re.match(r"(a+)+$", "a" * 40 + "b")
@@ -372,9 +372,9 @@ async def amatch_for_ever(context: JobContext) -> None:
 
 @task(takes_context=True)
 async def anap(context: JobContext, seconds: float) -> list[int]:
-    begun = time.monotonic()
+    started_at = time.monotonic()
     await asyncio.sleep(seconds)
-    note("slept", job=context.job_id, begun=begun, ended=time.monotonic())
+    note("slept", job=context.job_id, started_at=started_at, ended=time.monotonic())
     return [threading.get_ident(), id(asyncio.get_running_loop())]
 
 
@@ -414,8 +414,8 @@ async def anap_too_long(context: JobContext) -> None:
 
 
 @task(max_attempts=1)
-async def aleave_with(how: str) -> object:
-    return leave_with.func(how)
+async def araise_or_return_object(how: str) -> object:
+    return raise_or_return_object.func(how)
 
 
 # Tasks that start processes or threads

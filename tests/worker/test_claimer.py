@@ -21,7 +21,7 @@ from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
 from tests.support.stage import Stage
 from tests.support.tools import claim_one, expire, new_job, new_jobs
-from tests.worker.held import make_claimed_job
+from tests.worker.factories import make_claimed_job
 
 
 def make_claimer(monkeypatch, worker: str = "A") -> Claimer:

@@ -17,7 +17,7 @@ from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.reporter import Reporter
 from tests.support.tools import claim_one, new_job, reclaimed, session
-from tests.worker.held import make_claimed_job
+from tests.worker.factories import make_claimed_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -15,7 +15,7 @@ from django_pgqueue.models import Failure, Job, Rejection
 from testproject.shop.models import Order
 from tests.support.tools import claim_one
 from tests.worker.batches import run_worker, succeed
-from tests.worker.held import make_claimed_job
+from tests.worker.factories import make_claimed_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -72,13 +72,13 @@ def test_a_backoff_from_attempt_5000_is_clamped_and_cannot_fail() -> None:
 
 
 @task(takes_context=True, max_attempts=1)
-def snooze_for_ever(context: JobContext) -> None:
+def snooze_forever(context: JobContext) -> None:
     raise Snooze(timedelta.max)
 
 
 @pytest.mark.django_db(transaction=True)
 def test_maximum_snooze_is_clamped() -> None:
-    snooze_for_ever.enqueue()
+    snooze_forever.enqueue()
     run_worker()
     job = Job.objects.get()
     assert (job.state, job.attempts, job.failures.count()) == (State.SCHEDULED, 0, 0)
@@ -103,7 +103,7 @@ def _raising_policy(attempt: int, error: BaseException) -> timedelta | None:
     raise SystemExit("a policy of the user's")
 
 
-def _nonsense_policy(attempt: int, error: BaseException) -> Any:
+def _invalid_policy(attempt: int, error: BaseException) -> Any:
     return float("inf")
 
 
@@ -120,8 +120,8 @@ def with_raising_policy() -> None:
     raise ValueError("no")
 
 
-@task(max_attempts=2, backoff=_nonsense_policy)
-def with_nonsense_policy() -> None:
+@task(max_attempts=2, backoff=_invalid_policy)
+def with_invalid_policy() -> None:
     raise ValueError("no")
 
 
@@ -137,7 +137,7 @@ def with_past_policy() -> None:
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(
-    "failing", [with_raising_policy, with_nonsense_policy, with_longest_policy, with_past_policy]
+    "failing", [with_raising_policy, with_invalid_policy, with_longest_policy, with_past_policy]
 )
 def test_job_is_retried_despite_invalid_backoff_function(failing) -> None:
     result = failing.enqueue()

@@ -6,7 +6,7 @@ import threading
 
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.worker.leases import LeaseRegistry
-from tests.worker.held import make_lease_for_queue, make_claimed_job
+from tests.worker.factories import make_lease_for_queue, make_claimed_job
 
 
 def test_only_first_submitted_outcome_is_kept() -> None:

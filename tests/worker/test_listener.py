@@ -22,7 +22,7 @@ from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.service import ServiceThread
 from tests.support.stage import Stage
 from tests.support.tools import session
-from tests.worker.waking import QUICK_SECONDS, let_workers_idle, enqueue_noop, measure_pickup_seconds
+from tests.worker.latency import QUICK_SECONDS, let_workers_idle, enqueue_noop, measure_pickup_seconds
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

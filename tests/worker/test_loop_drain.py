@@ -13,7 +13,7 @@ from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.loop import GracefulShutdown
 from tests.support.stage import Stage
-from tests.worker.held import make_lease_for_queue, make_claimed_job
+from tests.worker.factories import make_lease_for_queue, make_claimed_job
 from tests.worker.tools import LONG_LEASE_FLAGS, TASKS, StartWorker, enqueue, enqueue_with_followers
 
 LOCK = "SELECT 1 FROM django_pgqueue_job WHERE id = ANY(%s) FOR UPDATE"

@@ -11,7 +11,7 @@ import pytest
 
 from django_pgqueue.worker.loop import MIN_POLL_SECONDS, PollBackoff
 from tests.support.stage import Stage
-from tests.worker.waking import QUICK_SECONDS, let_workers_idle, enqueue_noop, measure_pickup_seconds
+from tests.worker.latency import QUICK_SECONDS, let_workers_idle, enqueue_noop, measure_pickup_seconds
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -57,13 +57,13 @@ def test_job_holding_gil_aborts_only_its_worker(stage: Stage) -> None:
     first = stage.worker("--queue-name", "bad", "--lease", "3")
     watchdog = get_watchdog(first)
     second = stage.worker("--queue-name", "good,never", "--lease", "3")
-    bad = enqueue(stage, "match_for_ever", queue="bad", max_attempts=1)
+    bad = enqueue(stage, "match_regex_forever", queue="bad", max_attempts=1)
     stage.wait_note("started", bad)
 
     stage.wait_state(bad, "failed")
     good = stage.enqueue("mark", queue="good")
 
-    assert_aborted(first, "match_for_ever", 3)
+    assert_aborted(first, "match_regex_forever", 3)
     stage.wait_state(good, "done")
     assert stage.failures(bad) == [(1, "lease_expired", "")]
     assert second.returncode is None
@@ -77,7 +77,7 @@ def test_job_holding_gil_aborts_only_its_worker(stage: Stage) -> None:
 @pytest.mark.nightly
 @pytest.mark.parametrize(
     ("task", "arguments"),
-    [("match_for_ever", ()), ("amatch_for_ever", ()), ("hold_the_interpreter", (60,))],
+    [("match_regex_forever", ()), ("amatch_regex_forever", ()), ("hold_gil", (60,))],
 )
 def test_stalled_worker_is_aborted_within_two_lease_durations(
     stage: Stage, task: str, arguments: tuple[object, ...]
@@ -104,7 +104,7 @@ def test_longest_lease_determines_stall_timeout(stage: Stage) -> None:
         "the lease is renewed",
     )
     watchdog = get_watchdog(worker)
-    held = enqueue(stage, "hold_the_interpreter", MIN_STALL_TIMEOUT.total_seconds() + 2)
+    held = enqueue(stage, "hold_gil", MIN_STALL_TIMEOUT.total_seconds() + 2)
     stage.wait_state(held, "done")
     assert stage.brief(longer) == ("running", 1, 1)
     assert watchdog.is_running()
@@ -266,7 +266,7 @@ client.stop()
 def test_job_holding_gil_in_child_does_not_block_other_jobs(stage: Stage) -> None:
     worker = start_process_worker(stage, "--lease", "1.5")
     stage.wait(lambda: len(get_pool_children(worker)) == 2, "both children are there")
-    bad = enqueue(stage, "match_for_ever")
+    bad = enqueue(stage, "match_regex_forever")
     stage.wait_note("started", bad)
     start_time = time.monotonic()
     while time.monotonic() - start_time < MIN_STALL_TIMEOUT.total_seconds() + 2:
@@ -307,7 +307,7 @@ def test_forked_process_does_not_keep_watchdog_alive(stage: Stage, dies: bool) -
     """The forked process inherits the ping pipe, which therefore stays open after the worker exits."""
     worker = stage.worker("--lease", "30")
     watchdog = get_watchdog(worker)
-    job = enqueue(stage, "leave_a_process", "end", dies)
+    job = enqueue(stage, "leak_forked_process", "end", dies)
     left = stage.wait_note("started", job)["left"]
     if not dies:
         stage.wait_state(job, "done")

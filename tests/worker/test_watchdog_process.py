@@ -165,14 +165,14 @@ def test_write_stderr_does_not_block_on_full_pipe(monkeypatch: pytest.MonkeyPatc
     """The worker must be aborted even if its stderr is not being read."""
     reader, writer = os.pipe()
     monkeypatch.setattr(watchdog_process, "STDERR_FD", writer)
-    write_stderr("heard")
-    assert os.read(reader, 100) == b"heard"
+    write_stderr("written")
+    assert os.read(reader, 100) == b"written"
     os.set_blocking(writer, False)
     with pytest.raises(BlockingIOError):
         while True:
             os.write(writer, b"." * 4096)
     os.set_blocking(writer, True)
-    write_stderr("not heard")
+    write_stderr("not written")
     os.close(reader)
     write_stderr("nor this")
     os.close(writer)

@@ -40,7 +40,7 @@ from django_pgqueue.policies import queues
 from django_pgqueue.serialization import ErrorText
 from django_pgqueue.worker.listener import CANCEL_REQUESTS_SQL
 from tests.integration.plans.explaining import explain
-from tests.worker.held import make_lease
+from tests.worker.factories import make_lease
 
 BIG = "plans"
 pytestmark = [pytest.mark.slow, pytest.mark.compat, pytest.mark.django_db(databases=["default", BIG])]

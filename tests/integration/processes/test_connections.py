@@ -134,7 +134,7 @@ def test_job_timeout_does_not_close_connection_returned_to_pool(stage: Stage) ->
 
     holding_job = stage.enqueue("ask", "end")
     stage.wait_note("asked", holding_job)
-    timed_out_job = stage.enqueue("tests.worker.tasks.spin_in_vain", max_attempts=1)
+    timed_out_job = stage.enqueue("tests.worker.tasks.spin_until_timeout", max_attempts=1)
     stage.wait_state(timed_out_job, "failed")
     assert stage.failures(timed_out_job) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
     stage.open("end")

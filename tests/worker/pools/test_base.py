@@ -14,7 +14,7 @@ def test_forked_process_exits_when_it_leaves_the_task(stage: Stage, start: Start
     """Only the original process records an outcome, and its connection remains usable."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", settings={"database": {"CONN_MAX_AGE": None}})
     for _ in range(3):
-        job = enqueue(stage, "fork_and_go_on", how)
+        job = enqueue(stage, "fork_and_continue", how)
         row = stage.wait_state(job, "done")
         note = stage.wait_note("started", job)
         assert (row["result"], row["generation"], row["attempts"]) == (note["pid"], 1, 1)

@@ -21,7 +21,7 @@ OUTCOME_CASES = {
     ),
     "raises Retry": (("try_again_once",), ("done", 2, 2), [(1, "error", f"{TASKS}.Deliberate")]),
     "most specific exception class disables retries": (
-        ("miss_a_key",),
+        ("raise_key_error",),
         ("failed", 1, 1),
         [(1, "error", "builtins.KeyError")],
     ),
@@ -31,35 +31,35 @@ OUTCOME_CASES = {
         [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")],
     ),
     "snoozes": (("snooze_first",), ("done", 2, 1), []),
-    "SystemExit": (("leave_with", "SystemExit"), ("failed", 1, 1), [(1, "error", "builtins.SystemExit")]),
+    "SystemExit": (("raise_or_return_object", "SystemExit"), ("failed", 1, 1), [(1, "error", "builtins.SystemExit")]),
     "KeyboardInterrupt": (
-        ("leave_with", "KeyboardInterrupt"),
+        ("raise_or_return_object", "KeyboardInterrupt"),
         ("failed", 1, 1),
         [(1, "error", "builtins.KeyboardInterrupt")],
     ),
-    "bare": (("leave_with", "Bare"), ("failed", 1, 1), [(1, "error", f"{TASKS}.Bare")]),
+    "bare": (("raise_or_return_object", "Bare"), ("failed", 1, 1), [(1, "error", f"{TASKS}.Bare")]),
     "CancelledError": (
-        ("leave_with", "CancelledError"),
+        ("raise_or_return_object", "CancelledError"),
         ("failed", 1, 1),
         [(1, "error", "asyncio.exceptions.CancelledError")],
     ),
     "unserialisable": (
-        ("leave_with", "object"),
+        ("raise_or_return_object", "object"),
         ("failed", 1, 1),
         [(1, "error", "builtins.TypeError")],
     ),
     "async SystemExit": (
-        ("aleave_with", "SystemExit"),
+        ("araise_or_return_object", "SystemExit"),
         ("failed", 1, 1),
         [(1, "error", "builtins.SystemExit")],
     ),
     "async CancelledError": (
-        ("aleave_with", "CancelledError"),
+        ("araise_or_return_object", "CancelledError"),
         ("failed", 1, 1),
         [(1, "error", "asyncio.exceptions.CancelledError")],
     ),
     "async unserialisable": (
-        ("aleave_with", "object"),
+        ("araise_or_return_object", "object"),
         ("failed", 1, 1),
         [(1, "error", "builtins.TypeError")],
     ),
@@ -115,8 +115,8 @@ def test_every_outcome_is_recorded_and_worker_continues(
 def test_each_outcome_is_logged_once_in_worker_format(stage: Stage, start: StartWorker) -> None:
     """This includes failures that a child process logs because only it has the traceback."""
     done = enqueue(stage, "add", 1, 2)
-    failed = enqueue(stage, "leave_with", "SystemExit", max_attempts=1)
-    late = enqueue(stage, "spin_in_vain", max_attempts=1)
+    failed = enqueue(stage, "raise_or_return_object", "SystemExit", max_attempts=1)
+    late = enqueue(stage, "spin_until_timeout", max_attempts=1)
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", "--verbosity", "2", wait=False)
     stage.wait_state(late, "failed")
     worker.stop()
@@ -125,8 +125,8 @@ def test_each_outcome_is_logged_once_in_worker_format(stage: Stage, start: Start
     assert sorted((text.split(":")[0], level) for level, text in lines) == sorted(
         [  # Child processes log independently, so the order varies.
             (f"Job {done} ({TASKS}.add)", "INFO"),
-            (f"Job {failed} ({TASKS}.leave_with)", "ERROR"),
-            (f"Job {late} ({TASKS}.spin_in_vain)", "ERROR"),
+            (f"Job {failed} ({TASKS}.raise_or_return_object)", "ERROR"),
+            (f"Job {late} ({TASKS}.spin_until_timeout)", "ERROR"),
         ]
     ), worker.output
     assert "raise SystemExit(3)" in worker.output
@@ -135,7 +135,7 @@ def test_each_outcome_is_logged_once_in_worker_format(stage: Stage, start: Start
 def test_running_job_sees_cancellation_at_next_check(stage: Stage, start: StartWorker) -> None:
     from django_pgqueue.operations import transitions
 
-    job = enqueue(stage, "check_until_told")
+    job = enqueue(stage, "check_until_stopped")
     start("--lease", "1.5")
     stage.wait_note("started", job)
     assert transitions.cancel(job).message == "cancellation requested"
@@ -146,7 +146,7 @@ def test_running_job_sees_cancellation_at_next_check(stage: Stage, start: StartW
 def test_lost_lease_of_running_job_is_detected(stage: Stage, start: StartWorker) -> None:
     from django_pgqueue.jobs import claim
 
-    job = enqueue(stage, "check_until_told")
+    job = enqueue(stage, "check_until_stopped")
     start("--lease", "1.5")
     stage.wait_note("started", job)
 

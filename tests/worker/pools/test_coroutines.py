@@ -11,7 +11,7 @@ import pytest
 from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.worker.pools.coroutines import AsyncJobRunner
 from tests.support.stage import Stage
-from tests.worker.held import make_lease_for_queue, make_claimed_job
+from tests.worker.factories import make_lease_for_queue, make_claimed_job
 from tests.worker.tools import get_effects, enqueue
 
 pytestmark = pytest.mark.usefixtures("effects_table")
@@ -22,7 +22,7 @@ def test_coroutines_run_concurrently_on_one_event_loop(stage: Stage) -> None:
     worker = stage.worker("--concurrency", "30", "--lease", "60", wait=False)
     stage.wait_all_done(30)
     slept = stage.notes("slept")
-    assert max(note["ended"] for note in slept) - min(note["begun"] for note in slept) < 2.0
+    assert max(note["ended"] for note in slept) - min(note["started_at"] for note in slept) < 2.0
     results = {tuple(stage.job(job)["result"]) for job in jobs}
     assert len(results) == 1  # one thread, one loop
     assert {stage.brief(job) for job in jobs} == {("done", 1, 1)}
@@ -35,9 +35,9 @@ def test_coroutine_concurrency_is_limited_to_slot_count(stage: Stage) -> None:
         enqueue(stage, "anap", 0.4)
     stage.worker("--concurrency", "2", "--lease", "60", wait=False)
     stage.wait_all_done(4)
-    moments = sorted((note["begun"], note["ended"]) for note in stage.notes("slept"))
-    for begun, _ in moments:
-        assert sum(start <= begun < end for start, end in moments) <= 2
+    moments = sorted((note["started_at"], note["ended"]) for note in stage.notes("slept"))
+    for started_at, _ in moments:
+        assert sum(start <= started_at < end for start, end in moments) <= 2
 
 
 @pytest.mark.slow
@@ -45,9 +45,9 @@ def test_blocking_code_in_a_coroutine_loses_no_lease(stage: Stage) -> None:
     """The event loop is blocked for three lease durations while other async and sync jobs run."""
     worker = stage.worker("--concurrency", "3", "--lease", "0.8")
     blocking = enqueue(stage, "block_the_loop", 2.4)
-    beside = enqueue(stage, "anap", 0.1)
+    other_async = enqueue(stage, "anap", 0.1)
     thread = enqueue(stage, "naps", 2.0)
-    rows = [stage.wait_state(job, "done") for job in (blocking, beside, thread)]
+    rows = [stage.wait_state(job, "done") for job in (blocking, other_async, thread)]
     assert {(row["generation"], row["attempts"]) for row in rows} == {(1, 1)}
     assert rows[0]["result"] is False
     assert stage.count("django_pgqueue_rejection") == 0

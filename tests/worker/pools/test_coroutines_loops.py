@@ -19,7 +19,7 @@ from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.worker.pools import base, coroutines
 from django_pgqueue.worker.pools.coroutines import AsyncJobRunner
 from testproject.lab.waiting import until
-from tests.worker.held import make_lease_for_queue, make_claimed_job
+from tests.worker.factories import make_lease_for_queue, make_claimed_job
 
 Body = Callable[[], Awaitable[object]]
 
@@ -273,9 +273,9 @@ def test_job_is_postponed_if_event_loop_thread_cannot_start(
 
     with monkeypatch.context() as system:
         system.setattr(threading.Thread, "start", fail_to_start)
-        refused = harness.start(noop)
+        postponed = harness.start(noop)
     claimed_job, outcome = harness.next_finished()
-    assert claimed_job is refused
+    assert claimed_job is postponed
     assert outcome is not None
     assert (outcome.state, outcome.delay, outcome.refunds_attempt) == (
         State.SCHEDULED,

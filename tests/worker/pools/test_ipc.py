@@ -84,10 +84,10 @@ def test_child_death_is_detected_while_forked_process_holds_its_pipe(stage: Stag
     fork.
     """
     worker = start_process_worker(stage, "--lease", "60")
-    dead = enqueue(stage, "leave_a_process", "over", True, max_attempts=1)
+    dead = enqueue(stage, "leak_forked_process", "over", True, max_attempts=1)
     stage.wait_state(dead, "failed")
     assert stage.failures(dead) == [(1, "crashed", CRASHED)]
-    alive = enqueue(stage, "leave_a_process", "over", False)
+    alive = enqueue(stage, "leak_forked_process", "over", False)
     stage.wait_state(alive, "done")
     left = [stage.wait_note("started", job)["left"] for job in (dead, alive)]
     stage.wait_state(enqueue(stage, "add", 1, 2), "done")
@@ -198,7 +198,7 @@ def test_failed_process_spawn_is_retried_with_backoff(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("bad", [("hold_the_interpreter", 60), ("stop_oneself",)], ids=lambda bad: bad[0])
+@pytest.mark.parametrize("bad", [("hold_gil", 60), ("suspend_own_process",)], ids=lambda bad: bad[0])
 def test_jobs_waiting_in_unresponsive_child_move_to_another_child(
     stage: Stage, bad: tuple[object, ...]
 ) -> None:

@@ -106,7 +106,7 @@ def test_module_that_exits_on_import_kills_only_the_child(stage: Stage, tmp_path
 def test_job_holding_gil_in_child_keeps_its_lease(stage: Stage) -> None:
     worker = start_process_worker(stage, "--lease", "1")
     stage.worker("--lease", "1", "--concurrency", "1", "--queue-name", "default", name="thief")
-    job = enqueue(stage, "hold_the_interpreter", 3.0, queue="held")
+    job = enqueue(stage, "hold_gil", 3.0, queue="held")
     stage.wait_note("started", job)
     quick = enqueue(stage, "add", 1, 2)
     stage.wait_state(quick, "done", 2)

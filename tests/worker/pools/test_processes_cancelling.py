@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from django_pgqueue.worker.pools.base import CancelStatus
-from tests.worker.held import make_lease_for_queue, make_claimed_job
+from tests.worker.factories import make_lease_for_queue, make_claimed_job
 from tests.worker.pools.test_processes_events import FakeChild, child, make_pool
 
 __all__ = ["child"]  # the fixture

@@ -25,7 +25,7 @@ from django_pgqueue.worker.pools.ipc import (
 from django_pgqueue.worker.pools.processes import ProcessPool
 from django_pgqueue.worker.pools.spawn import MessageChannel, RecycleLimits, SharedCounters
 from testproject.lab.waiting import until
-from tests.worker.held import make_lease_for_queue, make_claimed_job
+from tests.worker.factories import make_lease_for_queue, make_claimed_job
 
 
 def make_pool(size: int, ended: Any = None) -> ProcessPool:

@@ -33,7 +33,7 @@ def test_children_exit_when_worker_is_killed(stage: Stage, state: str) -> None:
         stage.open("end")
         stage.wait_all_done(2)
     if state == "in a job that holds the GIL":
-        stage.wait_note("started", enqueue(stage, "match_for_ever"))
+        stage.wait_note("started", enqueue(stage, "match_regex_forever"))
     elif state == "stopped":
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)

@@ -16,7 +16,7 @@ from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.worker.pools.threads import ThreadPool
 from testproject.lab.waiting import until
 from tests.support.stage import Stage
-from tests.worker.held import make_claimed_job, make_lease
+from tests.worker.factories import make_claimed_job, make_lease
 from tests.worker.tools import LONG_LEASE_FLAGS, enqueue
 
 BLOCKED_SECONDS = 0.3
@@ -395,7 +395,7 @@ class LockWithReleaseHook:
 def test_after_twenty_timeouts_in_a_row_every_slot_still_works_and_the_worker_stops(stage: Stage) -> None:
     """A thread interrupted by JobTimeout must not leave a lock held."""
     worker = stage.worker("--concurrency", "4", *LONG_LEASE_FLAGS)
-    late = [enqueue(stage, "spin_in_vain", max_attempts=1) for _ in range(20)]
+    late = [enqueue(stage, "spin_until_timeout", max_attempts=1) for _ in range(20)]
     for job in late:
         stage.wait_state(job, "failed")
         assert stage.failures(job) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
@@ -414,12 +414,12 @@ def test_worker_with_too_many_stuck_threads_drains_and_exits_with_error(stage: S
     worker = stage.worker(*LONG_LEASE_FLAGS, "--concurrency", "12")
     drained = enqueue(stage, "hold", "end")
     stage.wait_note("started", drained)
-    lost = [enqueue(stage, "never_come_back", max_attempts=1) for _ in range(9)]
-    lost += [enqueue(stage, "anever_come_back", max_attempts=1) for _ in range(2)]
+    lost = [enqueue(stage, "block_forever", max_attempts=1) for _ in range(9)]
+    lost += [enqueue(stage, "ablock_forever", max_attempts=1) for _ in range(2)]
     for job in lost:
         stage.wait_state(job, "failed")
     stage.stays(lambda: "threads are stuck" not in worker.output, 7, "the worker continues below the threshold")
-    stage.wait_state(enqueue(stage, "never_come_back", max_attempts=1), "failed")
+    stage.wait_state(enqueue(stage, "block_forever", max_attempts=1), "failed")
     stage.wait(lambda: "threads are stuck" in worker.output, "the stuck threads are logged")
     stage.open("end")
     stage.wait_state(drained, "done")
@@ -427,14 +427,14 @@ def test_worker_with_too_many_stuck_threads_drains_and_exits_with_error(stage: S
     lines = [line for line in worker.output.splitlines() if "threads are stuck" in line]
     assert len(lines) == 1
     assert "ERROR 12 threads are stuck" in lines[0]
-    assert "tests.worker.tasks.anever_come_back, tests.worker.tasks.never_come_back" in lines[0]
+    assert "tests.worker.tasks.ablock_forever, tests.worker.tasks.block_forever" in lines[0]
 
 
 @pytest.mark.slow
 def test_stuck_job_does_not_exhaust_connection_pool(stage: Stage) -> None:
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 1}}}
     stage.worker(*LONG_LEASE_FLAGS, "--concurrency", "1", settings=settings)
-    stage.wait_state(enqueue(stage, "never_come_back", max_attempts=1), "failed")
+    stage.wait_state(enqueue(stage, "block_forever", max_attempts=1), "failed")
     after = stage.enqueue("report_traces", max_attempts=1)
     stage.wait_state(after, "done")
 
@@ -443,7 +443,7 @@ def test_abandoned_job_does_not_strand_idle_connection(stage: Stage) -> None:
     worker = stage.worker(*LONG_LEASE_FLAGS, "--concurrency", "1", settings={"database": {"CONN_MAX_AGE": None}})
     stage.wait_state(stage.enqueue("report_traces"), "done")
     assert len(stage.sessions(worker, "job")) == 1
-    stage.wait_state(enqueue(stage, "anever_come_back", max_attempts=1), "failed")
+    stage.wait_state(enqueue(stage, "ablock_forever", max_attempts=1), "failed")
     pid = stage.wait_state(stage.enqueue("ask"), "done")["result"]
     stage.wait_state(enqueue(stage, "sleep_too_long", max_attempts=1), "failed")
     assert stage.wait_state(stage.enqueue("ask"), "done")["result"] == pid

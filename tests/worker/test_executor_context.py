@@ -19,8 +19,8 @@ from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue
 
 def test_context_exposes_headers_and_remaining_time(stage: Stage, start: StartWorker) -> None:
     headers = {"tenant": 42, "trace": ["a", None]}
-    jobs = [enqueue(stage, task, headers=json.dumps(headers)) for task in ("tell", "atell")]
-    plain = enqueue(stage, "tell_without_limit")
+    jobs = [enqueue(stage, task, headers=json.dumps(headers)) for task in ("describe_context", "adescribe_context")]
+    plain = enqueue(stage, "describe_context_without_timeout")
     late = enqueue(stage, "add", 1, 2, expires_at="2000-01-01T00:00Z")
     start(*LONG_LEASE_FLAGS, "--concurrency", "1")
     for job in jobs:

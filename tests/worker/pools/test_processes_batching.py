@@ -14,7 +14,7 @@ from django_pgqueue.worker.pools.processes import ProcessPool
 from django_pgqueue.worker.pools.spawn import RESULT_BUFFER_SIZE, SharedCounters
 from testproject.lab.waiting import until
 from tests.support.stage import Stage
-from tests.worker.held import make_lease_for_queue, make_claimed_job
+from tests.worker.factories import make_lease_for_queue, make_claimed_job
 from tests.worker.pools.test_ipc import enqueue_together, warm_up_prefetch, stop_and_assert_no_children
 from tests.worker.pools.test_processes_events import FakeChild, child, make_pool
 from tests.worker.tools import start_process_worker
